@@ -4,10 +4,12 @@
 
 #include <CLI/CLI.hpp>
 #include <algorithm>
+#include <cstdlib>
 #include <nlohmann/json.hpp>
 #include <optional>
 
 #include "base/error.h"
+#include "base/system.h"
 #include "base/text.h"
 #include "cli/command.h"
 #include "cli/dry_run.h"
@@ -23,6 +25,7 @@
 #include "session/progress.h"
 #include "session/run_folder.h"
 #include "session/table.h"
+#include "world/tcp/membership.h"
 
 namespace tacit::cli {
 namespace {
@@ -161,13 +164,16 @@ std::string world_that_lasts(const TrainFlags& flags) {
   return print(world);
 }
 
-void work(const TrainFlags& flags) {
+// `left_behind`: why this process is to join a job that it has been a member of; empty at first.
+void work(const TrainFlags& flags, const std::string& left_behind) {
   const std::string name = name_of_method(flags.method);
   const Recipe recipe = recipe_of(flags, flags.method);
   RunOptions options = options_of(flags);
   options.init = flags.init;
   if (!flags.trace.empty()) options.trace = parse_window(flags.trace);
   Workload workload = make_workload(flags.task, world_that_lasts(flags), {}, recipe.seed);
+  if (!left_behind.empty() && !workload.world->joins())
+    fail("{}; they are not to be found any more", left_behind);
   const Resumed from = resumed_from(flags, *workload.world);
   if (from) options.resume = from->folder;
   std::optional<Run> run(std::in_place, workload, name, recipe, options);
@@ -209,6 +215,22 @@ void work(const TrainFlags& flags) {
         shell_quoted(folder.string()));
 }
 
+// Who is left behind for the same reason twice within a minute would only keep disturbing the others.
+void work_and_rejoin(const TrainFlags& flags) {
+  constexpr double soon_s = 60;
+  for (std::string why;;) {
+    const double began_s = seconds_now();
+    try {
+      return work(flags, why);
+    } catch (const tcp::LeftBehind& news) {
+      if (caught_signal() != 0 || (why == news.what() && seconds_now() - began_s < soon_s)) throw;
+      why = news.what();
+    }
+    fmt::print(stderr, "{}; it joins them again\n", why);
+    setenv("TACIT_JOINS", "1", 1);  // as a launcher says it to those that it starts again
+  }
+}
+
 // Whoever starts processes again may not know that the run has come to its end.
 bool is_over(const TrainFlags& flags) {
   const bool started_again = flags.resume == "auto" || process_environment()("TACIT_JOINS");
@@ -225,7 +247,7 @@ bool is_over(const TrainFlags& flags) {
 
 void work_unless_done(const TrainFlags& flags) {
   try {
-    work(flags);
+    work_and_rejoin(flags);
   } catch (const Error&) {  // nobody else came, or its folder is full
     if (!is_over(flags)) throw;
     fmt::print(stderr, "the run in {} has come to its end; --force begins it anew\n", flags.out);

@@ -182,7 +182,9 @@ double Moments::deviation() const {
 // Counts by 4096 equal steps between the bounds, goes down to the step that holds the n-th, and so on within.
 Rank nth_largest(std::span<const float> values, std::size_t n) {
   assert(1 <= n && n <= values.size());
-  constexpr int digits = 12;
+  constexpr int most_digits = 12;
+  const int digits = std::min(
+      most_digits, 3 + static_cast<int>(std::bit_width(values.size())));  // few counts for few values
   Magnitude smallest = magnitude(values[0]), largest = smallest;
   for (const float x : values) {
     smallest = std::min(smallest, magnitude(x));
@@ -190,7 +192,7 @@ Rank nth_largest(std::span<const float> values, std::size_t n) {
   }
   auto low = static_cast<std::uint32_t>(smallest);
   auto width = static_cast<std::uint32_t>(largest) - low;
-  std::array<std::uint32_t, 1U << digits> counts;
+  std::array<std::uint32_t, 1U << most_digits> counts;
   for (;;) {
     const int shift = std::max(0, static_cast<int>(std::bit_width(width)) - digits);
     std::uint32_t step = width >> shift;

@@ -14,6 +14,41 @@ Buffer as_buffer(std::span<std::byte> memory) {
   return buffer_over(memory, memory.size() / sizeof(float));
 }
 
+// What the members of a group have said, by rank.
+struct AllSaid {
+  std::span<const Message> others;
+  Message own;
+  std::size_t place;  // of this member
+
+  [[nodiscard]] std::size_t size() const { return others.size() + 1; }
+  const Message& operator[](std::size_t k) const { return k == place ? own : others[k < place ? k : k - 1]; }
+};
+
+// The scalars of a share as they travel with a message: its weight comes last.
+std::span<const double> with_weight(const Share& share, Outbox& outbox) {
+  std::vector<double>& scalars = outbox.scalars[outbox.slot];
+  scalars.assign(share.scalars.begin(), share.scalars.end());
+  scalars.push_back(share.weight);
+  return scalars;
+}
+
+// Adds up in rank order and divides once. The heaviest counts as 1, so equal weights round nothing.
+void read_mean(const Coder& coder, const AllSaid& all, Vec mean, std::span<double> sums) {
+  std::fill(mean.begin(), mean.end(), 0.0F);
+  std::fill(sums.begin(), sums.end(), 0.0);
+  double heaviest = 0, total = 0;
+  for (std::size_t k = 0; k < all.size(); ++k) heaviest = std::max(heaviest, all[k].scalars.back());
+  for (std::size_t k = 0; k < all.size(); ++k) {
+    const Message& said = all[k];
+    for (std::size_t i = 0; i < sums.size(); ++i) sums[i] += said.scalars[i];
+    if (said.bytes.empty()) continue;
+    const double weight = said.scalars.back() / heaviest;
+    coder.read(said.bytes, static_cast<float>(weight), mean);
+    total += weight;
+  }
+  if (total > 1) kernels::divide(mean.data(), mean.size(), static_cast<float>(total));
+}
+
 }  // namespace
 
 std::size_t LentMean::parts(const Mean& whole) const {
@@ -119,40 +154,26 @@ void SlicedMean::open(const Share& share) {
     }
   }
   if (!memory.empty() && ops_.host(share.memory).empty()) ops_.write(memory, share.memory);
-  auto& scalars = outbox_.scalars[outbox_.slot];
-  scalars.assign(share.scalars.begin(), share.scalars.end());
-  post(ends_, scalars);
+  post(ends_, with_weight(share, outbox_));
 }
 
 bool SlicedMean::next() {
-  const Vec v = on_host(ops_, share_.buffer, stage_);
-  const std::span<const Message> messages = request_.wait();
-  const auto rank = static_cast<std::size_t>(engine_.rank());
-  const auto by_rank = [&](auto hear) {
-    for (std::size_t k = 0; k < slices_.size(); ++k)
-      hear(k, k == rank ? Message{{}, own_, outbox_.scalars[outbox_.slot]} : messages[k < rank ? k : k - 1]);
-  };
+  const AllSaid all{
+      request_.wait(), {{}, own_, outbox_.scalars[outbox_.slot]}, static_cast<std::size_t>(engine_.rank())};
   if (pass_ == 0) {
-    mean_.assign(mine().size, 0.0F);
-    std::fill(share_.scalars.begin(), share_.scalars.end(), 0.0);
-    int speakers = 0;
-    by_rank([&](std::size_t, const Message& said) {
-      for (std::size_t k = 0; k < said.scalars.size(); ++k) share_.scalars[k] += said.scalars[k];
-      if (said.bytes.empty()) return;
-      mine().coder->read(said.bytes, 1, mean_);
-      ++speakers;
-    });
-    if (speakers > 1) kernels::divide(mean_.data(), mean_.size(), static_cast<float>(speakers));
+    mean_.resize(mine().size);
+    read_mean(*mine().coder, all, mean_, share_.scalars);
     request_.release();
     outbox_.lent[outbox_.slot] = std::move(request_);
     say_mean();
     return true;
   }
-  by_rank([&](std::size_t k, const Message& said) {
+  const Vec v = on_host(ops_, share_.buffer, stage_);
+  for (std::size_t k = 0; k < all.size(); ++k) {
     const Vec mean = of(slices_[k], v);
     std::fill(mean.begin(), mean.end(), 0.0F);
-    slices_[k].coder->read(said.bytes, 1, mean);
-  });
+    slices_[k].coder->read(all[k].bytes, 1, mean);
+  }
   if (ops_.host(share_.buffer).empty()) ops_.write(v, share_.buffer);
   request_.release();
   outbox_.lent[outbox_.slot] = std::move(request_);
@@ -265,8 +286,7 @@ void CodedMean::post_to_all(ByteView said) {
   for (int k = 0; k < share_.group.count; ++k) {
     if (share_.group.member(k) != engine_.rank()) others_.push_back(share_.group.member(k));
   }
-  auto& scalars = outbox_.scalars[outbox_.slot];
-  scalars.assign(share_.scalars.begin(), share_.scalars.end());
+  const auto scalars = with_weight(share_, outbox_);
   const std::size_t most = most_bytes(share_.buffer.size);
   request_ = engine_.exchange({share_.channel, name(), {{}, said, scalars}, others_, others_, most});
 }
@@ -297,24 +317,11 @@ bool CodedMean::next() {
   return false;
 }
 
-// Adds what everybody said in rank order and divides once, as an average of buffers does.
 void CodedMean::read_all() {
-  const std::span<const Message> messages = request_.wait();
+  const auto place = static_cast<std::size_t>((engine_.rank() - share_.group.first) / share_.group.stride);
+  const AllSaid all{request_.wait(), {{}, message(), outbox_.scalars[outbox_.slot]}, place};
   const Vec v = on_host(ops_, share_.buffer, stage_);
-  std::fill(v.begin(), v.end(), 0.0f);
-  std::fill(share_.scalars.begin(), share_.scalars.end(), 0.0);
-  int speakers = 0;
-  const auto add = [&](ByteView said, std::span<const double> scalars) {
-    for (std::size_t k = 0; k < scalars.size(); ++k) share_.scalars[k] += scalars[k];
-    if (said.empty()) return;
-    coder_->read(said, 1, v);
-    ++speakers;
-  };
-  std::size_t k = 0;
-  for (; k < messages.size() && others_[k] < engine_.rank(); ++k) add(messages[k].bytes, messages[k].scalars);
-  add(message(), outbox_.scalars[outbox_.slot]);
-  for (; k < messages.size(); ++k) add(messages[k].bytes, messages[k].scalars);
-  if (speakers > 1) kernels::divide(v.data(), v.size(), static_cast<float>(speakers));
+  read_mean(*coder_, all, v, share_.scalars);
   settle(v, share_.buffer);
   request_.release();
   outbox_.lent[outbox_.slot] = std::move(request_);

@@ -17,7 +17,7 @@ Node::Node(const NodeSettings& settings, Engine& engine)
       engine_(engine),
       ops_(engine.ops()),
       storage_(settings.storage),
-      samples_(static_cast<double>(std::max(1L, settings.samples))),
+      samples_(static_cast<double>(settings.samples)),
       footing_(footing_of(settings, engine)),
       fragments_(cut(layout_, method_.recipe.fragments)),
       buffers_(take_buffers(method_, footing_, layout_.size(), engine)),

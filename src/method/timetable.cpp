@@ -27,6 +27,7 @@ Timetable::Timetable(const Method& method, const Layout& layout, const Timetable
 void Timetable::add_mean(std::vector<Meeting>& meetings, const Codec& codec, const Layout& layout,
                          Meeting like) const {
   const bool gathers = !codec.element_type() && !codec.summable();
+  if (gathers) like.beside += sizeof(double);  // the weight
   if (in_slices(codec, like.members, like.in_flight)) {
     like.way = Meeting::Way::gather;
     like.bytes = 0;

@@ -41,7 +41,10 @@ std::optional<Checkpoint> sealed(const fs::path& folder) {
   std::string name;
   Checkpoint found{folder, 0, 0};
   if (!(file >> name >> found.nodes >> name >> found.step)) return std::nullopt;
-  if (!(file >> name >> found.step_ms)) found.step_ms = unknown;
+  for (double value = 0; file >> name >> value;) {
+    if (name == "step_ms") found.step_ms = value;
+    if (name == "regrouped") found.regrouped = value != 0;
+  }
   return found;
 }
 
@@ -146,6 +149,7 @@ void open_checkpoint(const Checkpoint& checkpoint) {
 void prepare_seal(const Checkpoint& checkpoint) {
   std::string text = fmt::format("nodes {}\nstep {}\n", checkpoint.nodes, checkpoint.step);
   if (!std::isnan(checkpoint.step_ms)) text += fmt::format("step_ms {}\n", checkpoint.step_ms);
+  if (checkpoint.regrouped) text += "regrouped 1\n";
   write_file(checkpoint.folder / seal_to_be, text, Draft::Care::durable);
 }
 
@@ -226,7 +230,7 @@ std::optional<Checkpoint> common_checkpoint(World& world, const fs::path& path) 
   std::vector<Checkpoint> mine = sealed_checkpoints(path);
   double newest_here = mine.empty() ? none : only_others;
   std::erase_if(mine, [&](const Checkpoint& one) {
-    return one.nodes == world.nodes() && !fs::exists(one.state(world.first()));
+    return one.fits(world.nodes()) && !fs::exists(one.state(world.first()));
   });
   if (!mine.empty()) newest_here = 1 + static_cast<double>(mine.front().step);
   const std::vector<long> steps = steps_of_first(world, mine);

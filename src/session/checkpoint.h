@@ -21,12 +21,15 @@ struct Checkpoint {
   long step = 0;
   int nodes = 0;
   double step_ms = unknown;  // of the run, by a modelled clock
+  bool regrouped = false;    // its nodes had other ranks than they were started with
 
+  // Whether each of so many nodes that are started anew finds the state that was its own.
+  [[nodiscard]] bool fits(int started) const { return nodes == started && !regrouped; }
   // The folder of the run that it belongs to.
   [[nodiscard]] std::filesystem::path run() const { return folder.parent_path().parent_path(); }
   [[nodiscard]] bool is_of(const std::filesystem::path& other) const;
   [[nodiscard]] std::filesystem::path state(int rank) const;
-  // The rank whose state one of another number of nodes takes up, of those that are on this disk.
+  // The rank whose state a node takes up where it does not fit, of those that are on this disk.
   [[nodiscard]] std::optional<int> state_for(int rank) const;
   [[nodiscard]] std::filesystem::path model() const { return folder / "model.safetensors"; }
   [[nodiscard]] std::filesystem::path recipe() const { return folder / "recipe.toml"; }

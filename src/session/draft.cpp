@@ -59,6 +59,8 @@ void Draft::open(const char* mode) {
     throw Unwritten(fmt::format("{} cannot be written: {}; choose another folder with --out", path_.string(),
                                 std::strerror(errno)));
   }
+  // A process that was stopped may wake when another goes on with its file: it must not write over that.
+  fcntl(fileno(file_.get()), F_SETFL, O_APPEND);
 }
 
 // Nothing stays in the program, so that a run can be followed in its file.

@@ -107,7 +107,7 @@ class ExternalLoop::Adapter final : public Task, public Work, public Inner {
   Score score(ConstVec /*x*/, int /*part*/, int /*parts*/, const Workspace& /*workspace*/) const override {
     return {};
   }
-  long samples_per_step() const override { return settings_.batch; }
+  long batch_size() const override { return settings_.batch; }
   long steps_per_epoch() const override { return settings_.epoch; }
 
   int buffers() const override { return settings_.recipe.momentum == "keep" ? 0 : settings_.state; }

@@ -21,6 +21,7 @@ enum Scalar : std::size_t {
   mixed,
   train_loss,
   train_count,
+  samples_a_step,
   dropped,
   stop,
   failures,
@@ -215,6 +216,7 @@ void Measurement::score(const Wish& wish) {
   scalars_[waited] = sent.waited_s;
   scalars_[computed] = computed_s_;
   scalars_[mixed] = mixed_s_;
+  scalars_[samples_a_step] = static_cast<double>(run_.work.batch_size() * run_.work.batches(engine_.rank()));
   scalars_[dropped] = static_cast<double>(node_.dropped());
   scalars_[stop] = wish.stop ? 1 : 0;
   scalars_[failures] = wish.saved.failures;
@@ -264,7 +266,7 @@ void Measurement::read_times(Sample& sample) {
     sample.samples_per_s = before_.samples_per_s;  // measured again
     return;
   }
-  const double learnt = n * static_cast<double>(run_.work.samples_per_step() * (sample.step - before_.step));
+  const double learnt = scalars_[samples_a_step] * static_cast<double>(sample.step - before_.step);
   if (learnt > 0 && sample.computed_s > 0 && sample.time_s > before_.time_s) {
     sample.samples_per_s = learnt / (sample.time_s - before_.time_s);
   }

@@ -210,8 +210,7 @@ void Members::regroup(const std::string& why) {
   for (const int number : change.joined) all_[number].joined = true;
   news_.add(std::move(change), without({own}, first_.world.newcomers()).empty());
 
-  const int nodes = first_.world.nodes();
-  const Recipe recipe = fitted(first_.method, nodes);
+  const Recipe recipe = fitted(first_.method, first_.world.nodes());
   again_.reset();
   method_ = nullptr;
   if (!differing_keys(recipe, first_.method.recipe).empty()) {
@@ -219,7 +218,7 @@ void Members::regroup(const std::string& why) {
     if (first_.storage != nullptr) first_.storage->adapt(other);
     method_ = std::make_unique<const Method>(std::move(other));
   }
-  work_ = first_.task.on(nodes, Key(static_cast<std::uint64_t>(recipe.seed)));
+  work_ = first_.task.on_members(there_, Key(static_cast<std::uint64_t>(recipe.seed)));
   again_.emplace(method_ ? *method_ : first_.method, first_.task, *work_, first_.world);
   again_->info = first_.info;
   again_->options = first_.options;

@@ -33,11 +33,14 @@ std::string warning_of_other_recipe(const Run& run, const Checkpoint& from) {
 
 // What only one node could make sense of has no owner any more.
 std::string warning_of_other_nodes(const Run& run, const Checkpoint& from) {
-  if (from.nodes == run.info.nodes) return "";
+  if (from.fits(run.info.nodes)) return "";
   return fmt::format(
-      "the checkpoint is of {} nodes and this run has {}: all go on from the average model at step {}, each "
-      "with what the optimizer of one of them remembered; what codecs had left to say begins anew",
-      from.nodes, run.info.nodes, from.step);
+      "the checkpoint is of {} nodes {}: all go on from the average model at step {}, each with what the "
+      "optimizer of one of them remembered; what codecs had left to say begins anew",
+      from.nodes,
+      from.nodes == run.info.nodes ? "of which some had gone or come"
+                                   : fmt::format("and this run has {}", run.info.nodes),
+      from.step);
 }
 
 // Right after an average nodes agree, and how far they part in between is never seen.

@@ -21,6 +21,10 @@ Horizon horizon_of(const Run& run) {
   return {run.options.steps, run.work.steps_per_epoch(), run.world.nodes()};
 }
 
+long samples_of(const Run& run, int rank) {
+  return std::max(1L, run.work.batch_size()) * run.work.batches(rank);
+}
+
 // Of a checkpoint that not all nodes could write; `why`, where this one knows.
 std::string warning_of_saving(long step, const Measurement::Saved& saved, const std::string& why) {
   const std::string who =
@@ -32,24 +36,25 @@ std::string warning_of_saving(long step, const Measurement::Saved& saved, const 
 }
 
 // Of a rank for whose batches the others wait.
-std::string warning_of_pace(const Spent& spent, const std::vector<int>& members) {
+std::string warning_of_pace(const Spent& spent, const Run& run) {
   constexpr double noticed_s = 10, much = 0.2;
   const auto nodes = static_cast<double>(spent.nodes.size());
   if (nodes < 2 || spent.steps_s < nodes * noticed_s) return "";
   std::vector<double> times_s;
   for (const Spent::Node& one : spent.nodes) times_s.push_back(one.computed_s);
   const auto slowest = std::max_element(times_s.begin(), times_s.end());
-  const int rank = members[static_cast<std::size_t>(slowest - times_s.begin())];
+  const int rank = run.world.members()[static_cast<std::size_t>(slowest - times_s.begin())];
   const double slowest_s = *slowest;
   times_s.erase(slowest);
   const double usual_s = median(std::move(times_s));
   const double lost = nodes * (slowest_s - usual_s) / spent.steps_s;
   if (lost < much) return "";
   return fmt::format(
-      "rank {} takes {:.1f} times as long for a batch as the others, who wait {:.0f} % of the time for it: a "
-      "program of your own may give it smaller ones, and averages weigh the samples that each has learnt "
-      "from",
-      rank, slowest_s / usual_s, 100 * lost);
+      "rank {} takes {:.1f} times as long for a batch as the others, who wait {:.0f} % of the time for it: "
+      "{}",
+      rank, slowest_s / usual_s, 100 * lost,
+      run.storage != nullptr ? "give it smaller batches, and tell each rank's size by `batch`"
+                             : "give them more to do, as in --task 'unequal(TASK, batches=[2, 2, 1])'");
 }
 
 }  // namespace
@@ -82,7 +87,7 @@ Trainer::Trainer(const Run& run, Engine& engine, const StopFlag& stop, CarriedSt
       engine_(engine),
       ops_(engine.ops()),
       stop_(stop),
-      node_({run.method, *run.graph, layout_, horizon_of(run), run.storage, run.work.samples_per_step()},
+      node_({run.method, *run.graph, layout_, horizon_of(run), run.storage, samples_of(run, engine.rank())},
             engine),
       carries_(run.task.carried()),
       carried_(carries_.begun()),
@@ -275,7 +280,7 @@ void Trainer::look_at_models() {
 void Trainer::look_at_pace(const Spent& spent) {
   if (told_pace_ || run_.info.modelled_time) return;
   spent_so_far_.add(spent);
-  const std::string text = warning_of_pace(spent_so_far_, run_.world.members());
+  const std::string text = warning_of_pace(spent_so_far_, run_);
   told_pace_ = !text.empty();
   if (told_pace_) warn(text);
 }
@@ -460,7 +465,7 @@ void Trainer::begin_anew() {
 void Trainer::go_on_from(const Checkpoint& from) {
   const std::optional<Recipe> before = recipe_before(from, run_.method.recipe);
   const bool gathers = member_ != nullptr && member_->news != nullptr;  // with others, perhaps
-  const bool same_nodes = from.nodes == engine_.size() && !gathers;
+  const bool same_nodes = from.fits(engine_.size()) && !gathers;
   if (same_nodes && !before) {
     node_.begin();
     load_state(from, engine_.rank(), state());
@@ -521,6 +526,9 @@ State Trainer::state() {
 void Trainer::save() {
   checkpoint_ = checkpoint_at(run_.options.folder, step_, engine_.size());
   checkpoint_->step_ms = step_ms_of(run_.info);
+  const std::vector<int> members = run_.world.members();
+  checkpoint_->regrouped =
+      !std::is_sorted(members.begin(), members.end()) || members.back() >= engine_.size();
   save_part([this] {
     open_checkpoint(*checkpoint_);
     write_state(checkpoint_->state(engine_.rank()), state());

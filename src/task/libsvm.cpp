@@ -66,8 +66,8 @@ class LibsvmWork final : public Work {
     return score;
   }
 
+  long batch_size() const override { return settings_.batch; }
   // The longest epoch of any node: shards differ by one row at most.
-  long samples_per_step() const override { return settings_.batch; }
   long steps_per_epoch() const override {
     const long rows = data::dealt(files_->train.rows(), nodes_, 0), batch = settings_.batch;
     return (rows + batch - 1) / batch;

@@ -74,7 +74,7 @@ class MlpWork final : public Work {
     return score;
   }
 
-  long samples_per_step() const override { return settings_.batch; }
+  long batch_size() const override { return settings_.batch; }
   long steps_per_epoch() const override {
     return (settings_.samples + settings_.batch - 1) / settings_.batch;
   }

@@ -47,6 +47,32 @@ class NetworkPool {
   std::vector<std::unique_ptr<Network>> idle_;
 };
 
+// Data that some work still uses are not read again: where members change they are only dealt anew.
+template <class Data>
+class DataCache {
+ public:
+  template <class Load>
+  std::shared_ptr<const Data> of(Key key, const Load& load) {
+    const std::lock_guard lock(mutex_);
+    std::shared_ptr<const Data> data = key == key_ ? data_.lock() : nullptr;
+    if (!data) data_ = data = std::make_shared<const Data>(load());
+    key_ = key;
+    return data;
+  }
+
+ private:
+  std::mutex mutex_;
+  Key key_{0};
+  std::weak_ptr<const Data> data_;
+};
+
+// What the works of a task have in common.
+template <class Data>
+struct Shared {
+  std::shared_ptr<NetworkPool> networks;
+  std::shared_ptr<const Data> data;
+};
+
 class NetworkTask : public Task {
  public:
   Layout layout() const final { return networks()->take()->layout(); }
@@ -81,14 +107,48 @@ struct ImageBatch {
         labels(reinterpret_cast<std::int64_t*>(memory.data()), images) {}
 };
 
+struct ImageData {
+  struct Scale {
+    float mean, factor;
+  };
+
+  ImageData(const data::ImageSource& source, Key key) : shape(source.shape()), sets(source.load(key)) {
+    for (std::size_t channel = 0; channel < shape.channels; ++channel) scales.push_back(scale_of(channel));
+  }
+
+  // To mean 0 and variance 1 over the images to learn from.
+  [[nodiscard]] Scale scale_of(std::size_t channel) const {
+    double sum = 0, squares = 0;
+    for (std::size_t i = 0; i < sets.train.size(); ++i) {
+      const std::uint8_t* const plane =
+          sets.train.pixels.data() + i * shape.pixels() + channel * shape.plane();
+      long one = 0, square = 0;
+      for (std::size_t k = 0; k < shape.plane(); ++k) {
+        one += plane[k];
+        square += plane[k] * plane[k];
+      }
+      sum += static_cast<double>(one);
+      squares += static_cast<double>(square);
+    }
+    const double count = static_cast<double>(sets.train.size() * shape.plane()), mean = sum / count;
+    return {static_cast<float>(mean),
+            static_cast<float>(1 / std::sqrt(std::max(1.0, squares / count - mean * mean)))};
+  }
+
+  data::ImageShape shape;
+  data::ImageSets sets;
+  std::vector<Scale> scales;  // by channel
+};
+
 class ImageWork final : public Work {
  public:
-  ImageWork(const ImageSettings& settings, std::shared_ptr<NetworkPool> networks, int nodes, Key run)
+  ImageWork(const ImageSettings& settings, Shared<ImageData> shared, int nodes, Key run)
       : settings_(settings),
         shape_(settings.source->shape()),
-        networks_(std::move(networks)),
+        networks_(std::move(shared.networks)),
         run_(run),
-        sets_(settings.source->load(run.at(Purpose::data))),
+        data_(std::move(shared.data)),
+        sets_(data_->sets),
         dealt_(settings.partition->deal(sets_.train.labels, nodes, run.at(Purpose::partition))) {
     const bool idle =
         std::any_of(dealt_.begin(), dealt_.end(), [](const auto& mine) { return mine.empty(); });
@@ -96,7 +156,6 @@ class ImageWork final : public Work {
       fail("{}: {} images for {} nodes and {} held out are too few", networks_->architecture().kind,
            sets_.train.size(), nodes, sets_.test.size());
     }
-    for (std::size_t channel = 0; channel < shape_.channels; ++channel) scales_.push_back(scale_of(channel));
   }
 
   double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace& workspace) const override {
@@ -134,41 +193,19 @@ class ImageWork final : public Work {
     return score;
   }
 
-  long samples_per_step() const override { return settings_.batch * settings_.pieces; }
+  long batch_size() const override { return settings_.batch * settings_.pieces; }
   long steps_per_epoch() const override {
     const std::size_t step = settings_.batch * settings_.pieces * dealt_.size();
     return (sets_.train.size() + step - 1) / step;
   }
 
  private:
-  struct Scale {
-    float mean, factor;
-  };
   // An image, and how it is shown while it is learnt from.
   struct Shown {
     std::size_t image = 0;
     std::int64_t down = 0, across = 0;
     bool mirrored = false;
   };
-
-  // To mean 0 and variance 1 over the images to learn from.
-  [[nodiscard]] Scale scale_of(std::size_t channel) const {
-    double sum = 0, squares = 0;
-    for (std::size_t i = 0; i < sets_.train.size(); ++i) {
-      const std::uint8_t* const plane =
-          sets_.train.pixels.data() + i * shape_.pixels() + channel * shape_.plane();
-      long one = 0, square = 0;
-      for (std::size_t k = 0; k < shape_.plane(); ++k) {
-        one += plane[k];
-        square += plane[k] * plane[k];
-      }
-      sum += static_cast<double>(one);
-      squares += static_cast<double>(square);
-    }
-    const double count = static_cast<double>(sets_.train.size() * shape_.plane()), mean = sum / count;
-    return {static_cast<float>(mean),
-            static_cast<float>(1 / std::sqrt(std::max(1.0, squares / count - mean * mean)))};
-  }
 
   // The `i`-th sample of a node's step, as a function of seed, node and how much it has seen.
   void draw(const Place& at, std::size_t i, const ImageBatch& to, std::size_t place) const {
@@ -196,7 +233,7 @@ class ImageWork final : public Work {
     for (std::size_t channel = 0; channel < shape_.channels; ++channel) {
       const std::uint8_t* const plane =
           from.pixels.data() + shown.image * shape_.pixels() + channel * shape_.plane();
-      const auto [mean, factor] = scales_[channel];
+      const auto [mean, factor] = data_->scales[channel];
       if (shown.down == 0 && shown.across == 0 && !shown.mirrored) {
         for (std::size_t i = 0; i < shape_.plane(); ++i) {
           out[i] = (static_cast<float>(plane[i]) - mean) * factor;
@@ -219,9 +256,9 @@ class ImageWork final : public Work {
   const data::ImageShape shape_;
   const std::shared_ptr<NetworkPool> networks_;
   const Key run_;
-  const data::ImageSets sets_;
+  const std::shared_ptr<const ImageData> data_;
+  const data::ImageSets& sets_;
   const std::vector<data::Places> dealt_;
-  std::vector<Scale> scales_;
 };
 
 class ImageTask final : public NetworkTask {
@@ -235,7 +272,8 @@ class ImageTask final : public NetworkTask {
     return ImageBatch::bytes(settings_.batch, settings_.source->shape().pixels());
   }
   std::unique_ptr<Work> on(int nodes, Key key) const override {
-    return std::make_unique<ImageWork>(settings_, networks_, nodes, key);
+    const auto images = data_.of(key, [&] { return ImageData(*settings_.source, key.at(Purpose::data)); });
+    return std::make_unique<ImageWork>(settings_, Shared<ImageData>{networks_, images}, nodes, key);
   }
 
  private:
@@ -243,6 +281,7 @@ class ImageTask final : public NetworkTask {
 
   ImageSettings settings_;
   std::shared_ptr<NetworkPool> networks_;
+  mutable DataCache<ImageData> data_;
 };
 
 // Text cut into as many streams as a batch has examples, each read from its beginning to its end.
@@ -276,15 +315,15 @@ struct TextBatch {
 
 class TextWork final : public Work {
  public:
-  TextWork(std::shared_ptr<NetworkPool> networks, data::Texts texts, int nodes, Key run)
-      : networks_(std::move(networks)),
+  TextWork(Shared<data::Texts> shared, int nodes, Key run)
+      : networks_(std::move(shared.networks)),
         network_(networks_->architecture()),
-        texts_(std::move(texts)),
+        texts_(std::move(shared.data)),
         nodes_(nodes),
         run_(run) {
     if (steps_per_epoch() > 0) return;
     fail("{}: {} words for {} nodes are too few for batches of {} x {}; reduce batch or length",
-         network_.kind, texts_.train.size(), nodes, network_.batch, network_.length);
+         network_.kind, texts_->train.size(), nodes, network_.batch, network_.length);
   }
 
   double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace& workspace) const override {
@@ -305,8 +344,8 @@ class TextWork final : public Work {
   }
 
   Score score(ConstVec x, int part, int parts, const Workspace& workspace) const override {
-    const Streams all{texts_.test, std::min(network_.batch,
-                                            std::max<std::size_t>(1, texts_.test.size() / network_.length))};
+    const Streams all{texts_->test, std::min(network_.batch, std::max<std::size_t>(
+                                                                 1, texts_->test.size() / network_.length))};
     std::fill(workspace.carried.begin(), workspace.carried.end(), 0.0F);
     const std::size_t step = parts, first = part;
     const std::size_t count = first < all.count ? (all.count - first + step - 1) / step : 0;
@@ -325,7 +364,7 @@ class TextWork final : public Work {
     return score;
   }
 
-  long samples_per_step() const override { return network_.batch * network_.length; }
+  long batch_size() const override { return network_.batch * network_.length; }
   long steps_per_epoch() const override {
     const std::size_t length = part(0).length();
     return length == 0 ? 0 : (length - 1) / network_.length;
@@ -334,13 +373,13 @@ class TextWork final : public Work {
  private:
   // Each node reads a stretch of its own.
   [[nodiscard]] Streams part(int node) const {
-    const std::size_t size = texts_.train.size() / nodes_;
-    return {std::span(texts_.train).subspan(node * size, size), network_.batch};
+    const std::size_t size = texts_->train.size() / nodes_;
+    return {std::span(texts_->train).subspan(node * size, size), network_.batch};
   }
 
   const std::shared_ptr<NetworkPool> networks_;
   const Architecture network_;
-  const data::Texts texts_;
+  const std::shared_ptr<const data::Texts> texts_;
   const int nodes_;
   const Key run_;
 };
@@ -353,7 +392,8 @@ class TextTask final : public NetworkTask {
   bool reads_text() const override { return true; }
   std::size_t scratch() const override { return TextBatch::bytes(architecture_); }
   std::unique_ptr<Work> on(int nodes, Key key) const override {
-    return std::make_unique<TextWork>(networks(), source_->load(key.at(Purpose::data)), nodes, key);
+    const auto texts = data_.of(key, [&] { return source_->load(key.at(Purpose::data)); });
+    return std::make_unique<TextWork>(Shared<data::Texts>{networks(), texts}, nodes, key);
   }
 
  private:
@@ -369,6 +409,7 @@ class TextTask final : public NetworkTask {
 
   std::shared_ptr<const data::TextSource> source_;
   Architecture architecture_;
+  mutable DataCache<data::Texts> data_;
   mutable std::once_flag read_;
   mutable std::shared_ptr<NetworkPool> networks_;
 };

@@ -10,6 +10,7 @@ std::unique_ptr<Task> make_mlp(Args& args);
 std::unique_ptr<Task> make_image_task(Args& args);
 std::unique_ptr<Task> make_lstm(Args& args);
 std::unique_ptr<Task> make_transformer(Args& args);
+std::unique_ptr<Task> make_unequal(Args& args);
 
 }  // namespace task
 
@@ -26,6 +27,7 @@ const Shelf<Task>& tasks() {
       {"vgg16", "thirteen convolutions on small images, by libtorch", make_image_task},
       {"lstm", "a language model that remembers, by libtorch", make_lstm},
       {"transformer", "a language model that attends, by libtorch", make_transformer},
+      {"unequal", "another task on machines of unequal speed: some learn from more batches", make_unequal},
   };
   static constexpr Shelf<Task> shelf("task", items);
   return shelf;

@@ -50,8 +50,10 @@ class Work {
   [[nodiscard]] virtual Score score(ConstVec x, int part, int parts, const Workspace& workspace) const = 0;
   // The exact minimiser where it is known, laid out like x; otherwise empty.
   [[nodiscard]] virtual ConstVec optimum() const { return {}; }
-  // Samples (of text: words) that a node learns from in a step; 0: not known.
-  [[nodiscard]] virtual long samples_per_step() const { return 0; }
+  // Samples (of text: words) of a batch; 0: not known.
+  [[nodiscard]] virtual long batch_size() const { return 0; }
+  // How many batches this node learns from in a step.
+  [[nodiscard]] virtual int batches(int /*node*/) const { return 1; }
   // Steps an epoch takes; 0: the task has no epochs.
   [[nodiscard]] virtual long steps_per_epoch() const { return 0; }
 };
@@ -64,6 +66,10 @@ class Task {
   virtual void start(Key key, Vec x) const = 0;
   // Makes or reads the data for `nodes` nodes; throws Error for data that cannot be used.
   [[nodiscard]] virtual std::unique_ptr<Work> on(int nodes, Key key) const = 0;
+  // The same after some have gone or come: for these, by rank, each with the number that it had at first.
+  [[nodiscard]] virtual std::unique_ptr<Work> on_members(std::span<const int> members, Key key) const {
+    return on(static_cast<int>(members.size()), key);
+  }
   // Independent repetitions stacked into one vector, each `layout().size() / copies()` long.
   [[nodiscard]] virtual int copies() const { return 1; }
   [[nodiscard]] virtual bool has_accuracy() const { return false; }

@@ -1,6 +1,6 @@
 # One target a reader of foreign text. Corpora and the dictionary lie beside it; scripts/fuzz runs them.
 add_custom_target(fuzz_targets)
-foreach(reader spelled recipe topology libsvm codec control frame npy state)
+foreach(reader spelled recipe topology libsvm codec handshake http control frame npy state)
   add_executable(fuzz_${reader} ${reader}.cpp)
   set_target_properties(fuzz_${reader} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR})
   target_link_libraries(fuzz_${reader} PRIVATE tacit)
@@ -8,9 +8,15 @@ foreach(reader spelled recipe topology libsvm codec control frame npy state)
   add_dependencies(fuzz_targets fuzz_${reader})
 endforeach()
 
-foreach(reader codec control)
-  add_executable(fuzz_${reader}_seeds ${reader}_seeds.cpp)
-  set_target_properties(fuzz_${reader}_seeds PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR})
-  target_link_libraries(fuzz_${reader}_seeds PRIVATE tacit)
-  add_dependencies(fuzz_targets fuzz_${reader}_seeds)
+# The counters of all code that is linked are read after every input, and the library comes in batches of a dozen sources. What
+# strangers reach gets the most inputs, so it is compiled by itself.
+foreach(source world/tcp/handshake report/http)
+  cmake_path(GET source STEM reader)
+  target_sources(fuzz_${reader} PRIVATE ${PROJECT_SOURCE_DIR}/src/${source}.cpp ${PROJECT_SOURCE_DIR}/src/base/error.cpp)
+  set_source_files_properties(${PROJECT_SOURCE_DIR}/src/${source}.cpp PROPERTIES COMPILE_OPTIONS -fsanitize=fuzzer-no-link)
 endforeach()
+
+add_executable(fuzz_seeds seeds.cpp)
+set_target_properties(fuzz_seeds PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR})
+target_link_libraries(fuzz_seeds PRIVATE tacit)
+add_dependencies(fuzz_targets fuzz_seeds)

@@ -52,11 +52,15 @@ void read(const Coder& coder, ByteView message, std::size_t count) {
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   return fuzz(data, size, [](std::string_view text) {
     using namespace tacit;
-    static const std::vector<std::string> cases = codec_cases();
+    static const auto cases = [] {
+      std::vector<std::unique_ptr<Codec>> all;
+      for (const std::string& spelled : codec_cases()) all.push_back(codecs().make(spelled));
+      return all;
+    }();
     static const std::vector<Layout> layouts = layout_cases();
     if (text.size() < 2) return;
     const ByteView bytes = std::as_bytes(std::span(text));
-    const auto codec = codecs().make(cases[std::to_integer<std::size_t>(bytes[0]) % cases.size()]);
+    const auto& codec = cases[std::to_integer<std::size_t>(bytes[0]) % cases.size()];
     const Layout& layout = layouts[std::to_integer<std::size_t>(bytes[1]) % layouts.size()];
     const auto coder = codec->start(layout);
     must_read_what_it_writes(*codec, *coder, numbers(bytes.subspan(2), layout.size()));

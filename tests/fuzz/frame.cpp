@@ -3,7 +3,6 @@
 
 #include <algorithm>
 #include <cstring>
-#include <deque>
 #include <memory>
 #include <string>
 #include <vector>
@@ -19,7 +18,7 @@ using Bytes = std::vector<std::byte>;
 constexpr std::size_t piece = 32768;
 constexpr std::uint64_t sizes[] = {0, 1, 100, piece, piece + 5, 3 * piece, 70000, std::uint64_t{1} << 63};
 constexpr std::uint64_t offsets[] = {0, piece, 2 * piece, 3 * piece, 64, std::uint64_t{1} << 40, 0, piece};
-constexpr std::size_t known_sizes = 7, steps = 7;
+constexpr std::size_t steps = 7;
 
 // Bytes of the input, zeros behind its end.
 class Input {
@@ -37,8 +36,14 @@ class Input {
   std::string_view text_;
 };
 
-std::byte at(std::size_t place) {
-  return std::byte(place * 37 % 251);
+// What every frame carries, as far as it is long.
+std::span<const std::byte> pattern() {
+  static const Bytes bytes = [] {
+    Bytes all(piece + 3 * sizeof(double));
+    for (std::size_t i = 0; i < all.size(); ++i) all[i] = std::byte(1 + i * 37 % 251);
+    return all;
+  }();
+  return bytes;
 }
 
 enum Lie : unsigned { header_sum = 1, payload_sum = 2, raw = 4, length = 8 };
@@ -67,8 +72,7 @@ Bytes stream_of(Input& input) {
     const std::uint64_t rest = frame.total > frame.offset ? frame.total - frame.offset : 0;
     frame.length = static_cast<std::uint32_t>((lies & length) != 0 ? 16 * input.next()
                                                                    : std::min<std::uint64_t>(piece, rest));
-    Bytes payload(frame.head * sizeof(double) + frame.length);
-    for (std::size_t i = 0; i < payload.size(); ++i) payload[i] = at(i);
+    const auto payload = pattern().first(frame.head * sizeof(double) + frame.length);
     frame.checksum = crc32c(payload) + ((lies & payload_sum) != 0 ? 1 : 0);
     write(frame, header);
     if ((lies & header_sum) != 0) header[input.next() % header_bytes] ^= std::byte{1};
@@ -91,16 +95,17 @@ class Node final : public Receiver {
   std::optional<Landing> land(const Frame& frame) override {
     if (frame.epoch != 0) fail("another play");
     const auto landing = inbox_.land(frame);
-    if (landing) landing_ = *landing;
+    if (!landing) return landing;
+    landing_ = *landing;
+    std::memset(landing_.piece.data(), 0, landing_.piece.size());
     return landing;
   }
   void landed(const Frame& frame) override {
     inbox_.landed(frame);
     ++frames;
     bytes += landing_.head.size() + landing_.piece.size();
-    for (std::size_t i = 0; i < frame.length; ++i) {
-      if (landing_.piece[i] != at(landing_.head.size() + i)) must(false, "a piece lies where it belongs");
-    }
+    must(std::memcmp(landing_.piece.data(), pattern().data() + landing_.head.size(), frame.length) == 0,
+         "a piece lies where it belongs");
   }
 
   int frames = 0;
@@ -109,16 +114,18 @@ class Node final : public Receiver {
 
  private:
   void expect(const Tag& tag) {
-    const auto size = static_cast<std::size_t>(sizes[static_cast<std::size_t>(tag.step) % known_sizes]);
-    bodies_.emplace_back(new std::byte[size]);
-    heads_.emplace_back(static_cast<std::size_t>(tag.channel));
-    inbox_.expect({1, tag, heads_.back(), {bodies_.back().get(), size}, tag.step % 2 == 0});
+    // Made once, for speed, and no longer than they must be, so that a byte too many is noticed.
+    static std::unique_ptr<std::byte[]> bodies[steps];
+    static std::vector<double> heads[] = {{}, {0}};
+    const auto size = static_cast<std::size_t>(sizes[tag.step]);
+    auto& body = bodies[tag.step];
+    if (!body) body.reset(new std::byte[size]);
+    inbox_.expect(
+        {1, tag, heads[static_cast<std::size_t>(tag.channel)], {body.get(), size}, tag.step % 2 == 0});
   }
 
   Inbox inbox_;
   Landing landing_;
-  std::vector<std::unique_ptr<std::byte[]>> bodies_;
-  std::deque<std::vector<double>> heads_;
 };
 
 void feed(Node& node, std::span<const std::byte> stream, std::size_t most) {

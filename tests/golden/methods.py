@@ -93,7 +93,7 @@ class Traffic:
             self.messages += 2 * (len(self.bytes) - 1) * (codec.turns - 1)
         else:
             self.messages += codec.messages
-            self.bytes += codec.sent + (len(self.bytes) - 1) * riders
+            self.bytes += codec.sent + (len(self.bytes) - 1) * (riders + 8)  # and the weight
 
 
 @dataclasses.dataclass

@@ -36,6 +36,17 @@ class Disks(rig.Hosts):
     def checkpoints(self, out="mine"):
         return self.on_each("sh", "-c", f"ls -d {self.disk / out}/checkpoints/step-*/sealed | grep -o 'step-[0-9]*'")
 
+    def latest(self):
+        return int(self.on(2, "cat", str(self.disk / "mine/checkpoints/latest"))[0].removeprefix("step-"))
+
+    def stop(self, ranks):
+        """Returns after which step they have."""
+        for rank in ranks:
+            rank.popen.terminate()
+        for rank in ranks:
+            self.assertEqual(self.finish(rank), 143, rank.said())
+        return self.latest()
+
     def test_go_on_after_a_kill_between_two_seals(self):
         self.train()
         model = self.model()
@@ -45,6 +56,20 @@ class Disks(rig.Hosts):
             self.train("--resume", "auto")
             self.assertEqual(self.model(), model)
             self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
+
+    def test_go_on_after_rank_0_has_come_back_as_the_last(self):
+        words = [rig.PROGRAM, "run", "--world", "tcp", "--least", "1", "--task", "quadratic", "--save", "200", *rig.ENDLESS]
+        words += ["--out", str(self.disk / "mine"), "--resume", "auto"]
+        first, second = self.start_ranks(words, HOSTS)
+        self.wait_until(lambda: self.on(2, "sh", "-c", f"ls {self.disk}/mine/checkpoints/latest || true"), [first, second])
+        first.end()
+        self.wait_until(lambda: "1 go" in second.said(), [second])
+        first = self.start_rank(words, 0, HOSTS)
+        self.wait_until(lambda: "has joined" in second.said(), [first, second])
+        stopped_at = self.stop([first, second])
+        ranks = self.start_ranks(words, HOSTS)
+        self.wait_until(lambda: f"go on from the average model at step {stopped_at}," in ranks[0].said(), ranks)
+        self.wait_until(lambda: self.latest() > stopped_at, ranks)
 
     def test_say_so_where_one_has_nothing_to_go_on_from(self):
         self.train("--resume", "auto")  # nobody has anything yet

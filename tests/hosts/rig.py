@@ -86,12 +86,13 @@ class Hosts(unittest.TestCase):
 
     def start_ranks(self, words, nodes, **variables):
         """One process a host."""
+        return [self.start_rank(words, rank, nodes, **variables) for rank in range(nodes)]
+
+    def start_rank(self, words, rank, nodes, **variables):
         variables = {"TACIT_SECRET": self.secret, "WORLD_SIZE": str(nodes), **variables}
         variables |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
         variables |= {"MASTER_ADDR": ADDRESSES[0], "MASTER_PORT": str(PORT)}
-        return [
-            self.start(["on-host", str(rank + 1), *words], RANK=str(rank), **variables) for rank in range(nodes)
-        ]
+        return self.start(["on-host", str(rank + 1), *words], RANK=str(rank), **variables)
 
     def finish(self, process, seconds=PATIENCE_S):
         """The exit code, as a shell would tell it."""

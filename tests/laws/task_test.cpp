@@ -29,6 +29,7 @@ class Tasks : public testing::TestWithParam<std::string> {
         {"mlp", "mlp(hidden=7, samples=50, evaluated=70, batch=9, features=5, classes=3)"},
         {"logistic", "logistic(dim=19, samples=40, batch=3, trials=4)"},
         {"quadratic", "quadratic(dim=37)"},
+        {"unequal", "unequal(mlp(hidden=7, samples=50, batch=9, features=5, classes=3), batches=[1, 2, 3])"},
         {"fnn3", "fnn3(data=drawn(size=6, samples=60, evaluated=40), width=9, batch=8)"},
         {"cnn", "cnn(data=drawn(size=8, samples=60, evaluated=40), width=3, batch=8, pieces=2)"},
         {"resnet20",

@@ -7,6 +7,7 @@
 #include <csignal>
 #include <cstring>
 #include <map>
+#include <nlohmann/json.hpp>
 #include <thread>
 
 #include "harness.h"
@@ -15,6 +16,7 @@
 #include "program.h"
 #include "seeds.h"
 #include "session/checkpoint.h"
+#include "session/json.h"
 #include "session/run_folder.h"
 
 namespace tacit::test::members_test {
@@ -78,21 +80,25 @@ INSTANTIATE_TEST_SUITE_P(Library, EveryMember, testing::ValuesIn(recipe_names())
   return name;
 });
 
-// What a seed draws: a recipe, how many nodes, in which world, and who of them goes and comes.
+// What a seed draws: a recipe, how many nodes, and who of them goes and comes.
 struct Story {
-  explicit Story(long number) : seed(number) {
-    std::vector<std::string> recipes = recipe_names();
-    std::erase(recipes, "auto");  // it goes by the clock
+  explicit Story(long seed) {
+    static const auto recipes = [] {
+      std::vector<std::pair<std::string, Recipe>> all;
+      for (const std::string& one : recipe_names()) {
+        if (one != "auto") all.emplace_back(one, parse_recipe(shortened(one)));  // it goes by the clock
+      }
+      return all;
+    }();
     const Key draw = Key(static_cast<std::uint64_t>(seed)).at(Purpose::membership);
-    recipe = recipes[draw.at(0).below(recipes.size())];
+    std::tie(name, recipe) = recipes[draw.at(0).below(recipes.size())];
     const double losses = std::array{0.003, 0.01, 0.03}[draw.at(1).below(3)];
-    const std::size_t nodes = recipe == "hierarchical" ? 8 : 2 + draw.at(2).below(8);
+    const std::size_t nodes = name == "hierarchical" ? 8 : 2 + draw.at(2).below(8);
     events = fmt::format("(nodes={}, losses={}, joins=0.1, seed={})", nodes, losses, seed);
-    world = (draw.at(3).below(4) == 0 ? "threads" : "sim") + events;
   }
 
-  long seed;
-  std::string recipe, events, world;
+  std::string name, events;
+  Recipe recipe;
 };
 
 template <class Tell>
@@ -100,7 +106,7 @@ void tell_stories(long count, const Tell& tell) {
   const Window range = seeds(count);
   for (long seed = range.first; seed <= range.last; ++seed) {
     const Story story(seed);
-    SCOPED_TRACE(fmt::format("seed {}, {}{}", seed, story.recipe, story.events));
+    SCOPED_TRACE(fmt::format("seed {}, {}{}", seed, story.name, story.events));
     try {
       tell(story);
     } catch (const Error& error) {  // which is the truth
@@ -109,19 +115,77 @@ void tell_stories(long count, const Tell& tell) {
   }
 }
 
-TEST(Members, PlayAgainToTheSameModelWhateverHappens) {
-  const ScratchFolder folder, copy;
-  tell_stories(60, [&](const Story& story) {
-    const Played first = played(story.recipe, story.world, folder);
-    const std::string record = (folder.path() / "run.jsonl").string();
-    const Played again = played(story.recipe, fmt::format("sim(as=\"{}\")", record), copy);
-    EXPECT_TRUE(again.model == first.model) << "the record plays to another model";
-    const Recipe recipe = parse_recipe(shortened(story.recipe));
-    const bool ends_with_average = recipe.schedule.name == "every" && recipe.lag == 0;
-    if (ends_with_average || make_method(recipe).keeps_models_equal()) {
+// 37 numbers, most of them a matrix, and batches that differ from node to node and from step to step. Nothing
+// pulls two models together, so a difference stays. It keeps the last model that was evaluated.
+class Wandering final : public Task, public Work {
+ public:
+  explicit Wandering(std::vector<float>& last) : last_(last) {}
+  Layout layout() const override {
+    Layout layout;
+    layout.add("matrix", 5, 6);
+    layout.add("bias", 1, 7);
+    return layout;
+  }
+  void start(Key /*key*/, Vec x) const override { std::fill(x.begin(), x.end(), 0.0F); }
+  std::unique_ptr<Work> on(int /*nodes*/, Key /*key*/) const override {
+    return std::make_unique<Wandering>(last_);
+  }
+
+  double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace& /*workspace*/) const override {
+    for (std::size_t i = 0; i < x.size(); ++i)
+      gradient[i] = static_cast<float>(at.key.uniform(i) - 0.5) * (1 + x[i] / 8);
+    return (20 + at.key.uniform()) / static_cast<double>(20 + at.step);
+  }
+  Score score(ConstVec x, int part, int /*parts*/, const Workspace& /*workspace*/) const override {
+    if (part == 0) last_.assign(x.begin(), x.end());
+    return {};
+  }
+
+ private:
+  std::vector<float>& last_;
+};
+
+// Without files: seeds are counted in millions.
+Played played(const Method& method, const Task& task, World& world) {
+  const auto work = task.on(world.nodes(), Key(0));
+  Run run(method, task, *work, world);
+  run.options = {.steps = 60, .sample = 20};
+  Changes changes;
+  Sink* const sinks[] = {&changes};
+  return {run.train(sinks, StopFlag()), changes.all, ""};
+}
+
+// The lines of its run.jsonl that it is played again by.
+std::string record_of(const Played& run) {
+  std::string text = fmt::format("{{\"type\":\"run\",\"nodes\":{}}}\n", run.summary.info.nodes);
+  for (const MemberChange& change : run.changes)
+    text += R"({"type":"members",)" + text_of(json_of(change)).substr(1) + '\n';
+  return text;
+}
+
+void play_again_what_happens_in(const std::string& world, long stories) {
+  const ScratchFolder folder;
+  tell_stories(stories, [&](const Story& story) {
+    const Method method = make_method(story.recipe);
+    std::vector<float> model, again;
+    const Played first = played(method, Wandering(model), *worlds().make(world + story.events));
+    const std::string record = folder.write("run.jsonl", record_of(first));
+    played(method, Wandering(again), *worlds().make(fmt::format("sim(as=\"{}\")", record)));
+    EXPECT_EQ(first.summary.last.step, 60);
+    EXPECT_EQ(again, model) << "the record plays to another model";
+    const bool ends_with_average = story.recipe.schedule.name == "every" && story.recipe.lag == 0;
+    if (ends_with_average || method.keeps_models_equal()) {
       EXPECT_LT(first.summary.last.consensus, 1e-9) << "the models differ";
     }
   });
+}
+
+TEST(Members, PlayAgainToTheSameModelWhateverHappens) {
+  play_again_what_happens_in("sim", 200);
+}
+
+TEST(Members, OnThreadsPlayAgainToTheSameModel) {
+  play_again_what_happens_in("threads", 40);
 }
 
 // All nodes learn the same: steps of the same length, or towards a point, from wherever they are.
@@ -193,14 +257,14 @@ double most_apart(const Recipe& recipe) {
 TEST(Members, LearnAsIfNothingHadHappenedWhereAllLearnTheSame) {
   std::map<std::string, End> quiet;
   tell_stories(60, [&](const Story& story) {
-    if (!quiet.contains(story.recipe)) quiet[story.recipe] = end_of(story.recipe, "sim(nodes=8)");
-    const End &expected = quiet[story.recipe], found = end_of(story.recipe, "sim" + story.events);
+    if (!quiet.contains(story.name)) quiet[story.name] = end_of(story.name, "sim(nodes=8)");
+    const End &expected = quiet[story.name], found = end_of(story.name, "sim" + story.events);
     double apart = 0, way = 0;
     for (std::size_t k = 0; k < found.x.size(); ++k) {
       apart += std::pow(found.x[k] - expected.x[k], 2);
       way += std::pow(expected.x[k], 2);
     }
-    const Recipe recipe = parse_recipe(shortened(story.recipe));
+    const Recipe& recipe = story.recipe;
     EXPECT_LT(std::sqrt(apart / way), most_apart(recipe));
     const bool goes_by_noise = recipe.schedule.name == "variance";
     const double averages = recipe.lag > 0 || goes_by_noise ? found.averages : expected.averages;
@@ -251,6 +315,28 @@ TEST(MembersOfAJob, AreStartedAgainAndJoin) {
   EXPECT_EQ(ran.code, 0) << ran.err;
   EXPECT_THAT(ran.err, HasSubstr("has joined; 3 go on"));
   EXPECT_THAT(ran.out, HasSubstr("finished"));
+}
+
+TEST(MembersOfAJob, JoinAgainByThemselvesWhereTheyWereStoppedForTooLong) {
+  for (const int victim : {0, 2}) {
+    Job job({tacit_program(), "run", "--world", "tcp(silence_s=2)", "--steps", "100000000", "--sample", "500",
+             "--least", "2", "--out", "mine"},
+            3);
+    const auto is_told = [&](const char* words) {
+      for (int looks = 0; looks < 1200; ++looks) {
+        if (job.err(victim == 0 ? 1 : 0).find(words) != std::string::npos) return true;
+        std::this_thread::sleep_for(std::chrono::milliseconds(50));
+      }
+      return false;
+    };
+    job.start();
+    job.await_samples();
+    job.signal(victim, SIGSTOP);
+    ASSERT_TRUE(is_told("; 2 go on"));
+    job.signal(victim, SIGCONT);
+    EXPECT_TRUE(is_told("has joined; 3 go on")) << job.err(victim);
+    EXPECT_THAT(job.err(victim), HasSubstr("it joins them again"));
+  }
 }
 
 TEST(MembersOfAJob, EndWellWhereTheyAreStartedAgainAfterItsEnd) {

@@ -92,7 +92,7 @@ std::string Control::gather(Cause cause, const std::string& text, const Answer& 
 }
 
 void Control::say(Cause cause, const std::string& text, const Answer& answer) {
-  if (const auto failure = members_.failure()) throw Error(*failure);
+  if (const auto failure = members_.failure()) throw_failed(*failure);
   const Part part{++round_, cause, text};
   (void)message(MessageType::part, pack(part));  // too long for the others is too long for all
   loop_.post([this, part, answer] { contribute(part, answer); });
@@ -183,6 +183,7 @@ class Client final : public Control {
   Client(Scheduler& loop, Membership& members, const Patience& patience, Centre centre)
       : Control(loop, members, patience),
         centre_(centre.rank),
+        joins_(centre.takes_in),
         centre_lost_(std::move(centre.lost)),
         centre_lives_(std::move(centre.lives)),
         channel_(std::make_unique<ControlChannel>(
@@ -198,7 +199,7 @@ class Client final : public Control {
 
  private:
   void contribute(const Part& part, const Answer& /*answer*/) override {
-    if (parted_ways_) return goes_on() ? void() : left();  // the next centre will tell
+    if (parted_ways_) return outlives_centre() ? void() : left();  // the next centre will tell
     in_round_ = true;
     channel_->say(MessageType::beat, beat());
     channel_->say(MessageType::part, pack(part));
@@ -225,8 +226,11 @@ class Client final : public Control {
     miss_centre(members_.who(centre_) + ": " + silence());
   }
 
+  // Who is still joining has not been told so by its program yet.
+  [[nodiscard]] bool outlives_centre() const { return goes_on() || (joins_ && members_.begun().number <= 1); }
+
   void miss_centre(const std::string& why, int next = -1) {
-    if (!goes_on()) return members_.fail(why + last(centre_));
+    if (!outlives_centre()) return members_.fail(why + last(centre_));
     loop_.post([lost = centre_lost_, why, next] { lost(why, next); });
   }
 
@@ -258,7 +262,7 @@ class Client final : public Control {
       case MessageType::failed: members_.fail(unpack<Complaint>(text).what); return say_goodbye();
       case MessageType::bye:
         parted_ways_ = true;
-        if (goes_on() && !said_goodbye_) {
+        if (outlives_centre() && !said_goodbye_) {
           const int next = text.empty() ? -1 : unpack<int>(text);
           if (next >= 0) must_exist(next);
           return miss_centre(members_.who(centre_) + " has left", next);
@@ -281,6 +285,7 @@ class Client final : public Control {
   bool in_round_ = false, said_goodbye_ = false, parted_ways_ = false;
   int silent_ticks_ = 0;
   const int centre_;
+  const bool joins_;
   const std::function<void(const std::string& why, int next)> centre_lost_;
   const std::function<void()> centre_lives_;
   std::unique_ptr<ControlChannel> channel_;  // until it has parted ways

@@ -137,6 +137,7 @@ struct Centre {
   // It is lost, and why, in words: where others may go on without it. `next`: whom it follows itself, or -1.
   std::function<void(const std::string& why, int next)> lost;
   std::function<void()> lives = [] {};  // something has been heard of it
+  bool takes_in = false;                // this process, which joins a job that is under way
 };
 // Every other rank's end: it is connected with the centre.
 std::unique_ptr<Control> make_client(Scheduler& loop, Membership& members, const Patience& patience,

@@ -79,7 +79,7 @@ std::string Coordinator::refusal_of(const AuthenticatedPeer& peer) const {
   const bool is_back = assembled_ && !joins && static_cast<long>(hello.pid) == members_.member(rank).pid;
   if (is_back && patience_.least > 0 && !state(rank).lost) return goes_on() ? "" : "the job is at its end";
   if (!joins && (state(rank).lost || awaits()))
-    return fmt::format("the others have gone on without rank {} ({})", rank, who);
+    return fmt::format("{}, says {}", left_behind, members_.who(members_.rank()));
   if (rank == members_.rank() || (state(rank).channel && (!joins || lives(rank)))) {
     return fmt::format("two processes call themselves rank {}: {}, and {}: each needs a rank of its own",
                        rank, members_.who(rank), who);
@@ -214,7 +214,7 @@ void Coordinator::admit(int rank, const Part& part) {
   if (refusal) return state(rank).channel->say(MessageType::failed, pack(Complaint{rank, *refusal}));
   members_.introduce(who);
   state(rank).entry = part;
-  go_on_without({}, members_.who(rank) + " has joined");
+  go_on_without({}, "");
 }
 
 void Coordinator::hear(int rank, MessageType type, std::string_view text) {
@@ -298,6 +298,7 @@ Generation Coordinator::next_without(const std::vector<int>& lost, const std::st
     next.joined.push_back(unpack<Introduction>(state(rank).entry->text));
     next.joined.back().rank = rank;
     next.joined.back().facts.clear();
+    next.why += fmt::format("{}{} has joined", next.why.empty() ? "" : "; ", members_.who(rank));
   }
   return next;
 }
@@ -326,7 +327,7 @@ void Coordinator::go_on_without(const std::vector<int>& lost, const std::string&
   }
   for (const int rank : lost) {
     state(rank).lost = true;
-    const Complaint told{rank, "the others have gone on without this rank: " + why};
+    const Complaint told{rank, left_behind + ": " + why};
     if (state(rank).channel) state(rank).channel->say(MessageType::failed, pack(told));
   }
   begin(next);

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <chrono>
 #include <numeric>
+#include <utility>
 
 #include "base/error.h"
 #include "base/system.h"
@@ -16,6 +17,11 @@ std::string who_is(int rank, const Member& member) {
 }
 
 }  // namespace
+
+void throw_failed(const std::string& failure) {
+  if (failure.starts_with(left_behind)) throw LeftBehind(failure);
+  throw Error(failure);
+}
 
 Membership::Membership(int rank, int size) : rank_(rank), entries_(static_cast<std::size_t>(size)) {
   for (Entry& one : entries_) one.member = &known_.front();
@@ -145,10 +151,10 @@ void Membership::fail(const std::string& what) {
 
 void Membership::regroup(const Generation& next) {
   change([&] {
-    const std::vector<Introduction> before = next_is_there_ ? newest_.joined : std::vector<Introduction>();
-    newest_ = next;
-    newest_.joined.insert(newest_.joined.begin(), before.begin(), before.end());
-    next_is_there_ = true;
+    const Generation before = std::exchange(newest_, next);
+    if (!next_is_there_.exchange(true)) return;
+    newest_.joined.insert(newest_.joined.begin(), before.joined.begin(), before.joined.end());
+    newest_.why = before.why + "; " + next.why;  // the node has not heard of the one before
   });
   const std::lock_guard lock(calling_);
   if (on_failure_) on_failure_();
@@ -205,7 +211,7 @@ bool Membership::wait(const std::function<bool()>& ready, double seconds) {
   std::unique_lock lock(mutex_);
   const auto over = [&] { return failure_.has_value() || next_is_there_ || ready(); };
   if (seconds > 0) changed_.wait_for(lock, duration_of(seconds), over);
-  if (failure_) throw Error(*failure_);
+  if (failure_) throw_failed(*failure_);
   if (ready()) return true;
   if (next_is_there_) throw Regroup();
   return false;

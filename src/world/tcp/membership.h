@@ -11,9 +11,21 @@
 #include <string>
 #include <vector>
 
+#include "base/error.h"
 #include "world/tcp/messages.h"
 
 namespace tacit::tcp {
+
+// The job goes on without this process, which has not failed: it was stopped or cut off for too long, or the
+// member that was taking it in is lost. It may join again, in a new world.
+class LeftBehind final : public Error {
+ public:
+  using Error::Error;
+};
+// Failures travel as words: with these such a one begins.
+inline const std::string left_behind = "the others have gone on without this rank";
+// As a LeftBehind where it is one, else as an Error.
+[[noreturn]] void throw_failed(const std::string& failure);
 
 class Membership {
  public:

@@ -130,6 +130,7 @@ Called Rendezvous::call_master() {
     }
     const double pause = pause_s(round, identity_.rank);
     if (until_s - seconds_now() <= pause) break;
+    look_again();
     std::this_thread::sleep_for(duration_of(pause));
   }
   const std::string where = by_file() ? fmt::format("where the file '{}' says", settings_.rendezvous)
@@ -146,6 +147,11 @@ Called Rendezvous::call_master() {
 bool Rendezvous::finds_others(double seconds) {
   centre_ = look(seconds);
   return centre_.port > 0;
+}
+
+void Rendezvous::look_again() {
+  if (settings_.least > 0 && look(0).port > 0)
+    throw LeftBehind(left_behind + ": they were at work when it began");
 }
 
 // Where their centre is; no port where nobody has been found, or all are about to meet.
@@ -222,7 +228,9 @@ void Rendezvous::keep_door(const std::function<int()>& centre) {
   leads_ = centre() == identity_.rank;
   if (by_file() && !keeper_.joinable())
     keeper_ = std::jthread([this](const std::stop_token& stop) { keep_file(stop); });
-  const bool is_lost = !by_file() && centre() != 0 && place_ != master_;
+  const bool centre_is_there =
+      centre() == 0 && members_.port(0) == master_.port;  // rank 0 may be back elsewhere
+  const bool is_lost = !by_file() && !centre_is_there && place_ != master_;
   try {
     if (is_lost && !door_ && place_.address == master_.address)
       door_ = port_at(master_.address, master_.port, 1);

@@ -49,6 +49,9 @@ class Rendezvous {
   [[nodiscard]] bool looks() const { return looks_; }
   // Somebody has called who does not want to send data.
   void heard(const Hello& caller);
+  // While all are to come together: throws LeftBehind where the others turn out to be at work. This host may
+  // have been cut off when it looked for them.
+  void look_again();
   // From now on who is started again is to find those who are at work, of whom this is one. `centre`: its
   // rank.
   void keep_door(const std::function<int()>& centre);

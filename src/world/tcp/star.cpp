@@ -44,7 +44,7 @@ void Star::follow(Called centre, bool joins) {
   const auto lost = [this, number, joins](const std::string& why, int next) {
     const Generation last = members_.generation();
     // Who has not been with the others yet has no model with which to go on.
-    if (joins && last.number == 1) return members_.fail("nobody takes this rank in any more: " + why);
+    if (joins && last.number == 1) return members_.fail(left_behind + ": " + why);
     std::vector<int> line = last.members;
     const auto there = std::find(line.begin(), line.end(), number);
     if (there != line.end()) line.erase(line.begin(), there + 1);
@@ -59,11 +59,12 @@ void Star::follow(Called centre, bool joins) {
     for (AuthenticatedPeer& peer : std::exchange(early_, {}))
       control()->turn_away(std::move(peer), "", number);
   };
-  use(make_client(loop_, members_, patience_, {number, std::move(centre.stream), lost, lives}), number);
+  use(make_client(loop_, members_, patience_, {number, std::move(centre.stream), lost, lives, joins}),
+      number);
 }
 
 void Star::find_centre(std::vector<int> line, const std::string& why) {
-  if (line.empty()) return members_.fail(why);  // the others have gone on without this one
+  if (line.empty()) return members_.fail(left_behind + ": " + why);
   const int next = line.front();
   if (next == members_.rank()) {
     const Generation last = members_.begun();
@@ -94,8 +95,7 @@ void Star::look_for(std::vector<int> others) {
           looks_ = false;
           if (centre == nullptr || centre != coordinator_ || !centre->awaits()) return;
           const std::uint32_t begun = members_.begun().number;  // 0: it has only just come
-          if (called.stream && begun > 0 && called.hello.epoch > begun)
-            return centre->declare("the others have gone on without this rank");
+          if (called.stream && begun > 0 && called.hello.epoch > begun) return centre->declare(left_behind);
           called.stream&& is_earlier ? follow(std::move(called), false) : look_for(std::move(others));
         });
 }

@@ -63,6 +63,9 @@ class Tcp final : public World, private Links, private AcceptPolicy {
     return {settings_.silence_s, settings_.timeout_s, settings_.least};
   }
   void call_member(int number, Purpose purpose, std::function<void(Called)> done);
+  void keep_door() {
+    if (may_regroup()) rendezvous_.keep_door([this] { return star_.centre(); });
+  }
   void look();
   void drop_wire();
   void give_up(const std::string& what);
@@ -154,7 +157,11 @@ void Tcp::gather_all() {
   Coordinator* centre = nullptr;
   loop_.run([&] { centre = &star_.lead(); });
   rendezvous_.open();
-  if (!centre->assemble(settings_.start_s)) miss_ranks(*centre);
+  const double until_s = seconds_now() + settings_.start_s;
+  while (!centre->assemble(std::min(1.0, until_s - seconds_now()))) {
+    if (seconds_now() >= until_s) miss_ranks(*centre);
+    rendezvous_.look_again();
+  }
 }
 
 void Tcp::miss_ranks(Coordinator& centre) {
@@ -287,7 +294,7 @@ void Tcp::let_members_change(bool may) {
     may_change_ = may;
     star_.let_members_change(may);
     if (!may) return rendezvous_.leave_door();
-    if (settings_.least > 0) rendezvous_.keep_door([this] { return star_.centre(); });
+    keep_door();
   });
 }
 
@@ -300,6 +307,7 @@ std::string Tcp::regroup() {
   generation_ = next.number;
   play_ = plays_before(next.number);
   star_.control()->begin(next.number);
+  loop_.run([this] { keep_door(); });  // who kept it may be lost, and started again at once
   return next.why;
 }
 

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <fstream>
+#include <map>
 #include <nlohmann/json.hpp>
 #include <numeric>
 
@@ -19,6 +20,7 @@ int few(const Key& key) {
 RecordedRun read_turns(const std::string& file) {
   std::ifstream lines(file);
   RecordedRun run;
+  std::map<std::pair<long, int>, long> places;  // by generation and member
   for (std::string line; std::getline(lines, line);) {
     const auto object = nlohmann::json::parse(line, nullptr, false);
     if (!object.is_object()) continue;
@@ -31,6 +33,12 @@ RecordedRun read_turns(const std::string& file) {
     const auto numbers = [&](const char* key) { return object.value(key, std::vector<int>()); };
     run.turns.push_back({numbers("members"), numbers("joined"), object.value("places", std::vector<long>()),
                          object.value("generation", 0L)});
+    // Those who go back so may not know any more where they were cut off, but have told it before.
+    Turn& turn = run.turns.back();
+    for (std::size_t k = 0; k < std::min(turn.members.size(), turn.places.size()); ++k) {
+      long& told = places[{cut_in, turn.members[k]}];
+      turn.places[k] = told = turn.places[k] > 0 ? turn.places[k] : told;
+    }
   }
   if (run.nodes < 1) fail("as: {} is no record of a run; give its run.jsonl", file);
   return run;

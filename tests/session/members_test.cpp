@@ -18,6 +18,7 @@
 #include "session/checkpoint.h"
 #include "session/json.h"
 #include "session/run_folder.h"
+#include "world/attendance.h"
 
 namespace tacit::test::members_test {
 namespace {
@@ -188,6 +189,18 @@ TEST(Members, OnThreadsPlayAgainToTheSameModel) {
   play_again_what_happens_in("threads", 40);
 }
 
+// Only member 2 came to the end of generation 2, and it was lost before the others had its model.
+TEST(Members, GoBackInARecordToWhereTheSurvivorsWere) {
+  const ScratchFolder folder;
+  const RecordedRun run = read_turns(folder.write("run.jsonl", R"({"type":"run","nodes":5}
+{"type":"members","generation":2,"cut_in":1,"members":[0,1,2,3],"places":[117,134,120,120]}
+{"type":"members","generation":3,"cut_in":2,"members":[0,1,2],"places":[5,5,7]}
+{"type":"members","generation":4,"cut_in":1,"members":[0,1],"places":[0,0]}
+)"));
+  ASSERT_EQ(run.turns.size(), 1U);
+  EXPECT_THAT(run.turns[0].places, testing::ElementsAre(117, 134));
+}
+
 // All nodes learn the same: steps of the same length, or towards a point, from wherever they are.
 class OneForAll final : public Task {
  public:
@@ -317,24 +330,28 @@ TEST(MembersOfAJob, AreStartedAgainAndJoin) {
   EXPECT_THAT(ran.out, HasSubstr("finished"));
 }
 
+// Waits for it for up to a minute.
+bool tells(const Job& job, int rank, const char* words) {
+  for (int looks = 0; looks < 1200; ++looks) {
+    if (job.err(rank).find(words) != std::string::npos) return true;
+    std::this_thread::sleep_for(std::chrono::milliseconds(50));
+  }
+  return false;
+}
+
+// Each in its turn is the centre when it is stopped. The last finds rank 0 in that place again.
 TEST(MembersOfAJob, JoinAgainByThemselvesWhereTheyWereStoppedForTooLong) {
-  for (const int victim : {0, 2}) {
-    Job job({tacit_program(), "run", "--world", "tcp(silence_s=2)", "--steps", "100000000", "--sample", "500",
-             "--least", "2", "--out", "mine"},
-            3);
-    const auto is_told = [&](const char* words) {
-      for (int looks = 0; looks < 1200; ++looks) {
-        if (job.err(victim == 0 ? 1 : 0).find(words) != std::string::npos) return true;
-        std::this_thread::sleep_for(std::chrono::milliseconds(50));
-      }
-      return false;
-    };
-    job.start();
-    job.await_samples();
+  Job job({tacit_program(), "run", "--world", "tcp(silence_s=2)", "--steps", "100000000", "--sample", "500",
+           "--least", "2", "--out", "mine"},
+          3);
+  job.start();
+  job.await_samples();
+  for (int victim = 0; victim < 3; ++victim) {
+    const int next = (victim + 1) % 3;
     job.signal(victim, SIGSTOP);
-    ASSERT_TRUE(is_told("; 2 go on"));
+    ASSERT_TRUE(tells(job, next, "; 2 go on")) << job.err(next);
     job.signal(victim, SIGCONT);
-    EXPECT_TRUE(is_told("has joined; 3 go on")) << job.err(victim);
+    ASSERT_TRUE(tells(job, next, "has joined; 3 go on")) << job.err(victim);
     EXPECT_THAT(job.err(victim), HasSubstr("it joins them again"));
   }
 }

@@ -128,6 +128,7 @@ struct Writing {
 // lost.
 Outcome play_told(const Run& run, const std::optional<Cluster>& cluster, const Writing& writing) {
   const bool begins = run.world.first() == 0;
+  const auto began = std::filesystem::file_time_type::clock::now();
   std::optional<Live> live;  // before any file is touched: its port may be taken
   const auto serve = [&] {
     if (writing.serve.empty()) return;
@@ -140,7 +141,8 @@ Outcome play_told(const Run& run, const std::optional<Cluster>& cluster, const W
   Ledgers ledgers;
   std::vector<Sink*> sinks = {&progress, &ledgers};
   const auto speak = [&]() -> std::span<Sink* const> {
-    sinks.push_back(&files.emplace(writing.folder, begins ? writing.goes_on : told_before(writing.folder)));
+    sinks.push_back(
+        &files.emplace(writing.folder, begins ? writing.goes_on : told_before(writing.folder, began)));
     try {
       if (!begins) serve();
     } catch (const Error& error) {
@@ -164,6 +166,24 @@ std::string world_that_lasts(const TrainFlags& flags) {
   return print(world);
 }
 
+// Whoever starts processes again may not know that the run has ended, and was one of so many steps or more.
+// Returns how it has; empty where it has not.
+std::string earlier_ending(const TrainFlags& flags, long steps) {
+  const bool started_again = flags.resume == "auto" || process_environment()("TACIT_JOINS");
+  if (!started_again || flags.force || flags.dry_run || !std::filesystem::exists(flags.out + "/run.jsonl"))
+    return "";
+  RunFile file(flags.out);
+  file.read_on();
+  const Record& run = file.record();
+  const bool is_this = run.task == print(parse_spelled(flags.task)) &&
+                       run.recipe == print(recipe_of(flags, flags.method)) && run.steps >= steps;
+  return is_this && run.ending != "stopped" ? run.ending : "";
+}
+
+void tell_of_end(const TrainFlags& flags) {
+  fmt::print(stderr, "the run in {} has come to its end; --force begins it anew\n", flags.out);
+}
+
 // `left_behind`: why this process is to join a job that it has been a member of; empty at first.
 void work(const TrainFlags& flags, const std::string& left_behind) {
   const std::string name = name_of_method(flags.method);
@@ -179,14 +199,17 @@ void work(const TrainFlags& flags, const std::string& left_behind) {
   std::optional<Run> run(std::in_place, workload, name, recipe, options);
   if (workload.speaks()) warn(run->info);
   if (flags.dry_run) return workload.speaks() ? print_plan(workload, *run, flags.json) : void();
+  if (from && workload.world->broadcast(earlier_ending(flags, run->options.steps)) == "finished")
+    return tell_of_end(flags);
 
-  // Before others wait for it.
-  std::filesystem::path folder = workload.speaks() ? folder_of(flags, recipe, from) : "";
+  // It is refused before others wait for it, but cleared only when they have come: they may be at work in it.
+  std::filesystem::path folder = workload.speaks() && !flags.force ? folder_of(flags, recipe, from) : "";
   const std::string timed = learn_step_time(workload, from ? from->step_ms : unknown);
   if (!timed.empty()) run.emplace(workload, name, recipe, options);  // in a world of its own by now
   {
     const ExitOnSignal until_all_are_there;
     run->meet();
+    if (workload.speaks() && flags.force) folder = folder_of(flags, recipe, from);
     const std::string shared =
         workload.world->broadcast(workload.speaks() ? std::filesystem::absolute(folder).string() : "");
     run->options.folder = shared;
@@ -231,26 +254,13 @@ void work_and_rejoin(const TrainFlags& flags) {
   }
 }
 
-// Whoever starts processes again may not know that the run has come to its end.
-bool is_over(const TrainFlags& flags) {
-  const bool started_again = flags.resume == "auto" || process_environment()("TACIT_JOINS");
-  if (!started_again || flags.force || flags.dry_run || !std::filesystem::exists(flags.out + "/run.jsonl"))
-    return false;
-  RunFile file(flags.out);
-  file.read_on();
-  const Record& run = file.record();
-  const RunOptions options = options_of(flags);
-  return !run.ending.empty() && run.ending != "stopped" && run.task == print(parse_spelled(flags.task)) &&
-         run.recipe == print(recipe_of(flags, flags.method)) &&
-         (options.epochs > 0 || run.steps >= options.steps);
-}
-
 void work_unless_done(const TrainFlags& flags) {
   try {
     work_and_rejoin(flags);
   } catch (const Error&) {  // nobody else came, or its folder is full
-    if (!is_over(flags)) throw;
-    fmt::print(stderr, "the run in {} has come to its end; --force begins it anew\n", flags.out);
+    const RunOptions options = options_of(flags);
+    if (earlier_ending(flags, options.epochs > 0 ? 0 : options.steps).empty()) throw;
+    tell_of_end(flags);
   }
 }
 

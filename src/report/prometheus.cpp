@@ -106,6 +106,12 @@ constexpr Family families[] = {
      [](Lines& lines, const Record& run) { lines.add(run.last("comm/period")); }},
     {{"tacit_samples_per_second", "gauge", "Samples learnt from in a second, all nodes."},
      [](Lines& lines, const Record& run) { lines.add(run.last("perf/samples_per_sec")); }},
+    {{"tacit_members", "gauge", "Nodes that take part."},
+     [](Lines& lines, const Record& run) {
+       lines.add(static_cast<double>(run.members > 0 ? run.members : run.nodes));
+     }},
+    {{"tacit_membership_generation", "gauge", "Grows from 1 when members go or come."},
+     [](Lines& lines, const Record& run) { lines.add(static_cast<double>(run.generation)); }},
     {{"tacit_comm_bytes_total", "counter", "Bytes that a rank has sent, by what for."}, add_bytes},
     {{"tacit_comm_seconds_total", "counter", "Seconds that a rank has waited for messages."},
      [](Lines& lines, const Record& run) { lines.add_ranks(run, &Spent::Node::waited_s); }},

@@ -216,6 +216,8 @@ void take_members(Record& record, const json& line) {
   change.lost = numbers("lost");
   change.joined = numbers("joined");
   change.why = text_at(line, "why", longest_warning);
+  record.members = std::ssize(change.members);
+  record.generation = change.generation;
   if (change.generation <= most) record.warnings.push_back(describe(change));
 }
 

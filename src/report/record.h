@@ -18,6 +18,7 @@ struct Record {
   std::string recipe;    // as TOML
   std::string topology;  // of it
   long nodes = 1, steps = 0, seed = 0;
+  long members = 0, generation = 1;  // since some have last gone or come; 0: none have
   double parameters = unknown;
   bool modelled_time = false, has_perplexity = false;
   std::vector<std::string> warnings;

@@ -215,13 +215,15 @@ void ExternalLoop::train() {
   settle_length(options, run);
   shows_loss_ = options.sample != RunOptions::never;
   run.set(options);
+  const auto began = std::filesystem::file_time_type::clock::now();
   std::optional<RunFolder> files;
   SummaryKeeper keeper(*this);
   std::vector<Sink*> sinks = {&keeper};
   const bool begins = world_.first() == 0;
   const auto speak = [&]() -> std::span<Sink* const> {
     const auto& folder = options.folder;
-    if (!folder.empty()) sinks.push_back(&files.emplace(folder, begins ? goes_on : told_before(folder)));
+    if (!folder.empty())
+      sinks.push_back(&files.emplace(folder, begins ? goes_on : told_before(folder, began)));
     return sinks;
   };
   const Summary summary = run.train(speak, stop_);

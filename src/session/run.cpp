@@ -22,7 +22,7 @@ namespace {
 // Only the model and what still means the same go on.
 std::string warning_of_other_recipe(const Run& run, const Checkpoint& from) {
   const auto before = recipe_before(from, run.method.recipe);
-  if (!before || from.nodes != run.info.nodes) return "";
+  if (!before || !from.fits(run.info.nodes)) return "";
   const std::string kept = kept_of(*before, run.method.recipe).describe();
   return fmt::format(
       "the checkpoint was made with another recipe (other: {}): it goes on from the average model at step "

@@ -224,10 +224,11 @@ class TensorBoard final : public Sink {
 
 }  // namespace
 
-std::optional<long> told_before(const std::filesystem::path& folder) {
+std::optional<long> told_before(const fs::path& folder, fs::file_time_type began) {
   std::error_code ignored;
   std::filesystem::create_directories(folder, ignored);
   std::ifstream file(folder / "run.jsonl.partial");
+  if (!file && fs::last_write_time(folder / "run.jsonl", ignored) > began) file.open(folder / "run.jsonl");
   std::optional<long> last;
   for (std::string line; std::getline(file, line);) {
     const auto object = nlohmann::json::parse(line, nullptr, false);

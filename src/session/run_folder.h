@@ -13,8 +13,8 @@
 namespace tacit {
 
 // The last step that another process has told anything of before it was lost; nothing where its files are not
-// here.
-std::optional<long> told_before(const std::filesystem::path& folder);
+// here. A record that was finished before `began` is of an earlier run.
+std::optional<long> told_before(const std::filesystem::path& folder, std::filesystem::file_time_type began);
 
 class RunFolder : public Sink {
  public:

@@ -53,6 +53,7 @@ class Disks(rig.Hosts):
         self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
         for host in (1, 2):
             self.on(host, "rm", str(self.disk / "mine/checkpoints/step-50/sealed"))
+            self.on(1, "rm", str(self.disk / "mine/run.jsonl"), str(self.disk / "mine/model.safetensors"))
             self.train("--resume", "auto")
             self.assertEqual(self.model(), model)
             self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
@@ -77,6 +78,16 @@ class Disks(rig.Hosts):
         self.on(2, "rm", "-r", str(self.disk / "mine"))
         said = self.train("--resume", "auto", code=2)
         self.assertIn("rank 0 has a checkpoint of step 50, and rank 1 has none", said)
+
+    def test_do_nothing_after_the_end(self):
+        self.train("--resume", "auto")
+        self.assertEqual(self.train("--resume", "auto").count("has come to its end"), HOSTS)
+
+    def test_keep_checkpoints_until_all_have_come_to_write_over_them(self):
+        self.train()
+        alone = self.start_rank([rig.PROGRAM, "run", "--world", "tcp(start_s=0.3)", "--out", str(self.disk / "mine"), "--force"], 0, HOSTS)
+        self.assertEqual(self.finish(alone), 2)
+        self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
 
     def test_never_mix_two_runs(self):
         self.train()

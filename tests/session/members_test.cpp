@@ -14,6 +14,7 @@
 #include "job.h"
 #include "places.h"
 #include "program.h"
+#include "report/prometheus.h"
 #include "seeds.h"
 #include "session/checkpoint.h"
 #include "session/json.h"
@@ -199,6 +200,19 @@ TEST(Members, GoBackInARecordToWhereTheSurvivorsWere) {
 )"));
   ASSERT_EQ(run.turns.size(), 1U);
   EXPECT_THAT(run.turns[0].places, testing::ElementsAre(117, 134));
+}
+
+TEST(Members, AreCountedInTheMetricsAndGoOnWithARecordThatWasFinishedMeanwhile) {
+  const ScratchFolder folder;
+  const MemberChange last = played("local", "sim(nodes=8, losses=0.01, least=1)", folder).changes.back();
+  RunFile file(folder.path());
+  file.read_on();
+  const std::string text = prometheus_text(std::array{&file.record()}), run = folder.path().filename();
+  EXPECT_THAT(text, HasSubstr(fmt::format("tacit_members{{run=\"{}\"}} {}\n", run, last.members.size())));
+  EXPECT_THAT(text, HasSubstr(fmt::format("_generation{{run=\"{}\"}} {}\n", run, last.generation)));
+  const auto now = std::filesystem::file_time_type::clock::now();
+  EXPECT_EQ(told_before(folder.path(), now - std::chrono::hours(1)), 60);
+  EXPECT_EQ(told_before(folder.path(), now + std::chrono::hours(1)), std::nullopt);
 }
 
 // All nodes learn the same: steps of the same length, or towards a point, from wherever they are.

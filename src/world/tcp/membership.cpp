@@ -211,8 +211,8 @@ bool Membership::wait(const std::function<bool()>& ready, double seconds) {
   std::unique_lock lock(mutex_);
   const auto over = [&] { return failure_.has_value() || next_is_there_ || ready(); };
   if (seconds > 0) changed_.wait_for(lock, duration_of(seconds), over);
+  if (ready()) return true;  // a run that all have finished is not undone by who dies a moment later
   if (failure_) throw_failed(*failure_);
-  if (ready()) return true;
   if (next_is_there_) throw Regroup();
   return false;
 }

@@ -180,7 +180,8 @@ Place Rendezvous::look(double seconds) {
         return called.hello.centre;
     }
     const double pause = pause_s(round, identity_.rank);
-    if (all.empty() || seconds_now() + pause > until_s) return {};
+    // The file may be missing for a moment: who took itself for the centre has taken it away.
+    if ((all.empty() && !settings_.joins) || seconds_now() + pause > until_s) return {};
     std::this_thread::sleep_for(duration_of(pause));
   }
 }

@@ -30,7 +30,7 @@ class Launch(rig.Hosts):
         job = self.start(self.command("tacit", "run", "--method", "gossip", *rig.ENDLESS))
         self.wait_until(lambda: len(rig.rank_pids(job.said())) == 4 and rig.sent(2) > before + 200_000, [job])
         os.kill(rig.rank_pids(job.said())[3], signal.SIGKILL)
-        self.wait_until(lambda: "; 3 go on" in job.said(), [job])
+        self.wait_until(lambda: "has died" in job.said(), [job])  # as rank 0 tells it, not the launcher
         os.kill(rig.rank_pids(job.said())[1], signal.SIGKILL)
         self.assertEqual(self.finish(job, 20), 128 + signal.SIGKILL)
         self.assertRegex(job.said(), r"rank 3.*host2|10\.77\.0\.2.*rank 3")

@@ -327,7 +327,7 @@ void Coordinator::go_on_without(const std::vector<int>& lost, const std::string&
   }
   for (const int rank : lost) {
     state(rank).lost = true;
-    const Complaint told{rank, left_behind + ": " + why};
+    const Complaint told{rank, fmt::format("{}: {}", left_behind, why)};
     if (state(rank).channel) state(rank).channel->say(MessageType::failed, pack(told));
   }
   begin(next);

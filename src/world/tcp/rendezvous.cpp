@@ -157,7 +157,8 @@ void Rendezvous::look_again() {
 // Where their centre is; no port where nobody has been found, or all are about to meet.
 Place Rendezvous::look(double seconds) {
   const double until_s = seconds_now() + seconds;
-  if (identity_.rank == 0 && !by_file() && !identity_.port_taken) {
+  const bool is_called = identity_.rank == 0 && !by_file();
+  if (is_called && (port_ || !identity_.port_taken)) {
     try {
       if (!port_) listen(identity_.master, identity_.port, 1);
       return await_callers(seconds);
@@ -178,6 +179,10 @@ Place Rendezvous::look(double seconds) {
       master_ = place;
       if (called.hello.centre.port > 0 || called.hello.purpose == Purpose::control)
         return called.hello.centre;
+    }
+    if (is_called && identity_.port_taken) {  // nobody keeps the door on this host
+      open();
+      return await_callers(until_s - seconds_now());
     }
     const double pause = pause_s(round, identity_.rank);
     // The file may be missing for a moment: who took itself for the centre has taken it away.

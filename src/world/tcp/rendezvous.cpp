@@ -180,13 +180,14 @@ Place Rendezvous::look(double seconds) {
       if (called.hello.centre.port > 0 || called.hello.purpose == Purpose::control)
         return called.hello.centre;
     }
-    if (is_called && identity_.port_taken) {  // nobody keeps the door on this host
-      open();
-      return await_callers(until_s - seconds_now());
-    }
     const double pause = pause_s(round, identity_.rank);
+    const bool is_late = seconds_now() + pause > until_s;
+    if (is_called && identity_.port_taken && (is_late || identity_.local_size == 1)) {
+      open();  // nobody keeps the door on this host
+      return await_callers(2 * every_s);
+    }
     // The file may be missing for a moment: who took itself for the centre has taken it away.
-    if ((all.empty() && !settings_.joins) || seconds_now() + pause > until_s) return {};
+    if ((all.empty() && !settings_.joins) || is_late) return {};
     std::this_thread::sleep_for(duration_of(pause));
   }
 }
@@ -196,9 +197,10 @@ Place Rendezvous::await_callers(double seconds) {
   master_ = place_;
   loop_.run([this] { looks_ = true; });
   members_.wait([this] { return told_.port > 0 || std::ssize(callers_) == identity_.size - 1; }, seconds);
-  loop_.run([this] { looks_ = false; });
   Place found;
   members_.change([&] { found = std::exchange(told_, {}); });
+  loop_.run(
+      [&] { looks_ = found.port > 0; });  // until it has joined, callers must not think that all begin here
   return found;
 }
 

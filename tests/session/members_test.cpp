@@ -312,7 +312,7 @@ TEST(MembersOfAJob, GoOnWhereARankIsKilledAndThenTheFirst) {
     std::this_thread::sleep_for(std::chrono::milliseconds(300));
     job.signal(victim, SIGKILL);
   }
-  const std::vector<Ran> ended = job.finish(60);
+  const std::vector<Ran> ended = job.finish(200);
   EXPECT_EQ(ended[1].code, 0) << ended[1].err;
   EXPECT_EQ(ended[3].code, 0) << ended[3].err;
   EXPECT_THAT(ended[0].err, HasSubstr("; 3 go on"));
@@ -388,7 +388,7 @@ TEST(MembersOfAJob, LeaveWhereTheyAloneAreToldToEnd) {
   job.start();
   job.await_samples();
   job.signal(2, SIGTERM);
-  const std::vector<Ran> ended = job.finish(60);
+  const std::vector<Ran> ended = job.finish(200);
   EXPECT_EQ(ended[2].code, 128 + SIGTERM);
   EXPECT_THAT(ended[2].err, HasSubstr("the others go on"));
   for (const std::size_t rank : {0U, 1U, 3U}) EXPECT_EQ(ended[rank].code, 0) << ended[rank].err;

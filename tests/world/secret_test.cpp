@@ -68,12 +68,12 @@ TEST(Secret, IsRefusedFromWhatIsNoFile) {
 TEST(Secret, IsNeverShownWhereItIsWrong) {
   const ScratchFolder folder;
   const std::string cut = some_secret.substr(1), letters = "g" + cut;
+  const auto hides_it = Not(HasSubstr(cut.substr(0, 8)));  // fewer digits may be the pid in the file's path
   for (const std::string& wrong : {cut, letters, some_secret + "7"}) {
-    EXPECT_THAT(
-        refusal(only({{"TACIT_SECRET", wrong}})),
-        AllOf(HasSubstr("64 hexadecimal digits"), HasSubstr("openssl rand -hex 32"), Not(HasSubstr("777"))));
+    EXPECT_THAT(refusal(only({{"TACIT_SECRET", wrong}})),
+                AllOf(HasSubstr("64 hexadecimal digits"), HasSubstr("openssl rand -hex 32"), hides_it));
     const std::string path = file_with(folder, wrong, own);
-    EXPECT_THAT(refusal(only({{"TACIT_SECRET_FILE", path}})), AllOf(HasSubstr("64"), Not(HasSubstr("777"))));
+    EXPECT_THAT(refusal(only({{"TACIT_SECRET_FILE", path}})), AllOf(HasSubstr("64"), hides_it));
   }
 }
 

@@ -299,23 +299,34 @@ TEST(Members, LearnAsIfNothingHadHappenedWhereAllLearnTheSame) {
   });
 }
 
+// Waits for it for up to a minute.
+bool tells(const Job& job, int rank, const char* words) {
+  for (int looks = 0; looks < 1200; ++looks) {
+    if (job.err(rank).find(words) != std::string::npos) return true;
+    std::this_thread::sleep_for(std::chrono::milliseconds(50));
+  }
+  return false;
+}
+
+std::string steps(long count) {
+  return std::to_string(affordable(count));
+}
+
 TEST(MembersOfAJob, GoOnWhereARankIsKilledAndThenTheFirst) {
-  const std::vector<std::string> words = {"run",      "--method", "gossip-pga", "--steps", "9000",
-                                          "--sample", "500",      "--out",      "mine"};
+  const std::vector<std::string> words = {"run",      "--method", "gossip-pga", "--steps", steps(9000),
+                                          "--sample", steps(500), "--out",      "mine"};
   std::vector<std::string> command = {tacit_program()};
   command.insert(command.end(), words.begin(), words.end());
   command.insert(command.end(), {"--least", "1"});
   Job job(command, 4);
   job.start();
   job.await_samples();
-  for (const int victim : {2, 0}) {
-    std::this_thread::sleep_for(std::chrono::milliseconds(300));
-    job.signal(victim, SIGKILL);
-  }
+  job.signal(2, SIGKILL);
+  ASSERT_TRUE(tells(job, 0, "; 3 go on")) << job.err(0);
+  job.signal(0, SIGKILL);
   const std::vector<Ran> ended = job.finish(200);
   EXPECT_EQ(ended[1].code, 0) << ended[1].err;
   EXPECT_EQ(ended[3].code, 0) << ended[3].err;
-  EXPECT_THAT(ended[0].err, HasSubstr("; 3 go on"));
   EXPECT_THAT(ended[1].err, HasSubstr("; 2 go on"));
   EXPECT_THAT(ended[1].out, HasSubstr("finished"));
 
@@ -331,7 +342,8 @@ TEST(MembersOfAJob, GoOnWhereARankIsKilledAndThenTheFirst) {
 }
 
 TEST(MembersOfAJob, AreStartedAgainAndJoin) {
-  const std::string run = tacit_program() + " run --method local --steps 30000 --sample 3000 --out mine";
+  const std::string run =
+      tacit_program() + " run --method local --sample 3000 --out mine --steps " + steps(30000);
   // The first time rank 1 is killed on its way.
   const std::string script = "if test $RANK = 1 && mkdir begun 2>/dev/null; then " + run +
                              " & until test -e mine/run.jsonl.partial; do sleep 0.05; done; sleep 0.2; "
@@ -342,15 +354,6 @@ TEST(MembersOfAJob, AreStartedAgainAndJoin) {
   EXPECT_EQ(ran.code, 0) << ran.err;
   EXPECT_THAT(ran.err, HasSubstr("has joined; 3 go on"));
   EXPECT_THAT(ran.out, HasSubstr("finished"));
-}
-
-// Waits for it for up to a minute.
-bool tells(const Job& job, int rank, const char* words) {
-  for (int looks = 0; looks < 1200; ++looks) {
-    if (job.err(rank).find(words) != std::string::npos) return true;
-    std::this_thread::sleep_for(std::chrono::milliseconds(50));
-  }
-  return false;
 }
 
 // Each in its turn is the centre when it is stopped. The last finds rank 0 in that place again.
@@ -382,8 +385,8 @@ TEST(MembersOfAJob, EndWellWhereTheyAreStartedAgainAfterItsEnd) {
 }
 
 TEST(MembersOfAJob, LeaveWhereTheyAloneAreToldToEnd) {
-  Job job({tacit_program(), "run", "--method", "gossip-pga", "--steps", "12000", "--sample", "500", "--trace",
-           "1..3", "--least", "2", "--out", "mine"},
+  Job job({tacit_program(), "run", "--method", "gossip-pga", "--steps", steps(12000), "--sample", steps(500),
+           "--trace", "1..3", "--least", "2", "--out", "mine"},
           4);
   job.start();
   job.await_samples();

@@ -8,11 +8,13 @@
 #include "base/key.h"
 #include "places.h"
 #include "program.h"
+#include "seeds.h"
 
 namespace tacit::survival_test {
 namespace {
 
-const std::vector<std::string> words = {"run", "-n",       "4",    "--steps",  "3000",       "--sample",
+const std::string length = std::to_string(test::affordable(3000));
+const std::vector<std::string> words = {"run", "-n",       "4",    "--steps",  length,       "--sample",
                                         "50",  "--save",   "11",   "--method", "gossip-pga", "--evaluate",
                                         "0",   "--resume", "auto", "--out",    "mine"};
 

@@ -585,7 +585,7 @@ class Job {
 };
 
 TEST(Membership, GoesOnWithWhoeverIsLeftAndTakesInWhoComesBack) {
-  const Window range = tacit::test::seeds(300);
+  const Window range = tacit::test::seeds(tacit::test::affordable(300));
   int faults = 0;
   for (long seed = range.first; seed <= range.last; ++seed) {
     Job job(seed);

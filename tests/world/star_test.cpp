@@ -258,6 +258,7 @@ class Process {
   }
 
   void call(int port, Purpose purpose, const std::function<void(Called)>& done) {
+    EXPECT_GT(port, 0) << "rank " << rank_ << " calls one of whom it has not heard";
     // Either the answer comes or the deadline: whoever is called may have rested meanwhile.
     const auto waits = std::make_shared<std::function<void(Called)>>(done);
     const auto tell = [waits](Called called) {
@@ -296,6 +297,7 @@ class Process {
     call(port, purpose, [this, port, purpose](Called called) {
       if (called.stream) {
         star_.follow(std::move(called), joins_);
+        if (joins_ && port_ % 2 == 0) held_up_ = loop_.after(0.1, [this] { held_up_ = nullptr; });
         return meet();
       }
       if (joins_) return end("the centre cannot be reached");
@@ -304,7 +306,6 @@ class Process {
   }
 
   void meet() {
-    star_.let_members_change(false);
     say(Cause::meet, pack(Introduction{me(), static_cast<std::uint16_t>(port_), {{"task", "same"}}, rank_}),
         introduce_all);
   }
@@ -315,7 +316,7 @@ class Process {
   }
 
   void go_on() {
-    if (doing_ == Doing::over || doing_ == Doing::leaving) return;
+    if (doing_ == Doing::over || doing_ == Doing::leaving || held_up_) return;
     try {
       if (doing_ == Doing::training) {
         if (const auto failure = members_.failure()) throw Error(*failure);
@@ -344,9 +345,7 @@ class Process {
   static std::string nothing(const std::vector<std::string>& /*parts*/) { return ""; }
 
   void met(const std::string& all) {
-    if (joins_) {
-      members_.take(unpack<Welcome>(all));
-    } else {
+    if (!joins_) {
       for (const Introduction& one : unpack<std::vector<Introduction>>(all)) members_.introduce(one);
       members_.hold({{"task", "same"}});
     }
@@ -396,6 +395,7 @@ class Process {
   Membership members_;
   Star star_;
   Alarm pause_, gathering_;
+  Alarm held_up_;  // the node's thread gets no processor, while the loop's goes on
   Doing doing_ = Doing::meeting;
   Control* asked_ = nullptr;
   bool joins_ = false, knows_ = false, finishes_ = false;
@@ -477,11 +477,12 @@ class Job {
     if (clock_.now() > trouble_s || draw.below(20) > 0 || well <= (is_harsh_ ? 2 : size_ / 2 + 1)) return;
     ++faults_;
     goes_.insert(self.rank());
-    clock_.at(clock_.now() + 0.03 * draw.at(1).uniform(), [this, rank = self.rank(), one = &self] {
+    clock_.at(clock_.now() + 0.03 * draw.at(1).uniform(), [this, draw, rank = self.rank(), one = &self] {
       goes_.erase(rank);
       if (there_[rank].get() != one) return;
-      tell(fmt::format("{} goes with its machine, at once", rank));
-      lose(rank, true);
+      const bool with_machine = draw.at(2).below(3) > 0;
+      tell(fmt::format("{} {}, at once", rank, with_machine ? "goes with its machine" : "is killed"));
+      lose(rank, with_machine);
     });
   }
 
@@ -514,7 +515,9 @@ class Job {
     for (auto& [rank, one] : there_) {
       if (one && one->doing() == Process::Doing::over && !one->loop().stopped()) {
         tell(fmt::format("{} ended: {}", rank, one->ended()));
-        if (one->ended().find("at its end") != std::string::npos) wrong_ = "which it is not: " + state();
+        for (const char* const untrue : {"at its end", "a control message"}) {
+          if (one->ended().find(untrue) != std::string::npos) wrong_ = "which is not true: " + state();
+        }
         one = nullptr;
       }
       const auto at_work = std::find_if(there_.begin(), there_.end(),

@@ -226,7 +226,7 @@ class Client final : public Control {
     miss_centre(members_.who(centre_) + ": " + silence());
   }
 
-  // Who is still joining has not been told so by its program yet.
+  // Who is still joining has not finished, even if it has heard others do so.
   [[nodiscard]] bool outlives_centre() const { return goes_on() || (joins_ && members_.begun().number <= 1); }
 
   void miss_centre(const std::string& why, int next = -1) {
@@ -246,7 +246,7 @@ class Client final : public Control {
           if (heard.rank != members_.rank()) members_.heard(heard.rank, heard.status, heard.age_s);
         }
         return;
-      case MessageType::whole: in_round_ = false; return hand_out(unpack<Part>(text));
+      case MessageType::whole: return end_round(unpack<Part>(text));
       case MessageType::members: {
         const auto next = unpack<Generation>(text);
         for (const int rank : next.members) must_exist(rank);
@@ -275,6 +275,17 @@ class Client final : public Control {
     tacit::fail("rank 0 said what only others say");
   }
 
+  // Where the others are must be known at once: the centre may be lost before the node's thread has woken.
+  void end_round(const Part& whole) {
+    in_round_ = false;
+    if (joins_ && whole.cause == Cause::meet && !std::exchange(welcomed_, true)) {
+      const auto welcome = unpack<Welcome>(whole.text);
+      for (const Introduction& one : welcome.all) must_exist(one.rank);
+      members_.take(welcome);
+    }
+    hand_out(whole);
+  }
+
   void left() { members_.fail(members_.who(centre_) + " has left the job: what it says itself tells why"); }
 
   void lose(const std::string& why) {
@@ -282,7 +293,7 @@ class Client final : public Control {
     tell_if_alone();
   }
 
-  bool in_round_ = false, said_goodbye_ = false, parted_ways_ = false;
+  bool welcomed_ = false, in_round_ = false, said_goodbye_ = false, parted_ways_ = false;
   int silent_ticks_ = 0;
   const int centre_;
   const bool joins_;

@@ -68,7 +68,6 @@ void Membership::take(const Welcome& welcome) {
   share(welcome.shared);
   for (const Introduction& one : welcome.all)
     if (one.rank != rank_) introduce(one);
-  for (const Introduction& one : generation().joined) introduce(one);  // since then
 }
 
 std::vector<Member> Membership::members() const {

@@ -40,6 +40,7 @@ void Star::enter(AuthenticatedPeer peer) {
 }
 
 void Star::follow(Called centre, bool joins) {
+  if (joins) may_change_ = true;  // several centres may be lost before its program says so
   const auto number = static_cast<int>(centre.hello.rank);
   const auto lost = [this, number, joins](const std::string& why, int next) {
     const Generation last = members_.generation();

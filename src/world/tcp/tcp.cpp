@@ -138,11 +138,7 @@ void Tcp::meet(const std::vector<Fact>& given) {
                           rank_};
   const std::string all = star_.control()->gather(Cause::meet, pack(mine), introduce_all);
   if (joins_) {
-    const auto welcome = unpack<Welcome>(all);
-    loop_.run([&] {
-      hello_.facts = hash_of(pack(Introduction{{}, 0, welcome.facts}));
-      members_.take(welcome);
-    });
+    loop_.run([&] { hello_.facts = hash_of(pack(Introduction{{}, 0, members_.welcome().facts})); });
   } else {
     for (const Introduction& one :
          met_ ? std::vector<Introduction>() : unpack<std::vector<Introduction>>(all))

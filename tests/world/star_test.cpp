@@ -599,5 +599,10 @@ TEST(Membership, GoesOnWithWhoeverIsLeftAndTakesInWhoComesBack) {
   EXPECT_GT(faults, 3 * (range.last - range.first + 1));
 }
 
+// One story in some 100,000: two centres are lost before a generation begins, and the first is started again.
+TEST(Membership, DoesNotTakeANewcomerForTheCentreThatHadItsRank) {
+  EXPECT_EQ(Job(157473).play(), "");
+}
+
 }  // namespace
 }  // namespace tacit::tcp::test::star_test

@@ -97,7 +97,9 @@ void Star::look_for(std::vector<int> others) {
           if (centre == nullptr || centre != coordinator_ || !centre->awaits()) return;
           const std::uint32_t begun = members_.begun().number;  // 0: it has only just come
           if (called.stream && begun > 0 && called.hello.epoch > begun) return centre->declare(left_behind);
-          called.stream&& is_earlier ? follow(std::move(called), false) : look_for(std::move(others));
+          const bool is_new = begun > 0 && called.hello.epoch == 0;  // in the rank of one that came before
+          if (called.stream && is_earlier && !is_new) return follow(std::move(called), false);
+          look_for(std::move(others));
         });
 }
 

@@ -15,69 +15,11 @@
 #include "base/error.h"
 #include "base/key.h"
 #include "seeds.h"
+#include "virtual_loop.h"
 #include "world/tcp/rendezvous.h"
 
 namespace tacit::tcp::test::star_test {
 namespace {
-
-class Clock {
- public:
-  [[nodiscard]] double now() const { return now_; }
-  void at(double when, std::function<void()> task) { due_.emplace(std::max(when, now_), std::move(task)); }
-  void run_until(double end) {
-    while (!due_.empty() && due_.begin()->first <= end) {
-      const auto next = due_.extract(due_.begin());
-      now_ = next.key();
-      next.mapped()();
-    }
-    now_ = end;
-  }
-
- private:
-  double now_ = 0;
-  std::multimap<double, std::function<void()>> due_;
-};
-
-// The loop of a process: it rests while that is stopped, and does nothing once it is gone.
-class VirtualLoop final : public Scheduler {
- public:
-  VirtualLoop(Clock& clock, std::function<void()> after_each)
-      : clock_(clock), after_each_(std::move(after_each)) {}
-
-  void post(std::function<void()> task) override { at(clock_.now(), std::move(task)); }
-  Alarm after(double seconds, std::function<void()> call) override {
-    auto alarm = std::make_shared<std::function<void()>>(std::move(call));
-    at(clock_.now() + seconds, [there = std::weak_ptr(alarm)] {
-      if (const auto due = there.lock()) std::exchange(*due, nullptr)();
-    });
-    return alarm;
-  }
-  double now() const override { return clock_.now(); }
-
-  void at(double when, std::function<void()> task) {
-    clock_.at(when, [this, here = std::weak_ptr(here_), task = std::move(task)] {
-      if (!here.expired()) stopped_ ? held_.push_back(task) : run(task);
-    });
-  }
-  void stop() { stopped_ = true; }
-  void go_on() {
-    stopped_ = false;
-    for (auto& task : std::exchange(held_, {})) post(std::move(task));
-  }
-  [[nodiscard]] bool stopped() const { return stopped_; }
-
- private:
-  void run(const std::function<void()>& task) {
-    task();
-    after_each_();
-  }
-
-  Clock& clock_;
-  const std::function<void()> after_each_;
-  const std::shared_ptr<bool> here_ = std::make_shared<bool>(true);
-  std::vector<std::function<void()>> held_;
-  bool stopped_ = false;
-};
 
 constexpr double silence_s = 2;
 
@@ -88,7 +30,7 @@ struct Network {
   [[nodiscard]] bool reaches(int from, int to) const { return !cut.contains(from) && !cut.contains(to); }
   double delay() { return 0.0001 + 0.01 * draw.at(drawn++).uniform(); }
 
-  Clock& clock;
+  VirtualClock& clock;
   Key draw;
   std::uint64_t drawn = 0;
   std::set<int> cut = {};
@@ -571,7 +513,7 @@ class Job {
     return text;
   }
 
-  Clock clock_;
+  VirtualClock clock_;
   const Key key_;
   Network network_;
   const int size_;

@@ -1,0 +1,74 @@
+// Loops of several processes in one thread, on a clock that jumps to whatever is due next.
+#pragma once
+
+#include <algorithm>
+#include <functional>
+#include <map>
+#include <memory>
+#include <utility>
+#include <vector>
+
+#include "world/tcp/loop.h"
+
+namespace tacit::tcp::test {
+
+class VirtualClock {
+ public:
+  [[nodiscard]] double now() const { return now_; }
+  void at(double when, std::function<void()> task) { due_.emplace(std::max(when, now_), std::move(task)); }
+  void run_until(double end) {
+    while (!due_.empty() && due_.begin()->first <= end) {
+      const auto next = due_.extract(due_.begin());
+      now_ = next.key();
+      next.mapped()();
+    }
+    now_ = end;
+  }
+
+ private:
+  double now_ = 0;
+  std::multimap<double, std::function<void()>> due_;
+};
+
+// The loop of a process: it rests while that is stopped, and does nothing once it is gone.
+class VirtualLoop final : public Scheduler {
+ public:
+  VirtualLoop(VirtualClock& clock, std::function<void()> after_each)
+      : clock_(clock), after_each_(std::move(after_each)) {}
+
+  void post(std::function<void()> task) override { at(clock_.now(), std::move(task)); }
+  Alarm after(double seconds, std::function<void()> call) override {
+    auto alarm = std::make_shared<std::function<void()>>(std::move(call));
+    at(clock_.now() + seconds, [there = std::weak_ptr(alarm)] {
+      if (const auto due = there.lock()) std::exchange(*due, nullptr)();
+    });
+    return alarm;
+  }
+  double now() const override { return clock_.now(); }
+
+  void at(double when, std::function<void()> task) {
+    clock_.at(when, [this, here = std::weak_ptr(here_), task = std::move(task)] {
+      if (!here.expired()) stopped_ ? held_.push_back(task) : run(task);
+    });
+  }
+  void stop() { stopped_ = true; }
+  void go_on() {
+    stopped_ = false;
+    for (auto& task : std::exchange(held_, {})) post(std::move(task));
+  }
+  [[nodiscard]] bool stopped() const { return stopped_; }
+
+ private:
+  void run(const std::function<void()>& task) {
+    task();
+    after_each_();
+  }
+
+  VirtualClock& clock_;
+  const std::function<void()> after_each_;
+  const std::shared_ptr<bool> here_ = std::make_shared<bool>(true);
+  std::vector<std::function<void()>> held_;
+  bool stopped_ = false;
+};
+
+}  // namespace tacit::tcp::test

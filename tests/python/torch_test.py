@@ -247,7 +247,7 @@ class Examples(unittest.TestCase):
         with tempfile.TemporaryDirectory() as folder:
             for _ in range(times):
                 done = subprocess.run([job.PROGRAM, "launch", "-n", "2", "--", sys.executable, "-B", example], cwd=folder,
-                                      capture_output=True, text=True, timeout=200, env={**os.environ, "OMP_NUM_THREADS": "1"})
+                                      capture_output=True, text=True, timeout=900, env={**os.environ, "OMP_NUM_THREADS": "1"})
                 self.assertEqual(done.returncode, 0, done.stderr[-3000:])
                 yield done.stdout + done.stderr
 

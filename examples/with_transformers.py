@@ -1,6 +1,6 @@
-"""The Trainer of transformers, with one line more: tacit launch -n 2 -- python3 with_transformers.py
+"""The Trainer of transformers, with tacit: tacit launch -n 2 -- python3 with_transformers.py
 
-Started again it goes on where it was; the last line evaluates the average of all nodes' models.
+When started again it resumes from its checkpoint. The last lines evaluate the final, shared model.
 """
 import pathlib
 
@@ -15,12 +15,12 @@ train, test = pieces[:800], pieces[800:]
 
 resumes = pathlib.Path("trained").exists()
 arguments = TrainingArguments("trained", num_train_epochs=2 if resumes else 1, per_device_train_batch_size=16, save_strategy="epoch", use_cpu=not torch.cuda.is_available(),
-                              logging_steps=10, report_to="none")
+                              logging_steps=10, report_to="none", average_tokens_across_devices=False)  # no collective in each step
 shape = GPT2Config(vocab_size=256, n_positions=64, n_embd=64, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0)
 model = GPT2LMHeadModel(shape).to(arguments.device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.002)
 optimizer = tacit.torch.Optimizer(optimizer, model, "gossip-pga")
 trainer = Trainer(model, arguments, train_dataset=train, eval_dataset=test, optimizers=(optimizer, None))
 trainer.train(resume_from_checkpoint=resumes)
-with tacit.torch.averaged(model):
-    print(trainer.evaluate())
+optimizer.end()
+print(trainer.evaluate())

@@ -54,6 +54,18 @@ typedef enum tacit_role {
   TACIT_LOSS = 5 /* for tacit_wants alone */
 } tacit_role;
 
+typedef enum tacit_gradient_status {
+  TACIT_GRADIENT_NORMAL = 0,
+  TACIT_GRADIENT_OUTSIZED = 1, /* far larger than before, so this rank's model is compared with the others' */
+  TACIT_GRADIENT_NOT_FINITE = 2
+} tacit_gradient_status;
+
+/* The bits of tacit_step_flags. */
+typedef enum tacit_step_flag {
+  TACIT_STEP_NEW_GRADIENTS = 1, /* tacit_begin_step has replaced the gradients */
+  TACIT_STEP_RESTORED = 2 /* this rank's update was rejected and its model restored; reset the optimizer */
+} tacit_step_flag;
+
 int tacit_abi(void);             /* of the library, to be compared with TACIT_ABI */
 const char* tacit_version(void); /* "0.1.0" */
 const char* tacit_error(void);   /* what went wrong last in this thread, until the next failure there */
@@ -66,7 +78,10 @@ tacit_session* tacit_open(const char* recipe);
  *   folder   for run.jsonl, samples, checkpoints and a report; nothing is written without one
  *   sample, save, keep, resume, least    as tacit run has them
  *   batch, epoch    samples a step, which averages weigh, and steps an epoch, for schedules
- *   state    vectors of TACIT_STATE that will be bound */
+ *   state    vectors of TACIT_STATE that will be bound
+ *   timeout_s    seconds without progress after which waiting for a peer fails
+ *   guard    0 turns off the rejection of non-finite and outsized updates, and saves a copy of the model
+ *   average_in_backward    1 if the program can call tacit_average_gradients; see tacit_wants */
 int tacit_set(tacit_session* session, const char* key, const char* value);
 /* Lends memory, which the library looks at and changes only while the program is in one of these functions.
  * May be called again between steps, and between tacit_begin_step and tacit_end_step, where tensors have
@@ -84,7 +99,8 @@ int tacit_size(const tacit_session* session);
  * others then, and data are to be dealt anew. */
 int tacit_generation(const tacit_session* session);
 /* How many vectors of a role the recipe looks at, which must then be bound: of gradients 0, 1, or 2 where
- * processes exchange nothing else. Of TACIT_LOSS 1 where the recipe or a sample looks at it. After the start.
+ * processes exchange nothing else, or 3 where in addition tacit_average_gradients must be called before each
+ * step. Of TACIT_LOSS 1 where the recipe or a sample looks at it. After the start.
  */
 int tacit_wants(const tacit_session* session, int role);
 
@@ -96,6 +112,15 @@ int tacit_mark(tacit_session* session, double mark);
  * does, send it ahead over tcp; others wait for the step. Tensors that the program uses last come first, each
  * once a step. */
 int tacit_gradient_done(tacit_session* session, size_t tensor, void* data);
+/* Replaces the gradients with their average over all ranks, so that the program can clip it. All ranks call
+ * this equally often in a step. `status` is a tacit_gradient_status. `present` is null or has a flag per
+ * tensor: on entry whether this rank has that gradient, on return whether any rank has. Returns 1, or 0 if
+ * some rank's gradient was unusable: nothing has been averaged then, and the step must be skipped. */
+int tacit_average_gradients(tacit_session* session, int status, unsigned char* present);
+/* Reports that the program has overwritten its parameters, for example from a file. Before the next step they
+ * become the shared model instead of counting as an update. Any rank may do this before the first step and
+ * after tacit_load; otherwise all ranks must, after the same step. The lowest such rank's values win. */
+int tacit_replace_model(tacit_session* session);
 /* A batch has been taken and its gradients lie in their tensors. `loss`: NaN if it is not known, which
  * adaptive schedules refuse. `rate`: the learning rate; 0 or less says that the step is to be left out, since
  * its gradients are not finite, say. 1: the program now makes its update and calls tacit_end_step; 2: the
@@ -106,12 +131,14 @@ int tacit_begin_step(tacit_session* session, double loss, double rate);
 int tacit_begin_step_if(tacit_session* session, double loss, double rate, int usable);
 /* 1: the optimizer's state has been reset, and what else it counts, as Adam its steps, begins anew. */
 int tacit_end_step(tacit_session* session);
+/* Returns what has happened since the last tacit_begin_step began, as tacit_step_flag bits. */
+int tacit_step_flags(const tacit_session* session);
 /* The update has been made: what is to be sent leaves while the program does something else, as reading its
  * next batch, until it calls tacit_end_step. What is lent must rest meanwhile. */
 int tacit_leave_step(tacit_session* session);
 
 /* Parameters and statistics become the average of all nodes', and again those of this node. Between steps;
- * all processes do it after the same step. */
+ * all processes do it after the same step. After tacit_end both do nothing. */
 int tacit_average(tacit_session* session);
 int tacit_restore(tacit_session* session);
 
@@ -125,7 +152,13 @@ int tacit_load(tacit_session* session, const char* path);
  * sums up, with the numbers of the last sample, and `warnings`, a list of those that it would print. */
 const char* tacit_news(tacit_session* session);
 int tacit_warnings(const tacit_session* session); /* how many there are by now */
-int tacit_end(tacit_session* session); /* no more batches here; returns when all have come to that */
+/* Reports that this rank has no more batches, and returns when all ranks have. They then hold the same
+ * parameters and statistics. */
+int tacit_end(tacit_session* session);
+/* For a process that exits without tacit_end and cannot tell whether it has succeeded. Returns 0 if all ranks
+ * call this after the same step: none needs this one any more, and tacit_end may follow. Otherwise fails
+ * within `timeout_s` seconds, and the other ranks fail with an error that names this one. */
+int tacit_meet_at_exit(tacit_session* session, double timeout_s);
 /* After a step: this process wants to end before the others, as on a machine that is about to be taken away.
  * 1: they have what it has learnt, and go on where they may (`least`); the model stays as it is here. 0: not
  * yet; train on, and ask again after the next step. Such a process ends with code 143, or `tacit launch`

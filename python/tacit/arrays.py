@@ -11,6 +11,7 @@ from . import native
 _TYPES = {"float32": native.FLOAT32, "float64": native.FLOAT64, "float16": native.FLOAT16,
           "bfloat16": native.BFLOAT16, "f4": native.FLOAT32, "f8": native.FLOAT64, "f2": native.FLOAT16,
           "f": native.FLOAT32, "d": native.FLOAT64, "e": native.FLOAT16}
+_IMMUTABLE = ("jax", "jaxlib", "tensorflow", "mlx")  # their arrays export memory through DLPack as if it were writable
 
 
 def described(name: str, shape: Sequence[int], kind: str, address: int) -> native.Tensor:
@@ -36,6 +37,10 @@ def tensor_of(name: str, array: Any) -> native.Tensor:
         if about.get("strides") or about["data"][1]:
             raise native.Error(f"{name} must be contiguous and writable")
         return described(name, about["shape"], about["typestr"], about["data"][0])
+    if type(array).__module__.split(".")[0] in _IMMUTABLE:
+        raise native.Error(f"{name} is immutable, so tacit can neither see its updates nor write averages to it. Bind a "
+                           "writable copy, numpy.array(x); assign to it with `copy[...] = x` after each update, and read "
+                           "it back after each step")
     if hasattr(array, "__dlpack__"):
         return _by_dlpack(name, array)
     view = memoryview(array)

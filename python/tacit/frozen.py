@@ -15,7 +15,7 @@ from .session import Session
 _PIECE = 1 << 25  # bytes that are summed at a time
 
 
-def _checksum(tensor: torch.Tensor) -> list[int]:
+def checksum(tensor: torch.Tensor) -> list[int]:
     """Two numbers of 24 bits that tell its bytes from others, whatever their type and place."""
     total = 0
     for piece in tensor.detach().contiguous().reshape(-1).view(torch.uint8).split(_PIECE):
@@ -29,9 +29,9 @@ def _checksum(tensor: torch.Tensor) -> list[int]:
 def _differing(parameters: dict[str, torch.Tensor], group: Optional[dist.ProcessGroup], world: dict[str, Any]) -> list[str]:
     """Those that are not on all ranks as on rank 0, by name and on all ranks alike."""
     device = next(iter(parameters.values())).device
-    mine = torch.tensor([_checksum(one) for one in parameters.values()], dtype=torch.float32, device=device)
+    mine = torch.tensor([checksum(one) for one in parameters.values()], dtype=torch.float32, device=device)
     seen = mine.clone()
-    session = Session("local", **world)
+    session = Session("local", guard=False, **world)
     Lender(session, [seen], group).bind(native.PARAMETERS, {"checksums": seen})
     session.start()
     seen.copy_((seen != mine).float())  # it had become that of rank 0
@@ -55,7 +55,26 @@ def share(model: torch.nn.Module, group: Optional[dist.ProcessGroup], world: dic
         if not tensor.is_floating_point():
             raise native.Error(f"{name} is not trained, and differs between ranks: load the same model on all of them. It holds "
                                f"{tensor.dtype}, which is never sent")
-    session = Session("local", **world)
-    Lender(session, differing.values(), group).bind(native.PARAMETERS, differing)
+    _broadcast(differing, group, world)
+
+
+def share_buffers(model: torch.nn.Module, group: Optional[dist.ProcessGroup], world: dict[str, Any]) -> None:
+    """Give all ranks rank 0's persistent buffers, except running means and variances, which the library averages."""
+    saved = {f"{prefix}.{name}": shards.local(buffer) for prefix, module in model.named_modules()
+             for name, buffer in module.named_buffers(recurse=False)
+             if name not in ("running_mean", "running_var", *module._non_persistent_buffers_set)}
+    differing = {name: saved[name] for name in _differing(saved, group, world)} if saved else {}
+    if differing:
+        # The library sends float32, which holds a byte exactly, whatever type that byte belongs to.
+        sent = {name: buffer.contiguous().reshape(-1).view(torch.uint8).float() for name, buffer in differing.items()}
+        _broadcast(sent, group, world)
+        for name, buffer in differing.items():
+            buffer.detach().copy_(sent[name].to(torch.uint8).view(buffer.dtype).view(buffer.shape))
+
+
+def _broadcast(tensors: dict[str, torch.Tensor], group: Optional[dist.ProcessGroup], world: dict[str, Any]) -> None:
+    """Overwrite the tensors with rank 0's, as the start of any session does."""
+    session = Session("parallel", average_in_backward=True, **world)  # which then sends nothing more
+    Lender(session, tensors.values(), group).bind(native.PARAMETERS, tensors)
     session.start()
     session.end()

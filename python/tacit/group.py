@@ -6,6 +6,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import ctypes
+import datetime
 import functools
 import math
 import sys
@@ -21,7 +22,7 @@ from .session import Session
 
 _TYPES = {native.FLOAT16: torch.float16, native.BFLOAT16: torch.bfloat16}
 
-
+_CHUNK = 1 << 22  # numbers per float64 temporary
 _AT_ONCE = 32  # peers with whom messages are posted as one group: NCCL can wait for ever where there are hundreds
 
 
@@ -113,21 +114,13 @@ class Memory:
         answer[0] = int(math.isfinite(largest))
 
     def squared_distance(self, one: Any, other: Any, answer: Any) -> None:
-        answer[0] = float((self.tensor(one[0]) - self.tensor(other[0])).double().square().sum())
-
-
-def _copy(tensors: list[torch.Tensor], to: list[torch.Tensor]) -> None:
-    """As one operation where PyTorch has it."""
-    if hasattr(torch, "_foreach_copy_"):
-        torch._foreach_copy_(to, tensors)
-    else:
-        for one, place in zip(tensors, to):
-            place.copy_(one)
+        chunks = zip(self.tensor(one[0]).split(_CHUNK), self.tensor(other[0]).split(_CHUNK))
+        answer[0] = float(functools.reduce(torch.add, ((a - b).double().square_().sum() for a, b in chunks)))
 
 
 def _apart(place: torch.Tensor) -> torch.Tensor:
     """The same memory, as a storage of its own: some savers keep one tensor of each storage."""
-    storage = place.untyped_storage() if hasattr(place, "untyped_storage") else place.storage().untyped()
+    storage = place.untyped_storage()
     first = place.storage_offset() * place.element_size()
     return place.new_empty(0).set_(storage[first:first + place.numel() * place.element_size()], 0, place.shape, place.stride())
 
@@ -149,11 +142,11 @@ class Home:
 
     def fetch(self, role: int, number: int, buffer: Any) -> None:
         tensors, places = self._places(role, number, buffer[0])
-        _copy(tensors, places)
+        torch._foreach_copy_(places, tensors)
 
     def put(self, role: int, number: int, buffer: Any) -> None:
         tensors, places = self._places(role, number, buffer[0])
-        _copy(places, tensors)
+        torch._foreach_copy_(tensors, places)
 
     def place(self, numbers: int) -> int:
         own = self.bound[native.PARAMETERS, 0]
@@ -185,7 +178,8 @@ class Home:
 class Network:
     """Messages between the ranks of a process group. What is rounded travels narrow."""
 
-    def __init__(self, group: dist.ProcessGroup, memory: Memory) -> None:
+    def __init__(self, group: dist.ProcessGroup, memory: Memory, timeout_s: Callable[[], Optional[float]] = lambda: None) -> None:
+        self._timeout_s = timeout_s
         self._group, self._memory, self._rank = group, memory, dist.get_rank(group)
         self._ranks = [dist.get_global_rank(group, k) if group is not dist.group.WORLD else k
                        for k in range(dist.get_world_size(group))]
@@ -222,8 +216,9 @@ class Network:
 
     def wait(self, number: int) -> None:
         (*works, _), landing = self._open.pop(number)
+        timeout_s = self._timeout_s()
         for work in works:
-            work.wait()
+            work.wait(datetime.timedelta(seconds=timeout_s)) if timeout_s else work.wait()
         for packed, place in landing:
             place.copy_(packed)
 
@@ -259,7 +254,7 @@ def _end_before(destroy: Callable[..., None]) -> Callable[..., None]:
     def both(group: Optional[dist.ProcessGroup] = None) -> None:
         for session, its_own in list(_over_groups.items()):
             if group in (None, dist.group.WORLD, its_own):  # with the first, all go
-                session.close() if sys.exc_info()[0] else session.end()
+                session.close() if sys.exc_info()[0] else session._exit(end=True)
                 del _over_groups[session]
         destroy(group)
     return both
@@ -294,8 +289,8 @@ class Lender:
             ranks = {"rank": dist.get_rank(group), "size": dist.get_world_size(group)}
             self._home = Home(memory.tensor, mesh, memory.make if flat and mesh is None else None)
             _over_groups[session] = group
-            session.lend(lent.Home(self._home, around), lent.Network(Network(group, memory), around, **ranks),
-                         lent.Device(memory, around))
+            network = Network(group, memory, functools.partial(getattr, weakref.proxy(session), "wait_timeout_s"))
+            session.lend(lent.Home(self._home, around), lent.Network(network, around, **ranks), lent.Device(memory, around))
         elif not self.in_place:
             self._home = Home(on_host)
             session.lend(lent.Home(self._home, around))
@@ -313,8 +308,8 @@ class Lender:
         else:
             if role == native.PARAMETERS:
                 self._home.settle()
-            if key not in self._places:  # shapes stay
-                shapes = [described(name, one.shape, "float32", address=1) for name, one in tensors.items()]
+            if [dtype for _, dtype in self._places.get(key, ())] != [one.dtype for one in own]:  # shapes stay
+                shapes = [described(name, one.shape, str(one.dtype), address=1) for name, one in tensors.items()]
                 self._session.bind_tensors(role, shapes, number)
         self._places[key] = _places(own)
 

@@ -63,7 +63,7 @@ class Gradients:
 
     def state_dict(self) -> dict[str, bytes]:
         """What this rank still has to say, for `load_state_dict` in a job of the same recipe and size."""
-        return {"tacit": self.session.state()}
+        return {"tacit": bytes(self.session.state())}
 
     def load_state_dict(self, state: dict[str, bytes]) -> None:
         self.session.load_state(state["tacit"])

@@ -49,10 +49,16 @@ class Masters:
     """Those of an optimizer; where it has none, all of this does nothing. A copy that is none, as an average of the model,
     parts from the parameters sooner or later, and is left alone from then on."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, parameters: Tensors) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, parameters: dict[str, torch.Tensor], model: torch.nn.Module) -> None:
+        """Add to `parameters` what the optimizer trains outside of the model, such as a learned temperature of the loss."""
         self._optimizer, self._parameters = optimizer, parameters
         self.replace_parameters = False  # in the optimizer's groups, so that it does not look at the others' gradients
         self._look()
+        known = {*map(id, model.parameters()), *map(id, self.lent.values())}
+        outside = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad and id(p) not in known]
+        if outside:
+            parameters.update({f"optimizer.{k}": p for k, p in enumerate(outside)})
+            self._look()
 
     def look_again(self) -> None:
         """After a step of the optimizer."""

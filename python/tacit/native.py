@@ -11,6 +11,8 @@ import warnings
 ABI = 1
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 PARAMETERS, GRADIENTS, STATE, MEANS, VARIANCES, LOSS = range(6)
+GRADIENT_NORMAL, GRADIENT_OUTSIZED, GRADIENT_NOT_FINITE = range(3)
+STEP_NEW_GRADIENTS, STEP_RESTORED = 1, 2
 
 
 class Error(RuntimeError):
@@ -24,7 +26,7 @@ class Warning(RuntimeWarning):
 def warn(text: str) -> None:
     """In the name of the program's line that has called this package."""
     frame, level = sys._getframe(), 1
-    while frame.f_back and frame.f_globals.get("__package__") == __package__:
+    while frame.f_back and str(frame.f_globals.get("__name__")).split(".")[0] in (__package__, "torch", "contextlib"):
         frame, level = frame.f_back, level + 1
     warnings.warn(text, Warning, stacklevel=level)
 
@@ -58,6 +60,8 @@ def _load() -> ctypes.CDLL:
         "rank": (number, run), "size": (number, run), "generation": (number, run), "joins": (number, run), "leave": (number, run), "begin_step": (number, run, ctypes.c_double, ctypes.c_double),
         "mark": (number, run, ctypes.c_double), "gradient_done": (number, run, ctypes.c_size_t, ctypes.c_void_p),
         "begin_step_if": (number, run, ctypes.c_double, ctypes.c_double, number), "end_step": (number, run),
+        "average_gradients": (number, run, number, ctypes.c_void_p), "replace_model": (number, run),
+        "step_flags": (number, run), "meet_at_exit": (number, run, ctypes.c_double),
         "leave_step": (number, run), "average": (number, run), "restore": (number, run), "save": (number, run, text),
         "load": (number, run, text), "wants": (number, run, number), "news": (text, run), "warnings": (number, run),
         "end": (number, run), "close": (None, run), "heed": (number, run, HEEDED, ctypes.c_void_p), "lend_home": (number, run, ctypes.c_void_p),

@@ -7,11 +7,12 @@ import contextlib
 import ctypes
 import json
 import math
+import os
 import pathlib
 import sys
 import tempfile
 import weakref
-from typing import Any, Callable, ContextManager, Iterable, Iterator, Mapping, Optional, Union
+from typing import Any, Callable, ContextManager, Iterable, Iterator, Mapping, Optional, Sequence, Union
 
 from . import native
 from .arrays import tensor_of
@@ -39,34 +40,51 @@ _heed = native.HEEDED(_heard.send)
 
 
 _ERRANDS = (LIBRARY.tacit_save, LIBRARY.tacit_load, LIBRARY.tacit_average, LIBRARY.tacit_restore)  # their failure ends no run
+_EXIT_TIMEOUT_S = 5.0  # how long a process that exits without end() waits for the other ranks to do the same
 
 Arrays = Union[Mapping[str, Any], Iterable[Any]]
 
 
 class Session:
-    """Joins the other processes of the job once `start` is called; each is a node.
+    """One rank of a job, for a training loop over writable arrays. `start` connects to the other ranks.
 
-    `recipe` is a name (`tacit list recipes`), a .toml file or TOML text; `settings` are keys of the recipe, or
-    `world`, `steps`, `folder`, `save`, `resume` and others that include/tacit/tacit.h lists.
+    Args:
+        recipe: A name from `tacit list recipes`, the path of a .toml file, or TOML text.
+        **settings: Recipe keys (`tacit list keys`) and the job settings listed in `tacit.torch.Optimizer`. A value of None
+            selects the default.
+
+    Raises:
+        tacit.Error: The recipe or a setting is invalid.
     """
 
     _latest: Callable[[], Optional["Session"]] = lambda: None
     _forgotten: list["Session"] = []
 
-    def __init__(self, recipe: str = "gossip-pga", **settings: Any) -> None:
+    def __init__(self, recipe: Union[str, os.PathLike] = "gossip-pga", **settings: Any) -> None:
         self._kept: dict[Any, Any] = {}  # what the library looks into must live
         self._open, self._ended, self._failed = None, False, False
         self._warned = 0
+        self._writes_files = bool(settings.get("folder"))
         self.around: Callable[[], ContextManager] = contextlib.nullcontext  # of each call that may touch arrays
-        self._open = checked(LIBRARY.tacit_open(recipe.encode()))
+        self.wait_timeout_s: Optional[float] = None  # for a network that the library cannot interrupt
+        self._open = checked(LIBRARY.tacit_open(os.fsencode(recipe)))
+        self._free = weakref.finalize(self, LIBRARY.tacit_close, self._open)
+        self._free.atexit = False
         for key, value in settings.items():
-            checked(LIBRARY.tacit_set(self._run, key.encode(), str(value).encode()))
+            if value is not None:
+                text = str(int(value) if isinstance(value, bool) else value)
+                checked(LIBRARY.tacit_set(self._run, key.encode(), text.encode()))
 
     @property
     def _run(self) -> int:
         if not self._open:
             raise native.Error("this session has been closed")
         return self._open
+
+    @property
+    def active(self) -> bool:
+        """Whether the session has neither ended nor been closed."""
+        return bool(self._open) and not self._ended
 
     def _ask(self, function: Callable[..., int], *arguments: Any) -> int:
         try:
@@ -81,7 +99,7 @@ class Session:
         return answer
 
     def _warn(self) -> None:
-        """Of what is new; only rank 0 is told."""
+        """Issue the library's new warnings."""
         known, self._warned = self._warned, len(found := self.news()["warnings"])
         for text in found[known:]:
             native.warn(text)
@@ -112,10 +130,11 @@ class Session:
     def start(self) -> None:
         """Brings all processes together; the arrays then hold the model of rank 0."""
         while Session._forgotten:
-            Session._forgotten.pop()._leave()
+            forgotten = Session._forgotten.pop()
+            forgotten.close() if forgotten._failed else forgotten.end()
         checked(LIBRARY.tacit_heed(self._run, _heed, None))
         self._ask(LIBRARY.tacit_start)
-        atexit.register(self._leave)  # which lets it live until then, also where the function that made it has returned
+        atexit.register(self._exit)  # also keeps the session alive after the function that made it has returned
         Session._latest = weakref.ref(self)
 
     @property
@@ -145,7 +164,7 @@ class Session:
 
     def wants(self, role: int) -> int:
         """How many vectors of a role the recipe looks at, so that they must be bound; of gradients 2 where nothing else is
-        exchanged, and of `native.LOSS` 1 where somebody looks at it."""
+        exchanged, 3 where `average_gradients` must be called too, and of `native.LOSS` 1 where somebody looks at it."""
         return LIBRARY.tacit_wants(self._run, role)
 
     def mark(self, number: float) -> None:
@@ -156,8 +175,31 @@ class Session:
     def gradient_done(self, tensor: int, data: int) -> None:
         """While a batch's gradients are computed: that of a tensor, by its place among those bound, is final and lies at that
         address. Recipes that average gradients in buckets send it ahead."""
-        if self._open and not self._ended:  # a model may be trained on
+        if self.active:  # a model may be trained on
             checked(LIBRARY.tacit_gradient_done(self._run, tensor, data))
+
+    def average_gradients(self, status: int, present: Sequence[bool]) -> Optional[list[bool]]:
+        """Replace the bound gradients with their average. All ranks must call this equally often in a step.
+
+        Args:
+            status: `native.GRADIENT_NORMAL`, `GRADIENT_OUTSIZED` or `GRADIENT_NOT_FINITE`.
+            present: For each tensor, whether this rank has computed its gradient.
+
+        Returns:
+            For each tensor, whether any rank has. None if some rank's gradient was unusable and nothing was averaged.
+        """
+        flags = (ctypes.c_ubyte * len(present))(*present)
+        return list(map(bool, flags)) if self._ask(LIBRARY.tacit_average_gradients, status, flags) else None
+
+    def replace_model(self) -> None:
+        """Report that the bound parameters were overwritten, so that they become the shared model instead of counting as an
+        update. After the first step, all ranks must call this after the same step."""
+        checked(LIBRARY.tacit_replace_model(self._run))
+
+    @property
+    def step_flags(self) -> int:
+        """What has happened in the current or last step: `native.STEP_NEW_GRADIENTS` and `native.STEP_RESTORED`."""
+        return LIBRARY.tacit_step_flags(self._run)
 
     def begin_step(self, rate: float, loss: float = math.nan, usable: Optional[bool] = None) -> int:
         """A batch has been taken. Unless 0, the program makes its update now and calls `end_step`; 2 says that some process
@@ -187,30 +229,41 @@ class Session:
     def restore(self) -> None:
         self._ask(LIBRARY.tacit_restore)
 
-    def state(self) -> bytes:
-        """All that this node carries from step to step, its parameters among it."""
+    def state(self) -> bytearray:
+        """Return everything this rank needs to resume, including its parameters."""
         with tempfile.TemporaryDirectory() as folder:
             path = pathlib.Path(folder, "state")
             self._ask(LIBRARY.tacit_save, bytes(path))
-            return path.read_bytes()
+            state = bytearray(path.stat().st_size)
+            with path.open("rb") as file:
+                file.readinto(state)
+            return state
 
-    def load_state(self, state: bytes) -> None:
+    def load_state(self, state: Any) -> None:
+        """Resume from a bytes-like result of `state`. All ranks must call this after the same step.
+
+        Raises:
+            tacit.Error: The state of some rank is damaged or belongs to another recipe. Nothing has been changed.
+        """
         with tempfile.TemporaryDirectory() as folder:
             path = pathlib.Path(folder, "state")
             path.write_bytes(state)
-            self._ask(LIBRARY.tacit_load, bytes(path))
+            try:
+                self._ask(LIBRARY.tacit_load, bytes(path))
+            except native.Error as error:
+                raise native.Error(str(error).replace(str(path), "the saved state")) from error.__cause__
 
     def news(self) -> dict[str, Any]:
-        """How the run stood at its last sample, and under "warnings" all that were given; only rank 0 is told."""
+        """Return the job's statistics at the last log record (on rank 0), and this rank's warnings under "warnings"."""
         return json.loads(checked(LIBRARY.tacit_news(self._run)))
 
     def end(self) -> None:
-        """There are no more batches here: answers the others until all are done, whoever had more. A program that ends does
-        so by itself."""
-        if self._open and not self._ended:
+        """Finish training on this rank, and serve the other ranks until they have finished too. All ranks then hold the same
+        model. A process that exits without this call counts as failed if other ranks still need it."""
+        if self.active:
             self._ended = True
             self._ask(LIBRARY.tacit_end)
-            atexit.unregister(self._leave)
+            atexit.unregister(self._exit)
 
     def leave(self) -> bool:
         """After a step: this process wants to end before the others, as where its machine is about to be taken away. True once they
@@ -218,24 +271,33 @@ class Session:
         program ends with `sys.exit(143)`, so that nobody takes the job for done."""
         self._ended = self._ended or bool(self._ask(LIBRARY.tacit_leave))
         if self._ended:
-            atexit.unregister(self._leave)
+            atexit.unregister(self._exit)
         return self._ended
 
     def close(self) -> None:
-        """A run that has not ended is given up, and the other processes fail with an error that names this one."""
-        if self._open:
+        """Free the session. If it has not ended, the other ranks fail with an error that names this one."""
+        if self._open and self._free.detach():
             LIBRARY.tacit_close(self._open)
-            atexit.unregister(self._leave)
+            atexit.unregister(self._exit)
         self._open = None
 
-    def __del__(self) -> None:
-        self.close()
+    def _exit(self, end: bool = False) -> None:
+        """Shut down without knowing whether the program has succeeded: exit handlers cannot see the code of `sys.exit`.
 
-    def _leave(self) -> None:
-        """A program that ends well has ended its run; one that fails lets the others know."""
-        self.close() if self._failed or hasattr(sys, "last_value") else self.end()
+        Only if all ranks stop after the same step is the job complete. It is then ended if `end` is set or files are to be
+        written; ending costs a transfer of the model.
+        """
+        if self.active and not self._failed and not hasattr(sys, "last_value"):
+            self.wait_timeout_s = _EXIT_TIMEOUT_S
+            with contextlib.suppress(native.Error):  # ranks that still train report it
+                self._ask(LIBRARY.tacit_meet_at_exit, _EXIT_TIMEOUT_S)
+                self.wait_timeout_s = None
+                if end or self._writes_files:
+                    self.end()
+        if not self._ended:
+            self.close()
 
     def _forget(self) -> None:
-        """Its program has dropped it without a word: it ends before another starts, or with the program."""
-        if self._open and not self._ended:
+        """Note that the program has dropped the session. It is ended if the program starts another one."""
+        if self.active:
             Session._forgotten.append(self)

@@ -173,6 +173,11 @@ void ProgramMemory::add_over_shards(std::span<double> numbers) {
     fail("the program has failed to add numbers over the shards of its model");
 }
 
+Number ProgramMemory::format(std::size_t tensor) const {
+  const tacit_type type = tensors(TACIT_PARAMETERS)[tensor].type;
+  return type == TACIT_FLOAT16 || type == TACIT_BFLOAT16 ? number_of(type) : Number::float32;
+}
+
 void ProgramMemory::put(Role role, std::size_t number, Buffer from) {
   each_role(role, number, from, [&](tacit_role one, const BoundTensors& tensors, Buffer part) {
     if (!home_) return write_all(*ops_, part, tensors);

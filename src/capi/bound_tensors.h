@@ -39,6 +39,7 @@ class ProgramMemory final : public ModelStorage {
   void fetch_gradient(std::size_t first, Buffer to) override;
   void put(Role role, std::size_t number, Buffer from) override;
   void add_over_shards(std::span<double> numbers) override;
+  Number format(std::size_t tensor) const override;
 
  private:
   // Calls `body` for each of the program's roles, with its tensors and the part of the vector that they make.

@@ -26,7 +26,8 @@ struct tacit_session {
   tacit::ProgramMemory memory;
   std::optional<tacit::ExternalLoop> loop;
   std::string news;
-  std::int64_t least = 0;    // processes that go on without others; 0: as the launcher says
+  std::int64_t least = 0;  // processes that go on without others; 0: as the launcher says
+  std::optional<double> timeout_s;
   bool has_network = false;  // of the program's own, which nobody else goes on with
   pid_t owner = getpid();    // a process that is forked from it has the memory, but neither threads nor peers
 };
@@ -75,6 +76,11 @@ void read_number(const std::string& key, const std::string& value, Number& to) {
   to = *number;
 }
 
+void read_flag(const std::string& key, const std::string& value, bool& to) {
+  if (value != "0" && value != "1") fail("{} must be 0 or 1, got '{}'", key, value);
+  to = value == "1";
+}
+
 void set(tacit_session& session, const std::string& key, const std::string& value) {
   tacit::LoopSettings& settings = session.settings;
   tacit::RunOptions& options = settings.options;
@@ -89,6 +95,13 @@ void set(tacit_session& session, const std::string& key, const std::string& valu
   if (key == "batch") return read_number(key, value, settings.batch);
   if (key == "epoch") return read_number(key, value, settings.epoch);
   if (key == "state") return read_number(key, value, settings.state);
+  if (key == "guard") return read_flag(key, value, settings.guard);
+  if (key == "average_in_backward") return read_flag(key, value, settings.average_in_backward);
+  if (key == "timeout_s") {
+    session.timeout_s = tacit::number_in<double>(value);
+    if (!session.timeout_s) fail("timeout_s must be a number of seconds, got '{}'", value);
+    return;
+  }
   tacit::set(settings.recipe, key, value);
 }
 
@@ -137,16 +150,20 @@ void choose_world(tacit_session& session) {
           "least: over a process group of the program's own all end where one is lost; leave `group` out, or "
           "`least`");
     }
+    if (session.timeout_s)
+      fail("timeout_s has no effect with a process group; pass `timeout` to init_process_group or new_group");
     world = "program";
     return;
   }
   if (session.world) return;  // it has been asked whether it joins
   if (world.empty()) world = tacit::launched_world();
-  if (session.least > 0) {
-    tacit::Spelled spelled = tacit::parse_spelled(world);
-    tacit::set_in_world(spelled, "least", tacit::Value(session.least));
-    world = print(spelled);
-  }
+  const auto set_parameter = [&](const char* name, tacit::Value value) {
+    tacit::Spelled spec = tacit::parse_spelled(world);
+    tacit::set_in_world(spec, name, std::move(value));
+    world = print(spec);
+  };
+  if (session.least > 0) set_parameter("least", tacit::Value(session.least));
+  if (session.timeout_s) set_parameter("timeout_s", tacit::Value(*session.timeout_s));
   const auto left = std::exchange(idle().world, nullptr);
   session.world = left && idle().spelling == world ? left : tacit::worlds().make(world);
 }
@@ -253,6 +270,7 @@ int tacit_wants(const tacit_session* session, int role) {
   if (role == TACIT_STATE) return session->loop->wants_state();
   if (role == TACIT_LOSS) return session->loop->wants_loss() ? 1 : 0;
   if (role != TACIT_GRADIENTS || !session->loop->wants_gradients()) return 0;
+  if (session->loop->averages_gradients()) return 3;
   return session->loop->shares_gradients_only() ? 2 : 1;
 }
 
@@ -268,6 +286,25 @@ int tacit_gradient_done(tacit_session* session, size_t tensor, void* data) {
   return done([&] {
     if (session->memory.move_gradient(tensor, data)) started(session).complete_gradient(tensor);
   });
+}
+
+int tacit_average_gradients(tacit_session* session, int status, unsigned char* present) {
+  return guarded(-1, [&] {
+    if (status < TACIT_GRADIENT_NORMAL || status > TACIT_GRADIENT_NOT_FINITE)
+      fail("{} is not a tacit_gradient_status", status);
+    const std::span flags(present, present == nullptr ? 0 : session->settings.layout.parts.size());
+    return started(session).average_gradients(static_cast<tacit::GradientStatus>(status), flags) ? 1 : 0;
+  });
+}
+
+int tacit_replace_model(tacit_session* session) {
+  return done([&] { started(session).replace_model(); });
+}
+
+int tacit_step_flags(const tacit_session* session) {
+  if (!session->loop) return 0;
+  return (session->loop->has_new_gradients() ? TACIT_STEP_NEW_GRADIENTS : 0) |
+         (session->loop->was_restored() ? TACIT_STEP_RESTORED : 0);
 }
 
 int tacit_begin_step_if(tacit_session* session, double loss, double rate, int usable) {
@@ -323,6 +360,10 @@ int tacit_end(tacit_session* session) {
     const auto& folder = session->settings.options.folder;
     if (session->loop->rank() == 0 && !folder.empty()) tacit::write_report({folder}, folder / "report.html");
   });
+}
+
+int tacit_meet_at_exit(tacit_session* session, double timeout_s) {
+  return done([&] { started(session).meet_at_exit(std::chrono::duration<double>(timeout_s)); });
 }
 
 int tacit_leave(tacit_session* session) {

@@ -34,17 +34,44 @@ Node::Node(const NodeSettings& settings, Engine& engine)
 }
 
 void Node::fetch() {
-  if (storage_ == nullptr || footing_.x.size > 0) return;
-  if (!footing_.mass) return storage_->fetch(Role::parameters, 0, buffers_.x);
-  // The program was given the model, and what it has moved that by the parameters move, too.
-  const Buffer& moved = buffers_.gradient;  // has done its work
-  storage_->fetch(Role::parameters, 0, moved);
-  ops_.combine(buffers_.x, std::array{Term{1, buffers_.x}, Term{1, moved}, Term{-1, buffers_.debiased}});
-  ops_.copy(moved, buffers_.debiased);
+  fetch(false);
+}
+
+UpdateCheck Node::fetch(bool check) {
+  if (storage_ == nullptr) return UpdateCheck::not_checked;
+  const Buffer fetched = footing_.mass ? buffers_.gradient : buffers_.x;  // the gradient is no longer needed
+  if (footing_.x.size == 0) storage_->fetch(Role::parameters, 0, fetched);
+  const UpdateCheck result = check ? storage_->check_update(fetched) : UpdateCheck::not_checked;
+  if (!footing_.mass) return result;
+  // The program trains the debiased model, so its update is added to the numerator.
+  ops_.combine(buffers_.x, std::array{Term{1, buffers_.x}, Term{1, fetched}, Term{-1, buffers_.debiased}});
+  ops_.copy(fetched, buffers_.debiased);
+  return result;
 }
 
 void Node::give_back() {
-  if (storage_ != nullptr && footing_.x.size == 0) storage_->put(Role::parameters, 0, model());
+  if (storage_ == nullptr) return;
+  const Buffer current = model();
+  if (footing_.x.size == 0) storage_->put(Role::parameters, 0, current);
+  storage_->synchronized(current);
+}
+
+void Node::rebase() {
+  if (flight_.open()) {
+    collect();
+    if (flight_.momentum.open()) flight_.momentum.finish();
+    flight_.kind = RoundKind::none;
+    round_schedule_.flight().open = false;
+  }
+  if (footing_.x.size == 0) storage_->fetch(Role::parameters, 0, buffers_.x);
+  mass_ = 1;
+  learnt_ = 0;
+  if (buffers_.anchor.size > 0) ops_.copy(buffers_.x, buffers_.anchor);
+  gossip_.agree(buffers_.x);
+  for (const Buffer& pending : {buffers_.gradient_residual, buffers_.model_residual}) {
+    if (pending.size > 0) ops_.fill(pending, 0);
+  }
+  give_back();
 }
 
 void Node::begin(long step) {
@@ -67,6 +94,7 @@ StepKeys Node::keys(Channel channel) const {
 
 // A program that trains by itself judges by itself, unless its gradient is to be sent.
 bool Node::looks_at_gradient() const {
+  if (program_averages()) return false;
   return storage_ == nullptr || over_all_ || method_.recipe.groups > 1 ||
          method_.correct == Correct::tracking;
 }
@@ -77,26 +105,33 @@ void Node::judge(const Batch& batch) {
   usable_ = !batch.drained && std::isfinite(batch.loss) && sent.finite() &&
             (!looks_at_gradient() || ops_.finite(sent.rest(buffers_.gradient)));
   double missing = usable_ ? 0 : 1;  // no shard of a gradient goes without the others
-  if (storage_ != nullptr && looks_at_gradient()) storage_->add_over_shards({&missing, 1});
+  if (program_averages() && !storage_->commit_gradients()) missing = 1;
+  if (storage_ != nullptr && (looks_at_gradient() || program_averages()))
+    storage_->add_over_shards({&missing, 1});
   usable_ = missing == 0;
   votes_.drained = batch.drained ? 1 : 0;
   // Who has sent a part of a gradient and then has none is to blame as well.
   const bool sends_nothing = batch.drained && sent.rest(buffers_.gradient).size == buffers_.gradient.size;
   votes_.not_finite = usable_ || sends_nothing ? 0 : 1;
   if (votes_.not_finite > 0) ++dropped_;
-  if (!usable_) return ops_.fill(sent.rest(buffers_.gradient), 0);
+  if (!usable_) {
+    if (!program_averages()) ops_.fill(sent.rest(buffers_.gradient), 0);
+    return;
+  }
   const bool last_only = method_.schedule->wants_last_loss();
   loss_sum_ = last_only ? batch.loss : loss_sum_ + batch.loss;
   loss_count_ = last_only ? 1 : loss_count_ + 1;
 }
 
 CodedMean& Node::gradient_mean() {
-  const bool coded = over_all_ && &method_.gradient_codec(rounds_.due) == method_.gradients.get();
+  const bool coded =
+      over_all_ && !program_averages() && &method_.gradient_codec(rounds_.due) == method_.gradients.get();
   return coded ? gradients_mean_ : exact_mean_;
 }
 
 bool Node::sends_early() const {
-  return engine_.works_alone() && method_.shares_gradients() && method_.gradients->part() > 0;
+  return engine_.works_alone() && method_.shares_gradients() && !program_averages() &&
+         method_.gradients->part() > 0;
 }
 
 Share Node::gradient_share(double weight) {
@@ -106,7 +141,7 @@ Share Node::gradient_share(double weight) {
   // would have.
   const double fade = said_rate_ > 0 ? said_rate_ / unit_ : 1;
   return {over_all_ ? Channel::gradients : Channel::group,
-          buffers_.gradient,
+          program_averages() ? Buffer{} : buffers_.gradient,
           over_all_ ? buffers_.gradient_residual : Buffer{},
           static_cast<float>(fade),
           {gradients_.scalars.data(), 3},
@@ -170,7 +205,7 @@ bool Node::close_gradients() {
   heard_ = Votes::unpack(gradients_.scalars[1], gradients_.scalars[2]);
   if (storage_ != nullptr) storage_->hear(heard_.not_finite == 0);
   // Where gradients have been said only in part, all skip the step, and nothing is forgotten.
-  if (heard_.not_finite > 0 && !gradients_mean_.leaves_out()) {
+  if (heard_.not_finite > 0 && (program_averages() || !gradients_mean_.leaves_out())) {
     if (votes_.not_finite == 0) ++dropped_;
     usable_ = false;
     gradients_mean_.take_back();
@@ -184,9 +219,15 @@ void Node::update() {
     local_step(method_, {ops_, layout_, batch_.step - state_began_, rate()}, buffers_);
     if (!batch_.drained) learnt_ += std::llround(samples_);
   }
+  // A program without data makes no updates. Its model is now outdated, and the others have all its samples.
+  if (storage_ != nullptr && batch_.drained && over_all_ && usable_) learnt_ = 0;
   touched_ = storage_ == nullptr || footing_.mass || touches_model();
   if (!touched_) return;
-  if (method_.correct == Correct::none) fetch();  // else the correction needed them already
+  const bool is_fetched = storage_ != nullptr && method_.correct != Correct::none;  // by the correction
+  const UpdateCheck check = is_fetched ? storage_->check_update(buffers_.x) : fetch(true);
+  rejected_ = check == UpdateCheck::rejected;
+  if (rejected_) learnt_ = 0;
+  if (check != UpdateCheck::not_checked) return;
   // On a program's device a look makes the host wait: where every step touches the model, one in some is
   // enough.
   const bool looks = footing_.x.size == 0 || rounds_.opens != Opens::gossip || batch_.step % 16 == 0;
@@ -194,6 +235,11 @@ void Node::update() {
 }
 
 void Node::fail_not_finite(const std::string& what) const {
+  if (storage_ != nullptr) {
+    fail(
+        "rank {}: {} not finite after step {} at learning rate {}; lower the learning rate or clip gradients",
+        engine_.rank(), what, batch_.step, rate());
+  }
   fail("node {}: {} not finite after step {} at learning rate {}; lower {}the rate of `inner`",
        engine_.rank(), what, batch_.step, rate(),
        method_.recipe.consensus_step_size < 1 ? "`consensus_step_size` or " : "");
@@ -257,6 +303,7 @@ void Node::open_agreement() {
 
 void Node::finish() {
   drift_.hear();  // so that nothing stays under way
+  if (storage_ != nullptr) storage_->finish(weight());
   rounds_ = round_schedule_.end();
   touched_ = touches_model();
   if (touched_) fetch();
@@ -332,6 +379,7 @@ void Node::open_momentum(Round& round) {
     storage_->fetch(Role::state, k, buffers_.inner[k]);
   }
   const Buffer state = buffers_.all_inner();
+  if (rejected_) ops_.fill(state, 0);
   if (!ops_.finite(state)) fail_not_finite("the optimizer's state is");
   round.momentum = engine_.mean({Channel::momentum, batch_.step, state, {}, everyone(), round.weight});
 }
@@ -366,7 +414,9 @@ void Node::use_average(Round& round, Buffer agreed) {
   ++rounds_with_all_;
   heard_ = Votes::unpack(round.scalars[0], round.scalars[1]);
   const Agreed news = agreed_of(round, agreed);
-  apply_outer(fragment, part);
+  // After a program's last update, outer momentum alone must not move its model.
+  if (storage_ == nullptr || heard_.drained < engine_.size() || heard_.silent < engine_.size())
+    apply_outer(fragment, part);
   // A program whose data ran out does not know the rate that the others go by: then all keep their period.
   if (storage_ == nullptr || heard_.drained == 0) round_schedule_.learn(news);
 }

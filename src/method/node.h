@@ -25,6 +25,9 @@ class Node {
   void fetch(), give_back();  // where the model lives elsewhere: into its buffer, and back
   // To be called once the parameters have their first values; everything else is new at this step.
   void begin(long step = 0);
+  // Takes the program's current model as the shared one and drops updates that refer to the previous one.
+  // Called between steps on all ranks, which must hold the same model.
+  void rebase();
 
   // Whether gradients may leave while others are computed; those of this step from `first` on are final.
   [[nodiscard]] bool sends_early() const;
@@ -82,6 +85,10 @@ class Node {
   [[nodiscard]] Group everyone() const { return {0, 1, engine_.size()}; }
   [[nodiscard]] StepKeys keys(Channel channel) const;
   void judge(const Batch& batch);
+  UpdateCheck fetch(bool check);
+  [[nodiscard]] bool program_averages() const {
+    return storage_ != nullptr && storage_->averages_gradients();
+  }
   [[nodiscard]] bool looks_at_gradient() const, touches_model() const;
   [[nodiscard]] CodedMean& gradient_mean();
   [[nodiscard]] Share gradient_share(double weight);
@@ -90,7 +97,7 @@ class Node {
   // drained node goes on listening once what it learnt last has been said; where a mass travels, nobody's may
   // be left out.
   [[nodiscard]] double weight() const {
-    const long long learnt = std::max(learnt_, batch_.drained && !footing_.mass ? 0LL : 1LL);
+    const long long learnt = std::max(learnt_, (batch_.drained || rejected_) && !footing_.mass ? 0LL : 1LL);
     const bool alike = method_.gossips() || method_.recipe.groups > 1 || method_.schedule->wants_spread();
     return static_cast<double>(alike ? std::min(learnt, 1LL) : learnt);
   }
@@ -137,6 +144,7 @@ class Node {
   std::size_t departures_ = 0;  // rounds that left with a snapshot
   long long learnt_ = 0;        // samples, since the last average
   bool touched_ = false;        // the model that lives elsewhere is here, and goes back after the round
+  bool rejected_ = false;       // this step's update was discarded
   bool usable_ = true;          // whether this step has a gradient to apply
   bool over_all_ = false;       // whether gradients are averaged over everyone in this step
   bool in_step_ = false;

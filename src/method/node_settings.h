@@ -25,6 +25,8 @@ enum class Role : unsigned char {
   statistics,  // running means, then as many running variances
 };
 
+enum class UpdateCheck : unsigned char { not_checked, accepted, rejected };
+
 // Where a model lives that another program trains. It comes into its node's memory for a round and goes back
 // after it; between rounds it is the program's alone.
 class ModelStorage {
@@ -51,6 +53,22 @@ class ModelStorage {
   virtual void add_over_shards(std::span<double> /*numbers*/) {}
   // Whether all nodes' gradients were finite, in a step in which they were sent to everybody.
   virtual void hear(bool /*finite*/) {}
+
+  // Returns the format in which the program stores a parameter tensor.
+  [[nodiscard]] virtual Number format(std::size_t /*tensor*/) const { return Number::float32; }
+  // Reports the model that the program trains on from here, after a round or a load.
+  virtual void synchronized(Buffer /*model*/) {}
+  // Checks the model before a round sends it, on all ranks in the same steps. A rejected model has been reset
+  // to the one last passed to `synchronized`.
+  virtual UpdateCheck check_update(Buffer /*model*/) { return UpdateCheck::not_checked; }
+  // Returns whether the program averages gradients before its steps, so that a step exchanges only votes.
+  [[nodiscard]] virtual bool averages_gradients() const { return false; }
+  // Ends those averages for the current step. Returns false if the step must be skipped.
+  virtual bool commit_gradients() { return true; }
+  // Receives the function that makes the program's current model the shared one; see Node::rebase.
+  virtual void set_rebase(const std::function<void()>& /*rebase*/) {}
+  // Reports the end of the run, with this rank's weight in an average of the final models.
+  virtual void finish(double /*weight*/) {}
 };
 
 // What all nodes of a run have in common; it outlives them.

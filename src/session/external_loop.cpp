@@ -73,11 +73,33 @@ std::string warning_of_batches(std::span<const double> marks) {
 // Names and shapes, which all processes must hold alike.
 std::vector<Fact> facts_of(const LoopSettings& settings) {
   std::vector<Fact> facts = settings.facts;
+  facts.push_back({"guard", fmt::format("{}", settings.guard)});
+  facts.push_back({"average_in_backward", fmt::format("{}", settings.average_in_backward)});
   facts.push_back({"tensors", fmt::format("{}", settings.layout.parts.size())});
   for (const Part& part : settings.layout.parts) {
     facts.push_back({"shape of " + part.name, fmt::format("{}x{}", part.rows, part.cols)});
   }
   return facts;
+}
+
+// Runs blocking collectives on the one rank of this process.
+class BlockingProgram final : public NodeProgram {
+ public:
+  explicit BlockingProgram(std::function<void()> body) : body_(std::move(body)) {}
+  bool advance() override {
+    body_();
+    return false;
+  }
+
+ private:
+  std::function<void()> body_;
+};
+
+std::string exited_early(int rank) {
+  return fmt::format(
+      "rank {} exited or closed its session without calling end(). If it failed, see its output. If it only "
+      "ran out of data, call end() there, which serves the other ranks until they finish",
+      rank);
 }
 
 }  // namespace
@@ -199,9 +221,17 @@ void ExternalLoop::train() {
   shares_gradients_only_ = exchanges_gradients(method) && !method.gossips() && !method.schedule->averages();
   wants_state_ = method.inner->buffers();
   wants_loss_ = method.schedule->wants_loss();
+  gradients_keep_replicas_equal_ =
+      method.keeps_models_equal() || !method.shares_gradients();  // or in a warm-up
+  exchanges_models_ = method.gossips() || method.schedule->averages();
+  // Other codecs keep state or clip values, and must see each step's unscaled gradient exactly once.
+  const std::optional<Number> format = method.gradients->element_type();
+  if (settings_.average_in_backward && shares_gradients_only_ && format != Number::fp16)
+    gradient_format_ = format;
   if (!world_.joins()) {
     world_.meet(facts_of(settings_));
-    receive_model(0);
+    with_replica([](Replica& replica) { replica.broadcast(0); });
+    all_check_model_ = true;
   }
   const Adapter program(*this);
   Run run(method, program, program, world_);
@@ -228,7 +258,18 @@ void ExternalLoop::train() {
   };
   const Summary summary = run.train(speak, stop_);
   if (world_.first() > 0 || summary.ending == Ending::left) keeper.finish(summary);
-  if (method.shares_gradients() && summary.ending != Ending::left) catch_up();
+  if (summary.ending == (options.endless ? Ending::finished : Ending::drained))
+    with_replica([&](Replica& replica) { replica.reconcile(final_weight_); });
+}
+
+// Runs `body` before or after the run, on an engine of its own.
+void ExternalLoop::with_replica(const std::function<void(Replica&)>& body) {
+  world_.run([&](Engine& engine) {
+    return std::make_unique<BlockingProgram>([&] {
+      storage_.connect(engine, {});
+      body(replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()}));
+    });
+  });
 }
 
 void ExternalLoop::adapt(Method& method) {
@@ -246,10 +287,9 @@ void ExternalLoop::come_to(long step) {
     summary_.last.step = std::max(summary_.last.step, taken_);
   }
   if (is_new || taken_ >= step_) tell_program();
-  if (is_new && taken_ < step_) {  // its program may load something older before it begins
-    make_room();
-    fetch_all(own_);
-  }
+  if (is_new && taken_ < step_)
+    replica_->snapshot();  // its program may load something older before it begins
+  if (std::exchange(needs_repair_, false)) repair(!batch_.usable);
   if (world_.generation() == 1 && steps_++ == compared_batches) compare_batches();
 }
 
@@ -269,10 +309,7 @@ void ExternalLoop::ask(Request request) {
     handed_over_.notify_all();
     handed_over_.wait(lock, [this] { return !program_works_; });
   }
-  if (given_up_) {
-    fail("rank {}: its program has gone away before the end of the run",
-         world_.members()[static_cast<std::size_t>(world_.first())]);
-  }
+  if (given_up_) fail("{}", exited_early(world_.members()[static_cast<std::size_t>(world_.first())]));
 }
 
 // False once there are no more batches. Where members have gone or come the others may be some steps further:
@@ -289,42 +326,17 @@ bool ExternalLoop::wait_for_batch() {
       ++batches_;
       return true;
     } else {
-      if (own_.size > 0) put_all(own_);
+      if (replica_->has_snapshot()) replica_->restore();
       if (taken_ >= step_) tell_program();
     }
   }
 }
 
 void ExternalLoop::wait_for_update(Buffer gradient, Buffer x) {
-  if (gradient_is_here_ && !drained_) storage_.put(Role::gradient, 0, gradient);
+  has_new_gradients_ = gradient_is_here_ && !drained_;
+  if (has_new_gradients_) storage_.put(Role::gradient, 0, gradient);
   if (!drained_) ask(Request::update);
-  if (x.size > 0) storage_.fetch(Role::parameters, 0, x);
-}
-
-// Everybody gets the parameters and statistics of one rank: an average in which nobody else has a weight.
-void ExternalLoop::receive_model(int giver) {
-  Buffer all;
-  const auto open = [&](Engine& engine) {
-    storage_.connect(engine, {});
-    all = buffer_over(engine.memory(size_of_all() * sizeof(float)), size_of_all());
-    fetch_all(all);
-    const double weight = engine.rank() == giver ? 1 : 0;
-    return engine.mean({Channel::asked, 0, all, {}, {0, 1, engine.size()}, weight});
-  };
-  const auto close = [&](Engine& /*engine*/) { put_all(all); };
-  average_once(world_, open, close);
-}
-
-// At the end of a run whose models are alike: those that had fewer batches get the model of one that had
-// most.
-void ExternalLoop::catch_up() {
-  const std::vector<double> batches = sum_over_ranks(world_, [&](std::size_t rank) {
-    std::vector<double> said(static_cast<std::size_t>(world_.nodes()));
-    said[rank] = static_cast<double>(batches_);
-    return said;
-  });
-  const auto [least, most] = std::minmax_element(batches.begin(), batches.end());
-  if (*least < *most) receive_model(static_cast<int>(most - batches.begin()));
+  if (x.size > 0) fetch(Role::parameters, 0, x);
 }
 
 void ExternalLoop::compare_batches() {
@@ -333,24 +345,87 @@ void ExternalLoop::compare_batches() {
   constexpr int exact = 53;  // bits of a double
   if (batches_ == compared_batches)
     marks[static_cast<std::size_t>(rank())] = static_cast<double>(marks_ >> (64 - exact));
-  mean_over_all({}, marks);
-  const std::string text = rank() == 0 ? warning_of_batches(marks) : "";
-  if (text.empty()) return;
+  replica_->all_reduce({}, marks);
+  std::string text = rank() == 0 ? warning_of_batches(marks) : "";
+  if (!text.empty()) warn(std::move(text));
+}
+
+void ExternalLoop::warn(std::string text) {
   const std::lock_guard lock(telling_);
-  summary_.info.warnings.push_back(text);
+  summary_.info.warnings.push_back(std::move(text));
 }
 
 void ExternalLoop::connect(Engine& engine, State state) {
   engine_ = &engine;
   state_ = std::move(state);
-  own_ = average_ = {};
-  averages_ = 1 << 20;  // behind the rounds in which members gather
   storage_.connect(engine, state_);
+  needs_repair_ = false;
+  replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()});
+  if (exchanges_models_ && (settings_.guard || replica_->has_16_bit_tensors())) replica_->keep_reference();
+  if (exchanges_models_ && settings_.guard)
+    guard_.emplace(engine, world_.members(), [this](std::string text) { warn(std::move(text)); });
+  if (!gradient_format_) return;
+  const auto weight = static_cast<double>(std::max(1L, settings_.batch));
+  averager_.emplace(
+      storage_, engine,
+      GradientAverager::Settings{settings_.layout, *gradient_format_, weight, world_.generation() > 1,
+                                 [this](bool suspect) { return repair(suspect); }});
+}
+
+void ExternalLoop::hear(bool finite) {
+  all_finite_ = finite;
+  needs_repair_ = !finite && !averager_;  // the averager has repaired already
+}
+
+// Replicas that share only gradients never overwrite each other, so a corrupt one would stay corrupt.
+bool ExternalLoop::repair(bool suspect) {
+  if (!settings_.guard || !gradients_keep_replicas_equal_) return false;
+  using Health = Replica::Health;
+  const std::vector<int> repaired = replica_->repair(drained_  ? Health::out_of_data
+                                                     : suspect ? Health::suspect
+                                                               : Health::healthy);
+  for (const int rank : repaired) {
+    if (engine_->rank() != 0 && engine_->rank() != rank) continue;
+    warn(fmt::format(
+        "the model of rank {} was corrupt near step {}. Its gradient was discarded and its model "
+        "was restored from another rank. Check that rank's hardware, and code that writes to weights",
+        world_.members()[static_cast<std::size_t>(rank)], step_));
+  }
+  return !repaired.empty();
+}
+
+UpdateCheck ExternalLoop::check_update(Buffer model) {
+  if (!guard_) return UpdateCheck::not_checked;
+  const auto sum_over_shards = [this](double value) {
+    storage_.add_over_shards({&value, 1});
+    return value;
+  };
+  if (!guard_->accepts(step_, model, replica_->reference(), sum_over_shards)) {
+    engine_->ops().copy(replica_->reference(), model);
+    was_restored_ = true;
+    return UpdateCheck::rejected;
+  }
+  constexpr long patience = 32;  // steps
+  const bool trains = !drained_ && batch_.usable && batch_.rate > 0 && world_.generation() == 1;
+  if (trains && batches_ >= patience && !guard_->has_seen_update() &&
+      !std::exchange(warned_of_no_updates_, true)) {
+    warn(fmt::format(
+        "the parameters of rank {} have not changed in {} steps. tacit synchronizes the tensors it "
+        "was given, so update them in place (`w -= ...`, not `w = w - ...`)",
+        engine_->rank(), batches_));
+  }
+  return UpdateCheck::accepted;
+}
+
+void ExternalLoop::finish(double weight) {
+  final_weight_ = weight;
+  if (guard_) guard_->finish();
 }
 
 void ExternalLoop::fetch(Role role, std::size_t number, Buffer to) {
   gradient_is_here_ = gradient_is_here_ || role == Role::gradient;
   storage_.fetch(role, number, to);
+  if (role == Role::parameters && !exact_values_) replica_->add_rounding_residual(to);
 }
 
 void ExternalLoop::fetch_gradient(std::size_t first, Buffer to) {
@@ -377,6 +452,8 @@ ExternalLoop::Request ExternalLoop::next_request() {
   while (!handed_over_.wait_for(lock, patience, [this] { return program_works_; })) {
     lock.unlock();
     if (settings_.interrupted && settings_.interrupted()) world_.interrupt("its program was interrupted");
+    if (exit_deadline_ && std::chrono::steady_clock::now() > *exit_deadline_)
+      world_.interrupt(exited_early(rank_));
     lock.lock();
   }
   return asked_;
@@ -400,7 +477,7 @@ void ExternalLoop::mark(double number) {
 // The run's thread sleeps meanwhile, and its node is the program's.
 void ExternalLoop::complete_gradient(std::size_t tensor) {
   const std::vector<Part>& parts = settings_.layout.parts;
-  if (!complete_ || request_ != Request::batch) return;
+  if (!complete_ || request_ != Request::batch || all_check_model_ || model_replaced_) return;
   if (are_final_.empty()) {
     are_final_.resize(parts.size());
     all_final_from_ = parts.size();
@@ -428,12 +505,14 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
     fail("schedule: {} adapts to the loss, which this step was not told; give it the loss of each batch",
          print(settings_.recipe.schedule));
   }
+  agree_on_model();
   // A step that is left out may come without a rate; schedules and outer steps go by it on all nodes alike.
   const double rate = batch.usable || batch.rate > 0 ? batch.rate : batch_.rate;
   rate_before_ = batch_.rate > 0 ? batch_.rate : rate;
   batch_ = {rate, batch.loss, batch.usable};
   mark(batch.loss);
   all_finite_ = true;
+  has_new_gradients_ = was_restored_ = false;
   are_final_.clear();
   advance();
   return request_ == Request::update;
@@ -458,7 +537,7 @@ void ExternalLoop::expect_no_gradients() const {
 }
 
 void ExternalLoop::run_errand(std::function<void()> errand) {
-  if (request_ != Request::batch) fail("this can be had between two steps of a run that has not ended");
+  if (request_ != Request::batch) fail("this must be called between steps, before end()");
   std::exception_ptr wrong;  // the program's own mistakes do not end the run
   errand_ = [&] {
     try {
@@ -473,55 +552,133 @@ void ExternalLoop::run_errand(std::function<void()> errand) {
   if (wrong) std::rethrow_exception(wrong);
 }
 
-void ExternalLoop::carry(Archive& archive) {
-  int rank = engine_->rank(), size = engine_->size();
-  archive.scalar("rank", rank);
-  archive.scalar("ranks", size);
-  if (!archive.loading()) return state_(archive);
-  if (taken_ < step_) return;  // what the others have is newer
-  double strangers = rank == engine_->rank() && size == engine_->size() ? 0 : 1;
-  mean_over_all({}, {&strangers, 1});
-  if (strangers == 0) return state_(archive);
-  Shared shared(archive);
-  state_(shared);
+// A joining rank skips collectives until it has reached the others' step: they have completed them before.
+bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned char> present) {
+  if (!averages_gradients()) fail("this session averages gradients in the step; see tacit_wants");
+  agree_on_model();
+  bool usable = true;
+  run_errand([&] { usable = taken_ < step_ || averager_->average(status, present); });
+  return usable;
+}
+
+// Without this, replaced weights would count as one huge update, or stay different between ranks.
+void ExternalLoop::agree_on_model() {
+  const bool replaced = std::exchange(model_replaced_, false);
+  const bool all_check = std::exchange(all_check_model_, false);
+  if (!replaced && !all_check) return;
+  const long generation = generation_;
+  run_errand([&] {
+    if (taken_ < step_) return;
+    if (world_.generation() != generation) {
+      if (replaced) fail("the membership changed while weights were loaded; load them again on all ranks");
+      return;
+    }
+    const auto ranks = replica_->all_gather(std::array{replaced ? 1.0 : 0.0});
+    const auto source = std::ranges::find(ranks, std::array{1.0});
+    if (source == ranks.end()) return;
+    replica_->forget_reference();
+    replica_->broadcast(static_cast<int>(source - ranks.begin()));
+    rebase_();
+  });
+}
+
+// `shared`: the state is another rank's, so its rank-specific parts are reset.
+void ExternalLoop::serialize(Archive& archive, bool shared) {
+  Shared shared_part(archive);
+  exact_values_ = true;
+  try {
+    state_(shared ? shared_part : archive);
+  } catch (...) {
+    exact_values_ = false;
+    throw;
+  }
+  exact_values_ = false;
+  replica_->serialize(archive);
 }
 
 void ExternalLoop::save(const std::filesystem::path& file) {
-  run_errand([&] { write_state(file, [this](Archive& archive) { carry(archive); }); });
+  run_errand([&] {
+    write_state(file, [this](Archive& archive) {
+      int rank = engine_->rank(), size = engine_->size();
+      archive.scalar("rank", rank);
+      archive.scalar("ranks", size);
+      serialize(archive, false);
+    });
+  });
 }
 
+// No rank changes its state unless all ranks could read theirs.
 void ExternalLoop::load(const std::filesystem::path& file) {
   expect_no_gradients();
+  enum Field : std::size_t { unreadable, foreign };
+  bool has_voted = false;
+  const auto vote = [&](bool is_unreadable, bool is_foreign) {
+    has_voted = true;
+    return replica_->all_gather(std::array{is_unreadable ? 1.0 : 0.0, is_foreign ? 1.0 : 0.0});
+  };
+  const State load = [&](Archive& archive) {
+    int rank = 0, size = 0;
+    archive.scalar("rank", rank);
+    archive.scalar("ranks", size);
+    if (taken_ < step_) return;  // what the others have is newer
+    const auto votes = vote(false, rank != engine_->rank() || size != engine_->size());
+    for (std::size_t other = 0; other < votes.size(); ++other) {
+      if (votes[other][unreadable] > 0)
+        fail("rank {} could not read its state, so no rank has loaded one", world_.members()[other]);
+    }
+    serialize(archive, std::ranges::any_of(votes, [](const auto& one) { return one[foreign] > 0; }));
+    all_check_model_ = true;
+  };
   run_errand([&] {
     try {
-      read_state(file, [this](Archive& archive) { carry(archive); });
+      read_state(file, load);
       has_loaded_ = true;
+      model_replaced_ = false;
     } catch (const Regroup&) {
-      fail(
-          "members of the job have gone or come while a state was loaded; load it once more, on all of them");
+      fail("the membership changed while a state was loaded; load it again on all ranks");
+    } catch (const Error&) {
+      if (!has_voted && taken_ >= step_) vote(true, false);
+      throw;
     }
   });
 }
 
+// After the end all ranks hold the average already, and a rank that has left has no part in it.
 void ExternalLoop::average() {
   expect_no_gradients();
-  if (!has_left()) run_errand([&] { average_all(); });
+  if (request_ == Request::nothing && !failure_) return;
+  run_errand([&] {
+    replica_->snapshot();
+    if (taken_ >= step_) replica_->average();
+  });
 }
 
 void ExternalLoop::restore() {
-  if (has_left()) return;
+  if (request_ == Request::nothing && !failure_) return;
   run_errand([&] {
-    if (own_.size == 0) fail("restore: the model has not been averaged, so there is nothing to go back to");
-    put_all(own_);
+    if (!replica_->has_snapshot())
+      fail("restore: the model has not been averaged, so there is nothing to go back to");
+    replica_->restore();
   });
 }
 
 const Summary& ExternalLoop::end() {
   if (request_ == Request::update) fail("a step has begun; end it first");
+  if (request_ == Request::batch && !exit_deadline_) agree_on_model();
+  exit_deadline_.reset();
   drained_ = true;
   while (request_ != Request::nothing) advance();
   if (failure_) std::rethrow_exception(failure_);
   return summary_;
+}
+
+void ExternalLoop::meet_at_exit(std::chrono::duration<double> timeout) {
+  exit_deadline_ = std::chrono::steady_clock::now() + std::chrono::ceil<std::chrono::milliseconds>(timeout);
+  run_errand([&] {
+    constexpr std::array exiting = {-1.0};  // no other collective sends this
+    if (std::ranges::count(replica_->all_gather(exiting), exiting) < engine_->size())
+      fail("{}", exited_early(rank_));
+  });
 }
 
 bool ExternalLoop::leave() {
@@ -537,54 +694,6 @@ Summary ExternalLoop::news() const {
 std::size_t ExternalLoop::warnings() const {
   const std::lock_guard lock(telling_);
   return summary_.info.warnings.size();
-}
-
-std::size_t ExternalLoop::size_of_all() const {
-  return settings_.layout.size() + 2 * settings_.statistics.size();
-}
-
-void ExternalLoop::fetch_all(Buffer to) {
-  const std::size_t size = settings_.layout.size();
-  storage_.fetch(Role::parameters, 0, to.part(0, size));
-  if (to.size > size) storage_.fetch(Role::statistics, 0, to.part(size, to.size - size));
-}
-
-void ExternalLoop::put_all(Buffer from) {
-  const std::size_t size = settings_.layout.size();
-  storage_.put(Role::parameters, 0, from.part(0, size));
-  if (from.size > size) storage_.put(Role::statistics, 0, from.part(size, from.size - size));
-}
-
-// Between steps of all nodes. Scalars add up.
-void ExternalLoop::mean_over_all(Buffer buffer, std::span<double> scalars) {
-  tacit::Request request =
-      engine_->mean({Channel::asked, ++averages_, buffer, scalars, {0, 1, engine_->size()}});
-  request.finish();
-}
-
-void ExternalLoop::make_room() {
-  const std::size_t size = size_of_all();
-  if (own_.size > 0) return;
-  own_ = buffer_over(engine_->memory(size * sizeof(float)), size);
-  average_ = buffer_over(engine_->memory(size * sizeof(float)), size);
-}
-
-void ExternalLoop::average_all() {
-  const std::size_t size = size_of_all();
-  const Ops& ops = engine_->ops();
-  make_room();
-  fetch_all(own_);
-  ops.copy(own_, average_);
-  const Buffer statistics = average_.part(settings_.layout.size(), size - settings_.layout.size());
-  std::vector<float> values(statistics.size);
-  ops.read(statistics, values);
-  to_mean_squares(values);
-  ops.write(values, statistics);
-  if (taken_ >= step_) mean_over_all(average_, {});  // else the others have done it before
-  ops.read(statistics, values);
-  to_variances(values);
-  ops.write(values, statistics);
-  put_all(average_);
 }
 
 }  // namespace tacit

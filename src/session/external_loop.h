@@ -3,13 +3,18 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
 #include <condition_variable>
 #include <exception>
 #include <functional>
 #include <mutex>
+#include <optional>
 #include <thread>
 
+#include "session/gradient_averager.h"
+#include "session/replica.h"
 #include "session/run.h"
+#include "session/update_guard.h"
 
 namespace tacit {
 
@@ -24,7 +29,9 @@ struct LoopSettings {
   long batch = 0, epoch = 0;  // samples a step, steps an epoch; 0: not known
   // Whether the program is to end, asked on its thread while it waits; may be empty.
   std::function<bool()> interrupted = {};
-  std::vector<Fact> facts = {};  // more that all processes must hold alike
+  std::vector<Fact> facts = {};      // more that all processes must hold alike
+  bool guard = true;                 // reject non-finite and outsized updates; see UpdateGuard
+  bool average_in_backward = false;  // the program calls `average_gradients` if the recipe allows it
 };
 
 struct LoopBatch {
@@ -56,11 +63,22 @@ class ExternalLoop final : private ModelStorage {
   // While a batch's gradients are computed: that of this tensor is final and may leave, where the recipe
   // sends gradients in parts over a network that works by itself. Once a step.
   void complete_gradient(std::size_t tensor);
+  // Returns whether the program must call `average_gradients` before each step.
+  [[nodiscard]] bool averages_gradients() const override { return gradient_format_.has_value(); }
+  // Averages the gradients now; see GradientAverager::average. Collective, between steps.
+  bool average_gradients(GradientStatus status, std::span<unsigned char> present);
+  // Notes that the program has replaced its weights, which then become the shared model before the next step.
+  // Before the first step and after `load` any subset of ranks may call this; otherwise all must.
+  void replace_model() { model_replaced_ = true; }
   // A batch has been taken. True: the program now makes its update and calls `end_step`. False: none is to be
   // made, and the step is over.
   bool begin_step(const LoopBatch& batch);
   // Whether, in a step in which gradients were sent, all of them were finite.
   [[nodiscard]] bool all_finite() const { return all_finite_; }
+  // Returns whether the current step has replaced the program's gradients.
+  [[nodiscard]] bool has_new_gradients() const { return has_new_gradients_; }
+  // Returns whether the last step has discarded this rank's update and restored its model.
+  [[nodiscard]] bool was_restored() const { return was_restored_; }
   // True where the optimizer's state has been reset.
   bool end_step();
   // The update has been made; the program goes on without its memory until it ends the step.
@@ -86,7 +104,11 @@ class ExternalLoop final : private ModelStorage {
   [[nodiscard]] int wants_state() const { return wants_state_; }
 
   // There are no more batches here: answers the others until all are done. Then the run's summary is known.
+  // All ranks hold the same model afterwards.
   const Summary& end();
+  // Waits until all ranks exit after the same step without having called `end`. Throws Error, and gives up
+  // the run, if they do not within `timeout`.
+  void meet_at_exit(std::chrono::duration<double> timeout);
   // Between steps: this process wants to end before the others, who go on without it if they may. True once
   // they have what it has learnt by then, which takes some steps more.
   bool leave();
@@ -109,9 +131,10 @@ class ExternalLoop final : private ModelStorage {
   void tell_program();
   bool wait_for_batch();
   void wait_for_update(Buffer gradient, Buffer x);
-  void receive_model(int giver);
+  void with_replica(const std::function<void(Replica&)>& body);
   void compare_batches();
-  void catch_up();
+  bool repair(bool suspect);
+  void warn(std::string text);
   void connect(Engine& engine, State state) override;
   void adapt(Method& method) override;
   Buffer place(std::size_t size) override { return storage_.place(size); }
@@ -120,7 +143,12 @@ class ExternalLoop final : private ModelStorage {
   void set_complete(const Complete& complete) override { complete_ = complete; }
   void put(Role role, std::size_t number, Buffer from) override;
   void add_over_shards(std::span<double> numbers) override { storage_.add_over_shards(numbers); }
-  void hear(bool finite) override { all_finite_ = finite; }
+  void hear(bool finite) override;
+  void synchronized(Buffer model) override { replica_->remember(model); }
+  UpdateCheck check_update(Buffer model) override;
+  bool commit_gradients() override { return averager_->commit(drained_); }
+  void set_rebase(const std::function<void()>& rebase) override { rebase_ = rebase; }
+  void finish(double weight) override;
 
   // The program's.
   void hand_over();
@@ -136,14 +164,8 @@ class ExternalLoop final : private ModelStorage {
   // Between two steps, on the run's thread, where the network may be used.
   void run_errand(std::function<void()> errand);
 
-  // Parameters, then statistics.
-  [[nodiscard]] std::size_t size_of_all() const;
-  void fetch_all(Buffer to);
-  void put_all(Buffer from);
-  void make_room();
-  void average_all();
-  void mean_over_all(Buffer buffer, std::span<double> scalars);
-  void carry(Archive& archive);
+  void agree_on_model();
+  void serialize(Archive& archive, bool shared);
 
   const LoopSettings settings_;
   World& world_;
@@ -179,8 +201,23 @@ class ExternalLoop final : private ModelStorage {
 
   int wants_state_ = 0;
   bool wants_gradients_ = false, shares_gradients_only_ = false, wants_loss_ = false, shows_loss_ = false;
-  Buffer own_, average_;  // parameters, then statistics; made when first wanted
-  long averages_ = 0;
+  bool exchanges_models_ = false, gradients_keep_replicas_equal_ = false;
+  std::optional<Number> gradient_format_;  // set if the program calls `average_gradients`
+
+  // Rebuilt with each engine.
+  std::optional<Replica> replica_;
+  std::optional<UpdateGuard> guard_;
+  std::optional<GradientAverager> averager_;
+  std::function<void()> rebase_;
+
+  bool model_replaced_ = false;
+  bool all_check_model_ = false;  // all ranks ask for replaced weights before their next step
+  bool exact_values_ = false;     // fetch parameters without their rounding residual
+  bool needs_repair_ = false;     // some rank's gradient was unusable in the last step
+  bool warned_of_no_updates_ = false;
+  bool has_new_gradients_ = false, was_restored_ = false;
+  double final_weight_ = 0;
+  std::optional<std::chrono::steady_clock::time_point> exit_deadline_;
 
   mutable std::mutex telling_;
   Summary summary_;  // the run's thread writes it whenever it has a sample

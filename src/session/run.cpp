@@ -93,27 +93,22 @@ bool is_untimed(const Workload& workload) {
          !given_in_world(workload.world_name, "step_ms") && !compute_of(workload.world_name).measured;
 }
 
-class OneAverage final : public NodeProgram {
+class OneSum final : public NodeProgram {
  public:
-  using Open = std::function<Request(Engine&)>;
-  using Close = std::function<void(Engine&)>;
-  OneAverage(Engine& engine, const Open& open, const Close& close)
-      : engine_(engine), open_(open), close_(close) {}
+  OneSum(Engine& engine, std::span<double> values) : engine_(engine), values_(values) {}
 
   bool advance() override {
     if (!request_.open()) {
-      request_ = open_(engine_);
+      request_ = engine_.mean({Channel::asked, 0, {}, values_, {0, 1, engine_.size()}});
       return true;
     }
     request_.finish();
-    close_(engine_);
     return false;
   }
 
  private:
   Engine& engine_;
-  const Open& open_;
-  const Close& close_;
+  const std::span<double> values_;
   Request request_;
 };
 
@@ -312,20 +307,14 @@ std::string learn_step_time(Workload& workload, double earlier_ms) {
                      print(workload.world_name));
 }
 
-void average_once(World& world, const std::function<Request(Engine&)>& open,
-                  const std::function<void(Engine&)>& close) {
-  world.run([&](Engine& engine) { return std::make_unique<OneAverage>(engine, open, close); });
-}
-
 std::vector<double> sum_over_ranks(World& world,
                                    const std::function<std::vector<double>(std::size_t rank)>& said) {
   std::vector<std::vector<double>> sums(static_cast<std::size_t>(world.nodes()));  // of ranks that live here
-  const auto open = [&](Engine& engine) {
+  world.run([&](Engine& engine) {
     const auto rank = static_cast<std::size_t>(engine.rank());
     sums[rank] = said(rank);
-    return engine.mean({Channel::asked, 0, {}, sums[rank], {0, 1, engine.size()}});
-  };
-  average_once(world, open, [](Engine&) {});
+    return std::make_unique<OneSum>(engine, sums[rank]);
+  });
   return sums[static_cast<std::size_t>(world.first())];
 }
 

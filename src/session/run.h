@@ -130,9 +130,6 @@ double time_step(const Task& task, const Work& work, int nodes);
 // find out.
 std::string learn_step_time(Workload& workload, double earlier_ms = unknown);
 
-// One average of all ranks outside of a run, which `open` begins; `close` comes when it is over.
-void average_once(World& world, const std::function<Request(Engine&)>& open,
-                  const std::function<void(Engine&)>& close);
 // Adds up the numbers that every rank says.
 std::vector<double> sum_over_ranks(World& world,
                                    const std::function<std::vector<double>(std::size_t rank)>& said);

@@ -105,7 +105,7 @@ class Reader final : public Archive {
     const char* data;
   };
 
-  [[noreturn]] void damaged() const { fail("{} is cut short or has been changed", path_); }
+  [[noreturn]] void damaged() const { fail("{} is truncated or corrupt", path_); }
 
   std::string_view take(std::string_view& rest, std::size_t size) const {
     if (rest.size() < size) damaged();

@@ -98,6 +98,7 @@ Trainer::Trainer(const Run& run, Engine& engine, const StopFlag& stop, CarriedSt
   next_ = Next::measure;
   if (run.storage != nullptr) {
     run.storage->connect(engine, state());
+    run.storage->set_rebase([this] { node_.rebase(); });
     if (node_.sends_early())
       run.storage->set_complete([this](std::size_t first) { node_.complete_gradients(step_, first); });
   }
@@ -496,6 +497,7 @@ void Trainer::require_same(Archive& archive, const char* name, const std::string
   const auto mine = static_cast<std::int64_t>(fnv1a(text));
   std::int64_t theirs = mine;
   archive.scalar(name, theirs);
+  if (theirs != mine && run_.options.resume.empty()) fail("the state was saved with a different recipe");
   if (theirs != mine) fail("{} was made with another {}", run_.options.resume.string(), other);
 }
 

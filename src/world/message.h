@@ -26,8 +26,9 @@ enum class Channel : unsigned char {
   early,   // gradients that leave while others are computed
   tracks,  // what nodes did when, told after the run
   asked,   // averages that a program asks for
+  guard,   // update norms, which detect a corrupted rank
 };
-inline constexpr std::size_t channels = 12;
+inline constexpr std::size_t channels = 13;
 std::string_view name_of(Channel channel);
 
 // What bytes are spent on.

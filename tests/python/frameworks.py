@@ -139,7 +139,7 @@ def by_distributed_checkpoint(recipe, folder, optimizer="adam", stop=11, shards=
     return [whole, numbers(model), *ends]
 
 
-def costs(recipes):
+def costs(recipes, guard):
     """Over a group: PyTorch's operations in a step and how often they pass over the model, but for messages and the optimizer; and
     numbers that stay on the device beside each parameter."""
     from torch.utils._python_dispatch import TorchDispatchMode
@@ -164,7 +164,8 @@ def costs(recipes):
         model = torch.nn.ParameterList([torch.nn.Parameter(torch.ones(100, 100)) for _ in range(30)])
         size = sum(p.numel() for p in model)
         with mock.patch.object(contextlib, "nullcontext", Counting), mock.patch.object(over_group, "Memory", Kept):
-            mine = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, recipe, group=group(), steps=STEPS)
+            mine = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, recipe, group=group(), steps=STEPS,
+                                         guard=guard)
         assert len({p.untyped_storage().data_ptr() for p in model}) == len(model), "savers would leave some out"
         steps = []
         for _ in range(STEPS):
@@ -233,10 +234,7 @@ def attributes():
     """What loggers and others do with an optimizer."""
     model, seen = network(), []
     mine = tacit.torch.Optimizer(Moody(model.parameters(), lr=0.1), model, "local")
-    if hasattr(mine, "register_step_post_hook"):  # PyTorch 2
-        mine.register_step_post_hook(lambda *_: seen.append("stepped"))
-    else:
-        seen = ["stepped"] * 3
+    mine.register_step_post_hook(lambda *_: seen.append("stepped"))
     mine.train()
     twin = copy.copy(mine)
     train(model, mine, 3)

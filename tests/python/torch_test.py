@@ -75,19 +75,21 @@ class Groups(unittest.TestCase):
                 with self.subTest(recipe):
                     self.assertEqual(own, theirs)
 
-    @unittest.skipUnless(has("torch.distributed.device_mesh"), "operations are counted as PyTorch 2 has them")
     def test_rounds_are_as_light_as_pytorchs_own(self):
         page = (pathlib.Path(__file__).parents[2] / "docs/pytorch.md").read_text()
         said = {recipe: float(floats) for floats, recipes in re.findall(r"^\| ([\d.]+) \| (`.*) \|$", page, re.M)
                 for recipe in re.findall("`(.*?)`", recipes)}
         self.assertEqual(sorted(said), RECIPES)
         del said["auto"]  # which goes by the clock
-        for found in job.run("frameworks.costs", recipes=list(said)):
+        for found in job.run("frameworks.costs", recipes=list(said), guard=False):
             (operations, passes), _ = found["gossip"]
             self.assertLessEqual(operations, 5)
             self.assertLessEqual(passes, 7.01)
             for recipe, floats in said.items():
                 self.assertAlmostEqual(found[recipe][1], floats, delta=0.1, msg=recipe)
+        for found in job.run("frameworks.costs", recipes=["local", "gossip", "parallel"], guard=True):
+            for recipe, more in (("local", 1), ("gossip", 1), ("parallel", 0)):
+                self.assertAlmostEqual(found[recipe][1], said[recipe] + more, delta=0.1, msg=recipe)
 
     def test_lanes_are_float32_whatever_the_program_makes_its_tensors_of(self):
         for own, theirs in job.run("trouble.in_bfloat16", ranks=2, recipe="gossip-pga"):
@@ -125,7 +127,6 @@ class Checkpoints(unittest.TestCase):
                 if recipe == "parallel":
                     self.assertEqual(end, whole[0])
 
-    @unittest.skipUnless(has("torch.distributed.checkpoint.state_dict"), "came with PyTorch 2.2")
     def test_torch_distributed_checkpoint_keeps_each_ranks_own(self):
         # It takes the optimizer's state for the same on all ranks, as it is where the models are.
         for recipe, optimizer in (("gossip-aga", "plain"), ("choco", "plain"), ("topk", "adam"), ("topk", "sgd")):
@@ -136,7 +137,6 @@ class Checkpoints(unittest.TestCase):
                     self.assertEqual(whole, parts)
 
 
-@unittest.skipUnless(has("torch.distributed.tensor.placement_types"), "fully_shard came with PyTorch 2.6")
 class Shards(unittest.TestCase):
     """Two replicas of two ranks each."""
 
@@ -172,9 +172,6 @@ class Frameworks(unittest.TestCase):
                         self.assertEqual(within, plain)
 
     def test_a_model_may_be_compiled_as_one_graph(self):
-        import torch
-        if not hasattr(torch, "compile"):
-            self.skipTest("came with PyTorch 2")
         for plain, *ends in job.run("frameworks.compiled", ranks=2, recipe="local"):
             for end in ends:
                 self.assertLess(gap(plain, end), 1e-5)
@@ -436,8 +433,6 @@ class Training(unittest.TestCase):
         whole, by_hook, early = play(("by_tacit", parts), ("by_hook", parts), ("trouble.early", parts))
         self.assertEqual(whole, by_hook)
         for rank, (end, said) in enumerate(early):
-            if end is None:
-                self.skipTest(said)
             self.assertEqual(whole[rank], end)
             self.assertRegex(str(said), "a second time in one step.*leave `early` out")
 
@@ -447,7 +442,7 @@ class Training(unittest.TestCase):
             self.assertEqual(held, 0)
 
     def test_runs_end_with_the_functions_that_made_them(self):
-        """Model and optimizer are gone by then, and other ranks still have batches."""
+        """Model and optimizer are gone by then, and other ranks still have batches, except in the last run."""
         with tempfile.TemporaryDirectory() as folder:
             script = pathlib.Path(folder, "script.py")
             script.write_text(f"""
@@ -455,17 +450,17 @@ import sys
 sys.path.append({str(pathlib.Path(__file__).parent)!r})
 from training import rank
 import tacit, training
-def main():
+def main(uneven):
     model = training.network()
     mine = tacit.torch.Optimizer(training.made(model), model, "local")
-    for step in range(5 + 20 * rank()):
+    for step in range(5 + 20 * rank() * uneven):
         training.loss_of(model, step).backward()
         mine.step()
-for _ in range(3):  # as a sweep does
-    main()
+for uneven in (True, True, False):  # as a sweep does
+    main(uneven)
 """)
             done = subprocess.run([job.PROGRAM, "launch", "-n", "2", "--", sys.executable, "-B", script], capture_output=True, text=True, timeout=100)
-            self.assertEqual((done.returncode, "gone away" in done.stderr), (0, False), done.stderr)
+            self.assertEqual((done.returncode, "end()" in done.stderr), (0, False), done.stderr)
 
     def test_a_state_dict_goes_on_with_the_same_bits(self):
         recipes = ("gossip-aga", "choco")
@@ -478,7 +473,7 @@ for _ in range(3):  # as a sweep does
         first, *others = job.run("trouble.uneven", recipes=RECIPES)
         for ends in (first, *others):
             self.assertTrue(all(abs(x) < 100 for end in ends.values() for x in end))
-            self.assertEqual(ends["parallel"], first["parallel"])
+            self.assertEqual(ends, first)
 
     def test_parameters_without_a_gradient_are_averaged_like_others(self):
         for first, *others in play(("trouble.frozen", {}), ("trouble.thawing", {}), ranks=3):
@@ -492,14 +487,11 @@ for _ in range(3):  # as a sweep does
             self.assertLess(gap(mean, average), 1e-6)
 
     def test_an_overflow_on_one_rank_hangs_and_spoils_nobody(self):
-        ways = [("trouble.overflow", {"recipe": recipe, "version": version}) for recipe in ("parallel", "local") for version in (1, 2)]
+        ways = [("trouble.overflow", {"recipe": recipe}) for recipe in ("parallel", "topk", "local")]
         for ends in play(*ways):
             self.assertTrue(all(abs(x) < 100 for end in ends for x in end))
 
     def test_a_scaler_of_pytorch_2_may_skip_a_step_on_one_rank(self):
-        import torch
-        if not hasattr(torch.amp, "GradScaler"):
-            self.skipTest("scalers for processors came with PyTorch 2.3")
         for recipe in ("parallel", "local"):
             for end in job.run("frameworks.scaled", ranks=2, recipe=recipe):
                 self.assertTrue(all(abs(x) < 100 for x in end))
@@ -573,14 +565,14 @@ for _ in range(3):  # as a sweep does
 
     def test_mistakes_are_answered_with_what_to_do(self):
         wrong = {"no length": "steps=", "no loss": "adapts to the loss", "no model": "whose optimizer was wrapped", "sparse": "sparse=False",
-                 "thawed": "wrap the optimizer anew", "closed": "has been closed"}
+                 "thawed": "wrap while it is trainable", "closed": "has been closed"}
         for answer, said in zip(wrong.values(), play(*(("trouble.complaint", {"case": case}) for case in wrong), ranks=1)):
             self.assertIn(answer, said[0])
         for said in job.run("trouble.complaint", ranks=2, case="other shapes"):
             self.assertRegex(said, "shape of 0.weight.*16x10.*17x10")
         self.assertRegex(job.run("trouble.complaint", ranks=2, case="other types")[0], "type of 0.weight.*float32.*float64")
         said = job.run("trouble.complaint", ranks=2, case="gone")
-        self.assertIn("its program has gone away", said[0])
+        self.assertIn("rank 1 exited or closed its session without calling end()", said[0])
 
 
 if __name__ == "__main__":

@@ -69,17 +69,8 @@ def frozen():
     return numbers(model)
 
 
-class Scaler:
-    """What PyTorch 1 hands to optimizers that want to hear of every step; its own wants CUDA."""
-
-    def unscale_(self, optimizer):
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                parameter.grad.div_(1024)
-
-
-def overflow(recipe, version=2, **settings):
-    """As GradScaler of that PyTorch calls an optimizer that wants to hear of every step: on rank 1 a gradient overflows
+def overflow(recipe, **settings):
+    """As GradScaler calls an optimizer that wants to hear of every step: on rank 1 a gradient overflows
     twice."""
     model = network()
     mine = tacit.torch.Optimizer(made(model), model, recipe, **settings)
@@ -89,11 +80,8 @@ def overflow(recipe, version=2, **settings):
         overflows = rank() == 1 and step in (3, 20)
         if overflows:
             model[0].weight.grad.fill_(float("inf"))
-        if version == 1:
-            mine.step(grad_scaler=Scaler())
-        else:
-            mine.grad_scale, mine.found_inf = torch.tensor(1024.0), torch.tensor(float(overflows))
-            mine.step()
+        mine.grad_scale, mine.found_inf = torch.tensor(1024.0), torch.tensor(float(overflows))
+        mine.step()
     trained_so_far = numbers(model)
     mine.end()
     return trained_so_far
@@ -148,13 +136,13 @@ def interrupted():
     """Ctrl-C on rank 0 while it waits for rank 1, which takes a rest: what each of them hears, and after how long."""
     model = network()
     mine = tacit.torch.Optimizer(made(model), model, "parallel")
-    loss_of(model, 0).backward()
     began = time.monotonic()
     if rank() == 0:
         threading.Timer(0.5, signal.raise_signal, [signal.SIGINT]).start()
     else:
         time.sleep(1.5)
     try:
+        loss_of(model, 0).backward()
         mine.step()
     except (KeyboardInterrupt, tacit.Error) as error:
         mine.session.close()
@@ -302,8 +290,6 @@ def left_alone(steps=20):
 
 def early(recipe):
     """Where gradients leave during the backward pass, and what scripts are told that touch them again."""
-    if not hasattr(torch.Tensor, "register_post_accumulate_grad_hook"):
-        return None, "this PyTorch does not say when a gradient is final"
     end = by_tacit(recipe, early=True)
     told = []
     for touch in (lambda model: loss_of(model, 0).backward(), lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)):

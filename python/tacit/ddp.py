@@ -1,0 +1,97 @@
+"""Takes over communication from DistributedDataParallel (DDP) wrappers that span the same ranks as tacit."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from typing import Any, Callable, Iterable
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from . import native
+
+
+class DdpControl:
+    """Finds the DDP wrappers around `parameters`, whether they are built before or after this object, and hooks into their
+    forward passes. A wrapper over tacit's ranks sends nothing from then on; one over other ranks works as before.
+
+    Args:
+        parameters: The tensors that tacit synchronizes.
+        spans_job: Returns whether a process group consists of exactly tacit's ranks. Called on all of its ranks.
+        tracks_sync: Whether to record in `sync_requested` what the script asks of DDP.
+    """
+
+    def __init__(self, parameters: Iterable[torch.Tensor], spans_job: Callable[[dist.ProcessGroup], bool],
+                 tracks_sync: bool) -> None:
+        self._parameters = {id(parameter) for parameter in parameters}
+        self._spans_job, self._tracks_sync = spans_job, tracks_sync
+        self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+        self._silenced: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
+        self._static: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()  # built with static_graph=True
+        self._script_flag = True
+        self.sync_requested = False  # by the last forward pass in training
+        # A module does not know its wrappers, and frameworks often hand out only the module.
+        existing = [one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel)]
+        self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._on_new_child)]
+        for wrapper in existing:
+            self._on_new_child(wrapper, "module", getattr(wrapper, "module", None))
+
+    @property
+    def in_use(self) -> bool:
+        """Whether the script runs its model through DDP."""
+        return bool(self._silenced)
+
+    def release(self) -> None:
+        """Remove all hooks, so that the wrappers average gradients again."""
+        for hook in self._hooks:
+            hook.remove()
+        for wrapper, silenced in self._silenced.items():
+            if silenced:
+                wrapper.require_backward_grad_sync, wrapper.static_graph = True, wrapper in self._static
+        self._hooks.clear()
+        self._silenced.clear()
+
+    def _on_new_child(self, parent: torch.nn.Module, name: str, child: Any) -> None:
+        if not isinstance(parent, DistributedDataParallel) or name != "module" or child is None or parent in self._wrappers:
+            return
+        if any(id(parameter) in self._parameters for parameter in child.parameters()):
+            self._wrappers.add(parent)
+            self._hooks += [parent.register_forward_pre_hook(_Hook(self._before_forward)),
+                            parent.register_forward_hook(_Hook(self._after_forward), always_call=True)]
+
+    def _before_forward(self, wrapper: DistributedDataParallel) -> None:
+        if wrapper not in self._silenced:
+            self._silenced[wrapper] = self._spans_job(wrapper.process_group)
+        self._script_flag = wrapper.require_backward_grad_sync
+        if torch.is_grad_enabled():
+            self.sync_requested = self._script_flag
+        if not self._silenced[wrapper]:
+            return
+        if wrapper._join_config.enable:
+            raise native.Error("DDP's join() cannot be combined with tacit. Remove it, and call optimizer.end() on each rank "
+                               "when it runs out of data")
+        wrapper.require_backward_grad_sync = False  # gradients and the map of unused parameters
+        wrapper.require_forward_param_sync = False  # buffers
+        if wrapper.static_graph:  # its first backward pass would all-reduce regardless
+            self._static.add(wrapper)
+            wrapper.static_graph = False
+
+    def _after_forward(self, wrapper: DistributedDataParallel) -> None:
+        if self._tracks_sync:
+            wrapper.require_backward_grad_sync = self._script_flag
+
+
+class _Hook:
+    """A module hook that passes on the module alone. torch.compile runs it eagerly, and copies of the module get an inert one."""
+
+    def __init__(self, function: Callable[[Any], None]) -> None:
+        self._function = function
+
+    @torch.compiler.disable
+    def __call__(self, module: torch.nn.Module, *_: Any) -> None:
+        self._function(module)
+
+    def __reduce__(self) -> Any:
+        return _Hook, (id,)

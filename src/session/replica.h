@@ -1,0 +1,82 @@
+// One rank's copy of an external program's model, and the collective operations on it outside of rounds.
+#pragma once
+
+#include <array>
+#include <span>
+#include <vector>
+
+#include "method/node_settings.h"
+
+namespace tacit {
+
+// Lives as long as one engine, so it is rebuilt when the membership changes. Used on the engine's thread
+// only. Functions marked "collective" block until all ranks have called them.
+class Replica {
+ public:
+  struct Shape {
+    const Layout& parameters;
+    std::size_t statistics;  // running means; there are as many running variances
+  };
+  // The storage, the engine and the layout must outlive the replica.
+  Replica(ModelStorage& storage, Engine& engine, const Shape& shape);
+
+  // Starts keeping a float32 copy of the model as each round leaves it.
+  void keep_reference();
+  // Returns that copy; empty until `remember` has been called, or if none is kept.
+  [[nodiscard]] Buffer reference() const { return has_reference_ ? reference_ : Buffer{}; }
+  void remember(Buffer model);
+  void forget_reference() { has_reference_ = false; }
+  // Adds the part of the reference that was lost when it was rounded to the program's 16-bit tensors. Without
+  // it, an averaged update below half a unit in the last place would vanish in every round.
+  void add_rounding_residual(Buffer model);
+  [[nodiscard]] bool has_16_bit_tensors() const;
+  // Saves or loads the reference if the rounding residual depends on it.
+  void serialize(Archive& archive);
+
+  // Copies parameters and statistics, so that `restore` can write them back.
+  void snapshot();
+  [[nodiscard]] bool has_snapshot() const { return snapshot_.size > 0; }
+  void restore();
+
+  // Collective: replaces the buffer with the weighted mean, and the scalars with their sums.
+  void all_reduce(Buffer buffer, std::span<double> scalars, double weight = 1);
+  // Collective: returns every rank's values, by rank.
+  template <std::size_t N>
+  std::vector<std::array<double, N>> all_gather(const std::array<double, N>& values) {
+    std::vector<std::array<double, N>> rows(static_cast<std::size_t>(engine_.size()));
+    rows[static_cast<std::size_t>(engine_.rank())] = values;
+    all_reduce({}, {rows.front().data(), N * rows.size()});
+    return rows;
+  }
+  // Collective: replaces parameters and statistics with their averages.
+  void average();
+  // Collective: copies the parameters and statistics of `source` to the ranks that pass `receive`.
+  void broadcast(int source, bool receive = true);
+  // Collective: makes all ranks' models bitwise identical. Parameters are weighted by `weight`; statistics
+  // count equally. Sends no parameters if they are identical already.
+  void reconcile(double weight);
+
+  enum class Health : unsigned char { healthy, suspect, out_of_data };
+  // Collective, for methods whose replicas are identical: gives the model of a healthy rank to each suspect
+  // rank whose model differs from it. Returns the ranks that were repaired.
+  std::vector<int> repair(Health health);
+
+ private:
+  Buffer allocate(Buffer& buffer, std::size_t size);
+  // Returns scratch memory that holds the parameters, then the statistics.
+  Buffer fetch_all();
+  void put_all(Buffer from);
+  void average_statistics(Buffer statistics);
+  [[nodiscard]] double checksum(Buffer buffer) const;
+
+  ModelStorage& storage_;
+  Engine& engine_;
+  const Ops& ops_;
+  const Layout& layout_;
+  const std::size_t parameters_, total_;        // numbers without and with the statistics
+  Buffer reference_, snapshot_, work_, chunk_;  // allocated on first use
+  bool has_reference_ = false;
+  long round_ = 1 << 20;  // after the rounds in which a new membership gathers on the same channel
+};
+
+}  // namespace tacit

@@ -1,0 +1,604 @@
+"""Ordinary scripts and ordinary mistakes must train the right model, or fail with an error that names the fix.
+
+The functions without `test_` run on the ranks of a job.
+"""
+
+import contextlib
+import copy
+import math
+import pathlib
+import pickle
+import subprocess
+import sys
+import time
+import warnings
+
+import numpy
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+
+import job
+import tacit.torch
+from training import group, loss_of, made, network, numbers, rank
+
+
+def on_ranks(function, ranks=2, **arguments):
+    return job.run(f"safety_test.{function.__name__}", ranks, **arguments)
+
+
+def for_each(function, cases, ranks=2):
+    """Run the function once per dictionary of arguments, all in one job. Returns each case with its results by rank."""
+    return zip(cases, job.play([[f"safety_test.{function.__name__}", case] for case in cases], ranks))
+
+
+def train(model, optimizer, steps, first=0):
+    for step in range(first, first + steps):
+        optimizer.zero_grad()
+        loss = loss_of(model, step)
+        loss.backward()
+        optimizer.step()
+    return loss.item()
+
+
+@contextlib.contextmanager
+def recorded_warnings():
+    """Yield a list that holds the messages of all warnings after the block."""
+    messages = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield messages
+    messages += [str(one.message) for one in caught]
+
+
+def collectives_so_far(process_group):
+    return process_group._get_sequence_number_for_group()
+
+
+# DistributedDataParallel
+
+
+def count_ddp_collectives(ddp_first, options):
+    world = group()
+    model = network(norm=True)
+    if ddp_first:
+        ddp = DistributedDataParallel(model, **options)
+    optimizer = tacit.torch.Optimizer(made(model), model, "local")
+    if not ddp_first:
+        ddp = DistributedDataParallel(model, **options)
+    before = collectives_so_far(world)
+    for step in range(8):
+        optimizer.zero_grad()
+        for last in (False, True):
+            ddp.require_backward_grad_sync = last  # as nanoGPT does
+            loss_of(ddp, step).backward()
+        optimizer.step()
+    during = collectives_so_far(world) - before
+    optimizer.end()
+    if not options.get("static_graph"):  # whose reducer has missed its first iteration
+        loss_of(ddp, 0).backward()
+    return during, collectives_so_far(world) - before
+
+
+def test_ddp_sends_nothing_until_the_end():
+    cases = [{"ddp_first": first, "options": options} for first in (False, True)
+             for options in ({}, {"find_unused_parameters": True}, {"static_graph": True})]
+    for case, results in for_each(count_ddp_collectives, cases):
+        for during, after in results:
+            assert during == 0, case
+            assert after > 0 or case["options"].get("static_graph"), case
+
+
+def train_two_sites(recipe):
+    group()
+    sites = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])]
+    across = [dist.new_group(ranks) for ranks in ([0, 2], [1, 3])]
+    ddp = DistributedDataParallel(network(), process_group=sites[rank() // 2])
+    optimizer = tacit.torch.Optimizer(made(ddp), ddp, recipe, group=across[rank() % 2])
+    train(ddp, optimizer, 12)
+    result = numbers(ddp)
+    optimizer.end()
+    return result
+
+
+def test_ddp_over_another_group_keeps_working():
+    for case, results in for_each(train_two_sites, [{"recipe": "local"}, {"recipe": "parallel"}], ranks=4):
+        assert all(result == results[0] for result in results), case
+
+
+def clip(way):
+    """Accumulate two batches, one of them an outlier in one step, and clip. Returns the model, gradient norms and warnings."""
+    group()
+    model = network()
+    forward = DistributedDataParallel(model) if "ddp" in way else model
+    optimizer = made(model) if way == "ddp" else tacit.torch.Optimizer(made(model), model, "parallel")
+    no_sync = forward.no_sync if "ddp" in way else contextlib.nullcontext if way == "always" else optimizer.no_sync
+    if way == "checkpointed":
+        def forward(x):
+            for layer in model:
+                x = checkpoint(layer, x.requires_grad_(), use_reentrant=True)
+            return x
+    norms = []
+    with recorded_warnings() as messages:
+        for step in range(12):
+            optimizer.zero_grad()
+            with no_sync():
+                loss_of(forward, 2 * step).backward()
+            (loss_of(forward, 2 * step + 1) * (1e4 if (step, rank()) == (9, 1) else 1)).backward()
+            norms.append(float(torch.nn.utils.clip_grad_norm_(model.parameters(), 0.3)))
+            optimizer.step()
+    if way != "ddp":
+        optimizer.end()
+    return numbers(model), norms, messages
+
+
+def test_clipping_under_parallel_matches_ddp():
+    ways = ["ddp", "tacit with ddp", "no_sync", "always", "checkpointed"]
+    (_, expected), *others = for_each(clip, [{"way": way} for way in ways])
+    for case, results in others:
+        for model, norms, _ in results:
+            assert model == pytest.approx(expected[0][0], abs=1e-5), case
+            assert norms == pytest.approx(expected[0][1], rel=1e-4), case
+        assert ["no_sync" in message for message in results[0][2]] == [True] * (case["way"] == "always"), case
+
+
+def run_unequal_backward_passes():
+    model = network()
+    optimizer = tacit.torch.Optimizer(made(model), model, "parallel")
+    try:
+        for _ in range(1 + rank()):
+            loss_of(model, 0).backward()
+        optimizer.step()
+    except tacit.Error as error:
+        optimizer.session.close()
+        return str(error)
+
+
+def test_unequal_numbers_of_backward_passes_are_an_error():
+    assert all("no_sync()" in message for message in on_ranks(run_unequal_backward_passes))
+
+
+# 16-bit weights
+
+
+class StochasticSGD(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            bits = (p.float() - self.defaults["lr"] * p.grad.float()).view(torch.int32)
+            p.copy_(((bits + torch.randint_like(bits, 1 << 16)) & -(1 << 16)).view(torch.float32))
+
+
+def share_of_small_updates_kept(recipe, over_group=False):
+    torch.manual_seed(rank())
+    model = torch.nn.Linear(64, 64, bias=False).bfloat16()
+    torch.nn.init.normal_(model.weight, std=0.02)
+    optimizer = tacit.torch.Optimizer(StochasticSGD(model.parameters(), 1e-5), model, recipe, group() if over_group else None)
+    before = model.weight.detach().float()
+    for _ in range(240):
+        model.weight.grad = torch.full_like(model.weight, 0.25)
+        optimizer.step()
+    optimizer.end()
+    return float((before - model.weight.detach()).mean()) / (240 * 1e-5 * 0.25)
+
+
+def test_bf16_weights_keep_small_updates():
+    cases = [{"recipe": "local"}, {"recipe": "delayed-local"}, {"recipe": "gossip"}, {"recipe": "local", "over_group": True}]
+    for case, results in for_each(share_of_small_updates_kept, cases, ranks=4):
+        assert results[0] == pytest.approx(1, abs=0.05), case
+
+
+def resume_bf16(stop):
+    def start():
+        model = network().bfloat16()
+        model.register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
+        return model, tacit.torch.Optimizer(made(model), model, "local")
+
+    model, optimizer = start()
+    train(model, optimizer, stop)
+    state = copy.deepcopy(optimizer.state_dict())
+    train(model, optimizer, 20, stop)
+    optimizer.end()
+    resumed, optimizer = start()
+    optimizer.load_state_dict(state)
+    train(resumed, optimizer, 20, stop)
+    optimizer.end()
+    return numbers(model), numbers(resumed)
+
+
+def test_bf16_weights_resume_bitwise():
+    for whole, resumed in on_ranks(resume_bf16, 3, stop=15):
+        assert whole == resumed
+
+
+# Corrupt ranks
+
+
+def corrupt_last_rank(recipe, factor, at=40, over_group=False, **settings):
+    """Returns the final loss, the final model and the warnings."""
+    model = network()
+    with recorded_warnings() as messages:
+        optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model.parameters(), 0.02), model, recipe,
+                                          group() if over_group else None, **settings)
+        for step in range(100):
+            if step == at and rank() == optimizer.session.size - 1:
+                model[2].weight.data.mul_(float(factor))
+            train(model, optimizer, 1, step)
+        optimizer.end()
+    return loss_of(model, 10_000, node=0, size=500).item(), numbers(model), messages
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_a_corrupt_rank_is_named_and_restored(ranks):
+    recipes = [{"recipe": recipe} for recipe in ("local", "delayed-local", "gossip", "sgp-push", "auto", "parallel", "topk")]
+    recipes += [{"recipe": "streaming-diloco", "schedule": "every(20)"}, {"recipe": "local", "momentum": "average"},
+                {"recipe": "local", "over_group": True}, {"recipe": "local", "at": 2}]
+    cases = [{**recipe, "factor": factor} for recipe in recipes for factor in ("1e6", "nan")]
+    for case, results in for_each(corrupt_last_rank, cases, ranks):
+        for loss, model, _ in results:
+            assert loss < 0.6, case
+            assert model == results[0][1] and max(map(abs, model)) < 20, case
+        for _, _, messages in results[0], results[-1]:
+            assert any(f"of rank {ranks - 1} " in message for message in messages), (case, messages)
+
+
+def train_on_skewed_data(recipe, init):
+    """Each rank has its own target and its own scale of features, and the learning rate jumps."""
+    torch.manual_seed(rank())
+    model = torch.nn.Linear(8, 1, bias=False)
+    model.weight.data.mul_(init)
+    target = 100 * torch.randn(8)
+    with recorded_warnings() as messages:
+        optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0), model, recipe)
+        for step in range(120):
+            optimizer.param_groups[0]["lr"] = 0 if step < 3 else 1e-5 if step < 60 else 0.02
+            x = torch.randn(16, 8) * 0.3 ** rank()
+            optimizer.zero_grad()
+            (model(x).squeeze() - x @ target).square().mean().backward()
+            optimizer.step()
+        optimizer.end()
+    return [message for message in messages if "rank" in message]
+
+
+def test_healthy_non_iid_runs_are_not_rejected():
+    cases = [{"recipe": recipe, "init": init} for recipe in ("local", "gossip", "auto", "parallel") for init in (0, 1)]
+    for case, results in for_each(train_on_skewed_data, cases, ranks=3):
+        assert results == ([], [], []), case
+
+
+def train_with_one_nan_gradient(recipe):
+    model = network()
+    with recorded_warnings() as messages:
+        optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model.parameters(), 0.02), model, recipe)
+        model[0].weight.register_hook(lambda gradient: gradient * math.nan if (rank(), step) == (1, 30) else gradient)
+        for step in range(60):
+            loss = train(model, optimizer, 1, step)
+        optimizer.end()
+    return loss, messages
+
+
+def test_a_nan_gradient_is_skipped():
+    cases = [{"recipe": recipe} for recipe in ("parallel", "local", "auto", "d2")]
+    for case, results in for_each(train_with_one_nan_gradient, cases):
+        assert all(loss < 1 for loss, _ in results), case
+        assert [message[:31] for message in results[1][1]] == ["rank 1 had a non-finite or outs"], case
+
+
+# Changes to the model after wrapping
+
+
+def load_weights(recipe, when, ranks=(0, 1), **settings):
+    """Load other weights before or after wrapping, or in the middle of training. Returns the final model."""
+    weights = network(seed=5).state_dict()
+    model = network()
+    if when == "before":
+        model.load_state_dict(weights)
+    optimizer = tacit.torch.Optimizer(made(model, "plain"), model, recipe, **settings)
+    if when == "later":
+        train(model, optimizer, 4)
+    if when != "before" and rank() in ranks:
+        model.load_state_dict(weights)
+    train(model, optimizer, 20)
+    optimizer.end()
+    return numbers(model)
+
+
+def test_weights_loaded_after_wrapping_are_not_an_update():
+    for recipe in ({"recipe": "diloco", "schedule": "every(4)", "outer": "nesterov(momentum=0)"}, {"recipe": "parallel"},
+                   {"recipe": "delayed-local", "schedule": "every(4)", "lag": 2}):
+        cases = [{**recipe, "when": when} for when in ("before", "after", "later")] + [{**recipe, "when": "after", "ranks": [1]}]
+        (_, expected), *others = for_each(load_weights, cases)
+        for case, results in others:
+            assert results == expected, case
+
+
+def swap_weights_for_evaluation(swaps):
+    model = network()
+    optimizer = tacit.torch.Optimizer(made(model), model, "diloco", schedule="every(4)")
+    train(model, optimizer, 6)
+    if swaps and rank() == 0:
+        own = copy.deepcopy(model.state_dict())
+        model.load_state_dict(network(seed=5).state_dict())
+        model.load_state_dict(own)
+        assert b"tacit" not in pickle.dumps(model)
+        copy.deepcopy(model).load_state_dict(own)
+    train(model, optimizer, 6, 6)
+    optimizer.end()
+    return numbers(model)
+
+
+def test_weights_may_be_swapped_and_copied_on_one_rank():
+    (_, swapped), (_, plain) = for_each(swap_weights_for_evaluation, [{"swaps": True}, {"swaps": False}])
+    assert swapped == plain
+
+
+def freeze_after_wrapping(recipe):
+    model = network()
+    optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model[0].parameters(), 0.01, weight_decay=0.1), model, recipe)
+    optimizer.add_param_group({"params": model[2].parameters()})
+    train(model, optimizer, 3)
+    model[0].requires_grad_(False)
+    frozen, head = numbers(model[0]), numbers(model[2])
+    train(model, optimizer, 3, 3)
+    result = numbers(model[0]) == frozen, numbers(model[2]) != head
+    optimizer.end()
+    return result
+
+
+def test_frozen_layers_stay_and_groups_from_generators_train():
+    for case, results in for_each(freeze_after_wrapping, [{"recipe": recipe} for recipe in ("parallel", "topk", "auto")]):
+        assert results == ([True, True], [True, True]), case
+
+
+def train_a_parameter_outside_the_model():
+    model, scale = network(), torch.nn.Parameter(torch.ones(()))
+    optimizer = tacit.torch.Optimizer(torch.optim.SGD([*model.parameters(), scale], 0.1), model, "parallel")
+    train(lambda x: scale * model(x), optimizer, 5)
+    result = scale.item()
+    optimizer.end()
+    return result
+
+
+def test_parameters_outside_the_model_are_synchronized():
+    first, second = on_ranks(train_a_parameter_outside_the_model)
+    assert first == second != 1
+
+
+# The end of training
+
+
+def final_state(recipe, slow=False, **settings):
+    model = network(norm=True)
+    model.register_buffer("count", torch.tensor(2**40 + rank()))
+    optimizer = tacit.torch.Optimizer(made(model, "adam"), model, recipe, **settings)
+    for step in range(4 + 3 * rank()):
+        time.sleep(0.02 * slow)
+        train(model, optimizer, 1, step)
+    last = numbers(model)
+    optimizer.end()
+    if rank() == 0:
+        with tacit.torch.averaged(model):
+            optimizer.state_dict()
+    return {name: value.tolist() for name, value in model.state_dict().items()}, numbers(model) == last
+
+
+def test_all_ranks_hold_the_same_model_after_end():
+    cases = [{"recipe": recipe} for recipe in ("parallel", "local", "gossip", "delayed-local", "a2sgd")]
+    for case, results in for_each(final_state, [*cases, {"recipe": "auto", "slow": True}], ranks=3):
+        assert all(state == results[0][0] for state, _ in results), case
+        assert results[0][0]["count"] == 2**40
+        if case["recipe"] == "parallel":
+            assert results[2][1], "the rank with the most data has the final model"
+
+
+EXITING_SCRIPT = """
+import array, os, sys, time
+import tacit
+rank, code, steps = int(os.environ["RANK"]), int(sys.argv[1]), int(sys.argv[2])
+weights = array.array("f", [0])
+run = tacit.Session("delayed-local")
+run.bind(tacit.native.PARAMETERS, [weights])
+run.start()
+for step in range(64):
+    if rank == 1 and step == steps:
+        sys.exit(code)
+    time.sleep(0.005 * (rank == 0))
+    for _ in run.steps(rate=0.1, loss=rank + step):
+        weights[0] += 1
+print("finished", flush=True)
+"""
+
+
+def launch(tmp_path, script, *arguments, timeout=120):
+    (tmp_path / "script.py").write_text(script)
+    return subprocess.run([job.PROGRAM, "launch", "-n", "2", "--", sys.executable, "-B", "script.py", *map(str, arguments)],
+                          cwd=tmp_path, capture_output=True, text=True, timeout=timeout)
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_an_early_exit_without_end_is_a_failure(tmp_path, code):
+    done = launch(tmp_path, EXITING_SCRIPT, code, 10)
+    assert done.returncode != 0 and "finished" not in done.stdout
+    assert code or "rank 1 exited or closed its session without calling end()" in done.stderr
+
+
+def test_ranks_that_finish_together_need_no_end(tmp_path):
+    done = launch(tmp_path, EXITING_SCRIPT, 0, 64)
+    assert (done.returncode, done.stdout.count("finished")) == (0, 2), done.stderr
+    assert "Error" not in done.stderr
+
+
+# Checkpoints
+
+
+def load_truncated_state(truncated_on):
+    model = network()
+    optimizer = tacit.torch.Optimizer(made(model), model, "diloco", schedule="every(4)")
+    train(model, optimizer, 2)
+    state = copy.deepcopy(optimizer.state_dict())
+    train(model, optimizer, 3, 2)
+    if rank() in truncated_on:
+        state["tacit"] = state["tacit"][:-100]
+    message = None
+    try:
+        if truncated_on:
+            optimizer.load_state_dict(state)
+    except tacit.Error as error:
+        message = str(error)
+    train(model, optimizer, 5, 5)
+    optimizer.end()
+    return message, numbers(model)
+
+
+def test_a_truncated_state_is_an_error_and_changes_nothing():
+    (_, plain), (_, both), (_, one) = for_each(load_truncated_state, [{"truncated_on": ranks} for ranks in ([], [0, 1], [1])])
+    assert [message for message, _ in both] == ["the saved state is truncated or corrupt"] * 2
+    assert "rank 1 could not read" in one[0][0] and "truncated" in one[1][0]
+    assert all(model == plain[0][1] for _, model in both + one)
+
+
+def round_trip_a_large_state():
+    model = torch.nn.Linear(1 << 15, (1 << 15) + 64, bias=False, device="meta").to_empty(device="cpu")
+    model.weight.data.copy_(torch.arange(len(model.weight)).unsqueeze(1))
+    optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0.1), model, "local", guard=False)
+    state = optimizer.state_dict()
+    model.weight.data.zero_()
+    optimizer.load_state_dict(state)
+    optimizer.session.close()
+    return state["tacit"].numel(), all(bool((row == k).all()) for k, row in enumerate(model.weight.data))
+
+
+@pytest.mark.full
+def test_a_state_above_4_gib_round_trips():
+    ((size, restored),) = on_ranks(round_trip_a_large_state, 1, timeout=600)
+    assert size > 4 << 30 and restored
+
+
+GPT2_SCRIPT = """
+import os, sys, torch, transformers, tacit.torch
+from tacit.frozen import checksum
+torch.set_num_threads(1)
+rank, resumes = int(os.environ["RANK"]), sys.argv[1] == "resume"
+torch.manual_seed(resumes)
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config())
+optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 1e-3), model, "auto")
+
+def step(number):
+    torch.manual_seed(2 * number + rank)
+    tokens = torch.randint(50000, (1, 8))
+    optimizer.zero_grad()
+    model(tokens, labels=tokens).loss.backward()
+    optimizer.step()
+
+if resumes:
+    optimizer.load_state_dict(torch.load(f"{rank}.pt"))
+else:
+    for number in range(2):
+        step(number)
+    torch.save(optimizer.state_dict(), f"{rank}.pt")
+step(2)
+print("model", sum(sum(checksum(p)) for p in model.parameters()))
+"""
+
+
+@pytest.mark.full
+def test_gpt2_resumes_in_new_processes(tmp_path):
+    try:
+        whole, resumed = (launch(tmp_path, GPT2_SCRIPT, mode, timeout=600) for mode in ("save", "resume"))
+        assert (whole.returncode, resumed.returncode) == (0, 0), whole.stderr + resumed.stderr
+        assert (tmp_path / "0.pt").stat().st_size > 2 << 30
+    finally:
+        for file in tmp_path.glob("*.pt"):
+            file.unlink()
+    assert whole.stdout.count("model") == 2
+    assert sorted(whole.stdout.splitlines()) == sorted(resumed.stdout.splitlines())
+
+
+# Mistakes and arguments, on a single rank
+
+
+@pytest.fixture
+def model(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return network()
+
+
+def test_adapters_added_after_wrapping_are_an_error(model):
+    with tacit.torch.Optimizer(made(model), model, "local") as optimizer:
+        model.requires_grad_(False).append(torch.nn.Linear(3, 3))
+        with pytest.raises(tacit.Error, match=r"3\.weight was added.*trainer\.create_optimizer"):
+            train(model, optimizer, 1)
+
+
+def test_stepping_the_inner_optimizer_is_an_error(model):
+    with tacit.torch.Optimizer(inner := made(model), model, "local"), pytest.raises(tacit.Error, match="Step the wrapper"):
+        train(model, inner, 2)
+    train(model, inner, 2)
+
+
+def test_a_scheduler_may_be_on_the_inner_optimizer(model):
+    with recorded_warnings() as messages, tacit.torch.Optimizer(inner := made(model), model, "local") as optimizer:
+        scheduler = torch.optim.lr_scheduler.StepLR(inner, 1)
+        train(model, optimizer, 1)
+        scheduler.step()
+    assert messages == []
+
+
+def test_two_wrappers_must_not_share_parameters(model):
+    with tacit.torch.Optimizer(made(model[0]), model, "local"), pytest.raises(tacit.Error, match="submodule"):
+        tacit.torch.Optimizer(made(model[2]), model, "local")
+
+
+def test_swapped_and_missing_arguments_show_the_usage(model):
+    for arguments in (model, made(model)), (made(model), "auto"):
+        with pytest.raises(TypeError, match=r"Optimizer\(optimizer, model"):
+            tacit.torch.Optimizer(*arguments)
+
+
+def test_settings_accept_none_paths_and_a_timeout(model):
+    recipe = pathlib.Path("mine.toml")
+    recipe.write_text('schedule = "every(2)"')
+    with tacit.torch.Optimizer(made(model), model, recipe, folder=None, timeout_s=12.5) as optimizer:
+        train(model, optimizer, 2)
+    assert list(pathlib.Path().iterdir()) == [recipe]
+
+
+def test_help_lists_the_settings():
+    assert all(word in tacit.torch.Optimizer.__doc__ for word in ('"auto"', "least:", "folder:", "resume:", "timeout_s:"))
+
+
+def test_momentum_of_matrix_only_optimizers_can_be_averaged(model):
+    class MatrixOnly(torch.optim.SGD):
+        def step(self):
+            assert all(p.dim() == 2 for p in self.param_groups[0]["params"])
+            super().step()
+
+    inner = MatrixOnly([model[0].weight, model[2].weight], 0.1, momentum=0.9)
+    with tacit.torch.Optimizer(inner, model, "local", momentum="average") as optimizer:
+        train(model, optimizer, 7)
+        assert optimizer._state_names == ["momentum_buffer"]
+
+
+def test_rebinding_an_array_instead_of_updating_it_warns():
+    weights = numpy.ones(4)
+    run = tacit.Session("local")
+    run.bind(tacit.native.PARAMETERS, [weights])
+    run.start()
+    with pytest.warns(tacit.Warning, match="in place"):
+        for _ in range(40):
+            for _ in run.steps(rate=0.1):
+                weights = weights - 0.1
+    run.end()
+
+
+def bind_a_jax_array():
+    import jax.numpy
+    with pytest.raises(tacit.Error, match="immutable"):
+        tacit.Session("local").bind(tacit.native.PARAMETERS, {"w": jax.numpy.zeros(8)})
+
+
+@pytest.mark.full
+def test_jax_arrays_are_refused():
+    on_ranks(bind_a_jax_array, 1)

@@ -142,6 +142,11 @@ Traffic Measurement::total_traffic() const {
   return {earlier_.bytes + here.bytes, earlier_.messages + here.messages, earlier_.waited_s + here.waited_s};
 }
 
+void Measurement::sum(long step, std::span<double> scalars) {
+  name_ = std::max(name_ + 1, step);
+  engine_.mean({Channel::result, name_, {}, scalars, {0, 1, engine_.size()}}).finish();
+}
+
 void Measurement::open(long step) {
   step_ = step;
   name_ = std::max(name_ + 1, step);  // the last step may be measured twice

@@ -69,6 +69,9 @@ class Measurement {
   void score(const Wish& wish);
   Sample close();
 
+  // Sums scalars over all ranks and blocks until that is done. Must not be called during a measurement.
+  void sum(long step, std::span<double> scalars);
+
   // The average model and what it carries, from `receive` on until the next `open`.
   [[nodiscard]] ConstVec average() { return on_host(ops_, average_, staged_); }
   [[nodiscard]] ConstVec carried() const { return carried_; }

@@ -11,7 +11,6 @@
 #include "base/text.h"
 #include "method/method.h"
 #include "session/draft.h"
-#include "session/table.h"
 #include "session/trace.h"
 
 namespace tacit {
@@ -33,28 +32,6 @@ std::string warning_of_saving(long step, const Measurement::Saved& saved, const 
       "there is no checkpoint of step {}: {} could not write ({}). The one before it stays, and the next is "
       "tried as usual",
       step, who, why.empty() ? "is the disk there full?" : why);
-}
-
-// Of a rank for whose batches the others wait.
-std::string warning_of_pace(const Spent& spent, const Run& run) {
-  constexpr double noticed_s = 10, much = 0.2;
-  const auto nodes = static_cast<double>(spent.nodes.size());
-  if (nodes < 2 || spent.steps_s < nodes * noticed_s) return "";
-  std::vector<double> times_s;
-  for (const Spent::Node& one : spent.nodes) times_s.push_back(one.computed_s);
-  const auto slowest = std::max_element(times_s.begin(), times_s.end());
-  const int rank = run.world.members()[static_cast<std::size_t>(slowest - times_s.begin())];
-  const double slowest_s = *slowest;
-  times_s.erase(slowest);
-  const double usual_s = median(std::move(times_s));
-  const double lost = nodes * (slowest_s - usual_s) / spent.steps_s;
-  if (lost < much) return "";
-  return fmt::format(
-      "rank {} takes {:.1f} times as long for a batch as the others, who wait {:.0f} % of the time for it: "
-      "{}",
-      rank, slowest_s / usual_s, 100 * lost,
-      run.storage != nullptr ? "give it smaller batches, and tell each rank's size by `batch`"
-                             : "give them more to do, as in --task 'unequal(TASK, batches=[2, 2, 1])'");
 }
 
 }  // namespace
@@ -213,6 +190,7 @@ void Trainer::score() {
 }
 
 void Trainer::learn() {
+  if (run_.storage != nullptr) compare_batch_times();
   const double began_s = engine_.now();
   engine_.computing();
   const int rank = engine_.rank();
@@ -234,6 +212,7 @@ void Trainer::learn() {
   }
   engine_.computed(step_);
   batch.computed_s = engine_.now() - began_s;
+  if (run_.storage != nullptr) batch_times_s_.push_back(ready ? batch.computed_s : unknown);
   if (stop_.raised()) {  // said as late as can be: others may have been told at the same moment
     node_.vote_stop();
     if (std::isnan(told_to_end_s_)) told_to_end_s_ = engine_.now();
@@ -275,14 +254,6 @@ void Trainer::look_at_models() {
   if (text.empty()) return;
   told_unlike_ = true;
   warn(text);
-}
-
-void Trainer::look_at_pace(const Spent& spent) {
-  if (told_pace_ || run_.info.modelled_time) return;
-  spent_so_far_.add(spent);
-  const std::string text = warning_of_pace(spent_so_far_, run_);
-  told_pace_ = !text.empty();
-  if (told_pace_) warn(text);
 }
 
 void Trainer::step_done() {
@@ -375,7 +346,7 @@ void Trainer::publish() {
   const Spent spent = std::exchange(spent_, {});
   tell(&Sink::sample, sample);
   if (spent.steps_taken() > 0) tell(&Sink::spent, spent);
-  look_at_pace(spent);
+  if (run_.storage == nullptr) look_at_pace(spent);
   summary_->last = sample;
   summary_->ending = ending_;
   if (last_ && engine_.rank() == 0 && !run_.options.folder.empty())

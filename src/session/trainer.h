@@ -86,6 +86,7 @@ class Trainer final : public NodeProgram {
   void seal();
   void look_at_models();
   void look_at_pace(const Spent& spent);
+  void compare_batch_times();
   [[nodiscard]] bool keeps_files() const;
   template <class Event>
   void tell(void (Sink::*what)(const Event&), const std::type_identity_t<Event>& event);
@@ -107,8 +108,10 @@ class Trainer final : public NodeProgram {
   std::vector<float> staged_x_, staged_g_;  // where the host cannot look into buffers
   std::span<Sink* const> sinks_;
   Summary* summary_ = nullptr;
-  Spent spent_;         // since the last sample that was told
-  Spent spent_so_far_;  // in all
+  Spent spent_;                        // since the last sample that was told
+  Spent spent_so_far_;                 // in all
+  std::vector<double> batch_times_s_;  // of a program, since the ranks last compared them
+  double compared_s_ = 0;              // when that was
   Track* track_ = nullptr;
   CarriedState* const member_;
   std::optional<Gathering> gathering_;

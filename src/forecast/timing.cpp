@@ -8,6 +8,7 @@
 
 #include "forecast/survey_file.h"
 #include "method/timetable.h"
+#include "method/wait_share.h"
 
 namespace tacit {
 namespace {
@@ -28,11 +29,13 @@ class Nodes {
         graph_(graph),
         groups_(groups),
         clocks_(static_cast<std::size_t>(world.nodes)),
-        computed_s_(clocks_.size()) {}
+        computed_s_(clocks_.size()),
+        waited_s_(clocks_.size()) {}
 
   void compute(long step) {
     for (std::size_t k = 0; k < clocks_.size(); ++k) {
       computed_s_[k] = world_.compute.seconds(static_cast<int>(k), step);
+      waited_s_[k] = 0;
       clocks_[k].now_s += computed_s_[k];
       total_.computed_s += computed_s_[k];
     }
@@ -49,6 +52,13 @@ class Nodes {
 
   void close() { hear_all(opened_); }
   void land() { hear_all(flying_); }
+
+  // Returns what the ranks of a real run would estimate for this step.
+  [[nodiscard]] double measured_wait_share() const {
+    double sum = 0;
+    for (std::size_t k = 0; k < clocks_.size(); ++k) sum += wait_share_term(waited_s_[k], computed_s_[k]);
+    return wait_share(sum, world_.nodes);
+  }
 
   Timing result(long steps) const {
     Timing result = total_;
@@ -148,6 +158,7 @@ class Nodes {
       } else {
         clock.now_s = std::max(clock.now_s, round.ends_s[k]);
       }
+      waited_s_[k] += clock.now_s - before_s;
       total_.waited_s += clock.now_s - before_s;
     }
   }
@@ -156,7 +167,7 @@ class Nodes {
   const Graph& graph_;
   const int groups_;
   std::vector<NodeClock> clocks_;
-  std::vector<double> computed_s_;               // in this step
+  std::vector<double> computed_s_, waited_s_;    // in this step
   std::vector<Opened> opened_, flying_, spare_;  // the last keep their memory for the next
   Neighbours peers_;
   std::vector<int> to_;  // as ranks
@@ -228,9 +239,10 @@ Timing simulate_timing(const Method& method, const Layout& layout, const Cluster
       {{steps, 0, cluster.world.nodes}, graph->stochasticity() == Stochasticity::columns, cluster.early});
   Nodes nodes(cluster.world, *graph, groups);
   for (long step = 0; step < steps; ++step) {
+    const double share = method.schedule->wants_wait_share() ? nodes.measured_wait_share() : 0;
     nodes.compute(step);
     const Timing so_far = nodes.result(step);
-    play(timetable.at(step, {so_far.computed_s, so_far.waited_s}), nodes);
+    play(timetable.at(step, {so_far.computed_s, so_far.waited_s, share}), nodes);
   }
   play(timetable.end(), nodes);
   return nodes.result(steps);

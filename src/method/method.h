@@ -63,7 +63,11 @@ struct Method {
   // Whether a global average is one of differences from the last.
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type() != Number::float32; }
   // Numbers that travel beside a global average.
-  [[nodiscard]] std::size_t average_scalars() const { return schedule->wants_times() ? 7 : 5; }
+  [[nodiscard]] std::size_t average_scalars() const {
+    return schedule->wants_wait_share() ? 8 : schedule->wants_times() ? 7 : 5;
+  }
+  // Returns the number of scalars that are sent with a gradient.
+  [[nodiscard]] std::size_t gradient_scalars() const { return schedule->wants_wait_share() ? 4 : 3; }
 };
 
 // Whether an average of that many nodes is made slice by slice (SlicedMean). Of two nodes, or where steps

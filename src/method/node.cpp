@@ -7,6 +7,7 @@
 
 #include "base/error.h"
 #include "method/local_step.h"
+#include "method/wait_share.h"
 
 namespace tacit {
 
@@ -109,7 +110,7 @@ Share Node::gradient_share(double weight) {
           buffers_.gradient,
           over_all_ ? buffers_.gradient_residual : Buffer{},
           static_cast<float>(fade),
-          {gradients_.scalars.data(), 3},
+          {gradients_.scalars.data(), method_.gradient_scalars()},
           over_all_ ? everyone() : group,
           weight,
           keys(Channel::gradients)};
@@ -148,7 +149,7 @@ void Node::open_gradients(const Batch& batch) {
   judge(batch);
   if (!over_all_ && method_.recipe.groups == 1) return;
   const auto [first, second] = votes_.pack();
-  gradients_.scalars = {usable_ ? 1.0 : 0.0, first, second};
+  gradients_.scalars = {usable_ ? 1.0 : 0.0, first, second, over_all_ ? std::exchange(wait_term_, 0) : 0};
   awaits_gradient_ = true;
   gradient_mean().open(gradient_share(usable_ ? samples_ : 0));
   if (over_all_ && usable_) said_rate_ = unit_;
@@ -168,6 +169,7 @@ bool Node::close_gradients() {
   if (!over_all_) return true;
   if (!batch_.drained) ++rounds_with_all_;  // else its model stays behind
   heard_ = Votes::unpack(gradients_.scalars[1], gradients_.scalars[2]);
+  observe_wait_share(gradients_.scalars[3]);
   if (storage_ != nullptr) storage_->hear(heard_.not_finite == 0);
   // Where gradients have been said only in part, all skip the step, and nothing is forgotten.
   if (heard_.not_finite > 0 && !gradients_mean_.leaves_out()) {
@@ -211,7 +213,7 @@ void Node::open_round() {
   if (const auto drift = drift_.hear(); drift && rounds_.opens != Opens::average)
     round_schedule_.hear(*drift);
   if (rounds_.lands) arrive();
-  if (rounds_.opens != Opens::nothing && method_.recipe.lag > 0) {
+  if (rounds_.flies) {
     depart();
   } else if (rounds_.opens == Opens::average) {
     // Anchors are averaged, and not what local steps have made of them since.
@@ -239,7 +241,9 @@ bool Node::close_round() {
     agreement_.kind = RoundKind::none;
     heard_ = Votes::unpack(agreement_.scalars[0], agreement_.scalars[1]);
   }
-  waited_s_ += engine_.traffic().waited_s - waited_before_s_;
+  const double waited_s = engine_.traffic().waited_s - waited_before_s_;
+  waited_s_ += waited_s;
+  if (rounds_.timed()) wait_term_ = wait_share_term(waited_s, batch_.computed_s);
   in_step_ = false;
   round_schedule_.close(batch_.step);
   if (std::exchange(touched_, false)) give_back();
@@ -279,6 +283,7 @@ Buffer Node::to_average() {
 
 void Node::open_average(Round& round, Buffer sent) {
   round.fragment = rounds_.fragment;
+  round.exact = rounds_.due == Due::exact;
   round.mass = mass_;
   round.mass_agreed = 1;  // the mean of the masses, so the mean of the numerators is the model's
   round.weight = weight();
@@ -293,11 +298,12 @@ void Node::open_average(Round& round, Buffer sent) {
                    loss_count_,
                    spread ? ops_.squared_distance(sent, buffers_.anchor) : 0.0,
                    steps_timed_ > 0 ? computed_s_ / steps_timed_ : 0.0,
-                   waited_s_};
+                   waited_s_,
+                   std::exchange(wait_term_, 0)};
   round.sent_scalars = round.scalars;
   loss_sum_ = loss_count_ = computed_s_ = steps_timed_ = waited_s_ = 0;
   move_from(buffers_.x, -1);
-  means_[round.fragment].open(average_share(round, sent));
+  mean_of(round).open(average_share(round, sent));
   if (method_.momentum == Momentum::average && !buffers_.inner.empty()) open_momentum(round);
   round.kind = RoundKind::average;
   round.phase = phase_;
@@ -307,7 +313,7 @@ void Node::open_average(Round& round, Buffer sent) {
 Share Node::average_share(Round& round, Buffer sent) {
   const Fragment& fragment = fragments_[round.fragment];
   const Buffer part = fragment.of(sent);
-  if (method_.averages_differences()) {
+  if (method_.averages_differences() && !round.exact) {
     ops_.combine(part, std::array{Term{1, part}, Term{-1, fragment.of(buffers_.anchor)}});
   }
   return {Channel::average,
@@ -337,7 +343,7 @@ void Node::open_momentum(Round& round) {
 }
 
 bool Node::close_average() {
-  if (means_[round_.fragment].next()) {
+  if (mean_of(round_).next()) {
     round_.phase = phase_;
     return false;
   }
@@ -359,7 +365,7 @@ void Node::use_average(Round& round, Buffer agreed) {
   settle_momentum(round);
   const Fragment& fragment = fragments_[round.fragment];
   const Buffer part = fragment.of(agreed);
-  if (method_.averages_differences()) {
+  if (method_.averages_differences() && !round.exact) {
     ops_.combine(part, std::array{Term{1, fragment.of(buffers_.anchor)}, Term{1, part}});
   }
   if (round.fragment + 1 == fragments_.size()) ++averages_;
@@ -367,6 +373,7 @@ void Node::use_average(Round& round, Buffer agreed) {
   heard_ = Votes::unpack(round.scalars[0], round.scalars[1]);
   const Agreed news = agreed_of(round, agreed);
   apply_outer(fragment, part);
+  observe_wait_share(round.scalars[7]);
   // A program whose data ran out does not know the rate that the others go by: then all keep their period.
   if (storage_ == nullptr || heard_.drained == 0) round_schedule_.learn(news);
 }
@@ -387,6 +394,16 @@ Agreed Node::agreed_of(const Round& round, Buffer agreed) const {
     news.waited_s = waited_s;
   }
   return news;
+}
+
+// A program's rank that has run out of data has a stale model, so the schedule keeps its phase from then on.
+void Node::observe_wait_share(double sum_of_terms) {
+  if (!method_.schedule->wants_wait_share()) return;
+  std::array sums = {sum_of_terms, static_cast<double>(engine_.size()),
+                     storage_ != nullptr ? heard_.drained : 0};
+  if (storage_ != nullptr) storage_->add_over_shards(sums);
+  const auto [terms, ranks, drained] = sums;
+  if (drained == 0) round_schedule_.observe(batch_.step, wait_share(terms, ranks));
 }
 
 void Node::apply_outer(const Fragment& fragment, Buffer agreed) {
@@ -505,6 +522,7 @@ void Node::carry(Archive& archive) {
     archive.scalar("steps_timed", steps_timed_);
     archive.scalar("waited_s", waited_s_);
   }
+  if (method_.schedule->wants_wait_share()) archive.scalar("wait_term", wait_term_);
   if (method_.schedule->watches_drift()) drift_.carry(archive);
   carry_flight(archive);
   round_schedule_.carry(archive);

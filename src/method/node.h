@@ -77,6 +77,7 @@ class Node {
   // What all may average to hold the same, after which they have been in `rounds` together.
   [[nodiscard]] std::vector<Buffer> averageable();
   void agree_anew(long rounds);
+  void optimizers_diverged() { round_schedule_.optimizers_diverged(); }
 
  private:
   [[nodiscard]] Group everyone() const { return {0, 1, engine_.size()}; }
@@ -103,6 +104,10 @@ class Node {
   bool close_average();
   void use_average(Round& round, Buffer agreed);
   [[nodiscard]] Agreed agreed_of(const Round& round, Buffer agreed) const;
+  void observe_wait_share(double sum_of_terms);
+  [[nodiscard]] CodedMean& mean_of(const Round& round) {
+    return round.exact ? exact_mean_ : means_[round.fragment];
+  }
   void merge(const Round& round);
   void unsay(const Round& round, Buffer model);
   [[nodiscard]] bool goes_on(const std::string& buffer) const;
@@ -149,6 +154,7 @@ class Node {
   std::vector<Buffer> outer_parts_;
   long phase_ = 0, averages_ = 0, dropped_ = 0, state_began_ = 0, rounds_with_all_ = 0;
   double computed_s_ = 0, waited_s_ = 0, waited_before_s_ = 0, steps_timed_ = 0;  // since the last average
+  double wait_term_ = 0;  // of the last timed step, until a round sends it: see wait_share.h
   double mass_ = 1, loss_sum_ = 0, loss_count_ = 0;
 };
 

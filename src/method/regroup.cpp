@@ -36,7 +36,7 @@ bool Node::abandon() {
 void Node::unsay(const Round& round, Buffer model) {
   const Fragment& fragment = fragments_[round.fragment];
   const Buffer unsaid = fragment.of(buffers_.model_residual);
-  if (unsaid.size == 0) return;
+  if (unsaid.size == 0 || round.exact) return;
   means_[round.fragment].take_back();
   ops_.combine(unsaid, std::array{Term{1, unsaid}, Term{-1, fragment.of(model)},
                                   Term{1, fragment.of(buffers_.anchor)}});

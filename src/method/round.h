@@ -10,7 +10,7 @@
 namespace tacit {
 
 enum class RoundKind : unsigned char { none, gradients, gossip, average, agreement };
-inline constexpr std::size_t most_scalars = 7;
+inline constexpr std::size_t most_scalars = 8;
 
 // One open round: what was posted in which phase.
 struct Round {
@@ -21,6 +21,7 @@ struct Round {
   std::size_t fragment = 0;          // of an average
   double weight = 1;                 // of this node in it
   double mass = 1, mass_agreed = 1;  // at the time of sending; what the round makes of it
+  bool exact = false;                // an average that bypasses the codec
   bool collected = false;            // a flight: its messages are in, not yet applied
   std::array<double, most_scalars> scalars{}, sent_scalars{};  // what comes of them; as they left
 

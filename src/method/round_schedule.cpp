@@ -78,18 +78,20 @@ bool RoundSchedule::stays_in_flight() const {
 StepRounds RoundSchedule::at(long step) {
   StepRounds now;
   now.due = due(step);
-  now.lands = flight_.open && flight_.due <= step;
+  const bool blocks = now.due == Due::blocking || now.due == Due::exact;
+  now.lands = flight_.open && (flight_.due <= step || blocks);
   if (now.lands) {
     flight_.open = false;
     flown_ = stays_in_flight() ? step - flight_.left : 0;
   }
-  if (now.due == Due::everything) flight_.owes_average = true;
+  if (now.due == Due::everything || blocks) flight_.owes_average = true;
   const bool gossips =
       method_.gossips() && now.due == Due::nothing && (step + 1) % method_.recipe.gossip_every == 0;
   if (flight_.open || !(flight_.owes_average || gossips)) return now;
   now.opens = std::exchange(flight_.owes_average, false) ? Opens::average : Opens::gossip;
   now.fragment = fragment_;
-  if (method_.recipe.lag > 0) {
+  now.flies = method_.recipe.lag > 0 && !blocks;
+  if (now.flies) {
     flight_.open = true;
     flight_.left = step;
     flight_.due = step + (stays_in_flight() ? state_->flight(method_.recipe.lag) : method_.recipe.lag);

@@ -44,6 +44,10 @@ struct StepRounds {
   bool lands = false;            // a round of parameters is back from flight, and heard before another opens
   Opens opens = Opens::nothing;  // of parameters
   std::size_t fragment = 0;      // that is averaged
+  bool flies = false;            // the round that opens completes in a later step
+
+  // Returns whether the time that this step waits measures the network.
+  [[nodiscard]] bool timed() const { return due == Due::gradients || due == Due::blocking; }
 };
 
 // With lag at most one round of parameters is in flight. An average that falls due meanwhile is owed, and
@@ -78,6 +82,11 @@ class RoundSchedule {
     state_->learn(agreed);
   }
   void hear(Drift drift) { state_->hear(drift); }
+  // Passes a measurement to the schedule; 0 means that there is none.
+  void observe(long step, double wait_share) {
+    if (wait_share > 0) state_->observe(step - begun_, wait_share);
+  }
+  void optimizers_diverged() { state_->optimizers_diverged(); }
   // Notes what this step has decided about the period.
   void close(long step);
 

@@ -9,7 +9,6 @@
 namespace tacit {
 namespace {
 
-constexpr double gradient_scalars = 3 * sizeof(double);
 constexpr double votes = 2 * sizeof(double);
 constexpr double backwards = 2.0 / 3;  // the share of a gradient's arithmetic in which its parts come about
 
@@ -21,6 +20,7 @@ Timetable::Timetable(const Method& method, const Layout& layout, const Timetable
       settings_(settings),
       fragments_(cut(layout, method.recipe.fragments)),
       dense_(static_cast<double>(layout.size() * sizeof(float))),
+      gradient_scalars_(static_cast<double>(method.gradient_scalars() * sizeof(double))),
       round_schedule_(method, settings.horizon) {}
 
 // In the words of a codec. Where messages do not add up, slices of them are gathered, and then their means.
@@ -54,7 +54,7 @@ void Timetable::add_early(const Codec& codec) {
   for (std::size_t k = 1; k <= parts; ++k) {
     Meeting part{.bytes = whole / count, .members = settings_.horizon.nodes};
     part.ahead = backwards * (1 - static_cast<double>(k) / count);
-    if (k == parts) part.beside = gradient_scalars;
+    if (k == parts) part.beside = gradient_scalars_;
     now_.gradients.push_back(part);
   }
 }
@@ -64,15 +64,16 @@ void Timetable::add_gradients(Due due) {
   if (method_.shares_gradients() || due == Due::gradients) {
     const Codec& codec = method_.gradient_codec(due);
     if (settings_.early && method_.shares_gradients() && codec.part() > 0) return add_early(codec);
-    add_mean(now_.gradients, codec, layout_, {.beside = gradient_scalars, .members = nodes});
+    add_mean(now_.gradients, codec, layout_, {.beside = gradient_scalars_, .members = nodes});
   } else if (group > 1) {
-    add_mean(now_.gradients, *method_.exact, layout_, {.beside = gradient_scalars, .members = group});
+    add_mean(now_.gradients, *method_.exact, layout_, {.beside = gradient_scalars_, .members = group});
   }
 }
 
-void Timetable::add_average(std::size_t fragment) {
+void Timetable::add_average(const StepRounds& rounds) {
   const int nodes = settings_.horizon.nodes;
-  add_mean(now_.models, *method_.global_codec, fragments_[fragment].layout,
+  const Codec& codec = rounds.due == Due::exact ? *method_.exact : *method_.global_codec;
+  add_mean(now_.models, codec, fragments_[rounds.fragment].layout,
            {.beside = static_cast<double>(method_.average_scalars() * sizeof(double)),
             .members = nodes,
             .in_flight = method_.recipe.lag > 0});
@@ -95,7 +96,7 @@ void Timetable::add_gossip(long step) {
 void Timetable::read(const Clocks& clocks, long step) {
   const double computed_s = clocks.computed_s - then_.computed_s;
   told_ = {computed_s / static_cast<double>(step - std::exchange(read_, step)),
-           clocks.waited_s - then_.waited_s};
+           clocks.waited_s - then_.waited_s, std::exchange(wait_share_, 0)};
   then_ = clocks;
 }
 
@@ -104,6 +105,7 @@ void Timetable::learn(long step) {
   if (method_.schedule->adapts() && !method_.schedule->wants_times()) return;
   const Horizon& horizon = settings_.horizon;
   const double before = step > 0 ? method_.rate(step - 1, horizon) : 0;
+  round_schedule_.observe(step, told_.wait_share);
   round_schedule_.learn({step, std::nan(""), std::nan(""), method_.rate(step, horizon), before,
                          told_.computed_s, told_.waited_s});
 }
@@ -113,17 +115,20 @@ const Meetings& Timetable::at(long step, const Clocks& clocks) {
   now_.gradients.clear();
   now_.models.clear();
   const StepRounds rounds = round_schedule_.at(step);
+  if (std::exchange(timed_, rounds.timed())) wait_share_ = clocks.wait_share;
   add_gradients(rounds.due);
+  if (method_.shares_gradients() || rounds.due == Due::gradients)
+    round_schedule_.observe(step, std::exchange(wait_share_, 0));
   now_.lands = rounds.lands;
   if (rounds.lands && average_flies_) learn(step);
   if (rounds.opens == Opens::average) {
     read(clocks, step);
-    add_average(rounds.fragment);
+    add_average(rounds);
   }
   if (rounds.opens == Opens::gossip) add_gossip(step);
   if (rounds.opens != Opens::nothing) average_flies_ = rounds.opens == Opens::average;
-  if (rounds.opens == Opens::average && method_.recipe.lag == 0) learn(step);
-  for (Meeting& meeting : now_.models) meeting.in_flight = method_.recipe.lag > 0;
+  if (rounds.opens == Opens::average && !rounds.flies) learn(step);
+  for (Meeting& meeting : now_.models) meeting.in_flight = rounds.flies;
   const bool votes_now = method_.heard_by_all()
                              ? method_.schedule->watches_drift() && rounds.opens != Opens::average
                              : (step + 1) % method_.recipe.stop_check_every == 0;
@@ -135,7 +140,7 @@ const Meetings& Timetable::end() {
   now_ = {};
   const StepRounds rounds = round_schedule_.end();
   now_.lands = rounds.lands;
-  if (rounds.opens == Opens::average) add_average(rounds.fragment);
+  if (rounds.opens == Opens::average) add_average(rounds);
   return now_;
 }
 

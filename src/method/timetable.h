@@ -44,6 +44,7 @@ struct TimetableSettings {
 // Of a node since the run began, mean over nodes: schedules may go by it.
 struct Clocks {
   double computed_s = 0, waited_s = 0;
+  double wait_share = 0;  // of the previous step alone: see wait_share.h
 };
 
 class Timetable {
@@ -60,7 +61,7 @@ class Timetable {
   void add_mean(std::vector<Meeting>& meetings, const Codec& codec, const Layout& layout, Meeting like) const;
   void add_early(const Codec& codec);
   void add_gradients(Due due);
-  void add_average(std::size_t fragment);
+  void add_average(const StepRounds& rounds);
   void add_gossip(long step);
   void read(const Clocks& clocks, long step);
   void learn(long step);
@@ -69,12 +70,14 @@ class Timetable {
   const Layout layout_;
   const TimetableSettings settings_;
   const std::vector<Fragment> fragments_;
-  const double dense_;
+  const double dense_, gradient_scalars_;  // bytes
   RoundSchedule round_schedule_;
   bool average_flies_ = false;
-  long read_ = -1;  // the step of the last average
-  Clocks then_;     // and what clocks said
-  Clocks told_;     // beside it: of a step, and in all since the one before
+  long read_ = -1;         // the step of the last average
+  Clocks then_;            // and what clocks said
+  Clocks told_;            // beside it: of a step, and in all since the one before
+  bool timed_ = false;     // whether the previous step measured the network
+  double wait_share_ = 0;  // the last measurement, until a round sends it
   Meetings now_;
 };
 

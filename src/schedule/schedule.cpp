@@ -62,6 +62,10 @@ class WarmupState final : public ScheduleState {
     then_->learn(shifted);
   }
   void hear(const Drift& drift) override { then_->hear(drift); }
+  void observe(long step, double wait_share) override {
+    if (step >= steps_) then_->observe(step - steps_, wait_share);
+  }
+  void optimizers_diverged() override { then_->optimizers_diverged(); }
   long period() const override { return then_->period(); }
   long flight(long lag) const override { return then_->flight(lag); }
   Reason reason() const override { return then_->reason(); }
@@ -95,28 +99,36 @@ struct TrialRule {
   double share;
 };
 
-// Whoever waits too long for gradients goes over to the other schedule, which counts its own steps.
+// Trains synchronously while the network is fast, and follows another schedule while it is slow.
+//
+// A run starts by averaging gradients. Local steps make optimizer states differ between ranks, after which
+// equal gradients no longer give equal models, so a later synchronous phase averages models in every step.
 class TrialState final : public ScheduleState {
  public:
   TrialState(const TrialRule& rule, const Schedule& then, const Horizon& horizon)
-      : rule_(rule), schedule_(then), horizon_(horizon), look_(rule.steps - 1) {}
+      : rule_(rule), schedule_(then), horizon_(horizon), window_{.last_step = rule.steps - 1} {}
 
   Due at(long step) override {
-    if (then_ != nullptr) return then_->at(step - began_);
-    return step == look_ ? Due::everything : Due::gradients;
+    if (!diverged_) return Due::gradients;
+    // Gradient averaging has not moved the anchor. One exact average resets it, identically on all ranks.
+    if (!std::exchange(anchored_, true)) return Due::exact;
+    if (then_ == nullptr) return Due::blocking;
+    const Due due = then_->at(step - began_);
+    if (due != Due::everything || --until_probe_ > 0) return due;
+    // An average in flight hides its duration, so a blocking one occasionally probes the network.
+    until_probe_ = probe_every;
+    probe_step_ = step;
+    return Due::blocking;
   }
+  void observe(long step, double wait_share) override {
+    then_ == nullptr ? observe_synchronous(step, wait_share) : observe_probe(step, wait_share);
+  }
+  void optimizers_diverged() override { diverged_ = true; }
   void learn(const Agreed& agreed) override {
-    constexpr long patience = 10;
-    if (then_ != nullptr) {
-      Agreed shifted = agreed;
-      shifted.step -= began_;
-      return then_->learn(shifted);
-    }
-    if (!(agreed.computed_s > 0)) return;  // nobody has looked at a clock
-    const double computed_s = agreed.computed_s * static_cast<double>(look_ - looked_);
-    waited_ = agreed.waited_s / (agreed.waited_s + computed_s);
-    if (!(waited_ < rule_.share)) return go_over(agreed.step + 1);
-    looked_ = std::exchange(look_, agreed.step + patience * rule_.steps);
+    if (then_ == nullptr || agreed.step < began_ || agreed.step == probe_step_) return;
+    Agreed shifted = agreed;
+    shifted.step -= began_;
+    then_->learn(shifted);
   }
   void hear(const Drift& drift) override {
     if (then_ != nullptr) then_->hear(drift);
@@ -124,24 +136,76 @@ class TrialState final : public ScheduleState {
   long period() const override { return then_ == nullptr ? 1 : then_->period(); }
   long flight(long lag) const override { return then_ == nullptr ? lag : then_->flight(lag); }
   Reason reason() const override {
+    if (then_ == nullptr && diverged_) return {"synchronous model averaging, wait share", waited_};
     const Reason reason = then_ == nullptr ? Reason{"schedule"} : then_->reason();
     if (reason.what != "schedule" || waited_ == 0) return reason;
     return {"with parallel SGD waiting takes a share of", waited_};
   }
   void carry(Archive& archive) override {
     long began = began_;
-    archive.scalar("trial.look", look_);
-    archive.scalar("trial.looked", looked_);
+    archive.scalar("trial.window_end", window_.last_step);
+    archive.scalar("trial.fast_steps", window_.fast.steps);
+    archive.scalar("trial.fast_sum", window_.fast.sum);
+    archive.scalar("trial.slow_steps", window_.slow.steps);
+    archive.scalar("trial.slow_sum", window_.slow.sum);
     archive.scalar("trial.waited", waited_);
+    archive.scalar("trial.diverged", diverged_);
+    archive.scalar("trial.anchored", anchored_);
+    archive.scalar("trial.until_probe", until_probe_);
+    archive.scalar("trial.fast_probes", fast_probes_);
+    archive.scalar("trial.probe_step", probe_step_);
     archive.scalar("trial.ended", began);
     if (began == 0) then_.reset();
-    if (began != 0 && began != began_) go_over(began);
+    if (began != 0 && began != began_) start_local(began);
     began_ = began;
     if (then_ != nullptr) then_->carry(archive);
   }
 
  private:
-  void go_over(long step) {
+  static constexpr long later_window = 5;  // in multiples of the first window
+  static constexpr long probe_every = 50;  // averages
+  static constexpr long probes_to_return = 5;
+
+  // The wait shares of the synchronous steps since the last decision.
+  struct Window {
+    struct Tally {
+      long steps = 0;
+      double sum = 0;
+    };
+    long last_step = 0;
+    Tally fast{}, slow{};
+  };
+
+  // Switches to the other schedule if most steps of a window were slow.
+  void observe_synchronous(long step, double wait_share) {
+    Window::Tally& tally = wait_share < rule_.share ? window_.fast : window_.slow;
+    ++tally.steps;
+    tally.sum += wait_share;
+    if (step < window_.last_step) return;
+    const bool slow = window_.slow.steps > window_.fast.steps;
+    const Window::Tally majority = slow ? window_.slow : window_.fast;
+    waited_ = majority.sum / static_cast<double>(majority.steps);
+    window_ = {.last_step = step + later_window * rule_.steps};
+    if (!slow) return;
+    start_local(step + (anchored_ ? 1 : 2));
+    diverged_ = true;
+    until_probe_ = probe_every;
+    fast_probes_ = 0;
+  }
+
+  // Returns to synchronous training after consecutive fast probes. The lower threshold prevents oscillation.
+  void observe_probe(long step, double wait_share) {
+    probe_step_ = step;
+    fast_probes_ = wait_share < rule_.share / 2 ? fast_probes_ + 1 : 0;
+    if (fast_probes_ > 0) until_probe_ = 1;
+    if (fast_probes_ < probes_to_return) return;
+    then_.reset();
+    began_ = 0;
+    waited_ = wait_share;
+    window_ = {.last_step = step + later_window * rule_.steps};
+  }
+
+  void start_local(long step) {
     began_ = step;
     Horizon rest = horizon_;
     rest.steps = std::max(0L, horizon_.steps - step);
@@ -151,9 +215,14 @@ class TrialState final : public ScheduleState {
   TrialRule rule_;
   const Schedule& schedule_;
   Horizon horizon_;
-  long look_, looked_ = -1;  // the step whose average tells how long all have waited; the one before
-  double waited_ = 0;        // share of the time
-  long began_ = 0;           // where the other schedule took over
+  Window window_;
+  double waited_ = 0;      // the wait share behind the last decision
+  bool diverged_ = false;  // whether optimizer states may differ between ranks
+  bool anchored_ = false;  // whether models have been averaged
+  long until_probe_ = 0;   // averages
+  long fast_probes_ = 0;   // in a row
+  long probe_step_ = -1;   // the last step that ran or reported a probe, whose timings would mislead `then_`
+  long began_ = 0;         // the first step of `then_`; 0 in synchronous phases
   std::unique_ptr<ScheduleState> then_;
 };
 
@@ -162,8 +231,9 @@ class Trial final : public ForwardingSchedule {
  public:
   explicit Trial(Args& args) {
     rule_.steps = args.whole("steps", 20, "first steps, in which gradients are averaged", between(2, 1e9));
-    rule_.share = args.number(
-        "share", 0.2, "of the time: `then` begins where they wait at least as long for that", between(0, 1));
+    rule_.share =
+        args.number("share", 0.2, "share of a step spent waiting for the network at which `then` takes over",
+                    between(0, 1));
     then_ = schedules().make(
         args.policy("then", "budget(first=4, least=4)", "schedule of the steps that follow"));
   }
@@ -174,6 +244,7 @@ class Trial final : public ForwardingSchedule {
   long shortest() const override { return std::min(then_->shortest(), rule_.steps); }
   bool averages_gradients() const override { return true; }
   bool wants_times() const override { return true; }
+  bool wants_wait_share() const override { return true; }
   bool adapts() const override { return true; }
 
  private:

@@ -15,6 +15,8 @@ enum class Due : unsigned char {
   nothing,     // gossip, if there is a topology
   gradients,   // gradients are averaged over everyone before the update
   everything,  // parameters are averaged over everyone after the update; replaces that step's gossip
+  blocking,  // like `everything`, but completes in this step whatever `lag` is, and so does a round in flight
+  exact,     // like `blocking`, but uncompressed: the anchor may be far from the model
 };
 
 // What a schedule may know when it starts.
@@ -56,6 +58,11 @@ class ScheduleState {
   virtual void learn(const Agreed& /*agreed*/) {}
   // In every step, where it `watches_drift`.
   virtual void hear(const Drift& /*drift*/) {}
+  // Receives the share of an earlier `gradients` or `blocking` step that the network cost. Called in the step
+  // whose round delivers the measurement, before `learn`, if the schedule `wants_wait_share`.
+  virtual void observe(long /*step*/, double /*wait_share*/) {}
+  // Reports that optimizer states may now differ between ranks. Called between steps, on all ranks.
+  virtual void optimizers_diverged() {}
   // The present distance between global averages, for samples; 0: none to come.
   [[nodiscard]] virtual long period() const = 0;
   // Steps that an average which leaves now stays in flight, where `lag` is not 0.
@@ -75,6 +82,7 @@ class Schedule {
   [[nodiscard]] virtual bool averages_gradients() const { return false; }
   [[nodiscard]] virtual bool wants_spread() const { return false; }
   [[nodiscard]] virtual bool wants_times() const { return false; }
+  [[nodiscard]] virtual bool wants_wait_share() const { return false; }
   [[nodiscard]] virtual bool watches_drift() const { return false; }
   [[nodiscard]] virtual bool wants_loss() const { return false; }
   // Whether Agreed::loss is to be that of the last batch alone.
@@ -93,6 +101,7 @@ class ForwardingSchedule : public Schedule {
   [[nodiscard]] bool averages_gradients() const override { return then_->averages_gradients(); }
   [[nodiscard]] bool wants_spread() const override { return then_->wants_spread(); }
   [[nodiscard]] bool wants_times() const override { return then_->wants_times(); }
+  [[nodiscard]] bool wants_wait_share() const override { return then_->wants_wait_share(); }
   [[nodiscard]] bool watches_drift() const override { return then_->watches_drift(); }
   [[nodiscard]] bool wants_loss() const override { return then_->wants_loss(); }
   [[nodiscard]] bool wants_last_loss() const override { return then_->wants_last_loss(); }

@@ -409,6 +409,7 @@ void Trainer::gather() {
   gathering_.reset();
   if (engine_.rank() == run_.world.first()) member_->news->complete();
   measurement_.return_carried();
+  if (run_.storage != nullptr) node_.optimizers_diverged();  // a program's optimizer state is not shared
   node_.give_back();
   member_->archive = {};
   member_->joined = false;
@@ -458,6 +459,7 @@ void Trainer::go_on_from(const Checkpoint& from) {
     Kept kept = kept_of(*before, run_.method.recipe);
     kept.residual = kept.residual && same_nodes;
     node_.adopt(archive, kept);
+    if (kept.inner) node_.optimizers_diverged();
   });
 }
 

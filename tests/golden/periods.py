@@ -162,28 +162,7 @@ class Budget:
         self.period = min(max(math.ceil(wanted), self.least), self.cap)
 
 
-class Trial:
-    """Gradients are averaged in every step; looks at the clock ever so often, and hands over to `budget` where waiting is dear."""
-
-    def __init__(self, steps, epoch, share=0.2, first=20):
-        self.share, self.first, self.period, self.then = share, first, first, None
-
-    @property
-    def least(self):
-        return self.then.least if self.then else 0
-
-    def hear(self, due, loss, spread, rate, computed, waited):
-        if self.then:
-            self.then.hear(due, loss, spread, rate, computed, waited)
-            self.period = self.then.period
-        elif computed > 0 and waited / (waited + computed * self.period) >= self.share:
-            self.then = Budget(0, 0, least=4)
-            self.period = self.then.period
-        else:  # and never again where there is no clock
-            self.period = 10 * self.first if computed > 0 else INF
-
-
-RULES = {"aga": Aga, "lupa": Lupa, "variance": Variance, "adacomm": AdaComm, "fda": Fda, "budget": Budget, "trial": Trial}
+RULES = {"aga": Aga, "lupa": Lupa, "variance": Variance, "adacomm": AdaComm, "fda": Fda, "budget": Budget}
 
 
 def text(value):
@@ -204,15 +183,14 @@ def play(name, rule, feed, steps=600, epoch=0, late=0, drift=None, **args):
             pace.tick(step)
         parted = drift and pace.theta and step and drifts[-1] > pace.theta
         left = steps - 1 - step
-        trying = getattr(pace, "then", True) is None  # models are equal all the time
-        if parted or left == 0 and not trying or step - last >= pace.period and left >= getattr(pace, "least", 0):
+        if parted or left == 0 or step - last >= pace.period and left >= getattr(pace, "least", 0):
             due.append(step)
             pending.append((step + late, step, feed(len(due) - 1, step, step - last)))
             last = step
         while pending and pending[0][0] == step:
             _, fell_due, numbers = pending.pop(0)
             pace.hear(fell_due, *numbers)
-            heard.append([step, *map(text, numbers), 1 if getattr(pace, "then", True) is None else pace.period])
+            heard.append([step, *map(text, numbers), pace.period])
         if drift:
             drifts.append(drift(step, step - last))
     return {**({"drifts": drifts} if drift else {}), "name": name, "schedule": spelled(rule, args), "steps": steps, "steps_per_epoch": epoch,
@@ -283,11 +261,6 @@ def warming(feed):
         return loss, spread * share**2, rate * share, computed, waited
 
     return warm
-
-
-def waits_in_each_step(seconds):
-    """A step takes a millisecond beside that."""
-    return lambda _index, step, period: (1.0, 0.01 * period, 0.1, 1e-3, seconds(step) * period)
 
 
 HOSTILE = [2.0, 1.0, NAN, 0.5, INF, -1.0, 0.25, 0.0, NAN, -INF, NAN, 0.1, 0.1]
@@ -372,13 +345,6 @@ TRACES |= {
         play("in flight, one slow average", "budget", flies(lambda k: 3e-2 if 100 < k < 130 else 1e-3), first=2, least=2),
         play("in flight over a network that becomes slow", "budget", flies(lambda k: 1e-3 if k < 200 else 2e-2), first=2, least=2),
         play("no clock", "budget", lambda i, k, p: (1.0, 0.1, 0.1, 0.0, 0.0)),
-    ],
-    "trial": [
-        play("a fast network", "trial", waits_in_each_step(lambda k: 1e-4)),
-        play("a slow network", "trial", waits_in_each_step(lambda k: 4e-3)),
-        play("a network that becomes slow", "trial", waits_in_each_step(lambda k: 1e-5 if k < 300 else 4e-3), steps=900),
-        play("as slow as it may be", "trial", waits_in_each_step(lambda k: 2.5e-4), share=0.2),
-        play("no clock", "trial", lambda i, k, p: (1.0, 0.1, 0.1, 0.0, 0.0)),
     ],
 }
 

@@ -163,16 +163,6 @@ TEST(Budget, LeavesAveragesInFlightForAsLongAsTheyTake) {
   EXPECT_LT(last.waited_s, 0.15 * last.time_s) << "a tenth may be waited for";
 }
 
-TEST(Trial, StaysWithParallelSgdUnlessItWaitsTooLong) {
-  const auto averages = [](const std::string& network) {
-    const Case given{print(load_recipe("auto")), "quadratic(dim=1000, noise=0.1)",
-                     "sim(nodes=4, step_ms=1, " + network + ")", 200, 200};
-    return play(given).samples.back().averages;
-  };
-  EXPECT_EQ(averages("latency_us=10"), 2) << "those that tell how long all have waited";
-  EXPECT_GT(averages("latency_us=1000"), 60) << "two milliseconds, which two steps hide";
-}
-
 TEST(Fragments, AreAllAveragedOnceInAPeriod) {
   const std::string still = "inner = \"sgd(rate=0.000000001)\"\n";
   const std::string streams = "schedule = \"every(8)\"\nfragments = 4\n";

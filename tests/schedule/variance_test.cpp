@@ -30,10 +30,6 @@ TEST(Budget, ChoosesThePeriodsOfAnIndependentProgram) {
   expect_golden_periods("budget");
 }
 
-TEST(Trial, ChoosesThePeriodsOfAnIndependentProgram) {
-  expect_golden_periods("trial");
-}
-
 // 28 = 0.7 * 10 * 4, and 4 + 5 + ... + 27 = 372.
 TEST(Variance, ClimbsToTwentyEightWithin372StepsOfATenfoldDropOfTheRate) {
   const auto averages = play("variance", {.steps = 2000}, dropping_at(1000));

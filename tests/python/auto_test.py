@@ -1,0 +1,77 @@
+"""The recipe `auto` and the warning about a slow rank, in PyTorch scripts."""
+
+import hashlib
+import os
+import signal
+import time
+import warnings
+
+import job
+import tacit.torch
+from training import loss_of, made, network, rank
+
+ALWAYS_FAST = "trial(steps=10, share=1)"  # no wait share reaches 1, however loaded the machine is
+
+
+def train_step(model, optimizer, step):
+    """Takes one step and returns a hash of the parameters."""
+    optimizer.zero_grad()
+    loss_of(model, step).backward()
+    optimizer.step()
+    return hashlib.sha256(repr([p.tolist() for p in model.parameters()]).encode()).hexdigest()
+
+
+def trajectory(recipe, **settings):
+    model = network()
+    optimizer = tacit.torch.Optimizer(made(model, "adam"), model, recipe, **settings)
+    hashes = [train_step(model, optimizer, step) for step in range(70)]
+    optimizer.end()
+    return hashes
+
+
+def test_auto_equals_synchronous_training_on_a_fast_network():
+    auto, synchronous = job.play([["auto_test.trajectory", {"recipe": "auto", "schedule": ALWAYS_FAST}],
+                                  ["auto_test.trajectory", {"recipe": "bf16"}]], ranks=2)
+    assert auto[0] == auto[1] == synchronous[0]
+
+
+def rejoin():
+    """Kills rank 1 and returns the hashes of the ten steps after it has come back with a fresh optimizer."""
+    model = network()
+    optimizer = tacit.torch.Optimizer(made(model, "adam"), model, "auto", schedule=ALWAYS_FAST)
+    first = step = optimizer.session.news()["steps"]
+    hashes = []
+    while len(hashes) < 10:
+        if rank() == 1 and step == 20 and optimizer.session.generation == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        complete = optimizer.session.generation >= 3 and step > first  # a joining rank starts one step behind
+        digest = train_step(model, optimizer, step)
+        if complete:
+            hashes.append(digest)
+        step += 1
+        time.sleep(0.005)
+    optimizer.end()
+    return hashes
+
+
+def test_auto_keeps_replicas_identical_after_a_rank_rejoins():
+    first, second, third = job.run("auto_test.rejoin", 3, flags=("--least", "2", "--respawn", "1"))
+    assert first == second == third
+
+
+def pause_and_straggle():
+    """Pauses rank 0 once and slows rank 2 in every step. Returns the warnings issued before end()."""
+    model = network()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        optimizer = tacit.torch.Optimizer(made(model), model, "parallel")
+        for step in range(34):
+            time.sleep(0.15 if rank() == 2 else 6 if (rank(), step) == (0, 5) else 0)
+            train_step(model, optimizer, step)
+    optimizer.end()
+    return [str(warning.message) for warning in caught]
+
+
+def test_warns_during_training_about_a_slow_rank_but_not_about_a_pause():
+    (warning,) = job.run("auto_test.pause_and_straggle", 3)[0]
+    assert "rank 2 takes" in warning

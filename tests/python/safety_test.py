@@ -230,7 +230,7 @@ def corrupt_last_rank(recipe, factor, at=40, over_group=False, **settings):
     return loss_of(model, 10_000, node=0, size=500).item(), numbers(model), messages
 
 
-@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.full)])
 def test_a_corrupt_rank_is_named_and_restored(ranks):
     recipes = [{"recipe": recipe} for recipe in ("local", "delayed-local", "gossip", "sgp-push", "auto", "parallel", "topk")]
     recipes += [{"recipe": "streaming-diloco", "schedule": "every(20)"}, {"recipe": "local", "momentum": "average"},
@@ -244,7 +244,7 @@ def test_a_corrupt_rank_is_named_and_restored(ranks):
             assert any(f"of rank {ranks - 1} " in message for message in messages), (case, messages)
 
 
-def train_on_skewed_data(recipe, init):
+def train_on_skewed_data(recipe, init, jump_at):
     """Each rank has its own target and its own scale of features, and the learning rate jumps."""
     torch.manual_seed(rank())
     model = torch.nn.Linear(8, 1, bias=False)
@@ -253,7 +253,7 @@ def train_on_skewed_data(recipe, init):
     with recorded_warnings() as messages:
         optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0), model, recipe)
         for step in range(120):
-            optimizer.param_groups[0]["lr"] = 0 if step < 3 else 1e-5 if step < 60 else 0.02
+            optimizer.param_groups[0]["lr"] = 0 if step < 3 else 1e-5 if step < jump_at else 0.02
             x = torch.randn(16, 8) * 0.3 ** rank()
             optimizer.zero_grad()
             (model(x).squeeze() - x @ target).square().mean().backward()
@@ -263,7 +263,8 @@ def train_on_skewed_data(recipe, init):
 
 
 def test_healthy_non_iid_runs_are_not_rejected():
-    cases = [{"recipe": recipe, "init": init} for recipe in ("local", "gossip", "auto", "parallel") for init in (0, 1)]
+    cases = [{"recipe": recipe, "init": init, "jump_at": jump_at} for recipe in ("local", "gossip", "auto", "parallel")
+             for init, jump_at in ((0, 60), (1, 60), (1, 0))]
     for case, results in for_each(train_on_skewed_data, cases, ranks=3):
         assert results == ([], [], []), case
 
@@ -311,7 +312,8 @@ def test_weights_loaded_after_wrapping_are_not_an_update():
         cases = [{**recipe, "when": when} for when in ("before", "after", "later")] + [{**recipe, "when": "after", "ranks": [1]}]
         (_, expected), *others = for_each(load_weights, cases)
         for case, results in others:
-            assert results == expected, case
+            # A rank that has not loaded computes its first gradient with its old weights.
+            assert results[0] == results[1] == pytest.approx(expected[0], abs=0.05 if "ranks" in case else 0), case
 
 
 def swap_weights_for_evaluation(swaps):

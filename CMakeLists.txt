@@ -18,8 +18,14 @@ set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 set(CMAKE_POSITION_INDEPENDENT_CODE ON)
 find_program(CCACHE ccache)
-if(CCACHE)  # clones of the project share what has been compiled
-  set(CMAKE_CXX_COMPILER_LAUNCHER ${CMAKE_COMMAND} -E env CCACHE_BASEDIR=${PROJECT_SOURCE_DIR} CCACHE_NOHASHDIR=1 ${CCACHE})
+if(CCACHE)
+  # Share objects between checkouts and between presets. A cached object replays its warnings, and scripts/test fails on
+  # those, so -Werror need not be part of the cache key.
+  set(ccache_settings CCACHE_BASEDIR=${PROJECT_SOURCE_DIR} CCACHE_NOHASHDIR=1 CCACHE_IGNOREOPTIONS=-Werror)
+  if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")  # required to cache sources that use a precompiled header
+    list(APPEND ccache_settings CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime)
+  endif()
+  set(CMAKE_CXX_COMPILER_LAUNCHER ${CMAKE_COMMAND} -E env ${ccache_settings} ${CCACHE})
 endif()
 
 find_package(fmt REQUIRED)
@@ -61,27 +67,25 @@ endif()
 set(shadows $<IF:$<BOOL:${TACIT_BATCHES}>,$<$<CXX_COMPILER_ID:GNU>:-Wshadow=local>,-Wshadow>)
 target_compile_options(tacit_flags INTERFACE -Wall -Wextra -Wpedantic ${shadows} -ffp-contract=off
   $<$<BOOL:${TACIT_WERROR}>:-Werror>)
+# Keep the checkout's path out of __FILE__, and therefore out of the objects.
+target_compile_options(tacit_flags INTERFACE -fmacro-prefix-map=${PROJECT_SOURCE_DIR}/=)
 if(TACIT_SANITIZE)
   target_compile_options(tacit_flags INTERFACE -fsanitize=${TACIT_SANITIZE} -fno-sanitize-recover=all -fno-omit-frame-pointer)
   target_link_options(tacit_flags INTERFACE -fsanitize=${TACIT_SANITIZE})
 endif()
 
-# Most of a build's time went into headers that all sources read: now a dozen sources of a folder read them together, but for
-# those that match ALONE. So names in unnamed namespaces must differ within a folder.
+# Compiles the sources of each folder as one translation unit, except those that match the regular expression `alone`.
+# Names in unnamed namespaces must therefore be unique within a folder.
 function(compile_in_batches target alone)
   if(NOT TACIT_BATCHES)
     return()
   endif()
-  set(most 12)
   get_target_property(sources ${target} SOURCES)
   list(FILTER sources EXCLUDE REGEX "${alone}")
   foreach(source IN LISTS sources)
     cmake_path(GET source PARENT_PATH folder)
     cmake_path(GET folder FILENAME folder)
-    list(APPEND of_${folder} ${source})
-    list(LENGTH of_${folder} count)
-    math(EXPR batch "(${count} - 1) / ${most}")
-    set_property(SOURCE ${source} PROPERTY UNITY_GROUP ${folder}_${batch})
+    set_property(SOURCE ${source} PROPERTY UNITY_GROUP ${folder})
   endforeach()
   set_target_properties(${target} PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP)
 endfunction()

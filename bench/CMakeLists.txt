@@ -37,4 +37,5 @@ execute_process(COMMAND /usr/bin/python3 -c "import numpy" RESULT_VARIABLE witho
 if(TACIT_TESTS AND NOT TACIT_SANITIZE AND without_numpy EQUAL 0)
   add_test(NAME Bench.CodecsWriteWhatTheirPeersWrite
     COMMAND tacit_bench codecs --quick --json ${CMAKE_CURRENT_BINARY_DIR}/agrees.json)
+  set_tests_properties(Bench.CodecsWriteWhatTheirPeersWrite PROPERTIES LABELS benchmarks)
 endif()

@@ -10,7 +10,7 @@ stage() {
   local name=$1 status=0 begin=$SECONDS
   shift
   stage_log="$logs/${name//[^a-z0-9]/-}.log"
-  printf '%-28s' "$name"
+  printf '%-30s' "$name"
   "$@" 3>&1 >"$stage_log" 2>&1 </dev/null || status=$?
   if ((status == 0)); then
     printf 'ok %5d s\n' $((SECONDS - begin))
@@ -23,9 +23,9 @@ stage() {
   return "$status"
 }
 
-# configure PRESET: writes the build files, where there are none yet or something changed.
+# configure PRESET: writes the build files.
 configure() {
-  [[ -f $root/build/$1/build.ninja ]] || cmake -S "$root" --preset "$1"
+  cmake -S "$root" --preset "$1"
 }
 
 # build PRESET [TARGET...]: with TACIT_JOBS compilers at once, where it is given.

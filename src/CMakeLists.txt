@@ -3,10 +3,16 @@ include(GNUInstallDirs)
 
 file(GLOB library_sources CONFIGURE_DEPENDS
   base/*.cpp math/*.cpp codec/*.cpp topology/*.cpp schedule/*.cpp outer/*.cpp inner/*.cpp rate/*.cpp data/*.cpp network/*.cpp
-  task/*.cpp world/*.cpp world/tcp/*.cpp method/*.cpp session/*.cpp forecast/*.cpp study/*.cpp report/*.cpp launch/*.cpp)
+  task/*.cpp world/*.cpp world/tcp/*.cpp method/*.cpp session/*.cpp)
+file(GLOB tool_sources CONFIGURE_DEPENDS forecast/*.cpp study/*.cpp report/*.cpp launch/*.cpp)
+foreach(source forecast/theory.cpp forecast/timing.cpp)  # numerical loops
+  list(REMOVE_ITEM tool_sources ${CMAKE_CURRENT_SOURCE_DIR}/${source})
+  list(APPEND library_sources ${CMAKE_CURRENT_SOURCE_DIR}/${source})
+endforeach()
+set(mpi_sources ${CMAKE_CURRENT_SOURCE_DIR}/world/no_mpi.cpp)
+list(REMOVE_ITEM library_sources ${mpi_sources})
 if(MPI_CXX_FOUND)
   file(GLOB mpi_sources CONFIGURE_DEPENDS world/mpi/*.cpp)
-  list(APPEND library_sources ${mpi_sources})
 endif()
 
 # Recipes and experiments travel inside the program, so that it needs no files.
@@ -36,32 +42,49 @@ add_custom_command(
   DEPENDS ${page_styles} ${page_scripts} report/embed.cmake
   VERBATIM)
 
+# The library has three parts with different flags. Code that no training step runs is optimized less, which shortens the
+# build. MPI's flags apply only to its backend, so builds with and without MPI share all other objects.
 add_library(tacit ${library_sources} ${embedded} ${embedded_page})
-compile_in_batches(tacit "/math/|/sockets.cpp$")  # loops for several processors; headers that bear no others
+add_library(tacit_tools OBJECT ${tool_sources})
+add_library(tacit_mpi OBJECT ${mpi_sources})
+set(alone "/math/|/sockets.cpp$")  # loops for several processors; headers that bear no others
+foreach(part tacit tacit_tools tacit_mpi)
+  compile_in_batches(${part} ${alone})
+  target_include_directories(${part} PUBLIC
+    $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}> $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include>)
+  # toml++ as headers only: its library is built with exceptions, another namespace than ours.
+  target_include_directories(${part} SYSTEM PRIVATE ${TOMLPLUSPLUS_INCLUDE} ${ASIO_INCLUDE})
+  target_link_libraries(${part} PUBLIC fmt::fmt Threads::Threads $<BUILD_INTERFACE:tacit_flags>
+    PRIVATE ${HWY_LIBRARY} $<BUILD_INTERFACE:nlohmann_json::nlohmann_json> $<BUILD_INTERFACE:Eigen3::Eigen>
+    OpenSSL::SSL OpenSSL::Crypto ZLIB::ZLIB ${CMAKE_DL_LIBS})
+  target_compile_definitions(${part} PRIVATE TACIT_VERSION="${PROJECT_VERSION}"
+    ASIO_STANDALONE ASIO_NO_DEPRECATED ASIO_SEPARATE_COMPILATION ASIO_DISABLE_STD_ALIGNED_ALLOC)
+  if(TACIT_FUZZ)
+    target_compile_options(${part} PRIVATE -fsanitize=fuzzer-no-link)
+  endif()
+endforeach()
+target_sources(tacit PRIVATE $<TARGET_OBJECTS:tacit_tools> $<TARGET_OBJECTS:tacit_mpi>)
+target_include_directories(tacit PUBLIC $<INSTALL_INTERFACE:include> $<INSTALL_INTERFACE:include/tacit>)
+target_compile_features(tacit PUBLIC cxx_std_20)
+
 file(GLOB loops math/*.cpp)
 set_property(SOURCE ${loops} PROPERTY COMPILE_OPTIONS $<$<CONFIG:Release>:-O3>)
-if(TACIT_FUZZ)
-  target_compile_options(tacit PRIVATE -fsanitize=fuzzer-no-link)
+if(TACIT_BATCHES)
+  list(FILTER library_sources INCLUDE REGEX ${alone})
+  set_property(SOURCE ${library_sources} PROPERTY SKIP_PRECOMPILE_HEADERS ON)
+  target_precompile_headers(tacit PRIVATE <algorithm> <chrono> <cmath> <condition_variable> <deque> <filesystem> <fstream>
+    <functional> <map> <memory> <mutex> <numeric> <optional> <set> <span> <string> <thread> <vector> <fmt/format.h>)
 endif()
-target_include_directories(tacit PUBLIC
-  $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}> $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include>
-  $<INSTALL_INTERFACE:include> $<INSTALL_INTERFACE:include/tacit>)
-# toml++ as headers only: its library is built with exceptions, another namespace than ours.
-target_include_directories(tacit SYSTEM PRIVATE ${TOMLPLUSPLUS_INCLUDE})
-target_link_libraries(tacit PUBLIC fmt::fmt Threads::Threads $<BUILD_INTERFACE:tacit_flags>
-  PRIVATE ${HWY_LIBRARY} $<BUILD_INTERFACE:nlohmann_json::nlohmann_json> $<BUILD_INTERFACE:Eigen3::Eigen>)
-target_include_directories(tacit SYSTEM PRIVATE ${ASIO_INCLUDE})
-target_compile_definitions(tacit PRIVATE ASIO_STANDALONE ASIO_NO_DEPRECATED ASIO_SEPARATE_COMPILATION
-  ASIO_DISABLE_STD_ALIGNED_ALLOC)
-target_link_libraries(tacit PRIVATE OpenSSL::SSL OpenSSL::Crypto)
+set(light_optimization $<$<CONFIG:Release>:-O1>)
+if(TACIT_SANITIZE)
+  set(light_optimization -O0)  # clang takes minutes to optimize instrumented code
+endif()
+target_compile_options(tacit_tools PRIVATE ${light_optimization})
 if(MPI_CXX_FOUND)
-  target_link_libraries(tacit PRIVATE MPI::MPI_CXX)
-  target_compile_definitions(tacit PRIVATE TACIT_HAS_MPI OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
+  target_link_libraries(tacit_mpi PRIVATE MPI::MPI_CXX)
+  target_compile_definitions(tacit_mpi PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
+  target_link_libraries(tacit INTERFACE $<LINK_ONLY:MPI::MPI_CXX>)
 endif()
-target_compile_features(tacit PUBLIC cxx_std_20)
-target_compile_definitions(tacit PRIVATE TACIT_VERSION="${PROJECT_VERSION}")
-
-target_link_libraries(tacit PRIVATE ZLIB::ZLIB ${CMAKE_DL_LIBS})
 
 # Networks on libtorch, loaded by a program once it trains one.
 if(TORCH_FOUND)
@@ -89,11 +112,7 @@ install(TARGETS tacit_c EXPORT tacit)
 file(GLOB cli_sources CONFIGURE_DEPENDS cli/*.cpp)
 add_executable(tacit_cli ${cli_sources})
 compile_in_batches(tacit_cli "^$")
-if(TACIT_SANITIZE)
-  target_compile_options(tacit_cli PRIVATE -O0)  # clang takes minutes to optimise what sanitizers make of it
-else()
-  target_compile_options(tacit_cli PRIVATE $<$<CONFIG:Release>:-O1>)  # it reads flags and prints tables
-endif()
+target_compile_options(tacit_cli PRIVATE ${light_optimization})
 set_target_properties(tacit_cli PROPERTIES OUTPUT_NAME tacit RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR})
 target_link_libraries(tacit_cli PRIVATE tacit CLI11::CLI11 Eigen3::Eigen nlohmann_json::nlohmann_json)
 target_compile_definitions(tacit_cli PRIVATE TACIT_VERSION="${PROJECT_VERSION}")

@@ -32,6 +32,13 @@ target_link_libraries(guest_node PRIVATE tacit)
 target_compile_definitions(tacit_tests PRIVATE ASIO_STANDALONE ASIO_NO_DEPRECATED ASIO_SEPARATE_COMPILATION
   ASIO_DISABLE_STD_ALIGNED_ALLOC)
 add_dependencies(tacit_tests tacit_cli law_node guest_node)
+
+# A test without a label belongs to the default tier. A label names the stage of `scripts/test --full` that runs the test.
+set(convergence_tests Bands* Reproduce* Figure1.* GossipAga.* Adpsgd.*)
+set(chaos_tests Survival.OfTwentyKills* MembersOfAJob.JoinAgainByThemselves*)
+set(namespaces_tests Hosts.*)
+set(libtorch_tests Golden/Networks.* NetworkTasks.* NetworkSizes.* StepTimes.* StudiesOfNetworks.* Unequal.*Network*
+  Shelf/Tasks.*/fnn3 Shelf/Tasks.*/cnn Shelf/Tasks.*/resnet20 Shelf/Tasks.*/vgg16 Shelf/Tasks.*/lstm Shelf/Tasks.*/transformer)
 include(GoogleTest)
 if(TACIT_SANITIZE STREQUAL "address,undefined")
   # Numbers are the other builds' business: these train for long, decompose hundreds of matrices, or try out schedules.
@@ -48,7 +55,12 @@ if(TACIT_SANITIZE STREQUAL "address,undefined")
       ENVIRONMENT "GTEST_TOTAL_SHARDS=${processes};GTEST_SHARD_INDEX=${shard}")
   endforeach()
 else()
-  gtest_discover_tests(tacit_tests DISCOVERY_TIMEOUT 60)
+  foreach(label convergence chaos namespaces libtorch)
+    list(JOIN ${label}_tests ":" filter)
+    gtest_discover_tests(tacit_tests DISCOVERY_TIMEOUT 60 TEST_FILTER ${filter} PROPERTIES LABELS ${label})
+    string(APPEND labeled ":${filter}")
+  endforeach()
+  gtest_discover_tests(tacit_tests DISCOVERY_TIMEOUT 60 TEST_FILTER -${labeled})
 endif()
 
 if(TORCH_FOUND)
@@ -58,7 +70,7 @@ if(TORCH_FOUND)
   target_include_directories(torch_tests PRIVATE ${PROJECT_SOURCE_DIR}/src)
   target_include_directories(torch_tests SYSTEM PRIVATE ${TORCH_INCLUDE})
   target_link_libraries(torch_tests PRIVATE GTest::gtest_main GTest::gmock fmt::fmt ${TORCH_LIBRARY} ${C10_LIBRARY} tacit_flags)
-  gtest_discover_tests(torch_tests DISCOVERY_TIMEOUT 60)
+  gtest_discover_tests(torch_tests DISCOVERY_TIMEOUT 60 PROPERTIES LABELS libtorch)
   add_dependencies(tacit_tests tacit_torch)
 endif()
 
@@ -74,7 +86,7 @@ if(Python3_FOUND AND NOT TACIT_SANITIZE)
   foreach(page IN LISTS pages)
     cmake_path(GET page STEM name)
     add_test(NAME Commands.${name} COMMAND ${Python3_EXECUTABLE} ${scripts}/check-docs $<TARGET_FILE:tacit_cli> ${page})
-    set_tests_properties(Commands.${name} PROPERTIES COST 20 TIMEOUT 900)
+    set_tests_properties(Commands.${name} PROPERTIES LABELS docs COST 20 TIMEOUT 900)
   endforeach()
 endif()
 
@@ -83,27 +95,21 @@ endif()
 find_program(PAGES_PYTHON python3 PATHS /usr/bin NO_DEFAULT_PATH)
 if(PAGES_PYTHON AND NOT TACIT_SANITIZE)
   add_test(NAME Pages.WorkInABrowser COMMAND ${PAGES_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/browser/pages_test.py)
-  set_tests_properties(Pages.WorkInABrowser PROPERTIES SKIP_RETURN_CODE 77 TIMEOUT 200 ENVIRONMENT
+  set_tests_properties(Pages.WorkInABrowser PROPERTIES LABELS browser TIMEOUT 200 ENVIRONMENT
     "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_PICTURES=${PROJECT_BINARY_DIR}/pictures")
   add_test(NAME Formats.AreReadByOthers COMMAND ${PAGES_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/events_test.py)
-  set_tests_properties(Formats.AreReadByOthers PROPERTIES ENVIRONMENT "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>"
+  set_tests_properties(Formats.AreReadByOthers PROPERTIES LABELS browser ENVIRONMENT "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>"
     ENVIRONMENT_MODIFICATION "PATH=path_list_append:${PROJECT_SOURCE_DIR}/build/tools")
 endif()
 
-# The C face and the package for Python, beside PyTorch where Debian's is there.
-set(faces "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_LIBRARY=$<TARGET_FILE:tacit_c>;PYTHONPATH=${PROJECT_SOURCE_DIR}/python")
-if(PAGES_PYTHON AND NOT TACIT_SANITIZE)
-  foreach(test abi torch)
-    add_test(NAME Python.${test} COMMAND ${PAGES_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/python/${test}_test.py)
-    set_tests_properties(Python.${test} PROPERTIES SKIP_RETURN_CODE 77 TIMEOUT 900 COST 100 ENVIRONMENT "${faces}")
-  endforeach()
-endif()
 if(NOT TACIT_SANITIZE)
   enable_language(C)
   add_executable(plain ${PROJECT_SOURCE_DIR}/examples/plain.c)
   target_compile_options(plain PRIVATE -std=c11 -Wall -Wextra -pedantic)
   target_link_libraries(plain PRIVATE tacit_c m)
   add_test(NAME Examples.FitALineOnFourNodes COMMAND $<TARGET_FILE:tacit_cli> launch -n 4 -- $<TARGET_FILE:plain>)
+  add_test(NAME Signals.ReachProgramsUnderTestInABackgroundJob COMMAND sh -c "trap '' INT HUP; exec \"$@\"" sh
+    $<TARGET_FILE:tacit_tests> --gtest_filter=LaunchEnd.PassesEachSignalOnOnce)
 endif()
 
 if(Python3_FOUND AND NOT TACIT_SANITIZE)
@@ -111,13 +117,15 @@ if(Python3_FOUND AND NOT TACIT_SANITIZE)
   add_test(NAME Storms.BetweenHosts COMMAND ${Python3_EXECUTABLE} ${scripts}/storms slow stops cuts resets --quick)
   set_tests_properties(Storms.OfKills Storms.BetweenHosts PROPERTIES TIMEOUT 600 COST 100 SKIP_RETURN_CODE 77
     ENVIRONMENT "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>")
+  set_tests_properties(Storms.OfKills PROPERTIES LABELS chaos)
+  set_tests_properties(Storms.BetweenHosts PROPERTIES LABELS namespaces)
 endif()
 
 # Between hosts with addresses of their own; where those cannot be made, the tests are skipped.
 function(add_hosts_test name file)
   set(hosts ${PROJECT_SOURCE_DIR}/scripts/hosts -n 4 --rate 200mbit --)
   add_test(NAME ${name} COMMAND ${hosts} ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/hosts/${file} ${ARGN})
-  set_tests_properties(${name} PROPERTIES SKIP_RETURN_CODE 77 TIMEOUT 200 ENVIRONMENT
+  set_tests_properties(${name} PROPERTIES LABELS namespaces SKIP_RETURN_CODE 77 TIMEOUT 200 ENVIRONMENT
     "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_LAW_NODE=$<TARGET_FILE:law_node>")
 endfunction()
 if(Python3_FOUND AND NOT TACIT_SANITIZE)
@@ -130,6 +138,8 @@ if(Python3_FOUND AND NOT TACIT_SANITIZE)
   add_hosts_test(Pages.ShowHowToRunOnManyMachines running_test.py Commands)
   add_hosts_test(Pages.ShowHowToRunUnderMpirun running_test.py Mpirun)
   add_hosts_test(Pages.ShowHowToRunUnderTorchrun running_test.py Torchrun)
+  set_tests_properties(Pages.ShowHowToRunUnderTorchrun PROPERTIES
+    ENVIRONMENT_MODIFICATION "PATH=path_list_prepend:${PROJECT_SOURCE_DIR}/build/venv/bin")
 endif()
 if(MPI_CXX_FOUND AND Python3_FOUND AND NOT TACIT_SANITIZE)
   add_subdirectory(mpi)

@@ -14,6 +14,7 @@
 #include <tuple>
 #include <utility>
 
+#include "default_signals.h"
 #include "places.h"
 
 namespace tacit {
@@ -80,6 +81,7 @@ Launched::Launched(const std::vector<std::string>& flags, const std::string& scr
 
 void Launched::become(const std::vector<std::string>& words, const Environment& environment, Output output) {
   setsid();
+  test::restore_default_signals();
   redirect(folder_.path() / ".out", STDOUT_FILENO);
   redirect(folder_.path() / ".err", STDERR_FILENO);
   if (output == Output::terminal) {

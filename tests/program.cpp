@@ -7,6 +7,7 @@
 #include <csignal>
 #include <thread>
 
+#include "default_signals.h"
 #include "places.h"
 
 namespace tacit {
@@ -19,6 +20,7 @@ void redirect(const std::filesystem::path& to, int descriptor) {
 }
 
 [[noreturn]] void become(const std::vector<std::string>& words, const std::filesystem::path& folder) {
+  test::restore_default_signals();
   redirect(folder / ".out", STDOUT_FILENO);
   redirect(folder / ".err", STDERR_FILENO);
   std::vector<char*> pointers;

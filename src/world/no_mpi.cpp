@@ -1,8 +1,11 @@
 // What stands for the world `mpi` in a program that was built without one.
-#ifndef TACIT_HAS_MPI
 
 #include "base/error.h"
 #include "world/world.h"
+
+bool tacit::has_mpi() {
+  return false;
+}
 
 namespace tacit::world {
 
@@ -16,5 +19,3 @@ std::unique_ptr<World> make_mpi(Args& args) {
 }
 
 }  // namespace tacit::world
-
-#endif

@@ -10,14 +10,6 @@ std::unique_ptr<World> make_mpi(Args& args);
 
 }  // namespace world
 
-bool has_mpi() {
-#ifdef TACIT_HAS_MPI
-  return true;
-#else
-  return false;
-#endif
-}
-
 const Shelf<World>& worlds() {
   static constexpr Item<World> items[] = {
       {"sim", "all nodes in one loop, with modelled links and time", world::make_sim},

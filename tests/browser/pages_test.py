@@ -160,6 +160,6 @@ class Following(Pages):
 
 if __name__ == "__main__":
     if browser.missing():
-        print(f"skipped: no {', '.join(browser.missing())} on this machine; scripts/install-deps --browser gets them")
+        print(f"skipped: no {', '.join(browser.missing())} on this machine; scripts/install-deps --pages gets them")
         sys.exit(77)
     unittest.main()

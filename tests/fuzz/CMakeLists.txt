@@ -8,7 +8,7 @@ foreach(reader spelled recipe topology libsvm codec handshake http control frame
   add_dependencies(fuzz_targets fuzz_${reader})
 endforeach()
 
-# The counters of all code that is linked are read after every input, and the library comes in batches of a dozen sources. What
+# The counters of all code that is linked are read after every input, and the library comes in batches of a whole folder. What
 # strangers reach gets the most inputs, so it is compiled by itself.
 foreach(source world/tcp/handshake report/http)
   cmake_path(GET source STEM reader)

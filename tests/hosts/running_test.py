@@ -104,7 +104,7 @@ class Mpirun(Page):
         self.assertIn("host2", self.run_blocks("mpirun-hosts", **self.secret_file())[0])
 
 
-@unittest.skipUnless(shutil.which("torchrun"), "no torchrun: install python3-torch")
+@unittest.skipUnless(shutil.which("torchrun"), "no torchrun: run scripts/install-python-deps")
 class Torchrun(Page):
     @classmethod
     def setUpClass(cls):

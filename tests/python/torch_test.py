@@ -11,6 +11,8 @@ import tempfile
 import unittest
 import unittest.mock
 
+import pytest
+
 import job
 
 RECIPES = sorted(file.stem for file in (pathlib.Path(__file__).parents[2] / "recipes").glob("*.toml"))
@@ -241,8 +243,6 @@ class Examples(unittest.TestCase):
     """With the frameworks themselves: a program is started, and once more to go on where it was."""
 
     def play(self, framework, name="", times=2):
-        if not has(framework):
-            self.skipTest(f"this Python has no {framework}; scripts/check-torch gets it")
         example = pathlib.Path(__file__).parents[2] / "examples" / f"{name or 'with_' + framework}.py"
         with tempfile.TemporaryDirectory() as folder:
             for _ in range(times):
@@ -251,15 +251,18 @@ class Examples(unittest.TestCase):
                 self.assertEqual(done.returncode, 0, done.stderr[-3000:])
                 yield done.stdout + done.stderr
 
+    @pytest.mark.full
     def test_adapters(self):
         (said,) = self.play("peft", "lora", 1)
         before, after = map(float, re.search(r"loss ([\d.]+), then ([\d.]+)", said).groups())
         self.assertLess(after, before)
 
+    @pytest.mark.full
     def test_accelerate(self):
         for said in self.play("accelerate"):
             self.assertRegex(said, r"2 nodes, (9\d|100)\.\d % right")
 
+    @pytest.mark.full
     def test_lightning(self):
         first, second = self.play("lightning")
         self.assertIn("Restored all states", second)
@@ -581,10 +584,3 @@ for _ in range(3):  # as a sweep does
         self.assertRegex(job.run("trouble.complaint", ranks=2, case="other types")[0], "type of 0.weight.*float32.*float64")
         said = job.run("trouble.complaint", ranks=2, case="gone")
         self.assertIn("its program has gone away", said[0])
-
-
-if __name__ == "__main__":
-    if not has("torch"):
-        print("skipped: this Python has no torch; scripts/install-deps --peers gets Debian's")
-        sys.exit(77)
-    unittest.main()

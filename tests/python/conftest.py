@@ -1,0 +1,19 @@
+"""Sets up the environment of the tests and of the processes that they start."""
+
+import os
+import pathlib
+import signal
+import sys
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+
+os.environ.setdefault("TACIT_PROGRAM", str(ROOT / "build/ci/tacit"))
+os.environ.setdefault("TACIT_LIBRARY", str(ROOT / "build/ci/src/libtacit_c.so"))
+if "PYTHONPATH" not in os.environ:
+    os.environ["PYTHONPATH"] = str(ROOT / "python")
+    sys.path.insert(0, os.environ["PYTHONPATH"])
+
+os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
+
+# A background job inherits SIGINT as ignored and passes that on, so its ranks would never raise KeyboardInterrupt.
+signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -97,3 +97,7 @@ std::unique_ptr<World> make_mpi(Args& args) {
 }
 
 }  // namespace tacit::world
+
+bool tacit::has_mpi() {
+  return true;
+}

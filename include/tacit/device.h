@@ -81,6 +81,15 @@ typedef struct tacit_network {
   /* Returns when all that was posted under it has come and gone. What a run had posted that failed
    * before it waited stays in place until tacit_close. */
   int (*wait)(void* user, int number);
+  /* Optional, all three or none. They let the library report collective calls that only some ranks make, and
+   * may be called from another thread while `wait` blocks.
+   * `store` sets a key in a key-value store that the ranks of this session share. It should not block.
+   * `lookup` copies a key's value into `value`, truncated to `size` bytes including the terminating zero. It
+   * leaves `value` unchanged if the key is not set.
+   * `abort` makes pending and future calls of `wait` fail, on this rank and on ranks that wait for it. */
+  int (*store)(void* user, const char* key, const char* value);
+  int (*lookup)(void* user, const char* key, char* value, size_t size);
+  int (*abort)(void* user);
 } tacit_network;
 
 /* Before the start. The structs are copied; what `user` points to must live until tacit_close. */

@@ -6,6 +6,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import ctypes
+import datetime
 import functools
 import math
 import sys
@@ -23,6 +24,7 @@ _TYPES = {native.FLOAT16: torch.float16, native.BFLOAT16: torch.bfloat16}
 
 
 _AT_ONCE = 32  # peers with whom messages are posted as one group: NCCL can wait for ever where there are hundreds
+_UNUSED_TAGS = range(1 << 20, (1 << 20) + 8)
 
 
 def _bytes_at(address: int, size: int) -> torch.Tensor:
@@ -182,6 +184,9 @@ class Home:
             here.copy_(total)
 
 
+_sessions: "weakref.WeakKeyDictionary[dist.ProcessGroup, int]" = weakref.WeakKeyDictionary()  # started so far, by group
+
+
 class Network:
     """Messages between the ranks of a process group. What is rounded travels narrow."""
 
@@ -226,6 +231,34 @@ class Network:
             work.wait()
         for packed, place in landing:
             place.copy_(packed)
+
+    @functools.cached_property
+    def _store(self) -> dist.Store:
+        """The group's store, under a prefix for this session. All ranks open their sessions in the same order."""
+        number = _sessions[self._group] = _sessions.get(self._group, 0) + 1
+        return dist.PrefixStore(f"tacit/{number}", dist.distributed_c10d._get_process_group_store(self._group))
+
+    # The store serves diagnostics only, and its host may already have exited: its errors must not end a run.
+    def store(self, key: bytes, value: bytes) -> None:
+        with contextlib.suppress(RuntimeError):
+            self._store.set(key.decode(), value)
+
+    def lookup(self, key: bytes, value: int, size: int) -> None:
+        with contextlib.suppress(RuntimeError):
+            if self._store.check([key.decode()]):
+                found = self._store.get(key.decode())[:size - 1] + b"\0"
+                ctypes.memmove(value, found, len(found))
+
+    def abort(self) -> None:
+        """Fail all pending messages of the group, which cannot be used afterwards."""
+        if self._route.type != "cpu":
+            self._group.abort()
+            return
+        # Gloo ignores abort(), but closes all connections when a receive times out. The tag selects the network interface.
+        peer = self._ranks[(self._rank + 1) % len(self._ranks)]
+        for tag in _UNUSED_TAGS if len(self._ranks) > 1 else ():
+            with contextlib.suppress(RuntimeError):
+                dist.irecv(torch.empty(1), peer, self._group, tag).wait(datetime.timedelta(milliseconds=1))
 
 
 class Stream:

@@ -68,4 +68,6 @@ class Device(_Lent):
 
 class Network(_Lent):
     _fields_ = [("bytes", _many), ("user", _any), ("rank", _number), ("size", _number),
-                ("post", _function(_number, _messages, _many, _messages, _many)), ("wait", _function(_number))]
+                ("post", _function(_number, _messages, _many, _messages, _many)), ("wait", _function(_number)),
+                ("store", _function(ctypes.c_char_p, ctypes.c_char_p)), ("lookup", _function(ctypes.c_char_p, _any, _many)),
+                ("abort", _function())]

@@ -6,6 +6,8 @@
 namespace tacit {
 namespace {
 
+constexpr const char* abort_key = "abort";
+
 tacit_letter letter(int peer, Buffer buffer, Number type) {
   return {peer, type_of(type), {buffer.at, buffer.size}, nullptr, 0};
 }
@@ -20,6 +22,9 @@ Post::Post(const tacit_network& network) : network_(known_fields(network)) {
   if (network_.post == nullptr || network_.wait == nullptr) fail("network: `post` and `wait` must be there");
   if (network_.rank < 0 || network_.rank >= network_.size)
     fail("network: no rank {} among {}", network_.rank, network_.size);
+  if (has_store() != (network_.lookup != nullptr) || has_store() != (network_.abort != nullptr))
+    fail("network: set all of `store`, `lookup` and `abort`, or none of them");
+  store(abort_key, "");  // a restarted job may reuse the store
 }
 
 void Post::send(int peer, Buffer buffer, Number type) {
@@ -43,12 +48,35 @@ void Post::go(int number) {
       network_.post(network_.user, number, sent_.data(), sent_.size(), received_.data(), received_.size());
   sent_.clear();
   received_.clear();
-  if (result != 0) fail("the program's network has failed to post letters");
+  if (result != 0) throw_failure("to post letters");
 }
 
 void Post::wait(int number) const {
-  if (network_.wait(network_.user, number) != 0)
-    fail("the program's network has failed while waiting for letters");
+  if (network_.wait(network_.user, number) != 0) throw_failure("while waiting for letters");
+}
+
+void Post::store(const std::string& key, const std::string& value) const {
+  if (has_store()) network_.store(network_.user, key.c_str(), value.c_str());
+}
+
+std::string Post::lookup(const std::string& key) const {
+  char value[1024] = "";
+  if (has_store()) network_.lookup(network_.user, key.c_str(), value, sizeof value);
+  return value;
+}
+
+void Post::abort(const std::string& reason) const {
+  if (!has_store()) return;
+  store(abort_key, fmt::format("rank {} failed: {}", rank(), reason));
+  (void)lookup(abort_key);  // ensures that the store has the reason before other ranks look for it
+  network_.abort(network_.user);
+}
+
+void Post::throw_failure(const char* action) const {
+  const std::string reason = lookup(abort_key);
+  if (reason.empty()) fail("the program's network has failed {}", action);
+  network_.abort(network_.user);  // other ranks may be waiting for this one
+  throw Error(reason);
 }
 
 }  // namespace tacit

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <span>
+#include <string>
 #include <vector>
 
 #include "math/buffer.h"
@@ -27,7 +28,16 @@ class Post {
   void go(int number);
   void wait(int number) const;
 
+  // Access the network's key-value store. Without one, `store` does nothing and `lookup` returns "".
+  [[nodiscard]] bool has_store() const { return network_.store != nullptr; }
+  void store(const std::string& key, const std::string& value) const;
+  [[nodiscard]] std::string lookup(const std::string& key) const;
+  // Makes `go` and `wait` throw `reason` on all ranks, if the network can abort. Thread-safe.
+  void abort(const std::string& reason) const;
+
  private:
+  [[noreturn]] void throw_failure(const char* action) const;
+
   const tacit_network network_;
   std::vector<tacit_letter> sent_, received_;
 };

@@ -3,6 +3,7 @@
 #include <array>
 #include <chrono>
 #include <set>
+#include <sstream>
 
 #include "base/error.h"
 #include "base/system.h"
@@ -150,6 +151,25 @@ void ProgramWorld::meet(const std::vector<Fact>& facts) {
   const std::string complaint = broadcast(first() == 0 ? tcp::difference(ranks).value_or("") : "");
   if (!complaint.empty()) fail("{}", complaint);
   keeps_files_ = broadcast(firsts_of(ranks))[static_cast<std::size_t>(first())] == 'y';
+}
+
+// All ranks write to one store, so steps are published only a few times a second.
+void ProgramWorld::publish_position(const Position& position) {
+  constexpr double interval_s = 0.25;
+  const bool is_urgent = published_.generation == 0 || position.ended;
+  if (position == published_ || (!is_urgent && seconds_now() < published_s_ + interval_s)) return;
+  published_ = position;
+  published_s_ = seconds_now();
+  post_.store(
+      fmt::format("position/{}", first()),
+      fmt::format("{} {} {} {:d}", position.generation, position.steps, position.calls, position.ended));
+}
+
+Position ProgramWorld::position_of(int rank) {
+  std::istringstream text(post_.lookup(fmt::format("position/{}", rank)));
+  Position position;
+  text >> position.generation >> position.steps >> position.calls >> position.ended;
+  return text ? position : Position{};
 }
 
 void ProgramWorld::run(const NodeFactory& make) {

@@ -8,11 +8,12 @@
 
 #include "capi/device.h"
 #include "capi/post.h"
+#include "world/position.h"
 #include "world/world.h"
 
 namespace tacit {
 
-class ProgramWorld final : public World {
+class ProgramWorld final : public World, public PositionBoard {
  public:
   // `device` may be null: vectors lie in the host's memory.
   ProgramWorld(const tacit_network& network, const tacit_device* device);
@@ -23,6 +24,10 @@ class ProgramWorld final : public World {
   void meet(const std::vector<Fact>& facts) override;
   std::string broadcast(const std::string& text) override;
   void run(const NodeFactory& make) override;
+  void interrupt(const std::string& why) override { post_.abort(why); }
+  [[nodiscard]] bool shares_positions() const override { return post_.has_store(); }
+  void publish_position(const Position& position) override;
+  Position position_of(int rank) override;
 
  private:
   // Says a text to some ranks and hears one from each of others.
@@ -32,6 +37,8 @@ class ProgramWorld final : public World {
   Post post_;
   std::vector<int> others_;  // all but rank 0
   bool keeps_files_ = true;  // known once all have met
+  Position published_;
+  double published_s_ = 0;
   std::optional<ProgramDevice> device_;
   std::vector<std::shared_ptr<void>> failed_;  // plays from whose memory messages may still travel
 };

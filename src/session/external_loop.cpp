@@ -200,7 +200,7 @@ void ExternalLoop::train() {
   wants_state_ = method.inner->buffers();
   wants_loss_ = method.schedule->wants_loss();
   if (!world_.joins()) {
-    world_.meet(facts_of(settings_));
+    collectives_.meet(facts_of(settings_));
     receive_model(0);
   }
   const Adapter program(*this);
@@ -287,6 +287,7 @@ bool ExternalLoop::wait_for_batch() {
       errand_ = nullptr;
     } else if (taken_++ >= step_) {
       ++batches_;
+      collectives_.count_step();
       return true;
     } else {
       if (own_.size > 0) put_all(own_);
@@ -341,6 +342,7 @@ void ExternalLoop::compare_batches() {
 }
 
 void ExternalLoop::connect(Engine& engine, State state) {
+  collectives_.begin_generation();
   engine_ = &engine;
   state_ = std::move(state);
   own_ = average_ = {};
@@ -377,6 +379,7 @@ ExternalLoop::Request ExternalLoop::next_request() {
   while (!handed_over_.wait_for(lock, patience, [this] { return program_works_; })) {
     lock.unlock();
     if (settings_.interrupted && settings_.interrupted()) world_.interrupt("its program was interrupted");
+    collectives_.poll();
     lock.lock();
   }
   return asked_;
@@ -479,6 +482,7 @@ void ExternalLoop::carry(Archive& archive) {
   archive.scalar("ranks", size);
   if (!archive.loading()) return state_(archive);
   if (taken_ < step_) return;  // what the others have is newer
+  expect_all_ranks("load_state_dict()");
   double strangers = rank == engine_->rank() && size == engine_->size() ? 0 : 1;
   mean_over_all({}, {&strangers, 1});
   if (strangers == 0) return state_(archive);
@@ -519,6 +523,7 @@ void ExternalLoop::restore() {
 const Summary& ExternalLoop::end() {
   if (request_ == Request::update) fail("a step has begun; end it first");
   drained_ = true;
+  collectives_.end();
   while (request_ != Request::nothing) advance();
   if (failure_) std::rethrow_exception(failure_);
   return summary_;
@@ -555,6 +560,10 @@ void ExternalLoop::put_all(Buffer from) {
   if (from.size > size) storage_.put(Role::statistics, 0, from.part(size, from.size - size));
 }
 
+void ExternalLoop::expect_all_ranks(const std::string& call) {
+  collectives_.expect_all_ranks(call, taken_, [this](std::span<double> ids) { mean_over_all({}, ids); });
+}
+
 // Between steps of all nodes. Scalars add up.
 void ExternalLoop::mean_over_all(Buffer buffer, std::span<double> scalars) {
   tacit::Request request =
@@ -572,6 +581,7 @@ void ExternalLoop::make_room() {
 void ExternalLoop::average_all() {
   const std::size_t size = size_of_all();
   const Ops& ops = engine_->ops();
+  if (taken_ >= step_) expect_all_ranks("averaged()");
   make_room();
   fetch_all(own_);
   ops.copy(own_, average_);

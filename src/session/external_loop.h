@@ -9,6 +9,7 @@
 #include <mutex>
 #include <thread>
 
+#include "session/collective_monitor.h"
 #include "session/run.h"
 
 namespace tacit {
@@ -142,12 +143,16 @@ class ExternalLoop final : private ModelStorage {
   void put_all(Buffer from);
   void make_room();
   void average_all();
+  // Starts a collective call of the script; runs on the run's thread. Throws Error unless all ranks make the
+  // same call after the same step.
+  void expect_all_ranks(const std::string& call);
   void mean_over_all(Buffer buffer, std::span<double> scalars);
   void carry(Archive& archive);
 
   const LoopSettings settings_;
   World& world_;
   ModelStorage& storage_;
+  CollectiveMonitor collectives_{world_};
   Engine* engine_ = nullptr;
   State state_;
 

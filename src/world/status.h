@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "world/message.h"
+#include "world/position.h"
 
 namespace tacit {
 
@@ -26,6 +27,7 @@ struct Status {
   long step = -1;
   double bytes = 0, expected = 0;  // of what it waits for
   double moved = 0;                // bytes, of anything, that have come and left so far
+  Position position = {};          // of a training script; set by the TCP backend only
 };
 
 // Where a process of the job runs.

@@ -80,7 +80,10 @@ class Clerk {
               static_cast<Clerk*>(me)->post(number, {sent, sent_count}, {received, received_count});
               return 0;
             },
-            [](void* me, int number) { return static_cast<Clerk*>(me)->wait(number); }};
+            [](void* me, int number) { return static_cast<Clerk*>(me)->wait(number); },
+            nullptr,
+            nullptr,
+            nullptr};
   }
   int patience = -1;                                // waits until one fails
   std::vector<std::pair<const void*, Bytes>> said;  // where it lay, and what it was, of what was posted last
@@ -246,7 +249,7 @@ TEST(Programs, MayTakeAStepAtARateOfZeroAndAskForNewsWhileItIsLeft) {
 
 TEST(LentNetworks, AreRefusedWithoutTheirFunctions) {
   tacit_session* run = tacit_open("parallel");
-  tacit_network network{sizeof(tacit_network), nullptr, 0, 1, nullptr, nullptr};
+  tacit_network network{sizeof(tacit_network), nullptr, 0, 1, nullptr, nullptr, nullptr, nullptr, nullptr};
   EXPECT_EQ(tacit_lend_network(run, &network, nullptr), -1);
   EXPECT_STREQ(tacit_error(), "network: `post` and `wait` must be there");
   tacit_close(run);

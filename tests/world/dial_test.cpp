@@ -27,7 +27,7 @@ TEST(Dialer, SaysThatVersionsDiffer) {
     (void)caller.closes_in(10);
   });
   const Called called = house.call(other.number(), hello_of(2));
-  EXPECT_THAT(called.why, AllOf(HasSubstr("version 9"), HasSubstr("version 3")));
+  EXPECT_THAT(called.why, AllOf(HasSubstr("version 9"), HasSubstr("version 4")));
   EXPECT_TRUE(called.final);
 }
 

@@ -90,10 +90,16 @@ void Membership::publish(const Status& status) {
   mine.heard_at_s = seconds_now();
 }
 
+void Membership::publish(const Position& position) {
+  const std::lock_guard lock(mutex_);
+  position_ = position;
+}
+
 Status Membership::mine() const {
   const std::lock_guard lock(mutex_);
   Status status = entry(rank_).status;
   status.now += seconds_now() - entry(rank_).heard_at_s;
+  status.position = position_;
   return status;
 }
 
@@ -180,6 +186,7 @@ Generation Membership::begun() const {
 void Membership::begin(std::uint64_t round) {
   const std::lock_guard lock(mutex_);
   if (round > rounds_before(newest_.number)) begun_ = newest_;
+  for (Entry& one : entries_) one.status.position = {};  // it may belong to an earlier run
 }
 
 std::optional<std::string> Membership::failure() const {

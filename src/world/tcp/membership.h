@@ -50,6 +50,7 @@ class Membership {
 
   // What this rank does, and for how long by now.
   void publish(const Status& status);
+  void publish(const Position& position);
   [[nodiscard]] Status mine() const;
   // What another rank said that it does, `age_s` ago.
   void heard(int rank, const Status& status, double age_s);
@@ -102,6 +103,7 @@ class Membership {
   std::list<Member> known_{1};  // all who have ever been there, behind nobody
   std::vector<Fact> facts_;
   std::string shared_;
+  Position position_;  // of this rank
   std::optional<std::string> failure_;
   Generation newest_, begun_;
   std::atomic<bool> next_is_there_{false};

@@ -33,6 +33,7 @@ constexpr std::size_t count_of(bool) {
 template <class Way>
 void carry(Way& way, Status& s) {
   way(s.beat, s.since, s.now, s.doing, s.channel, s.phase, s.peer, s.step, s.bytes, s.expected, s.moved);
+  way(s.position.generation, s.position.steps, s.position.calls, s.position.ended);
 }
 template <class Way>
 void carry(Way& way, Fact& fact) {

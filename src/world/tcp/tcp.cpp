@@ -22,7 +22,7 @@ std::string nothing(const std::vector<std::string>& /*parts*/) {
 
 // A process among those of its job: how it finds them, its connections to them, and its end. The node's
 // thread calls it; nothing is connected before all meet.
-class Tcp final : public World, private Links, private AcceptPolicy {
+class Tcp final : public World, public PositionBoard, private Links, private AcceptPolicy {
  public:
   explicit Tcp(const JobSettings& settings);
   ~Tcp() override;
@@ -44,6 +44,8 @@ class Tcp final : public World, private Links, private AcceptPolicy {
   bool spares(int nodes) const override { return may_regroup() && this->nodes() - nodes >= settings_.least; }
   void leave() override { leaves_ = true; }
   void interrupt(const std::string& why) override { fail(rank_, why); }
+  void publish_position(const Position& position) override { members_.publish(position); }
+  Position position_of(int rank) override { return members_.last_heard(rank).status.position; }
 
  private:
   struct Dialing;

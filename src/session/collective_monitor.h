@@ -1,0 +1,74 @@
+// Detects collective calls that only some ranks of a training script make.
+#pragma once
+
+#include <functional>
+#include <map>
+#include <mutex>
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "world/position.h"
+#include "world/world.h"
+
+namespace tacit {
+
+// Publishes this rank's position and compares it with the other ranks' while a collective call waits. If a
+// rank can no longer make the call, the run fails. If it may only be slow, a warning goes to stderr. On
+// backends without a PositionBoard, only ranks that enter different calls are detected. Thread-safe.
+class CollectiveMonitor {
+ public:
+  // Sums the values over all ranks, in place.
+  using Sum = std::function<void(std::span<double>)>;
+
+  // `world` must outlive the monitor.
+  explicit CollectiveMonitor(World& world);
+
+  // Calls World::meet and reports the ranks that are late for it.
+  void meet(const std::vector<Fact>& facts);
+  // Restarts the counters for the current members. Throws Error after a mismatch.
+  void begin_generation();
+  // Counts a step of the script. Throws Error after a mismatch.
+  void count_step();
+  // Returns once all ranks have entered `call` after the same step. Throws Error if they never will. `step`
+  // is used in messages only.
+  void expect_all_ranks(const std::string& call, long step, const Sum& sum);
+  // Records that the script has entered end(), and so makes no more steps or collective calls.
+  void end();
+
+  // Checks on the other ranks. The script's thread calls this several times a second while it is blocked.
+  void poll();
+
+ private:
+  enum class Kind : unsigned char { start, call, end };
+  struct Wait {
+    Kind kind;
+    std::string call;
+    long step;
+    double since_s;
+    double checked_s = since_s;
+    std::vector<Position> seen = {};  // of the other ranks, at the last check
+  };
+
+  // The following functions require `mutex_`.
+  void publish();
+  void check(double now_s);
+  void warn_if_overdue(const std::vector<int>& late, double waited_s);
+  void abort_run(const std::string& reason);
+  void throw_if_aborted() const;
+
+  World& world_;
+  PositionBoard* const board_;  // may be null
+
+  std::mutex mutex_;
+  std::vector<int> members_;
+  int rank_ = 0;  // in the launcher's numbering
+  Position position_{1};
+  std::optional<Wait> wait_;
+  std::map<std::string, int> warnings_;  // printed so far, by call
+  std::string failure_;
+  std::vector<double> call_ids_;  // a member, because the backend may still refer to it after a failure
+};
+
+}  // namespace tacit

@@ -66,7 +66,6 @@ class Session:
         self._warned = 0
         self._writes_files = bool(settings.get("folder"))
         self.around: Callable[[], ContextManager] = contextlib.nullcontext  # of each call that may touch arrays
-        self.wait_timeout_s: Optional[float] = None  # for a network that the library cannot interrupt
         self._open = checked(LIBRARY.tacit_open(os.fsencode(recipe)))
         self._free = weakref.finalize(self, LIBRARY.tacit_close, self._open)
         self._free.atexit = False
@@ -288,10 +287,8 @@ class Session:
         written; ending costs a transfer of the model.
         """
         if self.active and not self._failed and not hasattr(sys, "last_value"):
-            self.wait_timeout_s = _EXIT_TIMEOUT_S
             with contextlib.suppress(native.Error):  # ranks that still train report it
                 self._ask(LIBRARY.tacit_meet_at_exit, _EXIT_TIMEOUT_S)
-                self.wait_timeout_s = None
                 if end or self._writes_files:
                     self.end()
         if not self._ended:

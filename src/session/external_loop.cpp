@@ -95,13 +95,6 @@ class BlockingProgram final : public NodeProgram {
   std::function<void()> body_;
 };
 
-std::string exited_early(int rank) {
-  return fmt::format(
-      "rank {} exited or closed its session without calling end(). If it failed, see its output. If it only "
-      "ran out of data, call end() there, which serves the other ranks until they finish",
-      rank);
-}
-
 }  // namespace
 
 class ExternalLoop::Adapter final : public Task, public Work, public Inner {
@@ -176,7 +169,12 @@ class ExternalLoop::SummaryKeeper final : public Sink {
 };
 
 ExternalLoop::ExternalLoop(const LoopSettings& settings, World& world, ModelStorage& storage)
-    : settings_(settings), world_(world), storage_(storage), rank_(world.first()), size_(world.nodes()) {
+    : settings_(settings),
+      world_(world),
+      storage_(storage),
+      rank_(world.first()),
+      size_(world.nodes()),
+      member_(world.first()) {
   if (settings_.recipe.scale != "none")
     fail("scale: the learning rate is the program's here; scale it there, and leave `scale` out");
   if (world.simulated())
@@ -229,7 +227,7 @@ void ExternalLoop::train() {
   if (settings_.average_in_backward && shares_gradients_only_ && format != Number::fp16)
     gradient_format_ = format;
   if (!world_.joins()) {
-    world_.meet(facts_of(settings_));
+    collectives_.meet(facts_of(settings_));
     with_replica([](Replica& replica) { replica.broadcast(0); });
     all_check_model_ = true;
   }
@@ -309,7 +307,7 @@ void ExternalLoop::ask(Request request) {
     handed_over_.notify_all();
     handed_over_.wait(lock, [this] { return !program_works_; });
   }
-  if (given_up_) fail("{}", exited_early(world_.members()[static_cast<std::size_t>(world_.first())]));
+  if (given_up_) fail("{}", exited_early());
 }
 
 // False once there are no more batches. Where members have gone or come the others may be some steps further:
@@ -324,6 +322,7 @@ bool ExternalLoop::wait_for_batch() {
       errand_ = nullptr;
     } else if (taken_++ >= step_) {
       ++batches_;
+      collectives_.count_step();
       return true;
     } else {
       if (replica_->has_snapshot()) replica_->restore();
@@ -356,6 +355,8 @@ void ExternalLoop::warn(std::string text) {
 }
 
 void ExternalLoop::connect(Engine& engine, State state) {
+  collectives_.begin_generation();
+  member_ = world_.members()[static_cast<std::size_t>(world_.first())];
   engine_ = &engine;
   state_ = std::move(state);
   storage_.connect(engine, state_);
@@ -453,7 +454,8 @@ ExternalLoop::Request ExternalLoop::next_request() {
     lock.unlock();
     if (settings_.interrupted && settings_.interrupted()) world_.interrupt("its program was interrupted");
     if (exit_deadline_ && std::chrono::steady_clock::now() > *exit_deadline_)
-      world_.interrupt(exited_early(rank_));
+      world_.interrupt(exited_early());
+    collectives_.poll();
     lock.lock();
   }
   return asked_;
@@ -532,153 +534,15 @@ bool ExternalLoop::end_step() {
   return std::exchange(state_is_new_, false);
 }
 
-void ExternalLoop::expect_no_gradients() const {
-  if (!are_final_.empty()) fail("gradients of the next step may have left already; do this after the step");
-}
-
-void ExternalLoop::run_errand(std::function<void()> errand) {
-  if (request_ != Request::batch) fail("this must be called between steps, before end()");
-  std::exception_ptr wrong;  // the program's own mistakes do not end the run
-  errand_ = [&] {
-    try {
-      errand();
-    } catch (const Regroup&) {
-      throw;
-    } catch (...) {
-      wrong = std::current_exception();
-    }
-  };
-  advance();
-  if (wrong) std::rethrow_exception(wrong);
-}
-
-// A joining rank skips collectives until it has reached the others' step: they have completed them before.
-bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned char> present) {
-  if (!averages_gradients()) fail("this session averages gradients in the step; see tacit_wants");
-  agree_on_model();
-  bool usable = true;
-  run_errand([&] { usable = taken_ < step_ || averager_->average(status, present); });
-  return usable;
-}
-
-// Without this, replaced weights would count as one huge update, or stay different between ranks.
-void ExternalLoop::agree_on_model() {
-  const bool replaced = std::exchange(model_replaced_, false);
-  const bool all_check = std::exchange(all_check_model_, false);
-  if (!replaced && !all_check) return;
-  const long generation = generation_;
-  run_errand([&] {
-    if (taken_ < step_) return;
-    if (world_.generation() != generation) {
-      if (replaced) fail("the membership changed while weights were loaded; load them again on all ranks");
-      return;
-    }
-    const auto ranks = replica_->all_gather(std::array{replaced ? 1.0 : 0.0});
-    const auto source = std::ranges::find(ranks, std::array{1.0});
-    if (source == ranks.end()) return;
-    replica_->forget_reference();
-    replica_->broadcast(static_cast<int>(source - ranks.begin()));
-    rebase_();
-  });
-}
-
-// `shared`: the state is another rank's, so its rank-specific parts are reset.
-void ExternalLoop::serialize(Archive& archive, bool shared) {
-  Shared shared_part(archive);
-  exact_values_ = true;
-  try {
-    state_(shared ? shared_part : archive);
-  } catch (...) {
-    exact_values_ = false;
-    throw;
-  }
-  exact_values_ = false;
-  replica_->serialize(archive);
-}
-
-void ExternalLoop::save(const std::filesystem::path& file) {
-  run_errand([&] {
-    write_state(file, [this](Archive& archive) {
-      int rank = engine_->rank(), size = engine_->size();
-      archive.scalar("rank", rank);
-      archive.scalar("ranks", size);
-      serialize(archive, false);
-    });
-  });
-}
-
-// No rank changes its state unless all ranks could read theirs.
-void ExternalLoop::load(const std::filesystem::path& file) {
-  expect_no_gradients();
-  enum Field : std::size_t { unreadable, foreign };
-  bool has_voted = false;
-  const auto vote = [&](bool is_unreadable, bool is_foreign) {
-    has_voted = true;
-    return replica_->all_gather(std::array{is_unreadable ? 1.0 : 0.0, is_foreign ? 1.0 : 0.0});
-  };
-  const State load = [&](Archive& archive) {
-    int rank = 0, size = 0;
-    archive.scalar("rank", rank);
-    archive.scalar("ranks", size);
-    if (taken_ < step_) return;  // what the others have is newer
-    const auto votes = vote(false, rank != engine_->rank() || size != engine_->size());
-    for (std::size_t other = 0; other < votes.size(); ++other) {
-      if (votes[other][unreadable] > 0)
-        fail("rank {} could not read its state, so no rank has loaded one", world_.members()[other]);
-    }
-    serialize(archive, std::ranges::any_of(votes, [](const auto& one) { return one[foreign] > 0; }));
-    all_check_model_ = true;
-  };
-  run_errand([&] {
-    try {
-      read_state(file, load);
-      has_loaded_ = true;
-      model_replaced_ = false;
-    } catch (const Regroup&) {
-      fail("the membership changed while a state was loaded; load it again on all ranks");
-    } catch (const Error&) {
-      if (!has_voted && taken_ >= step_) vote(true, false);
-      throw;
-    }
-  });
-}
-
-// After the end all ranks hold the average already, and a rank that has left has no part in it.
-void ExternalLoop::average() {
-  expect_no_gradients();
-  if (request_ == Request::nothing && !failure_) return;
-  run_errand([&] {
-    replica_->snapshot();
-    if (taken_ >= step_) replica_->average();
-  });
-}
-
-void ExternalLoop::restore() {
-  if (request_ == Request::nothing && !failure_) return;
-  run_errand([&] {
-    if (!replica_->has_snapshot())
-      fail("restore: the model has not been averaged, so there is nothing to go back to");
-    replica_->restore();
-  });
-}
-
 const Summary& ExternalLoop::end() {
   if (request_ == Request::update) fail("a step has begun; end it first");
   if (request_ == Request::batch && !exit_deadline_) agree_on_model();
   exit_deadline_.reset();
   drained_ = true;
+  collectives_.end();
   while (request_ != Request::nothing) advance();
   if (failure_) std::rethrow_exception(failure_);
   return summary_;
-}
-
-void ExternalLoop::meet_at_exit(std::chrono::duration<double> timeout) {
-  exit_deadline_ = std::chrono::steady_clock::now() + std::chrono::ceil<std::chrono::milliseconds>(timeout);
-  run_errand([&] {
-    constexpr std::array exiting = {-1.0};  // no other collective sends this
-    if (std::ranges::count(replica_->all_gather(exiting), exiting) < engine_->size())
-      fail("{}", exited_early(rank_));
-  });
 }
 
 bool ExternalLoop::leave() {

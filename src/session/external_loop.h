@@ -11,6 +11,7 @@
 #include <optional>
 #include <thread>
 
+#include "session/collective_monitor.h"
 #include "session/gradient_averager.h"
 #include "session/replica.h"
 #include "session/run.h"
@@ -164,12 +165,17 @@ class ExternalLoop final : private ModelStorage {
   // Between two steps, on the run's thread, where the network may be used.
   void run_errand(std::function<void()> errand);
 
+  // Starts a collective call of the program; see CollectiveMonitor. Runs on the run's thread.
+  void expect_all_ranks(const std::string& call, const std::string& failure = "");
+  // Returns the error that the other ranks get if this one exits too early.
+  [[nodiscard]] std::string exited_early() const;
   void agree_on_model();
   void serialize(Archive& archive, bool shared);
 
   const LoopSettings settings_;
   World& world_;
   ModelStorage& storage_;
+  CollectiveMonitor collectives_{world_};
   Engine* engine_ = nullptr;
   State state_;
 
@@ -183,6 +189,7 @@ class ExternalLoop final : private ModelStorage {
   LoopBatch batch_;
   double rate_before_ = 0;
   std::atomic<int> rank_, size_;
+  std::atomic<int> member_;  // this rank's number under its launcher
   std::atomic<long> generation_{1};
   StopFlag stop_;
   long batches_ = 0, steps_ = 0;  // in this run

@@ -10,9 +10,11 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <cstdlib>
 #include <map>
 #include <mutex>
 #include <optional>
+#include <string_view>
 
 namespace tacit::tcp {
 namespace {
@@ -69,6 +71,16 @@ std::optional<tcp_info> state_of(int socket) {
   return info;
 }
 
+// Any algorithm but the kernel's default was chosen by an administrator, whose settings take precedence.
+bool may_tune(int socket) {
+  const char* const setting = std::getenv("TACIT_SOCKET_TUNING");
+  if (setting != nullptr && std::string_view(setting) == "0") return false;
+  char algorithm[32] = "";
+  socklen_t size = sizeof algorithm - 1;
+  getsockopt(socket, IPPROTO_TCP, TCP_CONGESTION, algorithm, &size);
+  return std::string_view(algorithm) == "cubic";
+}
+
 void suit_short_way(int socket) {
   constexpr double fastest = 5e9;  // bytes a second that one connection carries
   constexpr double least = 128 << 10, most = 1 << 20;
@@ -93,7 +105,7 @@ void keep_from_children(int socket) {
 void suit(int socket) {
   set(socket, IPPROTO_TCP, TCP_NODELAY, 1);
   keep_alive(socket);
-  suit_short_way(socket);
+  if (may_tune(socket)) suit_short_way(socket);
 }
 
 // Whoever does not read for long answers probes, only now and then, but each of them. Where nothing is to be

@@ -16,6 +16,9 @@ void keep_from_children(int socket);
 // also keeps short the queues behind which acknowledgements wait, for data goes both ways in every round.
 // CUBIC takes their delay for a full link and keeps its window too small for long: Reno goes on until it
 // loses something. Long ways are left alone.
+//
+// The send buffer and the algorithm are changed only if the socket uses CUBIC and TACIT_SOCKET_TUNING is not
+// 0.
 void suit(int socket);
 
 // As Stream::unanswered_s.

@@ -63,7 +63,8 @@ void expect_named(const Ranks& ranks, const Ranks::Body& body, int signal, int v
   for (int rank = 0; rank < ranks.size(); ++rank) {
     if (rank == victim) continue;
     const std::string error = job.ended(rank, bound_s);
-    EXPECT_THAT(error, AllOf(StartsWith(name), HasSubstr(pid), HasSubstr("step"))) << "rank " << rank;
+    EXPECT_THAT(error, AllOf(StartsWith(name), HasSubstr(pid), HasSubstr("step"), HasSubstr("least=N")))
+        << "rank " << rank;
     if (::testing::Test::HasFailure()) return;
   }
 }

@@ -230,7 +230,8 @@ TEST(Rendezvous, RefusesToListenToOtherMachinesWithoutASecret) {
   };
   EXPECT_THAT(with(only({})).run_one(0, meet),
               AllOf(HasSubstr(outer->address), HasSubstr("no secret is set"),
-                    HasSubstr("openssl rand -hex 32"), HasSubstr("chmod 600"), HasSubstr("tacit launch")));
+                    HasSubstr("openssl rand -hex 32"), HasSubstr("chmod 600"), HasSubstr("tacit launch"),
+                    HasSubstr("torchrun"), HasSubstr("runtime_env")));
   const Ranks safe = with(only({{"TACIT_SECRET", some_secret}}));
   EXPECT_THAT(safe.run([&](World& world) {
     world.meet({});

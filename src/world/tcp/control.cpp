@@ -173,7 +173,13 @@ std::string Control::death(int rank, const std::string& why) const {
 }
 
 std::string Control::last(int rank) const {
-  return ". When last heard of:\n" + members_.last(rank);
+  return ". When last heard of:\n" + members_.last(rank) + elastic_hint();
+}
+
+std::string Control::elastic_hint() const {
+  if (patience_.least > 0) return "";
+  return "\nTo let the remaining ranks continue while at least N are left, set least=N (command line: "
+         "--least N)";
 }
 
 namespace {

@@ -109,6 +109,8 @@ class Control {
   [[nodiscard]] std::string silence() const;
   [[nodiscard]] std::string death(int rank, const std::string& why) const;
   [[nodiscard]] std::string last(int rank) const;
+  // Returns a line that suggests `least` if the job does not use it, else "".
+  [[nodiscard]] std::string elastic_hint() const;
   // How many ticks of silence make a death. Ticks, not time: a process that was itself stopped does not take
   // the others for dead.
   [[nodiscard]] double most_ticks() const { return 1 + patience_.silence_s / tick_s_; }

@@ -464,7 +464,7 @@ void Coordinator::watch() {
   const int own = members_.rank();
   const std::string cut_off = " hears nothing of any other rank any more: it is cut off from the network";
   go_on_without(all ? std::vector{own} : silent, all ? members_.who(own) + cut_off : whom + ": " + silence(),
-                lines);
+                lines + elastic_hint());
   for (const int rank : silent) state(rank).left = true;  // nobody waits for its goodbye
 }
 

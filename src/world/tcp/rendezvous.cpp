@@ -64,7 +64,10 @@ void Rendezvous::listen(const std::string& master, int first, int count) {
   if (!interface.loopback && !secret_.given) {
     fail(
         "rank {} would listen at {} ({}), which other machines can reach, and no secret is set that tells "
-        "who may join: start with `tacit launch -H`, which makes one, or make one: {}",
+        "who may join: start with `tacit launch -H`, which makes one, or make one: {}. "
+        "With torchrun, export that variable on every host before starting it. With Ray, pass a secret to "
+        "the "
+        "workers: ray.init(runtime_env={{\"env_vars\": {{\"TACIT_SECRET\": secrets.token_hex(32)}}}})",
         identity_.rank, interface.address, interface.name, how_to_make_a_secret);
   }
   me_.address = interface.address;

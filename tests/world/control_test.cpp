@@ -90,6 +90,35 @@ TEST(Control, NamesAProcessThatIsLostWhileItComputes) {
   }
 }
 
+// Stops both peers of the coordinator. Returns its error, or "" if it has completed the run alone.
+std::string outcome_for_lone_coordinator(int least) {
+  const Ranks ranks(3, [least](int, JobSettings& settings) {
+    settings.silence_s = silence_s;
+    settings.least = least;
+  });
+  Forked job(ranks, [&](World& world) {
+    world.meet({});
+    world.let_members_change(true);
+    while (world.nodes() > 1) {
+      try {
+        endless(ranks)(world);
+      } catch (const Regroup&) {
+        continue;
+      }
+    }
+    world.run(averaging(3));
+  });
+  for (int rank = 0; rank < ranks.size(); ++rank) job.await_mark(rank);
+  job.signal(1, SIGSTOP);
+  job.signal(2, SIGSTOP);
+  return job.ended(0, bound_s);
+}
+
+TEST(Control, CoordinatorOutlivesAllPeersOnlyIfOneRankIsAQuorum) {
+  EXPECT_EQ(outcome_for_lone_coordinator(1), "");
+  EXPECT_THAT(outcome_for_lone_coordinator(2), HasSubstr("cut off from the network"));
+}
+
 // As PyTorch's loaders of data do, which are forked, and programs that a program starts.
 pid_t leave_behind(bool forked) {
   const char* words[] = {"sleep", "60", nullptr};

@@ -444,7 +444,8 @@ void Coordinator::tick() {
   watch_round();
 }
 
-// Who is cut off from all others at once is itself the one that is lost.
+// If all peers fall silent at once, the coordinator assumes that it is the one that was cut off and exits,
+// unless a single rank is a quorum.
 void Coordinator::watch() {
   std::vector<int> silent, gone;
   int others = 0;
@@ -456,7 +457,8 @@ void Coordinator::watch() {
     if (one.silent_ticks > most_ticks() / 2) silent.push_back(rank);
   }
   if (gone.empty()) return;
-  const bool all = others > 1 && std::ssize(silent) == others;
+  const bool may_run_alone = goes_on() && patience_.least == 1;
+  const bool all = !may_run_alone && others > 1 && std::ssize(silent) == others;
   if (goes_on() && !all) silent = gone;  // the rest may still be heard of
   std::string lines = ". When last heard of:";
   for (const int rank : silent) lines += "\n" + members_.last(rank);

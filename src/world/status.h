@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <span>
 #include <string>
 #include <string_view>
@@ -34,6 +35,7 @@ struct Status {
 struct Member {
   std::string host, address, interface;
   long pid = 0;
+  std::uint64_t incarnation = 0;  // random; identifies the process, since containers often share a pid
 };
 
 // "rank 3 (host b, pid 41): waits 2.1 s for rank 1 at step 17 (gossip, phase 0, 512 of 4096 bytes)"; `age_s`:

@@ -22,6 +22,7 @@ Hello hello_of(std::uint32_t rank, const std::string& job = "a job") {
   hello.size = 4;
   hello.epoch = 7;
   hello.pid = 41;
+  hello.incarnation = 0x0123456789abcdef;
   hello.host = "b";
   hello.job = hash_of(job);
   hello.facts = hash_of("facts");
@@ -83,6 +84,7 @@ TEST(Handshake, ProvesBothSidesToEachOther) {
   EXPECT_EQ(talk.answerer.other().rank, 3U);
   EXPECT_EQ(talk.answerer.other().host, "b");
   EXPECT_EQ(talk.answerer.other().pid, 41U);
+  EXPECT_EQ(talk.answerer.other().incarnation, 0x0123456789abcdefU);
   EXPECT_EQ(talk.answerer.other().epoch, 7U);
   EXPECT_EQ(talk.caller.other().rank, 1U);
 }

@@ -209,6 +209,24 @@ TEST(Rendezvous, RefusesALatecomerWhenAllRanksAreThere) {
   EXPECT_THAT(late, HasSubstr("two processes call themselves rank 1"));
 }
 
+// These ranks are threads, so they share a process ID, as ranks in containers often do.
+TEST(Rendezvous, DoesNotMistakeADuplicateRankWithTheSamePidForAReconnection) {
+  const Ranks ranks(2, [](int, JobSettings& settings) {
+    settings.least = 1;
+    settings.environment = only({{"TACIT_LAUNCH", "1"}});  // connect as a founding rank instead of joining
+  });
+  std::string duplicate;
+  const auto errors = ranks.run([&](World& world) {
+    world.meet({});
+    world.let_members_change(true);
+    world.broadcast("");
+    if (world.first() == 1) duplicate = ranks.run_one(1, meet);
+    world.run(averaging(3));
+  });
+  EXPECT_THAT(errors, Each(""));
+  EXPECT_THAT(duplicate, HasSubstr("two processes call themselves rank 1"));
+}
+
 TEST(Rendezvous, NamesTheRankThatWasToldAnotherNumberOfProcesses) {
   const Ranks ranks(3, [](int rank, JobSettings& settings) {
     if (rank == 2) settings.identity.size = 4;

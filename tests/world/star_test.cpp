@@ -188,12 +188,12 @@ class Process {
   std::function<void(Process&self)> heard, begun;
 
  private:
-  [[nodiscard]] Member me() const { return {"here", "", "", port_}; }
+  [[nodiscard]] Member me() const { return {"here", "", "", port_, static_cast<std::uint64_t>(port_)}; }
   [[nodiscard]] Hello hello(Purpose purpose) const {
     Hello mine;
     mine.rank = static_cast<std::uint32_t>(rank_);
     mine.size = static_cast<std::uint32_t>(members_.size());
-    mine.pid = static_cast<std::uint64_t>(port_);
+    mine.pid = mine.incarnation = static_cast<std::uint64_t>(port_);
     mine.purpose = purpose;
     mine.epoch = members_.begun().number;
     return mine;

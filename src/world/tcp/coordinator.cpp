@@ -76,7 +76,7 @@ std::string Coordinator::refusal_of(const AuthenticatedPeer& peer) const {
         "rank {} ({}) comes too late: the job is at its end, or was not told to go on without others", rank,
         who);
   }
-  const bool is_back = assembled_ && !joins && static_cast<long>(hello.pid) == members_.member(rank).pid;
+  const bool is_back = assembled_ && !joins && hello.incarnation == members_.member(rank).incarnation;
   if (is_back && patience_.least > 0 && !state(rank).lost) return goes_on() ? "" : "the job is at its end";
   if (!joins && (state(rank).lost || awaits()))
     return fmt::format("{}, says {}", left_behind, members_.who(members_.rank()));
@@ -103,7 +103,8 @@ void Coordinator::enter(AuthenticatedPeer peer) {
     state(rank).lost = state(rank).comes = true;
     return;
   }
-  if (!assembled_) members_.introduce(rank, {hello.host, peer.address, "", static_cast<long>(hello.pid)});
+  if (!assembled_)
+    members_.introduce(rank, {hello.host, peer.address, "", static_cast<long>(hello.pid), hello.incarnation});
   connect(rank, std::move(peer.stream));
   if (const auto failure = members_.failure())
     state(rank).channel->say(MessageType::failed, pack(Complaint{rank, *failure}));

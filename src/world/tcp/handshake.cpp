@@ -20,7 +20,7 @@ static_assert(std::endian::native == std::endian::little, "messages travel as th
 using Letters = std::array<char, 48>;
 
 struct Name {
-  std::uint64_t pid = 0;
+  std::uint64_t pid = 0, incarnation = 0;
   Letters host{}, centre{};
   std::uint64_t port = 0;  // of the centre
 };
@@ -54,7 +54,7 @@ Name name_in(const Hello& hello) {
     std::copy_n(text.begin(), std::min(text.size(), all.size() - 1), all.begin());
     return all;
   };
-  return {hello.pid, letters(hello.host), letters(hello.centre.address),
+  return {hello.pid, hello.incarnation, letters(hello.host), letters(hello.centre.address),
           static_cast<std::uint64_t>(hello.centre.port)};
 }
 
@@ -93,6 +93,7 @@ Refusal Side::head(Piece came) {
 void Side::read_name(Piece came) {
   const Name name = load<Name>(came);
   other_.pid = name.pid;
+  other_.incarnation = name.incarnation;
   other_.host = text_of(name.host);
   other_.centre = {text_of(name.centre), static_cast<int>(name.port & 0xffffU)};
 }

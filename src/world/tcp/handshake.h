@@ -17,8 +17,8 @@ inline constexpr std::uint32_t protocol = 4;
 inline constexpr std::size_t head_bytes = 16;  // the same in every version, so that versions can be told
 inline constexpr std::size_t hello_bytes = 136;
 inline constexpr std::size_t answer_bytes = 168;
-inline constexpr std::size_t proof_bytes = 144;
-inline constexpr std::size_t verdict_bytes = 148;
+inline constexpr std::size_t proof_bytes = 152;
+inline constexpr std::size_t verdict_bytes = 156;
 
 using Hash = std::array<std::byte, 32>;
 using Piece = std::span<const std::byte>;
@@ -65,8 +65,9 @@ struct Place {
 struct Hello : Greeting {
   // Told only to who has proved itself.
   std::uint64_t pid = 0;
-  std::string host;  // at most 47 letters; what is no letter of a name comes as '?'
-  Place centre;      // of a job that is under way
+  std::uint64_t incarnation = 0;  // see Member
+  std::string host;               // at most 47 letters; what is no letter of a name comes as '?'
+  Place centre;                   // of a job that is under way
 };
 
 // One side. What the other says of itself is not to be trusted before `proved`.

@@ -53,8 +53,8 @@ void carry(Way& way, Heard& heard) {
 }
 template <class Way>
 void carry(Way& way, Introduction& one) {
-  way(one.member.host, one.member.address, one.member.interface, one.member.pid, one.port, one.facts,
-      one.rank);
+  way(one.member.host, one.member.address, one.member.interface, one.member.pid, one.member.incarnation,
+      one.port, one.facts, one.rank);
 }
 template <class Way>
 void carry(Way& way, Generation& generation) {

@@ -36,7 +36,7 @@ Rendezvous::Rendezvous(const JobSettings& settings, const Secret& secret, Loop& 
       loop_(loop),
       members_(members),
       policy_(policy),
-      me_{host_name(), "", "", getpid()},
+      me_{host_name(), "", "", getpid(), std::stoull(random_hex(sizeof Member::incarnation), nullptr, 16)},
       dialer_(loop, secret, tls_.get()) {}
 
 Rendezvous::~Rendezvous() {

@@ -112,6 +112,7 @@ Tcp::Tcp(const JobSettings& settings)
   hello_.rank = static_cast<std::uint32_t>(rank_);
   hello_.size = static_cast<std::uint32_t>(size_);
   hello_.pid = static_cast<std::uint64_t>(rendezvous_.me().pid);
+  hello_.incarnation = rendezvous_.me().incarnation;
   hello_.host = rendezvous_.me().host;
   hello_.job = hash_of(settings.identity.job);
   // Who has been killed may still be thought to live; a launcher says so. If none is left all begin anew.
@@ -185,7 +186,8 @@ void Tcp::join() {
   Called called = joins_ ? rendezvous_.call_centre() : rendezvous_.call_master();
   loop_.run([&] {
     const auto centre = static_cast<int>(called.hello.rank);
-    members_.introduce(centre, {called.hello.host, "", "", static_cast<long>(called.hello.pid)});
+    members_.introduce(
+        centre, {called.hello.host, "", "", static_cast<long>(called.hello.pid), called.hello.incarnation});
     star_.follow(std::move(called), joins_);
   });
 }

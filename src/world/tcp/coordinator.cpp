@@ -76,7 +76,7 @@ std::string Coordinator::refusal_of(const AuthenticatedPeer& peer) const {
         "rank {} ({}) comes too late: the job is at its end, or was not told to go on without others", rank,
         who);
   }
-  const bool is_back = assembled_ && !joins && static_cast<long>(hello.pid) == members_.member(rank).pid;
+  const bool is_back = assembled_ && !joins && hello.incarnation == members_.member(rank).incarnation;
   if (is_back && patience_.least > 0 && !state(rank).lost) return goes_on() ? "" : "the job is at its end";
   if (!joins && (state(rank).lost || awaits()))
     return fmt::format("{}, says {}", left_behind, members_.who(members_.rank()));
@@ -103,7 +103,8 @@ void Coordinator::enter(AuthenticatedPeer peer) {
     state(rank).lost = state(rank).comes = true;
     return;
   }
-  if (!assembled_) members_.introduce(rank, {hello.host, peer.address, "", static_cast<long>(hello.pid)});
+  if (!assembled_)
+    members_.introduce(rank, {hello.host, peer.address, "", static_cast<long>(hello.pid), hello.incarnation});
   connect(rank, std::move(peer.stream));
   if (const auto failure = members_.failure())
     state(rank).channel->say(MessageType::failed, pack(Complaint{rank, *failure}));
@@ -444,7 +445,8 @@ void Coordinator::tick() {
   watch_round();
 }
 
-// Who is cut off from all others at once is itself the one that is lost.
+// If all peers fall silent at once, the coordinator assumes that it is the one that was cut off and exits,
+// unless a single rank is a quorum.
 void Coordinator::watch() {
   std::vector<int> silent, gone;
   int others = 0;
@@ -456,7 +458,8 @@ void Coordinator::watch() {
     if (one.silent_ticks > most_ticks() / 2) silent.push_back(rank);
   }
   if (gone.empty()) return;
-  const bool all = others > 1 && std::ssize(silent) == others;
+  const bool may_run_alone = goes_on() && patience_.least == 1;
+  const bool all = !may_run_alone && others > 1 && std::ssize(silent) == others;
   if (goes_on() && !all) silent = gone;  // the rest may still be heard of
   std::string lines = ". When last heard of:";
   for (const int rank : silent) lines += "\n" + members_.last(rank);
@@ -464,7 +467,7 @@ void Coordinator::watch() {
   const int own = members_.rank();
   const std::string cut_off = " hears nothing of any other rank any more: it is cut off from the network";
   go_on_without(all ? std::vector{own} : silent, all ? members_.who(own) + cut_off : whom + ": " + silence(),
-                lines);
+                lines + elastic_hint());
   for (const int rank : silent) state(rank).left = true;  // nobody waits for its goodbye
 }
 

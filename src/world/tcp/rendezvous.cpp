@@ -36,7 +36,7 @@ Rendezvous::Rendezvous(const JobSettings& settings, const Secret& secret, Loop& 
       loop_(loop),
       members_(members),
       policy_(policy),
-      me_{host_name(), "", "", getpid()},
+      me_{host_name(), "", "", getpid(), std::stoull(random_hex(sizeof Member::incarnation), nullptr, 16)},
       dialer_(loop, secret, tls_.get()) {}
 
 Rendezvous::~Rendezvous() {
@@ -64,7 +64,10 @@ void Rendezvous::listen(const std::string& master, int first, int count) {
   if (!interface.loopback && !secret_.given) {
     fail(
         "rank {} would listen at {} ({}), which other machines can reach, and no secret is set that tells "
-        "who may join: start with `tacit launch -H`, which makes one, or make one: {}",
+        "who may join: start with `tacit launch -H`, which makes one, or make one: {}. "
+        "With torchrun, export that variable on every host before starting it. With Ray, pass a secret to "
+        "the "
+        "workers: ray.init(runtime_env={{\"env_vars\": {{\"TACIT_SECRET\": secrets.token_hex(32)}}}})",
         identity_.rank, interface.address, interface.name, how_to_make_a_secret);
   }
   me_.address = interface.address;

@@ -109,7 +109,7 @@ class Torchrun(Page):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        tried = subprocess.run(["torchrun", "-r", "1", "-t", "1", "--no_python", "true"], capture_output=True, text=True, check=False)
+        tried = subprocess.run(["torchrun", "--no_python", "true"], capture_output=True, text=True, check=False)
         if "without libuv" in tried.stderr:
             raise unittest.SkipTest("torchrun starts nothing here: it asks for libuv, and PyTorch was built without")
 

@@ -1,0 +1,338 @@
+"""The ranks' part of differential_test.py: one training script that runs with tacit and with a plain PyTorch reference.
+
+`s` is always a `differential_test.Scenario`. Only the subclasses of `Side` differ between the two runs.
+"""
+
+import contextlib
+import faulthandler
+import io
+import os
+import socket
+import struct
+import types
+import warnings
+from multiprocessing.connection import Client
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import tacit.torch
+
+WIDTH = 64  # Makes every hidden layer (16 KiB) much larger than message headers.
+TIMEOUT_S = 60  # Per scenario.
+
+
+class Model(nn.Module):
+    def __init__(self, s):
+        super().__init__()
+        self.first = nn.Linear(8, WIDTH, bias=False)  # Before batch norm, a bias's gradient is only rounding noise.
+        self.norm = nn.BatchNorm1d(WIDTH) if s.batch_norm else nn.Identity()
+        self.second, self.third, self.branch = (nn.Linear(WIDTH, WIDTH) for _ in range(3))
+        self.head = nn.Linear(WIDTH, 4)
+        if s.tied_weights:
+            self.third.weight = self.second.weight
+        self.register_buffer("offset", 0.1 * torch.randn(WIDTH, WIDTH) if s.custom_buffers else None)
+        self.register_buffer("input_sum", torch.zeros(8) if s.custom_buffers else None)
+        self.register_buffer("positive_inputs", torch.tensor(0) if s.custom_buffers else None)
+
+    def forward(self, x, use_branch):
+        hidden = self.norm(self.first(x)).tanh()
+        if self.offset is not None:
+            hidden = hidden + self.offset[0]
+            self.input_sum.add_(x.sum(0))
+            self.positive_inputs.add_((x > 0).sum())
+        hidden = self.third(self.second(hidden).tanh()).tanh()
+        return self.head(hidden + self.branch(hidden) if use_branch else hidden)
+
+
+class Side:
+    """What makes the script distributed. `wrap` sets `self.optimizer`; the script trains within `running()`."""
+
+    ddp = None
+
+    def __init__(self, s, stop):
+        self.s, self.stop = s, stop  # No rank goes beyond batch `stop`.
+
+    def make_ddp(self, model, **options):
+        unused = bool(self.s.unused_parameters or self.s.freeze_after_wrapping)
+        self.ddp = DistributedDataParallel(model, find_unused_parameters=unused, **options)
+        return self.ddp
+
+    def accumulating(self, active):
+        """Return the context of a forward and backward pass; `active` if no step follows it."""
+        if self.ddp and self.s.sync == "require_backward_grad_sync":
+            self.ddp.require_backward_grad_sync = not active
+        elif active and self.s.sync != "always":
+            return (self.ddp or self).no_sync()
+        return contextlib.nullcontext()
+
+    def no_sync(self):
+        return contextlib.nullcontext()
+
+    def after_step(self):
+        pass
+
+    def state_dict(self):
+        return self.optimizer.state_dict()
+
+    def load_state_dict(self, state):
+        self.optimizer.load_state_dict(state)
+
+
+class Tacit(Side):
+    def wrap(self, model, optimizer):
+        s = self.s
+        settings = {"schedule": f"every({s.period})"} if s.recipe == "local" else {}
+        if s.early_exit:
+            settings["steps"] = s.steps + 2  # The script announces more steps than it takes.
+        if s.ddp == "before":
+            model = self.make_ddp(model)
+        group = dist.group.WORLD if s.process_group else None
+        self.optimizer = tacit.torch.Optimizer(optimizer, model, s.recipe, group=group, **settings)
+        return self.make_ddp(model) if s.ddp == "after" else model
+
+    def no_sync(self):
+        return self.optimizer.no_sync()
+
+    @contextlib.contextmanager
+    def running(self):
+        if self.s.with_block:
+            with self.optimizer:
+                yield
+        else:
+            yield
+            self.optimizer.end()
+
+
+class Reference(Side):
+    """Starts from rank 0's model. Buffers then stay local until the end."""
+
+    def wrap(self, model, optimizer):
+        self.model, self.optimizer = model, optimizer
+        self.broadcast(model.state_dict().values())
+        return model
+
+    @staticmethod
+    def broadcast(tensors):
+        for tensor in tensors:
+            dist.broadcast(tensor, 0)
+
+    def merge_buffers(self):
+        for name, buffer in self.model.named_buffers():
+            if name.endswith(("running_mean", "running_var")):
+                dist.all_reduce(buffer.div_(self.s.ranks))
+            else:
+                self.broadcast([buffer])
+
+
+class ReferenceParallel(Reference):
+    def wrap(self, model, optimizer):
+        ddp = self.make_ddp(super().wrap(model, optimizer), broadcast_buffers=False)
+        # Under join(), a finished rank reports a stale map of used parameters, so unused ones get zero gradients instead of None.
+        ddp._match_unused_params_allreduce = lambda: dist.all_reduce(torch.zeros_like(ddp.reducer._get_local_used_map()))
+        return ddp
+
+    @contextlib.contextmanager
+    def running(self):
+        with self.ddp.join(divide_by_initial_world_size=False, enable=len(set(self.s.batches)) > 1):
+            yield
+        self.merge_buffers()
+
+
+class ReferenceLocal(Reference):
+    steps = updates = 0  # `updates` counts the steps since the last average that GradScaler did not skip.
+
+    def wrap(self, model, optimizer):
+        self.parameters = [p for p in model.parameters() if p.requires_grad]
+        optimizer.register_step_post_hook(lambda *_: setattr(self, "updates", self.updates + 1))
+        return super().wrap(model, optimizer)
+
+    @torch.no_grad()
+    def average(self, weight):
+        total = weight * torch.cat([*(p.flatten() for p in self.parameters), torch.ones(1)])
+        dist.all_reduce(total)
+        if total[-1] > 0:
+            for p, part in zip(self.parameters, total[:-1].split([p.numel() for p in self.parameters])):
+                p.copy_(part.view_as(p) / total[-1])
+        self.updates = 0
+
+    def after_step(self, active=True):
+        self.steps += 1
+        if self.steps % self.s.period == 0:
+            self.average(max(self.updates, int(active)))
+
+    @contextlib.contextmanager
+    def running(self):
+        yield
+        while self.steps < self.stop // self.s.accumulation:
+            self.after_step(active=False)
+        self.average(self.updates)
+        self.merge_buffers()
+
+    def state_dict(self):
+        return super().state_dict(), self.steps, self.updates
+
+    def load_state_dict(self, state):
+        optimizer, self.steps, self.updates = state
+        super().load_state_dict(optimizer)
+
+
+def make_optimizer(s, model):
+    parameters = [p for name, p in model.named_parameters() if not (s.add_param_group is not None and name.startswith("head"))]
+    if s.parameter_groups:
+        parameters = [{"params": [p for p in parameters if p.dim() > 1]},
+                      {"params": [p for p in parameters if p.dim() == 1], "lr": 0.02, "weight_decay": 0}]
+    if s.optimizer == "adamw":  # The default eps would amplify the rounding errors of gradients near zero.
+        return torch.optim.AdamW(parameters, lr=0.005, eps=1e-2, weight_decay=0.1)
+    return torch.optim.SGD(parameters, lr=0.05, **({"momentum": 0.9, "weight_decay": 0.01} if s.optimizer == "momentum" else {}))
+
+
+def make_scheduler(s, optimizer):
+    if s.scheduler == "warmup":
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(step / 3, 1))
+    return torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5) if s.scheduler else None
+
+
+def train(s, side, log, start=0, checkpoint=None):
+    """Run the training script on this rank's batches from `start` to `side.stop`. Return the model and a checkpoint."""
+    rank = dist.get_rank()
+    torch.manual_seed(rank + 100 * start)  # Ranks and resumed runs start from different models.
+    model = network = Model(s)
+    model.first.requires_grad_(not s.freeze_before_wrapping)
+    inner = make_optimizer(s, model)
+    scheduler = make_scheduler(s, inner) if s.scheduler_on == "inner_before_wrapping" else None
+    if s.compile and s.compile_first:
+        network = torch.compile(network, backend=s.compile)
+    network = side.wrap(network, inner)
+    if s.compile and not s.compile_first:
+        network = torch.compile(network, backend=s.compile)
+    optimizer = side.optimizer
+    scheduled = optimizer if s.scheduler_on == "wrapper" else inner
+    scheduler = scheduler or make_scheduler(s, scheduled)
+    scaler = torch.amp.GradScaler("cpu", init_scale=256, growth_interval=2, enabled=s.grad_scaler)
+
+    def add_head():
+        optimizer.add_param_group({"params": model.head.parameters(), "lr": 0.01})
+        return make_scheduler(s, scheduled)  # A scheduler's groups are fixed.
+
+    if checkpoint and s.add_param_group is not None and s.add_param_group * s.accumulation < start:
+        scheduler = add_head()
+    parts = {"model": model, "optimizer": side, "scaler": scaler}
+    if checkpoint:
+        saved = torch.load(io.BytesIO(checkpoint))
+        for name in ["optimizer", "model", "scaler"] if s.load_optimizer_first else parts:
+            parts[name].load_state_dict(saved[name])
+        if scheduler:
+            scheduler.load_state_dict(saved["scheduler"])
+
+    with side.running():
+        for batch in log.metered(range(start, min(side.stop, s.batches[rank]))):
+            step, micro = divmod(batch, s.accumulation)
+            last = micro == s.accumulation - 1
+            if micro == 0 and step == s.add_param_group:
+                scheduler = add_head()
+            if s.freeze_after_wrapping:
+                model.third.requires_grad_(step not in range(*s.freeze_after_wrapping))
+            x = torch.randn(8 + rank * bool(s.uneven_data), 8, generator=torch.Generator().manual_seed(1000 * rank + batch))
+            use_branch = {None: True, "everywhere": False, "on_some_ranks": rank == 1,
+                          "sometimes": (batch + rank) % 4 == 0}[s.unused_parameters]
+            with side.accumulating(not last):
+                loss = nn.functional.mse_loss(network(x, use_branch), x[:, :4].sin() + 0.2 * rank) / s.accumulation
+                scaler.scale(loss * torch.inf if (rank, batch) in s.overflows else loss).backward()
+            if not last:
+                continue
+            if s.clipping:
+                scaler.unscale_(optimizer)
+                clip, limit = {"norm": (nn.utils.clip_grad_norm_, 0.5), "value": (nn.utils.clip_grad_value_, 0.01)}[s.clipping]
+                clip([p for group in optimizer.param_groups for p in group["params"]], limit)
+            scaler.step(optimizer)
+            side.after_step()
+            scaler.update()
+            if scheduler:
+                scheduler.step()
+            model.zero_grad(set_to_none=not s.keep_zero_gradients)
+            log.record(f"step {step}", {**dict(model.named_parameters()), "loss scale": torch.tensor(scaler.get_scale())})
+        file = io.BytesIO()
+        if side.stop < max(s.batches):
+            torch.save({"scheduler": scheduler and scheduler.state_dict(), **{name: part.state_dict() for name, part in parts.items()}}, file)
+    return model, file.getvalue()
+
+
+def tcp_counters():
+    """Return the kernel's count of the bytes written to each TCP socket of this process, by inode."""
+    counters = {}
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # Not a TCP socket, or closed meanwhile.
+            connection = socket.socket(fileno=descriptor)
+            try:
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 216)
+            finally:
+                connection.detach()
+            # tcpi_notsent_bytes, tcpi_bytes_sent and tcpi_bytes_retrans of Linux's struct tcp_info.
+            queued, sent, retransmitted = struct.unpack("=144xI52xQQ", info)
+            counters[os.fstat(descriptor).st_ino] = queued + sent - retransmitted
+    return counters
+
+
+class Log:
+    """What one run of the script did on this rank."""
+
+    def __init__(self, gloo_sockets):
+        self.gloo_sockets = gloo_sockets
+        self.tensors = {}
+        self.traffic = []  # Bytes per batch.
+
+    def record(self, when, tensors):
+        self.tensors.update({f"{name} after {when}": tensor.detach().clone() for name, tensor in tensors.items()})
+
+    def metered(self, batches):
+        """Yield the batches and count the bytes of each, so that setup and teardown are left out."""
+        before = tcp_counters()
+        for batch in batches:
+            yield batch
+            now = tcp_counters()
+            sent = {inode: count - before.get(inode, 0) for inode, count in now.items()}
+            self.traffic.append({"sent": sum(sent.values()), "sent_by_gloo": sum(sent[inode] for inode in self.gloo_sockets)})
+            before = now
+
+
+def run(s, side, gloo_sockets):
+    log, start, checkpoint = Log(gloo_sockets), 0, None
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        if s.save_and_load:
+            start = s.save_and_load * s.accumulation
+            _, checkpoint = train(s, side(s, start), log)
+        model, _ = train(s, side(s, max(s.batches)), log, start, checkpoint)
+    log.record("the end", model.state_dict())
+    log.warnings = [str(warning.message) for warning in caught]
+    log.hashes = {name: hash(tuple(tensor.flatten().tolist())) for name, tensor in model.state_dict().items()}
+    return log
+
+
+def compare(s, gloo_sockets):
+    """Run both sides and return this rank's observations."""
+    expected = run(s, ReferenceLocal if s.recipe == "local" else ReferenceParallel, gloo_sockets)
+    actual = run(s, Tacit, gloo_sockets)
+    return {"errors": {name: float((actual.tensors[name] - tensor).abs().max()) for name, tensor in expected.tensors.items()},
+            "hashes": actual.hashes, "warnings": actual.warnings, "reference_warnings": expected.warnings,
+            "traffic": actual.traffic, "reference_traffic": expected.traffic}
+
+
+def serve(address):
+    """Run the scenarios that arrive on a Unix socket until None arrives. An exception or a hang ends the job."""
+    torch.set_num_threads(1)
+    # With more ranks than cores, Gloo's I/O thread would preempt the thread whose lock it then spins on.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
+    torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
+    os.environ.setdefault("USE_LIBUV", "0")  # Debian builds PyTorch without libuv.
+    with Client(address) as connection:
+        dist.init_process_group("gloo")
+        gloo_sockets = list(tcp_counters())
+        while scenario := connection.recv():
+            faulthandler.dump_traceback_later(TIMEOUT_S, exit=True)
+            connection.send((dist.get_rank(), compare(types.SimpleNamespace(**scenario), gloo_sockets)))
+            faulthandler.cancel_dump_traceback_later()

@@ -1,0 +1,244 @@
+"""Generated training scripts must give the same result with tacit as with plain PyTorch.
+
+`parallel` is compared with DistributedDataParallel, and `local` with a periodic all_reduce of the parameters; differential.py
+has the script and both references. TACIT_TEST_FEATURES restricts the generator to a comma-separated subset of `FEATURES`.
+To replay a counterexample, pass it to `check` in a test of its own.
+"""
+
+import concurrent.futures
+import dataclasses
+import itertools
+import os
+import socket
+import tempfile
+from multiprocessing.connection import Connection
+from typing import Optional
+
+import hypothesis
+import pytest
+from hypothesis import strategies as st
+
+import job
+
+TOLERANCE = 2e-6  # Absolute. Parameters are about 0.1, and a step changes them by about 1e-3.
+OVERHEAD = 1024  # Bytes per batch for headers, scalars and heartbeats. The trainable parameters take at least 32 KiB.
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class Scenario:
+    """A training script. The defaults are the plainest one."""
+
+    recipe: str = "parallel"
+    period: int = 1  # Steps between the averages of `local`.
+    ranks: int = 2
+    steps: int = 2
+    optimizer: str = "sgd"
+    ddp: Optional[str] = None  # Built "before" or "after" wrapping.
+    process_group: bool = False  # Pass `group=` instead of using the TCP backend.
+    with_block: bool = False  # Leave `with optimizer:` instead of calling end().
+    accumulation: int = 1  # Batches per step.
+    sync: str = "always"  # How the script avoids averaging the gradients of a step's earlier batches.
+    clipping: Optional[str] = None
+    grad_scaler: bool = False
+    overflows: tuple = ()  # (rank, batch) pairs.
+    scheduler: Optional[str] = None
+    scheduler_on: str = "wrapper"
+    parameter_groups: bool = False
+    add_param_group: Optional[int] = None  # Before this step.
+    freeze_before_wrapping: bool = False
+    freeze_after_wrapping: tuple = ()  # A layer is frozen in this range of steps.
+    keep_zero_gradients: bool = False  # zero_grad(set_to_none=False)
+    tied_weights: bool = False
+    batch_norm: bool = False
+    custom_buffers: bool = False
+    unused_parameters: Optional[str] = None
+    compile: Optional[str] = None  # The backend.
+    compile_first: bool = False  # Before DDP and wrapping instead of after them.
+    save_and_load: int = 0  # After this many steps, continue with a fresh model and optimizer.
+    load_optimizer_first: bool = False
+    uneven_data: tuple = ()  # Additional batches per rank. Batch sizes differ, too.
+    early_exit: tuple = ()  # (ranks, batch): these ranks leave the loop before that batch.
+
+    @property
+    def batches(self):
+        """Return the number of batches that each rank trains on."""
+        leaving, last = self.early_exit or ((), 0)
+        return [last if rank in leaving else self.steps * self.accumulation + more
+                for rank, more in enumerate(self.uneven_data or [0] * self.ranks)]
+
+    def choices(self):
+        """Return the fields that differ from their defaults."""
+        return {field.name: value for field in dataclasses.fields(self) if (value := getattr(self, field.name)) != field.default}
+
+    def __repr__(self):
+        return f"Scenario({', '.join(f'{name}={value!r}' for name, value in self.choices().items())})"
+
+
+# Each feature is in about one of this many scenarios. Compiling is slow.
+FEATURES = {"ddp": 2, "process_group": 2, "accumulation": 2, "clipping": 3, "grad_scaler": 3, "scheduler": 3, "parameter_groups": 4,
+            "add_param_group": 4, "freeze_before_wrapping": 5, "freeze_after_wrapping": 4, "keep_zero_gradients": 5,
+            "tied_weights": 4, "batch_norm": 4, "custom_buffers": 4, "unused_parameters": 3, "compile": 12, "save_and_load": 4,
+            "uneven_data": 4, "early_exit": 4}
+ENABLED = set(filter(None, os.environ.get("TACIT_TEST_FEATURES", ",".join(FEATURES)).split(",")))
+assert ENABLED <= set(FEATURES), f"TACIT_TEST_FEATURES must be a subset of {list(FEATURES)}"
+
+# The values of fields whose every value must be covered.
+VARIANTS = {"recipe": ["parallel", "local"], "ranks": [2, 3], "optimizer": ["sgd", "momentum", "adamw"], "ddp": ["before", "after"],
+            "sync": ["always", "no_sync", "require_backward_grad_sync"], "clipping": ["norm", "value"],
+            "scheduler": ["decay", "warmup"], "scheduler_on": ["wrapper", "inner_before_wrapping", "inner_after_wrapping"],
+            "unused_parameters": ["everywhere", "on_some_ranks", "sometimes"]}
+
+
+@st.composite
+def scenarios(draw):
+    s = {}
+
+    def has(feature):
+        return feature in ENABLED and draw(st.sampled_from(range(FEATURES[feature]))) == 1
+
+    def pick(field, values=None):
+        s[field] = draw(st.sampled_from(values or VARIANTS[field]))
+        return s[field]
+
+    if pick("recipe") == "local":
+        pick("period", range(1, 5))
+    ranks, steps = pick("ranks"), pick("steps", range(2, 11))
+    pick("optimizer")
+    pick("with_block", [False, True])
+    for feature in ("process_group", "parameter_groups", "freeze_before_wrapping", "keep_zero_gradients", "tied_weights",
+                    "batch_norm", "custom_buffers", "grad_scaler"):
+        s[feature] = has(feature)
+    for feature in ("ddp", "clipping", "unused_parameters"):
+        if has(feature):
+            pick(feature)
+    if has("accumulation"):
+        pick("accumulation", [2, 3])
+        pick("sync", VARIANTS["sync"] if "ddp" in s else ["always", "no_sync"])
+    batches = range(steps * s.get("accumulation", 1))
+    if s["grad_scaler"]:
+        s["overflows"] = tuple(draw(st.lists(st.tuples(st.sampled_from(range(ranks)), st.sampled_from(batches)), max_size=3)))
+    if has("scheduler"):
+        pick("scheduler")
+        pick("scheduler_on")
+    if has("add_param_group"):
+        pick("add_param_group", range(steps))
+    if has("freeze_after_wrapping"):
+        pick("freeze_after_wrapping", list(itertools.combinations(range(steps + 1), 2)))
+    if has("compile"):
+        pick("compile", ["eager", "aot_eager"])
+        pick("compile_first", [False, True])
+    if has("uneven_data"):
+        pick("uneven_data", [more for more in itertools.product(range(5), repeat=ranks) if min(more) == 0 < max(more)])
+    if has("early_exit"):
+        pick("early_exit", list(itertools.product([*zip(range(ranks)), tuple(range(ranks))], batches)))
+    common_steps = (min(Scenario(**s).batches) - 1) // s.get("accumulation", 1)  # That all ranks take before their last batch.
+    if has("save_and_load") and common_steps > 0:
+        pick("save_and_load", range(1, common_steps + 1))
+        pick("load_optimizer_first", [False, True])
+    return Scenario(**s)
+
+
+class Workers:
+    """A job whose ranks and process group serve many scenarios."""
+
+    def __init__(self, ranks):
+        with tempfile.TemporaryDirectory() as folder, socket.create_server(f"{folder}/socket", family=socket.AF_UNIX) as listener:
+            listener.settimeout(120)
+            self.job = concurrent.futures.ThreadPoolExecutor(1).submit(job.run, "differential.serve", ranks, timeout=None,
+                                                                       address=listener.getsockname())
+            self.connections = [Connection(listener.accept()[0].detach()) for _ in range(ranks)]
+
+    def run(self, scenario):
+        """Return each rank's observations. If a rank fails or hangs, the job ends and this raises with its output."""
+        try:
+            for connection in self.connections:
+                connection.send({**dataclasses.asdict(scenario), "batches": scenario.batches})
+            return [result for _, result in sorted(connection.recv() for connection in self.connections)]
+        except (EOFError, OSError) as error:
+            raise self.job.exception() or error from None
+
+    def close(self):
+        if not self.job.done():
+            for connection in self.connections:
+                connection.send(None)
+            self.job.result()
+
+
+@pytest.fixture(scope="module")
+def check():
+    """Provide a function that runs a scenario and asserts that tacit matches the reference."""
+    workers = {}
+
+    def run(scenario):
+        if scenario.ranks not in workers or workers[scenario.ranks].job.done():
+            workers[scenario.ranks] = Workers(scenario.ranks)
+        results = workers[scenario.ranks].run(scenario)
+        check_models(results)
+        check_warnings(scenario, results)
+        check_traffic(scenario, results)
+
+    yield run
+    for one in workers.values():
+        one.close()
+
+
+def check_models(results):
+    for rank, result in enumerate(results):
+        for name, error in result["errors"].items():
+            assert error <= TOLERANCE, f"rank {rank}: {name} differs from the reference"
+        assert result["hashes"] == results[0]["hashes"], f"ranks 0 and {rank} differ after end()"
+
+
+def check_warnings(s, results):
+    """Allow only the reference's own warnings, and one per optimizer about accumulating without no_sync."""
+    new = [[text for text in result["warnings"] if text not in result["reference_warnings"]] for result in results]
+    if s.recipe == "parallel" and s.accumulation > 1 and s.sync == "always":
+        counts = [sum("no_sync" in text for text in texts) for texts in new]
+        assert (min(s.batches) >= s.accumulation) <= max(counts) <= 1 + bool(s.save_and_load)
+        new = [[text for text in texts if "no_sync" not in text] for texts in new]
+    assert not any(new), new
+
+
+def check_traffic(s, results):
+    for rank, result in enumerate(results):
+        actual, expected = result["traffic"], result["reference_traffic"]
+        # Compare running totals, because a send may complete during the next batch.
+        totals = (itertools.accumulate(batch["sent"] for batch in traffic) for traffic in (actual, expected))
+        for batch, (sent, reference) in enumerate(zip(*totals)):
+            assert sent <= 1.02 * reference + OVERHEAD * (batch + 1), f"rank {rank} sent too much by batch {batch}"
+        if not s.process_group and s.recipe == "local":
+            assert not any(batch["sent_by_gloo"] for batch in actual), f"DDP sent data on rank {rank}"
+    common = min(s.batches)  # A finished rank's traffic is not counted.
+    sent, reference = (sum(batch["sent"] for result in results for batch in result[side][:common])
+                       for side in ("traffic", "reference_traffic"))
+    assert sent >= 0.5 * reference - OVERHEAD * common * s.ranks, "the counters missed tacit's connections"
+
+
+def explore(check, passed, examples, **settings):
+    """Check generated scenarios and add them to the set `passed`. Some of the examples are duplicates."""
+    @hypothesis.settings(max_examples=examples, deadline=None, database=None, report_multiple_bugs=False,
+                         suppress_health_check=[hypothesis.HealthCheck.too_slow], **settings,
+                         phases=[hypothesis.Phase.generate, hypothesis.Phase.shrink])
+    @hypothesis.given(scenarios())
+    def matches_reference(scenario):
+        if scenario not in passed:
+            check(scenario)
+            passed.add(scenario)
+
+    matches_reference()
+
+
+def test_fixed_scenarios_match_pytorch(check):
+    explore(check, set(), 60, derandomize=True)
+
+
+@pytest.mark.full
+def test_1000_random_scenarios_match_pytorch(check, capsys):
+    passed = set()
+    while len(passed) < 1000:
+        explore(check, passed, 1020 - len(passed))
+    counts = {name: sum(name in s.choices() for s in passed) for name in [*FEATURES, "overflows"]}
+    counts.update({f"{name}={value}": sum(getattr(s, name) == value for s in passed) for name in VARIANTS for value in VARIANTS[name]})
+    with capsys.disabled():
+        print(f"\n{len(passed)} scenarios passed:", *(f"{count:6} {name}" for name, count in sorted(counts.items())), sep="\n")
+    assert min(counts.values()) >= 20, counts

@@ -2,7 +2,7 @@
 
 `parallel` is compared with DistributedDataParallel, and `local` with a periodic all_reduce of the parameters; differential.py
 has the script and both references. TACIT_TEST_FEATURES restricts the generator to a comma-separated subset of `FEATURES`.
-To replay a counterexample, pass it to `check` in a test of its own.
+To replay a counterexample, pass it to `check` as test_all_features_together_match_pytorch does.
 """
 
 import concurrent.futures
@@ -72,6 +72,9 @@ class Scenario:
 
     def __repr__(self):
         return f"Scenario({', '.join(f'{name}={value!r}' for name, value in self.choices().items())})"
+
+    def _repr_pretty_(self, printer, cycle):
+        printer.text(repr(self))  # Hypothesis would list all fields.
 
 
 # Each feature is in about one of this many scenarios. Compiling is slow.
@@ -226,6 +229,14 @@ def explore(check, passed, examples, **settings):
             passed.add(scenario)
 
     matches_reference()
+
+
+@pytest.mark.parametrize("recipe", VARIANTS["recipe"])
+def test_all_features_together_match_pytorch(check, recipe):
+    check(Scenario(recipe=recipe, period=3, steps=8, optimizer="adamw", ddp="before", accumulation=2, sync="no_sync", clipping="norm",
+                   grad_scaler=True, overflows=((1, 2),), scheduler="warmup", parameter_groups=True, add_param_group=2,
+                   freeze_before_wrapping=True, freeze_after_wrapping=(3, 6), tied_weights=True, batch_norm=True, custom_buffers=True,
+                   unused_parameters="sometimes", compile="eager", save_and_load=4, uneven_data=(0, 1), early_exit=((0,), 11)))
 
 
 def test_fixed_scenarios_match_pytorch(check):

@@ -80,7 +80,7 @@ class Scenario:
 # Each feature is in about one of this many scenarios. Compiling is slow.
 FEATURES = {"ddp": 2, "process_group": 2, "accumulation": 2, "clipping": 3, "grad_scaler": 3, "scheduler": 3, "parameter_groups": 4,
             "add_param_group": 4, "freeze_before_wrapping": 5, "freeze_after_wrapping": 4, "keep_zero_gradients": 5,
-            "tied_weights": 4, "batch_norm": 4, "custom_buffers": 4, "unused_parameters": 3, "compile": 12, "save_and_load": 4,
+            "tied_weights": 4, "batch_norm": 4, "custom_buffers": 4, "unused_parameters": 3, "compile": 16, "save_and_load": 4,
             "uneven_data": 4, "early_exit": 4}
 ENABLED = set(filter(None, os.environ.get("TACIT_TEST_FEATURES", ",".join(FEATURES)).split(",")))
 assert ENABLED <= set(FEATURES), f"TACIT_TEST_FEATURES must be a subset of {list(FEATURES)}"

@@ -18,13 +18,14 @@ class DdpControl:
     forward passes. A wrapper over tacit's ranks sends nothing from then on; one over other ranks works as before.
 
     Args:
+        model: The model as the script has passed it, with or without its wrappers.
         parameters: The tensors that tacit synchronizes.
         spans_job: Returns whether a process group consists of exactly tacit's ranks. Called on all of its ranks.
         tracks_sync: Whether to record in `sync_requested` what the script asks of DDP.
     """
 
-    def __init__(self, parameters: Iterable[torch.Tensor], spans_job: Callable[[dist.ProcessGroup], bool],
-                 tracks_sync: bool) -> None:
+    def __init__(self, model: torch.nn.Module, parameters: Iterable[torch.Tensor],
+                 spans_job: Callable[[dist.ProcessGroup], bool], tracks_sync: bool) -> None:
         self._parameters = {id(parameter) for parameter in parameters}
         self._spans_job, self._tracks_sync = spans_job, tracks_sync
         self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
@@ -32,8 +33,9 @@ class DdpControl:
         self._static: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()  # built with static_graph=True
         self._script_flag = True
         self.sync_requested = False  # by the last forward pass in training
-        # A module does not know its wrappers, and frameworks often hand out only the module.
-        existing = [one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel)]
+        # A module does not know its wrappers, and frameworks often hand out only the module. The garbage collector
+        # lists all of them, unless the script has called gc.freeze().
+        existing = [one for one in (*model.modules(), *gc.get_objects()) if issubclass(type(one), DistributedDataParallel)]
         self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._on_new_child)]
         for wrapper in existing:
             self._on_new_child(wrapper, "module", getattr(wrapper, "module", None))

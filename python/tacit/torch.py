@@ -195,7 +195,7 @@ class Optimizer(torch.optim.Optimizer):
                  early: bool = False, flat: bool = True, **settings: Any) -> None:
         _check_arguments(optimizer, model, recipe)
         self.optimizer = optimizer
-        model, recipe = _plain(model), os.fspath(recipe)
+        given, model, recipe = model, _plain(model), os.fspath(recipe)
         settings = {key: value for key, value in settings.items() if value is not None}
         _end_earlier_runs(optimizer, model)
         mesh = shards.mesh_of(model)
@@ -235,7 +235,7 @@ class Optimizer(torch.optim.Optimizer):
         self._unmarked = 8  # first batches, which ranks compare
         self._skipped = self._skipped_in_a_row = 0
         self._at_fault = False  # this rank's own gradient was unusable in the current step
-        self._install_hooks(model, early)
+        self._install_hooks(given, early)
         _optimizers[model] = self
 
     def _install_hooks(self, model: torch.nn.Module, early: bool) -> None:
@@ -247,9 +247,12 @@ class Optimizer(torch.optim.Optimizer):
         self._averaged: Optional[bool] = None  # whether the current gradients were usable; None: not averaged yet
         self._averages_in_step, self._advised_no_sync = 0, False
         self._final: dict[int, int] = {}  # gradients that may leave early, and how often each had been written
-        self._watch = Watch(model, parameters, self.optimizer)
-        self._ddp = DdpControl(parameters, _weakly(self._spans_job), self._averages_in_backward) if dist.is_available() else None
-        self._hooks: list[Any] = [self._watch, *filter(None, [self._ddp])]
+        self._watch = Watch(_plain(model), parameters, self.optimizer)
+        self._hooks: list[Any] = [self._watch]
+        self._ddp = None
+        if dist.is_available():
+            self._ddp = DdpControl(model, parameters, _weakly(self._spans_job), self._averages_in_backward)
+            self._hooks.append(self._ddp)
         if self._averages_in_backward:
             self._hooks.append(gradients.AfterBackward(parameters, _weakly(self._after_backward)))
         elif early and self._sends_gradients:

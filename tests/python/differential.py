@@ -5,6 +5,7 @@
 
 import contextlib
 import faulthandler
+import gc
 import io
 import os
 import socket
@@ -120,11 +121,13 @@ class Reference(Side):
             dist.broadcast(tensor, 0)
 
     def merge_buffers(self):
-        for name, buffer in self.model.named_buffers():
-            if name.endswith(("running_mean", "running_var")):
-                dist.all_reduce(buffer.div_(self.s.ranks))
-            else:
-                self.broadcast([buffer])
+        """Pool the ranks' batch-norm statistics, and take the other buffers from rank 0."""
+        if self.s.batch_norm:
+            mean, variance = self.model.norm.running_mean, self.model.norm.running_var
+            own_mean = mean.clone()
+            dist.all_reduce(mean.div_(self.s.ranks))
+            dist.all_reduce(variance.add_((own_mean - mean) ** 2).div_(self.s.ranks))
+        self.broadcast(self.model.buffers())
 
 
 class ReferenceParallel(Reference):
@@ -333,6 +336,8 @@ def serve(address):
         dist.init_process_group("gloo")
         gloo_sockets = list(tcp_counters())
         while scenario := connection.recv():
+            gc.collect()
+            gc.freeze()  # Shortens the next collection, and the wrapper's search for DDP objects.
             faulthandler.dump_traceback_later(TIMEOUT_S, exit=True)
             connection.send((dist.get_rank(), compare(types.SimpleNamespace(**scenario), gloo_sockets)))
             faulthandler.cancel_dump_traceback_later()

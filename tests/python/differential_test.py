@@ -22,6 +22,7 @@ import job
 
 TOLERANCE = 2e-6  # Absolute. Parameters are about 0.1, and a step changes them by about 1e-3.
 OVERHEAD = 1024  # Bytes per batch for headers, scalars and heartbeats. The trainable parameters take at least 32 KiB.
+HANDSHAKES = 2048  # Bytes for connections that are still being set up during the first batch.
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -193,12 +194,12 @@ def check_models(results):
 
 
 def check_warnings(s, results):
-    """Allow only the reference's own warnings, and one per optimizer about accumulating without no_sync."""
+    """Allow only the reference's own warnings, and one per optimizer on rank 0 about accumulating without no_sync."""
     new = [[text for text in result["warnings"] if text not in result["reference_warnings"]] for result in results]
     if s.recipe == "parallel" and s.accumulation > 1 and s.sync == "always":
-        counts = [sum("no_sync" in text for text in texts) for texts in new]
-        assert (min(s.batches) >= s.accumulation) <= max(counts) <= 1 + bool(s.save_and_load)
-        new = [[text for text in texts if "no_sync" not in text] for texts in new]
+        advice = [text for text in new[0] if "no_sync" in text]
+        assert (s.batches[0] > 1) <= len(advice) <= 1 + bool(s.save_and_load)
+        new[0] = [text for text in new[0] if text not in advice]
     assert not any(new), new
 
 
@@ -208,7 +209,7 @@ def check_traffic(s, results):
         # Compare running totals, because a send may complete during the next batch.
         totals = (itertools.accumulate(batch["sent"] for batch in traffic) for traffic in (actual, expected))
         for batch, (sent, reference) in enumerate(zip(*totals)):
-            assert sent <= 1.02 * reference + OVERHEAD * (batch + 1), f"rank {rank} sent too much by batch {batch}"
+            assert sent <= 1.02 * reference + HANDSHAKES + OVERHEAD * (batch + 1), f"rank {rank} sent too much by batch {batch}"
         if not s.process_group and s.recipe == "local":
             assert not any(batch["sent_by_gloo"] for batch in actual), f"DDP sent data on rank {rank}"
     common = min(s.batches)  # A finished rank's traffic is not counted.

@@ -332,12 +332,13 @@ def serve(address):
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
     os.environ.setdefault("USE_LIBUV", "0")  # Debian builds PyTorch without libuv.
+    gc.freeze()  # Shortens garbage collections, and the wrapper's search for DDP objects.
     with Client(address) as connection:
         dist.init_process_group("gloo")
         gloo_sockets = list(tcp_counters())
         while scenario := connection.recv():
-            gc.collect()
-            gc.freeze()  # Shortens the next collection, and the wrapper's search for DDP objects.
             faulthandler.dump_traceback_later(TIMEOUT_S, exit=True)
             connection.send((dist.get_rank(), compare(types.SimpleNamespace(**scenario), gloo_sockets)))
             faulthandler.cancel_dump_traceback_later()
+            gc.collect()
+            gc.freeze()

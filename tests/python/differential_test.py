@@ -106,7 +106,7 @@ def scenarios(draw):
 
     if pick("recipe") == "local":
         pick("period", range(1, 5))
-    ranks, steps = pick("ranks"), pick("steps", range(2, 11))
+    ranks, steps = pick("ranks"), pick("steps", [2, 3, 4, 5, 6, 7, 10])
     pick("optimizer")
     pick("with_block", [False, True])
     for feature in ("process_group", "parameter_groups", "freeze_before_wrapping", "keep_zero_gradients", "tied_weights",

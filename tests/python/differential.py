@@ -259,7 +259,8 @@ def train(s, side, log, start=0, checkpoint=None):
             log.record(f"step {step}", {**dict(model.named_parameters()), "loss scale": torch.tensor(scaler.get_scale())})
         file = io.BytesIO()
         if side.stop < max(s.batches):
-            torch.save({"scheduler": scheduler and scheduler.state_dict(), **{name: part.state_dict() for name, part in parts.items()}}, file)
+            saved = {name: part.state_dict() for name, part in parts.items()}
+            torch.save({**saved, "scheduler": scheduler and scheduler.state_dict()}, file)
     return model, file.getvalue()
 
 
@@ -331,7 +332,6 @@ def serve(address):
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
-    os.environ.setdefault("USE_LIBUV", "0")  # Debian builds PyTorch without libuv.
     gc.freeze()  # Shortens garbage collections, and the wrapper's search for DDP objects.
     with Client(address) as connection:
         dist.init_process_group("gloo")

@@ -10,6 +10,7 @@ import dataclasses
 import itertools
 import os
 import socket
+import sys
 import tempfile
 from multiprocessing.connection import Connection
 from typing import Optional
@@ -251,6 +252,7 @@ def test_1000_random_scenarios_match_pytorch(check, capsys):
         explore(check, passed, 1020 - len(passed))
     counts = {name: sum(name in s.choices() for s in passed) for name in [*FEATURES, "overflows"]}
     counts.update({f"{name}={value}": sum(getattr(s, name) == value for s in passed) for name in VARIANTS for value in VARIANTS[name]})
+    table = "\n".join(f"{count:6} {name}" for name, count in sorted(counts.items()))
     with capsys.disabled():
-        print(f"\n{len(passed)} scenarios passed:", *(f"{count:6} {name}" for name, count in sorted(counts.items())), sep="\n")
+        print(f"\n{len(passed)} scenarios passed:\n{table}", file=sys.stderr)  # xdist discards stdout.
     assert min(counts.values()) >= 20, counts

@@ -5,6 +5,7 @@
 
 import contextlib
 import faulthandler
+import gc
 import io
 import os
 import socket
@@ -120,11 +121,13 @@ class Reference(Side):
             dist.broadcast(tensor, 0)
 
     def merge_buffers(self):
-        for name, buffer in self.model.named_buffers():
-            if name.endswith(("running_mean", "running_var")):
-                dist.all_reduce(buffer.div_(self.s.ranks))
-            else:
-                self.broadcast([buffer])
+        """Pool the ranks' batch-norm statistics, and take the other buffers from rank 0."""
+        if self.s.batch_norm:
+            mean, variance = self.model.norm.running_mean, self.model.norm.running_var
+            own_mean = mean.clone()
+            dist.all_reduce(mean.div_(self.s.ranks))
+            dist.all_reduce(variance.add_((own_mean - mean) ** 2).div_(self.s.ranks))
+        self.broadcast(self.model.buffers())
 
 
 class ReferenceParallel(Reference):
@@ -256,7 +259,8 @@ def train(s, side, log, start=0, checkpoint=None):
             log.record(f"step {step}", {**dict(model.named_parameters()), "loss scale": torch.tensor(scaler.get_scale())})
         file = io.BytesIO()
         if side.stop < max(s.batches):
-            torch.save({"scheduler": scheduler and scheduler.state_dict(), **{name: part.state_dict() for name, part in parts.items()}}, file)
+            saved = {name: part.state_dict() for name, part in parts.items()}
+            torch.save({**saved, "scheduler": scheduler and scheduler.state_dict()}, file)
     return model, file.getvalue()
 
 
@@ -328,7 +332,7 @@ def serve(address):
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
-    os.environ.setdefault("USE_LIBUV", "0")  # Debian builds PyTorch without libuv.
+    gc.freeze()  # Shortens garbage collections, and the wrapper's search for DDP objects.
     with Client(address) as connection:
         dist.init_process_group("gloo")
         gloo_sockets = list(tcp_counters())
@@ -336,3 +340,5 @@ def serve(address):
             faulthandler.dump_traceback_later(TIMEOUT_S, exit=True)
             connection.send((dist.get_rank(), compare(types.SimpleNamespace(**scenario), gloo_sockets)))
             faulthandler.cancel_dump_traceback_later()
+            gc.collect()
+            gc.freeze()

@@ -29,7 +29,7 @@ class CollectiveMonitor {
   void meet(const std::vector<Fact>& facts);
   // Restarts the counters for the current members. Throws Error after a mismatch.
   void begin_generation();
-  // Counts a step of the script. Throws Error after a mismatch.
+  // Counts a step of the script, or a gradient average ahead of one. Throws Error after a mismatch.
   void count_step();
   // Returns once all ranks have entered `call` after the same step. Throws Error if they never will. `step`
   // is used in messages only. `failure`, if not empty, replaces the error's usual message.

@@ -40,7 +40,11 @@ bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned c
   if (!averages_gradients()) fail("this session averages gradients in the step; see tacit_wants");
   agree_on_model();
   bool usable = true;
-  run_errand([&] { usable = taken_ < step_ || averager_->average(status, present); });
+  run_errand([&] {
+    if (taken_ < step_) return;
+    collectives_.count_step();  // a rank that blocks here has moved past the previous step
+    usable = averager_->average(status, present);
+  });
   return usable;
 }
 

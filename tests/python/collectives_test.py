@@ -36,6 +36,8 @@ def play(scripts, backend, recipe="local", **settings):
                     pass
             elif action == "load":
                 optimizer.load_state_dict(optimizer.state_dict())
+            elif action == "load model":
+                model.load_state_dict(model.state_dict())
             elif action == "end":
                 optimizer.end()
             elif action == "record stderr":
@@ -79,6 +81,13 @@ def test_call_fails_when_another_rank_blocks_in_its_next_round(backend):
 def test_different_calls_fail(backend):
     for error in run(backend, ["start", 3, "averaged", "end"], ["start", 3, "load", "end"]):
         assert "after step 3" in error and "made a different collective call" in error
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_loading_weights_on_one_rank_fails(backend):
+    for error in run(backend, ["start", 10, "load model", 10, "end"], ["start", 20, "end"]):
+        assert "model.load_state_dict() after step 10 on rank 0 cannot complete" in error
 
 
 @pytest.mark.full

@@ -37,7 +37,7 @@ def play(scripts, backend, recipe="local", **settings):
             elif action == "load":
                 optimizer.load_state_dict(optimizer.state_dict())
             elif action == "load model":
-                model.load_state_dict(model.state_dict())
+                model.load_state_dict(torch.nn.Linear(4, 4).state_dict())
             elif action == "end":
                 optimizer.end()
             elif action == "record stderr":

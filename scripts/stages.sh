@@ -9,7 +9,7 @@ mkdir -p "$logs"
 stage() {
   local name=$1 status=0 begin=$SECONDS
   shift
-  stage_log="$logs/${name//[^a-z0-9]/-}.log"
+  stage_log="$logs/${name//[^A-Za-z0-9]/-}.log"
   printf '%-30s' "$name"
   "$@" 3>&1 >"$stage_log" 2>&1 </dev/null || status=$?
   if ((status == 0)); then

@@ -77,6 +77,7 @@ class Groups(unittest.TestCase):
                 with self.subTest(recipe):
                     self.assertEqual(own, theirs)
 
+    @pytest.mark.full
     def test_rounds_are_as_light_as_pytorchs_own(self):
         page = (pathlib.Path(__file__).parents[2] / "docs/pytorch.md").read_text()
         said = {recipe: float(floats) for floats, recipes in re.findall(r"^\| ([\d.]+) \| (`.*) \|$", page, re.M)
@@ -142,6 +143,7 @@ class Checkpoints(unittest.TestCase):
 class Shards(unittest.TestCase):
     """Two replicas of two ranks each."""
 
+    @pytest.mark.full
     def test_give_the_numbers_of_whole_models(self):
         # The last three adapt to the loss and to how far models have parted.
         recipes = ["local", "gossip", "parallel", "diloco", "delayed-local", "gossip-aga",
@@ -510,6 +512,7 @@ for uneven in (True, True, False):  # as a sweep does
         self.assertEqual(ranks[0]["rates"], [0.025, 0.025])
         self.assertEqual(ranks[0]["model"], ranks[1]["model"])
 
+    @pytest.mark.full
     def test_a_rate_may_fall_to_0_and_rise_again(self):
         for ends in job.run("trouble.annealed", recipes=RECIPES):
             for recipe, end in ends.items():

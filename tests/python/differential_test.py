@@ -213,7 +213,8 @@ def check_traffic(s, results):
             assert sent <= 1.02 * reference + HANDSHAKES + OVERHEAD * (batch + 1), f"rank {rank} sent too much by batch {batch}"
         if not s.process_group and s.recipe == "local":
             assert not any(batch["sent_by_gloo"] for batch in actual), f"DDP sent data on rank {rank}"
-    common = min(s.batches)  # A finished rank's traffic is not counted.
+    # Check the counters themselves, up to the first overflow (tacit does not send such gradients) or the first finished rank.
+    common = min([*s.batches, *(batch for _, batch in s.overflows)])
     sent, reference = (sum(batch["sent"] for result in results for batch in result[side][:common])
                        for side in ("traffic", "reference_traffic"))
     assert sent >= 0.5 * reference - OVERHEAD * common * s.ranks, "the counters missed tacit's connections"

@@ -328,8 +328,6 @@ def compare(s, gloo_sockets):
 def serve(address):
     """Run the scenarios that arrive on a Unix socket until None arrives. An exception or a hang ends the job."""
     torch.set_num_threads(1)
-    # With more ranks than cores, Gloo's I/O thread would preempt the thread whose lock it then spins on.
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
     gc.freeze()  # Shortens garbage collections, and the wrapper's search for DDP objects.

@@ -5,9 +5,9 @@ Most of their time would go into importing PyTorch. So one process has done that
 """
 
 import atexit
-import contextlib
 import fcntl
 import functools
+import gc
 import importlib
 import json
 import os
@@ -57,9 +57,9 @@ def nurse(door):
     import torch
 
     torch.optim.SGD([torch.zeros(1)], lr=0.1)  # for whose first one PyTorch 2 imports as much again
-    with contextlib.suppress(ImportError):  # which is older
-        importlib.import_module("torch.distributed.checkpoint.state_dict")
-        importlib.import_module("torch.distributed.fsdp")
+    for module in ("torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", "pytest"):
+        importlib.import_module(module)
+    gc.freeze()  # shortens the ranks' garbage collections, and each wrapper's search for DDP objects
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:
@@ -81,6 +81,8 @@ def become(line):
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)
+    # With more ranks than cores, Gloo's I/O thread would preempt the thread whose lock it then spins on.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     fcntl.fcntl(line, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(line, fcntl.F_SETFL, os.O_ASYNC)  # SIGIO, which ends a process, once the rank has gone
     try:

@@ -205,7 +205,8 @@ def over_a_group(recipes, steps=STEPS):
     """Every recipe over tacit's own network, and over torch.distributed on buffers that the host cannot reach."""
     ends = {}
     for recipe in recipes:
-        ends[recipe] = [by_tacit(recipe, norm=True, steps=steps, **words) for words in ({}, {"group": group()})]
+        fixed = {"schedule": "trial(steps=10, share=0, then=every(2))"} if recipe == "auto" else {}  # independent of clocks
+        ends[recipe] = [by_tacit(recipe, norm=True, steps=steps, **fixed, **words) for words in ({}, {"group": group()})]
     return ends
 
 

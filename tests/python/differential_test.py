@@ -118,7 +118,7 @@ def scenarios(draw):
             pick(feature)
     if has("accumulation"):
         pick("accumulation", [2, 3])
-        pick("sync", VARIANTS["sync"] if "ddp" in s else ["always", "no_sync"])
+        pick("sync", ["always", "no_sync"] + ["require_backward_grad_sync"] * (2 if "ddp" in s else 0))
     batches = range(steps * s.get("accumulation", 1))
     if s["grad_scaler"]:
         s["overflows"] = tuple(draw(st.lists(st.tuples(st.sampled_from(range(ranks)), st.sampled_from(batches)), max_size=3)))

@@ -1,6 +1,6 @@
-"""Accelerate, with one line more: tacit launch -n 2 -- python3 with_accelerate.py
+"""Accelerate, with tacit: tacit launch -n 2 -- python3 with_accelerate.py
 
-Started again it goes on where it was; the last lines evaluate the average of all nodes' models.
+When started again it resumes from its checkpoint. The last lines evaluate the final, shared model.
 """
 import pathlib
 
@@ -30,7 +30,8 @@ for images, labels in train:
     optimizer.zero_grad()
 accelerator.save_state("state")
 
-with tacit.torch.averaged(model), torch.no_grad():
+tacit.torch.end(model)
+with torch.no_grad():
     right = (model(test[0].to(accelerator.device)).argmax(1).cpu() == test[1]).float().mean()
 accelerator.print(f"{accelerator.num_processes} nodes, {100 * right:.1f} % right")
 accelerator.end_training()

@@ -1,6 +1,6 @@
-"""Lightning, with one line more: tacit launch -n 2 -- python3 with_lightning.py
+"""Lightning, with tacit: tacit launch -n 2 -- python3 with_lightning.py
 
-Started again it goes on where it was; the last lines evaluate the average of all nodes' models.
+When started again it resumes from its checkpoint. The last lines evaluate the final, shared model.
 """
 import os
 import pathlib
@@ -36,5 +36,5 @@ model, last = Digits(), "last.ckpt" if pathlib.Path("last.ckpt").exists() else N
 trainer = lightning.Trainer(strategy="ddp", devices=int(os.environ["LOCAL_WORLD_SIZE"]), max_epochs=2 if last else 1)
 trainer.fit(model, DataLoader(train, 32, shuffle=True), ckpt_path=last)
 trainer.save_checkpoint("last.ckpt")
-with tacit.torch.averaged(model):
-    trainer.test(model, DataLoader(test, 100))
+tacit.torch.end(model)
+trainer.test(model, DataLoader(test, 100))

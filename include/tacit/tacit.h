@@ -117,10 +117,11 @@ int tacit_gradient_done(tacit_session* session, size_t tensor, void* data);
  * tensor: on entry whether this rank has that gradient, on return whether any rank has. Returns 1, or 0 if
  * some rank's gradient was unusable: nothing has been averaged then, and the step must be skipped. */
 int tacit_average_gradients(tacit_session* session, int status, unsigned char* present);
-/* Reports that the program has overwritten its parameters, for example from a file. Before the next step they
- * become the shared model instead of counting as an update. Any rank may do this before the first step and
- * after tacit_load; otherwise all ranks must, after the same step. The lowest such rank's values win. */
-int tacit_replace_model(tacit_session* session);
+/* Reports that the program has loaded parameters, for example from a file, and whether that has `changed`
+ * them. Before the next step, those of the lowest rank with a change become the shared model instead of
+ * counting as an update. Any rank may call this before the first step and after tacit_load; otherwise all
+ * ranks must, after the same step. */
+int tacit_replace_model(tacit_session* session, int changed);
 /* A batch has been taken and its gradients lie in their tensors. `loss`: NaN if it is not known, which
  * adaptive schedules refuse. `rate`: the learning rate; 0 or less says that the step is to be left out, since
  * its gradients are not finite, say. 1: the program now makes its update and calls tacit_end_step; 2: the
@@ -156,8 +157,9 @@ int tacit_warnings(const tacit_session* session); /* how many there are by now *
  * parameters and statistics. */
 int tacit_end(tacit_session* session);
 /* For a process that exits without tacit_end and cannot tell whether it has succeeded. Returns 0 if all ranks
- * call this after the same step: none needs this one any more, and tacit_end may follow. Otherwise fails
- * within `timeout_s` seconds, and the other ranks fail with an error that names this one. */
+ * call this after the same step: none needs this one any more, and tacit_end may follow. Fails if a rank
+ * trains on, or none makes a step for `timeout_s`; ranks that need this one then get an error that names it.
+ */
 int tacit_meet_at_exit(tacit_session* session, double timeout_s);
 /* After a step: this process wants to end before the others, as on a machine that is about to be taken away.
  * 1: they have what it has learnt, and go on where they may (`least`); the model stays as it is here. 0: not

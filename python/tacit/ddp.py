@@ -12,6 +12,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from . import native
 
+# Several optimizers may control one wrapper.
+_controls: weakref.WeakSet[DdpControl] = weakref.WeakSet()
+_script_flags: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()  # during a forward pass
+
 
 class DdpControl:
     """Finds the DDP wrappers around `parameters`, whether they are built before or after this object, and hooks into their
@@ -21,17 +25,16 @@ class DdpControl:
         model: The model as the script has passed it, with or without its wrappers.
         parameters: The tensors that tacit synchronizes.
         spans_job: Returns whether a process group consists of exactly tacit's ranks. Called on all of its ranks.
-        tracks_sync: Whether to record in `sync_requested` what the script asks of DDP.
     """
 
     def __init__(self, model: torch.nn.Module, parameters: Iterable[torch.Tensor],
-                 spans_job: Callable[[dist.ProcessGroup], bool], tracks_sync: bool) -> None:
+                 spans_job: Callable[[dist.ProcessGroup], bool]) -> None:
         self._parameters = {id(parameter) for parameter in parameters}
-        self._spans_job, self._tracks_sync = spans_job, tracks_sync
+        self._spans_job = spans_job
         self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         self._silenced: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
         self._static: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()  # built with static_graph=True
-        self._script_flag = True
+        _controls.add(self)
         self.sync_requested = False  # by the last forward pass in training
         # A module does not know its wrappers, and frameworks often hand out only the module. The garbage collector
         # lists all of them, unless the script has called gc.freeze().
@@ -54,6 +57,12 @@ class DdpControl:
                 wrapper.require_backward_grad_sync, wrapper.static_graph = True, wrapper in self._static
         self._hooks.clear()
         self._silenced.clear()
+        _controls.discard(self)
+
+    def silence_all(self) -> None:
+        """Switch off wrappers that the script calls as `wrapper.forward(...)`, which bypasses hooks."""
+        for wrapper in self._wrappers:
+            self._silence(wrapper)
 
     def _on_new_child(self, parent: torch.nn.Module, name: str, child: Any) -> None:
         if not isinstance(parent, DistributedDataParallel) or name != "module" or child is None or parent in self._wrappers:
@@ -64,11 +73,17 @@ class DdpControl:
                             parent.register_forward_hook(_Hook(self._after_forward), always_call=True)]
 
     def _before_forward(self, wrapper: DistributedDataParallel) -> None:
-        if wrapper not in self._silenced:
-            self._silenced[wrapper] = self._spans_job(wrapper.process_group)
-        self._script_flag = wrapper.require_backward_grad_sync
+        requested = _script_flags.setdefault(wrapper, wrapper.require_backward_grad_sync)
         if torch.is_grad_enabled():
-            self.sync_requested = self._script_flag
+            self.sync_requested = requested
+        self._silence(wrapper)
+
+    def _silence(self, wrapper: DistributedDataParallel) -> None:
+        if wrapper not in self._silenced:
+            spans_job = self._spans_job(wrapper.process_group)
+            if spans_job:
+                _require_all_synchronized(wrapper)
+            self._silenced[wrapper] = spans_job
         if not self._silenced[wrapper]:
             return
         if wrapper._join_config.enable:
@@ -81,8 +96,16 @@ class DdpControl:
             wrapper.static_graph = False
 
     def _after_forward(self, wrapper: DistributedDataParallel) -> None:
-        if self._tracks_sync:
-            wrapper.require_backward_grad_sync = self._script_flag
+        if wrapper in _script_flags:
+            wrapper.require_backward_grad_sync = _script_flags.pop(wrapper)
+
+
+def _require_all_synchronized(wrapper: DistributedDataParallel) -> None:
+    for name, parameter in wrapper.module.named_parameters():
+        if parameter.requires_grad and not any(id(parameter) in control._parameters for control in _controls):
+            raise native.Error(f"tacit replaces DDP's communication, but {name} is trainable and belongs to no model that was "
+                               "passed to tacit.torch.Optimizer. Pass the whole model, after adding any adapters, or wrap "
+                               "that parameter's optimizer too")
 
 
 class _Hook:

@@ -58,11 +58,16 @@ def share(model: torch.nn.Module, group: Optional[dist.ProcessGroup], world: dic
     _broadcast(differing, group, world)
 
 
+def saved_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the persistent buffers, except running means and variances, which the library averages."""
+    return {f"{prefix}.{name}".lstrip("."): buffer for prefix, module in model.named_modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if name not in ("running_mean", "running_var", *module._non_persistent_buffers_set)}
+
+
 def share_buffers(model: torch.nn.Module, group: Optional[dist.ProcessGroup], world: dict[str, Any]) -> None:
-    """Give all ranks rank 0's persistent buffers, except running means and variances, which the library averages."""
-    saved = {f"{prefix}.{name}": shards.local(buffer) for prefix, module in model.named_modules()
-             for name, buffer in module.named_buffers(recurse=False)
-             if name not in ("running_mean", "running_var", *module._non_persistent_buffers_set)}
+    """Give all ranks rank 0's `saved_buffers`."""
+    saved = {name: shards.local(buffer) for name, buffer in saved_buffers(model).items()}
     differing = {name: saved[name] for name in _differing(saved, group, world)} if saved else {}
     if differing:
         # The library sends float32, which holds a byte exactly, whatever type that byte belongs to.

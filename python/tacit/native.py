@@ -60,7 +60,7 @@ def _load() -> ctypes.CDLL:
         "rank": (number, run), "size": (number, run), "generation": (number, run), "joins": (number, run), "leave": (number, run), "begin_step": (number, run, ctypes.c_double, ctypes.c_double),
         "mark": (number, run, ctypes.c_double), "gradient_done": (number, run, ctypes.c_size_t, ctypes.c_void_p),
         "begin_step_if": (number, run, ctypes.c_double, ctypes.c_double, number), "end_step": (number, run),
-        "average_gradients": (number, run, number, ctypes.c_void_p), "replace_model": (number, run),
+        "average_gradients": (number, run, number, ctypes.c_void_p), "replace_model": (number, run, number),
         "step_flags": (number, run), "meet_at_exit": (number, run, ctypes.c_double),
         "leave_step": (number, run), "average": (number, run), "restore": (number, run), "save": (number, run, text),
         "load": (number, run, text), "wants": (number, run, number), "news": (text, run), "warnings": (number, run),

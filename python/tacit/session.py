@@ -40,7 +40,7 @@ _heed = native.HEEDED(_heard.send)
 
 
 _ERRANDS = (LIBRARY.tacit_save, LIBRARY.tacit_load, LIBRARY.tacit_average, LIBRARY.tacit_restore)  # their failure ends no run
-_EXIT_TIMEOUT_S = 5.0  # how long a process that exits without end() waits for the other ranks to do the same
+_EXIT_TIMEOUT_S = 5.0  # how long a process that exits without end() waits for idle ranks to do the same
 
 Arrays = Union[Mapping[str, Any], Iterable[Any]]
 
@@ -190,10 +190,10 @@ class Session:
         flags = (ctypes.c_ubyte * len(present))(*present)
         return list(map(bool, flags)) if self._ask(LIBRARY.tacit_average_gradients, status, flags) else None
 
-    def replace_model(self) -> None:
-        """Report that the bound parameters were overwritten, so that they become the shared model instead of counting as an
-        update. After the first step, all ranks must call this after the same step."""
-        checked(LIBRARY.tacit_replace_model(self._run))
+    def replace_model(self, changed: bool = True) -> None:
+        """Report that weights were loaded into the bound parameters. If they `changed` on any rank, they become the shared
+        model instead of counting as an update. After the first step, all ranks must call this after the same step."""
+        checked(LIBRARY.tacit_replace_model(self._run, changed))
 
     @property
     def step_flags(self) -> int:
@@ -287,10 +287,13 @@ class Session:
         written; ending costs a transfer of the model.
         """
         if self.active and not self._failed and not hasattr(sys, "last_value"):
-            with contextlib.suppress(native.Error):  # ranks that still train report it
+            try:
                 self._ask(LIBRARY.tacit_meet_at_exit, _EXIT_TIMEOUT_S)
                 if end or self._writes_files:
                     self.end()
+            except native.Error:  # ranks that still train report it
+                if self._writes_files:
+                    native.warn("the final model and report were not written to `folder`; call end() on all ranks")
         if not self._ended:
             self.close()
 

@@ -12,6 +12,7 @@ import contextlib
 import copy
 import ctypes
 import functools
+import gc
 import io
 import math
 import os
@@ -39,7 +40,7 @@ if dist.is_available():
     from .ddp import DdpControl
     from .hook import Gradients, hook
 
-__all__ = ["Gradients", "LocalSGD", "Optimizer", "Sampler", "averaged", "hook"]
+__all__ = ["Gradients", "LocalSGD", "Optimizer", "Sampler", "averaged", "end", "hook"]
 
 _optimizers: "weakref.WeakKeyDictionary[torch.nn.Module, Optimizer]" = weakref.WeakKeyDictionary()
 _MAX_SKIPPED_STEPS = 100  # in a row, under synchronous training
@@ -131,6 +132,8 @@ def _check_arguments(optimizer: Any, model: Any, recipe: Any) -> None:
 
 def _end_earlier_runs(optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
     """End the runs that a new wrapper replaces. Two runs must not synchronize the same parameter."""
+    if any(other.session.active for other in _optimizers.values()):
+        gc.collect()  # finds runs whose model the script has dropped, which the next start ends
     trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     for other in list(_optimizers.values()):
         if not other.session.active or trainable.isdisjoint(map(id, other._parameters.values())):
@@ -161,7 +164,7 @@ class Optimizer(torch.optim.Optimizer):
         optimizer: The optimizer to wrap.
         model: The model that it trains, on its final device and with any adapters added. Its trainable parameters are
             synchronized, together with any other parameters of `optimizer`.
-        recipe: A name such as "auto" (adapts to the network), "parallel" (equivalent to DDP), "local" or "diloco"; the path of
+        recipe: A name such as "auto" (adapts to the network), "parallel" (averages gradients like DDP), "local" or "diloco"; the path of
             a .toml file; or TOML text. `tacit list recipes` shows all names.
         group: A torch.distributed process group to communicate over, with tensors staying on their device. By default tacit
             opens its own TCP connections. For a sharded model the default is the ranks that hold the same shard.
@@ -251,7 +254,7 @@ class Optimizer(torch.optim.Optimizer):
         self._hooks: list[Any] = [self._watch]
         self._ddp = None
         if dist.is_available():
-            self._ddp = DdpControl(model, parameters, _weakly(self._spans_job), self._averages_in_backward)
+            self._ddp = DdpControl(model, parameters, _weakly(self._spans_job))
             self._hooks.append(self._ddp)
         if self._averages_in_backward:
             self._hooks.append(gradients.AfterBackward(parameters, _weakly(self._after_backward)))
@@ -371,14 +374,12 @@ class Optimizer(torch.optim.Optimizer):
         return self.optimizer.step(*closure)
 
     def _report_replaced_weights(self) -> None:
-        if self._watch.weights_replaced():
-            self.session.replace_model()
+        if (changed := self._watch.weights_replaced()) is not None:
+            self.session.replace_model(changed)
 
     def _after_backward(self) -> None:
         self._averaged = None
-        requested = self._syncs
-        if self._ddp is not None and self._ddp.in_use:
-            requested, self._ddp.sync_requested = requested and self._ddp.sync_requested, False
+        requested = self._syncs and (self._ddp is None or not self._ddp.in_use or self._ddp.sync_requested)
         if not requested or not self.session.active:
             return
         self._average_gradients()
@@ -447,6 +448,8 @@ class Optimizer(torch.optim.Optimizer):
     def _take(self, update: Callable[[], Any], loss: Any, usable: bool) -> None:
         """A step of the run, with the update in the middle. What takes time for others bears names that profilers show."""
         self._report_replaced_weights()
+        if self._ddp is not None and not self._averages_in_backward:  # which goes by the script's no_sync
+            self._ddp.silence_all()
         zeroed = self._lend_gradients() if self._sends_gradients and not self._averages_in_backward else []
         if self._unmarked:
             self._unmarked -= 1
@@ -631,19 +634,30 @@ def _replayed(loss: Any, closure: Callable[[], Any]) -> Callable[[], Any]:
     return lambda: first.pop() if first else closure()
 
 
+def _optimizer_of(model: torch.nn.Module, caller: str) -> Optimizer:
+    optimizer = _optimizers.get(_plain(model)) if isinstance(model, torch.nn.Module) else None
+    if optimizer is None:
+        raise native.Error(f"{caller}() needs the model whose optimizer was wrapped: tacit.torch.Optimizer(optimizer, model, ...)")
+    return optimizer
+
+
+def end(model: torch.nn.Module) -> None:
+    """Call `Optimizer.end` on the model's wrapped optimizer, for frameworks that hide it or wrap it again."""
+    _optimizer_of(model, "end").end()
+
+
 @contextlib.contextmanager
 def averaged(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
     """Within it the model is the average of all nodes', with its running statistics; then again this node's own.
 
     All ranks must enter it after the same step. After `optimizer.end()` it does nothing, and any rank may use it alone.
     """
-    optimizer = _optimizers.get(_plain(model)) if isinstance(model, torch.nn.Module) else None
-    if optimizer is None:
-        raise native.Error("averaged() wants the model whose optimizer was wrapped: tacit.torch.Optimizer(optimizer, model, ...)")
+    optimizer = _optimizer_of(model, "averaged")
     optimizer.session.average()
     _gather_anew(model)
     try:
-        yield model
+        with optimizer._watch.ignoring_loads():
+            yield model
     finally:
         optimizer.session.restore()
         _gather_anew(model)

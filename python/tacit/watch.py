@@ -2,12 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import dataclasses
+import functools
 import weakref
-from typing import Any, Callable, Iterable, Optional
+from typing import Any, Callable, Iterable, Iterator, Optional
 
 import torch
 
 from . import frozen, native, shards
+
+
+@dataclasses.dataclass
+class _Loads:
+    """What has happened to the weights since the last step."""
+
+    baseline: Optional[list[list[int]]] = None  # checksums from before the first load
+    modules: set[int] = dataclasses.field(default_factory=set)  # that the latest load has reached
+    swapped: bool = False  # other weights were in place between two loads
+    verdict: Optional[bool] = None  # reached before a direct step, which changes the weights too
 
 
 class Watch:
@@ -17,12 +31,13 @@ class Watch:
         self._model = weakref.ref(model)
         self._parameters = list(parameters)
         self._known = {id(parameter) for parameter in self._parameters}
-        self._checksums: Optional[list[list[int]]] = None  # from before a possible load
-        self._replaced = False  # found before a direct step, which changes the weights too
+        self._loads = _Loads()
+        self._buffers: dict[str, tuple[torch.Tensor, int]] = {}  # and their versions, in the first step
         self._frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
         self._steps = self._direct_steps = 0
         self.expects_step = False  # the wrapper itself is stepping the optimizer
-        self._hooks = [module._register_load_state_dict_pre_hook(_LoadHook(self._before_load)) for module in model.modules()
+        self._hooks = [module._register_load_state_dict_pre_hook(_LoadHook(functools.partial(self._before_load, id(module))))
+                       for module in model.modules()
                        if any(id(parameter) in self._known for parameter in module.parameters(recurse=False))]
         self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
         self.mark_weights()
@@ -33,14 +48,24 @@ class Watch:
 
     def mark_weights(self) -> None:
         """Make the current weights the baseline of `weights_replaced`."""
-        self._checksums, self._replaced = self._checksum(), False
+        self._loads = _Loads(self._checksum())
 
-    def weights_replaced(self) -> bool:
-        """Return whether the weights differ from those marked, or from those before a `load_state_dict`. Swapping in other
-        weights for an evaluation and back does not count. Free unless there has been a mark or a load since the last call."""
-        before, self._checksums = self._checksums, None
-        replaced, self._replaced = self._replaced, False
-        return replaced or (before is not None and before != self._checksum())
+    def weights_replaced(self) -> Optional[bool]:
+        """Return whether a load, or anything after `mark_weights`, has changed the weights since the last call. Returns None if
+        there was no load, or if other weights were swapped in and out again."""
+        loads, self._loads = self._loads, _Loads()
+        if loads.baseline is None:
+            return loads.verdict
+        return True if loads.baseline != self._checksum() else False if loads.modules and not loads.swapped else None
+
+    @contextlib.contextmanager
+    def ignoring_loads(self) -> Iterator[None]:
+        """For a block after which the weights are restored."""
+        before = copy.deepcopy(self._loads)
+        try:
+            yield
+        finally:
+            self._loads = before
 
     def check_step(self) -> None:
         """Raise tacit.Error if the model trains a parameter that is not synchronized. Called in each step of the wrapper."""
@@ -50,6 +75,8 @@ class Watch:
         # Walking the module tree is slow enough to show in short steps.
         if model is None or (self._steps % 16 != 1 and not any(p.requires_grad for p in self._frozen)):
             return
+        if self._steps in (1, 17):
+            self._check_buffers(model)
         for name, parameter in model.named_parameters():
             if id(parameter) not in self._known and parameter.requires_grad and parameter.grad is not None:
                 raise unsynchronized(name)
@@ -57,14 +84,30 @@ class Watch:
     def _checksum(self) -> list[list[int]]:
         return [frozen.checksum(shards.local(parameter)) for parameter in self._parameters]
 
-    def _before_load(self) -> None:
-        if self._checksums is None:
-            self._checksums = self._checksum()
+    def _before_load(self, module: int) -> None:
+        loads = self._loads
+        if loads.baseline is None:
+            loads.baseline = self._checksum()
+        elif module in loads.modules:  # another load begins
+            loads.modules.clear()
+            loads.swapped = loads.swapped or loads.baseline != self._checksum()
+        loads.modules.add(module)
+
+    def _check_buffers(self, model: torch.nn.Module) -> None:
+        before = self._buffers
+        now = {name: (buffer, buffer._version) for name, buffer in frozen.saved_buffers(model).items()
+               if not name.endswith("num_batches_tracked") and not buffer.is_inference()}
+        self._buffers = now if self._steps == 1 else {}
+        for name, (buffer, version) in before.items():
+            if name in now and (now[name][0] is not buffer or now[name][1] != version):
+                native.warn(f"the buffer {name} changes during training. Unlike DDP, tacit does not broadcast buffers in each "
+                            "step: every rank keeps its own until end(). If the forward pass depends on it, synchronize it yourself")
+                return
 
     def _before_step(self, *_: Any) -> None:
         if self.expects_step:
             return
-        self._replaced = self.weights_replaced()
+        self._loads = _Loads(verdict=self.weights_replaced())
         self._direct_steps += 1
         if self._direct_steps > 1:  # one may be followed by mix()
             raise native.Error("step() was called on the optimizer inside the wrapper, so the ranks are not being synchronized. "

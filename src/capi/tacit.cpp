@@ -297,8 +297,8 @@ int tacit_average_gradients(tacit_session* session, int status, unsigned char* p
   });
 }
 
-int tacit_replace_model(tacit_session* session) {
-  return done([&] { started(session).replace_model(); });
+int tacit_replace_model(tacit_session* session, int changed) {
+  return done([&] { started(session).replace_model(changed != 0); });
 }
 
 int tacit_step_flags(const tacit_session* session) {
@@ -363,7 +363,7 @@ int tacit_end(tacit_session* session) {
 }
 
 int tacit_meet_at_exit(tacit_session* session, double timeout_s) {
-  return done([&] { started(session).meet_at_exit(std::chrono::duration<double>(timeout_s)); });
+  return done([&] { started(session).meet_at_exit(timeout_s); });
 }
 
 int tacit_leave(tacit_session* session) {

@@ -61,13 +61,13 @@ void CollectiveMonitor::count_step() {
 }
 
 void CollectiveMonitor::expect_all_ranks(const std::string& call, long step, const Sum& sum,
-                                         const std::string& failure) {
+                                         const Limit& limit) {
   std::unique_lock lock(mutex_);
   throw_if_aborted();
   if (members_.size() == 1) return;
   ++position_.calls;
   publish();
-  wait_ = {Kind::call, call, step, seconds_now(), failure};
+  wait_ = {Kind::call, call, step, seconds_now(), limit};
   const double id = id_of(call, position_.steps);
   call_ids_.assign(members_.size(), 0);
   call_ids_[static_cast<std::size_t>(world_.first())] = id;
@@ -137,7 +137,9 @@ void CollectiveMonitor::check(double now_s) {
   wait_->checked_s = now_s;
   // With uneven data, end() waits for as long as other ranks keep training.
   const std::vector<Position> before = std::exchange(wait_->seen, seen);
-  if (wait_->kind == Kind::end && !before.empty() && before != seen) wait_->since_s = now_s;
+  const bool is_limited = wait_->limit.timeout_s > 0;
+  if ((wait_->kind == Kind::end || is_limited) && !before.empty() && before != seen) wait_->since_s = now_s;
+  if (is_limited && now_s - wait_->since_s > wait_->limit.timeout_s) return abort_run("");
 
   std::string reason;
   if (!ahead.empty()) reason = names_of(ahead) + " continued training without calling it";
@@ -169,8 +171,8 @@ void CollectiveMonitor::warn_if_overdue(const std::vector<int>& late, double wai
 void CollectiveMonitor::abort_run(const std::string& reason) {
   if (!failure_.empty()) return;
   failure_ =
-      !wait_->failure.empty()
-          ? wait_->failure
+      !wait_->limit.message.empty()
+          ? wait_->limit.message
           : fmt::format(
                 "{} after step {} on rank {} cannot complete: {}. Call it on all ranks after the same step. "
                 "To save or "

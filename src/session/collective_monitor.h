@@ -22,6 +22,13 @@ class CollectiveMonitor {
   // Sums the values over all ranks, in place.
   using Sum = std::function<void(std::span<double>)>;
 
+  // Fails a call with `message` once no rank has made a step for `timeout_s`. The message also replaces the
+  // usual one for a mismatch. No limit if `timeout_s` is 0.
+  struct Limit {
+    double timeout_s;
+    std::string message;
+  };
+
   // `world` must outlive the monitor.
   explicit CollectiveMonitor(World& world);
 
@@ -29,11 +36,11 @@ class CollectiveMonitor {
   void meet(const std::vector<Fact>& facts);
   // Restarts the counters for the current members. Throws Error after a mismatch.
   void begin_generation();
-  // Counts a step of the script, or a gradient average ahead of one. Throws Error after a mismatch.
+  // Counts a step of the script. Throws Error after a mismatch.
   void count_step();
   // Returns once all ranks have entered `call` after the same step. Throws Error if they never will. `step`
-  // is used in messages only. `failure`, if not empty, replaces the error's usual message.
-  void expect_all_ranks(const std::string& call, long step, const Sum& sum, const std::string& failure);
+  // is used in messages only.
+  void expect_all_ranks(const std::string& call, long step, const Sum& sum, const Limit& limit);
   // Records that the script has entered end(), and so makes no more steps or collective calls.
   void end();
 
@@ -47,7 +54,7 @@ class CollectiveMonitor {
     std::string call;
     long step;
     double since_s;
-    std::string failure = {};
+    Limit limit = {};
     double checked_s = since_s;
     std::vector<Position> seen = {};  // of the other ranks, at the last check
   };

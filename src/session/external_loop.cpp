@@ -322,7 +322,7 @@ bool ExternalLoop::wait_for_batch() {
       errand_ = nullptr;
     } else if (taken_++ >= step_) {
       ++batches_;
-      collectives_.count_step();
+      if (!std::exchange(step_counted_, false)) collectives_.count_step();
       return true;
     } else {
       if (replica_->has_snapshot()) replica_->restore();
@@ -360,7 +360,7 @@ void ExternalLoop::connect(Engine& engine, State state) {
   engine_ = &engine;
   state_ = std::move(state);
   storage_.connect(engine, state_);
-  needs_repair_ = false;
+  needs_repair_ = step_counted_ = false;
   replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()});
   if (exchanges_models_ && (settings_.guard || replica_->has_16_bit_tensors())) replica_->keep_reference();
   if (exchanges_models_ && settings_.guard)
@@ -453,8 +453,6 @@ ExternalLoop::Request ExternalLoop::next_request() {
   while (!handed_over_.wait_for(lock, patience, [this] { return program_works_; })) {
     lock.unlock();
     if (settings_.interrupted && settings_.interrupted()) world_.interrupt("its program was interrupted");
-    if (exit_deadline_ && std::chrono::steady_clock::now() > *exit_deadline_)
-      world_.interrupt(exited_early());
     collectives_.poll();
     lock.lock();
   }
@@ -479,7 +477,7 @@ void ExternalLoop::mark(double number) {
 // The run's thread sleeps meanwhile, and its node is the program's.
 void ExternalLoop::complete_gradient(std::size_t tensor) {
   const std::vector<Part>& parts = settings_.layout.parts;
-  if (!complete_ || request_ != Request::batch || all_check_model_ || model_replaced_) return;
+  if (!complete_ || request_ != Request::batch || all_check_model_ || model_loaded_) return;
   if (are_final_.empty()) {
     are_final_.resize(parts.size());
     all_final_from_ = parts.size();
@@ -536,8 +534,7 @@ bool ExternalLoop::end_step() {
 
 const Summary& ExternalLoop::end() {
   if (request_ == Request::update) fail("a step has begun; end it first");
-  if (request_ == Request::batch && !exit_deadline_) agree_on_model();
-  exit_deadline_.reset();
+  if (request_ == Request::batch && !exiting_) agree_on_model();
   drained_ = true;
   collectives_.end();
   while (request_ != Request::nothing) advance();

@@ -3,7 +3,6 @@
 #pragma once
 
 #include <atomic>
-#include <chrono>
 #include <condition_variable>
 #include <exception>
 #include <functional>
@@ -68,9 +67,13 @@ class ExternalLoop final : private ModelStorage {
   [[nodiscard]] bool averages_gradients() const override { return gradient_format_.has_value(); }
   // Averages the gradients now; see GradientAverager::average. Collective, between steps.
   bool average_gradients(GradientStatus status, std::span<unsigned char> present);
-  // Notes that the program has replaced its weights, which then become the shared model before the next step.
-  // Before the first step and after `load` any subset of ranks may call this; otherwise all must.
-  void replace_model() { model_replaced_ = true; }
+  // Notes that the program has loaded weights. If they have `changed` on any rank, they become the shared
+  // model before the next step. Before the first step and after `load` any subset of ranks may call this;
+  // otherwise all must.
+  void replace_model(bool changed) {
+    model_loaded_ = true;
+    model_replaced_ = model_replaced_ || changed;
+  }
   // A batch has been taken. True: the program now makes its update and calls `end_step`. False: none is to be
   // made, and the step is over.
   bool begin_step(const LoopBatch& batch);
@@ -108,8 +111,8 @@ class ExternalLoop final : private ModelStorage {
   // All ranks hold the same model afterwards.
   const Summary& end();
   // Waits until all ranks exit after the same step without having called `end`. Throws Error, and gives up
-  // the run, if they do not within `timeout`.
-  void meet_at_exit(std::chrono::duration<double> timeout);
+  // the run, if a rank trains on, or none makes a step for `timeout_s`.
+  void meet_at_exit(double timeout_s);
   // Between steps: this process wants to end before the others, who go on without it if they may. True once
   // they have what it has learnt by then, which takes some steps more.
   bool leave();
@@ -166,7 +169,7 @@ class ExternalLoop final : private ModelStorage {
   void run_errand(std::function<void()> errand);
 
   // Starts a collective call of the program; see CollectiveMonitor. Runs on the run's thread.
-  void expect_all_ranks(const std::string& call, const std::string& failure = "");
+  void expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit = {});
   // Returns the error that the other ranks get if this one exits too early.
   [[nodiscard]] std::string exited_early() const;
   void agree_on_model();
@@ -217,14 +220,15 @@ class ExternalLoop final : private ModelStorage {
   std::optional<GradientAverager> averager_;
   std::function<void()> rebase_;
 
-  bool model_replaced_ = false;
+  bool step_counted_ = false;  // by a gradient average ahead of it
+  bool model_loaded_ = false, model_replaced_ = false;
   bool all_check_model_ = false;  // all ranks ask for replaced weights before their next step
   bool exact_values_ = false;     // fetch parameters without their rounding residual
   bool needs_repair_ = false;     // some rank's gradient was unusable in the last step
   bool warned_of_no_updates_ = false;
   bool has_new_gradients_ = false, was_restored_ = false;
   double final_weight_ = 0;
-  std::optional<std::chrono::steady_clock::time_point> exit_deadline_;
+  bool exiting_ = false;
 
   mutable std::mutex telling_;
   Summary summary_;  // the run's thread writes it whenever it has a sample

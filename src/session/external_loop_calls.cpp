@@ -10,9 +10,9 @@
 
 namespace tacit {
 
-void ExternalLoop::expect_all_ranks(const std::string& call, const std::string& failure) {
+void ExternalLoop::expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit) {
   const auto sum = [this](std::span<double> values) { replica_->all_reduce({}, values); };
-  collectives_.expect_all_ranks(call, taken_, sum, failure);
+  collectives_.expect_all_ranks(call, taken_, sum, limit);
 }
 
 void ExternalLoop::expect_no_gradients() const {
@@ -42,7 +42,8 @@ bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned c
   bool usable = true;
   run_errand([&] {
     if (taken_ < step_) return;
-    collectives_.count_step();  // a rank that blocks here has moved past the previous step
+    // A rank that blocks here has moved past the previous step.
+    if (!std::exchange(step_counted_, true)) collectives_.count_step();
     usable = averager_->average(status, present);
   });
   return usable;
@@ -52,7 +53,7 @@ bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned c
 void ExternalLoop::agree_on_model() {
   const bool replaced = std::exchange(model_replaced_, false);
   const bool all_check = std::exchange(all_check_model_, false);
-  if (!replaced && !all_check) return;
+  if (!std::exchange(model_loaded_, false) && !all_check) return;
   const long generation = generation_;
   run_errand([&] {
     if (taken_ < step_) return;
@@ -122,7 +123,7 @@ void ExternalLoop::load(const std::filesystem::path& file) {
     try {
       read_state(file, load);
       has_loaded_ = true;
-      model_replaced_ = false;
+      model_loaded_ = model_replaced_ = false;
     } catch (const Regroup&) {
       fail("the membership changed while a state was loaded; load it again on all ranks");
     } catch (const Error&) {
@@ -152,9 +153,9 @@ void ExternalLoop::restore() {
   });
 }
 
-void ExternalLoop::meet_at_exit(std::chrono::duration<double> timeout) {
-  exit_deadline_ = std::chrono::steady_clock::now() + std::chrono::ceil<std::chrono::milliseconds>(timeout);
-  run_errand([&] { expect_all_ranks("exit", exited_early()); });
+void ExternalLoop::meet_at_exit(double timeout_s) {
+  exiting_ = true;
+  run_errand([&] { expect_all_ranks("exit", {timeout_s, exited_early()}); });
 }
 
 std::string ExternalLoop::exited_early() const {

@@ -192,7 +192,7 @@ void Trainer::score() {
 
 void Trainer::learn() {
   if (run_.storage != nullptr) compare_batch_times();
-  const double began_s = engine_.now();
+  const double began_s = engine_.now(), waited_before_s = engine_.traffic().waited_s;
   engine_.computing();
   const int rank = engine_.rank();
   const bool ready = run_.work.ready(rank, step_);  // a program may load another state meanwhile
@@ -213,7 +213,10 @@ void Trainer::learn() {
   }
   engine_.computed(step_);
   batch.computed_s = engine_.now() - began_s;
-  if (run_.storage != nullptr) batch_times_s_.push_back(ready ? batch.computed_s : unknown);
+  if (run_.storage != nullptr) {
+    batch.computed_s -= engine_.traffic().waited_s - waited_before_s;  // in the program's collective calls
+    batch_times_s_.push_back(ready ? batch.computed_s : unknown);
+  }
   if (stop_.raised()) {  // said as late as can be: others may have been told at the same moment
     node_.vote_stop();
     if (std::isnan(told_to_end_s_)) told_to_end_s_ = engine_.now();

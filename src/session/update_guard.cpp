@@ -58,7 +58,7 @@ bool UpdateGuard::accepts(long step, Buffer model, Buffer reference,
   if (++rejections_in_a_row_ == max_rejections_in_a_row) {
     fail(
         "rank {}: its last {} updates were all non-finite or outsized. Check this rank's learning rate, data "
-        "and hardware",
+        "and hardware. If such updates are intended, set guard=False",
         members_[static_cast<std::size_t>(engine_.rank())], max_rejections_in_a_row);
   }
   warn_(describe(own));
@@ -92,7 +92,7 @@ double UpdateGuard::median_of_others(std::size_t index, double Report::*field) c
     if (other != index && value > 0 && std::isfinite(value)) values.push_back(value);
   }
   std::sort(values.begin(), values.end());
-  return values.empty() ? std::numeric_limits<double>::infinity() : values[(values.size() - 1) / 2];
+  return values.empty() ? std::numeric_limits<double>::infinity() : values[values.size() / 2];
 }
 
 bool UpdateGuard::is_outlier(std::size_t index) const {

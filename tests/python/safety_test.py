@@ -108,6 +108,33 @@ def test_ddp_over_another_group_keeps_working():
         assert all(result == results[0] for result in results), case
 
 
+def wrap_parts_of_a_ddp_model(parts):
+    """Returns the clipped gradient norms with one wrapped optimizer per part, or the error."""
+    group()
+    ddp = DistributedDataParallel(model := network())
+    optimizers = [tacit.torch.Optimizer(made(model[k]), model[k], "parallel") for k in parts] or [made(model)]
+    norms = []
+    try:
+        for step in range(3):
+            model.zero_grad()
+            loss_of(ddp, step).backward()
+            norms.append(float(torch.nn.utils.clip_grad_norm_(model.parameters(), 0.3)))
+            for optimizer in optimizers:
+                optimizer.step()
+    except tacit.Error as error:
+        return str(error)
+    finally:
+        for k in parts:
+            tacit.torch.end(model[k])
+    return norms
+
+
+def test_wrappers_must_cover_all_of_a_ddp_model():
+    (_, plain), (_, both), (_, one) = for_each(wrap_parts_of_a_ddp_model, [{"parts": parts} for parts in ([], [0, 2], [0])])
+    assert both[0] == both[1] == pytest.approx(plain[0], rel=1e-5)
+    assert all("2.weight is trainable" in message for message in one)
+
+
 def clip(way):
     """Accumulate two batches, one of them an outlier in one step, and clip. Returns the model, gradient norms and warnings."""
     group()
@@ -316,6 +343,22 @@ def test_weights_loaded_after_wrapping_are_not_an_update():
             assert results[0] == results[1] == pytest.approx(expected[0], abs=0.05 if "ranks" in case else 0), case
 
 
+def load_rank_0s_checkpoint():
+    model = network()
+    optimizer = tacit.torch.Optimizer(made(model), model, "diloco", schedule="every(4)")
+    train(model, optimizer, 6)
+    saved = [copy.deepcopy(model.state_dict())]
+    dist.broadcast_object_list(saved, 0, group())
+    model.load_state_dict(saved[0])  # changes nothing on rank 0
+    loaded = numbers(model)
+    optimizer.end()
+    return loaded, numbers(model)
+
+
+def test_a_checkpoint_loaded_before_end_is_the_final_model():
+    assert all(loaded == final for loaded, final in on_ranks(load_rank_0s_checkpoint))
+
+
 def swap_weights_for_evaluation(swaps):
     model = network()
     optimizer = tacit.torch.Optimizer(made(model), model, "diloco", schedule="every(4)")
@@ -326,6 +369,9 @@ def swap_weights_for_evaluation(swaps):
         model.load_state_dict(own)
         assert b"tacit" not in pickle.dumps(model)
         copy.deepcopy(model).load_state_dict(own)
+    with tacit.torch.averaged(model):
+        if swaps and rank() == 0:
+            model.load_state_dict(network(seed=5).state_dict())
     train(model, optimizer, 6, 6)
     optimizer.end()
     return numbers(model)
@@ -546,6 +592,12 @@ def test_a_scheduler_may_be_on_the_inner_optimizer(model):
         train(model, optimizer, 1)
         scheduler.step()
     assert messages == []
+
+
+def test_a_buffer_that_changes_warns(model):
+    model.register_buffer("codebook", torch.zeros(3))
+    with tacit.torch.Optimizer(made(model), model, "parallel") as optimizer, pytest.warns(tacit.Warning, match="codebook"):
+        train(lambda x: model(x) + model.codebook.add_(0.1), optimizer, 17)
 
 
 def test_two_wrappers_must_not_share_parameters(model):

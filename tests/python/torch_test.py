@@ -330,7 +330,7 @@ class Members(unittest.TestCase):
         for recipe in ("parallel", "gossip-pga"):
             with self.subTest(recipe):
                 ranks = job.run("trouble.surviving", 3, flags=("--least", "2", "--respawn", "1"), recipe=recipe, loss="killed")
-                self.assertGreater(ranks[1][0], 20)  # it begins where the others are
+                self.assertGreaterEqual(ranks[1][0], 19)  # one step before the others, who have reached step 20
                 for _, average, size, dealt, _ in ranks:
                     self.assertEqual((average, size, dealt), (ranks[0][1], 3, 3))
                 told = " ".join(ranks[0][4])

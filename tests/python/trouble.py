@@ -109,7 +109,7 @@ def complaint(case):
         elif case == "thawed":
             model[0].weight.requires_grad = False
             mine = tacit.torch.Optimizer(torch.optim.SGD(model[2].parameters(), lr=0.1), model, "parallel")
-            mine.add_param_group({"params": [model[0].weight]})
+            mine.add_param_group({"params": [model[0].weight.requires_grad_()]})
         elif case == "closed":
             mine = tacit.torch.Optimizer(made(model), model, "parallel")
             mine.session.close()
@@ -332,7 +332,7 @@ def surviving(recipe, loss="", steps=300):
         while step < steps or (loss and mine.session.generation < (2 if loss == "leaves" else 3)):
             if rank() == 1 and step >= 20 and loss == "leaves" and mine.session.leave():
                 return ["left"]
-            if rank() == 1 and step == 20 and loss == "killed":
+            if rank() == 1 and step == 20 and loss == "killed" and mine.session.generation == 1:
                 os.kill(os.getpid(), signal.SIGKILL)
             next(samples)
             mine.zero_grad()

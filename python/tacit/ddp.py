@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import weakref
 from typing import Any, Callable, Iterable
 
@@ -38,7 +39,8 @@ class DdpControl:
         self.sync_requested = False  # by the last forward pass in training
         # A module does not know its wrappers, and frameworks often hand out only the module. The garbage collector
         # lists all of them, unless the script has called gc.freeze().
-        existing = [one for one in (*model.modules(), *gc.get_objects()) if issubclass(type(one), DistributedDataParallel)]
+        existing = [one for one in itertools.chain(model.modules(), gc.get_objects())
+                    if issubclass(type(one), DistributedDataParallel)]
         self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._on_new_child)]
         for wrapper in existing:
             self._on_new_child(wrapper, "module", getattr(wrapper, "module", None))

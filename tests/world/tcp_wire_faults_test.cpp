@@ -116,8 +116,8 @@ INSTANTIATE_TEST_SUITE_P(
     testing::Values(
         Wrong{"Play", [](Frame& f) { f.epoch = 6; }, "gossip at step 5 of play 6, but this is play 7"},
         Wrong{"Kind", [](Frame& f) { f.kind = Kind{3}; }, "a frame of kind 3"},
-        Wrong{"Channel", [](Frame& f) { f.channel = Channel{12}; },
-              "a frame for channel 12, but there are only 12"},
+        Wrong{"Channel", [](Frame& f) { f.channel = Channel{13}; },
+              "a frame for channel 13, but there are only 13"},
         Wrong{"Phase", [](Frame& f) { f.phase = 2; }, "a frame of phase 2"},
         Wrong{"EarlierStep", [](Frame& f) { f.step = 4; }, "gossip at step 4, where gossip at step 5 is due"},
         Wrong{"LaterStep", [](Frame& f) { f.step = 6; }, "gossip at step 6, where gossip at step 5 is due"},

@@ -516,9 +516,8 @@ class Optimizer(torch.optim.Optimizer):
 
     def _mark(self) -> None:
         """Tells the first batches from those of other ranks by their gradient, where the loss is not known."""
-        gradient = next((p.grad for p in reversed(self._parameters.values()) if p.grad is not None), None)
-        if gradient is not None:
-            self.session.mark(float(shards.local(gradient).double().sum()))
+        if norm := gradients.norm(self._parameters.values()):
+            self.session.mark(norm)
 
     def _lend(self) -> None:
         """Parameters, or what stands for them, and running statistics: again where something has moved them."""

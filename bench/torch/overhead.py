@@ -29,13 +29,13 @@ def main():
     for layer in model:
         torch.nn.init.orthogonal_(layer.weight)  # or numbers would vanish on their way
     images, labels = torch.randn(128, 64), torch.randint(10, (128,))
-    plain = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
-    wrapped = tacit.torch.Optimizer(plain, model, "local", schedule="every(1000000)")
+    plain, inner = (torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9) for _ in range(2))
+    wrapped = tacit.torch.Optimizer(inner, model, "local", schedule="every(1000000)")
     ways = (lambda loss: plain.step(), lambda loss: wrapped.step(loss=loss))
     seconds(model, ways[0], images, labels)
     pairs = [[seconds(model, way, images, labels) for way in ways] for _ in range(PAIRS)]
     ratios = sorted(wrapped_s / plain_s for plain_s, wrapped_s in pairs)
-    wrapped.end()
+    wrapped.session.close()
     print(json.dumps({"torch": torch.__version__, "tensors": len(list(model.parameters())),
                       "plain_ms": 1e3 * statistics.median(pair[0] for pair in pairs),
                       "ratio": statistics.median(ratios), "low": ratios[3], "high": ratios[-4]}))

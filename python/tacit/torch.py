@@ -351,6 +351,11 @@ class Optimizer(torch.optim.Optimizer):
         self._expect_untouched()
         self._watch.check_step()
         usable = self._check_gradients()
+        if not usable:  # zero_grad() never clears these, so a NaN in them would spoil all later steps
+            stepped = set(map(id, _stepped(self)))
+            for parameter in self._parameters.values():
+                if parameter.grad is not None and id(parameter) not in stepped:
+                    parameter.grad.zero_()
         self._take(self._update if closure is None else functools.partial(self._update, _replayed(loss, closure)), loss, usable)
         self._lender.release(native.GRADIENTS)
         return loss

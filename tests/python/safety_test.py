@@ -573,6 +573,15 @@ def model(tmp_path, monkeypatch):
     return network()
 
 
+@pytest.mark.parametrize("recipe", ["parallel", "local"])
+def test_a_nan_in_a_layer_outside_the_optimizer_skips_one_step_only(model, recipe):
+    with recorded_warnings(), tacit.torch.Optimizer(made(model[2]), model, recipe) as optimizer:
+        train(lambda x: model(x) * math.nan, optimizer, 1)
+        before = numbers(model[2])
+        train(model, optimizer, 1)
+        assert numbers(model[2]) != before
+
+
 def test_adapters_added_after_wrapping_are_an_error(model):
     with tacit.torch.Optimizer(made(model), model, "local") as optimizer:
         model.requires_grad_(False).append(torch.nn.Linear(3, 3))

@@ -5,7 +5,7 @@ When started again it resumes from its checkpoint. The last lines evaluate the f
 import pathlib
 
 import torch
-from accelerate import Accelerator
+from accelerate import Accelerator, InitProcessGroupKwargs
 from torch.utils.data import DataLoader, TensorDataset
 
 import tacit.torch
@@ -15,7 +15,9 @@ patterns, labels = torch.randn(10, 64, generator=draw), torch.randint(10, (6000,
 images = patterns[labels] + 1.5 * torch.randn(6000, 64, generator=draw)
 train, test = DataLoader(TensorDataset(images[:5000], labels[:5000]), 32, shuffle=True), (images[5000:], labels[5000:])
 
-accelerator = Accelerator(cpu=not torch.cuda.is_available())
+on_cpu = not torch.cuda.is_available()
+backend = InitProcessGroupKwargs("gloo" if on_cpu else "nccl")  # not MPI, which needs mpirun
+accelerator = Accelerator(cpu=on_cpu, kwargs_handlers=[backend])
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)).to(accelerator.device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 optimizer = tacit.torch.Optimizer(optimizer, model, "gossip-pga")

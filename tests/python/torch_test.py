@@ -12,6 +12,7 @@ import unittest
 import unittest.mock
 
 import pytest
+import torch
 
 import job
 
@@ -140,6 +141,7 @@ class Checkpoints(unittest.TestCase):
                     self.assertEqual(whole, parts)
 
 
+@unittest.skipUnless(hasattr(torch.cpu.Stream, "record_event"), "this PyTorch cannot run fully_shard on the CPU")
 class Shards(unittest.TestCase):
     """Two replicas of two ranks each."""
 
@@ -215,7 +217,6 @@ class Frameworks(unittest.TestCase):
 
     def test_messages_to_hundreds_of_peers_go_out_in_groups_that_match(self):
         """NCCL can hang where one group has too many."""
-        import torch
         import torch.distributed as dist
         from tacit import group, lent, native
         size, posted = 100, {}
@@ -353,7 +354,6 @@ class Members(unittest.TestCase):
 class Streams(unittest.TestCase):
     def test_the_library_works_between_what_the_program_has_begun_and_what_it_begins_then(self):
         """Wherever the program is in each step. There is no GPU here: its calls are noted down."""
-        import torch
         from tacit import Session, group, native
         calls, now = [], ["first"]
 
@@ -383,7 +383,6 @@ class Convolutions(unittest.TestCase):
 
     def test_are_done_without_onednn_where_it_computes_wrong_ones(self):
         """As that of Debian 13 on some processors."""
-        import torch
         from tacit import convolutions, native
         onednn = torch.backends.mkldnn
         self.addCleanup(setattr, onednn, "enabled", onednn.enabled)

@@ -1,6 +1,5 @@
 """tacit.torch beside PyTorch's own ways of training together, and what its users have run into."""
 
-import importlib.util
 import json
 import os
 import pathlib
@@ -21,13 +20,6 @@ RECIPES = sorted(file.stem for file in (pathlib.Path(__file__).parents[2] / "rec
 
 LATE = {"delayed-local": {}, "streaming-diloco": {"schedule": "every(20)"}, "osgp": {},
         "local": {"lag": 4, "global_codec": "topk(density=0.1)"}}  # recipes whose rounds arrive some steps later
-
-
-def has(module):
-    try:
-        return importlib.util.find_spec(module) is not None
-    except ModuleNotFoundError:  # of what it belongs to
-        return False
 
 
 def gap(one, other):

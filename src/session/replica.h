@@ -41,11 +41,11 @@ class Replica {
   // Collective: replaces the buffer with the weighted mean, and the scalars with their sums.
   void all_reduce(Buffer buffer, std::span<double> scalars, double weight = 1);
   // Collective: returns every rank's values, by rank.
-  template <std::size_t N>
-  std::vector<std::array<double, N>> all_gather(const std::array<double, N>& values) {
-    std::vector<std::array<double, N>> rows(static_cast<std::size_t>(engine_.size()));
+  template <std::size_t count>
+  std::vector<std::array<double, count>> all_gather(const std::array<double, count>& values) {
+    std::vector<std::array<double, count>> rows(static_cast<std::size_t>(engine_.size()));
     rows[static_cast<std::size_t>(engine_.rank())] = values;
-    all_reduce({}, {rows.front().data(), N * rows.size()});
+    all_reduce({}, {rows.front().data(), count * rows.size()});
     return rows;
   }
   // Collective: replaces parameters and statistics with their averages.

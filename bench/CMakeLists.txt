@@ -9,7 +9,7 @@ target_compile_definitions(tacit_bench PRIVATE
 
 add_dependencies(tacit_bench tacit_cli)
 
-# Jobs that are measured against each other: see net/orders.h.
+# Rank executables for the multi-process benchmarks; see net/commands.h.
 foreach(rank tacit_rank trainer_rank)
   add_executable(${rank} net/${rank}.cpp)
   target_include_directories(${rank} PRIVATE ${PROJECT_SOURCE_DIR})
@@ -32,10 +32,10 @@ if(MPI_CXX_FOUND)
   add_dependencies(tacit_bench mpi_rank)
 endif()
 
-# A look at vectors that fit the cache keeps the comparison and its peers working: it fails where their outputs differ.
+# Smoke test on small vectors. It fails if tacit's output differs from a baseline's.
 execute_process(COMMAND /usr/bin/python3 -c "import numpy" RESULT_VARIABLE without_numpy OUTPUT_QUIET ERROR_QUIET)
 if(TACIT_TESTS AND NOT TACIT_SANITIZE AND without_numpy EQUAL 0)
-  add_test(NAME Bench.CodecsWriteWhatTheirPeersWrite
-    COMMAND tacit_bench codecs --quick --json ${CMAKE_CURRENT_BINARY_DIR}/agrees.json)
-  set_tests_properties(Bench.CodecsWriteWhatTheirPeersWrite PROPERTIES LABELS benchmarks)
+  add_test(NAME Bench.CodecsMatchBaselines
+    COMMAND tacit_bench codecs --quick --json ${CMAKE_CURRENT_BINARY_DIR}/smoke.json)
+  set_tests_properties(Bench.CodecsMatchBaselines PROPERTIES LABELS benchmarks)
 endif()

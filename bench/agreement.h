@@ -1,4 +1,4 @@
-// Whether two programs wrote the same message.
+// Checks that tacit and a baseline encode a vector to equivalent messages.
 #pragma once
 
 #include <string>
@@ -8,13 +8,13 @@
 namespace tacit::bench {
 
 enum class Agreement : unsigned char {
-  bits,     // byte by byte
-  numbers,  // floats, to 1e-5
-  scale,    // one float to 1e-5, then byte by byte
-  levels,   // buckets of 512 codes after their norm: each a level next to the number, on the mean the number
+  bits,     // identical bytes
+  numbers,  // floats within 1e-5
+  scale,    // one float within 1e-5, then identical bytes
+  levels,   // buckets of a norm and 512 codes; each code is an unbiased rounding to an adjacent level
 };
 
-// What is not as agreed, or nothing. `x` is the vector that both have written.
+// Describes the first mismatch between two encodings of `x`. Returns an empty string if they match.
 std::string disagreement(Agreement agreement, ByteView ours, ByteView theirs, ConstVec x);
 
 }  // namespace tacit::bench

@@ -4,36 +4,19 @@
 
 #include <algorithm>
 #include <cstdlib>
-#include <fstream>
 
-#include "base/error.h"
-#include "bench/repeated.h"
+
+#include "session/draft.h"
 
 namespace tacit::bench {
-namespace {
 
-void write_file(const std::filesystem::path& path, ConstVec x) {
-  std::ofstream file(path, std::ios::binary);
-  file.write(reinterpret_cast<const char*>(x.data()), static_cast<std::streamsize>(x.size_bytes()));
-  if (!file.flush()) fail("bench: cannot write {}; set TMPDIR to a folder with more room", path.string());
-}
 
-Bytes read_file(const std::filesystem::path& path) {
-  Bytes bytes(std::filesystem::file_size(path));
-  std::ifstream file(path, std::ios::binary);
-  file.read(reinterpret_cast<char*>(bytes.data()), static_cast<std::streamsize>(bytes.size()));
-  if (!file) fail("bench: cannot read {}", path.string());
-  return bytes;
-}
-
-}  // namespace
-
-CodecPeers::CodecPeers(ConstVec x) : peer_("codec_peers.py", {}) {
-  const auto known = ask("known");
-  names_ = known["peers"];
+CodecPeers::CodecPeers(ConstVec x) : server_(start_baseline("codec_server.py", {})) {
+  const auto known = ask("list");
+  names_ = known["baselines"];
   missing_ = known["missing"];
   const auto path = folder_.path() / "x";
-  write_file(path, x);
+  write_file(path, {reinterpret_cast<const char*>(x.data()), x.size_bytes()});
   ask("load " + path.string());
   std::filesystem::remove(path);
 }
@@ -52,7 +35,7 @@ std::string CodecPeers::tune(const std::string& peer) {
   double worst_s = 0;
   for (const auto& [piece, seconds] : tuned["sweep"].items())
     worst_s = std::max(worst_s, seconds.get<double>());
-  return fmt::format("in pieces of {}, the best of {} (worst {:.1f} ms)", tuned["piece"].get<long>(),
+  return fmt::format("in chunks of {}, the best of {} sizes (worst {:.1f} ms)", tuned["chunk"].get<long>(),
                      tuned["sweep"].size(), 1e3 * worst_s);
 }
 
@@ -67,7 +50,9 @@ Side CodecPeers::side(const std::string& peer, const Effort& effort) {
 Bytes CodecPeers::message(const std::string& peer) {
   const auto path = folder_.path() / "message";
   ask(fmt::format("save {} {}", peer, path.string()));
-  return read_file(path);
+  const std::string contents = read_file(path);
+  const ByteView bytes = std::as_bytes(std::span(contents));
+  return {bytes.begin(), bytes.end()};
 }
 
 }  // namespace tacit::bench

@@ -1,4 +1,4 @@
-// What other programs make of the same vector: bench/peers/codec_peers.py.
+// Client for the NumPy and PyTorch codecs in bench/baselines/codec_server.py.
 #pragma once
 
 #include <filesystem>
@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "bench/duel.h"
-#include "bench/peer.h"
-#include "bench/work_folder.h"
+#include "bench/net/mpi_jobs.h"
+
 #include "codec/codec.h"
 
 namespace tacit::bench {
@@ -17,22 +17,21 @@ class CodecPeers {
  public:
   explicit CodecPeers(ConstVec x);
 
-  // Those that do this, as "tuned-numpy" or "library-torch".
+  // Returns the baselines that implement a case, such as "sign/tuned-numpy".
   [[nodiscard]] std::vector<std::string> of(std::string_view quantity) const;
-  // Why some are not there, or nothing.
+  // Returns the reason why some baselines are unavailable, or an empty string.
   [[nodiscard]] const std::string& missing() const { return missing_; }
 
-  // Tries pieces of several sizes, keeps the fastest and tells what it found.
+  // Selects the fastest chunk size and returns a summary of the sweep.
   std::string tune(const std::string& peer);
   Side side(const std::string& peer, const Effort& effort);
   Bytes message(const std::string& peer);
 
  private:
-  // For files that both sides read; goes with everything in it.
-  nlohmann::json ask(const std::string& line) { return peer_.ask(line); }
+  nlohmann::json ask(const std::string& line) { return server_.ranks->ask(line).front(); }
 
   WorkFolder folder_;
-  Peer peer_;
+  Job server_;
   std::vector<std::string> names_;
   std::string missing_;
 };

@@ -4,7 +4,6 @@
 
 #include "base/key.h"
 #include "bench/load.h"
-#include "bench/repeated.h"
 #include "math/normals.h"
 
 namespace tacit::bench {
@@ -25,11 +24,13 @@ Row against_bandwidth(const std::string& name, const Limit& limit, const Side& o
   const Verdict& v = row.verdict;
   const double size = static_cast<double>(ground.x.size());
   row.note =
-      fmt::format("{:.2f} ms, {:.1f} GB/s of numbers; moving {} bytes a number takes {:.2f} ms, {:.1f} GB/s",
+      fmt::format("{:.2f} ms, {:.1f} GB/s of input; moving {} bytes per element takes {:.2f} ms, {:.1f} GB/s",
                   1e3 * v.second_s, 4e-9 * size / v.second_s, bytes_of(limit), 1e3 * v.first_s,
                   1e-9 * bytes_of(limit) * size / v.first_s);
   return row;
 }
+
+namespace {
 
 std::vector<Row> codec_speed(const Effort& effort) {
   const std::size_t size = effort.quick ? std::size_t{1} << 20 : std::size_t{25} << 20;
@@ -46,4 +47,7 @@ std::vector<Row> codec_speed(const Effort& effort) {
   return rows;
 }
 
+const Registration codecs_benchmark{{"codecs", "Codecs on 100 MiB vs. NumPy, PyTorch and memory bandwidth", codec_speed}};
+
+}  // namespace
 }  // namespace tacit::bench

@@ -1,4 +1,4 @@
-// The parts of the comparison `codecs`.
+// The parts of the `codecs` benchmark.
 #pragma once
 
 #include <string>
@@ -10,21 +10,21 @@
 
 namespace tacit::bench {
 
-// What all parts work on, in huge pages.
+// Inputs shared by all parts. `x` is in huge pages.
 struct Ground {
   ConstVec x;
   Traffic& traffic;
   const Effort& effort;
 };
 
-// What must at least be moved, in one pass or in two, and the share of its speed that is hoped for.
+// The minimum memory traffic of a codec, in one or two passes, and the target fraction of that speed.
 struct Limit {
   Pass first, second;
   double aim;
 };
-// The limit's time over ours.
+// Measures the time of the minimum memory traffic divided by tacit's time.
 Row against_bandwidth(const std::string& name, const Limit& limit, const Side& ours, const Ground& ground);
-double bytes_of(const Limit& limit);  // for each number
+double bytes_of(const Limit& limit);  // per element
 
 std::vector<Row> against_peers(const Ground& ground);
 std::vector<Row> with_memory(const Ground& ground);

@@ -8,7 +8,6 @@
 #include "bench/agreement.h"
 #include "bench/codec_peers.h"
 #include "bench/codecs.h"
-#include "bench/repeated.h"
 #include "bench/speaker.h"
 #include "math/ops.h"
 
@@ -16,14 +15,14 @@ namespace tacit::bench {
 namespace {
 
 enum class Work : unsigned char {
-  write,     // the message
-  exchange,  // the message, and the vector moved to what it says
-  norm,      // no codec: the length of the vector
+  write,
+  exchange,  // encode, then decode into the vector
+  norm,      // compute the L2 norm; no codec
 };
 
-// Aims are how many times faster than a peer; none where they are 0.
+// A codec benchmark. Targets are speedups over a baseline; 0 means no target.
 struct Quantity {
-  const char* name;  // as the peers call it
+  const char* name;  // prefix of the baselines' names
   const char* codec;
   Work work;
   Agreement agreement;
@@ -48,7 +47,7 @@ constexpr Quantity quantities[] = {
     {"norm", "dense", Work::norm, Agreement::numbers, {Pass::read, Pass::none, 0}, 0.97, 0},
 };
 
-// The means that a residual is checked with, in place of its own; the peers have the same.
+// The means that are decoded when the residual case is checked. Must match codec_numpy.py.
 constexpr std::array<float, 2> heard = {0.5F, -0.25F};
 
 Bytes bytes_of_floats(ConstVec numbers) {
@@ -57,7 +56,7 @@ Bytes bytes_of_floats(ConstVec numbers) {
   return bytes;
 }
 
-// Our side of a quantity.
+// tacit's implementation of a case.
 class OurCodec {
  public:
   OurCodec(const Quantity& quantity, const Ground& ground)
@@ -89,7 +88,7 @@ class OurCodec {
 
   Work work_;
   ConstVec given_;
-  Pages pages_;  // a copy, which an exchange moves
+  Pages pages_;  // a copy of the input, modified by a round trip
   Speaker speaker_;
   float norm_ = 0;
 };
@@ -106,18 +105,18 @@ Row against(const std::string& peer, const Quantity& quantity, OurCodec& ours, C
   if (!row.refusal.empty()) return row;
   row.verdict =
       duel(peers.side(peer, ground.effort), repeated([&] { ours.run(); }, ground.effort), ground.effort);
-  row.note = fmt::format("{:.2f} ms, the peer {:.2f}", 1e3 * row.verdict.second_s, 1e3 * row.verdict.first_s);
+  row.note = fmt::format("{:.2f} ms, baseline {:.2f}", 1e3 * row.verdict.second_s, 1e3 * row.verdict.first_s);
   if (!tuning.empty()) row.note += " " + tuning;
   return row;
 }
 
-// Tells how much faster than the peer the memory's bandwidth lets anything be.
+// Records the largest speedup over the baseline that memory bandwidth allows.
 void bound(Row& row, const Row& bandwidth) {
   if (!row.refusal.empty()) return;
   const double limit_s = bandwidth.verdict.first_s, allowed = row.verdict.first_s / limit_s;
   row.share = limit_s / row.verdict.second_s;
-  row.limit = fmt::format("of the bandwidth, which allows {:.2f} times the peer", allowed);
-  if (allowed < row.aim.ratio) row.limit += ": the aim is out of reach";
+  row.limit = fmt::format("of memory bandwidth, which allows a speedup of {:.2f}", allowed);
+  if (allowed < row.aim.ratio) row.limit += ": the target is unreachable";
 }
 
 }  // namespace
@@ -135,7 +134,7 @@ std::vector<Row> against_peers(const Ground& ground) {
       bound(rows.back(), bandwidth);
     }
   }
-  if (!peers.missing().empty()) rows.front().note += "; without the peers in torch: " + peers.missing();
+  if (!peers.missing().empty()) rows.front().note += "; PyTorch baselines skipped: " + peers.missing();
   return rows;
 }
 

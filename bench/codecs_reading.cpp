@@ -2,14 +2,13 @@
 
 #include "base/key.h"
 #include "bench/codecs.h"
-#include "bench/repeated.h"
 #include "bench/speaker.h"
 #include "math/normals.h"
 
 namespace tacit::bench {
 namespace {
 
-// A message of topk, added to a vector again and again.
+// Repeatedly decodes one top-k message into a vector.
 class Reader {
  public:
   Reader(double density, ConstVec x)
@@ -32,7 +31,7 @@ Row compare(const std::string& name, Reader& first, Reader& second, const Effort
   const auto ns = [](double seconds, const Reader& reader) {
     return 1e9 * seconds / static_cast<double>(reader.entries());
   };
-  row.note = fmt::format("{:.3f} ms for {} entries, {:.3f} ms for {}; {:.1f} and {:.1f} ns an entry",
+  row.note = fmt::format("{:.3f} ms for {} entries, {:.3f} ms for {}; {:.1f} and {:.1f} ns per entry",
                          1e3 * row.verdict.first_s, first.entries(), 1e3 * row.verdict.second_s,
                          second.entries(), ns(row.verdict.first_s, first), ns(row.verdict.second_s, second));
   return row;
@@ -40,20 +39,19 @@ Row compare(const std::string& name, Reader& first, Reader& second, const Effort
 
 }  // namespace
 
-// Work that goes with the entries takes ten times as long for ten times as many, and no longer for a vector
-// of four times the length; work that goes with the vector, as long and four times as long. The aims lie
-// between, for entries that lie close together share pages and lines of the caches.
+// Checks that decoding is O(k), not O(d). The two ratios would be 10 and 1 for O(k), and 1 and 4 for O(d).
+// The targets are in between because nearby entries share pages and cache lines.
 std::vector<Row> reading(const Ground& ground) {
   std::vector<Row> rows;
   Reader tenth(0.001, ground.x), whole(0.01, ground.x);
-  rows.push_back(compare("topk read, 10 times k", whole, tenth, ground.effort));
+  rows.push_back(compare("topk decode, 10 times k", whole, tenth, ground.effort));
   rows.back().aim = {Aim::Side::at_least, 5};
 
   const Pages longer(4 * ground.x.size_bytes());
   const Vec y(longer.floats(), longer.count());
   kernels::normals(Key(2), 0, y);
   Reader spread(0.0025, y);
-  rows.push_back(compare("topk read, 4 times d", spread, whole, ground.effort));
+  rows.push_back(compare("topk decode, 4 times d", spread, whole, ground.effort));
   rows.back().aim = {Aim::Side::at_most, 2};
   return rows;
 }

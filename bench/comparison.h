@@ -1,8 +1,8 @@
-// What `tacit_bench` can compare, and what comes out.
+// The benchmark registry and result rows of `tacit_bench`.
 #pragma once
 
 #include <nlohmann/json_fwd.hpp>
-#include <span>
+#include <initializer_list>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -11,26 +11,26 @@
 
 namespace tacit::bench {
 
-// What is hoped for: a ratio of at least (a peer's time over ours) or at most (our time over a limit) so
-// much.
+// A lower bound on a speedup (baseline time / tacit time) or an upper bound on a slowdown (tacit time /
+// limit).
 struct Aim {
   enum class Side : unsigned char { at_least, at_most, none } side = Side::none;
   double ratio = 0;
 };
 
-// One line of the table.
+// One row of the result table.
 struct Row {
   std::string name;
   Verdict verdict;
   Aim aim;
-  double share = 0;   // of the physical limit; 0: no limit is known
-  std::string limit;  // what the limit is, as measured in the same run
+  double share = 0;   // of the hardware limit; 0 if unknown
+  std::string limit;  // describes the limit, measured in the same run
   std::string note;
-  std::string details;  // only in the JSON: how a peer was tuned
-  std::string refusal;  // why there is no ratio: the outputs of both sides do not agree
+  std::string details;  // baseline tuning results; JSON only
+  std::string refusal;  // why there is no ratio, such as mismatched outputs
 };
 
-// The end of the interval that counts meets the aim.
+// Returns whether the whole confidence interval meets the target.
 bool met(const Row& row);
 std::string text(const Row& row);
 nlohmann::json json(const Row& row);
@@ -41,7 +41,9 @@ struct Comparison {
   std::vector<Row> (*run)(const Effort& effort);
 };
 
-// The shelf: a new comparison is one file with its function and one line in comparisons.cpp.
-std::span<const Comparison> comparisons();
+// Registers benchmarks with `tacit_bench`. Define one at namespace scope.
+struct Registration {
+  Registration(std::initializer_list<Comparison> added);
+};
 
 }  // namespace tacit::bench

@@ -1,7 +1,9 @@
+#include "base/system.h"
 #include "bench/duel.h"
 
 #include <algorithm>
 #include <cassert>
+#include <cmath>
 
 #include "base/key.h"
 #include "bench/load.h"
@@ -9,9 +11,6 @@
 namespace tacit::bench {
 namespace {
 
-struct Pair {
-  double first_s, second_s, foreign_cores;
-};
 
 struct Watched {
   double seconds, foreign_cores;
@@ -23,20 +22,18 @@ Watched watch(const Side& side, const Effort& effort) {
   return {timing.seconds, load.foreign_cores(timing.peer_cpu_s)};
 }
 
-Pair measure(const Side& first, const Side& second, const Effort& effort) {
+PairSample measure(const Side& first, const Side& second, const Effort& effort) {
   const Watched a = watch(first, effort);
   const Watched b = watch(second, effort);
-  return {a.seconds, b.seconds, std::max(a.foreign_cores, b.foreign_cores)};
+  const double load = std::max(a.foreign_cores, b.foreign_cores);
+  return {a.seconds / b.seconds, a.seconds, b.seconds, load, load / effort.foreign_cores};
 }
 
-// The first pair that nobody disturbed, or the least disturbed of all tries.
-Pair quiet_pair(const Side& first, const Side& second, const Effort& effort) {
-  Pair best = measure(first, second, effort);
-  for (int retry = 0; retry < effort.retries && best.foreign_cores > effort.foreign_cores; ++retry) {
-    const Pair next = measure(first, second, effort);
-    if (next.foreign_cores < best.foreign_cores) best = next;
-  }
-  return best;
+
+double mean_seconds(const std::function<void()>& job, int count) {
+  const double begin = seconds_now();
+  for (int k = 0; k < count; ++k) job();
+  return (seconds_now() - begin) / count;
 }
 
 }  // namespace
@@ -49,39 +46,52 @@ double median(std::vector<double> values) {
   return (*middle + *std::max_element(values.begin(), middle)) / 2;
 }
 
-Interval bootstrap(const std::vector<double>& values) {
-  constexpr std::size_t rounds = 4000;
-  std::vector<double> medians;
-  std::vector<double> drawn(values.size());
-  for (std::size_t round = 0; round < rounds; ++round) {
-    const Key key = Key(1).at(round);
-    for (std::size_t k = 0; k < drawn.size(); ++k) drawn[k] = values[key.below(values.size(), k)];
-    medians.push_back(median(drawn));
-  }
-  std::sort(medians.begin(), medians.end());
-  return {medians[rounds / 40], medians[rounds - 1 - rounds / 40]};
-}
 
-Verdict duel(const Side& first, const Side& second, const Effort& effort) {
-  for (int k = 0; k < effort.warm_ups; ++k) (void)measure(first, second, effort);
+Verdict summarize(const std::vector<PairSample>& samples) {
   std::vector<double> ratios, firsts, seconds;
   Verdict verdict;
-  for (int k = 0; k < effort.pairs; ++k) {
-    const Pair pair = quiet_pair(first, second, effort);
-    ratios.push_back(pair.first_s / pair.second_s);
+  for (const PairSample& pair : samples) {
+    ratios.push_back(pair.ratio);
     firsts.push_back(pair.first_s);
     seconds.push_back(pair.second_s);
-    verdict.foreign_cores = std::max(verdict.foreign_cores, pair.foreign_cores);
-    if (pair.foreign_cores > effort.foreign_cores) ++verdict.disturbed;
+    verdict.foreign_cores = std::max(verdict.foreign_cores, pair.background_cores);
+    if (pair.disturbance > 1) ++verdict.disturbed;
   }
-  const Interval interval = bootstrap(ratios);
-  verdict.pairs = effort.pairs;
+  // Bootstrap the median with a fixed seed.
+  constexpr std::size_t rounds = 4000;
+  std::vector<double> medians, resampled(ratios.size());
+  for (std::size_t round = 0; round < rounds; ++round) {
+    const Key key = Key(1).at(round);
+    for (std::size_t k = 0; k < ratios.size(); ++k) resampled[k] = ratios[key.below(ratios.size(), k)];
+    medians.push_back(median(resampled));
+  }
+  std::sort(medians.begin(), medians.end());
+  verdict.pairs = static_cast<int>(samples.size());
   verdict.ratio = median(ratios);
-  verdict.low = interval.low;
-  verdict.high = interval.high;
+  verdict.low = medians[rounds / 40];
+  verdict.high = medians[rounds - 1 - rounds / 40];
   verdict.first_s = median(firsts);
   verdict.second_s = median(seconds);
   return verdict;
+}
+
+Verdict duel(const Side& first, const Side& second, const Effort& effort) {
+  const auto once = [&] { return measure(first, second, effort); };
+  for (int k = 0; k < effort.warm_ups; ++k) (void)once();
+  std::vector<PairSample> samples;
+  for (int k = 0; k < effort.pairs; ++k) samples.push_back(least_disturbed(once, effort.retries));
+  return summarize(samples);
+}
+
+int repeats(double once_s, const Effort& effort) {
+  const double total_s = effort.quick ? 0.004 : 0.2;
+  return static_cast<int>(std::clamp(std::ceil(total_s / once_s), 1.0, 1000.0));
+}
+
+Side repeated(std::function<void()> job, const Effort& effort) {
+  job();
+  const int count = repeats(mean_seconds(job, 1), effort);
+  return [job = std::move(job), count] { return Timing{mean_seconds(job, count)}; };
 }
 
 }  // namespace tacit::bench

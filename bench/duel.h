@@ -1,4 +1,4 @@
-// Two sides measured in turns within one run, so that what disturbs one disturbs the other.
+// Paired measurement: two sides alternate within one run, so that background load affects both equally.
 #pragma once
 
 #include <functional>
@@ -10,28 +10,28 @@ namespace tacit::bench {
 // One measurement of one side.
 struct Timing {
   double seconds = 0;
-  double peer_cpu_s = 0;  // processor time of other processes that belong to this side
+  double peer_cpu_s = 0;  // CPU time of this side's other processes
 };
 
 using Side = std::function<Timing()>;
 
-// How long to measure.
+// Measurement settings.
 struct Effort {
   int pairs = 15;
   int warm_ups = 2;
-  int retries = 5;             // of a pair that others disturbed
-  double foreign_cores = 0.1;  // what counts as disturbed
-  bool network = false;        // interrupts serve what is measured
-  bool quick = false;          // a look, not a measurement: comparisons shrink their sizes too
+  int retries = 5;             // per disturbed pair
+  double foreign_cores = 0.1;  // a pair is disturbed if background load exceeds this many cores
+  bool network = false;        // count interrupt time as part of the benchmark
+  bool quick = false;          // smoke test; benchmarks also use smaller sizes
 };
 inline constexpr Effort quick_effort{.pairs = 5, .warm_ups = 1, .retries = 1, .quick = true};
 
-// The median of first / second over pairs, its bootstrap interval of 95 %, and how quiet it was.
+// The median of first / second over all pairs, its 95% bootstrap interval, and the background load.
 struct Verdict {
   double ratio = 0, low = 0, high = 0;
   double first_s = 0, second_s = 0;  // medians
-  double foreign_cores = 0;          // of the loudest pair that was used
-  int pairs = 0, disturbed = 0;  // disturbed: stayed above the gate in all retries and were used nevertheless
+  double foreign_cores = 0;          // maximum over the pairs used
+  int pairs = 0, disturbed = 0;  // disturbed: pairs used although every retry was disturbed
 
   [[nodiscard]] bool ever_quiet() const { return disturbed < pairs; }
 };
@@ -40,10 +40,27 @@ Verdict duel(const Side& first, const Side& second, const Effort& effort);
 
 double median(std::vector<double> values);
 
-// 2.5 % and 97.5 % points of the median under resampling, by fixed draws.
-struct Interval {
-  double low, high;
+
+// One pair of measurements.
+struct PairSample {
+  double ratio = 0, first_s = 0, second_s = 0, background_cores = 0;
+  double disturbance = 0;  // relative to the tolerated level
 };
-Interval bootstrap(const std::vector<double>& values);
+Verdict summarize(const std::vector<PairSample>& samples);
+
+// Returns the first undisturbed result of `measure`, or the least disturbed one after all retries.
+template <class Measure>
+auto least_disturbed(const Measure& measure, int retries) {
+  auto best = measure();
+  for (int retry = 0; retry < retries && best.disturbance > 1; ++retry) {
+    if (const auto next = measure(); next.disturbance < best.disturbance) best = next;
+  }
+  return best;
+}
+
+// Returns how often to repeat an operation of `once_s` so that background load is measurable.
+int repeats(double once_s, const Effort& effort);
+// Returns a side that reports the mean time of repeated calls. Calls `job` twice to calibrate.
+Side repeated(std::function<void()> job, const Effort& effort);
 
 }  // namespace tacit::bench

@@ -16,20 +16,20 @@ constexpr int ring_size = 1024;
 constexpr long dim = 10000;
 constexpr double rate = 0.1;
 constexpr long stretch = 20;
-constexpr long steps = 4 * stretch;  // the first stretch warms up, the last waits for the evaluation
+constexpr long steps = 4 * stretch;  // the first interval is warmup, the last includes evaluation
 constexpr long seed = 1;
 
 class OurRing {
  public:
   explicit OurRing(int threads)
       : workload_(make_workload(fmt::format("quadratic(dim={}, flat=true)", dim),
-                                fmt::format("sim(workers={})", threads), ring_size, seed)) {
+                                fmt::format("sim(threads={})", threads), ring_size, seed)) {
     set(recipe_, "topology", "ring");
-    set(recipe_, "inner", fmt::format("sgd(rate={})", rate));
+    set(recipe_, "inner", fmt::format("sgd(lr={})", rate));
     options_ = {.steps = steps, .sample = stretch, .evaluate = 0};
   }
 
-  // Of one step.
+  // Returns the time per step.
   Timing run() {
     const Run run(workload_, "gossip", recipe_, options_);
     watch_ = Stopwatch();
@@ -47,7 +47,7 @@ class OurRing {
   Stopwatch watch_;
 };
 
-// The mean squared distance of a coordinate from its mean after so many steps; all coordinates are alike.
+// Returns the variance of one coordinate across nodes after `after` steps. All coordinates are equal.
 double expected_spread(long after) {
   std::vector<double> centre(ring_size), x(ring_size, 0.0), y(ring_size);
   const Key key = Key(seed).at(Purpose::data);
@@ -69,13 +69,12 @@ std::string disagreement(const std::vector<Sample>& samples) {
   for (const Sample& seen : samples) {
     const double expected = dim * expected_spread(seen.step);
     if (std::abs(seen.consensus - expected) <= 1e-4 * expected) continue;
-    return fmt::format("after {} steps the nodes are {:.6g} apart, a plain loop says {:.6g}", seen.step,
+    return fmt::format("after {} steps the consensus distance is {:.6g}, expected {:.6g}", seen.step,
                        seen.consensus, expected);
   }
   return "";
 }
 
-}  // namespace
 
 std::vector<Row> gossip_lanes(const Effort& effort) {
   constexpr std::size_t buffers = sizeof(float) * ring_size * dim;
@@ -85,17 +84,20 @@ std::vector<Row> gossip_lanes(const Effort& effort) {
     OurRing ours(threads);
     Probe probe(buffers, threads);
     Row row;
-    row.name = fmt::format("gossip-lanes, {} thread{}", threads, threads > 1 ? "s" : "");
+    row.name = fmt::format("gossip-step, {} thread{}", threads, threads > 1 ? "s" : "");
     row.verdict = duel([&] { return ours.run(); }, [&] { return Timing{probe.copy_s()}; }, effort);
     row.refusal = disagreement(ours.samples());
     row.aim = {Aim::Side::at_most, 3.5};
     row.share = 1 / row.verdict.ratio;
     row.limit =
         fmt::format("of reading one buffer and writing another in {:.2f} ms", 1e3 * row.verdict.second_s);
-    row.note = fmt::format("{:.2f} ms a step", 1e3 * row.verdict.first_s);
+    row.note = fmt::format("{:.2f} ms per step", 1e3 * row.verdict.first_s);
     rows.push_back(row);
   }
   return rows;
 }
 
+const Registration gossip_step_benchmark{{"gossip-step", "A gossip step of 1,024 nodes vs. a buffer copy", gossip_lanes}};
+
+}  // namespace
 }  // namespace tacit::bench

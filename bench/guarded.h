@@ -1,4 +1,4 @@
-// What a program of the benchmarks returns.
+// Error handling for the benchmark executables.
 #pragma once
 
 #include <fmt/core.h>
@@ -9,7 +9,7 @@
 
 namespace tacit::bench {
 
-// What the body returns, or 2 once it has been said what went wrong.
+// Returns the result of `body`. If it throws Error, prints the message and returns 2.
 template <class Body>
 int guarded(const Body& body) {
   try {

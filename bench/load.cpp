@@ -15,7 +15,7 @@
 namespace tacit::bench {
 namespace {
 
-// What the kernel's own threads have done to serve interrupts, where those are too many to be served at once.
+// Returns the CPU time of the ksoftirqd threads, which handle deferred interrupts.
 double interrupt_threads_s() {
   static const auto files = [] {
     std::vector<std::filesystem::path> found;
@@ -35,8 +35,7 @@ double interrupt_threads_s() {
   return nanoseconds * 1e-9;
 }
 
-// user, nice, system, irq, softirq and steal of the first line of /proc/stat; idle and waiting for a disk are
-// not busy.
+// Returns the sum of user, nice, system, irq, softirq and steal time in /proc/stat.
 double busy_s(Load::Interrupts interrupts) {
   std::ifstream file("/proc/stat");
   std::string word;

@@ -1,18 +1,17 @@
-// What else the machine did while something was measured.
+// Background load detection and CPU pinning.
 #pragma once
 
 #include <chrono>
 
 namespace tacit::bench {
 
-// Watches from its construction on.
+// Measures CPU use by unrelated processes since construction.
 class Load {
  public:
-  // Whose traffic is it that the kernel serves in interrupts?
+  // Whether interrupt time counts as background load or as part of the benchmark.
   enum class Interrupts : unsigned char { foreign, ours };
   explicit Load(Interrupts interrupts = Interrupts::foreign);
-  // Cores that others kept busy since then: all busy time less this process's own and `peer_cpu_s` of its
-  // peers.
+  // Returns the average number of busy cores, excluding this process and `helper_cpu_s` of its helpers.
   [[nodiscard]] double foreign_cores(double peer_cpu_s) const;
 
  private:
@@ -21,7 +20,7 @@ class Load {
   double busy_s_, own_s_;
 };
 
-// Keeps this process and those it starts on the last `cores` cores, until it is destroyed.
+// Pins this process and its future children to the last `cores` cores until destroyed.
 class Pinned {
  public:
   explicit Pinned(int cores);

@@ -5,8 +5,10 @@
 #include "bench/probe.h"
 
 namespace tacit::bench {
+namespace {
 
-// A copy moves twice what a read moves, three times with the line it must fetch before writing.
+
+// A copy moves twice as many bytes as a read, or three times as many with write allocation.
 std::vector<Row> memory(const Effort& effort) {
   std::vector<Row> rows;
   const std::size_t bytes = (effort.quick ? std::size_t{64} : std::size_t{256}) << 20;
@@ -25,4 +27,7 @@ std::vector<Row> memory(const Effort& effort) {
   return rows;
 }
 
+const Registration memory_benchmark{{"memory", "Memory read and copy bandwidth, the basis of the other limits", memory}};
+
+}  // namespace
 }  // namespace tacit::bench

@@ -1,17 +1,17 @@
 #include "bench/probe.h"
 
-#include <sys/mman.h>
+
 
 #include <atomic>
 #include <barrier>
-#include <chrono>
+
 #include <cstdint>
-#include <cstdlib>
+
 #include <cstring>
 #include <thread>
 #include <vector>
 
-#include "base/error.h"
+
 
 namespace tacit::bench {
 namespace {
@@ -22,7 +22,7 @@ constexpr int passes = 20;
 
 std::atomic<std::uint64_t> sink;
 
-// Adds whole numbers, for float sums may not be reordered and would wait for one another.
+// Sums integers because float additions cannot be reordered and would be latency bound.
 void read(const float* from, std::size_t count) {
   std::uint32_t sums[strands] = {};
   for (std::size_t i = 0; i + strands <= count; i += strands) {
@@ -35,7 +35,7 @@ void read(const float* from, std::size_t count) {
   sink.fetch_add(total, std::memory_order_relaxed);
 }
 
-// Not a plain copy: what is compared cannot call memcpy either.
+// Adds a constant to prevent a call to memcpy, which the code under test cannot use either.
 void copy(const float* from, float* to, std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) to[i] = from[i] + 1.0F;
 }
@@ -48,15 +48,10 @@ void update(float* buffer, std::size_t count) {
 
 Pages::Pages(std::size_t bytes) : bytes_(bytes) {
   const std::size_t whole = (bytes + huge_page - 1) / huge_page * huge_page;
-  memory_.reset(static_cast<std::byte*>(std::aligned_alloc(huge_page, whole)));
-  if (memory_ == nullptr) fail("bench: no {} bytes of memory; try --quick", whole);
-  madvise(memory_.get(), whole, MADV_HUGEPAGE);
+  memory_ = allocate(whole);
   std::memset(memory_.get(), 0, whole);
 }
 
-void Pages::Free::operator()(std::byte* memory) const {
-  std::free(memory);
-}
 
 Probe::Probe(std::size_t bytes, int threads) : threads_(threads), first_(bytes), second_(bytes) {}
 
@@ -75,10 +70,9 @@ double Probe::timed(Pass pass) {
     });
   }
   gate.arrive_and_wait();
-  const auto start = std::chrono::steady_clock::now();
+  const double start = seconds_now();
   gate.arrive_and_wait();
-  const std::chrono::duration<double> passed = std::chrono::steady_clock::now() - start;
-  return passed.count() / passes;
+  return (seconds_now() - start) / passes;
 }
 
 double Probe::read_s() {

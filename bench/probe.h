@@ -1,12 +1,13 @@
-// How fast this machine's memory is, in the same pages and with as many threads as what is compared with it.
+// Memory bandwidth probes that use the same page size and thread count as the code under test.
 #pragma once
 
 #include <cstddef>
-#include <memory>
+
+#include "base/system.h"
 
 namespace tacit::bench {
 
-// Memory in huge pages where the system gives them.
+// Zero-initialized memory, in huge pages where available.
 class Pages {
  public:
   explicit Pages(std::size_t bytes);
@@ -15,14 +16,12 @@ class Pages {
   [[nodiscard]] std::size_t count() const { return bytes_ / sizeof(float); }
 
  private:
-  struct Free {
-    void operator()(std::byte* memory) const;
-  };
+  
   std::size_t bytes_;
-  std::unique_ptr<std::byte, Free> memory_;
+  Memory memory_;
 };
 
-// Passes over buffers of `bytes` each, split evenly over threads. Results are seconds for one pass.
+// Times passes over buffers of `bytes` each, split evenly across threads. Methods return seconds per pass.
 class Probe {
  public:
   Probe(std::size_t bytes, int threads);

@@ -48,14 +48,14 @@ std::string text(const Row& row) {
 }
 
 nlohmann::json json(const Row& row) {
-  nlohmann::json result = {{"name", row.name}, {"note", row.note}, {"aim", hoped(row.aim)}};
+  nlohmann::json result = {{"name", row.name}, {"note", row.note}, {"target", hoped(row.aim)}};
   if (!row.details.empty()) result["details"] = row.details;
   const Verdict& v = row.verdict;
   result["pairs"] = v.pairs;
   result["disturbed_pairs"] = v.disturbed;
-  result["foreign_cores"] = v.foreign_cores;
+  result["background_cores"] = v.foreign_cores;
   if (!row.refusal.empty()) {
-    result["refusal"] = row.refusal;
+    result["error"] = row.refusal;
     return result;
   }
   result.update({{"ratio", v.ratio},
@@ -65,7 +65,7 @@ nlohmann::json json(const Row& row) {
                  {"first_s", v.first_s},
                  {"second_s", v.second_s},
                  {"limit", row.limit}});
-  result["share_of_limit"] = row.share > 0 ? nlohmann::json(row.share) : nlohmann::json();
+  result["fraction_of_limit"] = row.share > 0 ? nlohmann::json(row.share) : nlohmann::json();
   return result;
 }
 

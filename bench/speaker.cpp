@@ -11,10 +11,10 @@
 namespace tacit::bench {
 namespace {
 
-// The same vector comes again and again; a memory that fades stays of its size.
+// The same vector is encoded repeatedly, so the residual must decay to stay bounded.
 constexpr float fade = 0.5F;
 
-// Room for a message in huge pages, before anything is written there.
+// Reserves space for a message and requests huge pages before it is first written.
 void make_room(Bytes& message, std::size_t bytes) {
   constexpr std::uintptr_t page = 4096;
   message.reserve(bytes);
@@ -61,7 +61,7 @@ std::string Speaker::lost() {
   for (std::size_t i = 0; i < x_.size(); ++i) {
     const float wanted = x_[i] + fade * before[i];
     if (std::abs(said[i] + memory()[i] - wanted) <= 1e-5F * std::max(1.0F, std::abs(wanted))) continue;
-    return fmt::format("number {} is {:.7g}; the message says {:.7g} and the memory keeps {:.7g}", i, wanted,
+    return fmt::format("element {} is {:.7g}, but the message has {:.7g} and the residual {:.7g}", i, wanted,
                        said[i], memory()[i]);
   }
   return "";

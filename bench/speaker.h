@@ -1,4 +1,4 @@
-// A codec at work on one vector, as a node would use it.
+// Applies a codec to one vector as a node would.
 #pragma once
 
 #include <memory>
@@ -11,16 +11,16 @@ namespace tacit::bench {
 
 class Speaker {
  public:
-  // `codec` as in a recipe. With a memory it is written with error feedback.
+  // `codec` is a spec string.
   Speaker(const std::string& codec, ConstVec x, bool remembers = false);
 
   void write();
   void read(ByteView message, Vec sum) const;
-  // Writes, and takes in what was written as if it were the mean of all nodes.
+  // Encodes the vector and decodes the message into `x`, as if it were the mean over all nodes.
   void exchange(Vec x);
 
   [[nodiscard]] const Bytes& message() const { return message_; }
-  // What the next message neither says nor leaves in the memory, or nothing.
+  // Checks that the next message plus the residual equals the input. Returns the mismatch or an empty string.
   [[nodiscard]] std::string lost();
 
  private:

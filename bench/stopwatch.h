@@ -1,4 +1,4 @@
-// Times the steps of a run without what comes before and after them: memory, data, the last evaluation.
+// Times the steps of a run, excluding setup and the final evaluation.
 #pragma once
 
 #include <cassert>
@@ -16,7 +16,7 @@ class Stopwatch final : public Curve {
     times_.push_back(std::chrono::steady_clock::now());
   }
 
-  // From sample `first` until the last but one, for the last one waits for the evaluation.
+  // Returns the time from log record `first` to the second to last; the last one includes evaluation.
   [[nodiscard]] Timing since(std::size_t first) const {
     assert(times_.size() > first + 2);
     return {std::chrono::duration<double>(times_[times_.size() - 2] - times_[first]).count()};

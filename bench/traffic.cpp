@@ -18,8 +18,8 @@ namespace hn = hwy::HWY_NAMESPACE;
 using Words = hn::CappedTag<std::uint32_t, 16>;
 using Word = hn::Vec<Words>;
 
-constexpr std::size_t line = 64;     // numbers of a round: at least one vector for each of four sums
-constexpr std::size_t ahead = 2048;  // numbers; the machine itself looks less far
+constexpr std::size_t line = 64;     // elements per iteration: at least one vector for each of four sums
+constexpr std::size_t ahead = 2048;  // elements; farther than the hardware prefetcher
 
 HWY_INLINE void fetch_ahead(const std::uint32_t* from) {
   for (std::size_t at = 0; at < line; at += 16) hwy::Prefetch(from + at + ahead);
@@ -40,8 +40,8 @@ std::uint32_t Read(const std::uint32_t* from, std::size_t count) {
   return hn::GetLane(hn::Xor(hn::Xor(sums[0], sums[1]), hn::Xor(sums[2], sums[3])));
 }
 
-// Every `narrowing` vectors that are read, of which the second lane takes the sums if there is one, make one
-// that is written.
+// Writes one vector for every `narrowing` vectors read. Also accumulates the input into `sum` unless it is
+// null.
 template <std::size_t narrowing>
 HWY_INLINE void narrow(const std::uint32_t* from, std::uint32_t* sum, std::uint32_t* out, std::size_t count) {
   const Words tag;
@@ -73,7 +73,7 @@ void Quarter(const std::uint32_t* from, std::uint32_t* sum, std::uint32_t* out, 
   narrow<4>(from, sum, out, count);
 }
 
-// Without `from` the lane is only read and written.
+// Updates `sum` in place, adding `from` unless it is null.
 void Add(const std::uint32_t* from, std::uint32_t* sum, std::size_t count) {
   const Words tag;
   constexpr std::size_t lanes = hn::MaxLanes(Words());

@@ -1,4 +1,4 @@
-// The least that a codec can do: to move the bytes that it reads and writes, on one thread.
+// A lower bound for a codec: moving the bytes that it reads and writes, on one thread.
 #pragma once
 
 #include <cstddef>
@@ -9,15 +9,15 @@ namespace tacit::bench {
 
 enum class Pass : unsigned char {
   none,
-  read,         // every number once
-  update,       // read and written where it stands
-  add,          // another buffer added to it: read, read and written
-  halve,        // read, half as many bytes written past the caches
-  quarter,      // read, a quarter as many bytes written past the caches
-  add_quarter,  // added to, and a quarter written past the caches
+  read,         // read each element
+  update,       // read and write in place
+  add,          // add another buffer: two reads and a write
+  halve,        // read, and write half the bytes with non-temporal stores
+  quarter,      // read, and write a quarter of the bytes with non-temporal stores
+  add_quarter,  // add, and write a quarter of the bytes with non-temporal stores
 };
 
-// Bytes that cross the memory's bus for each number.
+// Returns the bytes of memory traffic per element.
 int bytes_of(Pass pass);
 
 class Traffic {

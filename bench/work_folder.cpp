@@ -13,7 +13,7 @@ namespace tacit::bench {
 WorkFolder::WorkFolder() {
   std::string name = (std::filesystem::temp_directory_path() / "tacit-bench-XXXXXX").string();
   if (mkdtemp(name.data()) == nullptr) {
-    fail("bench: no folder {}: {}; set TMPDIR", name, std::strerror(errno));
+    fail("bench: cannot create directory {}: {}; set TMPDIR", name, std::strerror(errno));
   }
   path_ = name;
 }

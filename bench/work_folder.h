@@ -1,4 +1,4 @@
-// A folder for what a benchmark and the programs that it starts tell each other, gone with it.
+// A temporary directory, removed with its contents on destruction.
 #pragma once
 
 #include <filesystem>

@@ -1,11 +1,12 @@
-# Sourced by scripts that do their work in named stages, one line each; a log is shown only where a stage fails.
+# Helpers for scripts that run in named stages. Each stage prints one line, and its log only on failure.
 # shellcheck shell=bash
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 logs=$root/build/logs
 mkdir -p "$logs"
 
-# stage NAME COMMAND...: runs the command with its output in a log; returns its status. 77: it was skipped, and its last line says why.
+# stage NAME COMMAND...: runs the command with its output in a log and returns its status. Status 77 means skipped, with the
+# reason on the last line of the log.
 stage() {
   local name=$1 status=0 begin=$SECONDS
   shift
@@ -23,19 +24,19 @@ stage() {
   return "$status"
 }
 
-# configure PRESET: writes the build files.
+# configure PRESET: generates the build files.
 configure() {
   cmake -S "$root" --preset "$1"
 }
 
-# build PRESET [TARGET...]: with TACIT_JOBS compilers at once, where it is given.
+# build PRESET [TARGET...]: builds with TACIT_JOBS parallel jobs, if set.
 build() {
   local preset=$1
   shift
   cmake --build "$root/build/$preset" ${TACIT_JOBS:+-j "$TACIT_JOBS"} ${1:+--target "$@"} | show_progress
 }
 
-# Copies what ninja says, and tells whoever watches the stage (descriptor 3) of every tenth of the way.
+# Passes ninja's output through and prints progress to descriptor 3 in steps of 10%.
 show_progress() {
   local line part=0 now
   { true >&3; } 2>/dev/null || exec 3>/dev/null

@@ -1,10 +1,10 @@
 find_package(GTest REQUIRED)
 
-# Tests, in the folders of what they test, and what they share; a program that they start has a target of its own.
+# Tests and their helpers. Executables that the tests start have their own targets.
 file(GLOB test_sources CONFIGURE_DEPENDS *.cpp */*.cpp)
 list(FILTER test_sources EXCLUDE REGEX "/tests/(fuzz|install|mpi|torch)/")
 list(REMOVE_ITEM test_sources ${CMAKE_CURRENT_SOURCE_DIR}/law_node.cpp ${CMAKE_CURRENT_SOURCE_DIR}/guest_node.cpp)
-if(TACIT_SANITIZE STREQUAL "thread")  # only what has threads
+if(TACIT_SANITIZE STREQUAL "thread")  # only the multithreaded tests
   set(shared ${test_sources})
   list(FILTER shared EXCLUDE REGEX "_test.cpp$")
   list(FILTER test_sources INCLUDE REGEX
@@ -19,7 +19,7 @@ set_source_files_properties(places.cpp PROPERTIES COMPILE_DEFINITIONS
   "TACIT_SOURCE_DIR=\"${PROJECT_SOURCE_DIR}\";TACIT_PROGRAM=\"$<TARGET_FILE:tacit_cli>\";TACIT_LAW_NODE=\"$<TARGET_FILE:law_node>\";TACIT_GUEST_NODE=\"$<TARGET_FILE:guest_node>\"")
 target_precompile_headers(tacit_tests PRIVATE <algorithm> <filesystem> <functional> <map> <memory> <string> <vector>
   <fmt/format.h> <gmock/gmock.h> <gtest/gtest.h>)
-# Optimizing the tests themselves takes longer than it saves.
+# Optimizing the test code costs more build time than it saves.
 set(effort -O1)
 if(TACIT_SANITIZE)
   set(effort -O0)
@@ -35,22 +35,26 @@ add_dependencies(tacit_tests tacit_cli law_node guest_node)
 
 # A test without a label belongs to the default tier. A label names the stage of `scripts/test --full` that runs the test.
 set(convergence_tests Bands* Reproduce* Figure1.* GossipAga.* Adpsgd.*)
-set(chaos_tests Survival.OfTwentyKills* MembersOfAJob.JoinAgainByThemselves*)
+set(chaos_tests CrashRecovery.TwentyRandomKills* ElasticJob.EvictedRankRejoins)
 set(namespaces_tests Hosts.*)
-set(libtorch_tests Golden/Networks.* NetworkTasks.* NetworkSizes.* StepTimes.* StudiesOfNetworks.* Unequal.*Network*
-  Shelf/Tasks.*/fnn3 Shelf/Tasks.*/cnn Shelf/Tasks.*/resnet20 Shelf/Tasks.*/vgg16 Shelf/Tasks.*/lstm Shelf/Tasks.*/transformer)
+set(libtorch_tests Golden/TorchModels.* ModelTasks.* ModelSizes.* StepTimes.* NeuralExperiments.*
+  Unequal.OverlappedGradients* Unequal.RejectsFractionalBatches*
+  Registry/Tasks.*/fnn3 Registry/Tasks.*/cnn Registry/Tasks.*/resnet20 Registry/Tasks.*/vgg16
+  Registry/Tasks.*/lstm Registry/Tasks.*/transformer)
 include(GoogleTest)
 if(TACIT_SANITIZE STREQUAL "address,undefined")
-  # Numbers are the other builds' business: these train for long, decompose hundreds of matrices, or try out schedules.
-  set(numbers *EveryMethod* Bands* GossipAga.* Adpsgd.* EveryTopology.* Analysis.* ProcessEngine.EndsMeans* Plan.SaysWhatPays*
-    Plan.TriesRecipes* Plan.Looks* Pilot.Find* Trajectories.* Reproduce* Figure1.* Corrections.Reach* CodedGradients.Find*
-    Footprint.Foretells* TopK.IsExact* Report.OfAHundred* Steps.Allocate* Sizes/ManyProcesses*/2 Sizes/ManyProcesses*/8)
-  list(JOIN numbers ":" numbers)
-  # Most tests take less time than a process that is checked takes to start, so they share some.
+  # Skip the slow numerical tests, which the other builds cover.
+  set(slow_tests *EveryMethod* Bands* GossipAga.* Adpsgd.* EveryTopology.* Analysis.* ProcessEngine.ConcurrentAllReducesComplete*
+    Plan.RecommendsParallelSgdOnly* Plan.PilotUsesWholeHosts Plan.ConsidersAll* Pilot.DetectsExtraSteps* Trajectories.*
+    Reproduce* Figure1.* Corrections.Reach* CompressedGradients.ConvergeToTheDenseOptimum Faults.ConvergesToOptimumOfRemainingNodes
+    Footprint.PredictsTheTraffic* TopK.IsExact* Report.StaysBelowFiveMegabytes* Steps.DoNotAllocateAfterWarmup
+    Sizes/ManyProcesses*/2 Sizes/ManyProcesses*/8)
+  list(JOIN slow_tests ":" slow_tests)
+  # Starting a sanitized process takes longer than most tests, so the tests run in shards.
   set(processes 48)
   foreach(index RANGE 1 ${processes})
     math(EXPR shard "${index} - 1")
-    add_test(NAME Tests.${index}of${processes} COMMAND tacit_tests --gtest_filter=-${numbers})
+    add_test(NAME Tests.${index}of${processes} COMMAND tacit_tests --gtest_filter=-${slow_tests})
     set_tests_properties(Tests.${index}of${processes} PROPERTIES
       ENVIRONMENT "GTEST_TOTAL_SHARDS=${processes};GTEST_SHARD_INDEX=${shard}")
   endforeach()
@@ -74,14 +78,13 @@ if(TORCH_FOUND)
   add_dependencies(tacit_tests tacit_torch)
 endif()
 
-# What is checked about the sources and pages themselves: once, in a build without sanitizers.
+# Checks of the sources and the documentation, in builds without sanitizers.
 find_package(Python3 COMPONENTS Interpreter)
 if(Python3_FOUND AND NOT TACIT_SANITIZE)
   set(scripts ${PROJECT_SOURCE_DIR}/scripts)
-  add_test(NAME Sources.KeepToTheirFloors COMMAND ${Python3_EXECUTABLE} ${scripts}/check-floors)
-  add_test(NAME Sources.KeepToTheirSizes COMMAND ${Python3_EXECUTABLE} ${scripts}/check-sizes)
-  add_test(NAME Sources.HaveTheLinesThatPlantedBugsChange COMMAND ${Python3_EXECUTABLE} ${scripts}/plant-bugs --check)
-  add_test(NAME Sources.AreJudgedAsTheManualSays COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/checks_test.py)
+  add_test(NAME Sources.RespectLayers COMMAND ${Python3_EXECUTABLE} ${scripts}/check-layers)
+  add_test(NAME Sources.MutationsApply COMMAND ${Python3_EXECUTABLE} ${scripts}/mutation-test --check)
+  add_test(NAME Scripts.SourceChecks COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/checks_test.py)
   file(GLOB pages CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/*.md ${PROJECT_SOURCE_DIR}/docs/*.md)
   foreach(page IN LISTS pages)
     cmake_path(GET page STEM name)
@@ -90,15 +93,14 @@ if(Python3_FOUND AND NOT TACIT_SANITIZE)
   endforeach()
 endif()
 
-# What others read: a browser, whose pictures stay under build, TensorBoard and Prometheus. Debian's packages are for
-# Debian's Python.
+# Tests of the HTML report, TensorBoard and Prometheus output. They use the system Python, which has Debian's selenium package.
 find_program(PAGES_PYTHON python3 PATHS /usr/bin NO_DEFAULT_PATH)
 if(PAGES_PYTHON AND NOT TACIT_SANITIZE)
-  add_test(NAME Pages.WorkInABrowser COMMAND ${PAGES_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/browser/pages_test.py)
-  set_tests_properties(Pages.WorkInABrowser PROPERTIES LABELS browser TIMEOUT 200 ENVIRONMENT
+  add_test(NAME Browser.Reports COMMAND ${PAGES_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/browser/pages_test.py)
+  set_tests_properties(Browser.Reports PROPERTIES LABELS browser TIMEOUT 200 ENVIRONMENT
     "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_PICTURES=${PROJECT_BINARY_DIR}/pictures")
-  add_test(NAME Formats.AreReadByOthers COMMAND ${PAGES_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/events_test.py)
-  set_tests_properties(Formats.AreReadByOthers PROPERTIES LABELS browser ENVIRONMENT "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>"
+  add_test(NAME Exporters.TensorBoardAndPrometheus COMMAND ${PAGES_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/events_test.py)
+  set_tests_properties(Exporters.TensorBoardAndPrometheus PROPERTIES LABELS browser ENVIRONMENT "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>"
     ENVIRONMENT_MODIFICATION "PATH=path_list_append:${PROJECT_SOURCE_DIR}/build/tools")
 endif()
 
@@ -107,21 +109,21 @@ if(NOT TACIT_SANITIZE)
   add_executable(plain ${PROJECT_SOURCE_DIR}/examples/plain.c)
   target_compile_options(plain PRIVATE -std=c11 -Wall -Wextra -pedantic)
   target_link_libraries(plain PRIVATE tacit_c m)
-  add_test(NAME Examples.FitALineOnFourNodes COMMAND $<TARGET_FILE:tacit_cli> launch -n 4 -- $<TARGET_FILE:plain>)
-  add_test(NAME Signals.ReachProgramsUnderTestInABackgroundJob COMMAND sh -c "trap '' INT HUP; exec \"$@\"" sh
-    $<TARGET_FILE:tacit_tests> --gtest_filter=LaunchEnd.PassesEachSignalOnOnce)
+  add_test(NAME Examples.PlainC COMMAND $<TARGET_FILE:tacit_cli> launch -n 4 -- $<TARGET_FILE:plain>)
+  add_test(NAME Signals.AreForwardedInBackgroundJob COMMAND sh -c "trap '' INT HUP; exec \"$@\"" sh
+    $<TARGET_FILE:tacit_tests> --gtest_filter=LaunchShutdown.ForwardsEachSignalOnce)
 endif()
 
 if(Python3_FOUND AND NOT TACIT_SANITIZE)
-  add_test(NAME Storms.OfKills COMMAND ${Python3_EXECUTABLE} ${scripts}/storms kills centre strangers --quick)
-  add_test(NAME Storms.BetweenHosts COMMAND ${Python3_EXECUTABLE} ${scripts}/storms slow stops cuts resets --quick)
-  set_tests_properties(Storms.OfKills Storms.BetweenHosts PROPERTIES TIMEOUT 600 COST 100 SKIP_RETURN_CODE 77
+  add_test(NAME Chaos.SingleHost COMMAND ${Python3_EXECUTABLE} ${scripts}/chaos-test kill kill-coordinator bad-connections --quick)
+  add_test(NAME Chaos.MultiHost COMMAND ${Python3_EXECUTABLE} ${scripts}/chaos-test slow-link pause partition reset --quick)
+  set_tests_properties(Chaos.SingleHost Chaos.MultiHost PROPERTIES TIMEOUT 600 COST 100 SKIP_RETURN_CODE 77
     ENVIRONMENT "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>")
-  set_tests_properties(Storms.OfKills PROPERTIES LABELS chaos)
-  set_tests_properties(Storms.BetweenHosts PROPERTIES LABELS namespaces)
+  set_tests_properties(Chaos.SingleHost PROPERTIES LABELS chaos)
+  set_tests_properties(Chaos.MultiHost PROPERTIES LABELS namespaces)
 endif()
 
-# Between hosts with addresses of their own; where those cannot be made, the tests are skipped.
+# Tests on virtual hosts. They are skipped if network namespaces are unavailable.
 function(add_hosts_test name file)
   set(hosts ${PROJECT_SOURCE_DIR}/scripts/hosts -n 4 --rate 200mbit --)
   add_test(NAME ${name} COMMAND ${hosts} ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/hosts/${file} ${ARGN})
@@ -129,16 +131,16 @@ function(add_hosts_test name file)
     "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_LAW_NODE=$<TARGET_FILE:law_node>")
 endfunction()
 if(Python3_FOUND AND NOT TACIT_SANITIZE)
-  add_hosts_test(BetweenHosts.TcpGivesTheBitsOfThreads laws_test.py)
-  add_hosts_test(BetweenHosts.MpiGivesTheBitsOfThreads mpi_test.py Laws)
-  add_hosts_test(BetweenHosts.MpiNamesLostRanks mpi_test.py LostHosts)
-  add_hosts_test(BetweenHosts.TcpNamesLostRanks faults_test.py)
-  add_hosts_test(BetweenHosts.LaunchLeavesNobody launch_test.py)
-  add_hosts_test(BetweenHosts.RunsGoOnWithDisksOfTheirOwn disks_test.py)
-  add_hosts_test(Pages.ShowHowToRunOnManyMachines running_test.py Commands)
-  add_hosts_test(Pages.ShowHowToRunUnderMpirun running_test.py Mpirun)
-  add_hosts_test(Pages.ShowHowToRunUnderTorchrun running_test.py Torchrun)
-  set_tests_properties(Pages.ShowHowToRunUnderTorchrun PROPERTIES
+  add_hosts_test(MultiHost.TcpMatchesThreads tcp_test.py)
+  add_hosts_test(MultiHost.MpiMatchesThreads mpi_test.py Determinism)
+  add_hosts_test(MultiHost.MpiReportsFailedRanks mpi_test.py LostHosts)
+  add_hosts_test(MultiHost.TcpReportsFailedRanks faults_test.py)
+  add_hosts_test(MultiHost.LaunchCleansUp launch_test.py)
+  add_hosts_test(MultiHost.ResumesFromLocalDisks disks_test.py)
+  add_hosts_test(Docs.MultiHostCommands docs_test.py Commands)
+  add_hosts_test(Docs.MpirunCommands docs_test.py Mpirun)
+  add_hosts_test(Docs.TorchrunCommands docs_test.py Torchrun)
+  set_tests_properties(Docs.TorchrunCommands PROPERTIES
     ENVIRONMENT_MODIFICATION "PATH=path_list_prepend:${PROJECT_SOURCE_DIR}/build/venv/bin")
 endif()
 if(MPI_CXX_FOUND AND Python3_FOUND AND NOT TACIT_SANITIZE)

@@ -14,7 +14,7 @@ std::size_t tacit::test::allocations() {
   return count.load();
 }
 
-// ThreadSanitizer brings operators of its own: nothing is counted there.
+// ThreadSanitizer provides its own operators, so nothing is counted in that build.
 #ifndef __has_feature
 #define __has_feature(feature) 0
 #endif

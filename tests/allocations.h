@@ -5,7 +5,7 @@
 
 namespace tacit::test {
 
-// So far, by all threads.
+// Returns the number of allocations so far, over all threads.
 std::size_t allocations();
 
 }  // namespace tacit::test

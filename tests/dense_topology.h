@@ -1,4 +1,4 @@
-// The mixing matrix of a graph, row by row as its nodes see it.
+// A graph's mixing matrix, assembled from the rows that its nodes use.
 #pragma once
 
 #include <Eigen/Dense>
@@ -14,7 +14,7 @@ inline std::vector<Neighbours> rows_of(const Graph& graph, long round, int nodes
   return rows;
 }
 
-// W of one round, with the weights that `exact` tells.
+// Returns the mixing matrix W of one round, with the weights from `exact`.
 inline Eigen::MatrixXd dense(const Graph& graph, long round, int nodes) {
   Eigen::MatrixXd w = Eigen::MatrixXd::Zero(nodes, nodes);
   Neighbours row;
@@ -27,7 +27,7 @@ inline Eigen::MatrixXd dense(const Graph& graph, long round, int nodes) {
   return w;
 }
 
-// One gossip step with the float weights that nodes use.
+// Applies one gossip step with the float weights that nodes use.
 inline std::vector<float> mixed(const Graph& graph, long round, const std::vector<float>& x) {
   std::vector<float> result;
   const auto rows = rows_of(graph, round, static_cast<int>(x.size()));

@@ -1,4 +1,4 @@
-// Runs something for every vector width of this machine, and what sums must come to on each.
+// Runs a test body for every SIMD target of this machine, and provides the reference summation order.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -22,7 +22,7 @@ void on_every_target(Body body) {
   hwy::SetSupportedTargetsForTest(0);
 }
 
-// `make` must give the same bits for every vector width.
+// Expects bitwise identical results from `make` on every SIMD target.
 template <class Make>
 void expect_same_on_every_target(Make make) {
   const std::vector<float> first = make();
@@ -35,7 +35,7 @@ void expect_same_on_every_target(Make make) {
   });
 }
 
-// Blocks of 4,096 numbers in sixteen strands each; then pairs are added until one is left.
+// Sums blocks of 4,096 elements in sixteen lanes each, then adds the block sums pairwise.
 inline double tree_sum(const std::vector<double>& terms) {
   std::vector<double> sums;
   for (std::size_t begin = 0; begin < terms.size(); begin += 4096) {

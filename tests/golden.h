@@ -1,4 +1,4 @@
-// Numbers that an independent program worked out.
+// Loads expected values computed by the independent reference implementations.
 #pragma once
 
 #include <fstream>
@@ -9,7 +9,7 @@
 
 namespace tacit {
 
-// By value: a reference into the parsed file would outlive it in a range-for.
+// Returns by value, because a reference into the parsed file would dangle in a range-for.
 inline nlohmann::json golden(const std::string& file, const std::string& section) {
   std::ifstream stream(test::source("/tests/golden/" + file));
   return nlohmann::json::parse(stream).at(section);

@@ -1,5 +1,5 @@
-// A program with a loop and an optimizer of its own that is a node of a run, with every recipe of the
-// library; it says what it ended with as law_node does.
+// Runs every built-in recipe as one rank with its own training loop and optimizer. Prints the final state in
+// the same format as law_node.
 #include <fmt/format.h>
 
 #include <cstdio>
@@ -15,7 +15,7 @@ namespace {
 
 constexpr long steps = 40;
 
-// The program's memory: plain vectors.
+// Model storage in plain vectors.
 class Memory final : public ModelStorage {
  public:
   Memory(std::size_t size, int state)
@@ -39,7 +39,7 @@ Buffer buffer(std::vector<float>& values) {
   return {values.data(), values.size()};
 }
 
-// The same batches and updates as those of the command line.
+// Uses the same batches and updates as `tacit run`.
 void train(const std::string& name, World& world) {
   const Recipe recipe = parse_recipe(shortened(name));
   const Method method = make_method(recipe);

@@ -10,7 +10,7 @@
 namespace tacit::test {
 namespace {
 
-// Copies what is to be kept while the engine still lives.
+// Copies a node's final state before its engine is destroyed.
 class Recorder final : public NodeProgram {
  public:
   Recorder(std::unique_ptr<Trainer> trainer, Engine& engine, Result& result, const Watch& watch)
@@ -36,8 +36,8 @@ class Recorder final : public NodeProgram {
   const Watch& watch_;
 };
 
-// A matrix and a bias pulled to a centre of each node, with noise: nothing that the system's libm would
-// round.
+// A noisy quadratic over a matrix and a bias, with a different center per node. Avoids libm, whose rounding
+// varies by platform.
 class ExactTask final : public Task, public Work {
  public:
   Layout layout() const override {
@@ -78,7 +78,7 @@ class ExactTask final : public Task, public Work {
   float centre(int node, std::size_t i) const {
     return 4 * eighths(key_.at(static_cast<std::uint64_t>(node)), i);
   }
-  // From -1 to 1.
+  // Returns a multiple of 1/8 in [-1, 1].
   static float eighths(Key key, std::size_t i) { return static_cast<float>(key.below(17, i)) / 8 - 1; }
 
   int nodes_ = 0;
@@ -154,7 +154,7 @@ std::string shortened(const std::string& name) {
   const auto quick = [&](const std::string& from, const std::string& to) {
     if (recipe.schedule.name == from) recipe.schedule = parse_spelled(to);
   };
-  if (recipe.fragments > 1) recipe.lag = 2;  // of a period of 8
+  if (recipe.fragments > 1) recipe.lag = 2;  // with a period of 8
   if (recipe.gossip_every > 1) {
     recipe.gossip_every = 2;
     quick("every", "every(6)");
@@ -162,10 +162,10 @@ std::string shortened(const std::string& name) {
   }
   quick("every", recipe.fragments > 1 ? "every(8)" : recipe.lag > 4 ? "every(9)" : "every(5)");
   quick("warmup", "warmup(steps=7, then=every(5))");
-  quick("trial", "trial(steps=7, share=0, then=every(5))");  // whatever clocks say
-  quick("growing", "growing(first=3, growth=0.5, rounds=6)");
-  quick("lupa", "lupa(first=3)");
-  quick("adacomm", "adacomm(first=6)");
+  quick("trial", "trial(steps=7, wait_fraction=0, then=every(5))");  // independent of timing
+  quick("growing", "growing(initial_period=3, growth=0.5, rounds=6)");
+  quick("lupa", "lupa(initial_period=3)");
+  quick("adacomm", "adacomm(initial_period=6)");
   return print(recipe);
 }
 

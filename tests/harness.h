@@ -1,4 +1,4 @@
-// Plays small runs in tests and hands back what every node ended with.
+// Runs small training jobs in tests and returns every node's final state.
 #pragma once
 
 #include <functional>
@@ -11,7 +11,7 @@
 
 namespace tacit::test {
 
-// Beside those of the shelf there is one that ends with the same bits on every system.
+// The name of an additional, unregistered task whose results are bitwise identical on every platform.
 inline constexpr const char* exact_task = "exact";
 std::unique_ptr<Task> make_task(const std::string& text);
 
@@ -20,35 +20,34 @@ struct Case {
   std::string task = "quadratic(dim=12)";
   std::string world = "sim(nodes=4)";
   long steps = 20;
-  long sample = 0;  // as RunOptions
+  long sample = 0;  // see RunOptions
   std::string folder = "", resume = "";
   long save = 0;
 };
 
 struct Result {
-  std::vector<std::vector<float>> parameters;  // of each node
+  std::vector<std::vector<float>> parameters;  // per node
   std::vector<double> mass;
   std::vector<Traffic> traffic;
   std::vector<Sample> samples;
   Summary summary;
 };
 
-// `watch` sees every trainer at the end of each of its phases; a raised `stop` ends the run.
+// `observer` is called after each phase of every trainer. Raising `stop` ends the run.
 using Watch = std::function<void(int rank, Trainer& trainer)>;
 Result play(const Case& given, const Watch& watch = {}, StopFlag* stop = nullptr);
 
-// The same in a world of one's own, whatever the case names. Of nodes that other processes play nothing is
-// recorded.
+// Like run_case, but on the given backend instead of the one in the case. Records only this process's nodes.
 Result play_in(World& world, const Case& given, const Watch& watch = {}, StopFlag* stop = nullptr);
 
-// The recipes of the library, and one of them with its periods cut for runs of 40 steps.
+// Return the names of the built-in recipes, and one recipe with its periods shortened for 40-step runs.
 std::vector<std::string> recipe_names();
 std::string shortened(const std::string& name);
 
-// Bits of all parameters, in rank order.
+// Returns the bit patterns of all parameters, in rank order.
 std::vector<unsigned> bits(const Result& result);
 
-// Largest difference between parameters, relative to the largest parameter.
+// Returns the largest parameter difference, relative to the largest parameter.
 double relative_gap(const Result& a, const Result& b);
 
 }  // namespace tacit::test

@@ -103,7 +103,7 @@ void Job::await_samples() const {
   for (const double end = seconds_now() + 60; seconds_now() < end; nap()) {
     if (has_begun(folder_.path())) return;
   }
-  FAIL() << "no sample was ever written; rank 0 says:\n" << out(0) << err(0);
+  FAIL() << "no metrics were logged; output of rank 0:\n" << out(0) << err(0);
 }
 
 void Job::signal(int rank, int number) {

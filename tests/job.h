@@ -1,4 +1,4 @@
-// Several processes of a program, as a launcher would start them on this host.
+// Starts several local processes the way a launcher would.
 #pragma once
 
 #include <sys/types.h>
@@ -15,27 +15,28 @@ using Variables = std::map<std::string, std::string>;
 
 class Job {
  public:
-  // Each process gets torchrun's variables for its rank, and `more` beside them.
+  // Each process gets torchrun's variables for its rank, plus `extra_variables`.
   Job(const std::vector<std::string>& command, int processes, const Variables& more = {});
-  // Ends what still runs.
+  // Kills any process that is still running.
   ~Job();
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;
 
-  // `words` in place of the command's for one rank: to be called before `start`.
+  // Overrides the command of one rank. Call before start().
   void let(int rank, const std::vector<std::string>& words);
   void start();
 
-  // What a process has written so far.
+  // Return a process's output so far.
   [[nodiscard]] std::string out(int rank) const;
   [[nodiscard]] std::string err(int rank) const;
-  // Returns once rank 0 has written its first sample, or fails the test after a minute.
+  // Blocks until rank 0 has logged its first metrics. Fails the test after a minute.
   void await_samples() const;
   void signal(int rank, int number);
 
-  // Waits for all processes but those it has stopped, `seconds` together. What still runs then has code -1.
+  // Waits up to `seconds` in total for all processes except stopped ones. A process that is still running has
+  // code -1.
   std::vector<Ran> finish(double seconds);
-  // Seconds from the last signal until the process ended, after `finish`.
+  // Returns the seconds from the last signal to the process's exit. Valid after finish().
   [[nodiscard]] double lasted(int rank) const { return members_[static_cast<std::size_t>(rank)].lasted_s; }
 
   [[nodiscard]] const ScratchFolder& folder() const { return folder_; }
@@ -60,7 +61,7 @@ class Job {
   double signalled_s_ = 0;
 };
 
-// One that nobody listens on at the moment.
+// Returns a port that is currently unused.
 int free_port();
 
 }  // namespace tacit

@@ -34,7 +34,7 @@ void redirect(const std::filesystem::path& to, int descriptor) {
   dup2(file, descriptor);
 }
 
-// The far end is the test's.
+// Returns the test's end and the launcher's end.
 std::pair<int, int> make_ends(Launched::Output output) {
   int ends[2] = {-1, -1};
   if (output == Launched::Output::terminal) {
@@ -54,7 +54,7 @@ std::pair<int, int> make_ends(Launched::Output output) {
 char state_of(pid_t pid) {
   std::ifstream file("/proc/" + std::to_string(pid) + "/stat");
   std::string text;
-  std::getline(file, text, '\0');  // finds nothing where the process ends meanwhile
+  std::getline(file, text, '\0');  // empty if the process has just exited
   const std::size_t name_end = text.rfind(')');
   return name_end == std::string::npos ? '\0' : text.at(name_end + 2);
 }

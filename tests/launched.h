@@ -1,4 +1,4 @@
-// `tacit launch` at work, as a shell would have started it.
+// Runs `tacit launch` as a subprocess, the way a shell would.
 #pragma once
 
 #include <sys/types.h>
@@ -13,7 +13,7 @@
 
 namespace tacit {
 
-// What the Error says; empty if there is none.
+// Returns the message of the Error that `action` throws, or an empty string.
 inline std::string complaint_of(const std::function<void()>& action) {
   try {
     action();
@@ -23,11 +23,11 @@ inline std::string complaint_of(const std::function<void()>& action) {
   return "";
 }
 
-// Whether the process is there and not merely waiting for its parent to notice that it has ended.
+// Returns whether the process exists and is not a zombie.
 bool alive(pid_t pid);
-// 'R', 'S', 'T', ...; 0 where there is no such process.
+// Returns the process state ('R', 'S', 'T', ...), or 0 if there is no such process.
 char state_of(pid_t pid);
-// Waits until the condition holds, at most half a minute; says whether it does.
+// Polls the condition for up to 30 seconds. Returns whether it became true.
 bool becomes_true(const std::function<bool()>& condition);
 
 class Launched {
@@ -35,29 +35,29 @@ class Launched {
   enum class Output : unsigned char { files, terminal, closed_pipe, unread_pipe };
   using Environment = std::map<std::string, std::string>;
 
-  // Every rank is `sh -c script`.
+  // Every rank runs `sh -c script`.
   explicit Launched(const std::vector<std::string>& flags, const std::string& script,
                     const Environment& environment = {}, Output output = Output::files);
-  // Ends it, if need be by force.
+  // Terminates the launcher, with SIGKILL if necessary.
   ~Launched();
   Launched(const Launched&) = delete;
   Launched& operator=(const Launched&) = delete;
 
-  // The code it ended with; 128 + signal where one ended it. Gives up after a minute: -1.
+  // Waits for the exit code, which is 128 + signal if a signal killed it. Returns -1 after a minute.
   int code();
   void signal(int number) const;
   [[nodiscard]] pid_t pid() const { return pid_; }
   [[nodiscard]] std::string out() const;
   [[nodiscard]] std::string err() const;
-  // The lines of standard output that hold `part`, without what stands before it.
+  // Returns the text after `part` on each line of standard output that contains it.
   [[nodiscard]] std::vector<std::string> said(const std::string& part) const;
-  // The processes that the ranks have told of by `echo pid $$`, once there are so many.
+  // Waits until the ranks have printed `count` process IDs with `echo pid $$`, and returns them.
   [[nodiscard]] std::vector<pid_t> pids(std::size_t count) const;
   [[nodiscard]] bool has_written(const std::string& part) const;
 
-  // Types Ctrl-C, Ctrl-Z, ... where the output is a terminal.
+  // Types a key such as Ctrl-C. Requires Output::terminal.
   void type(char letter) const;
-  // Reads what is in the unread pipe.
+  // Reads the pipe of Output::unread_pipe to its end.
   std::string read_all() const;
 
  private:

@@ -1,5 +1,5 @@
-// Plays every recipe of the library on the nodes of one process, and says what each of them ended with: the
-// same lines in every world.
+// Runs every built-in recipe on this process's nodes and prints their final states. The output must be
+// identical on every backend.
 #include <fmt/core.h>
 
 #include <cstdio>
@@ -11,9 +11,9 @@
 namespace tacit::test {
 namespace {
 
-// For codecs that look at rows and columns.
+// For codecs that depend on matrix shapes.
 constexpr const char* with_matrices =
-    "mlp(hidden=8, features=6, classes=3, samples=40, evaluated=40, batch=4)";
+    "mlp(hidden=8, features=6, classes=3, samples=40, eval_samples=40, batch=4)";
 
 std::string digest(const void* data, std::size_t bytes) {
   return fmt::format("{:016x}", fnv1a({static_cast<const char*>(data), bytes}));
@@ -48,7 +48,7 @@ void play_all(World& world) {
 
 int main(int argc, char** argv) {
   try {
-    if (argc != 2) throw std::invalid_argument("usage: law_node WORLD");
+    if (argc != 2) throw std::invalid_argument("usage: law_node BACKEND");
     tacit::test::play_all(*tacit::worlds().make(argv[1]));
     return 0;
   } catch (const std::exception& error) {

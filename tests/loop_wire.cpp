@@ -11,8 +11,8 @@
 namespace tacit::test {
 namespace {
 
-constexpr std::size_t room = 2;        // pieces of a stream that may be under way
-constexpr std::uint64_t season = 300;  // moves in which the same come first: great differences find most
+constexpr std::size_t room = 2;        // chunks in flight per stream
+constexpr std::uint64_t season = 300;  // moves per priority order; long skews find the most bugs
 
 }  // namespace
 
@@ -68,7 +68,7 @@ LoopHub::LoopHub(int nodes, std::size_t piece, std::uint64_t seed, std::size_t s
 
 void LoopHub::deliver() {
   if (streams_ > 0) return changed_.notify_all();
-  if (delivering_) return;  // a listener has sent or received: the outermost call goes on
+  if (delivering_) return;  // reentrant call from an observer; the outer call continues
   delivering_ = true;
   while (move()) {
   }
@@ -77,7 +77,7 @@ void LoopHub::deliver() {
 
 bool LoopHub::move() {
   const std::lock_guard lock(mutex_);
-  std::vector<std::pair<Way, bool>> able;  // to leave, or else to arrive
+  std::vector<std::pair<Way, bool>> able;  // true: send, false: receive
   for (const auto& [way, stream] : ways_) {
     if (std::get<0>(way) == silent_) continue;
     if (!stream.waiting.empty() && stream.under_way.size() < room) able.emplace_back(way, true);
@@ -130,10 +130,10 @@ void LoopHub::arrive(const Way& way) {
   }
   Listener* listener = listeners_[static_cast<std::size_t>(std::get<1>(way))];
   if (listener != nullptr) listener->came(std::get<0>(way), what.tag, {what.first, what.last, total});
-  // Names grow: what is left of older ones is never looked for again.
+  // Steps increase, so stale entries in `posted_receives_` are never matched again.
 }
 
-// Looks no longer at what this rank has lent.
+// Drops all references to the buffers of `rank`.
 void LoopHub::forget(int rank) {
   for (auto& [way, stream] : ways_) {
     if (std::get<0>(way) == rank) stream.waiting.clear();

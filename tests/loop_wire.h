@@ -1,4 +1,4 @@
-// Wires between threads of one process, or of one thread, for tests of what stands on a wire.
+// In-process transports for testing the code built on Transport.
 #pragma once
 
 #include <condition_variable>
@@ -28,7 +28,7 @@ class LoopWire final : public Wire {
   void receive(const Receiving& receiving) override;
   bool wait(const std::atomic<int>& pending, double seconds) override;
   void publish(const Status& status) override { status_ = status; }
-  std::string others() const override { return "nobody asks"; }
+  std::string others() const override { return "no status available"; }
   double moved_elsewhere() const override;
   const Member& member(int /*rank*/) const override { return member_; }
   [[nodiscard]] const Status& status() const { return status_; }
@@ -40,19 +40,18 @@ class LoopWire final : public Wire {
   Member member_{"here", "", "", 1};
 };
 
-// Moves pieces in an order that depends on the seed. Without streams each comes as soon as it is awaited, and
-// may overtake all others. With so many of them between two ranks pieces trickle: one at each `move`, and for
-// whoever waits it is as if that took all the time he would wait; what is not awaited yet holds up what is
-// behind it.
+// Delivers chunks in a seeded random order. With zero streams, a chunk arrives as soon as its receive is
+// posted and may overtake any other. With one or more streams per pair of ranks, each advance() moves one
+// chunk, each such move consumes a whole wait(), and a chunk without a receive blocks its stream.
 class LoopHub {
  public:
   LoopHub(int nodes, std::size_t piece, std::uint64_t seed, std::size_t streams = 0);
 
   [[nodiscard]] LoopWire& wire(int rank) { return *wires_[static_cast<std::size_t>(rank)]; }
   [[nodiscard]] std::size_t piece() const { return piece_; }
-  // Nothing from this rank arrives any more.
+  // Stops delivering messages from `rank`.
   void silence(int rank) { silent_ = rank; }
-  // False if no piece can move.
+  // Moves one chunk. Returns false if none can move.
   bool move();
 
  private:
@@ -60,13 +59,13 @@ class LoopHub {
   struct Piece {
     Sending what;
     std::vector<double> head;
-    std::vector<std::byte> bytes;  // once it has left
+    std::vector<std::byte> bytes;  // copied when sent
   };
   struct Stream {
     std::deque<Piece> waiting, under_way;
   };
-  using Way = std::tuple<int, int, std::size_t>;          // from, to, and which of their streams
-  using Name = std::tuple<int, int, Channel, int, long>;  // at, from, and the tag
+  using Way = std::tuple<int, int, std::size_t>;          // source, destination, stream
+  using Name = std::tuple<int, int, Channel, int, long>;  // destination, source, tag
 
   void deliver();
   [[nodiscard]] const Receiving* awaited(const Way& way, const Stream& stream) const;
@@ -77,18 +76,18 @@ class LoopHub {
   const std::size_t piece_, streams_;
   Key key_;
   std::uint64_t moves_ = 0;
-  std::size_t sent_ = 0;  // pieces, each of which is a stream where there are none
+  std::size_t sent_ = 0;  // with zero streams, each chunk gets its own
   int silent_ = -1;
   std::recursive_mutex mutex_;
   std::condition_variable_any changed_;
   bool delivering_ = false;
   std::vector<std::unique_ptr<LoopWire>> wires_;
   std::vector<Listener*> listeners_;
-  std::map<Way, Stream> ways_;  // that have something
+  std::map<Way, Stream> ways_;  // nonempty streams only
   std::map<Name, Receiving> awaited_;
 };
 
-// A thread a node, each on an engine over a wire.
+// A backend with one thread per node, each with a ProcessEngine on a LoopbackTransport.
 class LoopWorld final : public World {
  public:
   LoopWorld(int nodes, std::size_t piece, std::uint64_t seed, std::size_t streams = 0)
@@ -98,7 +97,7 @@ class LoopWorld final : public World {
   void run(const NodeFactory& make) override;
 
   double timeout_s = 30;
-  std::vector<std::string> said;  // by each rank whose play failed
+  std::vector<std::string> said;  // per rank; empty on success
 
  private:
   LoopHub hub_;

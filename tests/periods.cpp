@@ -20,10 +20,10 @@ void expect_same(const nlohmann::json& trace) {
   const auto schedule = schedules().make(trace.at("schedule").get<std::string>());
   const auto state = schedule->start({steps, trace.at("steps_per_epoch")});
   std::vector<long> due;
-  auto news = trace.at("heard").begin();
+  auto news = trace.at("observed").begin();
   for (long step = 0; step < steps; ++step) {
     if (state->at(step) == Due::everything) due.push_back(step);
-    for (; news != trace.at("heard").end() && news->at(0) == step; ++news) {
+    for (; news != trace.at("observed").end() && news->at(0) == step; ++news) {
       const double rate = number(news->at(3));
       Agreed agreed{step, number(news->at(1)), number(news->at(2)), rate, rate};
       if (news->size() > 5) agreed.computed_s = news->at(4), agreed.waited_s = news->at(5);

@@ -1,4 +1,4 @@
-// Plays schedules without nodes, against traces and against models of what averages tell.
+// Runs schedules without nodes, driven by recorded traces or by synthetic round results.
 #pragma once
 
 #include <functional>
@@ -9,22 +9,22 @@
 
 namespace tacit {
 
-// Replays every trace of that section of golden/periods.json: the steps that average and each new period.
+// Replays every trace in a section of golden/periods.json, checking the averaging steps and each new period.
 void expect_golden_periods(const std::string& section);
 
 struct Average {
   long step = 0;
-  long length = 0;  // steps since the average before
-  long period = 0;  // to come
+  long length = 0;  // steps since the previous average
+  long period = 0;  // the next period
   Reason reason;
 };
 
-// What a global average tells, from its step and the length of the period it ends.
+// Returns the result of a global average, given its step and the length of the period that it ends.
 using Tell = std::function<Agreed(long step, long length)>;
 
 std::vector<Average> play(const std::string& schedule, const Horizon& horizon, const Tell& tell);
 
-// A loss for each average in turn; the last one stays.
+// Reports the given losses at successive averages, repeating the last one.
 std::vector<Average> play_losses(const std::string& schedule, long steps, const std::vector<double>& losses);
 
 std::vector<long> periods_of(const std::vector<Average>& averages);

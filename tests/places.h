@@ -1,13 +1,13 @@
-// Where tests find what lies outside them.
+// Paths of the files and programs that tests use.
 #pragma once
 
 #include <string>
 
 namespace tacit::test {
 
-// A file or folder of the project, as in "/docs/metrics.md".
+// Returns the absolute path of a project file such as "/docs/metrics.md".
 std::string source(const std::string& path);
-// Programs that have been built.
+// Paths of built executables.
 std::string tacit_program();
 std::string law_node();
 std::string guest_node();

@@ -1,4 +1,4 @@
-// An experiment within a test: read, played, and asked for numbers.
+// Loads and runs an experiment in a test, and evaluates formulas on its results.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -9,7 +9,7 @@ namespace tacit {
 
 class Played {
  public:
-  // One that travels with the program; nothing is trained before `play`.
+  // Loads a built-in experiment. Nothing is trained until run().
   Played(std::string_view name, study::Choices choices)
       : experiment_(named(name)), choices_(std::move(choices)), panels_(panels_of(experiment_, choices_)) {}
   Played(const Played&) = delete;
@@ -20,7 +20,7 @@ class Played {
   }
 
   std::deque<study::Panel>& panels() { return panels_; }
-  // Of the part of that name; the first where it is empty.
+  // Returns the panel of the named part, or the first panel if `part` is empty.
   study::Panel& panel(std::string_view part = "") {
     for (study::Panel& one : panels_) {
       if (part.empty() || one.part.keys.text("name") == part) return one;

@@ -35,7 +35,7 @@ void redirect(const std::filesystem::path& to, int descriptor) {
 bool has_begun(const std::filesystem::path& folder) {
   for (const auto& entry : std::filesystem::recursive_directory_iterator(folder)) {
     if (entry.path().filename() != "run.jsonl.partial") continue;
-    if (ScratchFolder::read(entry.path()).find("\"sample\"") != std::string::npos) return true;
+    if (ScratchFolder::read(entry.path()).find("\"metrics\"") != std::string::npos) return true;
   }
   return false;
 }

@@ -1,4 +1,4 @@
-// Runs the program as a user would, in a folder of its own.
+// Runs the tacit executable as a user would, in a scratch directory.
 #pragma once
 
 #include <string>
@@ -9,16 +9,16 @@
 namespace tacit {
 
 struct Ran {
-  int code = -1;  // 128 + number where a signal ended it
+  int code = -1;  // 128 + signal if a signal killed it
   std::string out, err;
 };
 
-// Whether any sample has been written below the folder.
+// Returns whether any run below `directory` has logged metrics.
 bool has_begun(const std::filesystem::path& folder);
 
 class Program {
  public:
-  // Runs to the end. A `signal` is sent once the first sample has been written.
+  // Runs to completion. If `signal` is nonzero, sends it after the first metrics are logged.
   Ran operator()(const std::vector<std::string>& words, int signal = 0) const;
 
   [[nodiscard]] const ScratchFolder& folder() const { return folder_; }

@@ -1,4 +1,5 @@
-// Ops whose buffers cannot be touched outside its own functions: what runs on it runs on a device.
+// Ops whose buffers fault when accessed outside its own methods. Code that works with it also works with
+// device memory.
 #pragma once
 
 #include <sys/mman.h>
@@ -79,7 +80,7 @@ class ProtectedOps final : public Ops {
  private:
   static std::size_t page() { return static_cast<std::size_t>(sysconf(_SC_PAGESIZE)); }
 
-  // The pages of these buffers may be touched while it lives.
+  // Makes the buffers' pages accessible for its lifetime.
   class Open {
    public:
     explicit Open(std::vector<Buffer> buffers) : buffers_(std::move(buffers)) {

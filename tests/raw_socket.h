@@ -1,4 +1,4 @@
-// A connection to a port of this machine, for those who do not keep to any protocol.
+// A raw loopback connection, for tests that violate the protocol.
 #pragma once
 
 #include <arpa/inet.h>
@@ -19,7 +19,7 @@ namespace tacit {
 
 class RawSocket {
  public:
-  // From 127.0.0.`own`.
+  // Connects from 127.0.0.`source_host`.
   explicit RawSocket(int port, int own = 1) : handle_(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
     const sockaddr_in there = loopback(port);
     sockaddr_in here = loopback(0);
@@ -27,7 +27,7 @@ class RawSocket {
     (void)bind(handle_, reinterpret_cast<const sockaddr*>(&here), sizeof here);
     connected_ = connect(handle_, reinterpret_cast<const sockaddr*>(&there), sizeof there) == 0;
   }
-  // One that has been accepted.
+  // Wraps an accepted socket.
   static RawSocket accepted(int handle) { return {handle, true}; }
   ~RawSocket() {
     if (handle_ >= 0) close(handle_);
@@ -41,9 +41,9 @@ class RawSocket {
     (void)::send(handle_, bytes.data(), bytes.size(), MSG_NOSIGNAL);
   }
   void send(const std::string& text) const { send(std::as_bytes(std::span(text))); }
-  // Nothing more follows.
+  // Shuts down the sending side.
   void end() const { shutdown(handle_, SHUT_WR); }
-  // As many bytes, or fewer if the other side ends it or nothing more comes for so long.
+  // Reads `bytes` bytes, or fewer if the peer closes the connection or the timeout expires.
   [[nodiscard]] std::vector<std::byte> receive(std::size_t bytes, double seconds = 10) const {
     std::vector<std::byte> result;
     while (result.size() < bytes && readable(seconds)) {
@@ -54,7 +54,7 @@ class RawSocket {
     }
     return result;
   }
-  // Whether the other side closes it in that time.
+  // Returns true if the peer closes the connection within `seconds`.
   [[nodiscard]] bool closes_in(double seconds) const {
     std::byte next[512];
     while (readable(seconds)) {
@@ -82,7 +82,7 @@ class RawSocket {
   bool connected_ = false;
 };
 
-// Listens on a port of this machine that the system chooses.
+// Listens on an ephemeral loopback port.
 class RawPort {
  public:
   RawPort() : handle_(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
@@ -104,7 +104,7 @@ class RawPort {
   int handle_, number_ = 0;
 };
 
-// As many as this process may have.
+// Raises the file descriptor limit to its maximum.
 inline void allow_many_descriptors() {
   rlimit limit{};
   getrlimit(RLIMIT_NOFILE, &limit);

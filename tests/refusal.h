@@ -1,4 +1,4 @@
-// What something is refused with.
+// Returns the message of the Error that `action` throws, or "no error".
 #pragma once
 
 #include <string>
@@ -14,7 +14,7 @@ std::string refusal_of(const Action& action) {
   } catch (const Error& error) {
     return error.what();
   }
-  return "nothing was refused";
+  return "no error";
 }
 
 }  // namespace tacit::test

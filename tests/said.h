@@ -1,4 +1,4 @@
-// What a codec says of one vector, and what it leaves for later.
+// The result of encoding one vector: the message, its decoded value and the error-feedback residual.
 #pragma once
 
 #include <string>
@@ -13,7 +13,7 @@ struct Said {
   std::vector<float> decoded, memory;
 };
 
-// With a memory that was empty.
+// Encodes and decodes `v`, starting from a zero residual.
 inline Said say(const std::string& spelling, const Layout& layout, const std::vector<float>& v) {
   const auto coder = codecs().make(spelling)->start(layout);
   Said said;

@@ -1,4 +1,4 @@
-// That two runs came to the same, bit for bit, wherever they were played.
+// Expects two runs to have bitwise identical results.
 #pragma once
 
 #include <gtest/gtest.h>

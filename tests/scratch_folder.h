@@ -1,4 +1,4 @@
-// A folder of a test's own, gone with it.
+// A temporary directory that is deleted on destruction.
 #pragma once
 
 #include <unistd.h>

@@ -1,4 +1,4 @@
-// Tests that draw what happens try a few seeds each time; `scripts/storms` has them try any others.
+// Randomized tests use a few seeds by default. The chaos test script selects others through TACIT_SEEDS.
 #pragma once
 
 #include <cstdlib>
@@ -7,7 +7,7 @@
 
 namespace tacit::test {
 
-// So many seeds or steps; fewer under sanitizers, where each takes ten times as long.
+// Scales down a number of seeds or steps under sanitizers, which are about ten times slower.
 constexpr long affordable(long count) {
 #if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
   return count / 5;
@@ -16,7 +16,7 @@ constexpr long affordable(long count) {
 #endif
 }
 
-// Those of TACIT_SEEDS, as in 1000..1999, or the first `count`.
+// Returns the range in TACIT_SEEDS, such as 1000..1999, or else the first `count` seeds.
 inline Window seeds(long count) {
   const char* const given = std::getenv("TACIT_SEEDS");
   return given == nullptr ? Window{0, count - 1} : parse_window(given);

@@ -1,4 +1,4 @@
-// Vectors that are hard for codecs that send a few numbers.
+// Edge-case inputs for sparsifying codecs.
 #pragma once
 
 #include <algorithm>
@@ -23,7 +23,7 @@ struct Hard {
   std::vector<float> v;
 };
 
-// All of one size. The last ones are not finite.
+// All vectors have `size` elements. The last ones contain non-finite values.
 inline std::vector<Hard> hard_vectors(std::size_t size) {
   constexpr float infinity = std::numeric_limits<float>::infinity();
   const auto made = [&](auto number) {
@@ -43,16 +43,16 @@ inline std::vector<Hard> hard_vectors(std::size_t size) {
       {"ties", among({1, -1, 2, -2, 0, 3})},
       {"mostly zero", made([&](std::size_t i) { return key.below(500, i) == 0 ? 1.0f + float(i) : -0.0f; })},
       {"denormal", made([&](std::size_t i) { return 1e-40f * float(key.normal(i)); })},
-      {"of all scales", made([&](std::size_t i) { return float(std::exp(20 * key.normal(i))); })},
-      {"rising", made([](std::size_t i) { return float(i) + 1; })},
-      {"falling", made([&](std::size_t i) { return float(size - i); })},
-      {"large where it is sampled",
+      {"wide dynamic range", made([&](std::size_t i) { return float(std::exp(20 * key.normal(i))); })},
+      {"ascending", made([](std::size_t i) { return float(i) + 1; })},
+      {"descending", made([&](std::size_t i) { return float(size - i); })},
+      {"large at sampled positions",
        made([](std::size_t i) { return i % 256 < 16 ? 1.0f + float(i) : 0.1f; })},
-      {"small where it is sampled",
+      {"small at sampled positions",
        made([](std::size_t i) { return i % 256 < 16 ? 0.1f : 1.0f + float(i); })},
       {"largest", among({3.4e38f, -3.4e38f, 3.3e38f})},
-      {"infinite here and there", among({infinity, -infinity, 1, 2, 3, 4, 5, 6})},
-      {"NaN here and there", among({std::nanf("1"), -std::nanf("2"), infinity, 1, -2, 3, -0.0f})},
+      {"some infinities", among({infinity, -infinity, 1, 2, 3, 4, 5, 6})},
+      {"some NaNs", among({std::nanf("1"), -std::nanf("2"), infinity, 1, -2, 3, -0.0f})},
       {"all NaN", std::vector<float>(size, std::nanf(""))},
   };
 }

@@ -1,4 +1,4 @@
-// Processes as launchers start them, for the tests of who they take themselves for.
+// Launcher environments for testing how a process determines its rank.
 #pragma once
 
 #include <fmt/format.h>
@@ -11,7 +11,7 @@
 
 namespace tacit::test {
 
-// What launchers really set, as seen from one of their processes.
+// The variables that real launchers set in one of their processes.
 inline const Variables torchrun = {{"RANK", "3"},
                                    {"WORLD_SIZE", "4"},
                                    {"LOCAL_RANK", "1"},
@@ -44,7 +44,7 @@ inline const Variables open_mpi_hosts =
 inline const Variables hydra = {
     {"PMI_RANK", "1"}, {"PMI_SIZE", "2"}, {"MPI_LOCALRANKID", "1"}, {"MPI_LOCALNRANKS", "2"}};
 inline const Variables hydra_hosts = hydra + Variables{{"PMI_RANK", "3"}, {"PMI_SIZE", "4"}};
-// sbatch -N 2 --ntasks-per-node=2: the script itself.
+// The batch script's own environment under sbatch -N 2 --ntasks-per-node=2.
 inline const Variables batch = {{"SLURM_JOB_ID", "77"},
                                 {"SLURM_NTASKS", "4"},
                                 {"SLURM_NNODES", "2"},
@@ -61,7 +61,7 @@ inline const Variables srun = batch + Variables{{"SLURM_STEP_ID", "0"},
                                                 {"SLURM_PROCID", "3"},
                                                 {"SLURM_LOCALID", "1"},
                                                 {"SLURM_NODEID", "1"}};
-// srun with one task a node: how launchers bring their daemons to the hosts.
+// srun with one task per node, as other launchers use it to start their daemons.
 inline const Variables daemons = batch + Variables{{"SLURM_STEP_ID", "1"},
                                                    {"SLURM_STEP_NUM_TASKS", "2"},
                                                    {"SLURM_NTASKS", "2"},
@@ -83,7 +83,8 @@ inline Given flags(std::optional<int> rank, std::optional<int> size, const std::
 struct Started {
   const char* name;
   Variables variables;
-  // "family rank/size here local_rank/local_size at master:port(+ if taken) job", or a part of the error.
+  // "family rank/size here local_rank/local_size at master:port(+ if taken) job", or a substring of the
+  // error.
   const char* says;
   Given given{};
 };

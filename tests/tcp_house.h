@@ -1,4 +1,4 @@
-// A port of rank 0, who came in there, and what it takes to call it.
+// A test fixture with a Listener for rank 0, its accepted peers, and a Dialer.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -55,7 +55,7 @@ class House final : private AcceptPolicy {
     loop_.run([&] { text = port_.remarks(); });
     return text;
   }
-  // Returns once it says so, or after ten seconds.
+  // Waits up to ten seconds for the rejection summary to contain `text`.
   bool remarks_on(const std::string& what) {
     for (int k = 0; k < 1000 && remarks().find(what) == std::string::npos; ++k) {
       std::this_thread::sleep_for(std::chrono::milliseconds(10));
@@ -70,7 +70,7 @@ class House final : private AcceptPolicy {
     });
     return called.get_future().get();
   }
-  // Whether a call was let in.
+  // Returns true if a connection with this hello is accepted.
   bool lets_in(const Hello& mine) {
     Called called = call(number(), mine);
     const bool in = called.stream != nullptr;

@@ -97,7 +97,7 @@ std::string Forked::ended(int rank, double seconds) {
     }
     std::this_thread::sleep_for(std::chrono::milliseconds(10));
   }
-  return "still runs";
+  return "still running";
 }
 
 void mark(const Ranks& ranks, int rank) {
@@ -125,7 +125,7 @@ NodeFactory averaging(long count) {
     Request request = engine.mean({Channel::agreement, step, {}, scalars, {0, 1, engine.size()}});
     request.finish();
     const double n = engine.size();
-    if (scalars[0] != n * (n - 1) / 2 + n * static_cast<double>(step)) fail("a wrong sum at step {}", step);
+    if (scalars[0] != n * (n - 1) / 2 + n * static_cast<double>(step)) fail("wrong sum at step {}", step);
     return step + 1 < count;
   });
 }

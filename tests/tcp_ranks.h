@@ -1,4 +1,4 @@
-// A job over TCP of which every rank is a thread of the test, or a process that it forks.
+// Runs a TCP job whose ranks are threads or forked processes of the test.
 #pragma once
 
 #include <filesystem>
@@ -14,7 +14,7 @@ namespace tacit::tcp::test {
 
 using Change = std::function<void(int rank, JobSettings& settings)>;
 
-// That find each other through a file in a folder of the test's own.
+// The ranks of a job, which rendezvous through a file in a temporary directory.
 class Ranks {
  public:
   explicit Ranks(int size, Change change = {});
@@ -24,9 +24,9 @@ class Ranks {
   [[nodiscard]] const ScratchFolder& folder() const { return folder_; }
 
   using Body = std::function<void(World& world)>;
-  // Every rank's body in a thread of its own; hands back what each of them threw, empty where nothing.
+  // Runs `body` on every rank in its own thread. Returns each rank's error message, or "" on success.
   [[nodiscard]] std::vector<std::string> run(const Body& body) const;
-  // The same in one thread.
+  // Runs one rank on the calling thread.
   [[nodiscard]] std::string run_one(int rank, const Body& body) const;
 
  private:
@@ -35,7 +35,7 @@ class Ranks {
   ScratchFolder folder_;
 };
 
-// The ranks of a job as processes that are forked; what still runs in the end is killed.
+// Runs the ranks of a job as forked processes. The destructor kills any that are still running.
 class Forked {
  public:
   Forked(const Ranks& ranks, const Ranks::Body& body);
@@ -45,26 +45,26 @@ class Forked {
 
   void signal(int rank, int number) const;
   [[nodiscard]] int pid(int rank) const { return pids_[static_cast<std::size_t>(rank)]; }
-  // Returns once that rank has called `mark`.
+  // Blocks until `rank` has called mark().
   void await_mark(int rank) const;
-  // What it threw, empty if nothing; "still runs" after so many seconds.
+  // Returns the rank's error message, "" on success, or "still running" after the timeout.
   [[nodiscard]] std::string ended(int rank, double seconds);
 
  private:
   const Ranks& ranks_;
   std::vector<int> pids_;
 };
-// By a forked rank.
+// Signals await_mark() from a forked rank.
 void mark(const Ranks& ranks, int rank);
 
-// Looks up what it is given, and nothing else.
+// Returns an environment that contains only `variables`.
 Environment only(std::vector<std::pair<std::string, std::string>> variables);
 inline const std::string some_secret(64, '7'), other_secret(64, '8');
 
-// A program that does what a test says at each step, and in between nothing.
+// Returns a factory for programs that call `step` once per phase until it returns false.
 using Step = std::function<bool(Engine& engine, long step)>;
 NodeFactory steps(Step step);
-// Averages one number over all, `count` times: the sum over all ranks of rank + step, checked.
+// Returns a factory for programs that sum rank + step over all ranks `count` times and check the result.
 NodeFactory averaging(long count);
 
 }  // namespace tacit::tcp::test

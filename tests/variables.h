@@ -1,4 +1,4 @@
-// The environment of a process that was never started.
+// A fake process environment.
 #pragma once
 
 #include <map>

@@ -1,4 +1,4 @@
-// Everything on a shelf, for laws that hold without exception.
+// Instantiates every entry of a registry, for property tests.
 #pragma once
 
 #include <memory>
@@ -13,8 +13,8 @@ namespace tacit {
 template <class T>
 using Named = std::vector<std::pair<std::string, std::unique_ptr<T>>>;
 
-// Every item with its defaults (required parameters get the smallest value that fits), so that a newcomer is
-// tested by being listed; then `spellings`.
+// Returns every entry with its defaults (required parameters get their smallest valid value), so that new
+// entries are tested automatically, followed by `specs`.
 template <class T>
 Named<T> whole_shelf(const Shelf<T>& shelf, const std::vector<std::string>& spellings = {}) {
   Named<T> all;

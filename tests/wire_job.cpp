@@ -118,7 +118,7 @@ WireJob::WireJob(int ranks, const Settings& settings) {
     ranks_.push_back(std::make_unique<Rank>(*this, rank, ranks, settings));
 }
 
-// As a job ends: nobody leaves before all have finished.
+// As in a real job, all ranks close before any is destroyed.
 WireJob::~WireJob() {
   for (auto& rank : ranks_) rank->wire().close();
   wrap = nullptr;

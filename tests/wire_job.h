@@ -1,4 +1,4 @@
-// A job over TCP in one process: a wire and an I/O thread for each rank, and loopback connections that a test
+// A TCP job in one process, with a transport and an I/O thread per rank and loopback connections that a test
 // may tamper with.
 #pragma once
 
@@ -15,21 +15,21 @@
 namespace tacit::tcp::test {
 
 using Socket = asio::ip::tcp::socket;
-// Two sockets that are connected with each other.
+// Returns two connected sockets.
 std::pair<Socket, Socket> connected(asio::io_context& one, asio::io_context& other);
 
-// Bytes that differ from seed to seed.
+// Returns pseudorandom bytes determined by `seed`.
 std::vector<std::byte> drawn(std::size_t bytes, std::uint64_t seed);
 
-// What a listener was told of a message that came.
+// The observer's record of a received message.
 struct Told {
   std::size_t bytes = 0, total = 0;
-  std::vector<std::size_t> offsets;  // of its pieces, as they came
+  std::vector<std::size_t> offsets;  // chunk offsets in arrival order
 };
 
 class WireJob;
 
-// A rank and what its node does.
+// One rank, with its transport and event loop.
 class Rank final : private Links, private Listener {
  public:
   Rank(WireJob& job, int rank, int size, const Settings& settings);
@@ -40,16 +40,16 @@ class Rank final : private Links, private Listener {
   [[nodiscard]] TcpWire& wire() { return *wire_; }
   [[nodiscard]] Membership& members() { return members_; }
   [[nodiscard]] Loop& loop() { return loop_; }
-  // Gives the wire a stream; returns when it has it.
+  // Passes a stream to the transport and waits until it is adopted.
   void adopt(int peer, int index, std::unique_ptr<Stream> stream);
 
-  // What they post is pending until all of it has left or come.
+  // Post operations that wait() waits for.
   void send(int peer, const Tag& tag, std::span<const std::byte> body, std::span<const double> head = {});
   void send_part(const Sending& sending);
   void receive(const Receiving& receiving);
   bool wait(double seconds = 20) { return wire_->wait(pending_, seconds); }
 
-  // Of a message that has come; only where `keeps`.
+  // Returns the record of a received message. Requires `record_messages`.
   [[nodiscard]] Told told(int peer, const Tag& tag);
   bool keeps = true;
 
@@ -66,10 +66,10 @@ class Rank final : private Links, private Listener {
   Membership members_;
   Loop loop_;
   std::unique_ptr<TcpWire> wire_;
-  std::atomic<int> pending_ = 0;  // bytes; an empty body is one
+  std::atomic<int> pending_ = 0;  // in bytes; an empty payload counts as one
   std::mutex mutex_;
   std::map<Name, Told> told_;
-  std::map<Name, std::size_t> most_;  // bytes of bodies that may be shorter
+  std::map<Name, std::size_t> most_;  // capacity of variable-size receives
 };
 
 class WireJob {
@@ -84,17 +84,17 @@ class WireJob {
   Rank& operator[](int rank) { return *ranks_[static_cast<std::size_t>(rank)]; }
   [[nodiscard]] int size() const { return static_cast<int>(ranks_.size()); }
   void fail(int culprit, const std::string& what);
-  // "rank 1: what", of the first who failed.
+  // Returns the first failure, for example "rank 1: message".
   [[nodiscard]] std::optional<std::string> failure() const;
 
-  Wrap wrap;  // what the dialling end of a stream is put into
+  Wrap wrap;  // wraps the client end of each stream
   std::atomic<int> dialled = 0;
 
  private:
   std::vector<std::unique_ptr<Rank>> ranks_;
   mutable std::mutex mutex_;
   std::optional<std::string> failure_;
-  bool over_ = false;  // wires are going: nobody is woken any more
+  bool over_ = false;  // the transports are being destroyed and must not be woken
 };
 
 }  // namespace tacit::tcp::test

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <array>
 #include <atomic>
-#include <chrono>
+
 #include <thread>
 #include <vector>
 
@@ -15,16 +15,13 @@
 namespace tacit::bench {
 namespace {
 
-using Clock = std::chrono::steady_clock;
+
 
 constexpr double probed_s = 0.1;
 constexpr int fewest = 5;
 
-double seconds_since(Clock::time_point begin) {
-  return std::chrono::duration<double>(Clock::now() - begin).count();
-}
 
-// Two threads that wait for each other without sleeping.
+// A spin barrier for two threads.
 class Meeting {
  public:
   void come(int me) {
@@ -39,7 +36,7 @@ class Meeting {
   std::array<Count, 2> came_;
 };
 
-// Runs `once` on two threads, so often that it takes a while; each learns its median.
+// Runs `once` repeatedly on two threads and returns the larger of their median times.
 template <class Once>
 double slower_of_two(double once_s, const Once& once) {
   const int rounds = std::max(fewest, static_cast<int>(probed_s / once_s));
@@ -52,9 +49,9 @@ double slower_of_two(double once_s, const Once& once) {
         std::vector<double> times;
         for (int round = 0; round < rounds; ++round) {
           meeting.come(me);
-          const auto begin = Clock::now();
+          const double begin = seconds_now();
           once(me, round);
-          times.push_back(seconds_since(begin));
+          times.push_back(seconds_now() - begin);
         }
         seconds[me] = median(times);
       });

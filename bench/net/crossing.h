@@ -1,15 +1,15 @@
-// The least that processes which share memory can do.
+// Lower bounds for communication through shared memory.
 #pragma once
 
 #include <cstddef>
 
 namespace tacit::bench {
 
-// How long the slower of two cores takes to read and write a vector of its own.
+// Returns the time for the slower of two cores to update a private vector in place.
 double updating_s(std::size_t bytes);
 
-// How long the slower of two cores takes to mix its vector with the other's, which that has just written,
-// into a third: at this size, what one core hears of another and what the memory gives.
+// Returns the time for the slower of two cores to mix its vector with one that the other core has just
+// written. This includes the core-to-core transfer.
 double hearing_s(std::size_t bytes);
 
 }  // namespace tacit::bench

@@ -1,7 +1,7 @@
 #!/usr/bin/python3
-"""Gloo, by torch, as a peer: gloo_rank.py FOLDER RANK SIZE. Takes the orders of orders.h.
+"""Gloo baseline. Usage: gloo_rank.py DIR RANK SIZE. Accepts the commands of commands.h.
 
-Ranks meet through a file in FOLDER; GLOO_SOCKET_IFNAME says which interface they use.
+Ranks rendezvous through a file in DIR. GLOO_SOCKET_IFNAME selects the network interface.
 """
 import json
 import sys
@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 
 
-def given(rank, count):
+def check_input(rank, count):
     return (rank + 1) * (1 + torch.arange(count) % 7).float()
 
 
-def seconds_of(x, rounds):
+def time_rounds(x, rounds):
     dist.barrier()
     begin = time.perf_counter()
     for _ in range(rounds):
@@ -24,30 +24,30 @@ def seconds_of(x, rounds):
 
 
 def check(rank, size, count):
-    x = given(rank, count)
+    x = check_input(rank, count)
     dist.all_reduce(x)
-    wanted = (size + 1) / 2 * (1 + torch.arange(count) % 7).float()
-    return ((x / size - wanted).abs() / wanted).max().item()
+    expected = (size + 1) / 2 * (1 + torch.arange(count) % 7).float()
+    return ((x / size - expected).abs() / expected).max().item()
 
 
 def main():
-    folder, rank, size = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    directory, rank, size = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", init_method=f"file://{folder}/meeting", rank=rank, world_size=size)
-    with open(f"{folder}/to-{rank}") as orders, open(f"{folder}/from-{rank}", "w") as answers:
-        print("{}", file=answers, flush=True)
-        for line in orders:
-            what, operation, size_in_bytes, *numbers = line.split()
+    dist.init_process_group("gloo", init_method=f"file://{directory}/rendezvous", rank=rank, world_size=size)
+    with open(f"{directory}/to-{rank}") as commands, open(f"{directory}/from-{rank}", "w") as replies:
+        print("{}", file=replies, flush=True)
+        for line in commands:
+            verb, operation, size_in_bytes, *counts = line.split()
             count = int(size_in_bytes) // 4
             if operation != "mean":
-                answer = {"error": f"gloo_rank.py: no {operation}"}
-            elif what == "check":
-                answer = {"worst": check(rank, size, count)}
+                reply = {"error": f"gloo_rank.py: unknown operation {operation}"}
+            elif verb == "check":
+                reply = {"max_error": check(rank, size, count)}
             else:
-                rounds, batches = map(int, numbers)
+                rounds, batches = map(int, counts)
                 x = torch.zeros(count)
-                answer = {"seconds": [seconds_of(x, rounds) for _ in range(batches)]}
-            print(json.dumps(answer), file=answers, flush=True)
+                reply = {"seconds": [time_rounds(x, rounds) for _ in range(batches)]}
+            print(json.dumps(reply), file=replies, flush=True)
 
 
 if __name__ == "__main__":

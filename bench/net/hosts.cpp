@@ -8,11 +8,11 @@ namespace {
 
 struct Average {
   std::size_t bytes;
-  double aim;      // how many times as fast as Gloo
-  double aim_mpi;  // and as MPI; 0: not compared
+  double aim;      // target speedup over Gloo
+  double aim_mpi;  // target speedup over MPI; 0 skips the comparison
 };
 
-// What each host must send in an average of everybody's vectors, and of what its link can carry.
+// Returns the bytes that each host must send in an all-reduce.
 double bytes_of_mean(std::size_t bytes, int count) {
   return 2.0 * (count - 1) / count * static_cast<double>(bytes);
 }
@@ -27,8 +27,8 @@ void tell_limit(Row& row, const LinkedHosts& hosts, double bytes) {
   const double speed = bytes / row.verdict.second_s;
   const double limit = hosts.rate() > 0 ? hosts.rate() : hosts.goodput();
   row.share = speed / limit;
-  row.limit = fmt::format("of {:.4g} MB/s, {} (a plain stream: {:.4g})", limit / 1e6,
-                          hosts.rate() > 0 ? "the link" : "a plain stream", hosts.goodput() / 1e6);
+  row.limit = fmt::format("of {:.4g} MB/s, {} (single TCP stream: {:.4g})", limit / 1e6,
+                          hosts.rate() > 0 ? "the link rate" : "the stream rate", hosts.goodput() / 1e6);
 }
 
 Row mean_row(LinkedHosts& hosts, const std::string& rate, const Average& quantity, const Effort& effort) {
@@ -55,7 +55,7 @@ Row mean_row_mpi(LinkedHosts& hosts, const std::string& rate, const Average& qua
   return row;
 }
 
-// Against the time that the bytes take as one plain stream.
+// Compares a gossip round with sending the same bytes over one TCP stream.
 Row gossip_row(LinkedHosts& hosts, const std::string& rate, std::size_t bytes, const Effort& effort) {
   Row row = begun(hosts, rate, "gossip " + size_text(bytes) + "/stream");
   const auto sent = static_cast<double>(bytes);
@@ -82,7 +82,6 @@ std::vector<Row> on_links(LinkedHosts& hosts, const std::string& rate, const std
   return rows;
 }
 
-}  // namespace
 
 std::vector<Row> net_tcp_slow(const Effort& effort) {
   LinkedHosts hosts(4, {"TACIT", "GLOO"});
@@ -101,4 +100,10 @@ std::vector<Row> net_tcp_fast(const Effort& effort) {
   return rows;
 }
 
+const Registration tcp_benchmarks{
+{"net-tcp-100", "Four hosts with 100 Mbit/s links vs. Gloo", net_tcp_slow},
+{"net-tcp-1000", "Four hosts with 1 Gbit/s links vs. Gloo and MPI", net_tcp},
+{"net-tcp-fast", "Two hosts with fast links vs. Gloo", net_tcp_fast}};
+
+}  // namespace
 }  // namespace tacit::bench

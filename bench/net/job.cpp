@@ -26,7 +26,7 @@ using Clock = std::chrono::steady_clock;
 constexpr auto deadline = std::chrono::seconds(120);
 constexpr int polled_ms = 200;
 constexpr int grace_ms = 3000;
-constexpr std::streamoff shown = 2000;  // of a log
+constexpr std::streamoff shown = 2000;  // bytes
 
 [[noreturn]] void become(const std::vector<std::string>& words, const std::string& log) {
   prctl(PR_SET_PDEATHSIG, SIGTERM);
@@ -43,12 +43,12 @@ constexpr std::streamoff shown = 2000;  // of a log
 }
 
 int open_pipe(const std::string& path) {
-  if (mkfifo(path.c_str(), 0600) != 0) fail("bench: no pipe {}: {}", path, std::strerror(errno));
-  // Both ends, so that neither opening nor reading depends on when the other side comes and goes.
+  if (mkfifo(path.c_str(), 0600) != 0) fail("bench: cannot create pipe {}: {}", path, std::strerror(errno));
+  // O_RDWR keeps open() from blocking and read() from seeing EOF when the other end closes.
   return open(path.c_str(), O_RDWR | O_CLOEXEC);
 }
 
-// The threads' times on a processor, in nanoseconds, are more exact than the ticks of /proc/PID/stat.
+// Sums the threads' nanosecond counters, which are more precise than the ticks in /proc/PID/stat.
 double cpu_s(const std::filesystem::path& process) {
   double nanoseconds = 0;
   std::error_code gone;
@@ -107,7 +107,7 @@ int Program::wait() {
 std::string Program::last_words() const {
   std::ifstream file(log_, std::ios::ate);
   const std::streamoff size = file.tellg();
-  if (size <= 0) return "it has printed nothing";
+  if (size <= 0) return "(no output)";
   file.seekg(std::max<std::streamoff>(0, size - shown));
   return {std::istreambuf_iterator<char>(file), {}};
 }
@@ -153,9 +153,9 @@ nlohmann::json Ranks::answer(int rank) {
       const ssize_t got = read(pipes.from, text, sizeof text);
       if (got > 0) pipes.unread.append(text, static_cast<std::size_t>(got));
     } else if (program_->ended()) {
-      fail("bench: {} ended before rank {} answered:\n{}", name_, rank, program_->last_words());
+      fail("bench: {} exited before rank {} replied:\n{}", name_, rank, program_->last_words());
     } else if (Clock::now() - begin > deadline) {
-      fail("bench: rank {} of {} has not answered for {} s:\n{}", rank, name_, deadline.count(),
+      fail("bench: rank {} of {} did not reply within {} s:\n{}", rank, name_, deadline.count(),
            program_->last_words());
     }
   }
@@ -179,13 +179,15 @@ double Ranks::seconds(const std::string& operation, std::size_t bytes, long roun
 double Ranks::deviation(const std::string& operation, std::size_t bytes) {
   double worst = 0;
   for (const auto& one : ask(fmt::format("check {} {}", operation, bytes))) {
-    worst = std::max(worst, one.at("worst").get<double>());
+    worst = std::max(worst, one.at("max_error").get<double>());
   }
   return worst;
 }
 
-double family_cpu_s() {
-  return children_cpu_s("/proc/self");
+Timing with_child_cpu(const std::function<double()>& measure) {
+  const double before_s = children_cpu_s("/proc/self");
+  const double seconds = measure();
+  return {seconds, children_cpu_s("/proc/self") - before_s};
 }
 
 }  // namespace tacit::bench

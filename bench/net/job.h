@@ -1,4 +1,4 @@
-// Jobs of several processes that are kept alive and given orders, one side of a comparison each.
+// Long-running multi-process jobs, each serving as one side of a benchmark.
 #pragma once
 
 #include <sys/types.h>
@@ -8,23 +8,24 @@
 #include <string>
 #include <vector>
 
+#include "bench/duel.h"
 #include "bench/work_folder.h"
 
 namespace tacit::bench {
 
-// A command that ends with this object, and with this process however that ends.
+// A child process that is terminated when this object is destroyed or this process dies.
 class Program {
  public:
-  // What it prints goes to the file `log`.
+  // Redirects the output to the file `log`.
   Program(const std::vector<std::string>& words, const std::string& log);
   ~Program();
   Program(const Program&) = delete;
   Program& operator=(const Program&) = delete;
 
   [[nodiscard]] bool ended();
-  // Returns once it has ended, with its exit code; -1: by a signal.
+  // Waits for the process and returns its exit code, or -1 if a signal killed it.
   int wait();
-  // The last lines that it has printed.
+  // Returns the end of the log.
   [[nodiscard]] std::string last_words() const;
 
  private:
@@ -32,7 +33,7 @@ class Program {
   std::string log_;
 };
 
-// A folder with a pair of named pipes for each rank: to-0, from-0, ... Orders are those of orders.h.
+// A directory with two named pipes per rank (to-0, from-0, ...) that carry the protocol of commands.h.
 class Ranks {
  public:
   Ranks(std::string name, int count);
@@ -42,14 +43,14 @@ class Ranks {
 
   [[nodiscard]] const std::string& folder() const { return folder_.path().native(); }
   [[nodiscard]] int count() const { return static_cast<int>(pipes_.size()); }
-  // `program` started them all; they are ready once this returns.
+  // Waits until all ranks, which `program` started, are ready.
   void await(Program& program);
-  // The answer of each rank. Throws Error where one does not come.
+  // Sends a command to all ranks and returns their replies. Throws Error if a rank does not reply.
   std::vector<nlohmann::json> ask(const std::string& order);
 
-  // Of one round: the median over batches of what the slowest rank took.
+  // Returns the time per round: the median over batches of the slowest rank's time.
   double seconds(const std::string& operation, std::size_t bytes, long rounds, long batches);
-  // The largest relative deviation of what any rank has after one round.
+  // Returns the largest relative error on any rank after one round.
   double deviation(const std::string& operation, std::size_t bytes);
 
  private:
@@ -65,7 +66,8 @@ class Ranks {
   Program* program_ = nullptr;
 };
 
-// Processor time of all processes that this one has started and that are alive, with those they have started.
-double family_cpu_s();
+// Calls `measure`, which returns seconds, and adds the CPU time that live descendant processes used
+// meanwhile.
+Timing with_child_cpu(const std::function<double()>& measure);
 
 }  // namespace tacit::bench

@@ -8,14 +8,14 @@
 namespace tacit::bench {
 namespace {
 
-constexpr double frames = 1448.0 / 1514.0;  // what TCP's and Ethernet's headers leave of a full frame
+constexpr double frames = 1448.0 / 1514.0;  // payload fraction of a full Ethernet frame with TCP
 constexpr double tolerated = 0.03;
 constexpr double probing_s = 0.5;
 constexpr int most_probes = 5;
-constexpr double limited_by_processor = 2.5e8;  // bytes a second
+constexpr double limited_by_processor = 2.5e8;  // bytes per second
 constexpr double unlimited_probe = 1e9;         // bytes
-constexpr double burst = 72000;                 // bytes that pass free after a rest: see scripts/inside/link
-constexpr double bursts = 50;                   // in the least that is sent
+constexpr double burst = 72000;                 // token bucket size in bytes; see scripts/inside/link
+constexpr double bursts = 50;                   // minimum probe size, in bursts
 
 double bytes_per_s(const std::string& rate) {
   if (rate == "none") return 0;
@@ -39,7 +39,7 @@ LinkedHosts::LinkedHosts(int count, const std::vector<std::string>& jobs, const 
     jobs_[name] = std::make_unique<Ranks>(name, count);
     words.push_back(name + "=" + jobs_[name]->folder());
   }
-  words.emplace_back(TACIT_SOURCE_DIR "/bench/net/among-hosts");
+  words.emplace_back(TACIT_SOURCE_DIR "/bench/net/start-jobs");
   program_ = std::make_unique<Program>(words, links_.folder() + "/log");
   links_.await(*program_);
   for (const auto& [name, ranks] : jobs_) ranks->await(*program_);
@@ -51,7 +51,7 @@ double LinkedHosts::probe() {
   return links_.ask(fmt::format("goodput {:.0f}", sent)).front().at("bytes_per_s").get<double>();
 }
 
-// Above some Gbit/s the processor is what limits, not the link.
+// Above a few Gbit/s the CPU is the bottleneck, so a lower goodput is accepted.
 void LinkedHosts::set_rate(const std::string& rate) {
   (void)links_.ask("rate " + rate);
   rate_ = bytes_per_s(rate);
@@ -61,7 +61,7 @@ void LinkedHosts::set_rate(const std::string& rate) {
     off = rate_ > 0 ? goodput_ / (frames * rate_) - 1 : 0;
     if (off <= tolerated && (off >= -tolerated || rate_ > limited_by_processor)) return;
   }
-  fail("links of {} let {:.4g} bytes a second through, {:+.1f} % off what they should", rate, goodput_,
+  fail("bench: {} links carry {:.4g} bytes/s, {:+.1f}% from the expected goodput", rate, goodput_,
        100 * off);
 }
 
@@ -69,16 +69,19 @@ std::vector<double> LinkedHosts::sent() {
   return links_.ask("bytes").front().at("sent").get<std::vector<double>>();
 }
 
+void LinkedHosts::require_sent(const std::vector<double>& before, double bytes) {
+  const auto after = sent();
+  for (std::size_t k = 0; k < before.size(); ++k) {
+    if (after[k] - before[k] >= bytes) continue;
+    fail("bench: host {} sent {:.0f} bytes, expected at least {:.0f}", k + 1, after[k] - before[k], bytes);
+  }
+}
+
 Side LinkedHosts::counted(const JobSide& side, double bytes) {
   return [this, side, bytes] {
     const auto before = sent();
     const Timing timing = side();
-    const auto after = sent();
-    for (std::size_t k = 0; k < before.size(); ++k) {
-      if (after[k] - before[k] >= bytes * side.rounds()) continue;
-      fail("host {} sent {:.0f} bytes over its link where the method counts {:.0f}", k + 1,
-           after[k] - before[k], bytes * side.rounds());
-    }
+    require_sent(before, bytes * side.rounds());
     return timing;
   };
 }

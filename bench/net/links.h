@@ -1,4 +1,4 @@
-// Hosts with links of their own on this machine, and jobs of tacit, Gloo and MPI on them.
+// Emulated hosts with rate-limited links, running tacit, Gloo and MPI jobs.
 #pragma once
 
 #include <map>
@@ -9,22 +9,24 @@ namespace tacit::bench {
 
 class LinkedHosts {
  public:
-  // With these jobs on them, as among-hosts names them. `task`: what trainers learn.
+  // `jobs` are the names that start-jobs accepts. `task` is the spec string for training jobs.
   LinkedHosts(int count, const std::vector<std::string>& jobs, const std::string& task = "");
 
-  // As tc spells it; "none" for no limit. Throws Error where a plain stream gets through more or less than it
-  // should.
+  // Sets the link rate in tc syntax, or "none" for no limit. Throws Error if a TCP stream does not reach the
+  // expected goodput.
   void set_rate(const std::string& rate);
-  // In bytes a second: the links' rate (0: no limit), and what one plain stream gets through.
+  // Return the link rate (0 if unlimited) and the goodput of one TCP stream, in bytes per second.
   [[nodiscard]] double rate() const { return rate_; }
   [[nodiscard]] double goodput() const { return goodput_; }
 
-  // The same side; fails where less than `bytes` a round left each host.
+  // Wraps `side` so that it fails if a host sends fewer than `bytes` per round.
   Side counted(const JobSide& side, double bytes);
 
   [[nodiscard]] Ranks& job(const std::string& name) { return *jobs_.at(name); }
-  // Bytes that have left each host so far.
+  // Returns the bytes that each host has sent so far.
   std::vector<double> sent();
+  // Throws Error unless each host has sent at least `bytes` since sent() returned `before`.
+  void require_sent(const std::vector<double>& before, double bytes);
   [[nodiscard]] int count() const { return count_; }
 
  private:

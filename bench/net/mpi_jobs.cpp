@@ -30,19 +30,9 @@ std::vector<std::string> mpirun(int size) {
   return words;
 }
 
-Job started(const std::string& name, int size) {
-  Job job;
-  job.ranks = std::make_unique<Ranks>(name, size);
-  return job;
-}
 
-void run(Job& job, const std::vector<std::string>& words) {
-  const std::string log = fmt::format("{}/log-{}", job.ranks->folder(), job.programs.size());
-  job.programs.push_back(std::make_unique<Program>(words, log));
-}
 
-// The C library gives large buffers back to the system after each use, and MPI would pay for fresh pages
-// every time.
+// Stops glibc from releasing large buffers, which would cost MPI page faults in every round.
 const std::vector<std::string> keep_memory = {
     "-x", "MALLOC_MMAP_MAX_=0", "-x", "MALLOC_TRIM_THRESHOLD_=1073741824", "-x", "MALLOC_TOP_PAD_=268435456"};
 
@@ -50,46 +40,61 @@ void append(std::vector<std::string>& words, const std::vector<std::string>& mor
   words.insert(words.end(), more.begin(), more.end());
 }
 
-// Two jobs of one process each are compared on the same one: cores of a virtual machine differ.
+// Single-process jobs share one core because the cores of a virtual machine differ in speed.
 const std::vector<std::string> on_one_core = {"taskset", "-c", "1", "env", "OMP_NUM_THREADS=1"};
 
-// A process a rank: FOLDER RANK SIZE, and `more`.
-Job start_python(const std::string& name, int size, const std::string& file,
-                 const std::vector<std::string>& more) {
-  Job job = started(name, size);
-  const char* python = std::getenv("TACIT_PYTHON");
-  for (int rank = 0; rank < size; ++rank) {
-    std::vector<std::string> words;
-    if (!crowded(size)) append(words, {"taskset", "-c", std::to_string(rank)});
-    append(words, {"env", "OMP_NUM_THREADS=1", "GLOO_SOCKET_IFNAME=lo",
-                   python != nullptr ? python : "/usr/bin/python3", TACIT_SOURCE_DIR "/bench/" + file,
-                   job.ranks->folder(), std::to_string(rank), std::to_string(size)});
-    append(words, more);
-    run(job, words);
+std::string python() {
+  const char* path = std::getenv("TACIT_PYTHON");
+  return path != nullptr ? path : "/usr/bin/python3";
+}
+
+// A process to start: `command`, then the job's directory, then `arguments`.
+struct Launch {
+  std::vector<std::string> command, arguments;
+};
+Job start_job(const std::string& name, int size, const std::vector<Launch>& launches) {
+  Job job{std::make_unique<Ranks>(name, size), {}};
+  for (auto [command, arguments] : launches) {
+    command.push_back(job.ranks->folder());
+    append(command, arguments);
+    const std::string log = fmt::format("{}/log-{}", job.ranks->folder(), job.programs.size());
+    job.programs.push_back(std::make_unique<Program>(command, log));
   }
   job.ranks->await(*job.programs.front());
   return job;
 }
 
+std::vector<std::string> concat(std::vector<std::string> first, const std::vector<std::string>& second) {
+  append(first, second);
+  return first;
+}
+
+// Starts one process per rank with the arguments DIR RANK SIZE, followed by `extra`.
+Job start_python(const std::string& name, int size, const std::string& file, const std::vector<std::string>& extra) {
+  std::vector<Launch> launches;
+  for (int rank = 0; rank < size; ++rank) {
+    std::vector<std::string> command;
+    if (!crowded(size)) command = {"taskset", "-c", std::to_string(rank)};
+    append(command, {"env", "OMP_NUM_THREADS=1", "GLOO_SOCKET_IFNAME=lo", python(), TACIT_SOURCE_DIR "/bench/" + file});
+    launches.push_back({command, concat({std::to_string(rank), std::to_string(size)}, extra)});
+  }
+  return start_job(name, size, launches);
+}
+
 }  // namespace
 
+Job start_baseline(const std::string& script, const std::vector<std::string>& arguments) {
+  return start_job(script, 1, {{{"sh", "-c", R"(exec "$@" <"$0/to-0" >"$0/from-0")"},
+   concat({python(), TACIT_SOURCE_DIR "/bench/baselines/" + script}, arguments)}});
+}
+
 Job start_tacit(int size) {
-  Job job = started("tacit", size);
-  std::vector<std::string> words = mpirun(size);
-  append(words, {program("tacit_rank"), job.ranks->folder(), "mpi"});
-  run(job, words);
-  job.ranks->await(*job.programs.front());
-  return job;
+  return start_job("tacit", size, {{concat(mpirun(size), {program("tacit_rank")}), {"mpi"}}});
 }
 
 Job start_mpi(int size, const Tuning& tuning) {
-  Job job = started("MPI, " + tuning.name, size);
-  std::vector<std::string> words = mpirun(size);
-  append(words, tuning.words);
-  append(words, {program("mpi_rank"), job.ranks->folder()});
-  run(job, words);
-  job.ranks->await(*job.programs.front());
-  return job;
+  const auto launcher = concat(mpirun(size), tuning.words);
+  return start_job("MPI, " + tuning.name, size, {{concat(launcher, {program("mpi_rank")}), {}}});
 }
 
 Job start_gloo(int size) {
@@ -97,23 +102,14 @@ Job start_gloo(int size) {
 }
 
 Job start_trainers(int size, const std::string& task) {
-  Job job = started("tacit", size);
-  std::vector<std::string> words = size > 1 ? mpirun(size) : on_one_core;
-  append(words, {program("trainer_rank"), job.ranks->folder(), size > 1 ? "mpi" : "sim(nodes=1)", task});
-  run(job, words);
-  job.ranks->await(*job.programs.front());
-  return job;
+  const auto command = concat(size > 1 ? mpirun(size) : on_one_core, {program("trainer_rank")});
+  return start_job("tacit", size, {{command, {size > 1 ? "mpi" : "sim(nodes=1)", task}}});
 }
 
 Job start_plain(const std::string& network) {
-  Job job = started("libtorch", 1);
-  std::vector<std::string> words = on_one_core;
-  // As tacit does where it trains networks: the next step takes the same memory again.
-  append(words, {"MALLOC_MMAP_THRESHOLD_=1073741824", "MALLOC_TRIM_THRESHOLD_=1073741824"});
-  append(words, {program("plain_rank"), job.ranks->folder(), network});
-  run(job, words);
-  job.ranks->await(*job.programs.front());
-  return job;
+  // Matches tacit's allocator settings, which reuse memory across steps.
+  const auto command = concat(on_one_core, {"MALLOC_MMAP_THRESHOLD_=1073741824", "MALLOC_TRIM_THRESHOLD_=1073741824", program("plain_rank")});
+  return start_job("LibTorch", 1, {{command, {network}}});
 }
 
 Job start_ddp(int size, const std::string& network) {
@@ -124,7 +120,7 @@ std::vector<Tuning> tunings_of_copies() {
   std::vector<Tuning> tunings = {{"kernel copies", {"--mca", "btl_vader_single_copy_mechanism", "cma"}},
                                  {"no kernel copies", {"--mca", "btl_vader_single_copy_mechanism", "none"}}};
   for (Tuning& tuning : tunings) append(tuning.words, keep_memory);
-  tunings.push_back({"as it comes", {}});
+  tunings.push_back({"default", {}});
   return tunings;
 }
 

@@ -1,17 +1,17 @@
-// Jobs on this host: tacit in its world `mpi`, MPI's own collectives with all their settings, Gloo.
+// Single-host jobs: tacit's MPI backend, native MPI collectives, Gloo and Python baselines.
 #pragma once
 
 #include "bench/net/side.h"
 
 namespace tacit::bench {
 
-// A job that is running and ready.
+// A running job whose ranks are ready for commands.
 struct Job {
   std::unique_ptr<Ranks> ranks;
   std::vector<std::unique_ptr<Program>> programs;
 };
 
-// How MPI is told to go about it.
+// A set of MPI tuning parameters.
 struct Tuning {
   std::string name;
   std::vector<std::string> words;  // for mpirun
@@ -20,24 +20,26 @@ struct Tuning {
 Job start_tacit(int size);
 Job start_mpi(int size, const Tuning& tuning);
 Job start_gloo(int size);
-// Jobs that train: in world `mpi`, on one node without it; with libtorch alone; with PyTorch's DDP.
+// Starts a script in bench/baselines that reads commands from stdin and replies with lines of JSON.
+Job start_baseline(const std::string& script, const std::vector<std::string>& arguments);
+// Start training jobs: tacit (over MPI if size > 1), plain LibTorch, and PyTorch DDP.
 Job start_trainers(int size, const std::string& task);
 Job start_plain(const std::string& network);
 Job start_ddp(int size, const std::string& network);
 
-// Every algorithm of MPI_Allreduce and what it chooses by itself, each with and without copies by the kernel;
-// for a plain exchange there is only the latter.
+// Return MPI's default and every MPI_Allreduce algorithm, each with and without kernel-assisted copies (CMA),
+// or only the copy variants, for point-to-point exchanges.
 std::vector<Tuning> all_tunings();
 std::vector<Tuning> tunings_of_copies();
 
-// The fastest tuning for each task, and how the others did: "ring 541 us, ...".
+// The fastest tuning for a workload, and the times of all candidates ("ring 541 us; ...").
 struct Choice {
   Tuning tuning;
   Task task;
   double seconds = 0;
   std::string others;
 };
-// Of each task the best; a task may be done by any of several operations.
+// A message size and the equivalent operations to choose from.
 struct Wish {
   std::size_t bytes;
   std::vector<std::string> operations;

@@ -1,5 +1,4 @@
-// MPI as a peer: MPI_Allreduce in place and from one buffer to another, and MPI_Sendrecv with a mix behind
-// it.
+// MPI baseline: in-place and out-of-place MPI_Allreduce, and MPI_Sendrecv followed by mixing.
 #include <mpi.h>
 
 #include <algorithm>
@@ -43,7 +42,7 @@ class Rank {
       for (long round = 0; round < order.rounds; ++round) (void)play(order);
       seconds.push_back(MPI_Wtime() - begin);
     }
-    for (std::size_t i = 0; i < order.count(); ++i) x_[i] = 1;  // sums have grown
+    for (std::size_t i = 0; i < order.count(); ++i) x_[i] = 1;  // reset the accumulated sums
     orders.tell(seconds);
   }
 
@@ -56,7 +55,7 @@ class Rank {
     orders.tell_worst(worst_of(order, rank_, size_, result));
   }
 
-  // One round; where its result lies.
+  // Runs one round and returns the result buffer.
   float* play(const Order& order) {
     const int count = static_cast<int>(order.count());
     if (order.operation.starts_with("write") && order.what == "run") std::fill_n(x_, count, 1.0F);
@@ -64,7 +63,7 @@ class Rank {
       MPI_Allreduce(MPI_IN_PLACE, x_, count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
       return x_;
     }
-    if (order.operation.ends_with("mean-apart")) {
+    if (order.operation.ends_with("mean-out-of-place")) {
       MPI_Allreduce(x_, other_, count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
       return other_;
     }
@@ -87,7 +86,7 @@ class Rank {
 int main(int count, char** words) {
   MPI_Init(&count, &words);
   if (count != 2) {
-    std::fprintf(stderr, "usage: mpi_rank FOLDER\n");
+    std::fprintf(stderr, "usage: mpi_rank DIR\n");
     return 2;
   }
   tacit::bench::Rank rank;

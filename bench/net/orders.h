@@ -1,9 +1,8 @@
-// A rank of a job that is measured: takes orders from one pipe and answers on another, so that nobody spins
-// while the other side is measured. All sides know the same orders:
+// The rank side of the benchmark protocol. A rank blocks on a pipe between commands, so it uses no CPU while
+// the other side is measured.
 //
-//     run OPERATION BYTES ROUNDS BATCHES    {"seconds": [...]}: of each batch of so many rounds, after a
-//     barrier check OPERATION BYTES                 {"worst": x}: the largest relative deviation of one
-//     round's result
+// `run OPERATION BYTES ROUNDS BATCHES` replies {"seconds": [...]}: each batch's time, after a barrier.
+// `check OPERATION BYTES` replies {"max_error": x}: the largest relative error after one round.
 #pragma once
 
 #include <cmath>
@@ -31,7 +30,7 @@ class Orders {
     out_ << "{}" << std::endl;
   }
 
-  // False once there will be no more.
+  // Returns false at the end of the input.
   bool next(Order& order) {
     std::string line;
     if (!std::getline(in_, line)) return false;
@@ -45,19 +44,19 @@ class Orders {
     for (std::size_t k = 0; k < seconds.size(); ++k) out_ << (k > 0 ? ", " : "") << seconds[k];
     out_ << "]}" << std::endl;
   }
-  void tell_worst(double worst) { out_ << "{\"worst\": " << worst << "}" << std::endl; }
+  void tell_worst(double worst) { out_ << "{\"max_error\": " << worst << "}" << std::endl; }
 
  private:
   std::ifstream in_;
   std::ofstream out_;
 };
 
-// What each rank has before a round that is checked, and what it must have after it.
+// Returns element `i` of a rank's input for `check`.
 inline float given(int rank, std::size_t i) {
   return static_cast<float>(rank + 1) * static_cast<float>(1 + i % 7);
 }
 
-// The mean over all, or over this rank and the one before.
+// Returns the mean over all ranks or, for gossip, over this rank and its predecessor.
 inline float expected(const std::string& operation, int rank, int size, std::size_t i) {
   if (operation != "gossip") return static_cast<float>(size + 1) / 2 * static_cast<float>(1 + i % 7);
   return (given(rank, i) + given((rank + size - 1) % size, i)) / 2;
@@ -68,7 +67,7 @@ inline double worst_of(const Order& order, int rank, int size, const float* resu
   for (std::size_t i = 0; i < order.count(); ++i) {
     const double wanted = expected(order.operation, rank, size, i);
     const double off = std::abs(static_cast<double>(result[i]) - wanted) / wanted;
-    worst = off <= worst ? worst : off;  // NaN, too
+    worst = off <= worst ? worst : off;  // also catches NaN
   }
   return worst;
 }

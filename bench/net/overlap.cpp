@@ -3,29 +3,29 @@
 #include <algorithm>
 #include <cmath>
 
-#include "base/error.h"
+
 #include "bench/load.h"
 #include "bench/net/links.h"
 
 namespace tacit::bench {
 namespace {
 
-// A network whose gradient takes longer than its model takes on the link.
+// A model whose gradient takes longer to compute than its parameters take to send.
 struct Scene {
   const char* rate;
   const char* task;
   std::size_t parameters;
 };
 
-constexpr Scene gigabit = {"1gbit", "mlp(layers=2, evaluated=32, hidden=1000",
+constexpr Scene gigabit = {"1gbit", "mlp(layers=2, eval_samples=32, hidden=1000",
                            32 * 1000 + 1000 + 1000 * 1000 + 1000 + 1000 * 10 + 10};
-constexpr Scene slow = {"200mbit", "mlp(layers=2, evaluated=32, hidden=440",
+constexpr Scene slow = {"200mbit", "mlp(layers=2, eval_samples=32, hidden=440",
                         32 * 440 + 440 + 440 * 440 + 440 + 440 * 10 + 10};
-constexpr double computing = 1.4;  // as long as the communication
+constexpr double computing = 1.4;  // compute time / communication time
 constexpr double measured_s = 0.6;
 constexpr std::size_t first_batch = 64;
 constexpr int looks = 4;
-// Computing before and after must take as long, or others have changed this machine's speed in between.
+// A larger relative change in compute time during a measurement means that the machine's speed changed.
 constexpr double steady = 0.04;
 
 class Overlap {
@@ -33,7 +33,7 @@ class Overlap {
   explicit Overlap(const Scene& scene) : scene_(scene), hosts_(2, {"TRAINERS"}, scene.task) {
     hosts_.set_rate(scene.rate);
     const double wanted_s = computing * seconds("exchange", bytes(), 5);
-    // Small batches are faster than in proportion.
+    // Iterate because the compute time is not linear in the batch size.
     for (int look = 0; look < looks; ++look) {
       const double more = wanted_s / seconds("compute", batch_, 5);
       batch_ = std::max<std::size_t>(8, static_cast<std::size_t>(more * static_cast<double>(batch_)));
@@ -41,34 +41,31 @@ class Overlap {
     steps_ = std::max(5L, std::lround(measured_s / wanted_s));
   }
 
-  struct Times {
-    double compute_s, exchange_s, stale_s, blocking_s;
-    double foreign_cores, drift;
-
-    // Above 1 others had a hand in it.
-    [[nodiscard]] double disturbance(const Effort& effort) const {
-      return std::max(foreign_cores / effort.foreign_cores, drift / steady);
-    }
-    // The share of the shorter of both that the longer one hides.
-    [[nodiscard]] double hidden() const {
-      return (compute_s + exchange_s - stale_s) / std::min(compute_s, exchange_s);
-    }
+  // `ratio` is the overlapped fraction of the shorter of compute and communication. `first_s` is a blocking
+  // step and `second_s` a step with delay = 1.
+  struct Times : PairSample {
+    double compute_s = 0, exchange_s = 0;
   };
 
-  Times measure() {
+  Times measure(const Effort& effort) {
     const Load load(Load::Interrupts::ours);
-    const double before_s = family_cpu_s();
-    Times times{};
-    times.exchange_s = seconds("exchange", bytes(), steps_);
-    const double first_s = seconds("compute", batch_, steps_);
-    const auto sent = hosts_.sent();
-    times.stale_s = seconds("stale", batch_, steps_);
-    check(sent);
-    const double last_s = seconds("compute", batch_, steps_);
-    times.compute_s = (first_s + last_s) / 2;
-    times.drift = std::abs(last_s / first_s - 1);
-    times.blocking_s = seconds("blocking", batch_, steps_);
-    times.foreign_cores = load.foreign_cores(family_cpu_s() - before_s);
+    Times times;
+    double drift = 0;
+    const Timing total = with_child_cpu([&] {
+      times.exchange_s = seconds("exchange", bytes(), steps_);
+      const double before_s = seconds("compute", batch_, steps_);
+      const auto sent = hosts_.sent();
+      times.second_s = seconds("stale", batch_, steps_);
+      hosts_.require_sent(sent, static_cast<double>(bytes()) * static_cast<double>(steps_));
+      const double after_s = seconds("compute", batch_, steps_);
+      times.compute_s = (before_s + after_s) / 2;
+      drift = std::abs(after_s / before_s - 1);
+      return seconds("blocking", batch_, steps_);
+    });
+    times.first_s = total.seconds;
+    times.background_cores = load.foreign_cores(total.peer_cpu_s);
+    times.disturbance = std::max(times.background_cores / effort.foreign_cores, drift / steady);
+    times.ratio = (times.compute_s + times.exchange_s - times.second_s) / std::min(times.compute_s, times.exchange_s);
     return times;
   }
 
@@ -81,83 +78,45 @@ class Overlap {
     return hosts_.job("TRAINERS").seconds(operation, size, steps, 1);
   }
 
-  // A model a step must have left each host.
-  void check(const std::vector<double>& before) {
-    const auto after = hosts_.sent();
-    for (std::size_t k = 0; k < after.size(); ++k) {
-      const double counted = static_cast<double>(bytes()) * static_cast<double>(steps_);
-      if (after[k] - before[k] >= counted) continue;
-      fail("host {} sent {:.0f} bytes in flight where the method counts {:.0f}", k + 1, after[k] - before[k],
-           counted);
-    }
-  }
-
   Scene scene_;
   LinkedHosts hosts_;
   std::size_t batch_ = first_batch;
   long steps_ = 5;
 };
 
-// The first measurement that nobody disturbed, or the least disturbed of all tries.
-Overlap::Times quiet_times(Overlap& overlap, const Effort& effort) {
-  Overlap::Times best = overlap.measure();
-  for (int retry = 0; retry < effort.retries && best.disturbance(effort) > 1; ++retry) {
-    const Overlap::Times next = overlap.measure();
-    if (next.disturbance(effort) < best.disturbance(effort)) best = next;
-  }
-  return best;
-}
 
-struct Measured {
-  std::vector<double> hidden, compute, exchange, stale, blocking;
-};
 
-void describe(Row& row, const Measured& series, const Overlap& overlap) {
-  const double compute_s = median(series.compute), exchange_s = median(series.exchange);
-  row.share = std::max(compute_s, exchange_s) / median(series.stale);
-  row.limit = "of the longer of computing and communicating";
-  row.note = fmt::format(
-      "a step computes {:.4g} ms (batch {}) and says {:.3g} MB in {:.4g} ms (a plain stream: {:.4g} MB/s); "
-      "with lag = 1 it takes {:.4g} ms, waiting for the round {:.4g} ms; each process on a core of its own",
-      1e3 * compute_s, overlap.batch(), 1e-6 * static_cast<double>(overlap.bytes()), 1e3 * exchange_s,
-      1e-6 * overlap.goodput(), 1e3 * median(series.stale), 1e3 * median(series.blocking));
-}
 
-Row hidden_share(const Scene& scene, const Effort& effort) {
+std::vector<Row> hidden_share(const Scene& scene, const Effort& effort) {
   Overlap overlap(scene);
   Row row;
-  row.name = fmt::format("tcp n=2 {} lag=1 hides", scene.rate);
+  row.name = fmt::format("tcp n=2 {} delay=1 overlap", scene.rate);
   row.aim = {Aim::Side::at_least, 0.9};
-  Measured series;
-  (void)overlap.measure();
+  (void)overlap.measure(effort);
+  std::vector<PairSample> samples;
+  std::vector<double> compute, exchange;
   for (int k = 0; k < effort.pairs; ++k) {
-    const Overlap::Times times = quiet_times(overlap, effort);
-    series.hidden.push_back(times.hidden());
-    series.compute.push_back(times.compute_s);
-    series.exchange.push_back(times.exchange_s);
-    series.stale.push_back(times.stale_s);
-    series.blocking.push_back(times.blocking_s);
-    row.verdict.foreign_cores = std::max(row.verdict.foreign_cores, times.foreign_cores);
-    if (times.disturbance(effort) > 1) ++row.verdict.disturbed;
+    const auto times = least_disturbed([&] { return overlap.measure(effort); }, effort.retries);
+    samples.push_back(times);
+    compute.push_back(times.compute_s);
+    exchange.push_back(times.exchange_s);
   }
-  const Interval interval = bootstrap(series.hidden);
-  row.verdict.pairs = effort.pairs;
-  row.verdict.ratio = median(series.hidden);
-  row.verdict.low = interval.low;
-  row.verdict.high = interval.high;
-  row.verdict.first_s = median(series.blocking);
-  row.verdict.second_s = median(series.stale);
-  describe(row, series, overlap);
-  return row;
+  row.verdict = summarize(samples);
+  const double compute_s = median(compute), exchange_s = median(exchange);
+  row.share = std::max(compute_s, exchange_s) / row.verdict.second_s;
+  row.limit = "of the longer of compute and communication";
+  row.note = fmt::format(
+      "compute {:.4g} ms per step (batch {}), {:.3g} MB sent in {:.4g} ms (single TCP stream: {:.4g} MB/s); a step takes {:.4g} ms with delay = 1 and {:.4g} ms blocking; one core per process",
+      1e3 * compute_s, overlap.batch(), 1e-6 * static_cast<double>(overlap.bytes()), 1e3 * exchange_s,
+      1e-6 * overlap.goodput(), 1e3 * row.verdict.second_s, 1e3 * row.verdict.first_s);
+  return {row};
 }
+
+
+
+const Registration overlap_benchmarks{
+{"net-overlap-200", "Communication hidden by asynchronous rounds on 200 Mbit/s links", [](const Effort& effort) { return hidden_share(slow, effort); }},
+{"net-overlap-1000", "Communication hidden by asynchronous rounds on 1 Gbit/s links", [](const Effort& effort) { return hidden_share(gigabit, effort); }}};
 
 }  // namespace
-
-std::vector<Row> net_overlap_gigabit(const Effort& effort) {
-  return {hidden_share(gigabit, effort)};
-}
-std::vector<Row> net_overlap_slow(const Effort& effort) {
-  return {hidden_share(slow, effort)};
-}
-
 }  // namespace tacit::bench

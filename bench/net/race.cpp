@@ -1,4 +1,4 @@
-// Two methods on the way to one loss, on hosts with slow links: as measured, and as `sim` models it.
+// Time to a target loss for two methods on slow links, both measured and simulated.
 #include <fmt/format.h>
 #include <sys/resource.h>
 
@@ -26,14 +26,14 @@ constexpr int pairs = 5;
 
 using Words = std::vector<std::string>;
 
-// On the way to the goal.
+// One training run to the target loss.
 struct Way {
   double reached_s = 0;
-  double computing_s = 0;  // a step's arithmetic
+  double computing_s = 0;  // per step
   Series curve;            // loss against time
 };
 
-// Processor time of all that this process has started and that has ended.
+// Returns the CPU time of all terminated child processes.
 double ended_cpu_s() {
   rusage used{};
   getrusage(RUSAGE_CHILDREN, &used);
@@ -63,7 +63,7 @@ class Course {
     return way(method);
   }
 
-  // On the links that were measured, with steps that compute as long as measured ones.
+  // Simulates a run with the measured links and compute time.
   Way modelled(const std::string& method, double computing_s) {
     Words words = race(method, fmt::format("sim(nodes={}, latency_us={}, gbit_per_s={}, step_ms={})", hosts,
                                            1e6 * latency_s_, 8e-9 * bytes_per_s_, 1e3 * computing_s));
@@ -78,8 +78,8 @@ class Course {
   [[nodiscard]] json summary() const { return read("out/summary.json").at("methods").at(0); }
 
   [[nodiscard]] Words race(const std::string& method, const std::string& world) const {
-    return {"compare",  method, "--task",  task,   "--world", world,     "--until", goal,
-            "--sample", "10",   "--steps", "2000", "--out",   at("out"), "--force"};
+    return {"compare",  method, "--task",  task,   "--backend", world,     "--until", goal,
+            "--log-every", "10",   "--steps", "2000", "--out",   at("out"), "--force"};
   }
 
   void run(const Words& words) const {
@@ -87,7 +87,7 @@ class Course {
     if (program.wait() != 0) fail("{}: {}", words.front(), program.last_words());
   }
 
-  // Between two looks at how many bytes each host has sent.
+  // Runs tacit on the hosts and records each link's byte counter before and after.
   void on_hosts(const Words& words) const {
     Words all = {TACIT_SOURCE_DIR "/scripts/hosts",
                  "-n",
@@ -109,20 +109,20 @@ class Course {
     run(all);
   }
 
-  // Otherwise the run has slipped past the links.
+  // Fails if the traffic bypassed the rate-limited links.
   void must_have_crossed(double bytes) const {
     std::ifstream before(at("before")), after(at("after"));
     int host = 0;
     for (double first = 0, last = 0, heard = 0; before >> host >> first >> heard;) {
       after >> host >> last >> heard;
       if (last - first >= bytes) continue;
-      fail("host {} sent {:.0f} bytes where the method counts {:.0f}", host, last - first, bytes);
+      fail("bench: host {} sent {:.0f} bytes, expected at least {:.0f}", host, last - first, bytes);
     }
   }
 
   [[nodiscard]] Way way(const std::string& method) const {
     const json found = summary();
-    if (!found.contains("reached_s")) fail("{} does not reach {}", method, goal);
+    if (!found.contains("reached_s")) fail("bench: {} did not reach {}", method, goal);
     const json& last = found.at("last");
     const double waited_s = last.at("comm/exposed_seconds");
     Way way;
@@ -131,7 +131,7 @@ class Course {
     std::ifstream rows(at("out/" + method + "/run.jsonl"));
     for (std::string line; std::getline(rows, line);) {
       const json row = json::parse(line);
-      if (row.at("type") != "sample" || !row.contains("val/loss")) continue;
+      if (row.at("type") != "metrics" || !row.contains("val/loss")) continue;
       way.curve.x.push_back(row.at("time_s"));
       way.curve.y.push_back(row.at("val/loss"));
     }
@@ -147,7 +147,7 @@ struct Racer {
   std::vector<Way> measured;
   Way modelled;
 
-  // The measured one in the middle.
+  // Returns the measured run with the median time.
   [[nodiscard]] const Way& usual() {
     const auto middle = measured.begin() + static_cast<std::ptrdiff_t>(measured.size() / 2);
     std::nth_element(measured.begin(), middle, measured.end(),
@@ -157,19 +157,18 @@ struct Racer {
 };
 
 void draw(std::vector<Racer>& racers) {
-  Chart chart{fmt::format("{} hosts with links of {}", hosts, rate),
-              "time, s",
-              "loss of the average model",
+  Chart chart{fmt::format("{} hosts with {} links", hosts, rate),
+              "time (s)",
+              "loss of the averaged model",
               true,
-              {{"measured", {}}, {"modelled with the measured links", {}}}};
+              {{"measured", {}}, {"simulated with the measured links", {}}}};
   for (Racer& one : racers) {
     chart.panels[0].series.push_back({one.name, one.usual().curve.x, one.usual().curve.y});
     chart.panels[1].series.push_back({one.name, one.modelled.curve.x, one.modelled.curve.y});
   }
-  write_file(TACIT_BENCH_FOLDER "/race.svg", svg(chart));
+  write_file(TACIT_BENCH_FOLDER "/time-to-loss.svg", svg(chart));
 }
 
-}  // namespace
 
 std::vector<Row> net_race(const Effort& given) {
   Course course;
@@ -193,12 +192,15 @@ std::vector<Row> net_race(const Effort& given) {
   for (std::size_t k = 0; k < racers.size(); ++k) {
     Racer& one = racers[k];
     one.modelled = course.modelled(one.name, one.usual().computing_s);
-    row.note += fmt::format("{} {:.2f} s, modelled {:.2f} s ({:+.1f} %); ", one.name, seconds[k],
+    row.note += fmt::format("{} {:.2f} s, simulated {:.2f} s ({:+.1f} %); ", one.name, seconds[k],
                             one.modelled.reached_s, 100 * (one.modelled.reached_s / seconds[k] - 1));
   }
-  row.note += fmt::format("links of {}; drawn in race.svg beside this program", course.links());
+  row.note += fmt::format("links: {}; plot: time-to-loss.svg in the build directory", course.links());
   draw(racers);
   return {row};
 }
 
+const Registration time_to_loss_benchmark{{"net-time-to-loss", "Gossip-PGA vs. parallel SGD to a target loss on 200 Mbit/s links", net_race}};
+
+}  // namespace
 }  // namespace tacit::bench

@@ -7,13 +7,13 @@ namespace tacit::bench {
 namespace {
 
 enum class Work : unsigned char {
-  mean,     // again and again of the same vectors, as benchmarks of MPI do
-  written,  // each process writes its vector before each average, as training does; that is measured, too
-  copied,   // with a copy from and to memory that tacit knows nothing of
+  mean,     // all-reduce the same vectors repeatedly, as MPI benchmarks do
+  written,  // overwrite the vector before each all-reduce, as training does; the write is timed too
+  copied,   // copy from and to memory that tacit does not own
   gossip,
 };
 
-// What is measured, and how many times as fast as the peer it should be (0: no aim).
+// A case and its target speedup over the baseline (0 for none).
 struct Quantity {
   Work work;
   std::size_t bytes;
@@ -38,9 +38,9 @@ struct Names {
 
 Names names_of(Work work) {
   switch (work) {
-    case Work::mean: return {"mean", "mean", {"mean", "mean-apart"}};
-    case Work::written: return {"write and mean", "write-mean", {"write-mean", "write-mean-apart"}};
-    case Work::copied: return {"copied mean", "mean-copied", {"mean", "mean-apart"}};
+    case Work::mean: return {"mean", "mean", {"mean", "mean-out-of-place"}};
+    case Work::written: return {"write and mean", "write-mean", {"write-mean", "write-mean-out-of-place"}};
+    case Work::copied: return {"copied mean", "mean-copied", {"mean", "mean-out-of-place"}};
     case Work::gossip: break;
   }
   return {"gossip", "gossip", {"gossip"}};
@@ -50,7 +50,7 @@ std::string row_name(int size, const Quantity& quantity, const char* peer) {
   return fmt::format("shm n={} {} {}/{}", size, names_of(quantity.work).row, size_text(quantity.bytes), peer);
 }
 
-// Of two processes, where it is known.
+// Returns the lower bound on the time for two processes, or 0 if unknown.
 double limit_s(const Quantity& quantity) {
   switch (quantity.work) {
     case Work::mean: return updating_s(quantity.bytes);
@@ -68,7 +68,7 @@ Row compared(const Quantity& quantity, const Side& peer, Ranks& tacit, const Eff
   const double limit = quantity.bytes >= 256 * kib && tacit.count() == 2 ? limit_s(quantity) : 0;
   if (limit > 0) {
     row.share = limit / row.verdict.second_s;
-    row.limit = fmt::format("of what two cores can do, {:.4g} us", 1e6 * limit);
+    row.limit = fmt::format("of the two-core limit, {:.4g} us", 1e6 * limit);
   }
   return row;
 }
@@ -99,7 +99,6 @@ std::span<const Quantity> some(std::span<const Quantity> all, const Effort& effo
   return effort.quick ? all.first(2) : all;
 }
 
-}  // namespace
 
 std::vector<Row> net_shared_mean(const Effort& effort) {
   return against_mpi(some(averages, effort), 2, effort);
@@ -126,4 +125,10 @@ std::vector<Row> net_shared_gloo(const Effort& effort) {
   return rows;
 }
 
+const Registration shared_memory_benchmarks{
+{"net-shm-mean", "Shared-memory all-reduce vs. the best MPI tuning", net_shared_mean},
+{"net-shm-gossip", "Shared-memory gossip round vs. MPI_Sendrecv and mixing", net_shared_gossip},
+{"net-shm-gloo", "Shared-memory all-reduce vs. Gloo", net_shared_gloo}};
+
+}  // namespace
 }  // namespace tacit::bench

@@ -14,7 +14,7 @@ constexpr double tolerance = 1e-5;
 constexpr long most_batches = 5;
 constexpr double look = 0.02;
 
-// So that a measurement lasts about as long as is wanted.
+// Returns the number of rounds that take about `total_s`.
 long rounds_of(double once_s, double whole_s) {
   return std::max(1L, std::lround(whole_s / std::max(once_s, 1e-9)));
 }
@@ -35,7 +35,7 @@ double look_s(Ranks& ranks, const Task& task) {
 JobSide::JobSide(Ranks& ranks, Task task, const Effort& effort) : ranks_(&ranks), task_(std::move(task)) {
   const double off = ranks.deviation(task_.operation, task_.bytes);
   if (!(off < tolerance)) {
-    fail("the result of {} with {} bytes is off by {:.2g}", task_.operation, task_.bytes, off);
+    fail("bench: {} of {} bytes has a relative error of {:.2g}", task_.operation, task_.bytes, off);
   }
   const double once_s = look_s(ranks, task_);
   const double whole_s = effort.quick ? 0.02 : 0.25;
@@ -44,11 +44,9 @@ JobSide::JobSide(Ranks& ranks, Task task, const Effort& effort) : ranks_(&ranks)
 }
 
 Timing JobSide::operator()() const {
-  // TCP forgets in a pause how fast a link is; in training there are no pauses.
+  // Warm up: TCP resets its congestion window after an idle period, which does not occur in training.
   if (rounds_ * batches_ == 1) (void)ranks_->seconds(task_.operation, task_.bytes, 1, 1);
-  const double before_s = family_cpu_s();
-  const double seconds = ranks_->seconds(task_.operation, task_.bytes, rounds_, batches_);
-  return {seconds, family_cpu_s() - before_s};
+  return with_child_cpu([&] { return ranks_->seconds(task_.operation, task_.bytes, rounds_, batches_); });
 }
 
 }  // namespace tacit::bench

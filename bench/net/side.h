@@ -1,5 +1,4 @@
-// One side of a comparison over a network: an operation of a job, repeated as often as the clock of the gate
-// needs.
+// One side of a network benchmark: a job's operation, repeated long enough to detect background load.
 #pragma once
 
 #include "bench/comparison.h"
@@ -9,7 +8,7 @@ namespace tacit::bench {
 
 constexpr std::size_t kib = 1024, mib = 1024 * kib;
 
-// As rows name it: "64 B", "4 KiB", "16 MiB".
+// Formats a size as "64 B", "4 KiB" or "16 MiB".
 std::string size_text(std::size_t bytes);
 
 struct Task {
@@ -17,16 +16,15 @@ struct Task {
   std::size_t bytes;
 };
 
-// May be copied; `ranks` must outlive it.
+// Copyable. `ranks` must outlive it.
 class JobSide {
  public:
-  // Looks how long a round takes and how far its result is off. Throws Error where it is off by more than
-  // rounding.
+  // Calibrates the number of rounds. Throws Error if the operation's result is wrong.
   JobSide(Ranks& ranks, Task task, const Effort& effort);
 
-  // Of one round.
+  // Returns the time per round.
   Timing operator()() const;
-  // How many are played in a measurement, and as a check before the first.
+  // Returns the number of rounds per measurement.
   [[nodiscard]] double rounds() const { return static_cast<double>(rounds_ * batches_); }
 
  private:
@@ -35,7 +33,7 @@ class JobSide {
   long rounds_ = 1, batches_ = 1;
 };
 
-// How long one round takes, by a short look.
+// Returns a quick estimate of the time per round.
 double look_s(Ranks& ranks, const Task& task);
 
 }  // namespace tacit::bench

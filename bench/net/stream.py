@@ -1,17 +1,17 @@
 #!/usr/bin/env python3
-"""One plain stream: stream.py receive ADDRESS, and elsewhere stream.py send ADDRESS BYTES, which prints bytes a second."""
+"""Measures one TCP stream. Run `stream.py receive ADDRESS`, then `stream.py send ADDRESS BYTES`, which prints bytes/s."""
 import socket
 import sys
 import time
 
-PORT, PIECE = 29556, 1 << 18
+PORT, CHUNK = 29556, 1 << 18
 
 
 def receive(address):
     with socket.create_server((address, PORT)) as server:
         connection, _ = server.accept()
-        into = bytearray(PIECE)
-        while connection.recv_into(into):
+        buffer = bytearray(CHUNK)
+        while connection.recv_into(buffer):
             pass
         connection.sendall(b"!")
 
@@ -22,17 +22,17 @@ def connect(address):
             return socket.create_connection((address, PORT))
         except ConnectionRefusedError:
             time.sleep(0.02)
-    sys.exit(f"stream.py: nobody listens at {address}")
+    sys.exit(f"stream.py: cannot connect to {address}")
 
 
 def send(address, size):
-    connection, piece = connect(address), bytes(PIECE)
+    connection, chunk = connect(address), bytes(CHUNK)
     begin = time.perf_counter()
-    for _ in range(-(-size // PIECE)):
-        connection.sendall(piece)
+    for _ in range(-(-size // CHUNK)):
+        connection.sendall(chunk)
     connection.shutdown(socket.SHUT_WR)
     connection.recv(1)
-    print(-(-size // PIECE) * PIECE / (time.perf_counter() - begin))
+    print(-(-size // CHUNK) * CHUNK / (time.perf_counter() - begin))
 
 
 if sys.argv[1] == "receive":

@@ -1,10 +1,11 @@
-// Our side: a node of a world that has several processes. `mean-copied` starts from and ends in memory that
-// tacit knows nothing of; before each round of `write-mean` each rank writes its vector anew.
+// One tacit rank in the network benchmarks. `mean-copied` copies from and to memory that tacit does not own;
+// `write-mean` overwrites the vector before each round.
 #include <fmt/core.h>
 
-#include <chrono>
+
 #include <cstring>
 
+#include "base/system.h"
 #include "base/error.h"
 #include "bench/guarded.h"
 #include "bench/net/orders.h"
@@ -17,9 +18,6 @@ namespace {
 constexpr std::size_t most_bytes = std::size_t{1} << 26;
 constexpr std::size_t line = 64;
 
-double now() {
-  return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
-}
 
 class Rank final : public NodeProgram {
  public:
@@ -54,9 +52,9 @@ class Rank final : public NodeProgram {
     std::vector<double> seconds;
     for (long batch = 0; batch < order.batches; ++batch) {
       meet();
-      const double begin = now();
+      const double begin = seconds_now();
       for (long round = 0; round < order.rounds; ++round) play(order, rounds);
-      seconds.push_back(now() - begin);
+      seconds.push_back(seconds_now() - begin);
     }
     meet();
     rounds.settle();
@@ -115,7 +113,7 @@ int start(const std::string& folder, const std::string& world) {
 
 int main(int count, char** words) {
   if (count != 3) {
-    fmt::print(stderr, "usage: tacit_rank FOLDER WORLD\n");
+    fmt::print(stderr, "usage: tacit_rank DIR BACKEND\n");
     return 2;
   }
   return tacit::bench::start(words[1], words[2]);

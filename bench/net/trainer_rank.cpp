@@ -1,13 +1,14 @@
-// A rank that trains: how long do steps take without a network, with it, and with rounds in flight? Beside
-// the orders of orders.h, where BYTES is the size of a batch, for `exchange` that of a model:
-//
-//     compute     steps alone                     stale     gossip with one peer, lag = 1
-//     exchange    rounds of gossip, no training   blocking  gossip with one peer, waited for
-//     parallel    gradients are averaged          parallel-X  likewise, in buckets of X MB
+// A rank that times training steps. It accepts the commands of commands.h, where BYTES is the batch size (for
+// `exchange`, the model size) and OPERATION is one of:
+// - compute: steps without communication
+// - exchange: gossip rounds without training
+// - stale, blocking: one-peer gossip with delay = 1 or 0
+// - parallel, parallel-X: gradient all-reduce, optionally in buckets of X MB
 #include <fmt/core.h>
 
-#include <chrono>
 
+
+#include "base/system.h"
 #include "base/error.h"
 #include "bench/guarded.h"
 #include "bench/net/orders.h"
@@ -17,19 +18,16 @@
 namespace tacit::bench {
 namespace {
 
-constexpr long unmeasured = 3;  // first steps: connections are made
+constexpr long unmeasured = 3;  // connections are established during these steps
 
-double now() {
-  return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
-}
 
-// Notes when each step begins.
+// Records the start time of each step.
 class Clocked final : public Work {
  public:
   explicit Clocked(const Work& work) : work_(work) {}
 
   double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace& workspace) const override {
-    began_.push_back(now());
+    began_.push_back(seconds_now());
     return work_.gradient(at, x, gradient, workspace);
   }
   Score score(ConstVec x, int part, int parts, const Workspace& workspace) const override {
@@ -43,7 +41,7 @@ class Clocked final : public Work {
 
  private:
   const Work& work_;
-  mutable std::vector<double> began_;  // a process plays one node
+  mutable std::vector<double> began_;  // unsynchronized: a process runs one node
 };
 
 Recipe recipe_for(const std::string& operation) {
@@ -53,7 +51,7 @@ Recipe recipe_for(const std::string& operation) {
     return recipe_with({{"gradients", fmt::format("dense(bucket={})", operation.substr(9))}});
   }
   return recipe_with(
-      {{"topology", "one_peer"}, {"lag", operation == "stale" ? "1" : "0"}, {"stop_check_every", "100000"}});
+      {{"topology", "one_peer"}, {"delay", operation == "stale" ? "1" : "0"}, {"stop_check_every", "100000"}});
 }
 
 double seconds_of_step(World& world, const std::string& task_name, const Order& order) {
@@ -69,7 +67,7 @@ double seconds_of_step(World& world, const std::string& task_name, const Order& 
   return clocked.seconds_of_step();
 }
 
-// Rounds of gossip with nothing in between, but for a look at the clock.
+// Times back-to-back gossip rounds.
 class Exchanging final : public NodeProgram {
  public:
   Exchanging(Engine& engine, const Order& order, double& seconds)
@@ -88,11 +86,11 @@ class Exchanging final : public NodeProgram {
   bool advance() override {
     double begin = 0;
     for (long step = 0; step < order_.rounds + unmeasured; ++step) {
-      if (step == unmeasured) begin = now();
+      if (step == unmeasured) begin = seconds_now();
       rounds_->play(0, step, order_.count());
       rounds_->play(1, step, order_.count());
     }
-    seconds_ = (now() - begin) / static_cast<double>(order_.rounds);
+    seconds_ = (seconds_now() - begin) / static_cast<double>(order_.rounds);
     rounds_->settle();
     return false;
   }
@@ -130,7 +128,7 @@ int start(const std::string& folder, const std::string& world_name, const std::s
 
 int main(int count, char** words) {
   if (count != 4) {
-    fmt::print(stderr, "usage: trainer_rank FOLDER WORLD TASK, the task without its last bracket\n");
+    fmt::print(stderr, "usage: trainer_rank DIR BACKEND TASK (omit the closing parenthesis of TASK)\n");
     return 2;
   }
   return tacit::bench::start(words[1], words[2], words[3]);

@@ -1,5 +1,5 @@
-// What recipes say, sent as MPI messages in SimGrid's simulator: schedule RECIPE BYTES STEPS STEP_S. Prints
-// simulated seconds. Averages go directly between all ranks, as tacit's do.
+// Replays a recipe's messages in SimGrid's MPI simulator and prints the simulated seconds. Usage: schedule
+// RECIPE BYTES STEPS STEP_S. Like tacit's, the all-reduce sends directly between all ranks.
 #include <mpi.h>
 #include <smpi/smpi.h>
 
@@ -11,24 +11,24 @@
 namespace {
 
 int rank = 0, size = 1;
-char* memory = nullptr;  // shared by all ranks: nobody looks at what travels
+char* memory = nullptr;  // shared by all ranks; the contents do not matter
 std::vector<MPI_Request> requests;
 
-void say(int to, int from, int bytes) {
+void post_exchange(int to, int from, int bytes) {
   requests.resize(requests.size() + 2);
   MPI_Irecv(memory, bytes, MPI_BYTE, from, 0, MPI_COMM_WORLD, &requests[requests.size() - 2]);
   MPI_Isend(memory, bytes, MPI_BYTE, to, 0, MPI_COMM_WORLD, &requests.back());
 }
 
-void hear() {
+void wait_all() {
   MPI_Waitall(static_cast<int>(requests.size()), requests.data(), MPI_STATUSES_IGNORE);
   requests.clear();
 }
 
 void average(int bytes) {
   for (int half = 0; half < 2; ++half) {
-    for (int k = 1; k < size; ++k) say((rank + k) % size, (rank + size - k) % size, bytes / size);
-    hear();
+    for (int k = 1; k < size; ++k) post_exchange((rank + k) % size, (rank + size - k) % size, bytes / size);
+    wait_all();
   }
 }
 
@@ -36,17 +36,17 @@ void step(const char* recipe, int bytes, long number) {
   const bool averages = (number + 1) % 6 == 0;
   if (std::strcmp(recipe, "parallel") == 0) return average(bytes);
   if (std::strcmp(recipe, "gossip-ring") == 0) {
-    say((rank + 1) % size, (rank + size - 1) % size, bytes);
-    say((rank + size - 1) % size, (rank + 1) % size, bytes);
-    return hear();
+    post_exchange((rank + 1) % size, (rank + size - 1) % size, bytes);
+    post_exchange((rank + size - 1) % size, (rank + 1) % size, bytes);
+    return wait_all();
   }
   if (averages && std::strcmp(recipe, "gossip") != 0) return average(bytes);
   if (std::strcmp(recipe, "local") == 0) return;
   int hops = 0;
   while (2 << hops < size) ++hops;
-  const int far = 1 << (number % (hops + 1));
-  say((rank + far) % size, (rank + size - far) % size, bytes);
-  hear();
+  const int distance = 1 << (number % (hops + 1));
+  post_exchange((rank + distance) % size, (rank + size - distance) % size, bytes);
+  wait_all();
 }
 
 }  // namespace
@@ -64,8 +64,8 @@ int main(int argc, char** argv) {
     smpi_execute(std::atof(argv[4]));
     step(argv[1], bytes, k);
   }
-  double spent_s = MPI_Wtime() - begin_s, longest_s = 0;
-  MPI_Reduce(&spent_s, &longest_s, 1, MPI_DOUBLE, MPI_MAX, 0, MPI_COMM_WORLD);
+  double elapsed_s = MPI_Wtime() - begin_s, longest_s = 0;
+  MPI_Reduce(&elapsed_s, &longest_s, 1, MPI_DOUBLE, MPI_MAX, 0, MPI_COMM_WORLD);
   if (rank == 0) std::printf("%.9f\n", longest_s);
   MPI_Finalize();
 }

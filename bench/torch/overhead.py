@@ -1,5 +1,4 @@
-"""What the wrapper costs where nothing is sent, in steps of some milliseconds on a model of 300 tensors: pairs of runs with and
-without it, one after the other."""
+"""Measures the optimizer wrapper's overhead without communication, in paired runs on a model with 300 tensors."""
 
 import json
 import statistics
@@ -27,7 +26,7 @@ def main():
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(150)))
     for layer in model:
-        torch.nn.init.orthogonal_(layer.weight)  # or numbers would vanish on their way
+        torch.nn.init.orthogonal_(layer.weight)  # prevents vanishing activations
     images, labels = torch.randn(128, 64), torch.randint(10, (128,))
     plain, inner = (torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9) for _ in range(2))
     wrapped = tacit.torch.Optimizer(inner, model, "local", schedule="every(1000000)")

@@ -1,6 +1,8 @@
-"""Rounds of four processes on one host: PyTorch's own over Gloo, and the wrapper's. Gradients in every step, beside DDP with its
-buckets swept; averages of a model of 50 million parameters in 300 tensors, beside PostLocalSGD's, and a step of gossip. Jobs take
-turns; prints medians, ratios, and what a process holds beside the model."""
+"""Compares the optimizer wrapper with PyTorch over Gloo, for four processes on one host.
+
+Times per-step gradient all-reduce against DDP with its best bucket size, and model averaging and gossip (50 million
+parameters in 300 tensors) against PostLocalSGD. Jobs alternate. Prints medians, speedups and extra memory per process.
+"""
 
 import json
 import os
@@ -16,11 +18,11 @@ PROGRAM = os.environ["TACIT_PROGRAM"]
 RANKS, STEPS, PAIRS = 4, 60, 7
 BUCKETS = (1, 4, 25)  # MB
 ROUNDS, TENSORS, WIDTH = 7, 300, 408
-MODELS = {"averages": 'schedule = "every(1)"', "gossip": "gossip"}  # ours; " over a group": through torch.distributed
+MODELS = {"averages": 'schedule = "every(1)"', "gossip": "gossip"}  # " over a group" selects torch.distributed
 
 
 def gradients(way, bucket):
-    """Seconds a step."""
+    """Returns seconds per step."""
     model = torch.nn.Sequential(torch.nn.Linear(784, 1000), torch.nn.ReLU(), torch.nn.Linear(1000, 200), torch.nn.ReLU(),
                                 torch.nn.Linear(200, 10))
     images, labels = torch.randn(32, 784), torch.randint(10, (32,))
@@ -32,7 +34,7 @@ def gradients(way, bucket):
         import tacit.torch
         optimizer = tacit.torch.Optimizer(optimizer, model, "parallel")
     for step in range(STEPS + 10):
-        if step == 10:  # connections are made, memory is there
+        if step == 10:  # warmup is over
             begin = time.perf_counter()
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(images), labels).backward()
@@ -41,13 +43,13 @@ def gradients(way, bucket):
 
 
 def resident():
-    """Bytes."""
+    """Returns the resident set size in bytes."""
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def models(way):
-    """Seconds a round, and numbers that are held beside each parameter."""
+    """Returns seconds per round and the extra floats held per parameter."""
     dist.init_process_group("gloo")
     model = torch.nn.ParameterList([torch.nn.Parameter(torch.randn(WIDTH, WIDTH)) for _ in range(TENSORS)])
     if way == "post-local":
@@ -71,40 +73,40 @@ def models(way):
     return statistics.median(times[1:]), (resident() - before) / (4 * TENSORS * WIDTH * WIDTH)
 
 
-def measured(way, bucket=0):
-    words = [sys.executable, "-B", __file__, way, str(bucket)]
-    done = subprocess.run([PROGRAM, "launch", "-n", str(RANKS), "--no-prefix", "--", *words], capture_output=True, text=True,
+def measure(way, bucket=0):
+    command = [sys.executable, "-B", __file__, way, str(bucket)]
+    process = subprocess.run([PROGRAM, "launch", "-n", str(RANKS), "--no-prefix", "--", *command], capture_output=True, text=True,
                           timeout=200, check=True)
-    return json.loads(done.stdout)
+    return json.loads(process.stdout)
 
 
 def ratios(pairs):
-    """How many times as fast the second of each is."""
-    found = sorted(theirs / ours for theirs, ours in pairs)
-    return {"times_as_fast": statistics.median(found), "low": found[1], "high": found[-2]}
+    """Returns the median and range of the speedups in (baseline, tacit) pairs."""
+    result = sorted(baseline_s / tacit_s for baseline_s, tacit_s in pairs)
+    return {"speedup": statistics.median(result), "low": result[1], "high": result[-2]}
 
 
 def main():
-    sweep = {bucket: min(measured("ddp", bucket)[0] for _ in range(2)) for bucket in BUCKETS}
+    sweep = {bucket: min(measure("ddp", bucket)[0] for _ in range(2)) for bucket in BUCKETS}
     best = min(sweep, key=sweep.get)
-    pairs = [(measured("ddp", best)[0], measured("parallel")[0]) for _ in range(PAIRS)]
+    pairs = [(measure("ddp", best)[0], measure("parallel")[0]) for _ in range(PAIRS)]
     print(json.dumps({"torch": torch.__version__, "bucket_mb": best, "ddp_ms": 1e3 * statistics.median(one for one, _ in pairs),
                       "tacit_ms": 1e3 * statistics.median(one for _, one in pairs), **ratios(pairs)}), flush=True)
     ways = ["post-local", *(recipe + where for recipe in MODELS for where in ("", " over a group"))]
-    turns = [{way: measured(way) for way in ways} for _ in range(PAIRS - 2)]
+    turns = [{way: measure(way) for way in ways} for _ in range(PAIRS - 2)]
     for way in ways:
-        print(json.dumps({"way": way, "ms": 1e3 * statistics.median(turn[way][0] for turn in turns),
-                          **ratios([(turn["post-local"][0], turn[way][0]) for turn in turns]), "floats_a_parameter": turns[0][way][1]}),
+        print(json.dumps({"variant": way, "ms": 1e3 * statistics.median(turn[way][0] for turn in turns),
+                          **ratios([(turn["post-local"][0], turn[way][0]) for turn in turns]), "floats_per_parameter": turns[0][way][1]}),
               flush=True)
 
 
 def rank(way, bucket):
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    found = gradients(way, float(bucket)) if way in ("ddp", "parallel") else models(way)
+    result = gradients(way, float(bucket)) if way in ("ddp", "parallel") else models(way)
     if os.environ["RANK"] == "0":
-        print(json.dumps(found), flush=True)
-    os._exit(0)  # threads of Gloo would abort
+        print(json.dumps(result), flush=True)
+    os._exit(0)  # Gloo's threads would abort during a normal exit
 
 
 if __name__ == "__main__":

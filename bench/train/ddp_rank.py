@@ -1,7 +1,7 @@
 #!/usr/bin/python3
-"""PyTorch's DistributedDataParallel over Gloo, as a peer: ddp_rank.py FOLDER RANK SIZE NETWORK.
+"""Baseline with PyTorch's DistributedDataParallel over Gloo. Usage: ddp_rank.py DIR RANK SIZE MODEL.
 
-Takes `run` of bench/net/orders.h, where the operation is the size of a bucket in MB, and BYTES that of a batch.
+Accepts `run` from bench/net/commands.h, where OPERATION is the bucket size in MB and BYTES is the batch size.
 """
 import json
 import pathlib
@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "tests/golden"))
 import networks  # noqa: E402
 
-UNMEASURED, IMAGES = 3, 512
-NETWORKS = {
+WARMUP_STEPS, IMAGES = 3, 512
+MODELS = {
     "fnn3": lambda: networks.Fnn3(3072, 200, 10),
     "resnet20": lambda: networks.Resnet20(3, 16, 10),
     "vgg16": lambda: networks.Vgg16(3, 16, 10),
@@ -25,17 +25,17 @@ NETWORKS = {
 
 
 def train(make, bucket_mb, batch, steps):
-    """Seconds of so many steps."""
-    network = DistributedDataParallel(make(), bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
-    optimizer = torch.optim.SGD(network.parameters(), 0.01)
+    """Returns the total time of `steps` steps."""
+    model = DistributedDataParallel(make(), bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
     pixels, labels = torch.randn(IMAGES, 3, 32, 32), torch.randint(10, (IMAGES,))
-    for step in range(UNMEASURED + steps):
-        if step == UNMEASURED:
+    for step in range(WARMUP_STEPS + steps):
+        if step == WARMUP_STEPS:
             dist.barrier()
             begin = time.perf_counter()
-        drawn = torch.randint(IMAGES, (batch,))
+        indices = torch.randint(IMAGES, (batch,))
         optimizer.zero_grad(set_to_none=False)
-        loss = functional.cross_entropy(network(pixels[drawn]), labels[drawn])
+        loss = functional.cross_entropy(model(pixels[indices]), labels[indices])
         loss.backward()
         optimizer.step()
         loss.item()
@@ -43,15 +43,15 @@ def train(make, bucket_mb, batch, steps):
 
 
 def main():
-    folder, rank, size, network = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), sys.argv[4]
+    directory, rank, size, model = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), sys.argv[4]
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", init_method=f"file://{folder}/meeting", rank=rank, world_size=size)
-    with open(f"{folder}/to-{rank}") as orders, open(f"{folder}/from-{rank}", "w") as answers:
-        print("{}", file=answers, flush=True)
-        for line in orders:
+    dist.init_process_group("gloo", init_method=f"file://{directory}/rendezvous", rank=rank, world_size=size)
+    with open(f"{directory}/to-{rank}") as commands, open(f"{directory}/from-{rank}", "w") as replies:
+        print("{}", file=replies, flush=True)
+        for line in commands:
             _, bucket_mb, batch, steps, _ = line.split()
-            seconds = train(NETWORKS[network], float(bucket_mb), int(batch), int(steps))
-            print(json.dumps({"seconds": [seconds]}), file=answers, flush=True)
+            seconds = train(MODELS[model], float(bucket_mb), int(batch), int(steps))
+            print(json.dumps({"seconds": [seconds]}), file=replies, flush=True)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
-// A network trained with libtorch's own layers and optimizer, and nothing else: plain_rank FOLDER NETWORK.
-// Takes `run` of orders.h, where BYTES is the size of a batch.
+// Baseline that trains a model with plain LibTorch. Usage: plain_rank DIR MODEL. Accepts `run` from
+// commands.h, where BYTES is the batch size.
 #include <fmt/core.h>
 #include <torch/torch.h>
 
@@ -81,7 +81,7 @@ struct Resnet20 : nn::Module {
   }
 };
 
-// Seconds of so many steps.
+// Returns the total time of the requested steps.
 template <class Network>
 double train(Network& network, const Order& order) {
   torch::optim::SGD optimizer(network.parameters(), 0.01);
@@ -113,7 +113,7 @@ void serve(const std::string& folder) {
 int main(int count, char** words) {
   using namespace tacit::bench;
   if (count != 3) {
-    fmt::print(stderr, "usage: plain_rank FOLDER fnn3|resnet20\n");
+    fmt::print(stderr, "usage: plain_rank DIR fnn3|resnet20\n");
     return 2;
   }
   torch::set_num_threads(1);

@@ -1,4 +1,4 @@
-// How state is written down and read back: an object visits its named scalars and buffers either way.
+// State serialization. An object passes its named scalars and buffers to an Archive.
 #pragma once
 
 #include <cstdint>
@@ -9,13 +9,14 @@
 
 namespace tacit {
 
-// One visitor for saving and loading, so that the two cannot disagree. Names are stable for ever.
+// A visitor used for both saving and loading, so the two cannot diverge. Entry names are part of the
+// checkpoint format.
 class Archive {
  public:
   virtual ~Archive() = default;
-  // Whether what it visits is being read back.
+  // Returns true when loading and false when saving.
   [[nodiscard]] virtual bool loading() const = 0;
-  // Whether a buffer of that name and size can be read: files that are older may not have it.
+  // Returns whether a buffer with this name and size can be loaded. Older files may lack it.
   [[nodiscard]] virtual bool holds(std::string_view /*name*/, std::size_t /*count*/) const { return true; }
   virtual void scalar(std::string_view name, double& value) = 0;
   virtual void scalar(std::string_view name, std::int64_t& value) = 0;
@@ -38,7 +39,7 @@ class Archive {
   }
 };
 
-// Another archive, with a prefix before every name.
+// Forwards to another archive, adding a prefix to every name.
 class Within final : public Archive {
  public:
   Within(Archive& outer, std::string prefix) : outer_(outer), prefix_(std::move(prefix)) {}

@@ -35,8 +35,8 @@ bool Range::holds(double value) const {
 }
 
 std::string Range::text() const {
-  if (!std::isfinite(high)) return fmt::format("{} {}", low_open ? "above" : "at least", low);
-  if (!std::isfinite(low)) return fmt::format("{} {}", high_open ? "below" : "at most", high);
+  if (!std::isfinite(high)) return fmt::format("{} {}", low_open ? "greater than" : "at least", low);
+  if (!std::isfinite(low)) return fmt::format("{} {}", high_open ? "less than" : "at most", high);
   return fmt::format("in {}{}, {}{}", low_open ? '(' : '[', low, high, high_open ? ')' : ']');
 }
 
@@ -44,7 +44,7 @@ Args::Args(const Spelled& spelled) : owner_(spelled.name), left_(spelled.args) {
   bool named = false;
   for (const Argument& arg : left_) {
     if (arg.name.empty() && named) {
-      fail("{}: {} stands behind a named argument; name it too", print(spelled), print(arg.value));
+      fail("{}: positional argument {} follows a keyword argument; pass it by name", print(spelled), print(arg.value));
     }
     named = named || !arg.name.empty();
   }
@@ -64,7 +64,8 @@ void Args::wrong(const std::string& name, const std::string& must, const std::st
 std::optional<Value> Args::take(const std::string& name, Parameter parameter) {
   parameters_.push_back(std::move(parameter));
   const std::size_t place = next_place_++;
-  // Arguments by place stand before the named ones and are taken in order: the one for this place is first.
+  // Positional arguments precede keyword arguments and are consumed in order, so the next one is at the
+  // front.
   auto found =
       !left_.empty() && left_.front().name.empty()
           ? left_.begin()
@@ -86,7 +87,7 @@ double Args::checked(const std::string& name, double value, Range range) const {
 void Args::need(const std::string& name, bool has_fallback) const {
   if (has_fallback || describes_) return;
   const std::string& help = parameters_.back().help;
-  fail("{}: {} is missing ({}); write {}({}=...)", owner_, name, help, owner_, name);
+  fail("{}: missing required argument {} ({}); write {}({}=...)", owner_, name, help, owner_, name);
 }
 
 double Args::number(const std::string& name, std::optional<double> fallback, const std::string& help,
@@ -103,14 +104,14 @@ double Args::number(const std::string& name, std::optional<double> fallback, con
 
 long Args::whole(const std::string& name, std::optional<long> fallback, const std::string& help,
                  Range range) {
-  const auto given = take(name, {name, "whole number", fallback ? fmt::format("{}", *fallback) : "", help});
+  const auto given = take(name, {name, "integer", fallback ? fmt::format("{}", *fallback) : "", help});
   if (!given) {
     need(name, fallback.has_value());
     return fallback.value_or(static_cast<long>(std::ceil(smallest_fit(range))));
   }
   const auto value = as_number(*given);
   if (!value || *value != std::floor(*value) || std::abs(*value) > 0x1p53) {
-    wrong(name, "a whole number", print(*given));
+    wrong(name, "an integer", print(*given));
   }
   return static_cast<long>(checked(name, *value, range));
 }
@@ -124,21 +125,21 @@ bool Args::flag(const std::string& name, bool fallback, const std::string& help)
 
 std::string Args::text(const std::string& name, const std::optional<std::string>& fallback,
                        const std::string& help) {
-  const auto given = take(name, {name, "text", fallback.value_or(""), help});
+  const auto given = take(name, {name, "string", fallback.value_or(""), help});
   if (!given) {
     need(name, fallback.has_value());
     return fallback.value_or("");
   }
   if (const auto* value = std::get_if<std::string>(&*given)) return *value;
   if (const auto* word = std::get_if<Spelled>(&*given); word && word->args.empty()) return word->name;
-  wrong(name, "text", print(*given));
+  wrong(name, "a string", print(*given));
 }
 
 std::string Args::choice(const std::string& name, const std::vector<std::string>& choices,
                          const std::string& help) {
   std::string value = text(name, choices.front(), fmt::format("{} ({})", help, fmt::join(choices, " | ")));
   if (std::find(choices.begin(), choices.end(), value) == choices.end()) {
-    fail("{}: {} is not a {}{}", owner_, value, name, suggestion(value, choices));
+    fail("{}: '{}' is not a valid value for {}{}", owner_, value, name, suggestion(value, choices));
   }
   return value;
 }
@@ -176,12 +177,12 @@ void Args::done() const {
   if (left_.empty() || describes_) return;
   const Argument& extra = left_.front();
   if (extra.name.empty()) {
-    fail("{}: {} is one argument too many (it takes {})", owner_, print(extra.value), parameters_.size());
+    fail("{}: unexpected argument {} (takes at most {})", owner_, print(extra.value), parameters_.size());
   }
   std::vector<std::string> known;
   for (const Parameter& parameter : parameters_) known.push_back(parameter.name);
   if (known.empty()) fail("{}: takes no parameters, got {}", owner_, extra.name);
-  fail("{}: no parameter '{}'{}", owner_, extra.name, suggestion(extra.name, known));
+  fail("{}: unknown parameter '{}'{}", owner_, extra.name, suggestion(extra.name, known));
 }
 
 }  // namespace tacit

@@ -1,4 +1,4 @@
-// Reads the arguments of a spelled policy and, by the same calls, tells `tacit list` which ones there are.
+// Argument parsing for spec strings. The same calls record the parameters shown by `tacit list`.
 #pragma once
 
 #include <limits>
@@ -10,7 +10,7 @@
 
 namespace tacit {
 
-// What numbers a parameter accepts.
+// The interval of values that a parameter accepts.
 struct Range {
   double low = -std::numeric_limits<double>::infinity();
   double high = std::numeric_limits<double>::infinity();
@@ -37,34 +37,34 @@ constexpr Range fraction() {
   return {.low = 0, .high = 1, .high_open = true};
 }  // [0, 1)
 
-// A parameter as the manual shows it. An empty fallback means that it must be given.
+// The documentation of a parameter. An empty `default_value` marks it as required.
 struct Parameter {
   std::string name, type, fallback, help;
 };
 
-// A parameter without a default.
+// Passed in place of a default value to make a parameter required.
 inline constexpr std::nullopt_t required = std::nullopt;
 
-// Each reader takes the argument of that name, or the one standing at that place, checks it and removes it;
-// `done` refuses what is left. Errors name the owner, the parameter, what it must be and what was given.
+// The arguments of a spec. Each accessor finds its argument by name or position, validates it and consumes
+// it. Errors report the owner, the parameter, the constraint and the offending value.
 class Args {
  public:
   explicit Args(const Spelled& spelled);
-  // Reads nothing and only records the parameters; required ones come back as the smallest value that fits.
+  // Returns an Args that only records parameters. Required ones evaluate to a small valid value.
   static Args describing(std::string owner);
 
   double number(const std::string& name, std::optional<double> fallback, const std::string& help,
                 Range range = {});
   long whole(const std::string& name, std::optional<long> fallback, const std::string& help,
              Range range = {});
-  // A whole number from 1 to `most`.
+  // Reads an integer in [1, max_value].
   std::size_t size(const std::string& name, long fallback, const std::string& help, double most = 1e6) {
     return static_cast<std::size_t>(whole(name, fallback, help, {1, most}));
   }
   bool flag(const std::string& name, bool fallback, const std::string& help);
   std::string text(const std::string& name, const std::optional<std::string>& fallback,
                    const std::string& help);
-  // One of `choices`; the first is the default.
+  // Reads one of `choices`. The first is the default.
   std::string choice(const std::string& name, const std::vector<std::string>& choices,
                      const std::string& help);
   std::vector<double> numbers(const std::string& name, const std::optional<std::vector<double>>& fallback,

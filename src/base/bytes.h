@@ -1,4 +1,4 @@
-// Numbers in messages and files: little-endian, at any byte.
+// Unaligned little-endian loads and stores for messages and files.
 #pragma once
 
 #include <bit>
@@ -9,7 +9,7 @@
 
 namespace tacit {
 
-static_assert(std::endian::native == std::endian::little, "numbers travel as they lie in memory");
+static_assert(std::endian::native == std::endian::little, "message and file formats require a little-endian host");
 
 template <class Number>
 Number number_at(std::span<const std::byte> bytes, std::size_t at) {

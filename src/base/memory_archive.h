@@ -1,4 +1,4 @@
-// An Archive that keeps what it is shown, to carry state from one object to another.
+// An in-memory Archive for copying state from one object to another.
 #pragma once
 
 #include <algorithm>
@@ -12,7 +12,7 @@
 
 namespace tacit {
 
-// Saves until `load` is called, then gives everything back; a name that was not saved is an Error.
+// Saves until `start_loading` is called and loads afterward. Loading a name that was not saved throws Error.
 class MemoryArchive final : public Archive {
  public:
   using Archive::scalar;
@@ -35,7 +35,7 @@ class MemoryArchive final : public Archive {
   void buffer(std::string_view name, std::span<float> values) override {
     if (!loading_) return keep(buffers_, name, std::vector<float>(values.begin(), values.end()));
     const std::vector<float>& there = kept(buffers_, name);
-    if (there.size() != values.size()) fail("archive: {} has another size", name);
+    if (there.size() != values.size()) fail("archive: {} was saved with a different size", name);
     std::copy(there.begin(), there.end(), values.begin());
   }
 

@@ -1,4 +1,4 @@
-// A shelf is the explicit list of everything that can be chosen by name in one place of a recipe.
+// Registries of the components that a recipe can select by name.
 #pragma once
 
 #include <concepts>
@@ -13,8 +13,8 @@
 
 namespace tacit {
 
-// One thing on a shelf. `make` reads its parameters and builds it. It also runs to describe them, so it must
-// not open files.
+// A registry entry. `make` reads the parameters and constructs the component. It is also called to list the
+// parameters, so it must not open files.
 template <class T>
 struct Item {
   std::string_view name;
@@ -22,7 +22,7 @@ struct Item {
   std::unique_ptr<T> (*make)(Args&);
 };
 
-// The maker of a type that reads its own parameters, or has none.
+// The factory for a type that is constructible from Args or default-constructible.
 template <class Made, class T = Made>
 std::unique_ptr<T> make(Args& args) {
   if constexpr (std::constructible_from<Made, Args&>) {
@@ -37,7 +37,7 @@ class Shelf {
  public:
   constexpr Shelf(std::string_view kind, std::span<const Item<T>> items) : kind_(kind), items_(items) {}
 
-  // Makes what is spelled, or throws Error with the nearest name or parameter.
+  // Constructs the component that `spec` names. Throws Error, suggesting the closest name or parameter.
   [[nodiscard]] std::unique_ptr<T> make(const Spelled& spelled) const {
     for (const Item<T>& item : items_) {
       if (item.name != spelled.name) continue;
@@ -46,7 +46,7 @@ class Shelf {
       args.done();
       return made;
     }
-    fail("no {} '{}'{}", kind_, spelled.name, suggestion(spelled.name, names()));
+    fail("unknown {} '{}'{}", kind_, spelled.name, suggestion(spelled.name, names()));
   }
   [[nodiscard]] std::unique_ptr<T> make(std::string_view text) const { return make(parse_spelled(text)); }
 
@@ -56,7 +56,7 @@ class Shelf {
     return result;
   }
 
-  // The parameters that `item` reads, in the order of its places.
+  // Returns the parameters of `item` in positional order.
   [[nodiscard]] static std::vector<Parameter> parameters(const Item<T>& item) {
     Args args = Args::describing(std::string(item.name));
     (void)item.make(args);

@@ -19,7 +19,7 @@ bool in_word(char c) {
   return starts_word(c) || (c >= '0' && c <= '9') || c == '-';
 }
 
-// "10.0.0.1"
+// Matches an IPv4 address such as "10.0.0.1".
 bool is_address(std::string_view token) {
   return token.find_first_not_of("0123456789.") == std::string_view::npos &&
          std::count(token.begin(), token.end(), '.') == 3;
@@ -32,7 +32,7 @@ class Parser {
   Spelled whole() {
     Spelled result = spelled(0);
     skip_space();
-    if (at_ != text_.size()) wrong("nothing more");
+    if (at_ != text_.size()) wrong("end of input");
     return result;
   }
 
@@ -62,7 +62,7 @@ class Parser {
   }
 
   Spelled spelled(int depth) {
-    if (depth > deepest) fail("'{}': nested more than {} deep", text_, deepest);
+    if (depth > deepest) fail("'{}': nested more than {} levels deep", text_, deepest);
     Spelled result{word(), {}};
     if (!take('(')) return result;
     if (take(')')) return result;
@@ -98,7 +98,7 @@ class Parser {
   }
 
   Value list(int depth) {
-    if (depth > deepest) fail("'{}': nested more than {} deep", text_, deepest);
+    if (depth > deepest) fail("'{}': nested more than {} levels deep", text_, deepest);
     ++at_;
     List result;
     if (take(']')) return result;
@@ -146,7 +146,7 @@ class Parser {
       at_ = end;
       return std::string(token);
     }
-    if (c == '.') return std::nullopt;  // ./a/path
+    if (c == '.') return std::nullopt;  // a relative path such as ./a/path
     wrong("a finite number");
   }
 

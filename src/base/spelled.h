@@ -1,4 +1,5 @@
-// The one spelling of a policy: topk(density=0.01), warmup(steps=1000, then=every(16)).
+// Spec strings, which select and configure a component: topk(density=0.01), warmup(steps=1000,
+// then=every(16)).
 #pragma once
 
 #include <cstdint>
@@ -13,7 +14,7 @@ struct Spelled;
 struct Value;
 using List = std::vector<Value>;
 
-// A name with arguments; a bare word is one without.
+// A name with arguments. A bare word is a spec without arguments.
 struct Spelled {
   std::string name;
   std::vector<struct Argument> args;
@@ -24,14 +25,14 @@ struct Value : std::variant<bool, std::int64_t, double, std::string, List, Spell
 };
 
 struct Argument {
-  std::string name;  // empty: known by its place
+  std::string name;  // empty for a positional argument
   Value value;
 };
 
-// Throws Error naming the place of the first character that does not fit.
+// Parses a spec string. Throws Error with the position of the first invalid character.
 Spelled parse_spelled(std::string_view text);
 
-// parse_spelled(print(s)) equals s.
+// Formats a spec such that parse_spec(print(s)) == s.
 std::string print(const Spelled& spelled);
 std::string print(const Value& value);
 

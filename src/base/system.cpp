@@ -40,7 +40,7 @@ std::string random_hex(std::size_t bytes) {
   std::string digits;
   while (digits.size() < 2 * bytes) {
     unsigned char byte = 0;
-    if (getrandom(&byte, 1, 0) != 1) fail("this machine gives no random numbers");
+    if (getrandom(&byte, 1, 0) != 1) fail("cannot read from the system's random number generator (getrandom failed)");
     digits += fmt::format("{:02x}", byte);
   }
   return digits;

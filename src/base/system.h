@@ -1,4 +1,4 @@
-// What this machine gives: memory, files, time and chance.
+// Operating system services: memory, files, time and entropy.
 #pragma once
 
 #include <algorithm>
@@ -16,26 +16,25 @@ struct FreeMemory {
   void operator()(std::byte* memory) const { std::free(memory); }  // NOLINT(cppcoreguidelines-no-malloc)
 };
 using Memory = std::unique_ptr<std::byte, FreeMemory>;
-// For large arrays: uninitialised, aligned to a cache line, from 2 MiB on in huge pages where the system has
-// them, so that random reads miss the TLB less often.
+// Allocates uninitialized, cache-line-aligned memory. Blocks of 2 MiB or more use huge pages where available,
+// which reduces TLB misses on random reads.
 Memory allocate(std::size_t bytes);
 
-// Its content; nothing where it cannot be read (a folder, say), and `errno` says why.
+// Returns the contents of a file, or nullopt with `errno` set if it cannot be read.
 std::optional<std::string> whole_file(const std::filesystem::path& path);
 
-// Of this machine.
 std::string host_name();
 
-// From the system's secure source, for tokens and secrets: two hexadecimal digits a byte.
+// Returns `bytes` cryptographically secure random bytes as two hex digits each.
 std::string random_hex(std::size_t bytes);
 
-// Of a setting in seconds, from 0 up to thirty years: more, added to what a clock shows, would overflow its
-// 64 bits of nanoseconds.
+// Converts seconds to a duration, clamped to between 0 and about 30 years so that adding it to a time point
+// cannot overflow.
 constexpr std::chrono::nanoseconds duration_of(double seconds) {
   constexpr double longest_s = 1e9, nano = 1e9;
   return std::chrono::nanoseconds(static_cast<std::int64_t>(nano * std::clamp(seconds, 0.0, longest_s)));
 }
-// By a clock that never goes back.
+// Returns the time of a monotonic clock in seconds.
 inline double seconds_now() {
   return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
 }

@@ -1,4 +1,4 @@
-// Texts that people and other programs write: taken apart, quoted, told apart.
+// String parsing, quoting and hashing.
 #pragma once
 
 #include <charconv>
@@ -9,7 +9,7 @@
 
 namespace tacit {
 
-// The number that the whole text is, if it is one: "1e-3", but neither "1 m" nor "+1".
+// Parses the entire text as a number. Accepts "1e-3" but neither "1 m" nor "+1".
 template <class Number>
 std::optional<Number> number_in(std::string_view text) {
   Number value{};
@@ -17,23 +17,24 @@ std::optional<Number> number_in(std::string_view text) {
   return error == std::errc() && end == text.data() + text.size() ? std::optional(value) : std::nullopt;
 }
 
-// Takes the first line off a text, without what ends it.
+// Removes the first line from `text` and returns it without the newline.
 std::string_view take_line(std::string_view& text);
-// Takes the first word off a line, with the blanks before it. Empty: there is none.
+// Removes leading whitespace and the first word from `line`. Returns the word, or an empty view if there is
+// none.
 std::string_view take_word(std::string_view& line);
 
-// A word as a shell reads it: in quotes, where it needs some.
+// Quotes a word for a POSIX shell if necessary.
 std::string shell_quoted(const std::string& word);
 
 struct HostPort {
   std::string host;
   std::optional<int> port;
 };
-// HOST, HOST:PORT or [ADDRESS]:PORT; an address of version 6 alone needs no brackets. Throws Error, which
-// names `what`, for a port that is none.
+// Parses HOST, HOST:PORT or [ADDRESS]:PORT. An IPv6 address without a port needs no brackets. Throws Error,
+// prefixed with `context`, if the port is invalid.
 HostPort parse_host_port(const std::string& what, const std::string& text, int least_port = 1);
 
-// FNV-1a: tells chance from intent, but is no defence against an enemy.
+// Returns the 64-bit FNV-1a hash. Not cryptographically secure.
 constexpr std::uint64_t fnv1a(std::string_view bytes) {
   std::uint64_t hash = 0xcbf29ce484222325ULL;
   for (const char c : bytes) hash = (hash ^ static_cast<unsigned char>(c)) * 0x100000001b3ULL;

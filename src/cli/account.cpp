@@ -14,7 +14,7 @@ namespace tacit::cli {
 void Account::print(const std::string& text) const {
   if (silent_) return;
   fmt::print("{}\n", text);
-  std::fflush(stdout);  // what comes next may take minutes
+  std::fflush(stdout);  // the next output may be minutes away
 }
 
 void Account::head(const std::string& text) {
@@ -37,14 +37,14 @@ void Account::draw(const Chart& chart) {
 }
 
 void Account::finish(const std::filesystem::path& folder, nlohmann::ordered_json document) {
-  document["folder"] = folder.string();
+  document["output_dir"] = folder.string();
   const std::string text = text_of(document, 2) + '\n';
   write_file(folder / "summary.json", text);
   const std::string head = fmt::format("<header><h1>{}</h1></header>\n", escaped(title_));
   write_file(folder / "report.html",
              html_page(title_, head + charts_ + "<section>\n" + body_ + "</section>\n"));
   if (silent_) return fmt::print("{}", text);
-  fmt::print("written to {0}, drawn in {0}/report.html\n", folder.string());
+  fmt::print("results: {0}, report: {0}/report.html\n", folder.string());
 }
 
 }  // namespace tacit::cli

@@ -1,4 +1,4 @@
-// What a command prints, which becomes a page as well.
+// Collects a command's output, which is printed to the terminal and also written as an HTML report.
 #pragma once
 
 #include <filesystem>
@@ -12,16 +12,16 @@ namespace tacit::cli {
 
 class Account {
  public:
-  // `silent`: nothing is printed but the document at the end.
+  // If `silent` is set, only the final JSON document is printed.
   Account(std::string title, bool silent) : title_(std::move(title)), silent_(silent) {}
 
   void head(const std::string& text);
   void say(const std::string& text);
   void show(const Table& table);
-  // On the page alone.
+  // Adds a chart to the HTML report only.
   void draw(const Chart& chart);
 
-  // Writes summary.json and report.html and says where they are, or prints the document.
+  // Writes summary.json and report.html, then prints their location or, if silent, the JSON document.
   void finish(const std::filesystem::path& folder, nlohmann::ordered_json document);
 
  private:

@@ -22,14 +22,14 @@ namespace {
 constexpr int widest_matrix = 16;
 
 struct BenchFlags {
-  RunFlags place;  // only what says which world
+  RunFlags place;  // only the flags that select the backend
   SurveySettings survey;
   std::string sizes = "4..256M";
   std::vector<std::string> mixed = {"256K", "4M", "64M"};
-  std::optional<std::string> json;  // a file; standard output if that is empty
+  std::optional<std::string> json;  // output file; empty means standard output
 };
 
-// "64M": in powers of 1024.
+// Parses a size such as "64M". Suffixes are powers of 1024.
 std::size_t bytes_of(const std::string& text) {
   std::size_t end = 0;
   double value = 0;
@@ -41,7 +41,7 @@ std::size_t bytes_of(const std::string& text) {
   const std::string unit = end == std::string::npos ? "?" : text.substr(end);
   const std::size_t power = unit.empty() ? 0 : std::string(" KMG").find(unit);
   if (unit.size() > 1 || power == std::string::npos || !(value >= 1) || value > 1e12) {
-    fail("bench: a size must be a number of bytes, perhaps with K, M or G behind it, got '{}'", text);
+    fail("bench: expected a size in bytes with an optional K, M or G suffix, got '{}'", text);
   }
   return static_cast<std::size_t>(std::ldexp(value, 10 * static_cast<int>(power)));
 }
@@ -54,7 +54,7 @@ SurveySettings survey_of(const BenchFlags& flags) {
   return settings;
 }
 
-// Rows speak, columns hear.
+// Returns a table with one row per sender and one column per receiver.
 Table matrix(const Survey& survey, const std::string& title, double EdgeCost::*value, double unit) {
   const std::size_t n = survey.hosts.size();
   Table table{{title}, {}};
@@ -70,7 +70,7 @@ Table matrix(const Survey& survey, const std::string& title, double EdgeCost::*v
   return table;
 }
 
-// Where a matrix would be too wide.
+// Summarizes the edges in one line, for jobs with too many nodes for a matrix.
 std::string spread(const Survey& survey, const std::string& title, double EdgeCost::*value, double unit) {
   std::vector<double> all;
   for (const EdgeCost& edge : survey.edges) all.push_back(edge.*value / unit);
@@ -92,7 +92,7 @@ void print_edges(const Survey& survey) {
 
 void print_operations(const Survey& survey) {
   Table sizes{{"operation", "bytes", "time us", "algbw GB/s", "busbw GB/s"}, {}};
-  Table lines{{"operation", "alpha us", "1/beta GB/s", "sizes left out"}, {}};
+  Table lines{{"operation", "alpha us", "1/beta GB/s", "skipped sizes"}, {}};
   for (const OperationCost& operation : survey.operations) {
     for (const SizeCost& size : operation.sizes) {
       const double speed = size.speed() / 1e9;
@@ -107,7 +107,7 @@ void print_operations(const Survey& survey) {
   for (const std::string& remark : survey.remarks) fmt::print("{}\n", remark);
 }
 
-// True if there is nothing more to say.
+// Writes the JSON document if --json was given. Returns true if it went to standard output.
 bool written(const BenchFlags& flags, const nlohmann::ordered_json& document) {
   if (!flags.json) return false;
   const std::string text = text_of(document, 2) + '\n';
@@ -127,7 +127,7 @@ void bench_net(const BenchFlags& flags) {
   const Survey found = survey(*world, settings);
   if (world->first() != 0) return;
   if (written(flags, json_of(found, spelled))) return;
-  fmt::print("{}{} nodes of {}\n\n", world->table(), found.hosts.size(), spelled);
+  fmt::print("{}{} nodes on backend {}\n\n", world->table(), found.hosts.size(), spelled);
   print_edges(found);
   print_operations(found);
   fmt::print("took {:.1f} s\n", found.took_s);
@@ -140,33 +140,33 @@ void bench_mix(const BenchFlags& flags) {
   for (const std::string& size : flags.mixed) sizes.push_back(bytes_of(size) / sizeof(float) * sizeof(float));
   const MixStudy study = study_mixes(sizes);
   if (written(flags, json_of(study))) return;
-  Table table{{"what", "bytes", "time us", "GB/s", "of the memory's"}, {}};
+  Table table{{"operation", "bytes", "time us", "GB/s", "of memory bandwidth"}, {}};
   for (const MixCost& cost : study.costs) {
     table.rows.push_back({cost.name, std::to_string(cost.bytes), cell(cost.time_s * 1e6),
                           cell(cost.traffic / cost.time_s / 1e9), percent(cost.share)});
   }
-  fmt::print("{}\nthe memory: {} GB/s, read and written\n", print(table), cell(study.bytes_per_s / 1e9));
+  fmt::print("{}\nmemory bandwidth: {} GB/s (reads plus writes)\n", print(table), cell(study.bytes_per_s / 1e9));
 }
 
 void add_output(CLI::App& app, BenchFlags& flags) {
-  app.add_option("--json", flags.json, "file for all of it; without one it goes to standard output")
+  app.add_option("--json", flags.json, "Write the results as JSON to FILE, or to standard output if omitted")
       ->expected(0, 1)
       ->type_name("[FILE]");
 }
 
 void add_net(CLI::App& net, BenchFlags& flags) {
-  net.add_option("--world", flags.place.world,
-                 "where the nodes live; default: what the launcher calls for, else sim(nodes=16)");
-  net.add_option("-n,--nodes", flags.place.nodes, "in place of the world's number of nodes");
-  net.add_option("--rank", flags.place.rank, "of this process, where no launcher says it")->check(AtLeast(0));
-  net.add_option("--master", flags.place.master, "host[:port] of rank 0, where no launcher says it");
-  net.add_option("--sizes", flags.sizes, "bytes of a vector, from..to in steps of four")
+  net.add_option("--backend", flags.place.world,
+                 "Communication backend (default: chosen for the launcher, otherwise sim(nodes=16))");
+  net.add_option("-n,--nodes", flags.place.nodes, "Number of nodes (overrides the backend spec)");
+  net.add_option("--rank", flags.place.rank, "Rank of this process, without a launcher")->check(AtLeast(0));
+  net.add_option("--master", flags.place.master, "HOST[:PORT] of rank 0, without a launcher");
+  net.add_option("--sizes", flags.sizes, "Vector sizes in bytes, MIN..MAX, growing by a factor of 4")
       ->capture_default_str();
-  net.add_option("--topology", flags.survey.topologies, "whose rounds to measure; default: all that fit");
-  net.add_option("--iterations", flags.survey.iterations, "measurements of a size, at most")
+  net.add_option("--topology", flags.survey.topologies, "Topologies to measure (default: all that apply)");
+  net.add_option("--iterations", flags.survey.iterations, "Maximum number of measurements per size")
       ->capture_default_str()
       ->check(AtLeast(1));
-  net.add_option("--seconds", flags.survey.seconds, "for a size, about; larger ones are left out")
+  net.add_option("--seconds", flags.survey.seconds, "Time budget per size; slower sizes are skipped")
       ->capture_default_str()
       ->check(AboveZero());
   add_output(net, flags);
@@ -175,15 +175,15 @@ void add_net(CLI::App& net, BenchFlags& flags) {
 }  // namespace
 
 Command bench_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("bench", "what the network and the memory of this job can do");
+  CLI::App* app = program.add_subcommand("bench", "Benchmark the network or the memory bandwidth");
   auto flags = std::make_shared<BenchFlags>();
-  CLI::App* net = app->add_subcommand("net", "latency, bandwidth, averages and rounds of gossip");
+  CLI::App* net = app->add_subcommand("net", "Measure latency, bandwidth, all-reduce and gossip rounds");
   add_net(*net, *flags);
-  CLI::App* mix = app->add_subcommand("mix", "mixing vectors against the memory's bandwidth");
-  mix->add_option("--size", flags->mixed, "bytes of a vector")->capture_default_str();
+  CLI::App* mix = app->add_subcommand("mix", "Measure vector mixing relative to memory bandwidth");
+  mix->add_option("--size", flags->mixed, "Vector size in bytes")->capture_default_str();
   add_output(*mix, *flags);
   return {app, [flags, net, mix] {
-            if (!net->parsed() && !mix->parsed()) fail("bench: say what: net or mix; see tacit bench --help");
+            if (!net->parsed() && !mix->parsed()) fail("bench: expected 'net' or 'mix'; see tacit bench --help");
             refuse_extras(net->parsed() ? *net : *mix);
             if (net->parsed()) bench_net(*flags);
             if (mix->parsed()) bench_mix(*flags);

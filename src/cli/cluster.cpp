@@ -16,7 +16,7 @@
 namespace tacit::cli {
 namespace {
 
-// A task of that size, with about as many rows as columns for codecs that see matrices.
+// Returns the spec of a task with this many parameters, in a roughly square matrix for low-rank codecs.
 std::string task_of(double parameters) {
   const double rows = std::max(1.0, std::floor(std::sqrt(parameters)));
   return fmt::format("quadratic(dim={:.0f}, rows={:.0f})", rows * std::ceil(parameters / rows), rows);
@@ -25,14 +25,13 @@ std::string task_of(double parameters) {
 SimSettings settings_of(const ClusterFlags& flags, const Spelled& world) {
   if (world.name != "sim") {
     fail(
-        "world: {} is no model of a network; give sim(...), or --network FILE, which tacit bench net --json "
-        "FILE writes",
+        "backend: {} is not a simulated network; use sim(...), or --network FILE with the output of tacit bench net --json FILE",
         world.name);
   }
   Args args(world);
   SimSettings settings = sim_settings(args);
   args.done();
-  if (settings.compute.measured) fail("world: nothing is computed here that could be measured; give step_ms");
+  if (settings.compute.measured) fail("backend: the step time cannot be measured because this command does not train; set step_ms");
   if (!flags.network.empty()) {
     const Survey survey = read_survey(flags.network);
     settings.network = fabric_of(survey);
@@ -40,7 +39,7 @@ SimSettings settings_of(const ClusterFlags& flags, const Spelled& world) {
   }
   if (flags.nodes) settings.nodes = *flags.nodes;
   Fabric& network = settings.network;
-  if (flags.gbit_per_s) {  // no longer what was measured
+  if (flags.gbit_per_s) {  // overrides the measurements
     network.averages.reset();
     network.between.transfer_times.clear();
     network.between.s_per_byte = 8e-9 / *flags.gbit_per_s;
@@ -75,28 +74,28 @@ void add_methods(const ClusterFlags& flags, Question& question) {
 }  // namespace
 
 void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
-  app.add_option("recipes", flags.recipes, "names (tacit list recipes) or files.toml; default: all that fit");
+  app.add_option("recipes", flags.recipes, "Recipe names (see tacit list recipes) or TOML files (default: all that apply)");
   auto* const task =
-      app.add_option("--task", flags.task, "what is to be learnt (tacit list tasks)")->capture_default_str();
+      app.add_option("--task", flags.task, "Training task (see tacit list tasks)")->capture_default_str();
   app.add_option("--parameters", flags.parameters,
-                 "of a model of your own, in place of a task; needs --step-ms")
+                 "Parameter count of your own model, instead of --task; requires --step-ms")
       ->check(AtLeast(1))
       ->excludes(task);
-  app.add_option("-n,--nodes", flags.nodes, "default: as many as --network was measured with, else 16")
+  app.add_option("-n,--nodes", flags.nodes, "Number of nodes (default: as in --network, otherwise 16)")
       ->check(AtLeast(1));
-  app.add_option("--network", flags.network, "what `tacit bench net --json FILE` has measured");
-  app.add_option("--gbit", flags.gbit_per_s, "speed of each node's link in Gbit/s")->check(AboveZero());
-  app.add_option("--latency-us", flags.latency_us, "of a message between hosts")->check(AtLeast(0));
-  app.add_option("--step-ms", flags.step_ms, "arithmetic of a local step")->check(AtLeast(0));
+  app.add_option("--network", flags.network, "Network measurements written by `tacit bench net --json FILE`");
+  app.add_option("--gbit", flags.gbit_per_s, "Link bandwidth per node in Gbit/s")->check(AboveZero());
+  app.add_option("--latency-us", flags.latency_us, "Latency between hosts in microseconds")->check(AtLeast(0));
+  app.add_option("--step-ms", flags.step_ms, "Compute time of a local step in milliseconds")->check(AtLeast(0));
   app.add_option(
-         "--world", flags.world,
-         "all of it at once, also hosts of several nodes and stragglers: sim(...), see tacit list worlds")
+         "--backend", flags.world,
+         "Full sim(...) spec, including nodes per host and stragglers (see tacit list backends)")
       ->capture_default_str();
-  app.add_option("--inner", flags.inner, "optimizer of all recipes, as in 'adamw(rate=0.001)'");
-  app.add_option("--steps", flags.steps, "local steps of every node")
+  app.add_option("--inner", flags.inner, "Inner optimizer for all recipes, such as 'adamw(lr=0.001)'");
+  app.add_option("--steps", flags.steps, "Number of local steps per node")
       ->capture_default_str()
       ->check(AtLeast(1));
-  app.add_flag("--json", flags.json, "one JSON document on standard output");
+  app.add_flag("--json", flags.json, "Print the result as JSON");
 }
 
 Question question_of(const ClusterFlags& flags) {
@@ -107,7 +106,7 @@ Question question_of(const ClusterFlags& flags) {
   question.cluster.early = flags.parameters || question.task->tells_gradients();
   question.knows_step = flags.step_ms || given_in_world(world, "step_ms");
   if (flags.parameters && !question.knows_step)
-    fail("say how long a step of your model takes with --step-ms");
+    fail("--parameters requires --step-ms, the compute time of one step");
   add_methods(flags, question);
   return question;
 }
@@ -117,7 +116,7 @@ std::string cluster_text(const Cluster& cluster) {
   std::string text = fmt::format("{} nodes, links of {:.4g} Gbit/s and {:.4g} us", cluster.world.nodes,
                                  8e-9 / between.s_per_byte, 1e6 * between.latency_s);
   if (host > 1) {
-    text += fmt::format("; {} a host, {:.4g} Gbit/s and {:.4g} us there", host, 8e-9 / inside.s_per_byte,
+    text += fmt::format("; {} nodes per host, connected at {:.4g} Gbit/s and {:.4g} us", host, 8e-9 / inside.s_per_byte,
                         1e6 * inside.latency_s);
   }
   const Compute& compute = cluster.world.compute;

@@ -1,4 +1,4 @@
-// The task, the nodes and the network that `plan` and `simulate` are asked about.
+// Flags shared by `plan` and `simulate` that describe the task, the nodes and the network.
 #pragma once
 
 #include <map>
@@ -14,9 +14,9 @@ class App;
 namespace tacit::cli {
 
 struct ClusterFlags {
-  std::vector<std::string> recipes;  // empty: all of the library
+  std::vector<std::string> recipes;  // empty means all built-in recipes
   std::string task = "mlp";
-  std::optional<double> parameters;  // of a model that is no task
+  std::optional<double> parameters;  // model size, for a model that is not a built-in task
   std::string world = "sim", network;
   std::optional<int> nodes;
   std::optional<double> step_ms, gbit_per_s, latency_us;
@@ -28,17 +28,18 @@ struct ClusterFlags {
 void add_cluster_flags(CLI::App& app, ClusterFlags& flags);
 
 struct Question {
-  std::unique_ptr<Task> task;  // of the size asked for
+  std::unique_ptr<Task> task;
   Cluster cluster;
-  bool knows_step = false;  // how long one takes
+  bool knows_step = false;  // whether the step time was specified
   std::vector<std::pair<std::string, Method>> methods;
-  std::map<std::string, std::string> left_out;  // recipes that cannot be had here, and why
+  std::map<std::string, std::string> left_out;  // inapplicable recipes, with the reason
 };
 
-// Throws Error for what cannot be, but recipes that were not named are only left out.
+// Throws Error for invalid flags. An inapplicable recipe is an error only if it was named; otherwise it is
+// skipped.
 Question question_of(const ClusterFlags& flags);
 
-// "16 nodes, links of 1 Gbit/s and 50 us".
+// Returns a description such as "16 nodes, links of 1 Gbit/s and 50 us".
 std::string cluster_text(const Cluster& cluster);
 
 }  // namespace tacit::cli

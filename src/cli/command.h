@@ -1,4 +1,4 @@
-// The commands of the program.
+// The subcommands of the `tacit` program.
 #pragma once
 
 #include <functional>
@@ -10,7 +10,7 @@ class App;
 
 namespace tacit::cli {
 
-// A subcommand with its flags, and what it does once they have been read.
+// A subcommand's parser and the action to run after parsing.
 struct Command {
   CLI::App* app;
   std::function<void()> work;
@@ -31,14 +31,14 @@ Command watch_command(CLI::App& program);
 Command plan_command(CLI::App& program);
 Command simulate_command(CLI::App& program);
 
-// Throws Error where words were given that the command does not know: the parser lets them through, so that
-// they can be named.
+// Throws Error if the command line has unrecognized arguments. The parser accepts them so that this error can
+// name them.
 void refuse_extras(const CLI::App& app);
-// Throws Error that names the flag most like it.
+// Throws Error for an unknown flag, suggesting the closest known one.
 [[noreturn]] void refuse_flag(const CLI::App& app, const std::string& command, const std::string& flag);
 
-// Lets the words of `tacit launch` be typed as for other launchers: -np, and -- before the command. Returns
-// how many words there are then.
+// Rewrites `argv` so that `tacit launch` accepts the conventions of other launchers: -np, and -- before the
+// command. Returns the new argument count.
 int normalised_launch(const CLI::App& program, int argc, char** argv);
 
 }  // namespace tacit::cli

@@ -34,10 +34,10 @@ struct ContestFlags : RunFlags {
 struct Contestant {
   std::string name;
   Recipe recipe;
-  bool to_goal = false;  // whether the time to a goal is what counts
+  bool to_goal = false;  // whether time() is the time to reach a target
   std::optional<Tuned> tuned = {};
-  std::vector<Summary> runs = {};  // one a seed; those that diverged are missing
-  std::vector<Sample> curve = {};  // of the first of them
+  std::vector<Summary> runs = {};  // one per seed, except runs that diverged
+  std::vector<Sample> curve = {};  // log records of the first run
 
   template <class Get>
   [[nodiscard]] Spread over_runs(const Get& get) const {
@@ -51,16 +51,19 @@ struct Contestant {
   [[nodiscard]] Spread accuracy() const {
     return over_runs([](const Summary& run) { return run.last.accuracy; });
   }
-  // To the goal where there is one, else of the whole run.
+  // Returns the time to reach the target if there is one, otherwise the total run time.
   [[nodiscard]] Spread time() const {
     return over_runs([this](const Summary& run) { return to_goal ? run.reached_s : run.last.time_s; });
   }
+  [[nodiscard]] double speedup_over(const Contestant& baseline) const {
+    return baseline.time().mean / time().mean;
+  }
 };
 
-// Several methods on the same data: tuned where asked, repeated where asked.
+// Runs several methods on the same data, optionally with tuning and several seeds.
 class Contest {
  public:
-  // Refuses what cannot run before anything is run.
+  // Validates all methods before any of them runs.
   explicit Contest(const ContestFlags& flags) : flags_(flags), options_(options_of(flags)) {
     if (!flags.tune.empty()) grid_ = parse_grid(flags.tune);
     for (const std::string& method : flags.methods) {
@@ -70,19 +73,20 @@ class Contest {
     }
     workload_ = make_workload(flags.task, world_of(flags), {}, contestants_.front().recipe.seed);
     if (workload_.world->joins())
-      fail("compare: a process cannot join when others are under way; only `tacit run` can");
+      fail("compare: cannot join a job that is already running; only `tacit run` supports joining");
     for (const Contestant& one : contestants_) {
       const Run run(workload_, one.name, one.recipe, options_);
       if (speaks()) warn(run.info);
     }
   }
 
-  // Whether this process is the one that writes and prints.
+  // Returns whether this is the primary process, which writes files and prints.
   [[nodiscard]] bool speaks() const { return workload_.speaks(); }
-  // What a step took, where that had to be found out first; for the table.
+  // Returns a note on the step time if it had to be measured first.
   [[nodiscard]] const std::string& timed() const { return timed_; }
 
-  // Plays everything, a folder for each method; cut short by a signal. Says on standard error how it goes.
+  // Runs all methods, each in its own directory, and reports progress on standard error. Returns early on a
+  // signal.
   const std::vector<Contestant>& play(const std::filesystem::path& folder) {
     timed_ = learn_step_time(workload_);
     gather();
@@ -105,7 +109,7 @@ class Contest {
   }
 
  private:
-  // A second method of the same name gets a number.
+  // Appends a number to a name that is already in use.
   [[nodiscard]] std::string fresh_name(const std::string& name) const {
     const auto count = std::count_if(contestants_.begin(), contestants_.end(),
                                      [&](const Contestant& one) { return name_of_method(one.name) == name; });
@@ -118,16 +122,16 @@ class Contest {
     if (speaks()) fmt::print(stderr, "{}", workload_.world->table());
   }
 
-  // All processes go on, or none.
+  // Returns whether to stop. The result is the same on all processes.
   [[nodiscard]] bool stopped(const Run& run) const {
     run.meet();
-    return workload_.world->broadcast(stop_flag().raised() ? "stop" : "go on") == "stop";
+    return workload_.world->broadcast(stop_flag().raised() ? "stop" : "continue") == "stop";
   }
 
   void tune_one(Contestant& one) const {
     RunOptions quiet = options_;
     quiet.evaluate = 0;
-    quiet.until.reset();  // losses are compared after the same number of steps
+    quiet.until.reset();  // compare losses after equal step counts
     one.tuned = tune(*grid_, [&](double value) {
       Recipe recipe = one.recipe;
       adjust(recipe, grid_->key, value);
@@ -148,10 +152,10 @@ class Contest {
     if (!speaks()) return;
     fmt::print(stderr, "{:<16} best {} = {:.4g}{}{}\n", one.name, grid_->key, one.tuned->value,
                one.tuned->extended > 0 ? fmt::format(", grid extended by {}", one.tuned->extended) : "",
-               one.tuned->on_edge ? "; still on the edge of the grid: start with a wider one" : "");
+               one.tuned->on_edge ? "; still at the boundary of the grid, so try a wider range" : "");
   }
 
-  // False where a signal has come before it.
+  // Returns false if a signal arrived before the run started.
   bool play_one(Contestant& one, const std::filesystem::path& folder) const {
     const Run run(workload_, one.name, one.recipe, options_);
     if (stopped(run)) return false;
@@ -182,11 +186,11 @@ class Contest {
   RunOptions options_;
   std::optional<Grid> grid_;
   std::vector<Contestant> contestants_;
-  Workload workload_;  // of the first seed
+  Workload workload_;  // initially for the first seed
   std::string timed_;
 };
 
-// The contestant with the least loss; null where none has one.
+// Returns the candidate with the lowest loss, or null if none has a loss.
 const Contestant* best_of(const std::vector<Contestant>& all) {
   const Contestant* best = nullptr;
   for (const Contestant& one : all) {
@@ -197,7 +201,7 @@ const Contestant* best_of(const std::vector<Contestant>& all) {
 }
 
 nlohmann::ordered_json json_of(const Tuned& tuned) {
-  nlohmann::ordered_json document = {{"value", tuned.value}, {"on_edge", tuned.on_edge}};
+  nlohmann::ordered_json document = {{"value", tuned.value}, {"at_boundary", tuned.on_edge}};
   for (const Trial& trial : tuned.trials) {
     nlohmann::ordered_json tried = {{"value", trial.value}};
     put(tried, "loss", trial.loss);
@@ -206,13 +210,13 @@ nlohmann::ordered_json json_of(const Tuned& tuned) {
   return document;
 }
 
-// The summary row of the first seed, with means over all of them where they say more.
+// Returns the summary of the first seed, with loss and accuracy replaced by means over all seeds.
 nlohmann::ordered_json json_of(const Contestant& one, const Contestant& first) {
   nlohmann::ordered_json entry = {{"method", one.name}};
   if (!one.runs.empty()) entry = tacit::json_of(one.runs.front());
   put(entry, "loss", one.loss().mean);
   put(entry, "accuracy", one.accuracy().mean);
-  put(entry, "speed_up", first.time().mean / one.time().mean);
+  put(entry, "speedup", one.speedup_over(first));
   entry["runs"] = one.runs.size();
   if (one.runs.size() > 1) {
     put(entry, "loss_sd", one.loss().deviation);
@@ -224,12 +228,12 @@ nlohmann::ordered_json json_of(const Contestant& one, const Contestant& first) {
 }
 
 nlohmann::ordered_json json_of(const std::vector<Contestant>& all, const std::filesystem::path& folder) {
-  nlohmann::ordered_json document = {{"folder", folder.string()}};
+  nlohmann::ordered_json document = {{"output_dir", folder.string()}};
   for (const Contestant& one : all) {
     if (one.runs.empty()) continue;
     const RunInfo& info = one.runs.front().info;
     document.update(
-        {{"task", info.task}, {"world", info.world}, {"nodes", info.nodes}, {"steps", info.steps}});
+        {{"task", info.task}, {"backend", info.world}, {"nodes", info.nodes}, {"steps", info.steps}});
     break;
   }
   for (const Contestant& one : all) document["methods"].push_back(json_of(one, all.front()));
@@ -237,14 +241,14 @@ nlohmann::ordered_json json_of(const std::vector<Contestant>& all, const std::fi
   return document;
 }
 
-// Loss against time, a line a method.
+// Plots loss against time, with one line per method.
 Chart chart_of(const std::vector<Contestant>& all) {
-  Chart chart{"", "", "loss of the average model", true, {Panel{}}};
+  Chart chart{"", "", "loss of the averaged model", true, {Panel{}}};
   for (const Contestant& one : all) {
     if (one.runs.empty()) continue;
     const RunInfo& info = one.runs.front().info;
     chart.title = fmt::format("{} on {} nodes", info.task, info.nodes);
-    chart.x_label = info.modelled_time ? "modelled time, s" : "time, s";
+    chart.x_label = info.modelled_time ? "simulated time, s" : "time, s";
     Series series{one.name, {}, {}};
     for (const Sample& sample : one.curve) {
       series.x.push_back(sample.time_s);
@@ -260,11 +264,13 @@ void print_table(const std::vector<Contestant>& all, const ContestFlags& flags, 
     return !one.runs.empty() && one.runs.front().info.modelled_time;
   });
   std::string time = flags.until.empty() ? "time s" : "s to " + flags.until;
-  if (modelled) time = "modelled " + time;
-  Table table{{"method", "loss", "accuracy", "averaged", "MB sent/node", time, "speed-up"}, {}};
+  if (modelled) time = "simulated " + time;
+  // The label names the quantity, because the report's speedup is measured to a loss threshold of its own.
+  const std::string speedup_label = flags.until.empty() ? "run-time speedup" : "speedup to " + flags.until;
+  Table table{{"method", "loss", "accuracy", "averaged", "MB sent/node", time, speedup_label}, {}};
   if (!flags.tune.empty()) table.header.push_back(parse_grid(flags.tune).key);
   for (const Contestant& one : all) {
-    const double speed_up = all.front().time().mean / one.time().mean;
+    const double speed_up = one.speedup_over(all.front());
     const Spread averaged = one.over_runs([](const Summary& run) { return averaged_share(run.last); });
     const Spread megabytes = one.over_runs([](const Summary& run) { return run.last.bytes / 1e6; });
     table.rows.push_back({one.name, cell(one.loss()), cell(one.accuracy()), percent(averaged.mean),
@@ -275,8 +281,8 @@ void print_table(const std::vector<Contestant>& all, const ContestFlags& flags, 
   }
   fmt::print("{}{}\n", print(table), timed);
   if (const Contestant* best = best_of(all)) {
-    fmt::print("best loss: {} ({}), {:.2f}x the speed of {}\n", best->name, cell(best->loss()),
-               all.front().time().mean / best->time().mean, all.front().name);
+    fmt::print("best loss: {} ({}), {} {:.2f}x over {}\n", best->name, cell(best->loss()), speedup_label,
+               best->speedup_over(all.front()), all.front().name);
   }
 }
 
@@ -307,7 +313,7 @@ void work(const ContestFlags& flags) {
                           : given_folder(flags.out, flags.force ? Earlier::write_over : Earlier::respect);
   const std::vector<Contestant>& all = contest.play(folder);
   if (stop_flag().raised()) {
-    return fmt::print(stderr, "stopped before all methods had run; what there is lies under {}\n",
+    return fmt::print(stderr, "stopped before all methods had run; partial results are in {}\n",
                       folder.string());
   }
   const auto document = json_of(all, folder);
@@ -316,18 +322,18 @@ void work(const ContestFlags& flags) {
   write_file(folder / "summary.json", text_of(document, 2) + '\n');
   if (flags.json) return fmt::print("{}\n", text_of(document, 2));
   print_table(all, flags, contest.timed());
-  fmt::print("written to {0}, drawn in {0}/report.html\n", folder.string());
+  fmt::print("results: {0}, report: {0}/report.html\n", folder.string());
 }
 
-// A file of rows says all but how long, how often and where they are played.
+// Runs an experiment file. Flags may override only the run length, repetitions, backend and output.
 void play_file(const CLI::App& app, const ContestFlags& flags) {
   const std::string& file = flags.methods.front();
   const std::vector<std::string> open = {"methods", "nodes", "steps", "seeds", "seed",
-                                         "world",   "out",   "force", "json"};
+                                         "backend",   "out",   "force", "json"};
   for (const CLI::Option* option : app.get_options()) {
     const std::string name = option->get_single_name();
     if (option->count() > 0 && std::find(open.begin(), open.end(), name) == open.end()) {
-      fail("compare: --{} belongs into {}, which says what is trained", name, file);
+      fail("compare: --{} cannot be used with an experiment file; set it in {}", name, file);
     }
   }
   study::Choices choices;
@@ -343,15 +349,15 @@ void play_file(const CLI::App& app, const ContestFlags& flags) {
 }  // namespace
 
 Command compare_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("compare", "train with several methods on the same data");
+  CLI::App* app = program.add_subcommand("compare", "Train several methods on the same data and compare them");
   auto flags = std::make_shared<ContestFlags>();
   app->add_option("methods", flags->methods,
-                  "names (tacit list recipes) or files.toml; or one file with rows, an experiment")
+                  "Recipe names (see tacit list recipes) or TOML files, or a single experiment file")
       ->capture_default_str();
   app->add_option(
       "--tune", flags->tune,
-      "search one number for every method on the same grid, KEY=LOW..HIGHxCOUNT, as in rate=0.01..1x7");
-  app->add_option("--seeds", flags->seeds, "repetitions with other seeds, for a mean and a deviation")
+      "Tune one parameter of every method on the grid KEY=LOW..HIGHxCOUNT, such as lr=0.01..1x7");
+  app->add_option("--seeds", flags->seeds, "Number of seeds; reports the mean and standard deviation")
       ->capture_default_str()
       ->check(AtLeast(1));
   add_run_flags(*app, *flags);

@@ -34,7 +34,7 @@ Json json_of(const Interface& one) {
 }
 
 Json json_of(const Identity& who) {
-  Json document{{"family", who.family}, {"rank", who.rank}, {"size", who.size}};
+  Json document{{"launcher", who.family}, {"rank", who.rank}, {"size", who.size}};
   document["local_rank"] = who.local_rank;
   document["local_size"] = who.local_size;
   if (who.size == 1) return document;
@@ -63,10 +63,10 @@ Json secret_of(const Environment& environment) {
   const bool given = tcp::find_secret(environment).given;
   const auto text = environment("TACIT_SECRET");
   const char* variable = text && !text->empty() ? "TACIT_SECRET" : "TACIT_SECRET_FILE";
-  return {{"given", given}, {"by", given ? variable : ""}};
+  return {{"configured", given}, {"source", given ? variable : ""}};
 }
 
-// Empty where PATH does not lead to it.
+// Returns the path of a program, or an empty string if it is not on PATH.
 std::string program(const Environment& environment, const std::string& name) {
   std::istringstream folders(environment("PATH").value_or(""));
   for (std::string folder; std::getline(folders, folder, ':');) {
@@ -78,19 +78,19 @@ std::string program(const Environment& environment, const std::string& name) {
 
 std::string text_of_identity(const Json& who) {
   if (who.contains("error")) return who["error"];
-  const std::string family = who["family"];
-  if (family.empty()) return "no launcher: a process of its own";
+  const std::string family = who["launcher"];
+  if (family.empty()) return "no launcher detected (single process)";
   const int rank = who["rank"], size = who["size"];
-  std::string said = fmt::format("{} says rank {} of {}", family, rank, size);
+  std::string said = fmt::format("{}: rank {} of {}", family, rank, size);
   if (size == 1) return said;
   return fmt::format("{}, rank 0 at {} port {}{}", said, who["master"].get<std::string>(),
-                     who["port"].get<int>(), who["port_taken"].get<bool>() ? " or one of the next" : "");
+                     who["port"].get<int>(), who["port_taken"].get<bool>() ? " or a following port" : "");
 }
 
 std::string text_of_secret(const Json& secret) {
   if (secret.contains("error")) return secret["error"];
-  if (secret["given"]) return fmt::format("from {}", secret["by"].get<std::string>());
-  return fmt::format("none: enough inside one machine; tacit launch makes one, else {}",
+  if (secret["configured"]) return fmt::format("from {}", secret["source"].get<std::string>());
+  return fmt::format("none (not needed on a single machine); tacit launch generates one, otherwise {}",
                      tcp::how_to_make_a_secret);
 }
 
@@ -115,17 +115,17 @@ std::string text_of_programs(const Json& programs) {
   return text;
 }
 
-// What this machine, and the environment right now, mean for jobs of several processes. Looks only: starts no
-// MPI, sends nothing. What is wrong is in the document, as "error".
+// Describes how this machine and the current environment would run a multi-process job. Does not initialize
+// MPI or send anything. Problems are reported under the key "error".
 Json network_document(const Environment& environment) {
   const Json who = found_or_error([&] { return json_of(identify({}, environment, true)); });
   const std::string master = who.value("master", "");
   Json tcp{{"interfaces", found_or_error(all_interfaces)}};
-  tcp["uses"] = found_or_error([&] {
+  tcp["selected_interface"] = found_or_error([&] {
     return json_of(master.empty() ? choose_outward("", environment)
                                   : choose_interface("", master, environment));
   });
-  tcp["wish"] = wish_in_force(environment);
+  tcp["interface_override"] = wish_in_force(environment);
   tcp["secret"] = found_or_error([&] { return secret_of(environment); });
   Json document{{"identity", who}, {"tcp", tcp}, {"mpi", {{"built_in", has_mpi()}}}};
   for (const char* name : {"ssh", "mpirun", "srun", "torchrun"}) {
@@ -134,17 +134,17 @@ Json network_document(const Environment& environment) {
   return document;
 }
 
-// The same for readers, a line each.
+// Formats the result of network_document() for the terminal.
 std::string network_text(const Json& document) {
   const Json& tcp = document["tcp"];
-  const std::string wish = tcp["wish"];
+  const std::string wish = tcp["interface_override"];
   const char* mpi = document["mpi"]["built_in"]
                         ? "built in"
-                        : "not built in: install libopenmpi-dev or libmpich-dev, configure and build again";
+                        : "not built in: install libopenmpi-dev or libmpich-dev, then reconfigure and rebuild";
   std::string text = fmt::format("identity   {}\n", text_of_identity(document["identity"]));
   text += fmt::format("tcp        interfaces: {}\n", listed(tcp["interfaces"]));
-  text += fmt::format("           towards {}: {}; {}\n", document["identity"].value("master", "other hosts"),
-                      text_of_interface(tcp["uses"]), wish.empty() ? "TACIT_SOCKET_IFNAME is not set" : wish);
+  text += fmt::format("           route to {}: {}; {}\n", document["identity"].value("master", "other hosts"),
+                      text_of_interface(tcp["selected_interface"]), wish.empty() ? "TACIT_SOCKET_IFNAME is not set" : wish);
   text += fmt::format("           secret: {}\n", text_of_secret(tcp["secret"]));
   text += fmt::format("mpi        {}\n", mpi);
   return text + fmt::format("programs   {}\n", text_of_programs(document["programs"]));
@@ -164,21 +164,21 @@ void work(bool as_json) {
   const auto network = network_document(process_environment());
   if (as_json) {
     auto document = json_of(host);
-    document["worlds"] = worlds().names();
+    document["backends"] = worlds().names();
     document["libraries"] = found;
-    document["networks"] = network_library();
-    document["fault"] = network_fault();
+    document["model_library"] = network_library();
+    document["model_library_error"] = network_fault();
     document["network"] = network;
     return fmt::print("{}\n", text_of(document, 2));
   }
   fmt::print("tacit      {}, built with {}\n", host.version, host.compiler);
   fmt::print("system     {}\n", host.system);
-  fmt::print("processor  {}, {} cores usable, vectors {}\n", host.processor, host.cores, host.simd);
+  fmt::print("processor  {}, {} usable cores, SIMD {}\n", host.processor, host.cores, host.simd);
   fmt::print("memory     {:.1f} GB, huge pages: {}{}\n", static_cast<double>(host.memory_bytes) / 1e9,
              host.huge_pages,
              host.huge_pages == "never" ? " (large models run faster with madvise or always)" : "");
-  fmt::print("worlds     {}\n", fmt::join(worlds().names(), ", "));
-  fmt::print("networks   {}\n", network_library());
+  fmt::print("backends   {}\n", fmt::join(worlds().names(), ", "));
+  fmt::print("models     {}\n", network_library());
   if (const std::string fault = network_fault(); !fault.empty()) fmt::print("           {}\n", fault);
   fmt::print("{}", network_text(network));
   std::string list;
@@ -191,9 +191,9 @@ void work(bool as_json) {
 }  // namespace
 
 Command doctor_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("doctor", "what was built and found on this machine");
+  CLI::App* app = program.add_subcommand("doctor", "Show the build configuration and check this machine");
   auto as_json = std::make_shared<bool>(false);
-  app->add_flag("--json", *as_json, "one JSON document on standard output");
+  app->add_flag("--json", *as_json, "Print the result as JSON");
   return {app, [as_json] { work(*as_json); }};
 }
 

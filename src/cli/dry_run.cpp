@@ -21,8 +21,8 @@ Footprint footprint_of(const Workload& workload, const Run& run) {
 nlohmann::ordered_json plan_json(const Workload& workload, const Run& run) {
   const Footprint cost = footprint_of(workload, run);
   auto document = json_of(run.info);
-  document.erase("step_ms");  // of a network only a run knows it
-  auto& buffers = document["lanes"] = nlohmann::ordered_json::object();
+  document.erase("step_ms");  // only known once a model has been timed
+  auto& buffers = document["buffers"] = nlohmann::ordered_json::object();
   for (const auto& [name, bytes] : cost.buffers) buffers[name] = bytes;
   document["bytes_per_node"] = cost.bytes;
   document["messages_per_step"] = cost.messages_per_step;
@@ -35,16 +35,16 @@ void print_plan(const Workload& workload, const Run& run, bool as_json) {
   if (as_json) return fmt::print("{}\n", text_of(plan_json(workload, run), 2));
   const RunInfo& info = run.info;
   const Footprint cost = footprint_of(workload, run);
-  fmt::print("{} on {}, {} nodes in {}, {} steps, {} parameters\n\n", info.name, info.task, info.nodes,
+  fmt::print("{} on {}, {} nodes on backend {}, {} steps, {} parameters\n\n", info.name, info.task, info.nodes,
              info.world, info.steps, info.parameters);
-  Table buffers{{"buffer", "bytes a node"}, {}};
+  Table buffers{{"buffer", "bytes/node"}, {}};
   for (const auto& [name, bytes] : cost.buffers) buffers.rows.push_back({name, std::to_string(bytes)});
-  buffers.rows.push_back({"all", std::to_string(cost.bytes)});
+  buffers.rows.push_back({"total", std::to_string(cost.bytes)});
   fmt::print("{}\n", print(buffers));
-  fmt::print("messages a step and node  {}\n", cell(cost.messages_per_step));
-  fmt::print("bytes a step and node     {}\n", cell(cost.bytes_per_step, 6));
-  const char* note = run.method.schedule->adapts() ? " at first, and taken for all of the run here" : "";
-  fmt::print("period                    {}{}\n\n",
+  fmt::print("messages/step/node  {}\n", cell(cost.messages_per_step));
+  fmt::print("bytes/step/node     {}\n", cell(cost.bytes_per_step, 6));
+  const char* note = run.method.schedule->adapts() ? " (initial value; assumed constant in this estimate)" : "";
+  fmt::print("period              {}{}\n\n",
              cost.period > 0 ? std::to_string(cost.period) : "no global averages", note);
   fmt::print("{}", print(info.recipe));
 }

@@ -1,4 +1,4 @@
-// What a run has left: how good its model is, and the model as a file.
+// `tacit evaluate` and `tacit export`.
 #include <fmt/core.h>
 
 #include <CLI/CLI.hpp>
@@ -21,39 +21,42 @@ namespace {
 
 struct Trained {
   std::filesystem::path model;  // safetensors
-  std::string task;             // as spelled; empty where only a model was given
+  std::string task;             // spec string; empty if only a model file was given
   long nodes = 1, seed = 0;
 };
 
 namespace fs = std::filesystem;
 
-// The first line of the run's file says what it is.
+// Reads the task, node count and seed from the first record of run.jsonl.
 void read_run(const fs::path& folder, Trained& trained) {
   const fs::path whole = folder / "run.jsonl", partial = folder / "run.jsonl.partial";
-  std::ifstream file(fs::exists(whole) ? whole : partial);
+  const fs::path path = fs::exists(whole) ? whole : partial;
+  std::ifstream file(path);
   std::string line;
   std::getline(file, line);
-  const auto info = nlohmann::json::parse(line, nullptr, false);
-  if (!info.is_object() || !info.contains("task")) return;
+  const auto info = nlohmann::ordered_json::parse(line, nullptr, false);
+  if (!info.is_object()) return;
+  check_run_format(info, path.string());
+  if (!info.contains("task")) return;
   trained.task = info.value("task", "");
   trained.nodes = info.value("nodes", 1L);
   trained.seed = info.value("seed", 0L);
 }
 
-// `path` is the folder of a run, ended or not, or of one of its checkpoints, or a file. Throws Error where
-// there is no model.
+// Locates the model in a run directory (finished or not), a checkpoint directory or a file. Throws Error if
+// there is none.
 Trained find_trained(const fs::path& path) {
   Trained trained;
   trained.model = path;
   if (fs::is_directory(path)) {
-    const bool checkpoint = fs::exists(path / "sealed");
+    const bool checkpoint = fs::exists(path / "committed");
     read_run(checkpoint ? path.parent_path().parent_path() : path, trained);
-    // A run that goes on may still have the model of its first end.
+    // A resumed run may still contain the final model from before it was resumed.
     trained.model =
         fs::exists(path / "run.jsonl") ? path / "model.safetensors" : find_checkpoint(path).model();
   }
   if (!fs::is_regular_file(trained.model)) {
-    fail("{} holds no model; give the folder of a run (tacit run writes one) or a file of safetensors",
+    fail("no model found in {}; pass a run directory written by tacit run, or a safetensors file",
          path.string());
   }
   return trained;
@@ -64,7 +67,7 @@ struct EvaluateFlags {
   bool json = false, replicas = false;
 };
 
-// A model and what was found of it.
+// Evaluation results for one model.
 struct Judged {
   std::string name;
   double loss, accuracy, perplexity;
@@ -132,7 +135,7 @@ void print_json(const std::string& task, const std::vector<Judged>& all) {
 void work(const EvaluateFlags& flags) {
   Trained trained = find_trained(flags.path);
   if (!flags.task.empty()) trained.task = flags.task;
-  if (trained.task.empty()) fail("evaluate: what {} has learnt is not known; give --task", flags.path);
+  if (trained.task.empty()) fail("evaluate: cannot determine the task of {}; pass --task", flags.path);
   const std::vector<Judged> all = judge(flags, trained);
   if (flags.json) return print_json(trained.task, all);
   Table table{{"model", "loss", "accuracy", "perplexity"}, {}};
@@ -145,14 +148,14 @@ void work(const EvaluateFlags& flags) {
 }  // namespace
 
 Command evaluate_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("evaluate", "how good the average model of a run is");
+  CLI::App* app = program.add_subcommand("evaluate", "Evaluate the averaged model of a run");
   auto flags = std::make_shared<EvaluateFlags>();
   app->add_option("run", flags->path,
-                  "folder of a run, ended or not, or of a checkpoint, or a file of safetensors")
+                  "Run directory (finished or not), checkpoint directory or safetensors file")
       ->required();
-  app->add_option("--task", flags->task, "on another task than it has learnt; for a file its own");
-  app->add_flag("--replicas", flags->replicas, "also each node's own model, from the newest checkpoint");
-  app->add_flag("--json", flags->json, "one JSON document on standard output");
+  app->add_option("--task", flags->task, "Task to evaluate on (default: the run's task; required for a file)");
+  app->add_flag("--replicas", flags->replicas, "Also evaluate each node's replica from the latest checkpoint");
+  app->add_flag("--json", flags->json, "Print the result as JSON");
   return {app, [flags] { work(*flags); }};
 }
 
@@ -166,22 +169,22 @@ struct ExportFlags {
 void work(const ExportFlags& flags) {
   const Trained trained = find_trained(flags.from);
   if (!flags.force && std::filesystem::exists(flags.to))
-    fail("{} is there already; --force writes over it", flags.to);
+    fail("{} already exists; use --force to overwrite it", flags.to);
   std::error_code error;
   std::filesystem::copy_file(trained.model, flags.to, std::filesystem::copy_options::overwrite_existing,
                              error);
-  if (error) fail("{} cannot be written: {}", flags.to, error.message());
-  fmt::print("{} holds the average model of {}\n", flags.to, flags.from);
+  if (error) fail("cannot write {}: {}", flags.to, error.message());
+  fmt::print("wrote {} (averaged model of {})\n", flags.to, flags.from);
 }
 
 }  // namespace
 
 Command export_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("export", "the average model of a run, as safetensors");
+  CLI::App* app = program.add_subcommand("export", "Export the averaged model of a run as safetensors");
   auto flags = std::make_shared<ExportFlags>();
-  app->add_option("run", flags->from, "folder of a run, ended or not, or of a checkpoint")->required();
-  app->add_option("file", flags->to, "where to write it")->required();
-  app->add_flag("--force", flags->force, "write over the file");
+  app->add_option("run", flags->from, "Run directory (finished or not) or checkpoint directory")->required();
+  app->add_option("file", flags->to, "Output file")->required();
+  app->add_flag("--force", flags->force, "Overwrite an existing file");
   return {app, [flags] { work(*flags); }};
 }
 

@@ -1,4 +1,4 @@
-// What `run` and `compare` share: their flags and what is made of them.
+// Flags shared by `run` and `compare`, and their conversion to recipes, options and backends.
 #pragma once
 
 #include <fmt/core.h>
@@ -13,7 +13,7 @@
 
 namespace tacit::cli {
 
-// What numbers a flag accepts, said in the words of all other errors.
+// Validators for numeric flags, with messages in the style of the other errors.
 class AtLeast : public CLI::Validator {
  public:
   explicit AtLeast(long smallest) : CLI::Validator(fmt::format(">={}", smallest)) {
@@ -41,35 +41,35 @@ class AboveZero : public CLI::Validator {
 
 struct RunFlags {
   std::string task = "mlp";
-  std::string world;  // empty: what the launcher calls for
+  std::string world;  // empty means chosen for the launcher
   std::optional<long> nodes, rank, least;
   std::string master;
   RunOptions options;
   std::string until, out;
   bool dry_run = false, json = false, force = false;
-  std::map<std::string, std::string> recipe;  // keys given as flags
+  std::map<std::string, std::string> recipe;  // recipe keys set by flags
   std::optional<double> rate;
   std::optional<long> period;
 };
 
-// A flag for every run key, and one for every recipe key.
+// Adds a flag for every run option and every recipe key.
 void add_run_flags(CLI::App& app, RunFlags& flags);
 
-// The method's recipe with the flags laid over it.
+// Returns the method's recipe with the flag overrides applied.
 Recipe recipe_of(const RunFlags& flags, const std::string& method);
 RunOptions options_of(const RunFlags& flags);
 
-// Where the nodes live: the world asked for, or where none is, the one that fits how this process was
-// started. Throws Error for a world of one process where a launcher has started several.
+// Returns the spec string of the requested backend, or of the default for the launcher that started this
+// process. Throws Error for a single-process backend if a launcher started several processes.
 std::string world_of(const RunFlags& flags);
-// Throws Error unless `world` is one of this process and a launcher has not started others beside it.
+// Throws Error unless the backend is single-process and no launcher started additional processes.
 void require_one_process(const std::string& what, const std::string& world);
 
-// The name of a method: of a file, what stands before .toml.
+// Returns the method's name; for a TOML file, this is the file's stem.
 std::string name_of_method(const std::string& method);
 
 void warn(const RunInfo& info);
-// Prints what is to be known about how a run went.
+// Prints a warning about the outcome of a run, if there is one.
 void warn(const Summary& summary);
 
 }  // namespace tacit::cli

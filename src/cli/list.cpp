@@ -1,6 +1,7 @@
 #include <fmt/core.h>
 
 #include <CLI/CLI.hpp>
+#include <algorithm>
 #include <nlohmann/json.hpp>
 
 #include "cli/command.h"
@@ -18,11 +19,11 @@
 namespace tacit::cli {
 namespace {
 
-// Anything that can be chosen by name.
+// A component that can be selected by name.
 struct Entry {
   std::string name, help;
   std::vector<Parameter> parameters;
-  std::string text;  // of a recipe
+  std::string text;  // TOML source, for recipes
 };
 
 struct Kind {
@@ -45,6 +46,8 @@ Kind recipes() {
     const std::string about = parse_recipe(recipe.text, recipe.name).about;
     kind.entries.push_back({std::string(recipe.name), about, {}, std::string(recipe.text)});
   }
+  std::stable_partition(kind.entries.begin(), kind.entries.end(),
+                        [](const Entry& entry) { return is_recommended(entry.name); });
   return kind;
 }
 
@@ -54,10 +57,9 @@ Kind keys() {
     const bool whole = std::holds_alternative<long Recipe::*>(key.field);
     const bool share = std::holds_alternative<double Recipe::*>(key.field);
     const bool policy = std::holds_alternative<Spelled Recipe::*>(key.field);
-    const char* kind_of_value = whole ? "whole number" : share ? "number" : policy ? "policy" : "text";
+    const char* kind_of_value = whole ? "integer" : share ? "number" : policy ? "policy" : "string";
     const Parameter value{"", kind_of_value, get(Recipe{}, key), ""};
-    const std::string former = key.former.empty() ? "" : fmt::format(" (once: {})", key.former);
-    kind.entries.push_back({std::string(key.name), std::string(key.help) + former, {value}, ""});
+    kind.entries.push_back({std::string(key.name), std::string(key.help), {value}, ""});
   }
   return kind;
 }
@@ -68,17 +70,17 @@ std::vector<Kind> everything() {
           kind_of("topologies", topologies()),
           kind_of("schedules", schedules()),
           kind_of("codecs", codecs()),
-          kind_of("outers", outers()),
-          kind_of("inners", inners()),
-          kind_of("rates", rates()),
+          kind_of("outer-optimizers", outers()),
+          kind_of("inner-optimizers", inners()),
+          kind_of("lr-schedules", rates()),
           kind_of("tasks", tasks()),
           kind_of("images", data::image_sources()),
           kind_of("texts", data::text_sources()),
           kind_of("partitions", data::partitions()),
-          kind_of("worlds", worlds())};
+          kind_of("backends", worlds())};
 }
 
-// A kind's entries, or those of any kind that bear the name.
+// Returns the kind with this name, or all entries with this name.
 std::vector<Kind> chosen(const std::string& what) {
   std::vector<Kind> found;
   std::vector<std::string> known;
@@ -92,7 +94,7 @@ std::vector<Kind> chosen(const std::string& what) {
     }
     if (!some.entries.empty()) found.push_back(std::move(some));
   }
-  if (found.empty()) fail("list: nothing is called '{}'{}", what, suggestion(what, known));
+  if (found.empty()) fail("list: unknown name '{}'{}", what, suggestion(what, known));
   return found;
 }
 
@@ -102,7 +104,10 @@ nlohmann::ordered_json json_of(const std::vector<Kind>& kinds) {
     auto& entries = document[kind.name] = nlohmann::ordered_json::array();
     for (const Entry& entry : kind.entries) {
       nlohmann::ordered_json item = {{"name", entry.name}, {"help", entry.help}};
-      if (!entry.text.empty()) item["toml"] = entry.text;
+      if (kind.name == "recipes") {
+        item["recommended"] = is_recommended(entry.name);
+        item["toml"] = entry.text;
+      }
       for (const Parameter& parameter : entry.parameters) {
         nlohmann::ordered_json described = {{"type", parameter.type}, {"default", parameter.fallback}};
         if (parameter.name.empty()) {
@@ -123,6 +128,15 @@ void print_names(const Kind& kind) {
   Table table{{kind.name, ""}, {}, 2};
   for (const Entry& entry : kind.entries) table.rows.push_back({entry.name, entry.help});
   fmt::print("{}\n", print(table));
+}
+
+void print_recipes(const Kind& kind) {
+  Kind recommended{"recommended recipes", {}}, research{"research recipes", {}};
+  for (const Entry& entry : kind.entries) {
+    (is_recommended(entry.name) ? recommended : research).entries.push_back(entry);
+  }
+  print_names(recommended);
+  print_names(research);
 }
 
 void print_keys(const Kind& kind) {
@@ -150,6 +164,8 @@ void work(const std::string& what, bool as_json) {
     const bool details = !what.empty() && what != "recipes";
     if (kind.name == "keys") {
       print_keys(kind);
+    } else if (!details && kind.name == "recipes") {
+      print_recipes(kind);
     } else if (!details) {
       print_names(kind);
     } else {
@@ -162,15 +178,15 @@ void work(const std::string& what, bool as_json) {
 
 Command list_command(CLI::App& program) {
   CLI::App* app =
-      program.add_subcommand("list", "everything that can be chosen by name, with its parameters");
+      program.add_subcommand("list", "List recipes, tasks, backends and other components with their parameters");
   struct Flags {
     std::string what;
     bool json = false;
   };
   auto flags = std::make_shared<Flags>();
-  app->add_option("what", flags->what,
-                  "recipes, keys, topologies, schedules, ... or a name; all of them otherwise");
-  app->add_flag("--json", flags->json, "one JSON document on standard output");
+  app->add_option("name", flags->what,
+                  "A kind (recipes, keys, topologies, schedules, ...) or a component name (default: all)");
+  app->add_flag("--json", flags->json, "Print the result as JSON");
   return {app, [flags] { work(flags->what, flags->json); }};
 }
 

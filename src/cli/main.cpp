@@ -11,12 +11,12 @@ namespace tacit::cli {
 
 void refuse_extras(const CLI::App& app) {
   const std::vector<std::string> extras = app.remaining();
-  if (extras.empty() || app.get_prefix_command()) return;  // `launch`: the rest is what it starts
+  if (extras.empty() || app.get_prefix_command()) return;  // for `launch`, the extras are the command
   std::string name = app.get_name();
   const CLI::App* parent = app.get_parent();
   if (parent->get_parent() != nullptr) name = parent->get_name() + " " + name;
   if (extras.front().starts_with("-")) refuse_flag(app, name, extras.front());
-  fail("{}: '{}' is one word too many; see tacit {} --help", name, extras.front(), name);
+  fail("{}: unexpected argument '{}'; see tacit {} --help", name, extras.front(), name);
 }
 
 void refuse_flag(const CLI::App& app, const std::string& command, const std::string& flag) {
@@ -25,7 +25,7 @@ void refuse_flag(const CLI::App& app, const std::string& command, const std::str
   for (const CLI::Option* option : app.get_options()) {
     for (const std::string& name : option->get_lnames()) known.push_back("--" + name);
   }
-  fail("{}: no flag '{}'{}", command, wrong, suggestion(wrong, known));
+  fail("{}: unknown flag '{}'{}", command, wrong, suggestion(wrong, known));
 }
 
 namespace {
@@ -34,30 +34,30 @@ void check_command(const CLI::App& program, const std::string& name) {
   std::vector<std::string> names;
   for (const CLI::App* command : program.get_subcommands({})) names.push_back(command->get_name());
   if (std::find(names.begin(), names.end(), name) == names.end()) {
-    fail("no command '{}'{}", name, suggestion(name, names));
+    fail("unknown command '{}'{}", name, suggestion(name, names));
   }
 }
 
-// `tacit help run` is `tacit run --help`.
+// `tacit help run` is equivalent to `tacit run --help`.
 Command help_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("help", "show this text, or that of a command");
+  CLI::App* app = program.add_subcommand("help", "Show help for the program or a command");
   auto name = std::make_shared<std::string>();
-  app->add_option("command", *name, "of which to show the flags");
+  app->add_option("command", *name, "Command to describe");
   return {app, [&program, name] {
             if (!name->empty()) check_command(program, *name);
             try {
               program.parse(*name + " --help");
-            } catch (const CLI::ParseError& asked) {  // --help throws, too
+            } catch (const CLI::ParseError& asked) {  // CLI11 reports --help as an exception
               program.exit(asked);
             }
           }};
 }
 
 int run_program(int argc, char** argv) {
-  CLI::App program("Trains one model on many machines that talk as little as possible.", "tacit");
+  CLI::App program("Communication-efficient data-parallel training.", "tacit");
   program.set_version_flag("--version", TACIT_VERSION);
   program.allow_extras();
-  program.require_subcommand(0, 1);  // later words are its arguments, even those that name a command
+  program.require_subcommand(0, 1);  // later command names are plain arguments
   const std::vector<Command> commands = {
       run_command(program),      compare_command(program),  list_command(program),
       topology_command(program), doctor_command(program),   reproduce_command(program),
@@ -70,7 +70,7 @@ int run_program(int argc, char** argv) {
   } catch (const CLI::ParseError& error) {
     if (error.get_exit_code() == 0) return program.exit(error);
     const auto parsed = program.get_subcommands();
-    // A misspelt flag often shows as a missing or surplus word: name the flag.
+    // A misspelled flag often surfaces as a missing or extra argument, so report the flag first.
     if (!parsed.empty()) refuse_extras(*parsed.front());
     fail("{}; see tacit {}--help", error.what(), parsed.empty() ? "" : parsed.front()->get_name() + " ");
   }

@@ -25,11 +25,11 @@ namespace {
 
 using Methods = std::vector<std::pair<std::string, Method>>;
 
-constexpr std::size_t most_lines = 6;  // of a chart, beside parallel SGD
+constexpr std::size_t most_lines = 6;  // per chart, in addition to parallel SGD
 constexpr int most_nodes = 10'000;
 constexpr std::chrono::milliseconds longest_look{100};
 
-// "1000-1043"; "-" where nothing is known.
+// Returns a range such as "1000-1043", or "-" if the step count is unknown.
 std::string steps_text(const Estimate& one, long of_parallel) {
   if (!one.steps) return "-";
   const auto steps = static_cast<double>(of_parallel);
@@ -60,7 +60,7 @@ const Method* method_named(const Methods& methods, const std::string& name) {
   return found == methods.end() ? nullptr : &found->second;
 }
 
-// Seconds to where parallel SGD is, at all speeds; a mark where both are equal.
+// Returns the time to reach parallel SGD's loss at each bandwidth, with marks at the break-even points.
 Series against_speed(const Planner& planner, const Method& method, const Estimate& one) {
   Series series{one.name, {}, {}};
   const double steps = one.time_s(planner.situation().steps) / one.step_s;
@@ -74,7 +74,7 @@ Series against_speed(const Planner& planner, const Method& method, const Estimat
   if (!one.pays) return series;
   for (const double even : {one.pays->from, one.pays->to}) {
     if (!(even > 0) || std::isinf(even)) continue;
-    series.marks.push_back({even, time_at(even), fmt::format("{} pays {}", one.name, one.pays->text())});
+    series.marks.push_back({even, time_at(even), fmt::format("{} is faster {}", one.name, one.pays->text())});
   }
   return series;
 }
@@ -84,7 +84,7 @@ Cluster with_nodes(Cluster cluster, int nodes) {
   return cluster;
 }
 
-// Milliseconds of a step on 2, 4, 8 ... nodes, until that takes too long to find out.
+// Returns the step time in milliseconds on 2, 4, 8, ... nodes, stopping once the simulation gets slow.
 template <class StepOn>
 Series against_nodes(const std::string& name, const StepOn& step_on) {
   Series series{name, {}, {}};
@@ -97,7 +97,7 @@ Series against_nodes(const std::string& name, const StepOn& step_on) {
   return series;
 }
 
-// Not a number where a recipe cannot be had.
+// Returns NaN if the recipe does not support this node count.
 double step_on(const Planner& planner, const Method& method, int nodes) {
   const int groups = static_cast<int>(method.recipe.groups);
   if (nodes % groups != 0 || method.topology->refuses(nodes / groups)) return std::nan("");
@@ -114,26 +114,26 @@ nlohmann::ordered_json json_of(const Estimate& one, long steps) {
   nlohmann::ordered_json document = {{"method", one.name},
                                      {"bytes_per_step", one.sent.bytes_per_step},
                                      {"messages_per_step", one.sent.messages_per_step},
-                                     {"averaged", one.sent.averaged},
+                                     {"averaged_fraction", one.sent.averaged},
                                      {"step_s", one.step_s},
-                                     {"talked_s", one.talked_s},
+                                     {"comm_s", one.talked_s},
                                      {"exposed_s", one.exposed_s}};
   put(document, "time_s", one.time_s(steps));
   if (one.steps) {
-    put(document, "steps_least", one.steps->least * static_cast<double>(steps));
-    put(document, "steps_most", one.steps->most * static_cast<double>(steps));
+    put(document, "steps_min", one.steps->least * static_cast<double>(steps));
+    put(document, "steps_max", one.steps->most * static_cast<double>(steps));
   }
   if (!one.flags.empty()) document["flags"] = one.flags;
   if (one.pays && !one.pays->none()) {
-    document["pays_from_gbit_per_s"] = one.pays->from;
-    put(document, "pays_to_gbit_per_s", one.pays->to);
+    document["faster_from_gbit_per_s"] = one.pays->from;
+    put(document, "faster_to_gbit_per_s", one.pays->to);
   }
   return document;
 }
 
 Table table_of(const Planner& planner, const std::vector<Estimate>& estimates) {
-  Table table{{"method", "MB/step", "messages", "averaged", "ms/step", "talking ms", "waiting ms", "steps",
-               "s", "pays"},
+  Table table{{"method", "MB/step", "messages", "averaged", "ms/step", "comm ms", "waiting ms", "steps",
+               "s", "faster"},
               {}};
   table.rows.push_back(row_of(planner.parallel(), planner.situation().steps));
   table.rows.back().back() = "";
@@ -141,15 +141,14 @@ Table table_of(const Planner& planner, const std::vector<Estimate>& estimates) {
   return table;
 }
 
-// What the columns mean, and how sure they are.
+// Explains the columns and their assumptions.
 std::string legend_of(const Planner& planner) {
-  const std::string where = fmt::format("where parallel SGD is after {} steps", planner.situation().steps);
+  const std::string where = fmt::format("the loss of parallel SGD after {} steps", planner.situation().steps);
   if (!planner.situation().judge) {
-    return fmt::format("s: to {}, if no more steps are needed; nobody has looked whether that is so", where);
+    return fmt::format("s: time to reach {}, assuming that no extra steps are needed (not verified)", where);
   }
   return fmt::format(
-      "steps: to {}, foretold by short runs, not measured; s: the same at worst; -: not tried, for its steps "
-      "are no faster here; pays: against tuned parallel SGD, if what was not tried needs no more steps",
+      "steps: needed to reach {}, predicted from short pilot runs (-: not tried, because its steps are no faster here); s: worst-case time to that loss; faster: bandwidths at which the method beats tuned parallel SGD, assuming that untried methods need no extra steps",
       where);
 }
 
@@ -166,11 +165,11 @@ nlohmann::ordered_json json_of(const Planner& planner, const std::vector<Estimat
   return document;
 }
 
-// Time against bandwidth and against nodes, of the first few.
+// Plots time against bandwidth and against node count for the best few methods.
 std::vector<Chart> charts_of(const Planner& planner, const Methods& methods,
                              const std::vector<Estimate>& estimates) {
-  Chart speeds{"seconds to the same loss", "Gbit/s of each node's link", "s", true, {Panel{}}, true};
-  Chart nodes{"a step on more nodes", "nodes", "ms", true, {Panel{}}, true};
+  Chart speeds{"Time to equal loss", "link bandwidth per node, Gbit/s", "s", true, {Panel{}}, true};
+  Chart nodes{"Step time by node count", "nodes", "ms", true, {Panel{}}, true};
   speeds.panels.front().series.push_back(parallel_against_speed(planner));
   nodes.panels.front().series.push_back(against_nodes(planner.parallel().name, [&](int count) {
     return planner.parallel_s(with_nodes(planner.situation().cluster, count));
@@ -186,7 +185,7 @@ std::vector<Chart> charts_of(const Planner& planner, const Methods& methods,
   return {speeds, nodes};
 }
 
-constexpr int most_pilots = 16;  // nodes that a pilot trains
+constexpr int most_pilots = 16;
 
 struct PlanFlags : ClusterFlags {
   long pilot = 200, seed = 0;
@@ -198,7 +197,7 @@ Spelled inner_of(const PlanFlags& flags) {
   return flags.inner.empty() ? Recipe{}.inner : parse_spelled(flags.inner);
 }
 
-// As many nodes as the plan, or fewer: whole hosts.
+// Returns the node count of the pilot run: the planned count, or fewer nodes in whole hosts.
 int pilots(const SimSettings& world) {
   const int host = world.network.host;
   return world.nodes <= most_pilots ? world.nodes : std::max(1, most_pilots / host) * host;
@@ -225,9 +224,9 @@ Situation situation_of(const PlanFlags& flags, const Question& question, const s
 }
 
 void check(const PlanFlags& flags, const Question& question) {
-  if (question.cluster.world.nodes < 2) fail("plan: one node has nobody to talk to; give --nodes");
+  if (question.cluster.world.nodes < 2) fail("plan: at least two nodes are required; set --nodes");
   if (question.knows_step || flags.pilot > 0) return;
-  fail("plan: say how long a step of {} takes with --step-ms, or let a pilot find out", flags.task);
+  fail("plan: the step time of {} is unknown; set --step-ms, or use --pilot to measure it", flags.task);
 }
 
 std::vector<Estimate> look_at_all(const Planner& planner, const Question& question) {
@@ -235,19 +234,20 @@ std::vector<Estimate> look_at_all(const Planner& planner, const Question& questi
   for (const auto& [name, method] : question.methods) estimates.push_back(planner.look(name, method));
   const long steps = planner.situation().steps;
   std::stable_sort(estimates.begin(), estimates.end(), [&](const Estimate& a, const Estimate& b) {
-    const bool alike = a.steps.has_value() == b.steps.has_value();  // those that nobody can judge come last
+    const bool alike = a.steps.has_value() == b.steps.has_value();  // unknown step counts sort last
     return alike ? a.time_s(steps) < b.time_s(steps) : a.steps.has_value();
   });
   return estimates;
 }
 
-// What theory makes of task and network: an order of methods, no number of steps.
+// Prints the order of methods implied by the convergence bounds, which do not predict step counts. Returns
+// the pilot's measurements as JSON.
 nlohmann::ordered_json tell_theory(const Pilot& pilot, const Situation& situation, Account& account) {
   using theory::Way;
   const ProblemConstants constants = problem_constants(pilot);
   nlohmann::ordered_json document = {{"nodes", pilot.settings().nodes}, {"loss", pilot.last_loss()},
-                                     {"slope", constants.slope},        {"noise", constants.noise},
-                                     {"unlike", constants.unlike},      {"smoothness", constants.smoothness}};
+                                     {"grad_norm_sq", constants.slope},        {"noise", constants.noise},
+                                     {"heterogeneity", constants.unlike},      {"smoothness", constants.smoothness}};
   if (!(constants.noise > 0) || !(constants.smoothness > 0)) return document;
   const SimSettings& world = situation.cluster.world;
   const double ring = world.nodes < 3 ? 0 : (1 + 2 * std::cos(2 * std::numbers::pi / world.nodes)) / 3;
@@ -257,28 +257,27 @@ nlohmann::ordered_json tell_theory(const Pilot& pilot, const Situation& situatio
                                    static_cast<double>(situation.layout.size()), 3};
   std::vector<std::pair<double, std::string>> order;
   for (const auto& [way, name] : {std::pair{Way::gossip, "gossip on a ring"},
-                                  {Way::local, "averages every 16 steps"},
-                                  {Way::pga, "gossip with averages"}}) {
+                                  {Way::local, "averaging every 16 steps"},
+                                  {Way::pga, "gossip with averaging"}}) {
     const double step_s = world.compute.step_s + theory::talk_s(way, given, costs);
     order.emplace_back(settled_after(way, given) * step_s, name);
     document["transient_s"][name] = order.back().first;
   }
   std::sort(order.begin(), order.end());
   account.say(
-      fmt::format("By the bounds of the Gossip-PGA paper this is the order to catch up with parallel SGD "
-                  "here: {}, {}, {}.",
+      fmt::format("By the bounds in the Gossip-PGA paper, the methods catch up with parallel SGD in this order: {}, {}, {}.",
                   order[0].second, order[1].second, order[2].second));
   return document;
 }
 
-// The whole line, for what is a task here.
+// Returns the `tacit run` command line for a built-in task.
 std::string command_of(const PlanFlags& flags, const Advice& advice, int nodes) {
   return fmt::format("tacit run --task '{}' -n {} --method {}{}{}", flags.task, nodes, advice.recipe,
                      advice.flags.empty() ? "" : " " + advice.flags,
                      flags.inner.empty() ? "" : fmt::format(" --inner '{}'", flags.inner));
 }
 
-// Prints what to do and hands back the same as fields of the document.
+// Prints the recommendation and returns it as JSON.
 nlohmann::ordered_json tell_advice(const Planner& planner, std::vector<Estimate> estimates,
                                    const PlanFlags& flags, Account& account) {
   if (planner.situation().judge) {
@@ -286,10 +285,10 @@ nlohmann::ordered_json tell_advice(const Planner& planner, std::vector<Estimate>
   }
   const Advice advice = advise(planner, estimates);
   const std::string recipe = advice.recipe + (advice.flags.empty() ? "" : " " + advice.flags);
-  account.say(fmt::format("Take {}: {}.", recipe, advice.reason));
+  account.say(fmt::format("Use {}: {}.", recipe, advice.reason));
   nlohmann::ordered_json fields = {{"recipe", advice.recipe},
                                    {"flags", advice.flags},
-                                   {"faster", advice.faster},
+                                   {"predicted_speedup", advice.faster},
                                    {"reason", advice.reason}};
   if (!flags.parameters) {
     fields["command"] = command_of(flags, advice, planner.situation().cluster.world.nodes);
@@ -307,18 +306,18 @@ void work(const PlanFlags& flags) {
   const std::vector<Estimate> estimates = look_at_all(planner, question);
   const Situation& situation = planner.situation();
 
-  Account account("What would pay here", flags.json);
-  account.head(fmt::format("{}, {} parameters, {}; a step computes {:.4g} ms",
-                           flags.parameters ? "a model" : flags.task, situation.layout.size(),
+  Account account("Predicted performance", flags.json);
+  account.head(fmt::format("{}, {} parameters, {}; {:.4g} ms of compute per step",
+                           flags.parameters ? "custom model" : flags.task, situation.layout.size(),
                            cluster_text(situation.cluster), 1e3 * situation.cluster.world.compute.step_s));
   account.show(table_of(planner, estimates));
   account.say(legend_of(planner));
   nlohmann::ordered_json document = cli::json_of(planner, estimates);
   if (pilot) document["pilot"] = tell_theory(*pilot, situation, account);
-  document["advice"] = tell_advice(planner, estimates, flags, account);
+  document["recommendation"] = tell_advice(planner, estimates, flags, account);
   for (const auto& [name, why] : question.left_out) {
-    account.say(fmt::format("Without {}: {}", name, why));
-    document["left_out"][name] = why;
+    account.say(fmt::format("Skipped {}: {}", name, why));
+    document["skipped"][name] = why;
   }
   for (const Chart& chart : charts_of(planner, question.methods, estimates)) account.draw(chart);
   account.finish(flags.out.empty()
@@ -330,17 +329,16 @@ void work(const PlanFlags& flags) {
 }  // namespace
 
 Command plan_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("plan", "whether talking less would pay here, and which recipe");
+  CLI::App* app = program.add_subcommand("plan", "Predict which recipe is fastest on a given network");
   auto flags = std::make_shared<PlanFlags>();
   add_cluster_flags(*app, *flags);
   app->add_option("--pilot", flags->pilot,
-                  "steps of the task to take here first, for how noisy and uneven it is and how long a step "
-                  "takes; 0: none")
+                  "Steps of a local pilot run that measures gradient noise, heterogeneity and step time; 0 disables it")
       ->capture_default_str()
       ->check(AtLeast(0));
-  app->add_option("--seed", flags->seed, "of the pilot")->capture_default_str()->check(AtLeast(0));
-  app->add_option("--out", flags->out, "folder to write to; otherwise a fresh one under runs/");
-  app->add_flag("--force", flags->force, "write over what is in --out");
+  app->add_option("--seed", flags->seed, "Random seed of the pilot run")->capture_default_str()->check(AtLeast(0));
+  app->add_option("--out", flags->out, "Output directory (default: a new directory under runs/)");
+  app->add_flag("--force", flags->force, "Overwrite the contents of --out");
   return {app, [flags] { work(*flags); }};
 }
 

@@ -1,4 +1,4 @@
-// `tacit report` and `tacit watch`: pages about runs that have ended, or still go on.
+// `tacit report` and `tacit watch`: HTML reports of finished and running jobs.
 #include "report/report.h"
 
 #include <fmt/core.h>
@@ -26,17 +26,17 @@ void work(const ReportFlags& flags) {
                     : std::filesystem::is_directory(given) ? given / "report.html"
                                                            : folders.front() / "report.html";
   write_report(folders, file);
-  fmt::print("drawn in {}\n", file.string());
+  fmt::print("report: {}\n", file.string());
 }
 
 }  // namespace
 
 Command report_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("report", "draw runs in one page for a browser");
+  CLI::App* app = program.add_subcommand("report", "Write an HTML report of one or more runs");
   auto flags = std::make_shared<ReportFlags>();
-  app->add_option("runs", flags->runs, "folders of runs, or folders that hold some, as compare writes them")
+  app->add_option("runs", flags->runs, "Run directories, or parent directories such as the output of compare")
       ->required();
-  app->add_option("-o,--out", flags->out, "the page; otherwise report.html in the first folder");
+  app->add_option("-o,--out", flags->out, "Output file (default: report.html in the first directory)");
   return {app, [flags] { work(*flags); }};
 }
 
@@ -48,10 +48,11 @@ struct WatchFlags {
 };
 
 void work(const WatchFlags& flags) {
-  run_folders(flags.runs);              // nothing there is an error now, not an empty page
-  const StopFlag& ended = stop_flag();  // from before the line that says how
+  // Report a missing run or an unsupported format now instead of serving an empty page.
+  for (const auto& directory : run_folders(flags.runs)) RunFile(directory).read_on();
+  const StopFlag& ended = stop_flag();  // install the handlers before mentioning Ctrl-C
   const Live live(flags.where, flags.runs);
-  fmt::print("{}\nCtrl-C ends it; runs go on\n", live.url());
+  fmt::print("{}\nPress Ctrl-C to stop the server; the runs are not affected\n", live.url());
   std::fflush(stdout);
   while (!ended.raised()) std::this_thread::sleep_for(std::chrono::milliseconds(100));
 }
@@ -59,11 +60,11 @@ void work(const WatchFlags& flags) {
 }  // namespace
 
 Command watch_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("watch", "a page that follows runs while they go on");
+  CLI::App* app = program.add_subcommand("watch", "Serve a live report of runs in progress");
   auto flags = std::make_shared<WatchFlags>();
-  app->add_option("runs", flags->runs, "folders of runs, or folders that hold some; later ones appear, too")
+  app->add_option("runs", flags->runs, "Run directories, or parent directories in which runs may appear later")
       ->required();
-  app->add_option("--serve", flags->where, "PORT, or ADDRESS:PORT for other machines, who then need a token")
+  app->add_option("--serve", flags->where, "PORT, or ADDRESS:PORT to allow remote access with a token")
       ->capture_default_str();
   return {app, [flags] { work(*flags); }};
 }

@@ -21,7 +21,7 @@
 namespace tacit::cli {
 namespace {
 
-constexpr const char* foretold = "hours";  // the experiment that trains nothing
+constexpr const char* foretold = "hours";  // the experiment that only predicts times
 
 std::filesystem::path folder_of(const Output& output) {
   if (output.out.empty()) return fresh_folder("runs", output.name);
@@ -63,7 +63,7 @@ void show_claims(const std::vector<study::Claim>& claims, nlohmann::ordered_json
   }
 }
 
-// What an experiment leaves beside its page.
+// A chart and its data, written next to the report.
 struct Curves {
   Chart chart;
   std::string csv;
@@ -71,8 +71,8 @@ struct Curves {
 struct Results {
   std::filesystem::path folder;
   nlohmann::ordered_json document = {};
-  std::string rows = "part,nodes,method,number,value\n";
-  std::map<std::string, Curves> curves = {};  // by the name of their files
+  std::string rows = "part,nodes,method,metric,value\n";
+  std::map<std::string, Curves> curves = {};  // by file name
 
   void write() const {
     write_file(folder / "summary.json", text_of(document, 2) + '\n');
@@ -88,8 +88,8 @@ std::string name_of(const study::Panel& panel) {
   return panel.part.keys.text(panel.part.keys.contains("name") ? "name" : "title");
 }
 
-// One table or several: an empty column begins another. What is known of no row is left out; the paper's
-// numbers stand beside the column of their name.
+// Prints the result tables; an empty column name starts a new table. Columns without any value are omitted,
+// and the paper's value follows the column of the same name.
 void show_rows(const study::Panel& panel, Results& results, Account& account) {
   const study::Entry* const said = panel.part.keys.entry("columns");
   std::vector<std::string> columns = {"steps", "loss", "+- = deviation(loss)", "accuracy", "time_s"};
@@ -127,9 +127,10 @@ void show_rows(const study::Panel& panel, Results& results, Account& account) {
   }
 }
 
-// The picture shows the first seed. Parts that name the same file share it.
+// Adds the panel's curves to the results. The chart shows the first seed. Parts with the same `chart.file`
+// share a chart.
 void draw(const study::Panel& panel, const std::string& title, Results& results) {
-  constexpr std::size_t most = 400;  // samples of a run
+  constexpr std::size_t most = 400;  // log records per run
   const study::Place place{&panel};
   const study::Column across = study::column_of(place.text("chart.x", "seconds = time_s"));
   const study::Column up = study::column_of(place.text("chart.y", "score"));
@@ -167,7 +168,7 @@ void show_panel(const study::Panel& panel, const std::string& title, Results& re
                            panel.nodes, panel.steps, panel.trials));
   results.document["results"].push_back({{"part", name_of(panel)},
                                          {"task", task},
-                                         {"world", panel.world},
+                                         {"backend", panel.world},
                                          {"nodes", panel.nodes},
                                          {"steps", panel.steps},
                                          {"trials", panel.trials}});
@@ -177,7 +178,7 @@ void show_panel(const study::Panel& panel, const std::string& title, Results& re
   results.write();
 }
 
-// Of processor time, as far as networks take it, without evaluations.
+// Estimates the CPU hours of training for neural models, excluding evaluation.
 double expected_hours(const std::deque<study::Panel>& panels) {
   double seconds = 0;
   for (const study::Panel& panel : panels) {
@@ -191,15 +192,15 @@ double expected_hours(const std::deque<study::Panel>& panels) {
   return seconds / 3600;
 }
 
-// What claims come to without any training.
+// Prints the claims that can be checked without training.
 void foretell(const Output& output) {
   const auto folder = folder_of(output);
-  Account account("The papers' times, foretold", output.json);
+  Account account("Predicted training times for the papers' clusters", output.json);
   nlohmann::ordered_json document;
   const study::Choices choices;
   for (const study::TravellingExperiment& one : study::travelling_experiments()) {
     const study::Experiment experiment = one.read();
-    int nodes = 0;  // parts that differ in their data alone take as long
+    int nodes = 0;  // parts that differ only in data take the same time
     for (study::Panel& panel : panels_of(experiment, choices)) {
       if (!panel.part.keys.contains("machine.compute_s") || panel.nodes == nodes) continue;
       nodes = panel.nodes;
@@ -218,33 +219,31 @@ struct ReproduceFlags {
 
 void add_flags(CLI::App* app, ReproduceFlags& flags) {
   study::Choices& choices = flags.choices;
-  app->add_option("-n,--nodes", choices.nodes, "numbers of nodes; otherwise the experiment's own")
+  app->add_option("-n,--nodes", choices.nodes, "Node counts (default: from the experiment)")
       ->delimiter(',')
       ->check(AtLeast(1));
-  app->add_option("--trials", choices.trials, "repetitions; otherwise the experiment's own")
+  app->add_option("--trials", choices.trials, "Number of repetitions (default: from the experiment)")
       ->check(AtLeast(1));
-  app->add_option("--steps", choices.steps, "iterations; otherwise the experiment's own")->check(AtLeast(1));
-  app->add_option("--seed", choices.seed, "of the data and the batches")
+  app->add_option("--steps", choices.steps, "Number of steps (default: from the experiment)")->check(AtLeast(1));
+  app->add_option("--seed", choices.seed, "Random seed")
       ->capture_default_str()
       ->check(AtLeast(0));
   app->add_option(
       "--variant", choices.part,
-      "a part of the experiment, or all; of figure1: ring (the figure itself), iid, grid, grid-iid, "
-      "exponential or exponential-iid");
-  app->add_option("--world", choices.world, "where nodes live; otherwise the experiment's own");
-  app->add_option("--latency-us", choices.latency_us, "of modelled links")->capture_default_str();
-  app->add_option("--gbit-per-s", choices.gbit_per_s, "of modelled links")->capture_default_str();
+      "Part of the experiment to run, or all. For figure1: ring (the published figure), iid, grid, grid-iid, exponential or exponential-iid");
+  app->add_option("--backend", choices.world, "Communication backend (default: from the experiment)");
+  app->add_option("--latency-us", choices.latency_us, "Simulated link latency in microseconds")->capture_default_str();
+  app->add_option("--gbit-per-s", choices.gbit_per_s, "Simulated link bandwidth in Gbit/s")->capture_default_str();
   app->add_option("--data", choices.data,
-                  "of lupa: a LIBSVM file such as a9a; of experiments with networks: a folder with cifar10, "
-                  "mnist and tinyshakespeare; otherwise data are generated");
-  app->add_flag("--quick", choices.quick, "a tenth of the steps and one repetition, to see what it shows");
+                  "For lupa, a LIBSVM file such as a9a; for neural models, a directory with cifar10, mnist and tinyshakespeare (default: synthetic data)");
+  app->add_flag("--quick", choices.quick, "Run a tenth of the steps with one repetition");
   app->add_flag("--full", choices.full,
-                "networks at full size and for as long; says first how many hours it takes");
+                "Use full-size models and run lengths; prints a time estimate first");
   app->add_option(
       "--out", flags.output.out,
-      "folder to write to, where one that was stopped goes on; otherwise a fresh one under runs/");
-  app->add_flag("--force", flags.output.force, "write over finished results in --out");
-  app->add_flag("--json", flags.output.json, "one JSON document on standard output");
+      "Output directory; an interrupted experiment in it is resumed (default: a new directory under runs/)");
+  app->add_flag("--force", flags.output.force, "Overwrite finished results in --out");
+  app->add_flag("--json", flags.output.json, "Print the result as JSON");
 }
 
 }  // namespace
@@ -263,7 +262,7 @@ void play_experiment(const study::Experiment& experiment, study::Choices choices
   choices.findings = &findings;
   for (study::Panel& panel : panels) measure(panel);
   if (const double hours = expected_hours(panels); hours > 0) {
-    fmt::print(stderr, "{}: about {} of processor time for training, and some for evaluation\n", output.name,
+    fmt::print(stderr, "{}: about {} of CPU time for training, plus evaluation\n", output.name,
                hours < 2 ? fmt::format("{:.1f} minutes", 60 * hours) : fmt::format("{:.0f} hours", hours));
   }
   Account account(experiment.title, output.json);
@@ -271,7 +270,7 @@ void play_experiment(const study::Experiment& experiment, study::Choices choices
     fmt::print(stderr, "{}, n = {}\n", panel.part.keys.text("title"), panel.nodes);
     play(panel, stop_flag());
     if (stop_flag().raised()) {
-      return fmt::print(stderr, "stopped; the same command with --out {} goes on from here\n",
+      return fmt::print(stderr, "stopped; to resume, run the same command with --out {}\n",
                         results.folder.string());
     }
     show_panel(panel, experiment.title, results, account);
@@ -279,7 +278,7 @@ void play_experiment(const study::Experiment& experiment, study::Choices choices
   const study::Panel& last = panels.back();
   if (const std::string notes = last.part.keys.text("notes"); !notes.empty()) account.say(notes);
   if (last.resized)
-    account.say("the expected numbers belong to runs as long, on as many nodes, as the file says");
+    account.say("the expected values apply only to the step and node counts in the experiment file");
   for (const auto& [name, curves] : results.curves) account.draw(curves.chart);
   account.finish(results.folder, results.document);
   findings.keep();
@@ -287,15 +286,15 @@ void play_experiment(const study::Experiment& experiment, study::Choices choices
 
 Command reproduce_command(CLI::App& program) {
   CLI::App* app =
-      program.add_subcommand("reproduce", "rerun an experiment of a paper beside the expected numbers");
+      program.add_subcommand("reproduce", "Rerun an experiment from a paper and compare with the expected values");
   auto flags = std::make_shared<ReproduceFlags>();
   std::vector<std::string> names = {foretold};
-  std::string help = "hours (the papers' times, foretold from a few constants of their machines)";
+  std::string help = "Experiment: hours (the papers' training times, predicted from their hardware constants)";
   for (const study::TravellingExperiment& one : study::travelling_experiments()) {
     names.emplace_back(one.name);
     help += fmt::format(", {} ({})", one.name, one.title());
   }
-  app->add_option("what", flags->output.name, help)->required()->check(CLI::IsMember(names));
+  app->add_option("experiment", flags->output.name, help)->required()->check(CLI::IsMember(names));
   add_flags(app, *flags);
   return {app, [flags] {
             if (flags->output.name == foretold) return foretell(flags->output);

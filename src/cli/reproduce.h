@@ -1,4 +1,4 @@
-// Plays a file of rows: one that travels inside the program, or a user's own.
+// Runs an experiment file, either built in or provided by the user.
 #pragma once
 
 #include "study/experiment.h"
@@ -6,7 +6,7 @@
 namespace tacit::cli {
 
 struct Output {
-  std::string name, out;  // a fresh folder is called by the name unless `out` says where
+  std::string name, out;  // if `out` is empty, a new directory is named after `name`
   bool force = false, json = false;
 };
 

@@ -35,7 +35,7 @@ struct TrainFlags : RunFlags {
   std::string resume, init, serve, trace;
 };
 
-// Where all the time went.
+// Accumulates the rank stats of a run.
 class Ledgers final : public Sink {
  public:
   void spent(const Spent& spent) override { all_.add(spent); }
@@ -48,7 +48,7 @@ class Ledgers final : public Sink {
 struct Outcome {
   Summary summary;
   std::optional<TimeBreakdown> breakdown;
-  std::string timed;  // what a step took, where that had to be found out first
+  std::string timed;  // note on the step time, if it had to be measured first
 };
 
 nlohmann::ordered_json json_of(const TimeBreakdown& breakdown) {
@@ -56,8 +56,8 @@ nlohmann::ordered_json json_of(const TimeBreakdown& breakdown) {
                                      {"computed_s", breakdown.computed_s},
                                      {"mixed_s", breakdown.mixed_s},
                                      {"waited_s", breakdown.waited_s},
-                                     {"foretold_s", breakdown.foretold_s}};
-  if (!breakdown.why.empty()) document["why"] = breakdown.why;
+                                     {"predicted_s", breakdown.foretold_s}};
+  if (!breakdown.why.empty()) document["reason"] = breakdown.why;
   return document;
 }
 
@@ -65,25 +65,25 @@ void report(const Outcome& outcome, const std::filesystem::path& folder, bool as
   const Summary& summary = outcome.summary;
   if (as_json) {
     auto document = tacit::json_of(summary);
-    document["folder"] = folder.string();
-    if (outcome.breakdown) document["a_step"] = json_of(*outcome.breakdown);
+    document["output_dir"] = folder.string();
+    if (outcome.breakdown) document["step_time"] = json_of(*outcome.breakdown);
     fmt::print("{}\n", text_of(document, 2));
     return;
   }
   const Sample& last = summary.last;
-  const char* time = summary.info.modelled_time ? "modelled s" : "time s";
-  fmt::print("{}", print(Table{{"method", "steps", "loss", "accuracy", "averaged", "MB sent", time, "ending"},
+  const char* time = summary.info.modelled_time ? "simulated s" : "time s";
+  fmt::print("{}", print(Table{{"method", "steps", "loss", "accuracy", "averaged", "MB sent", time, "stop reason"},
                                {{summary.info.name, std::to_string(last.step), cell(last.loss),
                                  cell(last.accuracy), percent(averaged_share(last)), cell(last.bytes / 1e6),
                                  cell(last.time_s), name_of(summary.ending)}}}));
   fmt::print("{}", outcome.timed);
   if (summary.reached_step >= 0) {
-    fmt::print("goal met at step {}, {} s\n", summary.reached_step, cell(summary.reached_s));
+    fmt::print("target reached at step {}, {} s\n", summary.reached_step, cell(summary.reached_s));
   }
   if (outcome.breakdown) fmt::print("{}\n", text_of(*outcome.breakdown));
-  fmt::print("written to {0}, drawn in {0}/report.html\n", folder.string());
+  fmt::print("results: {0}, report: {0}/report.html\n", folder.string());
   if (summary.ending == Ending::stopped) {
-    fmt::print("to go on, run the same with --resume auto --out {}\n", shell_quoted(folder.string()));
+    fmt::print("to resume, run the same command with --resume auto --out {}\n", shell_quoted(folder.string()));
   }
 }
 
@@ -91,9 +91,9 @@ using Resumed = std::optional<Checkpoint>;
 
 Resumed resumed_from(const TrainFlags& flags, World& world) {
   if (flags.resume == "auto" && flags.out.empty())
-    fail("--resume auto needs --out, the folder of the run to go on with");
-  if (flags.dry_run && !world.simulated()) return std::nullopt;  // the others may not be there
-  if (world.joins()) return std::nullopt;                        // they are under way
+    fail("--resume auto requires --out, the directory of the run to resume");
+  if (flags.dry_run && !world.simulated()) return std::nullopt;  // the other ranks may not be running
+  if (world.joins()) return std::nullopt;                        // the job is already running
   const ExitOnSignal until_all_are_there;
   return resumed_checkpoint(world, flags.resume, flags.out);
 }
@@ -102,7 +102,7 @@ std::filesystem::path folder_of(const TrainFlags& flags, const Recipe& recipe, c
   if (flags.out.empty()) return fresh_folder("runs", name_of_method(flags.method));
   if (from && from->is_of(flags.out)) {
     if (recipe_before(*from, recipe)) {
-      fail("{} was made with another recipe or seed; to go on from it with this one give another --out",
+      fail("{} was written with a different recipe or seed; to resume from it with this one, use a different --out",
            flags.out);
     }
     forget_later(*from);
@@ -111,7 +111,8 @@ std::filesystem::path folder_of(const TrainFlags& flags, const Recipe& recipe, c
   return given_folder(flags.out, flags.force ? Earlier::write_over : Earlier::respect);
 }
 
-// On a host whose disk is its own, checkpoints of an earlier run would be taken for this one's.
+// Removes stale checkpoints on a host without a shared file system, where they could be mistaken for this
+// run's.
 void clear_folder_elsewhere(const std::filesystem::path& folder, const TrainFlags& flags,
                             const Resumed& from) {
   if (from && from->is_of(folder)) return forget_later(*from);
@@ -120,20 +121,20 @@ void clear_folder_elsewhere(const std::filesystem::path& folder, const TrainFlag
 
 struct Writing {
   std::filesystem::path folder;
-  std::optional<long> goes_on;  // from that step of a run in the same folder
+  std::optional<long> goes_on;  // step at which a run in the same directory is resumed
   std::string serve;
 };
 
-// The process that speaks for all writes and prints: from the first step on, or once the one before it is
-// lost.
+// Trains with logging. The primary process writes and prints, either from the first step or after it takes
+// over from a lost primary.
 Outcome play_told(const Run& run, const std::optional<Cluster>& cluster, const Writing& writing) {
   const bool begins = run.world.first() == 0;
   const auto began = std::filesystem::file_time_type::clock::now();
-  std::optional<Live> live;  // before any file is touched: its port may be taken
+  std::optional<Live> live;  // start before touching any file, since the port may be in use
   const auto serve = [&] {
     if (writing.serve.empty()) return;
     live.emplace(writing.serve, std::vector{writing.folder.string()});
-    fmt::print(stderr, "to be seen at {}\n", live->url());
+    fmt::print(stderr, "live report: {}\n", live->url());
   };
   if (begins) serve();
   std::optional<RunFolder> files;
@@ -146,7 +147,7 @@ Outcome play_told(const Run& run, const std::optional<Cluster>& cluster, const W
     try {
       if (!begins) serve();
     } catch (const Error& error) {
-      fmt::print(stderr, "warning: the page of this run has ended: {}\n", error.what());
+      fmt::print(stderr, "warning: the live report is no longer available: {}\n", error.what());
     }
     return sinks;
   };
@@ -157,17 +158,18 @@ Outcome play_told(const Run& run, const std::optional<Cluster>& cluster, const W
   return outcome;
 }
 
-// Processes that were started by hand go on without those that are lost; other launchers end them all.
+// Returns the backend spec. Manually started ranks default to a majority quorum; external launchers stop the
+// whole job on a failure.
 std::string world_that_lasts(const TrainFlags& flags) {
   Spelled world = parse_spelled(world_of(flags));
-  if (world.name == "tcp" && given_in_world(world, "rank") && !given_in_world(world, "least") &&
-      !process_environment()("TACIT_LEAST"))
-    set_in_world(world, "least", Value(std::int64_t{-1}));
+  if (world.name == "tcp" && given_in_world(world, "rank") && !given_in_world(world, "min_ranks") &&
+      !process_environment()("TACIT_MIN_RANKS"))
+    set_in_world(world, "min_ranks", Value(std::int64_t{-1}));
   return print(world);
 }
 
-// Whoever starts processes again may not know that the run has ended, and was one of so many steps or more.
-// Returns how it has; empty where it has not.
+// Returns the stop reason if this run has already completed with at least `steps` steps, otherwise an empty
+// string. A supervisor may restart processes without knowing that the run is complete.
 std::string earlier_ending(const TrainFlags& flags, long steps) {
   const bool started_again = flags.resume == "auto" || process_environment()("TACIT_JOINS");
   if (!started_again || flags.force || flags.dry_run || !std::filesystem::exists(flags.out + "/run.jsonl"))
@@ -181,10 +183,10 @@ std::string earlier_ending(const TrainFlags& flags, long steps) {
 }
 
 void tell_of_end(const TrainFlags& flags) {
-  fmt::print(stderr, "the run in {} has come to its end; --force begins it anew\n", flags.out);
+  fmt::print(stderr, "the run in {} has already finished; use --force to start over\n", flags.out);
 }
 
-// `left_behind`: why this process is to join a job that it has been a member of; empty at first.
+// `eviction_reason` is empty on the first attempt and set when this rank rejoins after an eviction.
 void work(const TrainFlags& flags, const std::string& left_behind) {
   const std::string name = name_of_method(flags.method);
   const Recipe recipe = recipe_of(flags, flags.method);
@@ -193,7 +195,7 @@ void work(const TrainFlags& flags, const std::string& left_behind) {
   if (!flags.trace.empty()) options.trace = parse_window(flags.trace);
   Workload workload = make_workload(flags.task, world_that_lasts(flags), {}, recipe.seed);
   if (!left_behind.empty() && !workload.world->joins())
-    fail("{}; they are not to be found any more", left_behind);
+    fail("{}; the job can no longer be reached", left_behind);
   const Resumed from = resumed_from(flags, *workload.world);
   if (from) options.resume = from->folder;
   std::optional<Run> run(std::in_place, workload, name, recipe, options);
@@ -202,10 +204,11 @@ void work(const TrainFlags& flags, const std::string& left_behind) {
   if (from && workload.world->broadcast(earlier_ending(flags, run->options.steps)) == "finished")
     return tell_of_end(flags);
 
-  // It is refused before others wait for it, but cleared only when they have come: they may be at work in it.
+  // Validate the directory before other ranks wait for this one, but clear it only after the rendezvous,
+  // because they may still be using it.
   std::filesystem::path folder = workload.speaks() && !flags.force ? folder_of(flags, recipe, from) : "";
   const std::string timed = learn_step_time(workload, from ? from->step_ms : unknown);
-  if (!timed.empty()) run.emplace(workload, name, recipe, options);  // in a world of its own by now
+  if (!timed.empty()) run.emplace(workload, name, recipe, options);  // the backend has been replaced
   {
     const ExitOnSignal until_all_are_there;
     run->meet();
@@ -222,23 +225,22 @@ void work(const TrainFlags& flags, const std::string& left_behind) {
   const auto goes_on = from && from->is_of(folder) ? std::optional(from->step) : std::nullopt;
   Outcome outcome = play_told(*run, cluster, {folder, goes_on, flags.serve});
   if (outcome.summary.ending == Ending::left)
-    return fmt::print(stderr, "left after step {}; the others go on\n", outcome.summary.last.step);
+    return fmt::print(stderr, "left after step {}; the other ranks continue\n", outcome.summary.last.step);
   if (workload.speaks()) {
     outcome.timed = timed;
     warn(outcome.summary);
     report(outcome, folder, flags.json);
-    write_report({folder}, folder / "report.html");  // last, since it may find no room
+    write_report({folder}, folder / "report.html");  // last, since the disk may be full
   }
-  // Whoever starts processes again is to know that this one was not done.
+  // Exit with an error so that a supervisor restarts the unfinished run.
   if (outcome.summary.ending == Ending::stopped && caught_signal() == 0)
     fail(
-        "stopped, because another process of the job was told to end; to go on, start all again with "
-        "--resume "
-        "auto --out {}",
+        "stopped because another process of the job received a signal; to resume, restart all processes with --resume auto --out {}",
         shell_quoted(folder.string()));
 }
 
-// Who is left behind for the same reason twice within a minute would only keep disturbing the others.
+// Rejoins the job after an eviction. Gives up after two evictions for the same reason within a minute, to
+// stop disrupting the other ranks.
 void work_and_rejoin(const TrainFlags& flags) {
   constexpr double soon_s = 60;
   for (std::string why;;) {
@@ -249,15 +251,15 @@ void work_and_rejoin(const TrainFlags& flags) {
       if (caught_signal() != 0 || (why == news.what() && seconds_now() - began_s < soon_s)) throw;
       why = news.what();
     }
-    fmt::print(stderr, "{}; it joins them again\n", why);
-    setenv("TACIT_JOINS", "1", 1);  // as a launcher says it to those that it starts again
+    fmt::print(stderr, "{}; rejoining\n", why);
+    setenv("TACIT_JOINS", "1", 1);  // as the launcher does for respawned ranks
   }
 }
 
 void work_unless_done(const TrainFlags& flags) {
   try {
     work_and_rejoin(flags);
-  } catch (const Error&) {  // nobody else came, or its folder is full
+  } catch (const Error&) {  // the rendezvous failed, or the directory holds a finished run
     const RunOptions options = options_of(flags);
     if (earlier_ending(flags, options.epochs > 0 ? 0 : options.steps).empty()) throw;
     tell_of_end(flags);
@@ -267,24 +269,24 @@ void work_unless_done(const TrainFlags& flags) {
 }  // namespace
 
 Command run_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("run", "train with one method");
+  CLI::App* app = program.add_subcommand("run", "Train with one method");
   auto flags = std::make_shared<TrainFlags>();
-  app->add_option("--method", flags->method, "name (tacit list recipes) or file.toml")->capture_default_str();
-  app->add_option("--save", flags->options.save, "steps between checkpoints; 0: only one where it is stopped")
+  app->add_option("--method", flags->method, "Recipe name (see tacit list recipes) or TOML file")->capture_default_str();
+  app->add_option("--save-every", flags->options.save, "Steps between checkpoints; 0 saves only when the run is interrupted")
       ->capture_default_str()
       ->check(AtLeast(0));
-  app->add_option("--keep", flags->options.keep, "checkpoints to keep, the newest")
+  app->add_option("--keep-checkpoints", flags->options.keep, "Number of recent checkpoints to keep")
       ->capture_default_str()
       ->check(AtLeast(1));
   app->add_option(
       "--resume", flags->resume,
-      "folder of a run or of one checkpoint, to go on from; auto: with the run in --out, if there is one");
-  app->add_option("--init", flags->init, "start from the model in this file (safetensors)");
+      "Run or checkpoint directory to resume from; auto resumes the run in --out if there is one");
+  app->add_option("--init", flags->init, "Initialize the model from this safetensors file");
   app->add_option(
       "--serve", flags->serve,
-      "show the run while it goes on: PORT, or ADDRESS:PORT for other machines, who then need a token");
+      "Serve a live report on PORT, or on ADDRESS:PORT to allow remote access with a token");
   app->add_option("--trace", flags->trace,
-                  "first and last step, as in 100..120, of which to write trace.json");
+                  "Write trace.json for a range of steps, such as 100..120");
   add_run_flags(*app, *flags);
   return {app, [flags] { work_unless_done(*flags); }};
 }

@@ -14,16 +14,16 @@
 namespace tacit::cli {
 namespace {
 
-// A signal handler has no other way to reach the run than a variable of the program.
+// Global because a signal handler cannot take a context argument.
 StopFlag flag;
 volatile std::sig_atomic_t first_signal = 0;
 volatile std::sig_atomic_t exit_on_signal = 0;
 bool caught = false;
 
-// mpirun sends SIGTERM to all ranks when one has died, and SIGKILL soon after: so the handler itself says
-// what this rank was doing.
+// Prints what this rank was doing. This happens in the handler because mpirun follows SIGTERM with SIGKILL
+// soon after a rank dies.
 void print_last_words() {
-  constexpr std::string_view front = "tacit: ", back = " when it was told to end\n";
+  constexpr std::string_view front = "tacit: ", back = " when it received SIGTERM\n";
   std::array<char, 256> line{};
   char* const begin = std::copy(front.begin(), front.end(), line.data());
   const std::size_t size = last_words({begin, line.data() + line.size() - back.size()});
@@ -34,7 +34,7 @@ void print_last_words() {
 }
 
 void on_signal(int number) {
-  const int error = errno;  // of what was interrupted
+  const int error = errno;  // preserve errno for the interrupted code
   if (number == SIGTERM) print_last_words();
   if (first_signal != 0 || exit_on_signal != 0) _exit(128 + number);
   first_signal = number;
@@ -42,7 +42,7 @@ void on_signal(int number) {
   errno = error;
 }
 
-// Commands that never ask for signals end at the first one, as programs do.
+// Installs the handlers on first use, so other commands keep the default signal behavior.
 void catch_signals() {
   if (std::exchange(caught, true)) return;
   struct sigaction action {};
@@ -52,7 +52,7 @@ void catch_signals() {
   for (const int number : {SIGINT, SIGTERM, SIGHUP, SIGUSR1}) {
     struct sigaction before {};
     sigaction(number, nullptr, &before);
-    if (before.sa_handler != SIG_IGN) sigaction(number, &action, nullptr);  // as nohup wants it
+    if (before.sa_handler != SIG_IGN) sigaction(number, &action, nullptr);  // respect nohup
   }
 }
 
@@ -61,7 +61,7 @@ void catch_signals() {
 ExitOnSignal::ExitOnSignal() {
   catch_signals();
   exit_on_signal = 1;
-  if (first_signal != 0) _exit(128 + first_signal);  // it came before there was anything to wait for
+  if (first_signal != 0) _exit(128 + first_signal);  // a signal has already arrived
 }
 
 ExitOnSignal::~ExitOnSignal() {

@@ -1,12 +1,12 @@
-// Ctrl-C, SIGTERM, a closed terminal and SIGUSR1, which job schedulers send ahead: the first asks all nodes
-// to stop after the same step, a second ends the program at once.
+// Handles SIGINT, SIGTERM, SIGHUP and SIGUSR1 (the advance warning of job schedulers). The first signal stops
+// all nodes after the same step; a second one exits immediately.
 #pragma once
 
 #include "session/run.h"
 
 namespace tacit::cli {
 
-// While one exists the first signal ends the program at once: there is nothing to save.
+// While an instance exists, the first signal exits immediately. Use it when there is nothing to save.
 class ExitOnSignal {
  public:
   ExitOnSignal();
@@ -15,9 +15,9 @@ class ExitOnSignal {
   ExitOnSignal& operator=(const ExitOnSignal&) = delete;
 };
 
-// Raised by the first signal.
+// Returns the flag that the first signal raises.
 const StopFlag& stop_flag();
-// The first signal's number; 0: none yet.
+// Returns the number of the first signal, or 0 if none has arrived.
 int caught_signal();
 
 }  // namespace tacit::cli

@@ -47,10 +47,10 @@ void work(const ClusterFlags& flags) {
   if (flags.json) {
     nlohmann::ordered_json document = {{"nodes", nodes}, {"parameters", layout.size()}};
     for (const Simulated& row : rows) document["methods"].push_back(json_of(row));
-    for (const auto& [name, why] : question.left_out) document["left_out"][name] = why;
+    for (const auto& [name, why] : question.left_out) document["skipped"][name] = why;
     return fmt::print("{}\n", text_of(document, 2));
   }
-  Table table{{"method", "modelled s", "ms/step", "waiting", "averaged", "MB/step", "messages/step"}, {}};
+  Table table{{"method", "simulated s", "ms/step", "waiting", "averaged", "MB/step", "messages/step"}, {}};
   for (const auto& [name, footprint, timing] : rows) {
     table.rows.push_back({name, cell(timing.time_s), cell(1e3 * timing.step_s()),
                           percent(timing.waited_s / timing.time_s), percent(footprint.averaged),
@@ -58,14 +58,14 @@ void work(const ClusterFlags& flags) {
   }
   fmt::print("{} parameters, {}; {} steps of {:.4g} ms\n\n{}", layout.size(), cluster_text(question.cluster),
              flags.steps, 1e3 * question.cluster.world.compute.step_s, print(table));
-  for (const auto& [name, why] : question.left_out) fmt::print("without {}: {}\n", name, why);
+  for (const auto& [name, why] : question.left_out) fmt::print("skipped {}: {}\n", name, why);
 }
 
 }  // namespace
 
 Command simulate_command(CLI::App& program) {
   CLI::App* app = program.add_subcommand(
-      "simulate", "what recipes send and wait for on thousands of modelled nodes, without training");
+      "simulate", "Simulate the traffic and waiting time of recipes at scale, without training");
   auto flags = std::make_shared<ClusterFlags>();
   add_cluster_flags(*app, *flags);
   return {app, [flags] { work(*flags); }};

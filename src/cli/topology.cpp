@@ -41,7 +41,7 @@ nlohmann::ordered_json json_of(const Studied& studied, const TopologyFlags& flag
       {"period", a.period},
       {"messages_per_step", a.messages_per_step},
       {"bytes_per_step", a.messages_per_step * flags.parameters * sizeof(float)},
-      {"most_messages", a.most_messages},
+      {"max_messages", a.most_messages},
       {"smallest_weight", a.smallest_weight},
       {"largest_weight", a.largest_weight},
       {"symmetric", a.symmetric},
@@ -57,12 +57,12 @@ void print_table(const std::vector<Studied>& all, const TopologyFlags& flags) {
   for (const Studied& studied : all) {
     const Analysis& a = studied.analysis;
     table.rows.push_back({studied.name, fmt::format("{:.9g}", a.beta), cell(a.gap),
-                          a.period > 0 ? std::to_string(a.period) : "drawn afresh", cell(a.messages_per_step),
+                          a.period > 0 ? std::to_string(a.period) : "random", cell(a.messages_per_step),
                           cell(a.messages_per_step * flags.parameters * sizeof(float) / 1e6),
                           fmt::format("{:.3g} to {:.3g}", a.smallest_weight, a.largest_weight),
                           a.stochasticity == Stochasticity::doubly ? "rows and columns" : "columns"});
   }
-  fmt::print("{} nodes, {:.6g} parameters; beta is what one period leaves of disagreement\n\n{}", flags.nodes,
+  fmt::print("{} nodes, {:.6g} parameters; beta is the fraction of disagreement that remains after one period\n\n{}", flags.nodes,
              flags.parameters, print(table));
 }
 
@@ -82,17 +82,17 @@ void work(const TopologyFlags& flags) {
 
 Command topology_command(CLI::App& program) {
   CLI::App* app =
-      program.add_subcommand("topology", "what a topology does to disagreement, and what it costs");
+      program.add_subcommand("topology", "Show the mixing rate and communication cost of a topology");
   auto flags = std::make_shared<TopologyFlags>();
   app->add_option("topology", flags->topologies,
-                  "ring, grid, \"random(degree=3)\", ... (tacit list topologies)")
+                  "Topology specs, such as ring, grid or \"random(degree=3)\" (see tacit list topologies)")
       ->required();
-  app->add_option("-n,--nodes", flags->nodes, "nodes")->capture_default_str()->check(AtLeast(1));
-  app->add_option("--parameters", flags->parameters, "of the model, for the bytes of a message")
+  app->add_option("-n,--nodes", flags->nodes, "Number of nodes")->capture_default_str()->check(AtLeast(1));
+  app->add_option("--parameters", flags->parameters, "Model size, used to compute message sizes")
       ->capture_default_str()
       ->check(AtLeast(1));
   app->add_flag("--json", flags->json,
-                "one JSON document on standard output (a list for several topologies)");
+                "Print the result as JSON (an array for several topologies)");
   return {app, [flags] { work(*flags); }};
 }
 

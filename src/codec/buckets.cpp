@@ -5,17 +5,17 @@
 #include "codec/wire.h"
 #include "math/quantise.h"
 
-// Vectors as codes of few bits: per bucket a float32 scale, then the codes, filled up to a whole byte.
+// Bucketed quantization. Each bucket is a float32 scale followed by low-bit codes, padded to a whole byte.
 namespace tacit::codec {
 namespace {
 
-constexpr std::size_t code_block = 512;  // codes of so many numbers end with a byte, whatever their bits
+constexpr std::size_t code_block = 512;  // a block of codes ends on a byte boundary at any bit width
 
-// The largest number that is sent as such: whatever its rounded step, all of its steps together are finite.
+// Scales are clamped to this value so that the largest code times the rounded step stays finite.
 constexpr float loudest = 0x1.fffff8p127F;
 
 struct Buckets {
-  std::string_view codec;  // its name in errors
+  std::string_view codec;  // for error messages
   std::size_t length = 512;
   int bits = 8;
 
@@ -25,7 +25,7 @@ struct Buckets {
     return count / length * each + (rest == 0 ? 0 : sizeof(float) + kernels::bytes_of_codes(rest, bits));
   }
 
-  // Calls body(first, count, at) for every bucket, whose bytes lie from `at` on.
+  // Calls body(first, count, at) for each bucket, where `at` is its byte offset in the message.
   template <class Body>
   void each(std::size_t size, Body body) const {
     std::size_t at = 0;
@@ -35,7 +35,7 @@ struct Buckets {
       at += sizeof(float) + kernels::bytes_of_codes(count, bits);
     }
   }
-  // Calls body(offset, count, at) for every block of a bucket, whose codes lie from `at` on.
+  // Calls body(offset, count, at) for each block of a bucket, where `at` is the byte offset of its codes.
   template <class Body>
   void each_block(std::size_t size, Body body) const {
     std::size_t at = 0;
@@ -49,14 +49,14 @@ struct Buckets {
 
 using Room = std::array<std::int8_t, code_block>;
 
-// Codes of eight bits are looked at where they lie, others in the room for them.
+// Returns a view of 8-bit codes in place. Narrower codes are unpacked into `scratch`.
 kernels::ConstCodes unpacked(const std::byte* packed, int bits, kernels::Codes room) {
   if (bits == 8) return {reinterpret_cast<const std::int8_t*>(packed), room.size()};
   kernels::unpack_codes(packed, bits, room);
   return room;
 }
 
-// A piece of a bucket: where it lies in the vector, and where its residual goes, if anywhere.
+// A slice of a bucket, with its offset in the vector and an optional output for the residual.
 struct BucketPiece {
   const StepKeys& now;
   std::size_t first;
@@ -99,11 +99,11 @@ class BucketCoder : public Coder {
   }
 
  protected:
-  // What is sent of a bucket: 0 where all codes are, not a number where v is not finite.
+  // Returns the scale of a bucket: 0 if all codes are 0, NaN if v is not finite.
   [[nodiscard]] virtual float scale(ConstVec v) const = 0;
-  // What one code stands for.
+  // Returns the quantization step, the value of code 1.
   [[nodiscard]] virtual float step(float scale) const = 0;
-  // The codes of a piece of a bucket whose scale is above 0.
+  // Quantizes a slice of a bucket whose scale is positive.
   virtual void round(const BucketPiece& piece, float scale, kernels::Codes codes) const = 0;
 
   const Buckets buckets_;
@@ -122,7 +122,7 @@ class BucketCoder : public Coder {
     });
   }
 
-  // Codes end at -levels, and bits that fill up a byte are 0.
+  // Checks the size and the scales, that no code is below -levels, and that padding bits are 0.
   void check(ByteView message, std::size_t size) const {
     expect_bytes(buckets_.codec, message, buckets_.bytes(size));
     buckets_.each(size, [&](std::size_t, std::size_t count, std::size_t at) {
@@ -136,7 +136,7 @@ class BucketCoder : public Coder {
   void check_codes(ByteView packed, std::size_t size) const {
     const std::size_t bits = size * buckets_.bits;
     if (bits % 8 != 0 && std::to_integer<unsigned>(packed[bits / 8]) >> bits % 8 != 0) {
-      fail("{}: the last bits of a bucket must be 0", buckets_.codec);
+      fail("{}: the padding bits of a bucket must be 0", buckets_.codec);
     }
     Room room;
     buckets_.each_block(size, [&](std::size_t, std::size_t count, std::size_t at) {
@@ -166,7 +166,7 @@ class Int8Coder final : public BucketCoder {
 class Int8 final : public Biased {
  public:
   explicit Int8(Args& args) {
-    buckets_.length = args.whole("bucket", 512, "numbers that share a scale", at_least(1));
+    buckets_.length = args.whole("bucket", 512, "Number of elements that share a scale", at_least(1));
     read_keep(args);
   }
 
@@ -179,13 +179,14 @@ class Int8 final : public Biased {
   Buckets buckets_{"int8"};
 };
 
-// v_j ~ norm * sign * level / levels, the level rounded by chance, right on average (Alistarh et al. 2017).
+// QSGD (Alistarh et al. 2017): v_j ~ norm * sign * level / levels, with unbiased stochastic rounding of the
+// level.
 class QsgdCoder final : public BucketCoder {
  public:
   using BucketCoder::BucketCoder;
 
  private:
-  // The norm. That of finite numbers may lie beyond float32, or be so small that levels / norm does.
+  // Returns the norm. Even for finite input, the norm or levels / norm can overflow float32.
   float scale(ConstVec v) const override {
     const double norm = std::sqrt(kernels::square_sum(v));
     if (!std::isfinite(norm)) return scale_to_send(norm);
@@ -204,16 +205,16 @@ class Qsgd final : public Codec {
  public:
   explicit Qsgd(Args& args) {
     buckets_.bits =
-        args.whole("bits", 8, "bits a number, sign included: 2^(bits-1) - 1 levels", between(2, 8));
-    buckets_.length = args.whole("bucket", 512, "numbers that share a norm", at_least(1));
+        args.whole("bits", 8, "Bits per element, including the sign; gives 2^(bits-1) - 1 levels", between(2, 8));
+    buckets_.length = args.whole("bucket", 512, "Number of elements that share a norm", at_least(1));
   }
 
   std::unique_ptr<Coder> start(const Layout& /*layout*/) const override {
     return std::make_unique<QsgdCoder>(buckets_);
   }
   std::size_t bytes(const Layout& layout) const override { return buckets_.bytes(layout.size()); }
-  // Rounding by chance in steps of h adds h^2 / 6 to normal numbers of variance 1, or, where nearly all lie
-  // below one step, about h |v|.
+  // Stochastic rounding with step h adds variance h^2 / 6 to standard normal values, or about h |v| if nearly
+  // all values are smaller than one step.
   double contraction(const Layout& layout) const override {
     const double h =
         std::sqrt(static_cast<double>(std::min(buckets_.length, layout.size()))) / buckets_.levels();

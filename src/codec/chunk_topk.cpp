@@ -9,15 +9,15 @@ namespace tacit::codec {
 namespace {
 
 constexpr std::size_t side = 64,
-                      most = side * side;  // numbers of a chunk: a tile of a matrix, or as many in a row
+                      most = side * side;  // elements per chunk: a matrix tile, or a run of the same size
 constexpr int place_bits = 12, code_bits = 2;
-constexpr std::size_t codes = 4;  // each stands for the mean of its numbers
+constexpr std::size_t codes = 4;  // each code decodes to the mean of the values assigned to it
 
 constexpr std::size_t bytes_of_bits(std::size_t bits) {
   return (bits + 7) / 8;
 }
 
-// Where the numbers of a chunk lie in the vector, and how many of them are said.
+// The location of a chunk in the vector and the number of its elements that are sent.
 struct Chunk {
   std::size_t offset, rows, cols, row_step, picked;
 
@@ -49,7 +49,7 @@ std::vector<Chunk> chunks_of(const Layout& layout, std::size_t largest) {
   return chunks;
 }
 
-// Whole numbers of a few bits one behind the other, low bits first.
+// Bit packing for small integers, least significant bit first.
 void put_bits(std::byte* out, std::size_t at, int bits, unsigned value) {
   for (int k = 0; k < bits; ++k, ++at) {
     if ((value >> k & 1U) != 0) out[at / 8] |= std::byte(1U << at % 8);
@@ -61,10 +61,10 @@ unsigned bits_at(const std::byte* in, std::size_t at, int bits) {
   return value;
 }
 
-// What has been picked of a chunk, as numbers of two bits.
+// The 2-bit quantization of the selected values of a chunk.
 struct Table {
   std::array<float, codes> means{};
-  std::array<unsigned, most> of{};  // the code of each
+  std::array<unsigned, most> of{};  // the code of each value
 
   explicit Table(ConstVec picked) {
     double mean = 0, square = 0;
@@ -85,7 +85,7 @@ struct Table {
   }
 };
 
-// What is at work on a chunk: of each thread, since a node has a coder for every slice.
+// Scratch space for one chunk. It is thread-local because a node has one compressor per slice.
 struct Desk {
   std::array<float, most> all{}, picked{};
   std::array<unsigned, most> places{};
@@ -96,7 +96,7 @@ struct Desk {
   }
 };
 
-// The largest numbers of each chunk, in two bits each (SparseLoCo, Sarfi et al. 2025).
+// SparseLoCo (Sarfi et al. 2025): top-k per chunk, quantized to two bits.
 class ChunkCoder final : public Coder {
  public:
   ChunkCoder(const Layout& layout, std::size_t largest) : chunks_(chunks_of(layout, largest)) {}
@@ -144,7 +144,7 @@ class ChunkCoder final : public Coder {
   }
 
  private:
-  // The largest numbers by ascending place, of equals the first.
+  // Selects the largest magnitudes in index order. Ties go to the lower index.
   static void pick(const Chunk& chunk, ConstVec v, Desk& desk) {
     for (std::size_t place = 0; place < chunk.size(); ++place) desk.all[place] = v[chunk.at(place)];
     const kernels::Rank rank = kernels::nth_largest({desk.all.data(), chunk.size()}, chunk.picked);
@@ -170,7 +170,7 @@ class ChunkCoder final : public Coder {
     for (std::size_t k = 0; k < chunk.picked; ++k) {
       const unsigned place = bits_at(places, k * place_bits, place_bits);
       if (place < least || place >= chunk.size())
-        fail("chunk_topk: a place must be from {} on and below {}, got {}", least, chunk.size(), place);
+        fail("chunk_topk: an index must be at least {} and less than {}, got {}", least, chunk.size(), place);
       least = place + 1;
     }
   }
@@ -182,7 +182,7 @@ class ChunkTopk final : public Biased {
  public:
   explicit ChunkTopk(Args& args)
       : largest_(
-            args.size("largest", 64, "numbers that are said of every 4,096", static_cast<double>(most))) {
+            args.size("k", 64, "Number of elements sent per chunk of 4,096", static_cast<double>(most))) {
     read_keep(args, 0.95);
   }
 
@@ -193,7 +193,7 @@ class ChunkTopk final : public Biased {
     return ChunkCoder::bytes(chunks_of(layout, largest_));
   }
   double contraction(const Layout& /*layout*/) const override {
-    constexpr double kept = 0.9;  // of what is picked, by two bits
+    constexpr double kept = 0.9;  // fraction of the squared norm that survives 2-bit quantization
     return kept * length_of_largest(static_cast<double>(largest_) / static_cast<double>(most));
   }
 

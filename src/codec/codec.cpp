@@ -9,7 +9,7 @@
 namespace tacit {
 namespace codec {
 
-// Those with a file of their own.
+// Factories defined in other files.
 std::unique_ptr<Codec> make_int8(Args& args);
 std::unique_ptr<Codec> make_qsgd(Args& args);
 std::unique_ptr<Codec> make_sign(Args& args);
@@ -28,7 +28,7 @@ class CastCoder final : public Coder {
   CastCoder(Number number, std::string name) : number_(number), name_(std::move(name)) {}
 
   void write(int /*pass*/, const StepKeys& /*now*/, const Source& v, Bytes& out) override {
-    assert(v.memory.empty() && "what rounding leaves is not remembered");
+    assert(v.memory.empty() && "casts do not use error feedback");
     out.resize(v.fresh.size() * bytes_of(number_));
     kernels::pack(number_, v.fresh.data(), v.fresh.size(), out.data());
   }
@@ -36,7 +36,7 @@ class CastCoder final : public Coder {
   void read(ByteView message, float weight, Vec sum) const override {
     const std::size_t element = bytes_of(number_);
     expect_bytes(name_, message, sum.size() * element);
-    std::array<float, 1024> values;  // stays in the first cache
+    std::array<float, 1024> values;  // fits in the L1 cache
     for (std::size_t begin = 0; begin < sum.size(); begin += values.size()) {
       const Vec part = sum.subspan(begin, std::min(values.size(), sum.size() - begin));
       kernels::unpack(number_, message.data() + begin * element, part.size(), values.data());
@@ -47,17 +47,17 @@ class CastCoder final : public Coder {
 
  private:
   Number number_;
-  std::string name_;  // in errors
+  std::string name_;  // for error messages
 };
 
-// Each number rounded for itself.
+// An element-wise cast.
 template <Number number>
 class Cast final : public Codec {
  public:
   explicit Cast(Args& args)
       : name_(args.owner()),
         megabytes_(args.number("bucket", 8,
-                               "MB of a gradient that leave together, the rest still being computed; 0: all",
+                               "Gradient bucket size in MB, sent while the backward pass continues; 0 sends the whole gradient at once",
                                at_least(0))) {}
 
   std::unique_ptr<Coder> start(const Layout& /*layout*/) const override {
@@ -78,25 +78,25 @@ class Cast final : public Codec {
 const Shelf<Codec>& codecs() {
   using namespace codec;
   static constexpr Item<Codec> items[] = {
-      {"dense", "every number as it is, in float32", make<Cast<Number::float32>>},
-      {"bf16", "every number in two bytes, the range of float32 and 8 bits of precision",
+      {"dense", "Uncompressed float32", make<Cast<Number::float32>>},
+      {"bf16", "Cast to bfloat16: the range of float32 with 8 bits of precision",
        make<Cast<Number::bf16>>},
-      {"fp16", "every number in two bytes, 11 bits of precision, clipped to +-65504",
+      {"fp16", "Cast to float16: 11 bits of precision, clipped to +-65504",
        make<Cast<Number::fp16>>},
-      {"int8", "one byte a number, in steps of a bucket's largest", make_int8},
+      {"int8", "8-bit quantization, scaled by the largest magnitude in each bucket", make_int8},
       {"qsgd",
-       "a few bits a number, in steps of a bucket's norm, rounded at random and right on average (QSGD)",
+       "Unbiased stochastic quantization, scaled by the norm of each bucket (QSGD)",
        make_qsgd},
-      {"sign", "one bit a number, times the mean size of its tensor (EF-SignSGD)", make_sign},
-      {"topk", "the largest share of the numbers, with their places", make_topk},
-      {"gaussiank", "what would be the largest share of normal numbers, with their places", make_gaussiank},
-      {"randk", "numbers at random places that are the same on all nodes", make_randk},
-      {"powersgd", "matrices as products of two thin ones (PowerSGD)", make_powersgd},
-      {"two_means", "the means of what is positive and of what is negative, nothing else (A2SGD)",
+      {"sign", "One bit per element, scaled by the mean magnitude of each tensor (EF-SignSGD)", make_sign},
+      {"topk", "Top-k sparsification: the largest magnitudes and their indices", make_topk},
+      {"gaussiank", "Approximate top-k with a threshold estimated from a Gaussian fit", make_gaussiank},
+      {"randk", "Random-k sparsification with the same indices on all nodes", make_randk},
+      {"powersgd", "Low-rank approximation of each matrix (PowerSGD)", make_powersgd},
+      {"two_means", "Only the mean of the positive and the mean of the negative elements (A2SGD)",
        make_two_means},
-      {"chunk_topk", "the largest numbers of every 64 x 64, in 14 bits each with their places (SparseLoCo)",
+      {"chunk_topk", "Top-k in each 64 x 64 chunk, at 14 bits per index and value (SparseLoCo)",
        make_chunk_topk},
-      {"radial", "every number, and an average as long as what it is made of (Decoupled DiLoCo)",
+      {"radial", "Uncompressed; averages directions and norms separately (Decoupled DiLoCo)",
        make_radial},
   };
   static constexpr Shelf<Codec> shelf("codec", items);

@@ -1,4 +1,4 @@
-// How vectors are compressed on their way. Settings are a Codec; its state for one node and channel, a Coder.
+// Vector compression. A Codec holds the configuration; a Compressor holds the state of one node and channel.
 #pragma once
 
 #include <cstddef>
@@ -18,22 +18,22 @@ namespace tacit {
 using Bytes = std::vector<std::byte>;
 using ByteView = std::span<const std::byte>;
 
-// What a coder may draw from.
+// The random streams available to a compressor in one step.
 struct StepKeys {
   long step = 0;
-  Key own{0};     // this node's alone
-  Key shared{0};  // the same on every node
+  Key own{0};     // differs between nodes
+  Key shared{0};  // identical on all nodes
 };
 
-// The vector to send: v = fresh + fade * memory, or fresh alone without error feedback. The memory is the
-// residual of earlier messages.
+// The vector to encode: input + decay * residual, or just `input` without error feedback. The residual is the
+// accumulated compression error of earlier messages.
 struct Source {
   ConstVec fresh;
   Vec memory = {};
   float fade = 1;
 };
 
-// No message of any codec is longer: the widest holds place and value of every number.
+// Returns an upper bound on the message size of any codec: an index and a value for every element.
 constexpr std::size_t most_bytes(std::size_t numbers) {
   return 8 * numbers + 1024;
 }
@@ -41,13 +41,13 @@ constexpr std::size_t most_bytes(std::size_t numbers) {
 class Coder {
  public:
   virtual ~Coder() = default;
-  // Refills `out`. Leaves the residual in the memory, if there is one: v minus what `read` makes of the
-  // message. A later pass finds `v` as the pass before left it.
+  // Encodes `v` into `out`. With error feedback, sets the residual to v minus the decoded message. A later
+  // pass sees `v` as the previous pass left it.
   virtual void write(int pass, const StepKeys& now, const Source& v, Bytes& out) = 0;
-  // What the messages of a pass came to, before the next one is written.
+  // Receives the average of all nodes' messages for a pass, before the next pass is encoded.
   virtual void heard(int /*pass*/, ByteView /*mean*/) {}
-  // sum += weight * message, of the last pass. Throws Error for a message that is not one `write` makes;
-  // never reads past it, and leaves no trace of it in `sum`.
+  // Decodes a message of the last pass: sum += weight * decoded. If the message is malformed, throws Error
+  // without reading out of bounds or modifying `sum`.
   virtual void read(ByteView message, float weight, Vec sum) const = 0;
   virtual void carry(Archive& /*archive*/) {}
 };
@@ -56,29 +56,33 @@ class Codec {
  public:
   virtual ~Codec() = default;
   [[nodiscard]] virtual std::unique_ptr<Coder> start(const Layout& layout) const = 0;
-  // Bytes that `write` makes for a vector of this layout, of all passes; if they vary, what they settle at.
+  // Returns the encoded size in bytes, summed over all passes. For a variable size, returns the steady-state
+  // value.
   [[nodiscard]] virtual std::size_t bytes(const Layout& layout) const = 0;
   [[nodiscard]] virtual bool varies() const { return false; }
-  // The element type in which the vector itself travels, rounded number by number: its buffer is lent.
+  // Returns the transfer dtype if the codec is an element-wise cast, in which case the buffer is passed to
+  // the backend directly.
   [[nodiscard]] virtual std::optional<Number> element_type() const { return std::nullopt; }
-  // Numbers of a lent gradient that may leave before the others are computed; 0: it leaves as a whole.
+  // Returns how many gradient elements may be sent while the rest are still being computed, or 0 to send all
+  // at once.
   [[nodiscard]] virtual std::size_t part() const { return 0; }
-  // Exchanges that depend on one another (a low-rank codec has two).
+  // Returns the number of dependent exchanges per round (two for a low-rank codec).
   [[nodiscard]] virtual int passes() const { return 1; }
-  // Whether messages are floats that may be averaged in place of what they stand for.
+  // Returns whether messages are float arrays that can be averaged without decoding.
   [[nodiscard]] virtual bool summable() const { return false; }
-  // Whether the residual must be kept and sent later (error feedback).
+  // Returns whether the compression error must be kept and sent later.
   [[nodiscard]] virtual bool biased() const { return false; }
-  // The share of the memory that is left at the next round.
+  // Returns the factor applied to the residual in each round.
   [[nodiscard]] virtual double keep() const { return 1; }
-  // About the share of a change that a message holds, by its squared length, for normal numbers; 0: it may
-  // hold more error than that. The consensus step size of gossip must not be larger.
+  // Estimates the fraction of the squared norm that a message preserves for Gaussian input, or 0 if the error
+  // can exceed the input. This bounds the consensus step size of gossip.
   [[nodiscard]] virtual double contraction(const Layout& /*layout*/) const { return 1; }
-  // Whether `read` corrects the vector that was written by the mean of the messages; for gradients only.
+  // Returns whether `decode` yields a correction to the encoded vector instead of a replacement. Such a codec
+  // applies only to gradients.
   [[nodiscard]] virtual bool corrects() const { return false; }
 };
 
-// One whose messages leave something out, which is remembered.
+// Base class of biased codecs, which need error feedback.
 class Biased : public Codec {
  public:
   bool biased() const override { return true; }
@@ -86,7 +90,7 @@ class Biased : public Codec {
 
  protected:
   void read_keep(Args& args, double fallback = 1) {
-    keep_ = args.number("keep", fallback, "share of what was left out that is remembered from round to round",
+    keep_ = args.number("error_decay", fallback, "Factor applied to the error-feedback residual in each round",
                         share());
   }
 

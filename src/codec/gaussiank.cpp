@@ -11,7 +11,7 @@ using kernels::Moments;
 
 constexpr int most_tries = 3;
 
-// The magnitude of the largest float that is not above the bound.
+// Returns the magnitude of the largest float that does not exceed `bound`.
 Magnitude floor_of(double bound) {
   constexpr double top = std::numeric_limits<float>::max();
   const double exact = std::min(bound, top);
@@ -24,7 +24,7 @@ class GaussiankCoder final : public Coder {
  public:
   GaussiankCoder(double density, double bound) : density_(density), bound_(bound) {}
 
-  // Of zeros it sends nothing, nor where the mean is not finite, as with NaN among the numbers.
+  // Sends no entries if the input is all zeros or its mean is not finite.
   void write(int /*pass*/, const StepKeys& /*now*/, const Source& v, Bytes& out) override {
     const Moments moments = measure(v);
     picks_.count = 0;
@@ -61,9 +61,9 @@ class GaussiankCoder final : public Coder {
     return moments;
   }
 
-  // Picks |v| > bound. While the count is more than a third off its target, the bound is halved or raised by
-  // half; after three tries the largest are taken exactly, of equals the first. Who says nothing for long, as
-  // on light tails, lets its memory grow without bound.
+  // Selects |v| > bound. While the count misses its target by more than a third, the bound is multiplied by
+  // 0.5 or 1.5. After three tries, falls back to exact top-k with ties going to the lower index; otherwise a
+  // light-tailed input could send nothing while its residual grows without limit.
   void choose(ConstVec v, double bound) {
     const std::size_t target = share_of(density_, v.size());
     const std::size_t most = 4 * target / 3;
@@ -74,11 +74,11 @@ class GaussiankCoder final : public Coder {
       bound *= many ? 1.5 : 0.5;
     }
     const kernels::Rank rank = kernels::nth_largest(v, target);
-    pick(v, std::max(0, rank.magnitude - 1), v.size());  // no zeros
+    pick(v, std::max(0, rank.magnitude - 1), v.size());  // excludes zeros
     keep_largest(picks_, rank, {});
   }
 
-  // False, and only a part, if there are more than `most`.
+  // Selects magnitudes above `threshold`. Stops early and returns false if there are more than `max_count`.
   bool pick(ConstVec v, Magnitude floor, std::size_t most) {
     picks_.count = 0;
     for (std::size_t begin = 0; begin < v.size() && picks_.count <= most; begin += piece) {
@@ -95,7 +95,7 @@ class GaussiankCoder final : public Coder {
 class Gaussiank final : public Biased {
  public:
   explicit Gaussiank(Args& args)
-      : density_(args.number("density", 0.001, "share of the numbers that is to be sent, about", share())),
+      : density_(args.number("density", 0.001, "Approximate fraction of the elements to send", share())),
         bound_(normal_bound(density_)) {
     read_keep(args);
   }

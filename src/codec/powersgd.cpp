@@ -12,12 +12,12 @@ struct PowerSgdSettings {
   double min_compression;
 };
 
-// A part of the layout, and where it lies among what is said. Parts of rank 0 travel as they are.
+// The location of a tensor in the vector and in the two messages. Tensors with rank 0 are sent uncompressed.
 struct Piece {
   kernels::Thin size;
   std::size_t offset;  // in the vector
-  std::size_t left;    // in the first message
-  std::size_t right;   // in the second: the right factor, or the part itself
+  std::size_t left;    // offset in the first message
+  std::size_t right;   // offset in the second message, of the right factor or the uncompressed tensor
 
   [[nodiscard]] bool factored() const { return size.rank > 0; }
   [[nodiscard]] std::size_t said_right() const { return (factored() ? size.rank : size.rows) * size.cols; }
@@ -25,8 +25,8 @@ struct Piece {
 
 struct Plan {
   std::vector<Piece> pieces;
-  std::size_t left = 0, right = 0;  // floats of the two messages
-  std::size_t factors = 0;          // of the second, those of right factors; they come first
+  std::size_t left = 0, right = 0;  // sizes of the two messages in floats
+  std::size_t factors = 0;          // floats of right factors, which come first in the second message
 };
 
 std::size_t rank_of(const Part& part, const PowerSgdSettings& settings) {
@@ -54,7 +54,7 @@ Plan plan_for(const Layout& layout, const PowerSgdSettings& settings) {
   return plan;
 }
 
-// PowerSGD (Vogels, Karimireddy, Jaggi 2019): one step of subspace iteration a round, by all nodes together.
+// PowerSGD (Vogels, Karimireddy, Jaggi 2019): one distributed step of subspace iteration per round.
 class PowerCoder final : public Coder {
  public:
   explicit PowerCoder(Plan plan)
@@ -90,10 +90,10 @@ class PowerCoder final : public Coder {
     add(said_, weight, sum);
   }
 
-  void carry(Archive& archive) override { archive.buffer("right", start_); }
+  void carry(Archive& archive) override { archive.buffer("right_factor", start_); }
 
  private:
-  // Number i of the key is the i-th of the right factor, row by row.
+  // Initializes the right factor. Sample i of the key becomes element i in row-major order.
   void draw(const Piece& piece, Key key) {
     const auto [rows, cols, rank] = piece.size;
     for (std::size_t i = 0; i < rank * cols; ++i) {
@@ -123,7 +123,7 @@ class PowerCoder final : public Coder {
     put(right_, out);
   }
 
-  // sum += weight * what `right` says together with the left factor
+  // sum += weight * left * right^T, or weight * right for an uncompressed tensor
   void add(std::vector<float>& right, float weight, Vec sum) const {
     for (const Piece& piece : plan_.pieces) {
       float* to = sum.data() + piece.offset;
@@ -137,8 +137,8 @@ class PowerCoder final : public Coder {
     }
   }
 
-  // The mean is what the next round starts from. A column that came to nothing would come to nothing ever
-  // after: there the last one stays.
+  // Warm-starts the next round from the averaged right factor. A zero column would stay zero forever, so it
+  // keeps its previous value.
   void start_from(const Piece& piece) {
     const std::size_t cols = piece.size.cols;
     for (std::size_t c = 0; c < piece.size.rank; ++c) {
@@ -159,20 +159,20 @@ class PowerCoder final : public Coder {
   }
 
   Plan plan_;
-  std::vector<float> left_;          // orthonormal once heard
-  std::vector<float> right_;         // of this node, then the mean
-  std::vector<float> start_;         // what the next left factor is made with
-  mutable std::vector<float> said_;  // a message as floats
+  std::vector<float> left_;          // orthonormal after the first pass
+  std::vector<float> right_;         // local, then averaged
+  std::vector<float> start_;         // the right factor from which the next left factor is computed
+  mutable std::vector<float> said_;  // scratch copy of a message
 };
 
 class PowerSgd final : public Biased {
  public:
   explicit PowerSgd(Args& args) {
     settings_.rank =
-        args.whole("rank", 2, "of the two thin matrices whose product stands for one", at_least(1));
+        args.whole("rank", 2, "Rank of the approximation", at_least(1));
     settings_.min_compression =
         args.number("min_compression", 2,
-                    "a matrix travels as it is if it would not get so many times smaller", at_least(1));
+                    "Minimum compression ratio; matrices that would not reach it are sent uncompressed", at_least(1));
     read_keep(args);
   }
 

@@ -7,9 +7,9 @@
 namespace tacit::codec {
 namespace {
 
-// The displacements of nodes are nearly at right angles, so that their mean is shorter than each of them the
-// more nodes there are. Here each part of the model has the mean of their directions and the mean of their
-// lengths (Decoupled DiLoCo, 2026). Sent is every part at length one, then the lengths.
+// Radial-directional averaging (Decoupled DiLoCo, 2026). The nodes' updates are nearly orthogonal, so their
+// mean shrinks as nodes are added. This codec averages the direction and the norm of each tensor separately.
+// A message holds the normalized tensors followed by their norms.
 class RadialCoder final : public Coder {
  public:
   explicit RadialCoder(const Layout& layout) : layout_(layout), heard_(layout.size() + layout.parts.size()) {}
@@ -46,8 +46,8 @@ class RadialCoder final : public Coder {
   }
 
  private:
-  // By which the mean direction is to be multiplied. Where directions cancel, that of what is left means
-  // nothing.
+  // Returns the factor that scales the mean direction to the mean norm. If the directions nearly cancel, the
+  // remainder is noise and is not renormalized.
   static float length_of(const Part& part, const float* direction, float mean_length) {
     constexpr double cancelled = 0.01;
     if (part.table) return 1;
@@ -56,7 +56,7 @@ class RadialCoder final : public Coder {
   }
 
   const Layout layout_;
-  mutable std::vector<float> heard_;  // a message as floats
+  mutable std::vector<float> heard_;  // scratch copy of a message
 };
 
 class Radial final : public Codec {

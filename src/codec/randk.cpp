@@ -5,8 +5,8 @@
 namespace tacit::codec {
 namespace {
 
-// One place of each of k strata of nearly equal size, drawn from the shared key: the message needs no
-// indices, and messages of all nodes may be averaged.
+// Samples one index from each of k nearly equal strata using the shared key. Messages therefore need no
+// indices and can be averaged across nodes.
 class RandkCoder final : public Coder {
  public:
   RandkCoder(std::size_t size, std::size_t k, bool unbiased) : size_(size), places_(k), unbiased_(unbiased) {}
@@ -22,7 +22,7 @@ class RandkCoder final : public Coder {
     }
   }
 
-  // At the places of the last message that was written.
+  // Uses the indices of the most recently encoded message.
   void read(ByteView message, float weight, Vec sum) const override {
     expect_bytes("randk", message, places_.size() * sizeof(float));
     for (std::size_t j = 0; j < places_.size(); ++j) {
@@ -58,10 +58,10 @@ class RandkCoder final : public Coder {
 class Randk final : public Biased {
  public:
   explicit Randk(Args& args)
-      : density_(args.number("density", 0.01, "share of the numbers that is sent", share())),
+      : density_(args.number("density", 0.01, "Fraction of the elements to send", share())),
         unbiased_(
             args.flag("unbiased", false,
-                      "scale what is sent so that its mean is right, in place of a memory of the rest")) {
+                      "Rescale the values to an unbiased estimate instead of using error feedback")) {
     read_keep(args);
   }
 

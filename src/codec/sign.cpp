@@ -10,7 +10,7 @@ namespace {
 
 using kernels::TreeSum;
 
-// Calls body(first, count) for the blocks of a part: they stay in the first cache while they are worked on.
+// Calls body(first, count) for each block of a tensor. A block fits in the L1 cache.
 template <class Body>
 void for_each_block(const Part& part, Body body) {
   for (std::size_t done = 0; done < part.size(); done += TreeSum::block) {
@@ -18,7 +18,7 @@ void for_each_block(const Part& part, Body body) {
   }
 }
 
-// The mean size of each part, then one bit a number.
+// A message holds the mean magnitude of each tensor, followed by one bit per element.
 class SignCoder final : public Coder {
  public:
   explicit SignCoder(const Layout& layout) : layout_(layout) {}
@@ -52,12 +52,12 @@ class SignCoder final : public Coder {
  private:
   std::size_t scales() const { return layout_.parts.size() * sizeof(float); }
 
-  // Both pack a part and return its scale.
+  // Packs the signs of a tensor and returns its scale.
   static float pack(ConstVec v, const Part& part, std::byte* bits) {
     return mean(kernels::pack_and_sum(v.subspan(part.offset, part.size()), bits, part.offset), part);
   }
 
-  // What the signs leave is known when their scale is: that takes another pass.
+  // With error feedback, the residual depends on the scale, which takes a second pass.
   static float pack(const Source& v, const Part& part, std::byte* bits) {
     TreeSum sum;
     for_each_block(part, [&](std::size_t first, std::size_t count) {
@@ -82,7 +82,7 @@ class SignCoder final : public Coder {
       expect_scale("sign", number_at<float>(message, p * sizeof(float)));
     }
     if (size % 8 != 0 && std::to_integer<unsigned>(message.back()) >> size % 8 != 0) {
-      fail("sign: the bits behind the last number must be 0");
+      fail("sign: the padding bits after the last element must be 0");
     }
   }
 

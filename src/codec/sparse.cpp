@@ -19,7 +19,7 @@ double normal_bound(double density) {
   }
 }
 
-// 2 (z phi(z) + Q(z)), z the bound.
+// 2 (z phi(z) + Q(z)), where z is the threshold.
 double length_of_largest(double density) {
   const double z = normal_bound(density);
   return density + 2 * z * std::exp(-z * z / 2) / std::sqrt(2 * std::numbers::pi);
@@ -28,7 +28,7 @@ double length_of_largest(double density) {
 void check_places(std::string_view codec, const Layout& layout) {
   constexpr std::size_t most = std::numeric_limits<std::uint32_t>::max();
   if (layout.size() <= most) return;
-  fail("{}: a model may have at most {} numbers, got {}; use a codec that names no places, as qsgd", codec,
+  fail("{}: supports at most {} model elements, got {}; use a codec without indices, such as qsgd", codec,
        most, layout.size());
 }
 
@@ -39,7 +39,7 @@ void clear(const kernels::Picks& picks, Vec memory) {
 
 void keep_largest(kernels::Picks& picks, kernels::Rank rank, Vec memory) {
   std::size_t kept = 0;
-  for (std::size_t i = 0; i < picks.count; ++i) {  // without branches, which nobody could predict
+  for (std::size_t i = 0; i < picks.count; ++i) {  // branchless, because the outcome is unpredictable
     const float value = picks.values[i];
     const std::uint32_t place = picks.places[i];
     const kernels::Magnitude size = kernels::magnitude(value);
@@ -69,7 +69,7 @@ void add_entries(std::string_view codec, ByteView entries, float weight, Vec sum
   for (std::size_t i = 0; i < count; ++i) {
     const std::size_t place = place_of(i);
     if (place < least || place >= sum.size()) {
-      fail("{}: entry {} of a message must name a place from {} on and below {}, got {}", codec, i, least,
+      fail("{}: the index of entry {} must be at least {} and less than {}, got {}", codec, i, least,
            sum.size(), place);
     }
     least = place + 1;

@@ -9,14 +9,14 @@ namespace {
 using kernels::IndexRange;
 using kernels::Magnitude;
 
-// How many to send, by the step. In a warm-up, stage s of so many steps sends max(density, 0.25 / 4^s).
+// The number of entries to send at each step. Warmup stage s uses max(density, 0.25 / 4^s).
 class Density {
  public:
   explicit Density(Args& args)
-      : density_(args.number("density", 0.001, "share of the numbers that is sent", share())),
+      : density_(args.number("density", 0.001, "Fraction of the elements to send", share())),
         warmup_(args.whole(
             "warmup", 0,
-            "steps a stage; the stages send 1/4, 1/16, 1/64, ... until the density is reached; 0: none",
+            "Steps per warmup stage; the stages send 1/4, 1/16, 1/64, ... until the density is reached; 0 disables warmup",
             at_least(0))) {}
 
   [[nodiscard]] double last() const { return density_; }
@@ -25,7 +25,7 @@ class Density {
   [[nodiscard]] std::size_t at(long step, std::size_t size) const {
     return warms_up() ? in_stage(step / warmup_, size) : settled(size);
   }
-  // Whether a message of some step has so many entries.
+  // Returns whether any step produces a message with this many entries.
   [[nodiscard]] bool makes(std::size_t entries, std::size_t size) const {
     if (entries == settled(size)) return true;
     if (!warms_up() || entries < settled(size)) return false;
@@ -44,13 +44,13 @@ class Density {
   long warmup_;
 };
 
-// Sampled in runs of a cache line at equal distances: 32 Ki numbers of a long vector.
+// The threshold is estimated from evenly spaced runs of one cache line, at most 32 Ki elements in total.
 constexpr std::size_t run = 16;
 constexpr std::size_t most_runs = 2048;
 
-// One pass collects what lies above a sampled threshold, which is low enough to leave k of them, nearly
-// always. If it collects too much, the threshold rises to the k-th largest so far; if it was too high after
-// all, another pass starts from the bottom. So the choice is exact for any numbers.
+// Exact top-k, usually in one pass. The pass collects the elements above a sampled threshold that almost
+// always admits at least k. If too many accumulate, the threshold rises to the k-th largest so far. If too
+// few are found, a second pass starts without a threshold.
 class TopkCoder final : public Coder {
  public:
   explicit TopkCoder(Density density) : density_(density) {}
@@ -72,13 +72,13 @@ class TopkCoder final : public Coder {
     const std::size_t entries = message.size() / bytes_of_entry;
     if (message.size() % bytes_of_entry != 0 || !density_.makes(entries, sum.size())) {
       fail("topk: a message must have {} bytes{}, got {}", density_.settled(sum.size()) * bytes_of_entry,
-           density_.warms_up() ? ", or more in a warm-up" : "", message.size());
+           density_.warms_up() ? ", or more during warmup" : "", message.size());
     }
     add_entries("topk", message, weight, sum);
   }
 
  private:
-  // A magnitude that, by the sample, some more than k are above: five standard deviations more.
+  // Estimates a threshold that k elements exceed, with a margin of five standard deviations.
   Magnitude guess(const Source& v, std::size_t k) {
     sample(v);
     const double share = static_cast<double>(k) / static_cast<double>(v.fresh.size());
@@ -100,7 +100,7 @@ class TopkCoder final : public Coder {
     }
   }
 
-  // Picks the k largest of those above the floor, or all if they are fewer, and takes them out of the memory.
+  // Selects up to k of the largest elements above `threshold` and removes them from the residual.
   void sweep(const Source& v, Magnitude floor, std::size_t k) {
     const std::size_t size = v.fresh.size();
     const std::size_t most = std::max(4 * k, 2 * piece);
@@ -118,8 +118,8 @@ class TopkCoder final : public Coder {
     if (picks_.count > k) cut(k, v.memory);
   }
 
-  // Keeps the k largest picks, of equals the first. Returns the least magnitude among them: nothing that
-  // comes later can replace one unless it is larger.
+  // Keeps the k largest entries; ties go to the lower index. Returns the smallest magnitude kept, which a
+  // later element must exceed to replace one.
   Magnitude cut(std::size_t k, Vec memory) {
     const kernels::Rank rank = kernels::nth_largest({picks_.values.data(), picks_.count}, k);
     keep_largest(picks_, rank, memory);

@@ -5,14 +5,14 @@ namespace tacit::codec {
 namespace {
 
 struct TwoMeansSettings {
-  bool exclude = false;  // empty classes do not enter the mean
+  bool exclude = false;  // whether empty classes are excluded from the mean
   bool by_tensor = false;
 
-  // Of what one sign says.
+  // Returns the encoded size of one sign class.
   [[nodiscard]] std::size_t bytes() const { return (exclude ? 2 : 1) * sizeof(float); }
 };
 
-// What one sign of a group says: its mean, and whether there is anything in it (1, or 0).
+// The elements of a group that have one sign: their mean, and 1 or 0 for whether there are any.
 struct Class {
   float mean = 0, has = 0;
 };
@@ -27,7 +27,7 @@ Class class_of(double sum, std::size_t count) {
   return {scale_to_send(sum / static_cast<double>(count)), 1};
 }
 
-// A2SGD: g += (mean of all means - own mean), for each sign; what is special to the node stays with it.
+// A2SGD: for each sign, g += global mean - local mean. The node-specific remainder stays local.
 class TwoMeansCoder final : public Coder {
  public:
   TwoMeansCoder(const TwoMeansSettings& settings, const Layout& layout) : settings_(settings) {
@@ -39,7 +39,7 @@ class TwoMeansCoder final : public Coder {
   }
 
   void write(int /*pass*/, const StepKeys& /*now*/, const Source& v, Bytes& out) override {
-    assert(v.memory.empty() && "nothing is left unsaid");
+    assert(v.memory.empty() && "two_means does not use error feedback");
     out.resize(2 * groups_.size() * settings_.bytes());
     std::size_t at = 0;
     for (Group& group : groups_) {
@@ -73,13 +73,13 @@ class TwoMeansCoder final : public Coder {
             settings_.exclude ? number_at<float>(message, at + sizeof(float)) : 1};
   }
 
-  // Over the nodes that have one; all of them have, where empty classes count.
+  // Returns the mean over the nodes whose class is nonempty, or over all nodes with empty=count.
   static float mean_of(const Class& said) { return said.has > 0 ? said.mean / said.has : 0; }
 
   static void check(const Class& said) {
     if (!std::isfinite(said.mean)) fail("two_means: a mean must be finite, got {}", said.mean);
     if (said.has >= 0 && said.has <= 1) return;
-    fail("two_means: the share of nodes in a mean must be in [0, 1], got {}", said.has);
+    fail("two_means: the fraction of nodes in a mean must be in [0, 1], got {}", said.has);
   }
 
   const TwoMeansSettings settings_;
@@ -91,10 +91,9 @@ class TwoMeans final : public Codec {
   explicit TwoMeans(Args& args) {
     settings_.exclude =
         args.choice("empty", {"count", "exclude"},
-                    "what a sign that no number of a node has does to the mean over nodes: counts as 0, as "
-                    "published, or stays out of it") == "exclude";
+                    "Whether a node without elements of a sign counts as 0 in that mean, as in the paper, or is excluded") == "exclude";
     settings_.by_tensor = args.choice("scope", {"model", "tensor"},
-                                      "what shares two means: the whole model, or each tensor") == "tensor";
+                                      "Whether the means are computed over the whole model or per tensor") == "tensor";
   }
 
   std::unique_ptr<Coder> start(const Layout& layout) const override {

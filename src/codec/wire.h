@@ -1,4 +1,4 @@
-// What codecs with messages of their own have in common: checks, and where a vector is read from.
+// Helpers shared by codecs: message validation and error-feedback accumulation.
 #pragma once
 
 #include <cmath>
@@ -15,7 +15,7 @@ inline void expect_bytes(std::string_view codec, ByteView message, std::size_t b
   if (message.size() != bytes) fail("{}: a message must have {} bytes, got {}", codec, bytes, message.size());
 }
 
-// A number by which a message is scaled. What is not finite becomes a not-a-number, which readers refuse.
+// Converts a scale to float. A non-finite value becomes NaN, which decoders reject.
 inline float scale_to_send(double value) {
   return std::isfinite(value) ? static_cast<float>(value) : std::numeric_limits<float>::quiet_NaN();
 }
@@ -25,7 +25,8 @@ inline void expect_scale(std::string_view codec, float scale) {
   fail("{}: a scale must be finite and at least 0, got {}", codec, scale);
 }
 
-// These places of v, which the memory then holds if there is one.
+// Returns a slice of the vector to encode. With error feedback, first accumulates the input into the
+// residual.
 inline ConstVec taken(const Source& v, std::size_t first, std::size_t count) {
   const ConstVec fresh = v.fresh.subspan(first, count);
   if (v.memory.empty()) return fresh;

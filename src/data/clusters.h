@@ -1,4 +1,4 @@
-// Generated classes that no straight line separates: each is a union of Gaussian clusters.
+// Synthetic classification data that is not linearly separable: each class is a union of Gaussian clusters.
 #pragma once
 
 #include <cstddef>
@@ -11,9 +11,9 @@ namespace tacit::data {
 
 struct Clusters {
   int classes = 10;
-  int clusters = 3;  // a class
+  int clusters = 3;  // per class
   std::size_t features = 32;
-  double noise = 1.1;  // standard deviation around a centre; the centres' own is 1
+  double noise = 1.1;  // standard deviation within a cluster; that of the centers is 1
 };
 
 struct Labelled {
@@ -21,8 +21,8 @@ struct Labelled {
   std::vector<int> labels;
 };
 
-// One node's samples: a share `mix` has labels of all classes, the others of the stretch of the sorted
-// classes that is this node's.
+// Describes one node's samples. A fraction `iid_fraction` of them has labels from all classes; the rest come
+// from this node's contiguous range of classes.
 struct Shard {
   std::size_t count;
   int node = 0;
@@ -30,7 +30,7 @@ struct Shard {
   double mix = 1;
 };
 
-// Samples around the centres that `world` chooses, drawn by `key`.
+// Generates samples from `key` around the cluster centers determined by `centers_key`.
 Labelled draw_clusters(const Clusters& clusters, Key world, Key key, Shard shard);
 
 }  // namespace tacit::data

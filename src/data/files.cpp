@@ -15,12 +15,13 @@ struct Close {
 
 constexpr std::string_view magic = "\x93NUMPY";
 
-// What stands behind a key of the head, a Python dictionary: up to a comma, or the end of a tuple.
+// Returns the value of `key` in the header, a Python dict literal, up to the next comma or the end of a
+// tuple.
 std::string_view value_of(std::string_view head, std::string_view key, const std::string& file) {
   const std::size_t at = head.find(key);
   const std::size_t colon = head.find(':', at == std::string_view::npos ? at : at + key.size());
   if (at == std::string_view::npos || colon == std::string_view::npos)
-    fail("{}: its head has no {}", file, key);
+    fail("{}: the header has no {}", file, key);
   std::string_view rest = head.substr(colon + 1);
   while (rest.starts_with(' ')) rest.remove_prefix(1);
   return rest.substr(0, rest.find(rest.starts_with('(') ? ')' : ','));
@@ -37,7 +38,7 @@ std::vector<std::size_t> lengths_of(std::string_view tuple, const std::string& f
     }
     std::size_t length = 0;
     const auto [stop, bad] = std::from_chars(at, end, length);
-    if (bad != std::errc()) fail("{}: its shape cannot be read", file);
+    if (bad != std::errc()) fail("{}: cannot parse the shape", file);
     lengths.push_back(length);
     at = stop;
   }
@@ -56,22 +57,22 @@ const Type& type_of(std::string_view name, const std::string& file) {
   for (const Type& type : types) {
     if (type.name == name) return type;
   }
-  fail("{} holds {}; only whole numbers of up to 8 bytes are read (uint8, int64, ...)", file, name);
+  fail("{} has dtype {}; only integers of up to 8 bytes are supported (uint8, int64, ...)", file, name);
 }
 
-// The dictionary; what follows it remains in `bytes`.
+// Removes the header from `bytes` and returns its dict literal.
 std::string_view take_head(std::string_view& bytes, const std::string& file) {
-  if (!bytes.starts_with(magic) || bytes.size() < 10) fail("{} is not a file in NumPy's format", file);
+  if (!bytes.starts_with(magic) || bytes.size() < 10) fail("{} is not a NumPy file", file);
   const std::size_t width = bytes[6] == 1 ? 2 : 4, begin = 8 + width;
-  if (bytes.size() < begin) fail("{} ends within its head", file);
+  if (bytes.size() < begin) fail("{} has a truncated header", file);
   const auto length = static_cast<std::size_t>(Array{{}, width, false, bytes.substr(8)}[0]);
-  if (bytes.size() - begin < length) fail("{} ends within its head", file);
+  if (bytes.size() - begin < length) fail("{} has a truncated header", file);
   const std::string_view head = bytes.substr(begin, length);
   bytes.remove_prefix(begin + length);
   return head;
 }
 
-// What so many numbers take, or `most` + 1 where that is more: it is not worth multiplying then.
+// Returns the size in bytes implied by the shape, saturating at `limit` + 1 to avoid overflow.
 std::size_t bytes_of(const Array& array, std::size_t most) {
   std::size_t size = array.width;
   for (const std::size_t length : array.lengths) {
@@ -86,11 +87,11 @@ std::string read_file(const std::string& path, std::string_view reader) {
   const std::string packed = path + ".gz";
   const bool plain = std::filesystem::is_regular_file(path);
   if (!plain && !std::filesystem::is_regular_file(packed)) {
-    fail("{}: there is no file {}, nor {}; give the path of the data set", reader, path, packed);
+    fail("{}: neither {} nor {} exists; pass the path of the dataset", reader, path, packed);
   }
   const std::string& found = plain ? path : packed;
   const std::unique_ptr<gzFile_s, Close> file(gzopen(found.c_str(), "rb"));
-  if (!file) fail("{}: {} cannot be read", reader, found);
+  if (!file) fail("{}: cannot read {}", reader, found);
   std::string text;
   char block[1 << 16];
   int got = 0;
@@ -98,7 +99,7 @@ std::string read_file(const std::string& path, std::string_view reader) {
     text.append(block, static_cast<std::size_t>(got));
   int fault = Z_OK;
   const char* const why = gzerror(file.get(), &fault);
-  if (got < 0 || fault != Z_OK) fail("{}: {} is damaged: {}; get it again", reader, found, why);
+  if (got < 0 || fault != Z_OK) fail("{}: {} is corrupt: {}; download it again", reader, found, why);
   return text;
 }
 
@@ -108,7 +109,7 @@ Array parse_npy(std::string_view bytes, const std::string& file) {
   const Type& type = type_of(value_of(head, "'descr'", file), file);
   Array result{lengths_of(value_of(head, "'shape'", file), file), type.width, type.negative, bytes};
   if (bytes_of(result, bytes.size()) != bytes.size()) {
-    fail("{} has {} bytes of numbers, which does not fit its shape: it is cut short or damaged", file,
+    fail("{} has {} bytes of data, which does not match its shape; it is truncated or corrupt", file,
          bytes.size());
   }
   return result;
@@ -119,20 +120,20 @@ std::int64_t Array::operator[](std::size_t i) const {
   for (std::size_t k = 0; k < width; ++k) {
     value |= static_cast<std::uint64_t>(static_cast<unsigned char>(data[i * width + k])) << (8 * k);
   }
-  const std::size_t unused = 64 - 8 * width;  // bits, into which a sign reaches
+  const std::size_t unused = 64 - 8 * width;  // bits to sign-extend into
   if (negative) return static_cast<std::int64_t>(value << unused) >> unused;
   return static_cast<std::int64_t>(value);
 }
 
 Array parse_idx(std::string_view bytes, const std::string& file) {
   constexpr char unsigned_bytes = 8;
-  if (bytes.size() < 4 || bytes[0] != 0 || bytes[1] != 0) fail("{} is not a file in IDX format", file);
+  if (bytes.size() < 4 || bytes[0] != 0 || bytes[1] != 0) fail("{} is not an IDX file", file);
   if (bytes[2] != unsigned_bytes) {
-    fail("{} holds numbers of type {:#04x}; only bytes (0x08) are read", file,
+    fail("{} has element type {:#04x}; only unsigned bytes (0x08) are supported", file,
          static_cast<unsigned char>(bytes[2]));
   }
   const std::size_t dimensions = static_cast<unsigned char>(bytes[3]), head = 4 + 4 * dimensions;
-  if (dimensions == 0 || bytes.size() < head) fail("{} ends within its head", file);
+  if (dimensions == 0 || bytes.size() < head) fail("{} has a truncated header", file);
   Array result{{}, 1, false, bytes.substr(head)};
   for (std::size_t at = 4; at < head; at += 4) {
     std::size_t length = 0;
@@ -140,7 +141,7 @@ Array parse_idx(std::string_view bytes, const std::string& file) {
     result.lengths.push_back(length);
   }
   if (const std::size_t size = bytes_of(result, bytes.size()); size != result.data.size()) {
-    fail("{} should hold {} bytes of data and has {}: it is cut short or damaged", file,
+    fail("{} should contain {} bytes of data but has {}; it is truncated or corrupt", file,
          size > bytes.size() ? "more" : std::to_string(size), result.data.size());
   }
   return result;

@@ -1,4 +1,4 @@
-// Files of data sets, packed by gzip or not, and the arrays in them.
+// Reads dataset files, optionally gzip-compressed, and the arrays in them.
 #pragma once
 
 #include <cstddef>
@@ -11,22 +11,23 @@
 
 namespace tacit::data {
 
-// The whole file, unpacked; where there is none, `path` with .gz behind it. Throws Error for `reader`.
+// Returns the decompressed contents of `path`, or of `path`.gz if `path` does not exist. Throws Error,
+// prefixed with `reader`.
 std::string read_file(const std::string& path, std::string_view reader);
 
-// Whole numbers of any width, little-endian, as they lie in a file.
+// A view of an array of little-endian integers, each `width` bytes wide.
 struct Array {
   std::vector<std::size_t> lengths;
   std::size_t width = 1;
-  bool negative = false;  // whether they may be
+  bool negative = false;
   std::string_view data;
 
   [[nodiscard]] std::size_t size() const { return data.size() / width; }
   [[nodiscard]] std::int64_t operator[](std::size_t i) const;
 };
 
-// As NumPy writes them, in C order; and the IDX format of MNIST, unsigned bytes only. Exactly as many numbers
-// as the lengths say. Both look at `bytes`, copy nothing and throw Error naming `file`.
+// Parse the NumPy format (C order) and MNIST's IDX format (unsigned bytes only). The result is a view of
+// `bytes`. Both throw Error naming `file` if it is malformed or its size does not match its shape.
 Array parse_npy(std::string_view bytes, const std::string& file);
 Array parse_idx(std::string_view bytes, const std::string& file);
 
@@ -35,7 +36,8 @@ struct Numbers {
   std::vector<std::size_t> lengths;
   std::vector<T> values;
 };
-// Of a file in NumPy's format, for `reader`: numbers from 0 up to `below`, which fits T.
+// Reads a NumPy file whose values must be in [0, limit), a range that must fit T. Errors are prefixed with
+// `reader`.
 template <class T>
 Numbers<T> read_npy(const std::string& file, const char* reader, std::int64_t below) {
   const std::string bytes = read_file(file, reader);
@@ -44,7 +46,7 @@ Numbers<T> read_npy(const std::string& file, const char* reader, std::int64_t be
   for (std::size_t i = 0; i < array.size(); ++i) {
     const std::int64_t value = array[i];
     if (value < 0 || value >= below)
-      fail("{}: {} holds {}, not a number from 0 to {}", reader, file, value, below - 1);
+      fail("{}: {} contains {}, which is outside the range 0 to {}", reader, file, value, below - 1);
     result.values[i] = static_cast<T>(value);
   }
   return result;

@@ -11,27 +11,28 @@
 namespace tacit::data {
 namespace {
 
-constexpr std::uint64_t waves = 3;  // a channel
+constexpr std::uint64_t waves = 3;  // per channel
 constexpr double amplitude = 40, grey = 128;
 
-// A pattern is a few waves for each channel; an image shows one of its class, shifted and with noise.
+// Each class has patterns made of a few sine waves per channel. An image is one of them with a random phase
+// shift and noise.
 class DrawnImages final : public ImageSource {
  public:
   explicit DrawnImages(Args& args) {
-    shape_.width = shape_.height = args.size("size", 28, "height and width of an image", 1e4);
-    shape_.channels = args.size("channels", 1, "1: grey, 3: colours", 100);
-    shape_.classes = args.size("classes", 10, "classes", 256);
-    samples_ = args.size("samples", 8000, "images to learn from, of all nodes", 1e8);
-    evaluated_ = args.size("evaluated", 2000, "held-out images", 1e8);
-    patterns_ = args.size("patterns", 1, "of a class", 1e6);
-    noise_ = args.number("noise", 2, "standard deviation, in heights of a wave", at_least(0));
+    shape_.width = shape_.height = args.size("size", 28, "Image height and width", 1e4);
+    shape_.channels = args.size("channels", 1, "Number of channels (1: grayscale, 3: color)", 100);
+    shape_.classes = args.size("classes", 10, "Number of classes", 256);
+    samples_ = args.size("samples", 8000, "Number of training images, over all nodes", 1e8);
+    evaluated_ = args.size("eval_samples", 2000, "Number of held-out images", 1e8);
+    patterns_ = args.size("patterns", 1, "Patterns per class", 1e6);
+    noise_ = args.number("noise", 2, "Standard deviation of the noise, relative to the wave amplitude", at_least(0));
   }
 
   ImageShape shape() const override { return shape_; }
 
   ImageSets load(Key key) const override {
     require_memory(static_cast<double>(samples_ + evaluated_) * static_cast<double>(shape_.pixels()),
-                   "drawn: the images", "reduce samples");
+                   "synthetic: the images", "reduce samples");
     return {draw(key.at(0), key.at(1), samples_), draw(key.at(0), key.at(2), evaluated_)};
   }
 
@@ -69,7 +70,7 @@ class DrawnImages final : public ImageSource {
     }
   }
 
-  // The sine of a sum of two angles needs no more than the sines and cosines of both.
+  // Sines and cosines along one axis. The angle addition formula combines two axes into a plane wave.
   struct Wave {
     std::vector<double> sines, cosines;
   };
@@ -90,7 +91,7 @@ class DrawnImages final : public ImageSource {
 
 class Mnist final : public ImageSource {
  public:
-  explicit Mnist(Args& args) : folder_(args.text("path", required, "folder with the files")) {}
+  explicit Mnist(Args& args) : folder_(args.text("path", required, "Directory with the dataset files")) {}
 
   ImageShape shape() const override { return {1, 28, 28, 10}; }
 
@@ -103,13 +104,13 @@ class Mnist final : public ImageSource {
     const std::string image_bytes = read_file(images, "mnist"), label_bytes = read_file(labels, "mnist");
     const Array pixels = parse_idx(image_bytes, images), classes = parse_idx(label_bytes, labels);
     if (pixels.lengths.size() != 3 || pixels.lengths[1] != 28 || pixels.lengths[2] != 28) {
-      fail("mnist: {} does not hold images of 28 x 28", images);
+      fail("mnist: {} does not contain 28 x 28 images", images);
     }
     if (classes.lengths != std::vector<std::size_t>{pixels.lengths[0]}) {
       fail("mnist: {} does not have a label for each of the {} images", labels, pixels.lengths[0]);
     }
     for (std::size_t i = 0; i < classes.size(); ++i) {
-      if (classes[i] > 9) fail("mnist: {} has a label {}, they go from 0 to 9", labels, classes[i]);
+      if (classes[i] > 9) fail("mnist: {} contains label {}; labels must be 0 to 9", labels, classes[i]);
     }
     return {{pixels.data.begin(), pixels.data.end()}, {classes.data.begin(), classes.data.end()}};
   }
@@ -119,11 +120,11 @@ class Mnist final : public ImageSource {
 
 class Cifar10 final : public ImageSource {
  public:
-  explicit Cifar10(Args& args) : folder_(args.text("path", required, "folder with the files")) {}
+  explicit Cifar10(Args& args) : folder_(args.text("path", required, "Directory with the dataset files")) {}
 
   ImageShape shape() const override { return {3, 32, 32, 10}; }
 
-  // As many of the five files for training as there are.
+  // Only the first of the five training files is required.
   ImageSets load(Key /*key*/) const override {
     ImageSets sets;
     for (int k = 1; k <= 5; ++k) {
@@ -136,18 +137,18 @@ class Cifar10 final : public ImageSource {
   }
 
  private:
-  // Records of a label and the pixels.
+  // Appends the file's records, each a label byte followed by the pixels.
   void add(const std::string& file, Images& to) const {
     const std::string bytes = read_file(file, "cifar10");
     const std::size_t pixels = shape().pixels();
     if (bytes.empty() || bytes.size() % (1 + pixels) != 0) {
-      fail("cifar10: {} has {} bytes, not a multiple of {}: it is cut short or no binary version", file,
+      fail("cifar10: {} has {} bytes, not a multiple of {}; it is truncated or not the binary version", file,
            bytes.size(), 1 + pixels);
     }
     for (std::size_t at = 0; at < bytes.size(); at += 1 + pixels) {
       const auto label = static_cast<std::uint8_t>(bytes[at]);
       if (label >= shape().classes) {
-        fail("cifar10: {} has a label {} in record {}, they go from 0 to 9", file, label, at / (1 + pixels));
+        fail("cifar10: {} contains label {} in record {}; labels must be 0 to 9", file, label, at / (1 + pixels));
       }
       to.labels.push_back(label);
       to.pixels.insert(to.pixels.end(), &bytes[at + 1], &bytes[at + 1] + pixels);
@@ -157,15 +158,15 @@ class Cifar10 final : public ImageSource {
   std::string folder_;
 };
 
-// A folder with images (count x channels x height x width, or without channels) and their labels.
+// A directory with NumPy arrays of images (NCHW, or NHW for one channel) and labels.
 class ImageArrays final : public ImageSource {
  public:
   explicit ImageArrays(Args& args)
-      : folder_(args.text("path", required, "folder with train-images.npy, train-labels.npy and test-*")) {
-    shape_.channels = args.size("channels", 1, "1: grey, 3: colours");
-    shape_.height = args.size("height", 28, "of an image");
-    shape_.width = args.size("width", 28, "of an image");
-    shape_.classes = std::min<std::size_t>(args.size("classes", 10, "classes, at most 256"), 256);
+      : folder_(args.text("path", required, "Directory with train-images.npy, train-labels.npy and test-*")) {
+    shape_.channels = args.size("channels", 1, "Number of channels (1: grayscale, 3: color)");
+    shape_.height = args.size("height", 28, "Image height");
+    shape_.width = args.size("width", 28, "Image width");
+    shape_.classes = std::min<std::size_t>(args.size("classes", 10, "Number of classes, at most 256"), 256);
   }
 
   ImageShape shape() const override { return shape_; }
@@ -181,8 +182,7 @@ class ImageArrays final : public ImageSource {
     if (shape_.channels == 1 && pixels.lengths.size() == 3) wanted.erase(wanted.begin() + 1);
     if (pixels.lengths != wanted) {
       fail(
-          "arrays: {} does not hold {} images of {} x {} x {}, as many as labels; see channels, height, "
-          "width",
+          "arrays: {} does not contain {} images (one per label) of shape {} x {} x {}; check channels, height and width",
           file, labels.values.size(), shape_.channels, shape_.height, shape_.width);
     }
     return {std::move(pixels.values), std::move(labels.values)};
@@ -196,10 +196,10 @@ class ImageArrays final : public ImageSource {
 
 const Shelf<ImageSource>& image_sources() {
   static constexpr Item<ImageSource> items[] = {
-      {"drawn", "generated images: each class some patterns of waves, shifted and noisy", make<DrawnImages>},
-      {"mnist", "a folder with MNIST's four files in IDX format", make<Mnist>},
-      {"cifar10", "a folder with CIFAR-10's binary files", make<Cifar10>},
-      {"arrays", "a folder with images and labels in NumPy's format", make<ImageArrays>},
+      {"synthetic", "Synthetic images: shifted, noisy wave patterns for each class", make<DrawnImages>},
+      {"mnist", "A directory with the four MNIST files in IDX format", make<Mnist>},
+      {"cifar10", "A directory with the CIFAR-10 binary files", make<Cifar10>},
+      {"arrays", "A directory with images and labels in NumPy format", make<ImageArrays>},
   };
   static constexpr Shelf<ImageSource> shelf("images", items);
   return shelf;

@@ -1,4 +1,4 @@
-// Labelled images, as bytes.
+// Labeled 8-bit image datasets.
 #pragma once
 
 #include <cstddef>
@@ -20,7 +20,7 @@ struct ImageShape {
 };
 
 struct Images {
-  std::vector<std::uint8_t> pixels;  // image after image, channel after channel, row after row
+  std::vector<std::uint8_t> pixels;  // NCHW order
   std::vector<std::uint8_t> labels;
 
   [[nodiscard]] std::size_t size() const { return labels.size(); }
@@ -30,13 +30,13 @@ struct ImageSets {
   Images train, test;
 };
 
-// Where images come from.
+// Loads or generates an image dataset.
 class ImageSource {
  public:
   virtual ~ImageSource() = default;
-  // Known without opening a file.
+  // Does not open any file.
   [[nodiscard]] virtual ImageShape shape() const = 0;
-  // Throws Error for files that are not what they should be. The key draws what is drawn.
+  // Throws Error for invalid files. `key` seeds synthetic data.
   [[nodiscard]] virtual ImageSets load(Key key) const = 0;
 };
 

@@ -26,8 +26,8 @@ class Reader {
   }
 
   SparseRows done() {
-    if (rows_.rows() == 0) fail("libsvm: {} holds no rows; expected lines like '-1 3:0.5 7:1'", file_);
-    if (rows_.cols == 0) fail("libsvm: {} holds no features; expected lines like '-1 3:0.5 7:1'", file_);
+    if (rows_.rows() == 0) fail("libsvm: {} contains no rows; expected lines like '-1 3:0.5 7:1'", file_);
+    if (rows_.cols == 0) fail("libsvm: {} contains no features; expected lines like '-1 3:0.5 7:1'", file_);
     return std::move(rows_);
   }
 
@@ -55,7 +55,7 @@ class Reader {
       low_line_ = line_;
     }
     if (value != 1.0F && value != low_) {
-      wrong("label {} does not go with label {} of line {}; use -1 and 1 or 0 and 1", value, low_, low_line_);
+      wrong("label {} conflicts with label {} on line {}; use -1 and 1 or 0 and 1", value, low_, low_line_);
     }
     rows_.labels.push_back(value == 1.0F ? 1.0F : -1.0F);
   }
@@ -65,10 +65,10 @@ class Reader {
     if (colon == std::string_view::npos) wrong("expected index:value, got '{}'", word.substr(0, 40));
     const long index = number_in<long>(word.substr(0, colon)).value_or(0);
     if (index < 1 || index > std::numeric_limits<std::int32_t>::max()) {
-      wrong("an index must be a whole number from 1 on, got '{}'",
+      wrong("an index must be a positive integer, got '{}'",
             word.substr(0, std::min<std::size_t>(colon, 40)));
     }
-    if (index <= last) wrong("indices must rise, got {} after {}", index, last);
+    if (index <= last) wrong("indices must be increasing, got {} after {}", index, last);
     const float value = number(word.substr(colon + 1), "value");
     rows_.entries.push_back({static_cast<std::uint32_t>(index - 1), value});
     rows_.cols = std::max(rows_.cols, static_cast<std::size_t>(index));

@@ -1,4 +1,4 @@
-// Files in LIBSVM's format: a label and index:value pairs on every line.
+// Parses the LIBSVM format: each line has a label followed by index:value pairs.
 #pragma once
 
 #include <cstddef>
@@ -15,10 +15,10 @@ struct Entry {
   float value;
 };
 
-// Rows that store only what is not zero.
+// A labeled sparse matrix in compressed row format.
 struct SparseRows {
   std::vector<Entry> entries;
-  std::vector<std::size_t> ends;  // where each row ends in `entries`
+  std::vector<std::size_t> ends;  // end offset of each row in `entries`
   std::vector<float> labels;      // -1 or 1
   std::size_t cols = 0;
 
@@ -29,8 +29,8 @@ struct SparseRows {
   }
 };
 
-// Labels are -1 and 1 or 0 and 1; indices count from 1 and rise; what follows a # is a comment. Everything
-// else is an Error naming `file` and the line.
+// Labels must be -1/1 or 0/1, and indices 1-based and increasing. '#' starts a comment. Throws Error naming
+// `file` and the line for any other input.
 SparseRows parse_libsvm(std::string_view text, const std::string& file);
 SparseRows read_libsvm(const std::string& path);
 

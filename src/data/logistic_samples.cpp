@@ -25,13 +25,13 @@ std::vector<float> unit_vector(Key key, std::size_t dim) {
   return unit;
 }
 
-// Enough rows to give the curvature to a few per cent.
+// Enough rows to estimate the Hessian to within a few percent.
 constexpr std::size_t curvature_rows = 25'000;
 constexpr std::size_t block = 64;
 constexpr int most_steps = 12;
 constexpr double flat = 1e-6;
 
-// Every `every`-th of some rows.
+// Every `stride`-th row of a range.
 class Sample {
  public:
   Sample(const Table& table, Rows rows, std::size_t every)
@@ -41,7 +41,7 @@ class Sample {
         count_((rows.count + every - 1) / every),
         sum_(table.cols()) {}
 
-  // The mean gradient at x; adds the rows' part of the mean curvature where asked.
+  // Returns the mean gradient at x. If `hessian` is not null, it must be zero and receives the mean Hessian.
   Eigen::VectorXd gradient(const Eigen::VectorXd& x, Eigen::MatrixXd* curvature) {
     Eigen::VectorXd total = Eigen::VectorXd::Zero(x.size());
     separated_ = true;
@@ -62,7 +62,7 @@ class Sample {
     return total / static_cast<double>(count_);
   }
 
-  // Whether every row was on its right side at the last x: then the loss falls for ever along x.
+  // Returns whether the last x classified every row correctly, in which case the loss has no minimum.
   [[nodiscard]] bool separated() const { return separated_; }
 
  private:
@@ -86,7 +86,7 @@ class Sample {
 }  // namespace
 
 void fill_logistic(const LogisticSamples& samples, LogisticKeys keys, Rows rows, Table& table) {
-  constexpr std::size_t chunk = kernels::normals_block;  // makes whole blocks of normals for every dimension
+  constexpr std::size_t chunk = kernels::normals_block;  // so that each chunk uses whole blocks of normals
   const std::size_t dim = samples.dim;
   const auto deviation = static_cast<float>(std::sqrt(samples.variance));
   const Key features = keys.samples.at(feature_draws), labels = keys.samples.at(label_draws);
@@ -113,8 +113,8 @@ void fill_logistic(const LogisticSamples& samples, LogisticKeys keys, Rows rows,
   }
 }
 
-// Newton on a sample of the rows comes close; then its curvature, a few per cent wrong, is good enough to
-// drive the gradient over all rows to zero in as many steps.
+// Runs Newton's method on a subset of the rows, then reuses that approximate Hessian to drive the gradient
+// over all rows to zero.
 std::optional<std::vector<float>> logistic_minimum(const Table& table, Rows rows) {
   const auto dim = static_cast<Eigen::Index>(table.cols());
   const std::size_t every = std::max<std::size_t>(1, rows.count / curvature_rows);

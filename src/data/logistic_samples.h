@@ -1,4 +1,4 @@
-// Generated data for logistic regression, as in section 5.1 of the Gossip-PGA paper, and their optimum.
+// Synthetic logistic regression data, as in section 5.1 of the Gossip-PGA paper, and its optimum.
 #pragma once
 
 #include <cstddef>
@@ -12,25 +12,25 @@ namespace tacit::data {
 
 struct LogisticSamples {
   std::size_t dim = 10;
-  double variance = 10;  // of every coordinate of a feature vector
+  double variance = 10;  // of each feature
 };
 
-// One node's rows of a table.
+// A contiguous range of table rows.
 struct Rows {
   std::size_t first, count;
 };
 
-// Nodes that share the first share a truth.
+// Nodes with the same `truth` key have the same ground-truth weights.
 struct LogisticKeys {
   Key truth, samples;
 };
 
-// Writes y * h into the rows of one node: h normal, y = +1 with probability 1 / (1 + exp(-h truth)) and -1
-// otherwise, the truth a random unit vector.
+// Writes y * h into each row, where h is normal, y is +1 with probability 1 / (1 + exp(-<h, truth>)) and -1
+// otherwise, and truth is a random unit vector.
 void fill_logistic(const LogisticSamples& samples, LogisticKeys keys, Rows rows, Table& table);
 
-// Minimises the mean of ln(1 + exp(-<row, x>)) over these rows to the precision of a float; nothing where
-// that has no minimum (the rows can be separated).
+// Minimizes the mean of ln(1 + exp(-<row, x>)) over `rows` to float precision. Returns nullopt if there is no
+// minimum because the rows are separable.
 std::optional<std::vector<float>> logistic_minimum(const Table& table, Rows rows);
 
 }  // namespace tacit::data

@@ -1,5 +1,5 @@
-// In which order samples are looked at. Shuffles are pure functions: no table, no state, the same on every
-// thread and after every restart.
+// Sample ordering. Shuffles are stateless functions, so they give the same order on every thread and after a
+// restart.
 #pragma once
 
 #include <algorithm>
@@ -12,8 +12,8 @@
 
 namespace tacit::data {
 
-// Where a random permutation of 0..count-1, chosen by the key, puts `position`. Eight rounds of a Feistel
-// network on the next power of two; what falls outside goes through again, which keeps it a permutation.
+// Returns the image of `position` under a random permutation of 0..count-1 chosen by `key`. Uses an
+// eight-round Feistel network over the next power of two, with cycle walking for values out of range.
 inline std::uint64_t shuffled(Key key, std::uint64_t count, std::uint64_t position) {
   assert(position < count);
   const int bits = count > 1 ? std::bit_width(count - 1) : 1;
@@ -34,24 +34,24 @@ inline std::uint64_t shuffled(Key key, std::uint64_t count, std::uint64_t positi
   return at;
 }
 
-// The sample that a node looks at as its `drawn`-th: every epoch goes once through all `count`, in an order
-// of its own. A batch that reaches the end of an epoch goes on in the next one, so nothing is left out.
+// Returns the sample at `position` in an endless sequence of epochs, each a new permutation of all `count`
+// samples. A batch may span two epochs, so no sample is dropped.
 inline std::uint64_t in_epochs(Key key, std::uint64_t count, std::uint64_t drawn) {
   return shuffled(key.at(drawn / count), count, drawn % count);
 }
 
-// How many of `count` things, dealt in turn, `node` gets.
+// Returns how many of `count` items `node` gets when they are assigned round-robin.
 inline long dealt(long count, int nodes, int node) {
   return count / nodes + (node < count % nodes ? 1 : 0);
 }
 
-// Of all `count` samples those numbered part, part + parts, part + 2 parts and so on.
+// The samples part, part + parts, part + 2 * parts, ... below `count`.
 struct Portion {
   std::size_t count;
   int part, parts;
 };
 
-// Calls body(first, size) for up to `most` of them at a time.
+// Calls body(first, size) for batches of up to `max_size` samples.
 template <class Body>
 void in_batches(const Portion& samples, std::size_t most, Body body) {
   const std::size_t step = samples.parts;

@@ -9,14 +9,14 @@
 namespace tacit::data {
 namespace {
 
-// All samples in an order of their own.
+// Returns a random permutation of 0..count-1.
 Places shuffled_places(std::size_t count, Key key) {
   Places places(count);
   for (std::size_t i = 0; i < count; ++i) places[i] = static_cast<std::uint32_t>(shuffled(key, count, i));
   return places;
 }
 
-// The k-th of `parts` equal stretches.
+// Returns the k-th of `parts` equal contiguous slices.
 std::span<const std::uint32_t> stretch(const Places& places, std::size_t k, std::size_t parts) {
   const std::size_t begin = places.size() * k / parts;
   return std::span(places).subspan(begin, places.size() * (k + 1) / parts - begin);
@@ -36,10 +36,10 @@ class Iid final : public Partition {
   bool alike() const override { return true; }
 };
 
-// McMahan et al. 2017: sorted by label, cut into shards, some to each node.
+// McMahan et al. 2017: sorts by label, cuts into shards, and assigns a few random shards to each node.
 class Shards final : public Partition {
  public:
-  explicit Shards(Args& args) : each_(args.whole("each", 2, "shards a node gets", between(1, 1000))) {}
+  explicit Shards(Args& args) : each_(args.whole("shards_per_node", 2, "Number of shards per node", between(1, 1000))) {}
 
   std::vector<Places> deal(std::span<const std::uint8_t> labels, int nodes, Key key) const override {
     Places all = shuffled_places(labels.size(), key);
@@ -58,15 +58,15 @@ class Shards final : public Partition {
   std::size_t each_;
 };
 
-// Each node wants classes in proportions of its own, drawn from a symmetric Dirichlet distribution; where a
-// class has run out, it takes the next that it wants.
+// Samples each node's class proportions from a symmetric Dirichlet distribution. When a class is exhausted,
+// the proportions are renormalized over the remaining classes.
 class Dirichlet final : public Partition {
  public:
   explicit Dirichlet(Args& args)
-      : alpha_(args.number("alpha", 0.5, "small: few classes a node; large: alike", between(1e-3, 1e6))) {}
+      : alpha_(args.number("alpha", 0.5, "Concentration: small gives few classes per node, large approaches IID", between(1e-3, 1e6))) {}
 
   std::vector<Places> deal(std::span<const std::uint8_t> labels, int nodes, Key key) const override {
-    std::vector<Places> left;  // of each class
+    std::vector<Places> left;  // per class
     for (const std::uint32_t place : shuffled_places(labels.size(), key)) {
       left.resize(std::max<std::size_t>(left.size(), labels[place] + std::size_t{1}));
       left[labels[place]].push_back(place);
@@ -86,7 +86,7 @@ class Dirichlet final : public Partition {
   }
 
  private:
-  // Gamma variables over their sum.
+  // Samples the Dirichlet distribution by normalizing gamma variates.
   [[nodiscard]] std::vector<double> proportions(std::size_t classes, Key key) const {
     std::vector<double> drawn(classes);
     for (std::size_t k = 0; k < classes; ++k) drawn[k] = gamma(key.at(k));
@@ -95,7 +95,7 @@ class Dirichlet final : public Partition {
     return drawn;
   }
 
-  // Marsaglia and Tsang 2000, for alpha + 1 and scaled down.
+  // Marsaglia and Tsang 2000: samples Gamma(alpha + 1) and scales the result to Gamma(alpha).
   [[nodiscard]] double gamma(Key key) const {
     const double d = alpha_ + 1 - 1.0 / 3, c = 1 / std::sqrt(9 * d);
     const double shrink = std::pow(1 - key.uniform(0), 1 / alpha_);
@@ -128,9 +128,9 @@ class Dirichlet final : public Partition {
 
 const Shelf<Partition>& partitions() {
   static constexpr Item<Partition> items[] = {
-      {"iid", "shuffled, so that all nodes are alike", make<Iid>},
-      {"shards", "sorted by label, cut into shards, some for each node", make<Shards>},
-      {"dirichlet", "each node prefers classes of its own", make<Dirichlet>},
+      {"iid", "Uniformly shuffled (IID)", make<Iid>},
+      {"shards", "Sorted by label and cut into shards, a few per node (non-IID)", make<Shards>},
+      {"dirichlet", "Class proportions sampled per node from a Dirichlet distribution (non-IID)", make<Dirichlet>},
   };
   static constexpr Shelf<Partition> shelf("partition", items);
   return shelf;

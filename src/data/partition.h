@@ -1,4 +1,4 @@
-// Who learns from what.
+// Partitions a dataset among nodes.
 #pragma once
 
 #include <cstdint>
@@ -11,15 +11,15 @@
 
 namespace tacit::data {
 
-using Places = std::vector<std::uint32_t>;  // of samples in a data set
+using Places = std::vector<std::uint32_t>;  // sample indices in a dataset
 
 class Partition {
  public:
   virtual ~Partition() = default;
-  // Deals every sample to one node. All get the same number, but for a few.
+  // Assigns every sample to exactly one node. Shard sizes are nearly equal.
   [[nodiscard]] virtual std::vector<Places> deal(std::span<const std::uint8_t> labels, int nodes,
                                                  Key key) const = 0;
-  // Whether all nodes draw from the same distribution.
+  // Returns whether all nodes sample from the same distribution.
   [[nodiscard]] virtual bool alike() const { return false; }
 };
 

@@ -10,7 +10,7 @@ namespace tacit::data {
 namespace {
 
 std::size_t padded(std::size_t cols) {
-  constexpr std::size_t line = 16;  // floats of a cache line
+  constexpr std::size_t line = 16;  // floats per cache line
   return (cols + line - 1) / line * line;
 }
 

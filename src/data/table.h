@@ -1,4 +1,4 @@
-// Rows of floats in large pages, one behind the other.
+// Dense storage for datasets.
 #pragma once
 
 #include <string_view>
@@ -7,7 +7,7 @@
 
 namespace tacit::data {
 
-// Every row begins on a cache line and is filled up with zeros.
+// A row-major float matrix in huge pages. Each row is aligned to a cache line and padded with zeros.
 class Table {
  public:
   Table() = default;
@@ -17,9 +17,9 @@ class Table {
   [[nodiscard]] const float* row(std::size_t i) const { return values() + i * stride_; }
   [[nodiscard]] std::size_t rows() const { return rows_; }
   [[nodiscard]] std::size_t cols() const { return cols_; }
-  // Floats from one row to the next: a multiple of 16.
+  // Returns the distance between rows in floats, a multiple of 16.
   [[nodiscard]] std::size_t stride() const { return stride_; }
-  // What a table of that size takes.
+  // Returns the memory needed for a table of the given size.
   [[nodiscard]] static double bytes(double rows, std::size_t cols);
 
  private:
@@ -29,8 +29,8 @@ class Table {
   Memory memory_;
 };
 
-// Throws Error when `bytes` are more than three quarters of the machine's memory; `what` says what they are
-// for and `advice` how to need less.
+// Throws Error if `bytes` exceeds three quarters of physical memory. The message names the `purpose` and
+// gives `advice` on reducing it.
 void require_memory(double bytes, std::string_view what, std::string_view advice);
 
 }  // namespace tacit::data

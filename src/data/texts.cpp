@@ -10,12 +10,13 @@
 namespace tacit::data {
 namespace {
 
-// Three times in four the next word is one of the few that the last two words together hint at.
+// With probability 3/4, the next token is one of three candidates determined by the previous two tokens.
+// Otherwise it is uniform.
 class DrawnText final : public TextSource {
  public:
   explicit DrawnText(Args& args)
-      : words_(args.whole("words", 50, "words of the vocabulary", between(2, 1e6))),
-        length_(args.whole("length", 100000, "words to learn from; a tenth as many are held out",
+      : words_(args.whole("vocab_size", 50, "Vocabulary size", between(2, 1e6))),
+        length_(args.whole("length", 100000, "Number of training tokens; a tenth as many are held out",
                            between(100, 1e9))) {}
 
   Texts load(Key key) const override {
@@ -46,7 +47,7 @@ class DrawnText final : public TextSource {
   std::size_t words_, length_;
 };
 
-// What lies at a path: a folder with train.txt and test.txt, or one file, whose last tenth is held out.
+// The contents of a directory with train.txt and test.txt, or of one file whose last tenth is held out.
 struct TextFiles {
   std::string train, test;
 };
@@ -58,21 +59,21 @@ TextFiles read_texts(const std::string& path, std::string_view reader) {
   } else {
     files.train = read_file(path, reader);
     const std::size_t held_out = files.train.size() - files.train.size() / 10;
-    // Not within a word.
+    // Split at a word boundary.
     const std::size_t cut = std::min(files.train.find_first_of(" \n", held_out), files.train.size());
     files.test = files.train.substr(cut);
     files.train.resize(cut);
   }
-  if (files.train.empty() || files.test.empty()) fail("{}: {} holds too little text", reader, path);
+  if (files.train.empty() || files.test.empty()) fail("{}: {} contains too little text", reader, path);
   return files;
 }
 
 std::string text_path(Args& args) {
   return args.text("path", required,
-                   "a text file, whose last tenth is held out, or a folder with train.txt and test.txt");
+                   "A text file (the last tenth is held out), or a directory with train.txt and test.txt");
 }
 
-// Bytes, numbered in their order as far as the text or what is held out of it has them.
+// Byte-level tokens. The vocabulary is the sorted set of bytes in the training and held-out text.
 class Characters final : public TextSource {
  public:
   explicit Characters(Args& args) : path_(text_path(args)) {}
@@ -99,7 +100,7 @@ class Characters final : public TextSource {
 
 constexpr std::string_view line_end = "<eos>", rare = "<unk>";
 
-// Calls what(word) for each word between blanks, and with <eos> at the end of each line.
+// Calls visit(word) for each whitespace-separated word, and visit("<eos>") at the end of each line.
 template <class What>
 void each_word(std::string_view text, What what) {
   std::size_t begin = 0;
@@ -116,8 +117,8 @@ class Words final : public TextSource {
  public:
   explicit Words(Args& args)
       : path_(text_path(args)),
-        vocabulary_(args.text("vocabulary", "", "file with a word a line; empty: those that occur")),
-        most_(args.whole("most", 10000, "words that are told apart, the most frequent", between(2, 1e7))) {}
+        vocabulary_(args.text("vocabulary", "", "Vocabulary file with one word per line; empty: build it from the text")),
+        most_(args.whole("max_vocab", 10000, "Maximum vocabulary size; keeps the most frequent words", between(2, 1e7))) {}
 
   Texts load(Key /*key*/) const override {
     const TextFiles files = read_texts(path_, "words");
@@ -128,7 +129,7 @@ class Words final : public TextSource {
  private:
   using Numbers = std::unordered_map<std::string, std::int32_t>;
 
-  // The most frequent first; of equally frequent ones the first in the alphabet. All others are <unk>.
+  // Orders words by descending frequency, then alphabetically. Words beyond the limit map to <unk>.
   [[nodiscard]] Numbers counted(std::string_view text) const {
     std::unordered_map<std::string, long> counts;
     each_word(text, [&](std::string_view word) { ++counts[std::string(word)]; });
@@ -142,13 +143,13 @@ class Words final : public TextSource {
     return numbers;
   }
 
-  // A word a line.
+  // Reads one word per line.
   [[nodiscard]] Numbers listed() const {
     Numbers numbers = {{std::string(rare), 0}};
     each_word(read_file(vocabulary_, "words"), [&](std::string_view word) {
       if (word != line_end) numbers.emplace(word, static_cast<std::int32_t>(numbers.size()));
     });
-    if (numbers.size() < 2) fail("words: {} lists no words; write one a line", vocabulary_);
+    if (numbers.size() < 2) fail("words: {} lists no words; write one word per line", vocabulary_);
     numbers.emplace(line_end, static_cast<std::int32_t>(numbers.size()));
     return numbers;
   }
@@ -166,12 +167,12 @@ class Words final : public TextSource {
   std::size_t most_;
 };
 
-// A folder with words as numbers.
+// A directory with NumPy arrays of token IDs.
 class TokenArrays final : public TextSource {
  public:
   explicit TokenArrays(Args& args)
-      : folder_(args.text("path", required, "folder with train.npy and test.npy: words as numbers")),
-        words_(args.whole("words", 50257, "words of the vocabulary", between(2, 1e9))) {}
+      : folder_(args.text("path", required, "Directory with token IDs in train.npy and test.npy")),
+        words_(args.whole("vocab_size", 50257, "Vocabulary size", between(2, 1e9))) {}
 
   Texts load(Key /*key*/) const override { return {tokens("train"), tokens("test"), words_}; }
   std::size_t words() const override { return words_; }
@@ -190,10 +191,10 @@ class TokenArrays final : public TextSource {
 
 const Shelf<TextSource>& text_sources() {
   static constexpr Item<TextSource> items[] = {
-      {"drawn", "generated text: each word hints at a few that may follow", make<DrawnText>},
-      {"characters", "a text file, character by character", make<Characters>},
-      {"words", "a text file, word by word", make<Words>},
-      {"tokens", "a folder with words as numbers, in NumPy's format", make<TokenArrays>},
+      {"synthetic", "Synthetic text from a random Markov chain", make<DrawnText>},
+      {"characters", "A text file, tokenized by character", make<Characters>},
+      {"words", "A text file, tokenized by word", make<Words>},
+      {"tokens", "A directory with token IDs in NumPy format", make<TokenArrays>},
   };
   static constexpr Shelf<TextSource> shelf("text", items);
   return shelf;

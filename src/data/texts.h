@@ -1,4 +1,4 @@
-// Text as numbers.
+// Tokenized text datasets.
 #pragma once
 
 #include <cstdint>
@@ -14,16 +14,16 @@ using Tokens = std::vector<std::int32_t>;
 
 struct Texts {
   Tokens train, test;
-  std::size_t words = 0;  // in the vocabulary
+  std::size_t words = 0;
 };
 
-// Where text comes from.
+// Loads or generates a text dataset.
 class TextSource {
  public:
   virtual ~TextSource() = default;
-  // Throws Error for files that cannot be used. The key draws what is drawn.
+  // Throws Error for invalid files. `key` seeds synthetic data.
   [[nodiscard]] virtual Texts load(Key key) const = 0;
-  // Of the vocabulary; may have to read the text.
+  // May have to read the whole text.
   [[nodiscard]] virtual std::size_t words() const { return load(Key(0)).words; }
 };
 

@@ -18,11 +18,11 @@ namespace {
 
 constexpr std::size_t probed = std::size_t{1} << 27;
 constexpr int buffers_at_once = 6;
-constexpr double measured_s = 0.3;  // of one measurement, about
+constexpr double measured_s = 0.3;  // approximate duration of one measurement
 constexpr int fewest = 5;
-constexpr int mix_format = 1;
+constexpr int mix_format = 2;
 
-// Buffers of one piece of memory, an odd number of cache lines apart as those of a node.
+// Buffers in one allocation, spaced an odd number of cache lines apart like a node's buffers.
 class Probed {
  public:
   Probed(std::size_t bytes, int count)
@@ -47,7 +47,7 @@ double seconds_of(const std::function<void()>& work) {
   return std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
 }
 
-// The median, after a first time that does not count.
+// Returns the median time, after one warm-up call.
 double typical_seconds(const std::function<void()>& work) {
   (void)seconds_of(work);
   std::vector<double> times;
@@ -58,7 +58,7 @@ double typical_seconds(const std::function<void()>& work) {
   return median(std::move(times));
 }
 
-// Two vectors are read and one is written, through no code of tacit's.
+// Measures a plain loop that reads two vectors and writes one, independently of tacit's kernels.
 double memory_bytes_per_s() {
   const Probed buffers(probed, 2);
   const Buffer sum = buffers.buffer(0), more = buffers.buffer(1);
@@ -91,8 +91,7 @@ void check(std::size_t bytes) {
   if (bytes < sizeof(float)) fail("bench mix: a vector must have at least 4 bytes, got {}", bytes);
   if (needed > free_memory() / 2) {
     fail(
-        "bench mix: vectors of {} bytes need {} bytes of memory, more than half of what is free; choose a "
-        "smaller --size",
+        "bench mix: vectors of {} bytes need {} bytes, more than half of the free memory; choose a smaller --size",
         bytes, needed);
   }
 }
@@ -121,7 +120,7 @@ nlohmann::ordered_json json_of(const MixStudy& study) {
                      {"bytes", cost.bytes},
                      {"time_s", cost.time_s},
                      {"traffic_bytes", cost.traffic},
-                     {"share_of_memory_bandwidth", cost.share}});
+                     {"memory_bandwidth_fraction", cost.share}});
   }
   result["costs"] = costs;
   return result;

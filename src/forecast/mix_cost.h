@@ -1,4 +1,4 @@
-// What it costs to mix vectors that are in memory, against the memory's bandwidth.
+// Measures the cost of mixing vectors in memory, relative to the memory bandwidth.
 #pragma once
 
 #include <nlohmann/json_fwd.hpp>
@@ -8,19 +8,19 @@
 namespace tacit {
 
 struct MixCost {
-  std::string name;   // "mix 2": with two neighbours; "mean 4": the average of four buffers, in each of them
-  std::size_t bytes;  // of a buffer
+  std::string name;   // "mix 2" mixes with two neighbors; "mean 4" averages four buffers in place
+  std::size_t bytes;  // per buffer
   double time_s;
-  double traffic;  // bytes that must be read and written at least
-  double share;    // of the bandwidth: what the traffic alone would take, of the time; above 1 within caches
+  double traffic;  // minimum bytes read and written
+  double share;    // Achieved fraction of the memory bandwidth. Exceeds 1 if the data fits in cache.
 };
 
 struct MixStudy {
-  double bytes_per_s = 0;  // of the memory: a vector of 128 MiB is added to another
+  double bytes_per_s = 0;  // memory bandwidth, measured by adding two 128 MiB vectors
   std::vector<MixCost> costs;
 };
 
-// On one thread.
+// Runs the measurements on one thread.
 MixStudy study_mixes(const std::vector<std::size_t>& sizes);
 
 nlohmann::ordered_json json_of(const MixStudy& study);

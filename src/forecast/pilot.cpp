@@ -13,11 +13,12 @@
 namespace tacit {
 namespace {
 
-constexpr long samples = 40;    // of a pilot
-constexpr double doubt = 1.25;  // to both sides: losses jump, and the run will be longer than the pilot
+constexpr long samples = 40;    // log records per pilot run
+// Error margin in both directions: losses are noisy, and the real run is longer than the pilot.
+constexpr double doubt = 1.25;
 constexpr double never = std::numeric_limits<double>::infinity();
 
-// In samples, with a share of the last one; infinite where it is not met.
+// Returns the interpolated index at which the loss reaches the target, or infinity if it never does.
 double reached(const std::vector<double>& losses, double goal) {
   const auto met = std::find_if(losses.begin(), losses.end(), [&](double loss) { return loss <= goal; });
   if (met == losses.end()) return never;
@@ -26,7 +27,7 @@ double reached(const std::vector<double>& losses, double goal) {
   return place - (goal - *met) / (*(met - 1) - *met);
 }
 
-// Plays a node and keeps the model that it ends with.
+// Runs a node and saves its final parameters.
 class Keeper final : public NodeProgram {
  public:
   Keeper(std::unique_ptr<Trainer> trainer, Engine& engine, std::vector<float>& model)
@@ -46,7 +47,7 @@ class Keeper final : public NodeProgram {
   std::vector<float>& model_;
 };
 
-// Samples of the loss, each the least so far.
+// Returns the running minimum of the loss.
 std::vector<double> falling(const std::vector<Sample>& curve) {
   std::vector<double> losses;
   for (const Sample& sample : curve) {
@@ -56,8 +57,8 @@ std::vector<double> falling(const std::vector<Sample>& curve) {
   return losses;
 }
 
-constexpr int batches = 8;      // of each node
-constexpr double nudge = 0.01;  // of the model's length, to see how its gradient changes
+constexpr int batches = 8;      // per node
+constexpr double nudge = 0.01;  // finite-difference step, relative to the parameter norm
 
 using Numbers = std::vector<float>;
 
@@ -80,7 +81,7 @@ class Surface {
         begun_(pilot.workload().task->carried().begun()),
         gradient_(pilot.model().size()) {}
 
-  // The mean gradient there. The means of squared lengths: of batches, and of the nodes' means.
+  // The mean gradient at a point, and the mean squared norms of the batch gradients and per-node gradients.
   struct Slope {
     Numbers mean;
     double of_batches = 0, of_nodes = 0;
@@ -101,7 +102,7 @@ class Surface {
   }
 
  private:
-  // Batches behind those that the pilot has seen.
+  // Computes the gradient of a batch that follows those used by the pilot run.
   void take_gradient(int node, int batch, ConstVec x) {
     const PilotSettings& settings = pilot_.settings();
     const long step = settings.steps + batch;
@@ -144,8 +145,7 @@ Pilot::Pilot(const PilotSettings& settings, const StopFlag& stop)
   losses_ = falling(curve.samples());
   if (!(last_loss() < first_loss())) {
     fail(
-        "plan: the loss does not fall in {} steps of the pilot; give it more, or another --inner, or none: "
-        "--pilot 0",
+        "plan: the loss did not decrease in {} pilot steps; increase --pilot, change --inner, or disable the pilot with --pilot 0",
         settings.steps);
   }
 }
@@ -160,7 +160,7 @@ std::optional<MoreSteps> Pilot::of(const std::string& name, const Recipe& recipe
   std::optional<Run> run;
   try {
     Recipe seeded = recipe;
-    seeded.seed = settings_.seed;  // the batches that parallel SGD had
+    seeded.seed = settings_.seed;  // use the same batches as the baseline
     run.emplace(workload_, name, seeded, options);
   } catch (const Error&) {
     return std::nullopt;
@@ -169,7 +169,7 @@ std::optional<MoreSteps> Pilot::of(const std::string& name, const Recipe& recipe
   Sink* const sinks[] = {&curve};
   try {
     run->train(sinks, stop_);
-  } catch (const Error&) {  // its parameters are no longer finite
+  } catch (const Error&) {  // the run diverged
     return MoreSteps{longest, never};
   }
   const std::vector<double> losses = falling(curve.samples());

@@ -1,5 +1,5 @@
-// A trial run: parallel SGD on a few modelled nodes, and beside it other recipes. It tells how many steps
-// they need on a task, and what theory wants to know of that.
+// A pilot run trains a task briefly on a few simulated nodes, first with parallel SGD and then with other
+// recipes. It estimates how many steps each recipe needs and the constants in the convergence bounds.
 #pragma once
 
 #include <optional>
@@ -11,7 +11,8 @@
 
 namespace tacit {
 
-// Times as many steps as parallel SGD needs to the same loss; an estimate. Infinite: it did not come there.
+// Estimated steps to reach the same loss, as a multiple of parallel SGD's. Infinite if the loss was not
+// reached.
 struct MoreSteps {
   double least = 1, most = 1;
 };
@@ -20,28 +21,28 @@ struct PilotSettings {
   std::string task;
   int nodes = 16;
   long steps = 200;
-  Spelled inner;  // of parallel SGD
+  Spelled inner;  // inner optimizer of parallel SGD
   long seed = 0;
 };
 
 class Pilot {
  public:
-  // Trains by parallel SGD.
+  // Trains the parallel SGD baseline.
   Pilot(const PilotSettings& settings, const StopFlag& stop);
 
-  // How long until a recipe is where parallel SGD was halfway, and at the end. Gives up after so many times
-  // as many steps. Nothing where it cannot be had on the pilot's nodes.
+  // Estimates the steps that a recipe needs to reach the baseline's halfway and final losses. Gives up after
+  // `max_ratio` times the baseline's steps. Returns nullopt if the recipe cannot run on the pilot's nodes.
   [[nodiscard]] std::optional<MoreSteps> of(const std::string& name, const Recipe& recipe,
                                             double longest) const;
 
   [[nodiscard]] const PilotSettings& settings() const { return settings_; }
   [[nodiscard]] const Workload& workload() const { return workload_; }
-  // Processor time of a node's step on this machine, measured when it is asked for.
+  // Measures the CPU time of one node's step on this machine.
   [[nodiscard]] double step_s() const;
-  // Of parallel SGD, before its first step and after the last.
+  // Return the baseline's loss before the first step and after the last.
   [[nodiscard]] double first_loss() const { return losses_.front(); }
   [[nodiscard]] double last_loss() const { return losses_.back(); }
-  // The model that it came to.
+  // Returns the baseline's final parameters.
   [[nodiscard]] ConstVec model() const { return model_; }
 
  private:
@@ -50,17 +51,17 @@ class Pilot {
   const Workload workload_;
   const long sample_;
   std::vector<float> model_;
-  std::vector<double> losses_;  // of parallel SGD at every sample, each the least so far
+  std::vector<double> losses_;  // running minimum of the baseline's loss, per log record
 };
 
-// Of gradients: the squared length of their mean; the variance of a node's batches around its own mean; that
-// of the nodes' means around the mean of all.
+// Gradient statistics: the squared norm of the mean gradient, the variance of batch gradients within a node,
+// and the variance of the mean gradient across nodes.
 struct ProblemConstants {
   double slope = 0, noise = 0, unlike = 0;
-  double smoothness = 0;  // change of the mean gradient over the way that it points to
-  double fell = 0;        // the loss, since the first step
+  double smoothness = 0;  // Lipschitz constant, estimated along the gradient direction
+  double fell = 0;        // decrease in loss since the first step
 
-  // In the units of the paper's bounds, where smoothness times what is to be learnt is one.
+  // Converts to the units of the paper's bounds, in which smoothness times loss decrease is 1.
   [[nodiscard]] theory::Case on(double nodes, double beta, double period) const;
 };
 

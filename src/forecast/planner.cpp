@@ -13,12 +13,12 @@ namespace {
 
 constexpr double least_speed = 0.01, most_speed = 400;  // Gbit/s
 constexpr int speeds_a_decade = 10;
-constexpr std::size_t stride = 6;                         // between speeds that are looked at first
-constexpr long fewest_played = 96;                        // steps: some periods of most schedules
-constexpr double for_the_table = 1e7, for_a_speed = 2e5;  // nodes times steps of a timing
+constexpr std::size_t stride = 6;                         // of the coarse search over bandwidths
+constexpr long fewest_played = 96;                        // covers several periods of most schedules
+constexpr double for_the_table = 1e7, for_a_speed = 2e5;  // simulation budgets, in nodes times steps
 
-constexpr double least_bucket = 0.1;  // MB: in less nobody cuts gradients
-constexpr double most_steps = 4;      // times those of parallel SGD: nobody waits longer
+constexpr double least_bucket = 0.1;  // MB; smaller buckets are not used in practice
+constexpr double most_steps = 4;      // relative to the steps of parallel SGD
 
 constexpr double gbit_of(double s_per_byte) {
   return 8e-9 / s_per_byte;
@@ -29,7 +29,8 @@ void slow_down(Link& link, double factor) {
   for (TransferTime& time : link.transfer_times) time.busy_s *= factor;
 }
 
-// Whole gradients of all, each number as it is or in half the bytes.
+// Returns whether the method all-reduces full gradients (32-bit or 16-bit), so it converges like parallel
+// SGD.
 bool learns_as_parallel(const Method& method) {
   return method.shares_gradients() && method.gradients->element_type() && !method.gossips() &&
          !method.schedule->averages();
@@ -41,24 +42,23 @@ Cluster with_early_gradients(Cluster cluster) {
 }
 
 std::string why_parallel(const Planner& planner, std::span<const Estimate> estimates) {
-  Speeds slower;  // networks on which something pays
+  Speeds slower;  // slower networks on which some method wins
   for (const Estimate& one : estimates) {
     const double to = one.pays ? one.pays->to : 0;
     if (to < speed_of(planner.situation().cluster)) slower.to = std::max(slower.to, to);
   }
-  if (slower.none()) return "nothing that was looked at is faster here by a twentieth";
-  return fmt::format("nothing pays here; something does {}", slower.text());
+  if (slower.none()) return "no method considered is at least 5 % faster here";
+  return fmt::format("no method is faster here, but some are {}", slower.text());
 }
 
 std::string why(const Planner& planner, const Estimate& best, double faster) {
   const Estimate& parallel = planner.parallel();
   return fmt::format(
-      "{:.2g} times as fast to the same loss as parallel SGD, which waits for the network in {:.0f} % of its "
-      "time; it pays {}",
+      "it reaches the same loss {:.2g} times as fast as parallel SGD, which spends {:.0f} % of its time waiting for the network; it is faster {}",
       faster, 100 * parallel.exposed_s / parallel.step_s, best.pays ? best.pays->text() : "here");
 }
 
-// A recipe of the library with some keys changed.
+// A built-in recipe with some keys overridden.
 struct Candidate {
   std::string name, flags;
   Recipe recipe;
@@ -76,16 +76,16 @@ Candidate changed(const char* name, std::initializer_list<std::pair<std::string_
   return one;
 }
 
-// From those that talk most to those that talk least: neighbours between averages, or averages in flight;
-// groups where hosts have several nodes.
+// Returns candidates from most to least communication: gossip between averages, or asynchronous averages.
+// Adds grouped variants if hosts have several nodes.
 std::vector<Candidate> candidates(int host) {
   std::vector<Candidate> all = {
-      changed("local", {{"schedule", "every(2)"}, {"lag", "2"}, {"global_codec", "bf16"}})};
+      changed("local", {{"schedule", "every(2)"}, {"delay", "2"}, {"global_codec", "bf16"}})};
   for (const char* period : {"every(4)", "every(16)", "every(64)"}) {
     all.push_back(changed("gossip-pga", {{"schedule", period}}));
     if (host > 1)
-      all.push_back(changed("gossip-pga", {{"schedule", period}, {"groups", std::to_string(host)}}));
-    all.push_back(changed("local", {{"schedule", period}, {"lag", "3"}, {"global_codec", "bf16"}}));
+      all.push_back(changed("gossip-pga", {{"schedule", period}, {"group_size", std::to_string(host)}}));
+    all.push_back(changed("local", {{"schedule", period}, {"delay", "3"}, {"global_codec", "bf16"}}));
   }
   return all;
 }
@@ -145,7 +145,7 @@ double Planner::step_s(const Method& method, const Cluster& cluster) const {
 double Planner::parallel_s(const Cluster& cluster) const {
   const Cluster early = with_early_gradients(cluster);
   double least = std::numeric_limits<double>::infinity();
-  const long steps = std::min(fewest_played, situation_.steps);  // of which all are alike
+  const long steps = std::min(fewest_played, situation_.steps);  // all steps take the same time
   for (const Method& method : tuned_) {
     least = std::min(least, simulate_timing(method, situation_.layout, early, steps).step_s());
   }
@@ -178,7 +178,7 @@ Estimate Planner::look(const std::string& name, const Method& method, std::optio
   return estimate;
 }
 
-// Looks at a few speeds and then for the places in between where it begins or ceases to be ahead.
+// Scans the bandwidths coarsely, then bisects to find the break-even points.
 Speeds Planner::pays_at(const Estimate& estimate, const Method& method) const {
   const double steps = estimate.steps ? estimate.steps->most : 1;
   const auto lead = [&](std::size_t k) {
@@ -211,7 +211,7 @@ std::string Speeds::text() const {
     return gbit_per_s < 1 ? fmt::format("{:.0f} Mbit/s", 1000 * gbit_per_s)
                           : fmt::format("{:.2g} Gbit/s", gbit_per_s);
   };
-  if (none()) return "nowhere";
+  if (none()) return "never";
   if (from > 0 && std::isfinite(to)) return fmt::format("from {} to {}", said(from), said(to));
   if (from > 0) return "above " + said(from);
   return std::isfinite(to) ? "below " + said(to) : "on any network";
@@ -226,14 +226,14 @@ Advice advise(const Planner& planner, std::span<const Estimate> estimates) {
   const auto best = std::min_element(judged.begin(), judged.end(), [&](const Estimate* a, const Estimate* b) {
     return a->time_s(steps) < b->time_s(steps);
   });
-  if (best == judged.end()) return {"parallel", planner.parallel().flags, 1, "nothing else can be judged"};
+  if (best == judged.end()) return {"parallel", planner.parallel().flags, 1, "no other method could be evaluated"};
   const double faster = planner.parallel().time_s(steps) / (*best)->time_s(steps);
   if (!(faster > worth_it))
     return {"parallel", planner.parallel().flags, 1, why_parallel(planner, estimates)};
   Advice advice{(*best)->name, (*best)->flags, faster, why(planner, **best, faster)};
   if (!planner.situation().judge) {
     advice.reason +=
-        "; this takes for granted that it needs no more steps, which only a pilot on a task can tell";
+        "; this assumes that it needs no extra steps, which only a pilot run on a task can verify";
   }
   return advice;
 }
@@ -241,7 +241,7 @@ Advice advise(const Planner& planner, std::span<const Estimate> estimates) {
 std::optional<Estimate> fit_recipe(const Planner& planner, const Spelled& inner) {
   const Cluster& cluster = planner.situation().cluster;
   std::optional<Estimate> best;
-  double best_s = planner.parallel().step_s;  // for as much as a step of parallel SGD
+  double best_s = planner.parallel().step_s;  // time for the progress of one parallel SGD step
   for (Candidate& one : candidates(cluster.world.network.host)) {
     one.recipe.inner = inner;
     const Method method = make_method(one.recipe);

@@ -78,8 +78,8 @@ struct Edge {
   int from, to;
 };
 
-// Some numbers from one node to another, which looks at them and answers with one number: two exchanges.
-// Nodes that are not concerned only count phases.
+// A ping-pong in two exchanges: one node sends a vector, and the other reads it and replies with one element.
+// All other nodes only count phases.
 class EdgeRounds final : public Rounds {
  public:
   EdgeRounds(Engine& engine, const Pair& buffers, Edge edge)
@@ -115,7 +115,7 @@ class EdgeRounds final : public Rounds {
         {Channel::gossip, step, {buffer, {}, {}}, sends ? other : nobody, sends ? nobody : other});
   }
 
-  // Whoever receives looks at all of it, as in worlds where nothing else moves it.
+  // Reads the whole message, because shared-memory backends would otherwise move no data.
   void close(Request& request) {
     for (const Message& message : request.wait()) finite_ = engine_.ops().finite(message.buffer) && finite_;
     request.release();
@@ -129,15 +129,15 @@ class EdgeRounds final : public Rounds {
   Request there_, back_, answered_;
 };
 
-constexpr double batch_s = 2e-3;  // as long as a batch lasts, the ends of its rounds do not matter
+constexpr double batch_s = 2e-3;  // long enough to amortize the overhead around a batch
 constexpr long most_repeats = 1000;
-constexpr int unmeasured = -2;  // batches in which connections are made and the time of a round is learnt
+constexpr int unmeasured = -2;  // warm-up batches, which connect and calibrate the round time
 constexpr int fewest_batches = 3;
 constexpr double most_simulated =
-    2147483648;               // bytes; what is modelled is a line, larger vectors teach nothing
-constexpr double growth = 4;  // of the time from one size to the next, at most
+    2147483648;               // bytes; simulated cost is linear, so larger sizes add nothing
+constexpr double growth = 4;  // maximum increase in time from one size to the next
 constexpr std::size_t first_of_edge = std::size_t{1} << 16, last_of_edge = std::size_t{1} << 26;
-constexpr double edge_s = 0.2;  // of one size
+constexpr double edge_s = 0.2;  // time budget per size
 constexpr int edge_iterations = 5;
 constexpr long rounds_looked_at = 64;
 
@@ -145,10 +145,10 @@ std::size_t numbers_in(std::size_t bytes) {
   return bytes / sizeof(float);
 }
 
-// What a round is like.
+// The traffic pattern of a gossip round.
 struct Shape {
-  double messages = 0;    // that the busiest node sends, on average over rounds
-  std::size_t peers = 0;  // that a node hears at most
+  double messages = 0;    // sent by the busiest node, averaged over rounds
+  std::size_t peers = 0;  // maximum in-degree
 };
 
 Shape shape_of(const Graph& graph, int nodes) {
@@ -186,28 +186,28 @@ EdgeCost edge_cost(const Edge& edge, const std::vector<SizeCost>& sizes) {
   return {edge.from, edge.to, there_and_back / 2, speed};
 }
 
-// What is measured, with sizes that grow until they take too long.
+// An operation to measure at increasing sizes until it exceeds its time budget.
 struct Subject {
-  std::optional<Edge> edge;            // nothing: an operation of all nodes
-  std::unique_ptr<const Graph> graph;  // of its gossip
+  std::optional<Edge> edge;            // unset for a collective operation
+  std::unique_ptr<const Graph> graph;  // set for gossip
   std::unique_ptr<Rounds> rounds;
   std::vector<std::size_t> sizes;  // in bytes
   int iterations = 10;
-  double seconds = 1;  // of one size
+  double seconds = 1;  // time budget per size
   OperationCost found;
 };
 
-// Plays a survey on one node. Every node takes the same decisions, for all know how long each has taken.
+// Runs the benchmark on one node. All nodes make the same decisions because they share their timings.
 class Surveyor final : public NodeProgram {
  public:
-  // Tells what it has found at the end, where `told` is not null.
+  // Stores the results in `*result` at the end, unless it is null.
   Surveyor(Engine& engine, const SurveySettings& settings, bool simulated, Survey* told);
 
   bool advance() override;
 
  private:
   enum class Next : unsigned char { greet, meet, part, play, conclude };
-  // What every node says of itself.
+  // Host information that every node sends to all others.
   struct Greeting {
     char host[64] = {};
     double free_bytes = 0;
@@ -215,7 +215,7 @@ class Surveyor final : public NodeProgram {
 
   void greet();
   void meet();
-  [[nodiscard]] double free_bytes() const;  // of each node, where it is least
+  [[nodiscard]] double free_bytes() const;  // minimum over nodes
   void choose_buffers();
   void add_edges();
   void add_operation(const std::string& name, std::unique_ptr<const Graph> graph);
@@ -242,19 +242,19 @@ class Surveyor final : public NodeProgram {
   Greeting mine_;
   std::vector<int> others_;
   Request request_;
-  std::vector<Greeting> greetings_;  // of all ranks
+  std::vector<Greeting> greetings_;  // by rank
   std::vector<std::string> remarks_;
   Pair buffers_;
   std::vector<Subject> subjects_;
 
-  std::size_t current_ = 0, size_ = 0;  // the subject and its size
-  int batch_ = 0;                       // those below zero are not counted
-  long repeats_ = 1, done_ = 0;         // rounds of a batch
-  int phase_ = 0;                       // of a round
+  std::size_t current_ = 0, size_ = 0;  // indices of the current benchmark and size
+  int batch_ = 0;                       // negative during warm-up
+  long repeats_ = 1, done_ = 0;         // rounds per batch, and rounds completed
+  int phase_ = 0;                       // within the round
   long step_ = 0;
   double began_s_ = 0, spent_s_ = 0;
   std::vector<double> times_;
-  std::vector<double> durations_;  // of each rank
+  std::vector<double> durations_;  // by rank
 };
 
 Surveyor::Surveyor(Engine& engine, const SurveySettings& settings, bool simulated, Survey* told)
@@ -275,7 +275,7 @@ bool Surveyor::advance() {
       meet();
       next_ = Next::part;
       return true;
-    case Next::part:  // what was lent is back before another round needs its place
+    case Next::part:  // the send must complete before another round reuses its slot
       request_.wait_sent();
       begin_size();
       break;
@@ -320,13 +320,13 @@ double Surveyor::free_bytes() const {
   return simulated_ ? std::min(least, most_simulated / engine_.size()) : least;
 }
 
-// Half of what is free may be taken: two vectors, and what is received, of which there may be two rounds.
+// Uses at most half of the free memory, for two vectors and up to two rounds of received messages.
 void Surveyor::choose_buffers() {
   std::size_t bytes = settings_.smallest;
   while (bytes * 4 <= settings_.largest && 4.0 * static_cast<double>(bytes * 4) <= free_bytes() / 2) {
     bytes *= 4;
   }
-  // As vectors of a node lie: an odd number of cache lines apart.
+  // Space the buffers an odd number of cache lines apart, like a node's buffers.
   const std::size_t stride = (bytes / 64 | 1) * 64 + 64;
   const auto memory = engine_.memory(2 * stride);
   const auto buffer = [&](std::size_t at) {
@@ -353,7 +353,7 @@ void Surveyor::add_edges() {
   }
 }
 
-// An average, or gossip where there is a graph.
+// Adds a gossip benchmark, or an all-reduce benchmark if `graph` is null.
 void Surveyor::add_operation(const std::string& name, std::unique_ptr<const Graph> graph) {
   const double n = engine_.size();
   const Shape shape = graph ? shape_of(*graph, engine_.size()) : Shape{2 * (n - 1) / n, 1};
@@ -366,7 +366,7 @@ void Surveyor::add_operation(const std::string& name, std::unique_ptr<const Grap
   choose_sizes(subject, shape.peers);
 }
 
-// Of those named by the user, one that cannot be is an error.
+// An unsupported topology is an error only if the user named it.
 void Surveyor::add_topologies() {
   const bool all = settings_.topologies.empty();
   for (const std::string& name : all ? plain_topologies() : settings_.topologies) {
@@ -388,7 +388,7 @@ void Surveyor::choose_sizes(Subject& subject, std::size_t peers) const {
     const bool fits =
         2.0 * static_cast<double>(peers * bytes) <= room && numbers_in(bytes) <= buffers_.x.size;
     if (!fits && !subject.sizes.empty()) {
-      subject.found.left_out = fmt::format("buffers of {} bytes do not fit into the memory", bytes);
+      subject.found.left_out = fmt::format("buffers of {} bytes do not fit in memory", bytes);
       return;
     }
     subject.sizes.push_back(bytes);
@@ -397,7 +397,7 @@ void Surveyor::choose_sizes(Subject& subject, std::size_t peers) const {
 
 void Surveyor::begin_size() {
   batch_ = simulated_ ? 0 : unmeasured;
-  repeats_ = simulated_ ? subject().iterations : 1;  // modelled time is exact at once, but rounds may differ
+  repeats_ = simulated_ ? subject().iterations : 1;  // simulation needs no warm-up, but rounds may differ
   spent_s_ = 0;
   times_.clear();
   begin_batch();
@@ -410,7 +410,7 @@ void Surveyor::begin_batch() {
   began_s_ = engine_.now();
 }
 
-// The last phase of a round is the first of the next.
+// The last phase of a round also runs the first phase of the next.
 void Surveyor::play() {
   Rounds& rounds = *subject().rounds;
   const std::size_t size = numbers_in(subject().sizes[size_]);
@@ -423,7 +423,7 @@ void Surveyor::play() {
   rounds.play(phase_++, step_, size);
 }
 
-// Not a channel that is free of charge: a modelled clock is to be the same on all nodes when a batch begins.
+// Uses a channel that advances simulated time, so that all clocks agree when the next batch begins.
 void Surveyor::open_conclusion() {
   std::fill(durations_.begin(), durations_.end(), 0.0);
   durations_[static_cast<std::size_t>(engine_.rank())] = engine_.now() - began_s_;
@@ -431,7 +431,7 @@ void Surveyor::open_conclusion() {
   next_ = Next::conclude;
 }
 
-// False once all is measured.
+// Returns false once all measurements are done.
 bool Surveyor::conclude() {
   request_.finish();
   subject().rounds->settle();
@@ -464,7 +464,7 @@ bool Surveyor::measured_enough() const {
          (batches >= fewest_batches && spent_s_ >= current.seconds);
 }
 
-// Keeps what is known of this size and goes on to the next, or to the next subject. False after the last.
+// Records the current size and advances to the next size or benchmark. Returns false after the last one.
 bool Surveyor::next_size() {
   Subject& now = subject();
   const double typical_s = median(times_);
@@ -512,7 +512,7 @@ std::unique_ptr<Rounds> gossip_rounds(Engine& engine, const Pair& buffers, const
   return std::make_unique<GossipRounds>(engine, buffers, graph);
 }
 
-// Weighted by 1 / time^2, so that small sizes count as much as large ones.
+// Weights by 1 / time^2 so that small sizes count as much as large ones.
 LinearCost fit(const std::vector<SizeCost>& sizes) {
   double ones = 0, firsts = 0, seconds = 0, times = 0, products = 0;
   for (const SizeCost& size : sizes) {
@@ -536,7 +536,7 @@ LinearCost fit(const std::vector<SizeCost>& sizes) {
 
 Survey survey(World& world, const SurveySettings& settings) {
   if (settings.smallest < sizeof(float) || settings.smallest > settings.largest) {
-    fail("bench net: sizes must be at least 4 bytes and grow, got {}..{}", settings.smallest,
+    fail("bench net: sizes must be ascending and at least 4 bytes, got {}..{}", settings.smallest,
          settings.largest);
   }
   const auto begin = std::chrono::steady_clock::now();

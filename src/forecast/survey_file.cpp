@@ -13,7 +13,7 @@
 namespace tacit {
 namespace {
 
-constexpr int survey_format = 1;
+constexpr int survey_format = 2;
 
 nlohmann::ordered_json json_of(const OperationCost& operation) {
   const LinearCost line = operation.line();
@@ -21,7 +21,7 @@ nlohmann::ordered_json json_of(const OperationCost& operation) {
                                    {"alpha_s", line.alpha_s},
                                    {"beta_s_per_byte", line.beta_s_per_byte},
                                    {"bus_factor", operation.bus_factor}};
-  if (!operation.left_out.empty()) result["left_out"] = operation.left_out;
+  if (!operation.left_out.empty()) result["skipped"] = operation.left_out;
   auto sizes = nlohmann::ordered_json::array();
   for (const SizeCost& size : operation.sizes) {
     nlohmann::ordered_json one = {
@@ -36,22 +36,22 @@ nlohmann::ordered_json json_of(const OperationCost& operation) {
   return result;
 }
 
-// A JSON value that knows where in which file it stands.
+// A JSON value with its location in the file, for error messages.
 class Spot {
  public:
   Spot(const nlohmann::json& value, std::string name) : value_(value), name_(std::move(name)) {}
 
   [[nodiscard]] Spot at(const std::string& key) const {
-    if (!value_.is_object() || !value_.contains(key)) fail("{}: no field `{}`", name_, key);
+    if (!value_.is_object() || !value_.contains(key)) fail("{}: missing field `{}`", name_, key);
     return {value_[key], fmt::format("{}: {}", name_, key)};
   }
   [[nodiscard]] bool has(const std::string& key) const { return value_.contains(key); }
   [[nodiscard]] double number() const {
-    if (!value_.is_number() || !(value_.get<double>() >= 0)) fail("{} must be a number from 0 on", name_);
+    if (!value_.is_number() || !(value_.get<double>() >= 0)) fail("{} must be a non-negative number", name_);
     return value_.get<double>();
   }
   [[nodiscard]] std::string text() const {
-    if (!value_.is_string()) fail("{} must be a text", name_);
+    if (!value_.is_string()) fail("{} must be a string", name_);
     return value_.get<std::string>();
   }
   [[nodiscard]] std::vector<Spot> items() const {
@@ -70,7 +70,7 @@ class Spot {
 int rank_in(const Spot& place, std::size_t nodes) {
   const double rank = place.number();
   if (rank >= static_cast<double>(nodes))
-    fail("bench file: an edge of node {}, but there are {}", rank, nodes);
+    fail("bench file: an edge refers to node {}, but there are only {} nodes", rank, nodes);
   return static_cast<int>(rank);
 }
 
@@ -95,13 +95,13 @@ OperationCost operation_in(const Spot& place) {
 nlohmann::json parsed(const std::filesystem::path& file) {
   std::ifstream stream(file);
   if (!stream)
-    fail("{}: cannot be read; write one with tacit bench net --json {}", file.string(), file.string());
+    fail("cannot read {}; create it with tacit bench net --json {}", file.string(), file.string());
   auto document = nlohmann::json::parse(stream, nullptr, false);
-  if (document.is_discarded()) fail("{} is no JSON; tacit bench net --json writes it", file.string());
+  if (document.is_discarded()) fail("{} is not valid JSON; create it with tacit bench net --json", file.string());
   return document;
 }
 
-// Ranks a host; 1 where they do not follow each other evenly or all live on one.
+// Returns the number of ranks per host, or 1 if the layout is irregular or there is only one host.
 int ranks_a_host(const std::vector<std::string>& hosts) {
   const auto other =
       std::find_if(hosts.begin(), hosts.end(), [&](const auto& host) { return host != hosts[0]; });
@@ -113,7 +113,7 @@ int ranks_a_host(const std::vector<std::string>& hosts) {
   return static_cast<int>(size);
 }
 
-// Of the edges inside hosts, or of those between them; where there are none, all.
+// Returns the median link within or between hosts. Uses all edges if there is one rank per host.
 Link link_of(const Survey& survey, int host, bool inside) {
   std::vector<double> latencies, speeds;
   for (const EdgeCost& edge : survey.edges) {
@@ -121,17 +121,16 @@ Link link_of(const Survey& survey, int host, bool inside) {
     latencies.push_back(edge.latency_s);
     if (std::isfinite(edge.bytes_per_s)) speeds.push_back(edge.bytes_per_s);
   }
-  if (speeds.empty()) fail("bench file: no edge with a bandwidth; measure vectors of 64K at least");
+  if (speeds.empty()) fail("bench file: no edge has a bandwidth; measure sizes of at least 64K");
   return {median(latencies), 1 / median(speeds)};
 }
 
-// What an operation of so many rounds was measured to take, by the bytes of a message, of which a node sends
-// `messages`.
+// Derives the cost per message size from an operation that takes `rounds` rounds and in which a node sends
+// `messages` messages.
 Link as_measured(const OperationCost& operation, double rounds, double messages) {
   if (operation.sizes.size() < 2 || !(operation.bus_factor > 0)) {
     fail(
-        "bench file: what `{}` costs by length cannot be told; measure two sizes at least, as --sizes 4K..4M "
-        "does",
+        "bench file: cannot fit the cost of `{}`; measure at least two sizes, for example with --sizes 4K..4M",
         operation.name);
   }
   const LinearCost line = operation.line();
@@ -144,7 +143,7 @@ Link as_measured(const OperationCost& operation, double rounds, double messages)
   return link;
 }
 
-// The round in which nodes send the fewest messages; null where none was measured.
+// Returns the gossip round with the fewest messages per node, or null if none was measured.
 const OperationCost* simplest_round(const Survey& survey) {
   const OperationCost* least = nullptr;
   for (const OperationCost& one : survey.operations) {
@@ -160,7 +159,7 @@ nlohmann::ordered_json json_of(const Survey& survey, const std::string& world) {
   nlohmann::ordered_json result = {{"format", survey_format},
                                    {"version", TACIT_VERSION},
                                    {"date", fmt::format("{:%FT%TZ}", fmt::gmtime(std::time(nullptr)))},
-                                   {"world", world},
+                                   {"backend", world},
                                    {"nodes", survey.hosts.size()},
                                    {"hosts", survey.hosts}};
   auto edges = nlohmann::ordered_json::array();
@@ -173,8 +172,8 @@ nlohmann::ordered_json json_of(const Survey& survey, const std::string& world) {
   auto operations = nlohmann::ordered_json::array();
   for (const OperationCost& operation : survey.operations) operations.push_back(json_of(operation));
   result["operations"] = operations;
-  result["remarks"] = survey.remarks;
-  result["took_s"] = survey.took_s;
+  result["notes"] = survey.remarks;
+  result["elapsed_s"] = survey.took_s;
   return result;
 }
 
@@ -183,7 +182,7 @@ Survey read_survey(const std::filesystem::path& file) {
   const Spot all(document, file.string());
   const double format = all.at("format").number();
   if (format != survey_format) {
-    fail("{}: format {}, but this program reads {}; measure again with tacit bench net", file.string(),
+    fail("{}: unsupported format {}, expected {}; measure again with tacit bench net", file.string(),
          format, survey_format);
   }
   Survey survey;
@@ -194,20 +193,20 @@ Survey read_survey(const std::filesystem::path& file) {
 }
 
 Fabric fabric_of(const Survey& survey) {
-  if (survey.hosts.size() < 2) fail("bench file: one node has no network; measure with at least two");
+  if (survey.hosts.size() < 2) fail("bench file: only one node was measured; measure with at least two");
   Fabric fabric;
   const auto mean = std::find_if(survey.operations.begin(), survey.operations.end(),
                                  [](const OperationCost& one) { return one.name == "mean"; });
   if (mean != survey.operations.end()) fabric.averages = as_measured(*mean, 2, 1);
   if (survey.edges.empty()) {
-    if (!fabric.averages) fail("bench file: neither edges nor averages");
+    if (!fabric.averages) fail("bench file: contains neither edge nor all-reduce measurements");
     fabric.between = fabric.inside = *fabric.averages;
     return fabric;
   }
   fabric.host = ranks_a_host(survey.hosts);
   fabric.between = link_of(survey, fabric.host, false);
   if (const OperationCost* round = simplest_round(survey); round != nullptr && fabric.host == 1) {
-    const double speed = fabric.between.s_per_byte;  // of one message alone
+    const double speed = fabric.between.s_per_byte;  // for a single message
     fabric.between = as_measured(*round, 1, round->bus_factor);
     fabric.between.s_per_byte = speed;
   }

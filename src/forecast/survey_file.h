@@ -1,4 +1,4 @@
-// A survey as JSON, in the format of docs/bench.md, and as a modelled network that costs the same.
+// Converts network measurements to and from JSON (see docs/bench.md), and to an equivalent simulated network.
 #pragma once
 
 #include <filesystem>
@@ -9,13 +9,13 @@
 
 namespace tacit {
 
-// `world` as spelled.
+// The backend is given as a spec string.
 nlohmann::ordered_json json_of(const Survey& survey, const std::string& world);
-// Throws Error that names what is missing or wrong. Without remarks and time taken.
+// Throws Error naming the missing or invalid field. Does not read the notes or the elapsed time.
 Survey read_survey(const std::filesystem::path& file);
 
-// Of a survey among at least two nodes. Links inside hosts are told apart where every host has as many nodes,
-// one after the other.
+// Requires at least two nodes. Models links within hosts separately if all hosts have the same number of
+// consecutive ranks.
 Fabric fabric_of(const Survey& survey);
 
 }  // namespace tacit

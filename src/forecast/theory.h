@@ -1,5 +1,5 @@
-// What the Gossip-PGA paper (Chen et al. 2021) proves of four methods: rates, transient stages and their
-// time, constants left out. They order methods; they do not count steps.
+// Convergence rates, transient stages and transient times of four methods, from the Gossip-PGA paper (Chen et
+// al. 2021). Constants are omitted, so the results rank methods but do not predict step counts.
 #pragma once
 
 namespace tacit::theory {
@@ -8,32 +8,31 @@ enum class Way : unsigned char { parallel, gossip, local, pga };
 
 struct Case {
   double nodes = 1;
-  double beta = 0;    // of the mixing matrix; 0 where all hear all
+  double beta = 0;    // of the mixing matrix; 0 for a complete graph
   double period = 1;  // steps between global averages
-  double noise = 1;   // deviation of a batch's gradient
-  double unlike = 0;  // of the nodes' own gradients from their mean; 0 where all draw from the same data
+  double noise = 1;   // standard deviation of a batch gradient
+  double unlike = 0;  // standard deviation of the nodes' gradients; 0 for IID data
 };
 
-// The sum of beta^k within a period, and the most that it can be.
+// Return the sum of beta^k over one period, and its upper bound.
 double c_beta(double beta, double period);
 double d_beta(double beta, double period);
 
-// The bound of the mean squared gradient after so many steps.
+// Returns the bound on the mean squared gradient norm after `steps` steps.
 double rate(Way way, const Case& given, double steps);
 
-// Steps until the term that all methods share leads the bound (Tables 2 and 3). With `unlike` above zero: of
-// nodes with data of their own.
+// Returns the steps until the term common to all methods dominates the bound (Tables 2 and 3). Uses the
+// non-IID case if `heterogeneity` is positive.
 double transient_steps(Way way, const Case& given);
 
-// The same from the bounds themselves, for noise and unlikeness as they are: where the shared term is half of
-// all.
+// Returns the step at which the common term is half of the bound, for the actual noise and heterogeneity.
 double settled_after(Way way, const Case& given);
 
-// A step's messages: latency + seconds a number (Tables 4 and 5).
+// Communication cost model: latency plus seconds per element (Tables 4 and 5).
 struct MessageCosts {
   double latency_s = 0, number_s = 0;
-  double numbers = 1;  // of the model
-  double hears = 1;    // of how many nodes a node mixes the models, its own among them
+  double numbers = 1;  // model size
+  double hears = 1;    // number of models that a node mixes, including its own
 };
 double talk_s(Way way, const Case& given, const MessageCosts& costs);
 

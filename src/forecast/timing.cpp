@@ -13,9 +13,9 @@
 namespace tacit {
 namespace {
 
-constexpr int most_spoken_to = 256;  // the square of it is what a round then costs
+constexpr int most_spoken_to = 256;  // a round costs the square of this to simulate
 
-// A round that has been opened: when it ends for each node, or what is on its way to each.
+// A round in progress: its end time on each node, or the messages in flight to each node.
 struct Opened {
   Meeting meeting;
   std::vector<double> ends_s;
@@ -72,7 +72,8 @@ class Nodes {
   }
 
  private:
-  // A round of successive ranks, which begins when the last is there and all their links are free.
+  // Simulates a collective over consecutive ranks, which starts once all have arrived and their links are
+  // free.
   void meet(Opened& round) {
     round.ends_s.resize(clocks_.size());
     const auto members = static_cast<std::size_t>(round.meeting.members);
@@ -99,7 +100,8 @@ class Nodes {
     return meeting.members == 1 ? 0 : (meeting.members - 1) * wire.busy_s(bytes) + wire.latency_s;
   }
 
-  // Whether its messages must be sent one by one: on equal links a gather ends for all at once.
+  // Returns whether messages must be simulated individually. On uniform links, an all-gather ends on all
+  // nodes at once.
   [[nodiscard]] bool speaks(const Meeting& meeting) const {
     const bool uneven = world_.network.host > 1 && meeting.members <= most_spoken_to;
     return meeting.way == Meeting::Way::gossip || (meeting.way == Meeting::Way::gather && uneven);
@@ -126,7 +128,7 @@ class Nodes {
     }
   }
 
-  // Every node begins with the peer behind it, as in `sim`.
+  // Each node sends to the next higher rank first, as in `sim`.
   void send(Opened& round, int me) {
     const double bytes = round.meeting.bytes + round.meeting.beside;
     const auto behind = std::upper_bound(to_.begin(), to_.end(), me) - to_.begin();
@@ -168,9 +170,9 @@ class Nodes {
   const int groups_;
   std::vector<NodeClock> clocks_;
   std::vector<double> computed_s_, waited_s_;    // in this step
-  std::vector<Opened> opened_, flying_, spare_;  // the last keep their memory for the next
+  std::vector<Opened> opened_, flying_, spare_;  // `spare_` recycles allocations
   Neighbours peers_;
-  std::vector<int> to_;  // as ranks
+  std::vector<int> to_;  // destination ranks
   Timing total_;         // sums over nodes
 };
 
@@ -188,10 +190,10 @@ void play(const Meetings& meetings, Nodes& nodes) {
   play(meetings.models, nodes);
 }
 
-constexpr double close = 0.1;                 // of a step: nobody asks why
-constexpr double most_simulated_steps = 1e7;  // of a timing; what is left out is taken for alike
+constexpr double close = 0.1;                 // differences below this fraction of a step need no explanation
+constexpr double most_simulated_steps = 1e7;  // nodes times steps; later steps are assumed to be similar
 
-// Nothing where the network is so slow that more than one size would take too long.
+// Returns nullopt if the network is too slow to measure at least two sizes in time.
 std::optional<Cluster> measured(World& world) {
   SurveySettings glance;
   glance.smallest = 1 << 12;
@@ -208,7 +210,7 @@ std::optional<Cluster> measured(World& world) {
   return cluster;
 }
 
-// How much longer than the mean the slowest node computed, in seconds of its steps.
+// Returns how much longer than the mean the slowest node computed, in seconds per step.
 double unevenness(const Spent& spent) {
   double sum = 0, most = 0;
   for (const Spent::Node& node : spent.nodes) {
@@ -222,11 +224,11 @@ double unevenness(const Spent& spent) {
 std::string why(const TimeBreakdown& breakdown, const Run& run, double uneven_s) {
   const double more_s = breakdown.waited_s - breakdown.foretold_s;
   if (std::abs(more_s) < close * breakdown.step_s) return "";
-  if (run.method.schedule->adapts()) return "the schedule chose other periods than it began with";
+  if (run.method.schedule->adapts()) return "the schedule changed its period during the run";
   if (run.info.modelled_time) return "";
-  if (more_s < 0) return "the network was faster than when it was looked at";
-  if (uneven_s > more_s / 2) return "some nodes compute longer than others, who wait for them";
-  return "nodes were held up now and then, or the network was slower than when it was looked at";
+  if (more_s < 0) return "the network was faster than when it was measured";
+  if (uneven_s > more_s / 2) return "some nodes compute longer, and the others wait for them";
+  return "nodes were delayed intermittently, or the network was slower than when it was measured";
 }
 
 }  // namespace
@@ -260,14 +262,14 @@ std::optional<Cluster> look_at_cluster(const Workload& workload) {
 }
 
 TimeBreakdown break_down(const Run& run, const Cluster& cluster, const Summary& summary, const Spent& spent) {
-  // Of the steps of this session, and of steps alone: samples take time, too.
+  // Count only the steps of this session, excluding the time spent on logging.
   TimeBreakdown result;
   result.step_s = spent.steps_s / spent.steps_taken();
   for (const Spent::Node& node : spent.nodes) {
     result.computed_s += node.computed_s / spent.steps_taken();
     result.mixed_s += node.mixed_s / spent.steps_taken();
   }
-  if (spent.nodes.empty()) {  // too many to be listed
+  if (spent.nodes.empty()) {  // too many nodes for per-rank stats
     const auto steps = static_cast<double>(summary.last.step);
     result.computed_s = summary.last.computed_s / steps;
     result.mixed_s = summary.last.mixed_s / steps;
@@ -286,7 +288,7 @@ TimeBreakdown break_down(const Run& run, const Cluster& cluster, const Summary& 
 std::string text_of(const TimeBreakdown& breakdown) {
   const auto& [step_s, computed_s, mixed_s, waited_s, foretold_s, why] = breakdown;
   return fmt::format(
-      "a step took {:.3g} ms: {:.3g} computing, {:.3g} mixing, {:.3g} waiting, {:.3g} foretold{}{}",
+      "step time {:.3g} ms: {:.3g} computing, {:.3g} mixing, {:.3g} waiting ({:.3g} predicted){}{}",
       1e3 * step_s, 1e3 * computed_s, 1e3 * mixed_s, 1e3 * waited_s, 1e3 * foretold_s,
       why.empty() ? "" : "; ", why);
 }

@@ -1,6 +1,5 @@
-// How long a method takes on a network, without any vector: what it sends is played on the clocks of the
-// world `sim`, thousands of nodes in the time that a run there takes for a few, and the same seconds as
-// there.
+// Predicts the run time of a method by replaying its message pattern on the clocks of the `sim` backend,
+// without any tensors. The times equal those of a `sim` run, but this scales to thousands of nodes.
 #pragma once
 
 #include "method/method.h"
@@ -11,33 +10,33 @@ namespace tacit {
 
 struct Cluster {
   SimSettings world;
-  bool early = false;  // gradients leave while others are computed, where their codec sends them in parts
+  bool early = false;  // whether bucketed gradients overlap with the backward pass
 };
 
-// All of a node, mean over nodes, but for `time_s`.
+// All times except `time_s` are means over nodes.
 struct Timing {
   long steps = 0;
-  double time_s = 0;      // of the slowest node
+  double time_s = 0;      // total time of the slowest node
   double computed_s = 0;  // in local steps
-  double talked_s = 0;    // while its messages or an average were under way
-  double waited_s = 0;    // for others and the network: what nothing hides
+  double talked_s = 0;    // with messages or an all-reduce in flight
+  double waited_s = 0;    // exposed waiting for other nodes and the network
 
   [[nodiscard]] double step_s() const { return time_s / static_cast<double>(steps); }
   [[nodiscard]] double exposed_s() const { return waited_s / static_cast<double>(steps); }
 };
 
-// Periods that adapt to losses stay as they begin.
+// Assumes that loss-adaptive schedules keep their initial period.
 Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps);
 
-// As modelled, or as a short survey finds the network (some hundredths of a second; all processes of the job
-// must call it). Nothing where there is only one node, or where this process does not speak for all.
+// Returns the simulated cluster, or measures the real one in a few tens of milliseconds. All processes must
+// call this. Returns nullopt for a single node and on all but the primary process.
 std::optional<Cluster> look_at_cluster(const Workload& workload);
 
-// What a run took and what had been foretold, in seconds a step, mean over nodes.
+// Measured and predicted seconds per step, averaged over nodes.
 struct TimeBreakdown {
   double step_s = 0, computed_s = 0, mixed_s = 0, waited_s = 0;
-  double foretold_s = 0;  // of waiting, for nodes that compute and mix for as long as they did
-  std::string why;        // they differ; empty where they hardly do
+  double foretold_s = 0;  // predicted waiting time, given the measured compute and mixing times
+  std::string why;        // why the prediction differs; empty if it is close
 };
 TimeBreakdown break_down(const Run& run, const Cluster& cluster, const Summary& summary, const Spent& spent);
 

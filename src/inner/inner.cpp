@@ -10,7 +10,7 @@ namespace tacit {
 namespace inner {
 namespace {
 
-// What all optimizers read first and last: the learning rate, its schedule and the longest gradient.
+// Parses the arguments common to all optimizers: the learning rate, its schedule and gradient clipping.
 class Scheduled : public Inner {
  public:
   double rate(long step, long steps) const final { return rate_ * schedule_->factor(step, steps); }
@@ -18,11 +18,11 @@ class Scheduled : public Inner {
 
  protected:
   Scheduled(Args& args, double rate)
-      : rate_(args.number("rate", rate, "learning rate at its height", at_least(0))) {}
+      : rate_(args.number("lr", rate, "Peak learning rate", at_least(0))) {}
   [[nodiscard]] double height() const { return rate_; }
   void read_rest(Args& args) {
-    schedule_ = rates().make(args.policy("schedule", "constant", "how the rate moves over the run"));
-    clip_ = args.number("clip", 0, "longest gradient over the whole model, scaled down to it; 0: any",
+    schedule_ = rates().make(args.policy("schedule", "constant", "Learning rate schedule"));
+    clip_ = args.number("clip", 0, "Maximum global gradient norm; 0 disables clipping",
                         at_least(0));
   }
 
@@ -32,8 +32,8 @@ class Scheduled : public Inner {
   double clip_ = 0;
 };
 
-// Calls body(offset, size, decay) for every longest row of neighbouring parts that decay alike, so that a
-// layout whose parts agree is one call over the whole buffer.
+// Calls body(offset, size, decay) for each maximal run of adjacent tensors with the same weight decay. A
+// uniform layout takes one call.
 template <class Body>
 void over_stretches(const Layout& layout, double decay, Body body) {
   if (decay == 0) return body(std::size_t{0}, layout.size(), 0.0);
@@ -47,21 +47,21 @@ void over_stretches(const Layout& layout, double decay, Body body) {
   }
 }
 
-// The first of the terms is the decay's: left out where nothing decays.
+// Combines the terms, skipping the first (the weight decay term) if `decay` is 0.
 void combine_decaying(const Ops& ops, Buffer out, double decay, std::span<const Term> terms) {
   ops.combine(out, decay == 0 ? terms.subspan(1) : terms);
 }
 
-// As in PyTorch: g += decay * x; m = momentum * m + g; x -= rate * (nesterov ? g + momentum * m : m).
+// As in PyTorch: g += weight_decay * x; m = momentum * m + g; x -= lr * (nesterov ? g + momentum * m : m).
 class Sgd final : public Scheduled {
  public:
   explicit Sgd(Args& args)
       : Scheduled(args, 0.1),
-        momentum_(args.number("momentum", 0, "share of the last direction that is kept", fraction())),
-        nesterov_(args.flag("nesterov", false, "look ahead along the momentum")),
-        decay_(args.number("decay", 0, "weight decay, added to the gradient", at_least(0))) {
+        momentum_(args.number("momentum", 0, "Momentum factor", fraction())),
+        nesterov_(args.flag("nesterov", false, "Use Nesterov momentum")),
+        decay_(args.number("weight_decay", 0, "Weight decay (L2 penalty), added to the gradient", at_least(0))) {
     read_rest(args);
-    if (nesterov_ && momentum_ == 0) fail("sgd: nesterov needs a momentum above 0, got 0; try momentum=0.9");
+    if (nesterov_ && momentum_ == 0) fail("sgd: nesterov requires a positive momentum, got 0; try momentum=0.9");
   }
 
   int buffers() const override { return momentum_ > 0 ? 1 : 0; }
@@ -70,7 +70,7 @@ class Sgd final : public Scheduled {
     over_stretches(layout, decay_, [&](std::size_t offset, std::size_t size, double decay) {
       const Buffer x = now.x.part(offset, size);
       const Buffer g = now.gradient.part(offset, size);
-      // The small terms stand before x, so that x is rounded once.
+      // The small terms are summed before x is added, so x is rounded only once.
       const auto down = static_cast<float>(-now.rate);
       const Term pull{static_cast<float>(-now.rate * decay), x};
       if (buffers() == 0) return combine_decaying(ops, x, decay, std::array{pull, Term{down, g}, Term{1, x}});
@@ -91,7 +91,8 @@ class Sgd final : public Scheduled {
   double decay_;
 };
 
-// Kingma and Ba 2015, up to the direction. Corrections use the betas as float32 holds them, as averages do.
+// Computes the Adam update direction (Kingma and Ba 2015). Bias corrections use the same float32 betas as the
+// moving averages.
 class Adam : public Scheduled {
  public:
   int buffers() const final { return 2; }
@@ -99,15 +100,15 @@ class Adam : public Scheduled {
  protected:
   Adam(Args& args, double epsilon, const char* decay_help, double rate = 0.001)
       : Scheduled(args, rate),
-        beta1_(read_beta(args, "beta1", 0.9, "share of the old mean that is kept")),
-        beta2_(read_beta(args, "beta2", 0.999, "share of the old mean square that is kept")),
+        beta1_(read_beta(args, "beta1", 0.9, "Decay rate of the first moment")),
+        beta2_(read_beta(args, "beta2", 0.999, "Decay rate of the second moment")),
         epsilon_(static_cast<float>(
-            args.number("epsilon", epsilon, "keeps the division finite", at_least(1e-30)))),
-        decay_(args.number("decay", 0.01, decay_help, at_least(0))) {
+            args.number("epsilon", epsilon, "Term added to the denominator for numerical stability", at_least(1e-30)))),
+        decay_(args.number("weight_decay", 0.01, decay_help, at_least(0))) {
     read_rest(args);
   }
 
-  // Takes the gradient into its two running moments and leaves the direction in its place.
+  // Updates both moments and overwrites the gradient with the update direction.
   void direct(const Ops& ops, const InnerStep& now) const {
     const Buffer g = now.gradient, m = now.state[0], v = now.state[1];
     ops.combine(m, std::array{Term{beta1_, m}, Term{1 - beta1_, g}});
@@ -117,12 +118,12 @@ class Adam : public Scheduled {
   [[nodiscard]] double decay() const { return decay_; }
 
  private:
-  // Nearer to one, float32 would round to it and the corrections divide by zero.
+  // A beta closer to 1 would round to 1 in float32, and the bias correction would divide by zero.
   static float read_beta(Args& args, const std::string& name, double fallback, const std::string& help) {
     return static_cast<float>(args.number(name, fallback, help, between(0, 0.9999999)));
   }
 
-  // 1 / (1 - beta^t) at the t-th step: undoes the pull of the zeros at the start.
+  // Returns 1 / (1 - beta^t), where t = step + 1.
   static float correction(double beta, long step) {
     return static_cast<float>(1 / (1 - std::pow(beta, static_cast<double>(step + 1))));
   }
@@ -131,10 +132,10 @@ class Adam : public Scheduled {
   double decay_;
 };
 
-// Loshchilov and Hutter 2019, as in PyTorch: the decay does not pass through the moments.
+// AdamW (Loshchilov and Hutter 2019), as in PyTorch: weight decay bypasses the moments.
 class AdamW final : public Adam {
  public:
-  explicit AdamW(Args& args) : Adam(args, 1e-8, "weight decay, beside the gradient") {}
+  explicit AdamW(Args& args) : Adam(args, 1e-8, "Decoupled weight decay") {}
 
   void step(const Ops& ops, const Layout& layout, const InnerStep& now) const override {
     direct(ops, now);
@@ -147,16 +148,16 @@ class AdamW final : public Adam {
   }
 };
 
-// Jordan et al. 2024: matrices move by their momentum made orthogonal. Tables, the last matrix, biases and
-// scales are AdamW's.
+// Muon (Jordan et al. 2024): updates matrices with their orthogonalized momentum. Embeddings, the output
+// layer, biases and scales use AdamW.
 class Muon final : public Adam {
  public:
   explicit Muon(Args& args)
-      : Adam(args, 1e-8, "weight decay, beside the gradient", 0.02),
+      : Adam(args, 1e-8, "Decoupled weight decay", 0.02),
         momentum_(
-            args.number("momentum", 0.95, "share of a matrix's last direction that is kept", fraction())),
-        others_(args.number("others", 3e-4,
-                            "learning rate at its height of what is no matrix, which moves as by adamw",
+            args.number("momentum", 0.95, "Momentum factor for matrices", fraction())),
+        others_(args.number("adamw_lr", 3e-4,
+                            "Peak learning rate of the parameters that use AdamW",
                             at_least(0))) {}
 
   void step(const Ops& ops, const Layout& layout, const InnerStep& now) const override {
@@ -181,7 +182,7 @@ class Muon final : public Adam {
 
  private:
   static bool is_matrix(const Part& part) { return part.rows > 1 && part.cols > 1 && !part.table; }
-  // Which speaks to the loss itself; none where it is the only one.
+  // Returns the index of the output layer, or the number of tensors if there are fewer than two matrices.
   static std::size_t last_matrix(const Layout& layout) {
     std::size_t count = 0, last = layout.parts.size();
     for (std::size_t p = 0; p < layout.parts.size(); ++p) {
@@ -192,7 +193,7 @@ class Muon final : public Adam {
     return count > 1 ? last : layout.parts.size();
   }
 
-  // Leaves in g its direction, by Nesterov's momentum.
+  // Overwrites g with its orthogonalized Nesterov momentum.
   void turn(const Ops& ops, const Part& part, const Buffer& g, const Buffer& m) const {
     thread_local std::vector<float> staged, workspace;
     const auto kept = static_cast<float>(momentum_);
@@ -206,10 +207,10 @@ class Muon final : public Adam {
   double momentum_, others_;
 };
 
-// You et al. 2020, Algorithm 2 with phi(z) = z: each part of the layout moves by a share of its own length.
+// LAMB (You et al. 2020, Algorithm 2 with phi(z) = z): each tensor's update is proportional to its norm.
 class Lamb final : public Adam {
  public:
-  explicit Lamb(Args& args) : Adam(args, 1e-6, "weight decay, added to the direction") {}
+  explicit Lamb(Args& args) : Adam(args, 1e-6, "Weight decay, added to the update direction") {}
 
   void step(const Ops& ops, const Layout& layout, const InnerStep& now) const override {
     direct(ops, now);
@@ -231,10 +232,10 @@ class Lamb final : public Adam {
 const Shelf<Inner>& inners() {
   using namespace inner;
   static constexpr Item<Inner> items[] = {
-      {"sgd", "gradient descent, with momentum and weight decay where asked", make<Sgd>},
-      {"adamw", "Adam with weight decay beside the gradient", make<AdamW>},
-      {"lamb", "Adam's direction, scaled to the length of each part", make<Lamb>},
-      {"muon", "matrices by their momentum made orthogonal, the rest as by adamw (Muon)", make<Muon>},
+      {"sgd", "SGD with optional momentum and weight decay", make<Sgd>},
+      {"adamw", "Adam with decoupled weight decay", make<AdamW>},
+      {"lamb", "Adam with the update of each tensor scaled to its norm (LAMB)", make<Lamb>},
+      {"muon", "Orthogonalized momentum for matrices and AdamW for other parameters (Muon)", make<Muon>},
   };
   static constexpr Shelf<Inner> shelf("inner optimizer", items);
   return shelf;

@@ -1,4 +1,4 @@
-// The local optimizer of a command-line run: a pure step on buffers that the node owns.
+// The inner (local) optimizer of a command-line run: a stateless update of buffers that the node owns.
 #pragma once
 
 #include <memory>
@@ -12,21 +12,22 @@ namespace tacit {
 struct InnerStep {
   Buffer x;
   Buffer gradient;                // may be overwritten
-  std::span<const Buffer> state;  // as many buffers as `buffers()` says, zero at the start
-  long step;                      // from 0; restarts where `momentum` resets the state
+  std::span<const Buffer> state;  // `num_buffers()` buffers, initially zero
+  long step;                      // counts from 0; restarts when `optimizer_state` resets the state
   double rate;
 };
 
 class Inner {
  public:
   virtual ~Inner() = default;
-  // Buffers of state (momentum, second moments): averaged, reset or kept at a global average.
+  // Returns the number of state buffers (momentum, second moments), which a global average averages, resets
+  // or keeps.
   [[nodiscard]] virtual int buffers() const { return 0; }
-  // The learning rate of a step in a run of `steps`.
+  // Returns the learning rate at `step` of a run of length `steps`.
   [[nodiscard]] virtual double rate(long step, long steps) const = 0;
-  // The largest norm of a gradient over the whole model; longer ones are scaled down. 0: any.
+  // Returns the global norm to which gradients are clipped, or 0 for no clipping.
   [[nodiscard]] virtual double longest() const { return 0; }
-  // Weight decay acts on the parts of the layout that ask for it.
+  // Applies one update. Weight decay affects only the tensors that enable it.
   virtual void step(const Ops& ops, const Layout& layout, const InnerStep& now) const = 0;
 };
 

@@ -20,17 +20,16 @@
 namespace tacit::launch {
 namespace {
 
-// Kind, rank, value and the length of the text behind them, as they lie in memory: tacit runs on
-// little-endian machines only.
+// Kind, rank, value and text length, in host byte order. tacit supports only little-endian machines.
 using Head = std::array<int, 4>;
 
-constexpr std::size_t longest = 1U << 20;  // text or welcome
+constexpr std::size_t longest = 1U << 20;  // for a message or the greeting
 constexpr std::string_view mark = "\ntacit-agent ";
 
 class Agent {
  public:
-  // The launcher is at the other end of standard input and output. These are open on /dev/null from now on:
-  // what is printed by mistake must not get among the messages.
+  // The launcher is connected through duplicates of standard input and output. The originals are redirected
+  // to /dev/null so that stray prints cannot corrupt the message stream.
   Agent() {
     fcntl(STDIN_FILENO, F_SETFL, O_NONBLOCK);
     const Stream null(open("/dev/null", O_RDWR | O_CLOEXEC));
@@ -38,12 +37,12 @@ class Agent {
     dup2(null.get(), STDOUT_FILENO);
   }
 
-  // Until nothing is left of what it has started: all have ended by themselves, or the launcher has gone.
+  // Runs until all started processes have exited, on their own or because the launcher disconnected.
   void work() {
     to_launcher_.put(fmt::format("{}{}\n", mark, TACIT_VERSION));
     while (!started_ && from_launcher_.open()) turn();
     while (std::any_of(ranks_.begin(), ranks_.end(), [](const Rank& rank) { return rank.runs; })) turn();
-    // Whom they leave behind gets a moment to end, too.
+    // Give orphaned descendants a moment to exit.
     kill_at_ = std::min(kill_at_, seconds_now() + patience_s);
     while (reap() && seconds_now() < kill_at_) turn();
     descendants_.end(0);
@@ -64,7 +63,7 @@ class Agent {
     double began_s = seconds_now();
   };
 
-  // Waits for news and takes them in.
+  // Waits for events and handles them.
   void turn() {
     std::vector<const Stream*> from = {&signals_, &from_launcher_};
     const bool listening = !to_launcher_.full();
@@ -72,7 +71,7 @@ class Agent {
       if (listening) from.insert(from.end(), {&rank.process.out, &rank.process.err});
     }
     wait_for(from, {&to_launcher_}, kill_at_ == never ? std::min(1.0, silence_s_ / 6) : 0.05);
-    // A signal ends this host's part of the job: the launcher will hear how its ranks ended.
+    // A signal terminates this host's ranks. Their exit statuses are still reported to the launcher.
     const bool told_to_end = next_signal(signals_) != 0;
     for (Rank& rank : ranks_) {
       if (listening) pass(rank);
@@ -101,7 +100,7 @@ class Agent {
       case Kind::start: return start(message.rank, message.value, text);
       case Kind::beat: silence_s_ = message.value / 1000.0; return to_launcher_.put(packed(message));
       case Kind::signal:
-        // A launcher that rests with its ranks is not silent because it has gone.
+        // Suspend the heartbeat timeout while the launcher is stopped.
         if (message.value == SIGSTOP || message.value == SIGCONT) paused_ = message.value == SIGSTOP;
         if (message.value == SIGKILL) kill_at_ = seconds_now();
         return signal(message.value);
@@ -115,13 +114,12 @@ class Agent {
     };
     started_ = true;
     if (chdir(folder.c_str()) != 0)
-      return refuse(2, fmt::format("cannot work in {}: {}; give a folder that all hosts have, with --workdir",
+      return refuse(2, fmt::format("cannot change to directory {}: {}; pass --workdir a directory that exists on all hosts",
                                    folder, std::strerror(errno)));
     const std::string command = words_.front();
-    // The command `tacit` is this very program: it need not be in PATH, and is of the launcher's version.
+    // Resolve `tacit` to this executable, which has the launcher's version and need not be in PATH.
     if (command == "tacit") words_.front() = std::filesystem::read_symlink("/proc/self/exe");
-    // Each process would otherwise start a thread for every core, as PyTorch does, and all wait for one
-    // another.
+    // By default PyTorch starts one thread per core in every process, which would oversubscribe the host.
     const char* const given = std::getenv("OMP_NUM_THREADS");
     if (count > 1 && (given == nullptr || *given == '\0')) {
       const int cores = static_cast<int>(std::thread::hardware_concurrency());
@@ -129,9 +127,9 @@ class Agent {
     }
     for (int i = 0; i < count; ++i) {
       Child process = start(first + i, i);
-      if (process.error == ENOENT) return refuse(127, fmt::format("there is no command '{}'", command));
+      if (process.error == ENOENT) return refuse(127, fmt::format("command '{}' not found", command));
       if (process.error != 0)
-        return refuse(126, fmt::format("'{}' cannot be run: {}", command, std::strerror(process.error)));
+        return refuse(126, fmt::format("cannot run '{}': {}", command, std::strerror(process.error)));
       ranks_.push_back({first + i, std::move(process)});
     }
   }
@@ -144,10 +142,10 @@ class Agent {
     return process;
   }
 
-  // One that has failed joins the others again, as often as the launcher allows.
+  // Restarts a failed rank so that it rejoins the job, up to TACIT_RESPAWNS times.
   void respawn(Rank& rank, int status) {
     const auto most = variables_.find("TACIT_RESPAWNS");
-    ending_ = ending_ || status == 0;  // as the whole job does
+    ending_ = ending_ || status == 0;  // a clean exit means that the job is finishing
     const bool has_left = WIFEXITED(status) && WEXITSTATUS(status) == 128 + SIGTERM;
     const bool fails = would_fail_again(status, rank.respawns == 0, seconds_now() - rank.began_s);
     if (ending_ || has_left || fails || most == variables_.end() || rank.respawns >= std::stoi(most->second))
@@ -159,25 +157,25 @@ class Agent {
     ++rank.respawns;
   }
 
-  // To all processes in the groups of all ranks.
+  // Signals the process group of every running rank.
   void signal(int number) {
     ending_ = ending_ || number == SIGTERM || number == SIGINT || number == SIGKILL || number == SIGHUP;
     for (const Rank& rank : ranks_) {
       if (!rank.runs) continue;
       kill(-rank.process.pid, number);
-      // A process that is stopped would learn of it too late.
+      // A stopped process must continue in order to handle SIGTERM.
       if (number == SIGTERM) kill(-rank.process.pid, SIGCONT);
     }
   }
 
-  // Tells which ranks have ended. False where no process is left, of whatever kind.
+  // Reports exited ranks to the launcher. Returns false if no child process remains.
   bool reap() {
     int status = 0;
     pid_t pid = 0;
     while ((pid = waitpid(-1, &status, WNOHANG)) > 0) {
       for (Rank& rank : ranks_) {
         if (rank.process.pid != pid || !std::exchange(rank.runs, false)) continue;
-        pass_all(rank);  // so that its last words come before the news
+        pass_all(rank);  // so that its final output precedes the exit message
         to_launcher_.put(packed({Kind::ended, rank.number, status}));
         respawn(rank, status);
       }
@@ -185,7 +183,7 @@ class Agent {
     return pid == 0;
   }
 
-  // Passes on what the rank has said; false where that is nothing.
+  // Forwards the rank's pending output. Returns false if there was none.
   bool pass(Rank& rank) {
     const std::string out = rank.process.out.read(), err = rank.process.err.read();
     if (!out.empty()) to_launcher_.put(packed({Kind::out, rank.number, 0, out}));
@@ -193,7 +191,7 @@ class Agent {
     return !(out.empty() && err.empty());
   }
 
-  // A pipe holds little, but what a rank has left behind may go on filling it.
+  // Bounded, because the rank's orphaned children may keep writing to the pipe.
   void pass_all(Rank& rank) {
     for (int i = 0; i < 32 && pass(rank); ++i) continue;
   }
@@ -201,7 +199,7 @@ class Agent {
   Stream from_launcher_{fcntl(STDIN_FILENO, F_DUPFD_CLOEXEC, 3)}, to_launcher_ = Stream::over(STDOUT_FILENO);
   Stream signals_ = catch_signals({SIGTERM, SIGINT, SIGHUP});
   Descendants descendants_;
-  std::string heard_;  // of the launcher, and not whole yet
+  std::string heard_;  // incomplete message from the launcher
   std::vector<std::string> words_;
   Variables variables_;
   std::vector<Rank> ranks_;
@@ -226,7 +224,7 @@ void take_messages(std::string& bytes, const std::function<void(const Message&)>
     const auto [kind, rank, value, size] = head;
     const std::size_t end = sizeof head + static_cast<std::size_t>(size);
     if (kind < 1 || kind > static_cast<int>(Kind::gone) || end > longest)
-      fail("launch: what a host sent cannot be understood");
+      fail("launch: received a malformed message from a host");
     if (rest.size() < end) break;
     take({static_cast<Kind>(kind), rank, value, rest.substr(sizeof head, end - sizeof head)});
     rest.remove_prefix(end);
@@ -236,11 +234,11 @@ void take_messages(std::string& bytes, const std::function<void(const Message&)>
 
 bool take_greeting(std::string& bytes, const std::string& host) {
   const std::size_t found = bytes.find(mark), end = bytes.find('\n', found + 1);
-  if (bytes.size() > longest) fail("launch: host {} answers with something else than tacit", host);
+  if (bytes.size() > longest) fail("launch: the response from host {} is not from a tacit agent", host);
   if (found == std::string::npos || end == std::string::npos) return false;
   const std::string version = bytes.substr(found + mark.size(), end - found - mark.size());
   if (version != TACIT_VERSION)
-    fail("launch: host {} has tacit {}, here is {}; install one version on all hosts", host, version,
+    fail("launch: host {} has tacit {}, but this machine has {}; install the same version on all hosts", host, version,
          TACIT_VERSION);
   bytes.erase(0, end + 1);
   return true;

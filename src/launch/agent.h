@@ -1,9 +1,9 @@
-// The launcher's hand on one host: it starts the ranks there, passes on what they say, and ends them.
+// The launcher's per-host agent. It starts the host's ranks, forwards their output, and terminates them.
 //
-// One agent a host, also on the launcher's own, so that there is one way only. It is a process apart because
-// nothing else ends the ranks of another host when the connection drops: ssh kills nobody, but closes the
-// agent's input. For the same reason the ranks do not outlive a launcher that is killed. One connection a
-// host carries all ranks, for ssh servers refuse more than a few that come at once.
+// Every host has an agent, including the launcher's own, so there is a single code path. The agent is a
+// separate process because ssh does not kill remote processes when the connection drops; it only closes their
+// input. The agent terminates its ranks when that happens, so they also cannot outlive a killed launcher. All
+// ranks of a host share one connection, because ssh servers limit concurrent connection attempts.
 #pragma once
 
 #include <functional>
@@ -12,21 +12,21 @@
 
 namespace tacit::launch {
 
-// What the two say to each other, over a pipe or ssh.
+// The messages between the launcher and an agent, sent over a pipe or ssh.
 enum class Kind : int {
-  // The launcher says
+  // Launcher to agent:
   variable = 1,  // NAME=value, for all ranks of the host
-  word,          // of the command
-  start,         // `value` ranks from `rank` on, in this folder
-  signal,        // to all of them
-  beat,          // that it lives, and has gone after `value` ms without another; the agent says it again
-  // The agent says
-  started,  // that the rank runs as this process
-  refused,  // why nothing can be started, with the code to end with
-  out,      // what the rank has written to standard output
-  err,      // or to standard error
-  ended,    // that the rank did, with this status of waitpid
-  gone,     // that nothing of the job is left
+  word,          // one argument of the command
+  start,         // start `value` ranks beginning at `rank`, in directory `text`
+  signal,        // send signal `value` to all ranks
+  beat,          // `value` is the heartbeat timeout in ms; the agent echoes the message
+  // Agent to launcher:
+  started,  // `rank` is running with process ID `value`
+  refused,  // `text` is the reason and `value` the exit code
+  out,      // a rank's standard output
+  err,      // a rank's standard error
+  ended,    // `rank` exited with waitpid status `value`
+  gone,     // no process of the job remains on this host
 };
 
 struct Message {
@@ -37,19 +37,20 @@ struct Message {
 
 std::string packed(const Message& message);
 
-// Takes all whole messages off the bytes, which come in pieces of any length. Throws Error at what cannot be
-// one.
+// Removes each complete message from the front of `bytes` and passes it to `handle`. Throws Error on
+// malformed input.
 void take_messages(std::string& bytes, const std::function<void(const Message&)>& take);
 
-// Takes off the greeting of the agent of `host` and what a shell has said before it; false while that is not
-// complete. Throws Error if the agent is of another version.
+// Removes the agent's greeting, and any shell output before it, from `bytes`. Returns false if the greeting
+// is incomplete. Throws Error if the agent runs a different version.
 bool take_greeting(std::string& bytes, const std::string& host);
 
-// Whether a process ended so soon by an error of its own that it would do so again. `is_first`: it had not
-// been started again; who was may have come where the others had just lost one.
+// Returns whether a process exited with an error so early that a respawn would fail the same way. This
+// applies only to its first start (`is_first`), since a respawned process may fail merely because it joined
+// during another membership change.
 bool would_fail_again(int status, bool is_first, double age_s);
 
-// Works as the agent of a launcher at the other end of standard input and output.
+// Runs as an agent for the launcher connected to standard input and output.
 void work_as_agent();
 
 }  // namespace tacit::launch

@@ -1,5 +1,5 @@
-// Who runs where, what each process is told about it, and how hosts are reached. Pure: nothing is started or
-// looked up here.
+// Host lists, rank placement, environment variables and ssh commands. Nothing here starts a process or
+// resolves a name.
 #include <fmt/ranges.h>
 
 #include <algorithm>
@@ -15,31 +15,31 @@
 namespace tacit::launch {
 namespace {
 
-// "a", "a:2", "[fe80::1]:2", "a slots=2".
+// Parses "a", "a:2", "[fe80::1]:2" or "a slots=2".
 Host parse_host(const std::string& text, const std::string& where) {
   std::istringstream words(text);
   std::string word, more;
   words >> word;
   const std::size_t open = word.find('['), close = word.find(']', open);
   const bool bracketed = open != std::string::npos;
-  if (bracketed && close == std::string::npos) fail("{}: '{}' lacks a ']'", where, word);
+  if (bracketed && close == std::string::npos) fail("{}: '{}' is missing a ']'", where, word);
   const std::size_t end = bracketed ? close + 1 : std::min(word.find(':'), word.size());
   const std::string rest = word.substr(end);
   if (rest.find(':') != rest.rfind(':'))
-    fail("{}: '{}' has several ':'; write an address of IPv6 as [{}]", where, word, word);
+    fail("{}: '{}' has more than one ':'; write an IPv6 address as [{}]", where, word, word);
   Host host{bracketed ? word.substr(0, open) + word.substr(open + 1, close - open - 1) : word.substr(0, end)};
-  if (host.name.empty()) fail("{}: a host's name is missing; write host or host:slots", where);
-  // It goes to ssh as a word of its own, and may not look like one of its flags.
+  if (host.name.empty()) fail("{}: missing host name; write host or host:slots", where);
+  // The name becomes an ssh argument, so it must not look like a flag.
   if (host.name.find_first_of("/,+=") != std::string::npos || shell_quoted(host.name) != host.name ||
       host.name.front() == '-')
-    fail("{}: '{}' is no name of a host", where, host.name);
+    fail("{}: '{}' is not a valid host name", where, host.name);
   if (!rest.empty() && rest.front() != ':') fail("{}: '{}' must be host or host:slots", where, word);
 
   std::vector<std::string> slots;
   if (!rest.empty()) slots.push_back(rest.substr(1));
   while (words >> more) {
     if (!more.starts_with("slots="))
-      fail("{}: '{}' is not understood; write host, host:2 or host slots=2", where, more);
+      fail("{}: cannot parse '{}'; write host, host:2 or host slots=2", where, more);
     slots.push_back(more.substr(6));
   }
   if (slots.size() > 1) fail("{}: the slots of host {} are given twice", where, host.name);
@@ -47,7 +47,7 @@ Host parse_host(const std::string& text, const std::string& where) {
   constexpr int most = 65536;
   host.slots = number_in<int>(slots[0]).value_or(0);
   if (host.slots < 1 || host.slots > most)
-    fail("{}: host {}: slots must be a number from 1 to {}, got '{}'", where, host.name, most, slots[0]);
+    fail("{}: host {}: slots must be an integer from 1 to {}, got '{}'", where, host.name, most, slots[0]);
   return host;
 }
 
@@ -58,20 +58,21 @@ void add(std::vector<Host>& hosts, const Host& host, const std::string& where) {
   hosts.push_back(host);
 }
 
-// Those that are listed; else this machine, alone or one of several, each of which has a launcher of its own.
+// Returns the listed hosts. Without a list, returns this machine, repeated --nnodes times if every machine
+// runs its own launcher.
 std::vector<Host> hosts_of(const Settings& settings) {
   const int machines = settings.machines;
   std::vector<Host> hosts = settings.hosts;
-  if (!hosts.empty() && machines > 1) fail("launch: give hosts or --nnodes, not both");
+  if (!hosts.empty() && machines > 1) fail("launch: pass either a host list or --nnodes, not both");
   if (hosts.empty() && machines > 1) hosts.resize(static_cast<std::size_t>(machines), {settings.own_name});
   if (hosts.empty()) hosts = {{"localhost", settings.processes.value_or(0)}};
   for (Host& host : hosts) host.slots = settings.per_machine.value_or(host.slots);
-  if (hosts.front().slots == 0) fail("launch: say how many processes: -n 4");
+  if (hosts.front().slots == 0) fail("launch: specify the number of processes, for example -n 4");
   return hosts;
 }
 
-// What says who a process is, in the words of other launchers. A job that is started from within a batch
-// script or by mpirun would otherwise hear two stories.
+// Returns whether an environment entry is another launcher's rank variable. A job started from a batch script
+// or by mpirun would otherwise inherit conflicting ranks.
 bool is_foreign(const std::string& entry) {
   std::istringstream beginnings(
       "OMPI_COMM_WORLD_ PMI_ PMIX_ MPI_LOCALRANKID= MPI_LOCALNRANKS= TORCHELASTIC_ ROLE_RANK= ROLE_NAME= "
@@ -88,7 +89,7 @@ bool is_foreign(const std::string& entry) {
 std::vector<Host> parse_hosts(const std::string& text) {
   const std::string where = fmt::format("hosts '{}'", text);
   std::vector<Host> hosts;
-  std::istringstream words(text + ",");  // so that an empty one is missed behind a last comma, too
+  std::istringstream words(text + ",");  // so that a trailing comma yields an empty name
   for (std::string word; std::getline(words, word, ',');) add(hosts, parse_host(word, where), where);
   return hosts;
 }
@@ -102,7 +103,7 @@ std::vector<Host> parse_hostfile(const std::string& text, const std::string& fil
     if (line.find_first_not_of(" \t\r") == std::string::npos) continue;
     add(hosts, parse_host(line, fmt::format("{}:{}", file, number)), file);
   }
-  if (hosts.empty()) fail("{}: there is no host in it; write one a line, as in: host slots=2", file);
+  if (hosts.empty()) fail("{}: no hosts are listed; write one per line, as in: host slots=2", file);
   return hosts;
 }
 
@@ -119,16 +120,15 @@ Plan make_plan(const Settings& settings) {
   }
   const int size = settings.processes.value_or(slots);
   if (machines > 1 && size != slots)
-    fail("launch: {} machines with {} each are {} processes, -n says {}", machines, hosts.front().slots,
+    fail("launch: {} machines with {} processes each make {} processes, but -n is {}", machines, hosts.front().slots,
          slots, size);
   if (settings.hosts.empty() && size != slots)
-    fail("launch: -n {} and --nproc-per-node {} say different things; give one of them", size, slots);
+    fail("launch: -n {} conflicts with --nproc-per-node {}; pass only one of them", size, slots);
   if (size > slots)
     fail(
-        "launch: {} processes do not fit into {} slot{} ({}); give hosts more slots, as in host:4, or take "
-        "-n {}",
+        "launch: {} processes do not fit into {} slot{} ({}); add slots, as in host:4, or use -n {}",
         size, slots, slots == 1 ? "" : "s", list, slots);
-  // Another user's processes on this machine need ssh all the same, but then there is an @ in the name.
+  // A "user@" name never matches, because running as another user needs ssh even on this machine.
   const std::string& own = settings.own_name;
   const std::set<std::string> local = {"localhost", "127.0.0.1", "::1", own, own.substr(0, own.find('.'))};
   Plan plan{{}, size, 0};
@@ -169,8 +169,7 @@ std::vector<std::string> agent_words(const Host& host, const Settings& settings)
   if (host.local) return {"/proc/self/exe", "launch", "--agent"};
   std::vector<std::string> words = settings.ssh;
   if (std::filesystem::path(words.front()).filename() == "ssh") {
-    // Without questions, for nobody is there to answer; and with a sign of life, so that a dead network is
-    // noticed.
+    // Disable interactive prompts, and enable keepalives to detect a dead connection.
     const std::string patience = fmt::format("ConnectTimeout={:.0f}", std::ceil(settings.start_s));
     words.insert(words.end(), {"-x", "-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10", "-o",
                                "ServerAliveCountMax=3", "-o", patience});
@@ -182,14 +181,13 @@ std::vector<std::string> agent_words(const Host& host, const Settings& settings)
 }
 
 std::string unreachable(const Host& host, const Settings& settings, int code) {
-  if (host.local) return "the launcher's own agent did not start";
+  if (host.local) return "the local agent did not start";
   if (code == 126 || code == 127)
     return fmt::format(
-        "{} is not there or cannot be run; install tacit there under the same path, or say where it is with "
-        "--remote-tacit",
+        "{} is missing or not executable on that host; install tacit there at the same path, or pass its location with --remote-tacit",
         settings.remote_path);
   const std::string ssh = fmt::format("{}", fmt::join(settings.ssh, " "));
-  return fmt::format("{} did not get there (code {}); see that `{}{} {} true` works without a question", ssh,
+  return fmt::format("{} failed to connect (code {}); check that `{}{} {} true` works without prompting", ssh,
                      code, ssh, settings.ssh_port ? fmt::format(" -p {}", *settings.ssh_port) : "",
                      host.name);
 }

@@ -18,7 +18,7 @@
 namespace tacit::launch {
 namespace {
 
-// A port of this machine that nobody uses, out of a range from which no connection is given its own.
+// Returns an unused local port below the ephemeral range.
 int free_port() {
   constexpr int first = 20000, count = 12000;
   for (int i = 0; i < 200; ++i) {
@@ -29,12 +29,12 @@ int free_port() {
     address.sin_port = htons(static_cast<std::uint16_t>(port));
     if (bind(socket.get(), reinterpret_cast<sockaddr*>(&address), sizeof address) == 0) return port;
   }
-  fail("launch: no free port was found from {} to {}; give one with --master-port", first, first + count);
+  fail("launch: found no free port from {} to {}; specify one with --master-port", first, first + count);
 }
 
-// What all ranks of one start of the job are told alike.
+// Returns the variables shared by all ranks in one attempt.
 Variables shared_variables(const Settings& settings, int restart) {
-  // Machines that are started one by one cannot agree on a random port, nor on the rest.
+  // Separately started launchers cannot agree on a random port, job ID or secret.
   const bool by_hand = settings.machines > 1;
   const int port = settings.master_port ? *settings.master_port : by_hand ? 29500 : free_port();
   Variables variables = settings.variables;
@@ -44,30 +44,30 @@ Variables shared_variables(const Settings& settings, int restart) {
   variables["TACIT_RESTART"] = std::to_string(restart);
   if (by_hand) return variables;
   variables["TACIT_JOB"] = random_hex(8);
-  // The user's own counts more, as a variable or as a file that all hosts have.
+  // A secret that the user provides, as a variable or a file, takes precedence.
   std::string& secret = variables["TACIT_SECRET"];
   if (secret.empty() && !variables.contains("TACIT_SECRET_FILE")) secret = random_hex(32);
   return variables;
 }
 
-// One start of a job, to its end.
+// One run of the job, from start to exit. Each restart is a new attempt.
 class Attempt {
  public:
   Attempt(const Settings& settings, const Plan& plan, Output& output, const Stream& signals)
       : settings_(settings), plan_(plan), output_(output), signals_(signals) {}
 
-  // Nothing that was started is left then. Agents whose ranks still run end them once nobody speaks to them.
+  // Leaves no process running. Agents terminate their remaining ranks when their input closes.
   ~Attempt() {
     const double patience_s = ordered_ && !all(&Agent::gone) ? 6 : 0;
     agents_.clear();
     descendants_.end(patience_s);
   }
 
-  // Returns the code to end with. Throws Error if the job cannot be started.
+  // Returns the exit code. Throws Error if the job cannot be started.
   int play(int restart) {
     variables_ = shared_variables(settings_, restart);
     for (const Host& host : plan_.hosts) call(host);
-    // Who wants to end before all hosts have answered waits for none of them.
+    // A stop request before all hosts have responded exits immediately.
     while (!all(&Agent::gone) && seconds_now() < leave_at_ && (ordered_ || stops_ == 0)) {
       turn();
       keep_time();
@@ -77,43 +77,43 @@ class Attempt {
     return culprit_ ? culprit_->code : 0;
   }
 
-  // Whether to start anew may help.
+  // Returns whether a restart might succeed.
   [[nodiscard]] bool may_repeat() const { return stop_signal_ == 0 && culprit_ && !culprit_->hopeless; }
 
  private:
-  // The agent of a host, or the ssh that brings there.
+  // A host's agent, or the ssh process that connects to it.
   struct Agent {
     Host host;
     Child process;
-    Lines errors;                     // behind the host's name
-    std::string said{}, heard{};      // on standard error and as messages, and not passed on yet
-    double heard_at = seconds_now();  // or when nobody listened
-    int started = 0;                  // of its ranks
+    Lines errors;                     // prefixed with the host name
+    std::string said{}, heard{};      // unprocessed standard error and message bytes
+    double heard_at = seconds_now();  // also reset while reading is paused
+    int started = 0;                  // ranks started so far
     bool greeted = false;
-    bool told = false;  // all that had happened there when the first failure was heard of
-    bool gone = false;  // nothing of the job is there any more, or it is out of reach
+    bool told = false;  // has reported every event that preceded the first failure
+    bool gone = false;  // has no processes left, or is unreachable
   };
   struct Failure {
-    int code;  // for the launcher to end with
+    int code;  // the launcher's exit code
     std::string what;
     bool killed = false;    // by a signal that the launcher did not send
-    bool hopeless = false;  // starting anew would not help
+    bool hopeless = false;  // a restart would not help
   };
 
   void call(const Host& host) {
     const std::vector<std::string> words = agent_words(host, settings_);
     Child process = start(words, environment_of(environ, {}), Role::agent);
     if (process.error != 0)
-      fail("launch: '{}', which is to reach host {}, cannot be started: {}", words.front(), host.name,
+      fail("launch: cannot start '{}' to reach host {}: {}", words.front(), host.name,
            std::strerror(process.error));
     agents_.push_back({host, std::move(process), Lines(fmt::format("tacit launch: host {}: ", host.name))});
     if (settings_.verbose)
       output_.say(fmt::format("ranks {} to {} on host {}{}", host.first_rank,
                               host.first_rank + host.slots - 1, host.name,
-                              host.local ? "" : ", by " + words.front()));
+                              host.local ? "" : ", via " + words.front()));
   }
 
-  // Waits for news and takes them in.
+  // Waits for events and handles them.
   void turn() {
     const bool listening = !output_.full();
     std::vector<const Stream*> from = {&signals_};
@@ -132,13 +132,13 @@ class Attempt {
     }
   }
 
-  // False where nothing was there.
+  // Reads and handles the agent's output. Returns false if there was none.
   bool hear(Agent& agent) {
     const std::string bytes = agent.process.out.read(), errors = agent.process.err.read();
     if (!bytes.empty()) agent.heard_at = seconds_now();
     agent.heard += bytes;
     agent.said += errors;
-    // Before the agent has greeted, the errors may be why it does not.
+    // Hold back standard error until the greeting: it may be needed to explain a failed connection.
     agent.greeted = agent.greeted || take_greeting(agent.heard, agent.host.name);
     if (agent.greeted) {
       output_.err.put(agent.errors.put(std::exchange(agent.said, {})));
@@ -156,7 +156,7 @@ class Attempt {
         ++agent.started;
         ++starts_[message.rank];
         running_[message.rank] = message.value;
-        if (settings_.verbose) output_.say(name_of(agent, message.rank) + " runs");
+        if (settings_.verbose) output_.say(name_of(agent, message.rank) + " started");
         return;
       case Kind::ended: return on_ended(agent, message.rank, message.value);
       case Kind::refused: {
@@ -176,15 +176,15 @@ class Attempt {
     output_.end(rank);
     if (settings_.verbose) output_.say(what);
     if (status == 0) {
-      if (++done_ == 1) send_all({Kind::variable, 0, 0, "TACIT_RESPAWNS=0"});  // the job is at its end
+      if (++done_ == 1) send_all({Kind::variable, 0, 0, "TACIT_RESPAWNS=0"});  // the job is finishing
     } else if (spares() && !would_fail_again(status, starts_.at(rank) == 1, seconds_now() - began_s_)) {
-      output_.say(fmt::format("{}; {} go on", what, running_.size() + done_));
+      output_.say(fmt::format("{}; continuing with {}", what, running_.size() + done_));
     } else {
       blame({exit_code(status), what, WIFSIGNALED(status)}, !agent.told);
     }
   }
 
-  // Whether those who are left are enough, with those that others have started.
+  // Returns whether the remaining ranks, including those of other launchers, meet min_ranks.
   [[nodiscard]] bool spares() const {
     int elsewhere = plan_.size;
     for (const Host& host : plan_.hosts) elsewhere -= host.slots;
@@ -193,7 +193,7 @@ class Attempt {
   }
 
   void on_closed(Agent& agent, int status) {
-    // Whoever holds the other ends still, such as ssh's own master connection, is not waited for.
+    // Read only what is available: another process, such as an ssh control master, may keep the pipes open.
     while (hear(agent)) continue;
     output_.err.put(agent.errors.end());
     if (agent.gone) return;
@@ -201,19 +201,19 @@ class Attempt {
     if (!agent.greeted && stops_ == 0)
       fail("launch: host {}: {}{}", name, unreachable(agent.host, settings_, exit_code(status)),
            what_it_said(agent));
-    const std::string& by = agent.host.local ? "the launcher's agent" : settings_.ssh.front();
+    const std::string& by = agent.host.local ? "the local agent" : settings_.ssh.front();
     lose(agent, fmt::format("the connection to host {} was lost ({} {})", name, by, describe(status)));
   }
 
   void lose(Agent& agent, const std::string& what) {
     agent.told = agent.gone = true;
-    agent.process.in.close();  // should it be there still, it ends its ranks
+    agent.process.in.close();  // an agent that is still alive then terminates its ranks
     for (int i = 0; i < agent.host.slots; ++i) {
       running_.erase(agent.host.first_rank + i);
       output_.end(agent.host.first_rank + i);
     }
-    if (spares()) return output_.say(fmt::format("{}; {} go on", what, running_.size() + done_));
-    if (stops_ == 0) blame({255, what, true});  // the code is that of ssh
+    if (spares()) return output_.say(fmt::format("{}; continuing with {}", what, running_.size() + done_));
+    if (stops_ == 0) blame({255, what, true});  // ssh's exit code for a lost connection
   }
 
   void on_signal(int number) {
@@ -223,10 +223,10 @@ class Attempt {
     due_.emplace(seconds_now() + (++stops_ == 1 ? settings_.stop_s : 0), SIGKILL);
     if (!ordered_ || stops_ > 1) return;
     signal_all(number);
-    output_.say(fmt::format("all were told to end ({}); once more kills them", strsignal(number)));
+    output_.say(fmt::format("asked all ranks to stop ({}); signal again to kill them", strsignal(number)));
   }
 
-  // Ctrl-Z reaches the launcher alone; its ranks must rest, too, and nobody may take its silence for its end.
+  // Ctrl-Z reaches only the launcher. Stops the ranks as well, and excludes the pause from all timeouts.
   void pause() {
     const double since = seconds_now();
     signal_all(SIGSTOP);
@@ -245,11 +245,11 @@ class Attempt {
         fail("launch: host {} has not started its processes within {} s (--start-timeout){}", agent.host.name,
              settings_.start_s, what_it_said(agent));
       if (ordered_ && !agent.gone && now - agent.heard_at > lost_s)
-        lose(agent, fmt::format("nothing has been heard of host {} for {} s", agent.host.name, lost_s));
+        lose(agent, fmt::format("no heartbeat from host {} for {} s", agent.host.name, lost_s));
     }
     if (const int error = output_.out.error(); error != 0 && calm())
       blame({error == EPIPE ? 128 + SIGPIPE : 1,
-             fmt::format("the output goes nowhere any more: {}", std::strerror(error)), true, true});
+             fmt::format("cannot write to standard output: {}", std::strerror(error)), true, true});
     if (now > beat_at_) beat(0);
     if (now > failed_at_ + together_s && all(&Agent::told)) judge();
     while (!due_.empty() && due_.begin()->first <= now) {
@@ -259,7 +259,7 @@ class Attempt {
     }
   }
 
-  // Nothing is started before every host has answered: else some would wait for those that never come.
+  // Called only after every host has responded, so that no rank waits for peers that will never start.
   void order() {
     ordered_ = true;
     for (const std::string& word : settings_.command) send_all({Kind::word, 0, 0, word});
@@ -272,41 +272,41 @@ class Attempt {
     }
   }
 
-  // In one line, behind what there is to say of it.
+  // Returns the agent's standard error as a one-line suffix for an error message.
   static std::string what_it_said(const Agent& agent) {
     std::string text = agent.said.substr(0, agent.said.find_last_not_of("\r\n") + 1);
     std::erase(text, '\r');
     std::replace(text.begin(), text.end(), '\n', ' ');
-    return text.empty() ? "" : "; it said: " + text;
+    return text.empty() ? "" : "; stderr: " + text;
   }
 
-  // A rank that dies takes others with it at once, and their news may come first, above all where its own
-  // waits behind much output: of those that failed together with the first, one that was killed is to blame,
-  // else the first.
+  // Records a failure. A dying rank makes its peers fail at once, and their exits may be reported first,
+  // especially if its own report is queued behind output. Among near-simultaneous failures, the root cause is
+  // therefore a rank killed by a signal if there is one, and otherwise the first reported.
   void blame(const Failure& failure, bool perhaps_before_the_first = false) {
-    if (stop_signal_ != 0) return;  // they end because they were told to
+    if (stop_signal_ != 0) return;  // exits are expected after a stop request
     const double now = seconds_now();
     const bool together = perhaps_before_the_first || now < failed_at_ + together_s;
     if (!culprit_) {
       failed_at_ = now;
       due_.emplace(now + settings_.grace_s, SIGTERM);
       due_.emplace(now + 2 * settings_.grace_s, SIGKILL);
-      beat(1);  // whose answer comes behind all that has happened before
+      beat(1);  // each agent's echo follows all of its earlier events
     }
     if (!culprit_ || (together && !judged_ && failure.killed && !culprit_->killed)) culprit_ = failure;
     if (failure.hopeless) due_.emplace(now, SIGKILL);
   }
 
-  // Says who is to blame; before anybody ends because the launcher wants it.
+  // Prints the root cause once. Must run before the launcher signals the other ranks.
   void judge() {
     if (!culprit_ || std::exchange(judged_, true)) return;
     const std::size_t left = culprit_->hopeless ? 0 : running_.size();
-    const char* const who = left == 1 ? "other gets" : "others get";
-    const std::string others = fmt::format("; {} {} {} s to end", left, who, settings_.grace_s);
+    const char* const who = left == 1 ? "other rank has" : "other ranks have";
+    const std::string others = fmt::format("; {} {} {} s to exit", left, who, settings_.grace_s);
     output_.say(culprit_->what + (left == 0 ? "" : others));
   }
 
-  // The agents say the number again.
+  // The agents echo `number`.
   void beat(int number) {
     beat_at_ = seconds_now() + std::min(5.0, settings_.lost_s / 6);
     send_all({Kind::beat, number, static_cast<int>(1000 * std::min(settings_.lost_s, 1e6))});
@@ -331,23 +331,23 @@ class Attempt {
   }
 
   static constexpr double together_s = 0.3;
-  static constexpr double unkillable_s = 10;  // from SIGKILL until what does not end is left behind
+  static constexpr double unkillable_s = 10;  // wait after SIGKILL before abandoning a process
 
   const Settings& settings_;
   const Plan& plan_;
   Output& output_;
   const Stream& signals_;
   const Descendants descendants_;
-  Variables variables_;  // of all ranks
+  Variables variables_;  // shared by all ranks
   std::vector<Agent> agents_;
-  std::map<int, int> running_;  // ranks with their processes
-  std::map<int, int> starts_;   // how often each was started
+  std::map<int, int> running_;  // rank -> process ID
+  std::map<int, int> starts_;   // rank -> number of starts
   const double began_s_ = seconds_now();
-  std::size_t done_ = 0;  // have ended well
+  std::size_t done_ = 0;  // ranks that exited successfully
   bool ordered_ = false, judged_ = false;
   int stops_ = 0, stop_signal_ = 0;
   std::optional<Failure> culprit_;
-  std::multimap<double, int> due_;  // signals to all, by their time
+  std::multimap<double, int> due_;  // time -> signal to send to all ranks
   double start_by_ = seconds_now() + settings_.start_s;
   double failed_at_ = 0, beat_at_ = 0, leave_at_ = never;
 };
@@ -361,7 +361,7 @@ int launch(const Settings& settings, const Plan& plan) {
     Attempt attempt(settings, plan, output, signals);
     const int code = attempt.play(restart);
     if (!attempt.may_repeat() || restart == settings.max_restarts) return code;
-    output.say(fmt::format("all are started anew (restart {} of {})", restart + 1, settings.max_restarts));
+    output.say(fmt::format("restarting all ranks (restart {} of {})", restart + 1, settings.max_restarts));
   }
 }
 

@@ -1,4 +1,4 @@
-// What the ranks say, on the launcher's own output and in files.
+// Forwards the ranks' output to the launcher's standard streams and to files.
 #pragma once
 
 #include <fcntl.h>
@@ -19,16 +19,16 @@
 
 namespace tacit::launch {
 
-// Whole lines out of bytes that come in pieces, each behind a prefix. A line ends with a line feed, or a
-// carriage return: a progress bar becomes lines, as the bars of many processes cannot share one.
+// Splits a byte stream into prefixed lines. A carriage return also ends a line, because the progress bars of
+// several processes cannot share one.
 class Lines {
  public:
   static constexpr std::size_t longest = 1U << 20;
 
-  // An empty prefix lets all pass as it comes.
+  // With an empty prefix, bytes pass through unchanged.
   explicit Lines(std::string prefix) : prefix_(std::move(prefix)) {}
 
-  // What has become whole lines; one above `longest` is cut into several.
+  // Appends `bytes` and returns the completed lines. Splits lines longer than `max_length`.
   std::string put(std::string_view bytes) {
     if (prefix_.empty()) return std::string(bytes);
     std::string lines;
@@ -36,7 +36,7 @@ class Lines {
       const bool after_end = std::exchange(after_cr_, false);
       if (letter == '\r') {
         after_cr_ = !line_.empty();
-        lines += end();  // a bar begins with its carriage return: there is nothing before it
+        lines += end();  // empty if a progress bar starts with a carriage return
       } else if (letter != '\n') {
         if (line_.size() == longest) lines += end();
         line_ += letter;
@@ -47,15 +47,15 @@ class Lines {
     return lines;
   }
 
-  // The stream is at its end: what is left is a line, too.
+  // Returns the unterminated last line, if any.
   std::string end() { return line_.empty() ? "" : finished(); }
 
  private:
   std::string finished() { return prefix_ + std::exchange(line_, {}) + '\n'; }
 
   std::string prefix_;
-  std::string line_;       // so far
-  bool after_cr_ = false;  // the last byte was a carriage return that has ended a line
+  std::string line_;       // incomplete line
+  bool after_cr_ = false;  // the last byte was a carriage return that ended a line
 };
 
 class Output {
@@ -64,7 +64,7 @@ class Output {
     const std::string& folder = settings.output_folder;
     std::error_code error;
     if (!folder.empty()) std::filesystem::create_directories(folder, error);
-    if (error) fail("launch: folder {} cannot be made: {}", folder, error.message());
+    if (error) fail("launch: cannot create directory {}: {}", folder, error.message());
     for (const Host& host : plan.hosts) {
       for (int rank = host.first_rank; rank < host.first_rank + host.slots; ++rank) {
         const Lines lines(settings.no_prefix || plan.size == 1 ? "" : fmt::format("[{}] ", rank));
@@ -76,13 +76,13 @@ class Output {
     }
   }
 
-  // Waits until all has gone out, or one more signal comes.
+  // Blocks until all output is flushed or another signal arrives.
   ~Output() {
     while (next_signal(signals_) == 0 && !(out.empty() && err.empty()))
       wait_for({&signals_}, {&out, &err}, 1);
   }
 
-  // A piece of what a rank said: Kind::out or Kind::err.
+  // Forwards a chunk of a rank's output (MessageKind::out or MessageKind::err).
   void pass(const Message& said) {
     const bool good = said.kind == Kind::out;
     Voice& voice = voices_.at(said.rank);
@@ -90,18 +90,18 @@ class Output {
     Stream& file = good ? voice.out_file : voice.err_file;
     for (file.put(said.text); !file.empty();) file.flush();
     if (file.error() != 0)
-      fail("launch: the output of a rank cannot be written: {}", std::strerror(file.error()));
+      fail("launch: cannot write a rank's output file: {}", std::strerror(file.error()));
   }
 
-  // The rank has ended: what is left is its last line.
+  // Flushes the unterminated last lines of a rank that has exited.
   void end(int rank) {
     out.put(voices_.at(rank).out.end());
     err.put(voices_.at(rank).err.end());
   }
 
-  // A line of the launcher's own.
+  // Prints a message from the launcher itself.
   void say(const std::string& text) { err.put("tacit launch: " + text + '\n'); }
-  // Nothing more should be put in now.
+  // Returns whether the caller should stop adding output for now.
   [[nodiscard]] bool full() const { return out.full() || err.full(); }
 
   Stream out = Stream::over(STDOUT_FILENO), err = Stream::over(STDERR_FILENO);
@@ -114,12 +114,12 @@ class Output {
 
   static Stream create(const std::string& path) {
     Stream file(open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0666));
-    if (!file.open()) fail("launch: {} cannot be written: {}", path, std::strerror(errno));
+    if (!file.open()) fail("launch: cannot write {}: {}", path, std::strerror(errno));
     return file;
   }
 
   const Stream& signals_;
-  std::map<int, Voice> voices_;  // of ranks
+  std::map<int, Voice> voices_;  // by rank
 };
 
 }  // namespace tacit::launch

@@ -29,7 +29,7 @@ namespace {
 struct Pipe {
   Pipe() {
     int ends[2];
-    if (pipe2(ends, O_CLOEXEC) != 0) fail("launch: no pipe could be made: {}", std::strerror(errno));
+    if (pipe2(ends, O_CLOEXEC) != 0) fail("launch: cannot create a pipe: {}", std::strerror(errno));
     read = Stream(ends[0]);
     write = Stream(ends[1]);
   }
@@ -50,7 +50,7 @@ std::vector<pid_t> children() {
     std::ifstream file(process.path() / "stat");
     std::string text;
     std::getline(file, text, '\0');
-    // The parent's number stands behind the name, which may hold blanks and brackets itself.
+    // The parent ID follows the process name, which may itself contain spaces and parentheses.
     const std::size_t name_end = std::min(text.rfind(')'), text.size());
     int parent = 0;
     if (std::sscanf(text.c_str() + name_end, ") %*c %d", &parent) == 1 && parent == getpid())
@@ -72,15 +72,15 @@ Stream& Stream::operator=(Stream&& other) noexcept {
 Stream Stream::over(int shared) {
   struct stat about {};
   const mode_t kind = fstat(shared, &about) == 0 ? about.st_mode & S_IFMT : 0;
-  // A terminal or pipe that is opened once more need not wait; that flag of the shared one would surprise the
-  // shell. Sockets cannot be opened, nor what belongs to another user.
+  // Reopen a terminal or pipe to get a private O_NONBLOCK flag; setting it on the shared descriptor would
+  // affect the shell. This fails for sockets and for another user's descriptors.
   const std::string path = fmt::format("/proc/self/fd/{}", shared);
   Stream own(kind == S_IFIFO || kind == S_IFCHR
                  ? ::open(path.c_str(), O_WRONLY | O_NONBLOCK | O_NOCTTY | O_CLOEXEC)
                  : -1);
   if (own.open()) return own;
   own = Stream(fcntl(shared, F_DUPFD_CLOEXEC, 3));
-  // So many bytes do not wait where poll has said that there is room; files never do.
+  // A write of up to PIPE_BUF bytes does not block after poll reports space. Regular files never block.
   if (kind != S_IFREG) own.most_ = PIPE_BUF;
   return own;
 }
@@ -112,27 +112,27 @@ void wait_for(const std::vector<const Stream*>& from, const std::vector<Stream*>
   for (const Stream* one : to) polled.push_back({one->empty() ? -1 : one->get(), POLLOUT, 0});
   for (const Stream* one : from) polled.push_back({one->get(), POLLIN, 0});
   const int ready = poll(polled.data(), polled.size(), static_cast<int>(std::ceil(1000 * seconds)));
-  if (ready < 0 && errno != EINTR) fail("launch: waiting failed: {}", std::strerror(errno));
+  if (ready < 0 && errno != EINTR) fail("launch: poll failed: {}", std::strerror(errno));
   for (std::size_t i = 0; ready > 0 && i < to.size(); ++i) {
     if (polled[i].revents != 0) to[i]->flush();
   }
 }
 
 Stream catch_signals(std::initializer_list<int> numbers) {
-  std::signal(SIGPIPE, SIG_IGN);  // the write fails, too
-  std::signal(SIGCHLD, SIG_DFL);  // else there would be no ending to hear of
+  std::signal(SIGPIPE, SIG_IGN);  // writes fail with EPIPE instead
+  std::signal(SIGCHLD, SIG_DFL);  // if ignored, children could not be waited for
   sigset_t wanted;
   sigemptyset(&wanted);
   sigaddset(&wanted, SIGCHLD);
   for (const int number : numbers) {
     struct sigaction found {};
     sigaction(number, nullptr, &found);
-    // What nohup has switched off stays off.
+    // Keep ignored signals ignored, as under nohup.
     if (found.sa_handler != SIG_IGN) sigaddset(&wanted, number);
   }
   sigprocmask(SIG_BLOCK, &wanted, nullptr);
   Stream signals(signalfd(-1, &wanted, SFD_NONBLOCK | SFD_CLOEXEC));
-  if (!signals.open()) fail("launch: signals cannot be caught: {}", std::strerror(errno));
+  if (!signals.open()) fail("launch: cannot catch signals: {}", std::strerror(errno));
   return signals;
 }
 
@@ -145,7 +145,7 @@ int next_signal(const Stream& signals) {
 }
 
 Child start(const std::vector<std::string>& words, const std::vector<std::string>& environment, Role role) {
-  // This process takes as many files as it may have; those that it starts get the limit that it has found.
+  // Raise this process's open file limit to the maximum. Children get the original limit.
   static const rlimit files = [] {
     rlimit found{}, wider{};
     getrlimit(RLIMIT_NOFILE, &found);
@@ -156,25 +156,25 @@ Child start(const std::vector<std::string>& words, const std::vector<std::string
   Pipe in, out, err, report;
   const std::vector<char*> arguments = pointers_to(words), variables = pointers_to(environment);
   const pid_t parent = getpid(), pid = fork();
-  if (pid == 0) {  // nothing may be allocated from here on
+  if (pid == 0) {  // no allocation is allowed in the child
     setsid();
     if (role == Role::rank) prctl(PR_SET_PDEATHSIG, SIGKILL);
-    if (getppid() != parent) _exit(127);  // who had gone before that line
+    if (getppid() != parent) _exit(127);  // the parent exited before prctl took effect
     sigset_t none;
     sigemptyset(&none);
     sigprocmask(SIG_SETMASK, &none, nullptr);
-    std::signal(SIGPIPE, SIG_DFL);  // a program that writes into a closed pipe wants to end
+    std::signal(SIGPIPE, SIG_DFL);  // undo the parent's SIG_IGN
     setrlimit(RLIMIT_NOFILE, &files);
     dup2(role == Role::rank ? open("/dev/null", O_RDONLY | O_CLOEXEC) : in.read.get(), STDIN_FILENO);
     dup2(out.write.get(), STDOUT_FILENO);
     dup2(err.write.get(), STDERR_FILENO);
-    environ = const_cast<char**>(variables.data());  // execvp looks for PATH in it
+    environ = const_cast<char**>(variables.data());  // execvp reads PATH from it
     execvp(arguments.front(), arguments.data());
     [[maybe_unused]] const ssize_t written = write(report.write.get(), &errno, sizeof errno);
     _exit(127);
   }
   int error = pid < 0 ? errno : 0;
-  report.write.close();  // so that nothing comes once the program runs
+  report.write.close();  // so that the read returns end of file after a successful exec
   while (read(report.read.get(), &error, sizeof error) < 0 && errno == EINTR) continue;
   if (error != 0 && pid > 0) waitpid(pid, nullptr, 0);
   if (role == Role::rank) in.write.close();
@@ -187,7 +187,7 @@ int exit_code(int status) {
 }
 
 std::string describe(int status) {
-  if (!WIFSIGNALED(status)) return fmt::format("ended with code {}", WEXITSTATUS(status));
+  if (!WIFSIGNALED(status)) return fmt::format("exited with code {}", WEXITSTATUS(status));
   return fmt::format("was killed by signal {} ({})", WTERMSIG(status), strsignal(WTERMSIG(status)));
 }
 
@@ -196,7 +196,7 @@ Descendants::Descendants() : others_(children()) {
 }
 
 void Descendants::end(double seconds) const {
-  constexpr double unkillable_s = 6;  // those that stay for longer are stuck in the kernel
+  constexpr double unkillable_s = 6;  // a process that outlasts this is stuck in the kernel
   const double kill_at = seconds_now() + seconds;
   for (bool left = true; left && seconds_now() < kill_at + unkillable_s;) {
     left = false;
@@ -204,7 +204,7 @@ void Descendants::end(double seconds) const {
       if (std::find(others_.begin(), others_.end(), child) != others_.end()) continue;
       if (seconds_now() >= kill_at) kill(child, SIGKILL);
       waitpid(child, nullptr, WNOHANG);
-      left = true;  // what it leaves behind becomes a child only now
+      left = true;  // its orphans may only now have become our children
     }
     if (left) std::this_thread::sleep_for(std::chrono::milliseconds(5));
   }

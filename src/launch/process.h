@@ -1,4 +1,4 @@
-// Processes that are started, how they end, and what is read from and written to them without waiting.
+// Child processes, signals and nonblocking I/O.
 #pragma once
 
 #include <sys/types.h>
@@ -14,72 +14,73 @@ namespace tacit::launch {
 
 inline constexpr double never = std::numeric_limits<double>::infinity();
 
-// A descriptor that is closed when it goes, and what it was given but has not taken yet.
+// An owned file descriptor with a buffer of unsent bytes.
 class Stream {
  public:
   explicit Stream(int descriptor = -1) : descriptor_(descriptor) {}
   ~Stream() { close(); }
   Stream(Stream&& other) noexcept { *this = std::move(other); }
   Stream& operator=(Stream&& other) noexcept;
-  // To where others write, too: a terminal, pipe, socket or file. Their way of waiting is left as it is.
+  // Returns a stream that writes to a descriptor shared with other processes, without changing its blocking
+  // mode.
   static Stream over(int shared);
 
-  // Some of what is there; nothing where it would have to wait, and at the end, which closes the stream.
+  // Returns the available bytes, or an empty string if the read would block. Closes the stream at end of
+  // file.
   std::string read();
-  // Dropped once nobody reads it.
+  // Queues bytes for writing. Drops them if the stream is closed.
   void put(std::string_view bytes) { unsent_ += open() ? bytes : ""; }
-  // Sends some of what was put in.
+  // Writes some of the queued bytes.
   void flush();
   void close();
 
   [[nodiscard]] int get() const { return descriptor_; }
   [[nodiscard]] bool open() const { return descriptor_ >= 0; }
   [[nodiscard]] bool empty() const { return unsent_.empty(); }
-  // More should not be put in now.
+  // Returns whether the caller should stop queuing bytes for now.
   [[nodiscard]] bool full() const { return unsent_.size() > 1U << 18; }
-  // The errno of a write that failed, after which nothing goes out; 0: none did.
+  // Returns the errno of the failed write that closed the stream, or 0.
   [[nodiscard]] int error() const { return error_; }
 
  private:
   int descriptor_ = -1, error_ = 0;
-  std::size_t most_ = 1U << 16;  // bytes to write at once
+  std::size_t most_ = 1U << 16;  // bytes per write
   std::string unsent_;
 };
 
-// Returns when something can be read, has been taken by one of those that have more to send, or after so many
-// seconds.
+// Blocks until a stream in `from` is readable, a stream in `to` has been flushed, or `seconds` have passed.
 void wait_for(const std::vector<const Stream*>& from, const std::vector<Stream*>& to, double seconds);
 
-// Signals that come as something to be read instead of interrupting; those that were ignored stay so. That a
-// child has ended can be read, too.
+// Blocks the given signals and SIGCHLD, and returns a stream that delivers them. Ignored signals stay
+// ignored.
 Stream catch_signals(std::initializer_list<int> numbers);
-// One of these; 0 where there is none.
+// Returns the next pending signal other than SIGCHLD, or 0.
 int next_signal(const Stream& signals);
 
-// An agent is spoken to, and outlives this process to put things in order. A rank reads nothing, and is
-// killed when this process has gone, however that went.
+// An agent has a pipe for standard input and outlives this process in order to clean up. A rank reads
+// /dev/null and is killed when this process exits for any reason.
 enum class Role { agent, rank };
 
 struct Child {
   pid_t pid;
-  int error;            // errno where it could not be started
-  Stream in, out, err;  // our ends
+  int error;            // errno if it could not be started
+  Stream in, out, err;  // the parent's ends of the pipes
 };
 
-// In a session and a process group of its own, so that a terminal's Ctrl-C does not reach it. Returns once
-// the program, looked up in the PATH that it is given, runs or could not be started.
+// Starts a process in its own session and process group, so that Ctrl-C does not reach it. The program is
+// looked up in the PATH of `environment`. Returns after exec has succeeded or failed.
 Child start(const std::vector<std::string>& words, const std::vector<std::string>& environment, Role role);
 
-// What a shell would say of a status of waitpid; "ended with code 3", "was killed by signal 9 (Killed)".
+// Convert a waitpid status to a shell exit code, or to text such as "exited with code 3".
 int exit_code(int status);
 std::string describe(int status);
 
-// What this process starts from now on, and what that starts: orphans below it become its children, so that
-// none escapes. Children that it had before are somebody else's and are left alone.
+// Tracks all processes started after construction. This process becomes a subreaper, so orphaned descendants
+// cannot escape. Preexisting children are left alone.
 class Descendants {
  public:
   Descendants();
-  // Kills and reaps all that have not ended by themselves after so many seconds.
+  // Waits up to `seconds` for the descendants to exit, then kills and reaps the rest.
   void end(double seconds) const;
 
  private:

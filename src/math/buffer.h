@@ -1,4 +1,4 @@
-// Spans of numbers as the host sees them, and buffers: vectors that only Ops may look into.
+// Host spans, device-agnostic buffers and model layouts.
 #pragma once
 
 #include <cassert>
@@ -12,7 +12,7 @@ namespace tacit {
 using Vec = std::span<float>;
 using ConstVec = std::span<const float>;
 
-// A vector of one node, or a piece of it. Its memory may lie where the host must not read: go through Ops.
+// A non-owning view of a float vector. It may point to device memory, so access it through Ops.
 struct Buffer {
   float* at = nullptr;
   std::size_t size = 0;
@@ -23,23 +23,23 @@ struct Buffer {
   }
 };
 
-// One tensor of the model. Matrices have rows and columns; everything else is a single row.
+// One tensor of the model. A tensor that is not a matrix has a single row.
 struct Part {
   std::string name;
   std::size_t rows = 1, cols = 0;
   std::size_t offset = 0;
-  bool decay = true;                    // whether weight decay applies (not on biases and scales)
-  std::vector<std::size_t> shape = {};  // of the tensor, where it has more than rows and columns to tell
-  bool table = false;  // its rows are looked up, as those of an embedding, and not multiplied
+  bool decay = true;                    // whether weight decay applies (false for biases and scales)
+  std::vector<std::size_t> shape = {};  // the full shape, if rows and cols do not describe it
+  bool table = false;  // whether rows are looked up instead of multiplied
 
   [[nodiscard]] std::size_t size() const { return rows * cols; }
 };
 
-// How a model lies in a buffer; known when a node is made.
+// The arrangement of a model's tensors in a flat buffer. Fixed when a node is created.
 struct Layout {
   std::vector<Part> parts;
 
-  // Appends a part behind the last one.
+  // Appends a tensor.
   void add(std::string name, std::size_t rows, std::size_t cols, bool decay = true) {
     const std::size_t offset = size();
     parts.push_back({std::move(name), rows, cols, offset, decay});

@@ -13,14 +13,14 @@
 namespace tacit {
 namespace {
 
-// Bit 31 is the lowest power, as the bits of a byte travel lowest first.
+// Bit-reflected: bit 31 is the lowest power, because bytes are processed least significant bit first.
 constexpr std::uint32_t polynomial = 0x82F63B78;
 
 constexpr std::uint32_t times_x(std::uint32_t v) {
   return (v >> 1) ^ ((v & 1) != 0 ? polynomial : 0);
 }
 
-// tables[k][b]: what byte b comes to with k zero bytes behind it.
+// tables[k][b] is the CRC of byte b followed by k zero bytes.
 using Tables = std::array<std::array<std::uint32_t, 256>, 8>;
 constexpr Tables make_tables() {
   Tables tables{};
@@ -39,21 +39,21 @@ constexpr Tables make_tables() {
 }
 constexpr Tables tables = make_tables();
 
-std::uint64_t eight_bytes(const std::byte* at) {
+std::uint64_t load_u64(const std::byte* data) {
   std::uint64_t v = 0;
-  for (int k = 0; k < 8; ++k) v |= std::to_integer<std::uint64_t>(at[k]) << (8 * k);
+  for (int k = 0; k < 8; ++k) v |= std::to_integer<std::uint64_t>(data[k]) << (8 * k);
   return v;
 }
 
-std::uint32_t by_table(const std::byte* at, std::size_t size, std::uint32_t before) {
-  std::uint32_t crc = ~before;
-  for (; size >= 8; size -= 8, at += 8) {
-    const std::uint64_t v = eight_bytes(at) ^ crc;
+std::uint32_t crc_table(const std::byte* data, std::size_t size, std::uint32_t initial) {
+  std::uint32_t crc = ~initial;
+  for (; size >= 8; size -= 8, data += 8) {
+    const std::uint64_t v = load_u64(data) ^ crc;
     crc = 0;
     for (std::size_t k = 0; k < 8; ++k) crc ^= tables[7 - k][(v >> (8 * k)) & 0xFF];
   }
-  for (; size > 0; --size, ++at) {
-    crc = (crc >> 8) ^ tables[0][(crc ^ std::to_integer<std::uint32_t>(*at)) & 0xFF];
+  for (; size > 0; --size, ++data) {
+    crc = (crc >> 8) ^ tables[0][(crc ^ std::to_integer<std::uint32_t>(*data)) & 0xFF];
   }
   return ~crc;
 }
@@ -66,108 +66,109 @@ constexpr std::uint32_t power_of_x(std::size_t n) {
   return v;
 }
 
-__attribute__((target("sse4.2"))) std::uint64_t next(std::uint64_t crc, const std::byte* at) {
+__attribute__((target("sse4.2"))) std::uint64_t crc_word(std::uint64_t crc, const std::byte* data) {
   std::uint64_t v;
-  std::memcpy(&v, at, sizeof(v));
+  std::memcpy(&v, data, sizeof(v));
   return _mm_crc32_u64(crc, v);
 }
 
-// What `crc` comes to with `strand` zero bytes behind it: crc x^(8 strand) by a product without carries. The
-// instruction multiplies by x^32 and the mirrored product by x, hence the 33.
-template <std::size_t strand>
-__attribute__((target("sse4.2,pclmul"))) std::uint64_t moved(std::uint64_t crc) {
-  constexpr std::uint32_t factor = power_of_x(8 * strand - 33);
+// Advances `crc` over `stride` zero bytes, computing crc * x^(8 stride) by carry-less multiplication. The CRC
+// instruction contributes x^32 and the reflected product x, hence the 33.
+template <std::size_t stride>
+__attribute__((target("sse4.2,pclmul"))) std::uint64_t shift_crc(std::uint64_t crc) {
+  constexpr std::uint32_t factor = power_of_x(8 * stride - 33);
   const __m128i product = _mm_clmulepi64_si128(_mm_cvtsi64_si128(static_cast<long long>(crc)),
                                                _mm_cvtsi64_si128(static_cast<long long>(factor)), 0);
   return _mm_crc32_u64(0, static_cast<std::uint64_t>(_mm_cvtsi128_si64(product)));
 }
 
-// The instruction answers after three cycles but can begin each cycle: three strands side by side.
-template <std::size_t strand>
-__attribute__((target("sse4.2,pclmul"))) std::uint64_t by_strands(const std::byte*& at, std::size_t& size,
+// The CRC instruction has a latency of three cycles and a throughput of one, so three streams are
+// interleaved.
+template <std::size_t stride>
+__attribute__((target("sse4.2,pclmul"))) std::uint64_t crc_interleaved(const std::byte*& data, std::size_t& size,
                                                                   std::uint64_t crc) {
-  for (; size >= 3 * strand; size -= 3 * strand, at += 3 * strand) {
+  for (; size >= 3 * stride; size -= 3 * stride, data += 3 * stride) {
     std::uint64_t second = 0, third = 0;
-    for (std::size_t k = 0; k < strand; k += 8) {
-      crc = next(crc, at + k);
-      second = next(second, at + strand + k);
-      third = next(third, at + 2 * strand + k);
+    for (std::size_t k = 0; k < stride; k += 8) {
+      crc = crc_word(crc, data + k);
+      second = crc_word(second, data + stride + k);
+      third = crc_word(third, data + 2 * stride + k);
     }
-    crc = moved<strand>(moved<strand>(crc) ^ second) ^ third;
+    crc = shift_crc<stride>(shift_crc<stride>(crc) ^ second) ^ third;
   }
   return crc;
 }
 
-__attribute__((target("sse4.2,pclmul"))) std::uint64_t by_words(const std::byte* at, std::size_t size,
+__attribute__((target("sse4.2,pclmul"))) std::uint64_t crc_words(const std::byte* data, std::size_t size,
                                                                 std::uint64_t crc) {
-  crc = by_strands<4096>(at, size, crc);
-  crc = by_strands<256>(at, size, crc);
-  for (; size >= 8; size -= 8, at += 8) crc = next(crc, at);
+  crc = crc_interleaved<4096>(data, size, crc);
+  crc = crc_interleaved<256>(data, size, crc);
+  for (; size >= 8; size -= 8, data += 8) crc = crc_word(crc, data);
   auto last = static_cast<std::uint32_t>(crc);
-  for (; size > 0; --size, ++at) last = _mm_crc32_u8(last, std::to_integer<unsigned char>(*at));
+  for (; size > 0; --size, ++data) last = _mm_crc32_u8(last, std::to_integer<unsigned char>(*data));
   return last;
 }
 
-std::uint32_t by_instruction(const std::byte* at, std::size_t size, std::uint32_t before) {
-  return ~static_cast<std::uint32_t>(by_words(at, size, static_cast<std::uint32_t>(~before)));
+std::uint32_t crc_hardware(const std::byte* data, std::size_t size, std::uint32_t initial) {
+  return ~static_cast<std::uint32_t>(crc_words(data, size, static_cast<std::uint32_t>(~initial)));
 }
 
-// Adds sixteen words times x^2048 to the next 256 bytes, over and over; what is left has the same remainder
-// as all of it. The halves of a word of 128 bits lie 64 powers apart, and a mirrored product is short of one.
-__attribute__((target("avx512f,vpclmulqdq"))) void fold(const std::byte*& at, std::size_t& size,
+// Repeatedly multiplies sixteen 128-bit words by x^2048 and adds the next 256 bytes, which preserves the
+// remainder. The halves of a word are 64 powers apart, and a reflected product is off by one power.
+__attribute__((target("avx512f,vpclmulqdq"))) void fold(const std::byte*& data, std::size_t& size,
                                                         __m512i (&words)[4]) {
   constexpr long long shift = 1LL << 32;
   constexpr long long low = shift * static_cast<std::int32_t>(power_of_x(2048 + 64 - 1));
   constexpr long long high = shift * static_cast<std::int32_t>(power_of_x(2048 - 1));
   const __m512i factor = _mm512_set_epi64(high, low, high, low, high, low, high, low);
-  for (; size >= 256; size -= 256, at += 256) {
+  for (; size >= 256; size -= 256, data += 256) {
     for (std::size_t k = 0; k < 4; ++k) {
       const __m512i products = _mm512_xor_si512(_mm512_clmulepi64_epi128(words[k], factor, 0x00),
                                                 _mm512_clmulepi64_epi128(words[k], factor, 0x11));
-      words[k] = _mm512_xor_si512(products, _mm512_loadu_si512(at + 64 * k));
+      words[k] = _mm512_xor_si512(products, _mm512_loadu_si512(data + 64 * k));
     }
   }
 }
 
-__attribute__((target("avx512f,vpclmulqdq"))) std::uint32_t by_folding(const std::byte* at, std::size_t size,
-                                                                       std::uint32_t before) {
-  if (size < 1024) return by_instruction(at, size, before);
+__attribute__((target("avx512f,vpclmulqdq"))) std::uint32_t crc_folding(const std::byte* data, std::size_t size,
+                                                                       std::uint32_t initial) {
+  if (size < 1024) return crc_hardware(data, size, initial);
   __m512i words[4];
-  for (std::size_t k = 0; k < 4; ++k) words[k] = _mm512_loadu_si512(at + 64 * k);
-  const __m128i start = _mm_cvtsi32_si128(static_cast<int>(~before));
+  for (std::size_t k = 0; k < 4; ++k) words[k] = _mm512_loadu_si512(data + 64 * k);
+  const __m128i start = _mm_cvtsi32_si128(static_cast<int>(~initial));
   words[0] = _mm512_xor_si512(words[0], _mm512_zextsi128_si512(start));
-  at += 256, size -= 256;
-  fold(at, size, words);
+  data += 256, size -= 256;
+  fold(data, size, words);
   std::array<std::byte, 256> rest;
   std::memcpy(rest.data(), words, rest.size());
-  return ~static_cast<std::uint32_t>(by_words(at, size, by_words(rest.data(), rest.size(), 0)));
+  return ~static_cast<std::uint32_t>(crc_words(data, size, crc_words(rest.data(), rest.size(), 0)));
 }
 
-std::vector<Checksum> ways() {
-  const bool narrow = __builtin_cpu_supports("sse4.2") != 0 && __builtin_cpu_supports("pclmul") != 0;
-  const bool wide = __builtin_cpu_supports("avx512f") != 0 && __builtin_cpu_supports("vpclmulqdq") != 0;
-  if (narrow && wide) return {by_folding, by_instruction, by_table};
-  if (narrow) return {by_instruction, by_table};
-  return {by_table};
+std::vector<Checksum> detect_implementations() {
+  const bool has_sse = __builtin_cpu_supports("sse4.2") != 0 && __builtin_cpu_supports("pclmul") != 0;
+  const bool has_avx512 = __builtin_cpu_supports("avx512f") != 0 && __builtin_cpu_supports("vpclmulqdq") != 0;
+  if (has_sse && has_avx512) return {crc_folding, crc_hardware, crc_table};
+  if (has_sse) return {crc_hardware, crc_table};
+  return {crc_table};
 }
 
 #elif defined(__ARM_FEATURE_CRC32)
 
-std::uint32_t by_instruction(const std::byte* at, std::size_t size, std::uint32_t before) {
-  std::uint32_t crc = ~before;
-  for (; size >= 8; size -= 8, at += 8) crc = __crc32cd(crc, eight_bytes(at));
-  for (; size > 0; --size, ++at) crc = __crc32cb(crc, std::to_integer<std::uint8_t>(*at));
+std::uint32_t crc_hardware(const std::byte* data, std::size_t size, std::uint32_t initial) {
+  std::uint32_t crc = ~initial;
+  for (; size >= 8; size -= 8, data += 8) crc = __crc32cd(crc, load_u64(data));
+  for (; size > 0; --size, ++data) crc = __crc32cb(crc, std::to_integer<std::uint8_t>(*data));
   return ~crc;
 }
 
-std::vector<Checksum> ways() {
-  return {by_instruction, by_table};
+std::vector<Checksum> detect_implementations() {
+  return {crc_hardware, crc_table};
 }
 
 #else
 
-std::vector<Checksum> ways() {
-  return {by_table};
+std::vector<Checksum> detect_implementations() {
+  return {crc_table};
 }
 
 #endif
@@ -175,13 +176,13 @@ std::vector<Checksum> ways() {
 }  // namespace
 
 std::span<const Checksum> crc32c_ways() {
-  static const std::vector<Checksum> all = ways();
+  static const std::vector<Checksum> all = detect_implementations();
   return all;
 }
 
-std::uint32_t crc32c(std::span<const std::byte> bytes, std::uint32_t before) {
+std::uint32_t crc32c(std::span<const std::byte> bytes, std::uint32_t initial) {
   static const Checksum best = crc32c_ways().front();
-  return best(bytes.data(), bytes.size(), before);
+  return best(bytes.data(), bytes.size(), initial);
 }
 
 }  // namespace tacit

@@ -1,4 +1,4 @@
-// CRC-32C (Castagnoli): the checksum of what travels between processes.
+// CRC-32C (Castagnoli), the checksum of messages between processes.
 #pragma once
 
 #include <cstddef>
@@ -7,10 +7,10 @@
 
 namespace tacit {
 
-// Of `bytes` behind what `before` is the checksum of.
+// Extends the checksum `initial` with `bytes`.
 std::uint32_t crc32c(std::span<const std::byte> bytes, std::uint32_t before = 0);
 
-// The ways in which this processor can compute it, the fastest first; all give the same.
+// The implementations that this CPU supports, fastest first. All return the same result.
 using Checksum = std::uint32_t (*)(const std::byte* at, std::size_t size, std::uint32_t before);
 std::span<const Checksum> crc32c_ways();
 

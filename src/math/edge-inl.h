@@ -1,5 +1,5 @@
-// Sixteen floats in as many registers as it takes, and the edge of a vector that ends within them; included
-// once for every vector width.
+// Blocks of 16 floats held in SIMD registers, with full and partial loads and stores. Included once per SIMD
+// target.
 #if defined(TACIT_MATH_EDGE_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef TACIT_MATH_EDGE_INL_H_
 #undef TACIT_MATH_EDGE_INL_H_
@@ -24,7 +24,7 @@ struct Block {
   hn::Vec<Floats> piece[pieces];
 };
 
-// All sixteen.
+// Accesses all 16 elements of a block.
 struct Whole {
   HWY_INLINE Block load(const float* from) const {
     Block block;
@@ -37,7 +37,7 @@ struct Whole {
   HWY_INLINE const Block& inside(const Block& block) const { return block; }
 };
 
-// The first `size` of sixteen. It never touches the others, which are read as zeros.
+// Accesses only the first `size` elements of a block. The others load as zero.
 class Edge {
  public:
   HWY_INLINE explicit Edge(std::size_t size) : whole_(size / lanes), rest_(size % lanes) {
@@ -60,7 +60,7 @@ class Edge {
     }
   }
 
-  // The block with zeros outside.
+  // Returns the block with out-of-range elements set to zero.
   HWY_INLINE Block inside(Block block) const {
     for (std::size_t p = whole_; p < pieces; ++p) {
       block.piece[p] = p == whole_ ? hn::IfThenElseZero(mask_, block.piece[p]) : hn::Zero(Floats());
@@ -70,7 +70,7 @@ class Edge {
 
  private:
   using Vector = hn::Vec<Floats>;
-  // Machines without masks would read past the end and then forget what they saw.
+  // Targets without native masks emulate a masked load by reading past the end.
   static constexpr bool masked = (HWY_TARGET & (HWY_AVX2 | HWY_AVX3 | HWY_AVX3_DL)) != 0;
 
   HWY_INLINE Vector load_rest(const float* from) const {

@@ -16,13 +16,13 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
 
-static_assert(std::endian::native == std::endian::little, "messages hold little-endian numbers");
+static_assert(std::endian::native == std::endian::little, "the message format requires a little-endian host");
 
 using Ints = hn::ScalableTag<std::int32_t>;
 using Floats = hn::RebindToFloat<Ints>;
 constexpr std::int32_t infinity = 0x7f800000;
 
-// Formats turn the bits of a float32 into 16 bits, and back.
+// Each format converts float32 bit patterns to 16 bits and back.
 struct Bf16 {
   template <class D, class V = hn::Vec<D>>
   static HWY_INLINE V pack(D d, V x) {
@@ -43,7 +43,7 @@ struct Bf16 {
 struct Fp16 {
   static constexpr std::int32_t largest = 0x477fe000;          // 65504
   static constexpr std::int32_t smallest_normal = 0x38800000;  // 2^-14
-  static constexpr std::int32_t bias = 112 << 23;              // of one exponent against the other
+  static constexpr std::int32_t bias = 112 << 23;              // difference between the exponent biases
 
   template <class D, class V = hn::Vec<D>>
   static HWY_INLINE V pack(D d, V x) {
@@ -52,7 +52,7 @@ struct Fp16 {
     const V clipped = hn::Min(size, hn::Set(d, largest));
     const V odd = hn::And(hn::ShiftRight<13>(clipped), hn::Set(d, 1));
     const V normal = hn::ShiftRight<13>(hn::Add(clipped, hn::Add(hn::Set(d, 0xfff - bias), odd)));
-    // Floats from 1/2 on are spaced as halves that are subnormal, so that the sum is rounded as wanted.
+    // Floats in [0.5, 1) have the spacing of fp16 subnormals, so adding 0.5 rounds correctly.
     const auto sum = hn::Add(hn::BitCast(f, clipped), hn::Set(f, 0.5f));
     const V subnormal = hn::Sub(hn::BitCast(d, sum), hn::Set(d, 0x3f000000));
     const V nearest = hn::IfThenElse(hn::Lt(clipped, hn::Set(d, smallest_normal)), subnormal, normal);
@@ -88,13 +88,14 @@ HWY_INLINE float unpack_one(std::uint16_t half) {
   return std::bit_cast<float>(hn::GetLane(Format::unpack(one, hn::Set(one, std::int32_t{half}))));
 }
 
-// From so many bytes on, what is written goes past the caches: they would not keep it, and its lines need not
-// be fetched before they are overwritten.
+// Outputs of at least this size use non-temporal stores: they would not fit in the cache, and their cache
+// lines need not be fetched first.
 constexpr std::size_t streamed_bytes = std::size_t{8} << 20;
-constexpr std::size_t ahead = 2048;  // numbers; the machine itself looks less far
-constexpr std::size_t stream = 16;   // bytes; memory for many numbers is aligned to so many at least
+constexpr std::size_t ahead = 2048;  // in elements; farther than the hardware prefetcher
+// size of a non-temporal store; large allocations have at least this alignment
+constexpr std::size_t stream = 16;
 
-// Where whole vectors begin, and how they are stored.
+// The index of the first full vector and whether stores are non-temporal.
 struct Way {
   std::size_t first = 0;
   bool streamed = false;
@@ -108,8 +109,8 @@ HWY_INLINE Way way(const void* to, std::size_t size, std::size_t element) {
   return {gap / element, true};
 }
 
-// Streams go out in pieces of sixteen bytes. Whole vectors would have to begin at a multiple of their length,
-// and what is read for them would then lie across two lines of the cache.
+// Non-temporal stores write 16 bytes at a time. Full-width stores would need full-width alignment, which
+// would make the corresponding loads straddle cache lines.
 template <class D, class T = hn::TFromD<D>>
 HWY_INLINE void store(D d, hn::Vec<D> v, std::uint8_t* to, bool streamed) {
   if (!streamed) return hn::StoreU(v, d, reinterpret_cast<T*>(to));
@@ -121,7 +122,7 @@ HWY_INLINE void store(D d, hn::Vec<D> v, std::uint8_t* to, bool streamed) {
   }
 }
 
-// Calls body(i) for whole vectors, which lie at `from`, and single(i) for what lies before and behind them.
+// Calls body(i) for each full vector of `from` and single(i) for the elements before and after them.
 template <class T, class Body, class Single>
 HWY_INLINE void over(const T* from, Way way, std::size_t size, Body body, Single single) {
   const std::size_t lanes = hn::Lanes(Ints());

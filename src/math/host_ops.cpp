@@ -24,8 +24,7 @@ std::shared_ptr<std::byte> small(std::size_t bytes) {
   return {memory, [](std::byte* p) { std::free(p); }};
 }
 
-// The system gives pages, and zeroes them, where they are first looked at: buffers that a run never uses cost
-// nothing.
+// Pages are allocated and zeroed on first access, so unused buffers cost no memory.
 std::shared_ptr<std::byte> mapped(std::size_t bytes) {
   const std::size_t whole = (bytes + huge_page - 1) / huge_page * huge_page, more = whole + huge_page;
   void* given = mmap(nullptr, more, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
@@ -33,7 +32,7 @@ std::shared_ptr<std::byte> mapped(std::size_t bytes) {
   void* begin = given;
   std::size_t room = more;
   auto* memory = static_cast<std::byte*>(std::align(huge_page, whole, begin, room));
-  madvise(memory, whole, MADV_HUGEPAGE);  // a hint: 1.7x read bandwidth where granted
+  madvise(memory, whole, MADV_HUGEPAGE);  // a hint; gives 1.7x the read bandwidth if granted
   return {memory, [given, more](std::byte*) { munmap(given, more); }};
 }
 
@@ -59,9 +58,9 @@ class HostOps final : public Ops {
   }
 
   void mean(std::span<const Buffer> summed, std::span<const Buffer> written) const override {
-    constexpr std::size_t few = 8;  // as many streams as a core reads ahead
+    constexpr std::size_t few = 8;  // the number of streams that the hardware prefetcher tracks
     if (summed.size() <= few) return kernels::mean(summed, written);
-    constexpr std::size_t block = 2048;  // the running sum stays in the first cache
+    constexpr std::size_t block = 2048;  // keeps the running sum in the L1 cache
     alignas(64) float sum[block];
     const std::size_t size = summed.front().size;
     for (std::size_t begin = 0; begin < size; begin += block) {

@@ -4,7 +4,7 @@
 #include <array>
 #include <cmath>
 
-// Two widths beside the baseline are enough for loops that memory limits.
+// Two targets besides the baseline are enough for memory-bound loops.
 #define HWY_DISABLED_TARGETS (HWY_SSSE3 | HWY_SSE4 | HWY_AVX3_DL)
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "math/kernels.cpp"
@@ -19,14 +19,14 @@ namespace hn = hwy::HWY_NAMESPACE;
 
 using Wide = hn::ScalableTag<float>;
 
-// Products and sums stay separate instructions: a fused one rounds differently on machines without it.
+// Avoids FMA, which would round differently from targets that lack it.
 template <class V>
 HWY_INLINE V plus_product(V sum, V weight, V x) {
   return hn::Add(sum, hn::Mul(weight, x));
 }
 
-// `count` terms known to the compiler keep their pointers and weights in registers: in copies, because a
-// store to `out` might change the span. 0 asks the span.
+// A compile-time `count` keeps pointers and weights in registers. The terms are copied because a store to
+// `out` could alias the span. A `count` of 0 uses the size of the span.
 template <int count>
 HWY_INLINE void combine_terms(float* out, std::size_t size, std::span<const Term> given) {
   const Wide d;
@@ -69,7 +69,7 @@ void Add(float* sum, const float* x, std::size_t size) {
                  HWY_ATTR { hn::StoreU(hn::Add(hn::LoadU(d, sum + i), hn::LoadU(d, x + i)), d, sum + i); });
 }
 
-void Refresh(float* memory, const float* fresh, std::size_t size, float fade) {
+void AccumulateResidual(float* memory, const float* fresh, std::size_t size, float fade) {
   over(size, [&](auto d, std::size_t i) HWY_ATTR {
     fetch_ahead(fresh + i);
     const auto v = plus_product(hn::LoadU(d, fresh + i), hn::Set(d, fade), hn::LoadU(d, memory + i));
@@ -82,7 +82,7 @@ void Divide(float* x, std::size_t size, float divisor) {
                  HWY_ATTR { hn::StoreU(hn::Div(hn::LoadU(d, x + i), hn::Set(d, divisor)), d, x + i); });
 }
 
-// Division by a power of two is exact, as is multiplication by what it is one over: the same bits, sooner.
+// Divides by a count. For a power of two, multiplying by the reciprocal is bitwise identical and faster.
 struct Share {
   float count, inverse;
   bool exact;
@@ -157,8 +157,8 @@ double SquaredDistance(const float* a, const float* b, std::size_t size) {
       });
 }
 
-// x - x is 0 for a finite x and NaN otherwise, and a NaN stays in the sum.
-bool Finite(const float* a, std::size_t size) {
+// x - x is 0 for finite x and NaN otherwise, and NaN propagates through the sum.
+bool AllFinite(const float* a, std::size_t size) {
   const Wide d;
   const std::size_t lanes = hn::Lanes(d);
   auto first = hn::Zero(d);
@@ -186,11 +186,11 @@ namespace tacit::kernels {
 
 HWY_EXPORT(Combine);
 HWY_EXPORT(Add);
-HWY_EXPORT(Refresh);
+HWY_EXPORT(AccumulateResidual);
 HWY_EXPORT(Divide);
 HWY_EXPORT(Dot);
 HWY_EXPORT(SquaredDistance);
-HWY_EXPORT(Finite);
+HWY_EXPORT(AllFinite);
 HWY_EXPORT(Mean);
 HWY_EXPORT(SecondMoment);
 HWY_EXPORT(AdamDirection);
@@ -202,7 +202,7 @@ void add(float* sum, const float* x, std::size_t size) {
   HWY_DYNAMIC_DISPATCH(Add)(sum, x, size);
 }
 void refresh(float* memory, const float* fresh, std::size_t size, float fade) {
-  HWY_DYNAMIC_DISPATCH(Refresh)(memory, fresh, size, fade);
+  HWY_DYNAMIC_DISPATCH(AccumulateResidual)(memory, fresh, size, fade);
 }
 void divide(float* x, std::size_t size, float divisor) {
   HWY_DYNAMIC_DISPATCH(Divide)(x, size, divisor);
@@ -214,7 +214,7 @@ double squared_distance(const float* a, const float* b, std::size_t size) {
   return HWY_DYNAMIC_DISPATCH(SquaredDistance)(a, b, size);
 }
 bool finite(const float* a, std::size_t size) {
-  return HWY_DYNAMIC_DISPATCH(Finite)(a, size);
+  return HWY_DYNAMIC_DISPATCH(AllFinite)(a, size);
 }
 void mean(std::span<const Buffer> summed, std::span<const Buffer> written) {
   HWY_DYNAMIC_DISPATCH(Mean)(summed, written);

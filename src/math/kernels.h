@@ -1,5 +1,4 @@
-// Loops over host memory, compiled for several vector widths and chosen at run time. Same bits for every
-// width.
+// SIMD kernels for host memory, dispatched at run time. Bitwise identical across SIMD widths.
 #pragma once
 
 #include <cstddef>
@@ -11,9 +10,10 @@ namespace tacit::kernels {
 
 void combine(float* out, std::size_t size, std::span<const Term> terms);
 void add(float* sum, const float* x, std::size_t size);
-// memory = fresh + fade * memory
+// residual = input + decay * residual
 void refresh(float* memory, const float* fresh, std::size_t size, float fade);
-// Each of `written`, which may be some of `summed`, becomes their sum in that order divided by their number.
+// Sums `inputs` in order, divides by their count and stores the result in each of `outputs`, which may alias
+// inputs.
 void mean(std::span<const Buffer> summed, std::span<const Buffer> written);
 void divide(float* x, std::size_t size, float divisor);
 double dot(const float* a, const float* b, std::size_t size);

@@ -1,4 +1,4 @@
-// Shapes of loops over vectors of floats; included once for every vector width.
+// Loop skeletons over float vectors. Included once per SIMD target.
 #if defined(TACIT_MATH_LOOPS_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef TACIT_MATH_LOOPS_INL_H_
 #undef TACIT_MATH_LOOPS_INL_H_
@@ -19,7 +19,7 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
 
-// Calls body(tag, i) over whole vectors and then over single floats.
+// Calls body(tag, i) for each full SIMD vector and then for each remaining element.
 template <class Body>
 HWY_INLINE void over(std::size_t size, Body body) {
   const hn::ScalableTag<float> d;
@@ -30,8 +30,8 @@ HWY_INLINE void over(std::size_t size, Body body) {
   for (; i < size; ++i) body(one, i);
 }
 
-// Loops over one vector ask for what lies so far ahead: the machine itself looks less far. Of two vectors,
-// asking for both is slower than asking for none.
+// Prefetches farther ahead than the hardware does. Use it for one input only: prefetching two is slower than
+// prefetching none.
 HWY_INLINE void fetch_ahead(const float* x) {
   hwy::Prefetch(x + 2048);
 }
@@ -39,7 +39,7 @@ HWY_INLINE void fetch_ahead(const float* x) {
 inline constexpr std::size_t strands = 16;
 using WideTag = hn::CappedTag<double, 8>;
 
-// One vector of doubles or several that together hold a number for each strand.
+// The 16 interleaved partial sums, in one or more vectors of doubles.
 using Strands = std::array<hn::Vec<WideTag>, strands / hn::MaxLanes(WideTag())>;
 
 HWY_INLINE Strands zero_strands() {
@@ -48,7 +48,7 @@ HWY_INLINE Strands zero_strands() {
   return sums;
 }
 
-// The strands in order, of which the first `left` have a last term to come: tail(s).
+// Adds tail(s) to each of the first `remaining` partial sums, then sums all of them in order.
 template <class Tail>
 HWY_INLINE double total(const Strands& sums, std::size_t left, Tail tail) {
   HWY_ALIGN double partial[strands];
@@ -65,11 +65,11 @@ struct NothingAhead {
   void operator()(std::size_t /*i*/) const {}
 };
 
-// A TreeSum of what single(i) gives; `widened(tag, i)` gives the same for a vector of doubles, and ahead(i)
-// is called once for all strands.
+// Returns the TreeSum of single(i). widened(tag, i) computes the same terms as a vector of doubles, and
+// prefetch(i) is called once per 16 elements.
 template <class Widened, class Single, class Ahead = NothingAhead>
 HWY_INLINE double strand_sum(std::size_t size, Widened widened, Single single, Ahead ahead = {}) {
-  if (size < strands) {  // one term a strand
+  if (size < strands) {  // at most one term per partial sum
     double sum = 0;
     for (std::size_t i = 0; i < size; ++i) sum += single(i);
     return sum;

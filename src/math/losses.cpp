@@ -16,7 +16,8 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
 
-// Sixteen sums of doubles side by side, added up in order at the end: the same bits for every vector width.
+// Sixteen interleaved partial sums in double, added in order at the end so that the result is independent of
+// the SIMD width.
 class Strands {
  public:
   HWY_INLINE Strands() {
@@ -57,14 +58,14 @@ class Strands {
   hn::Vec<Wide> sums_[count];
 };
 
-// Calls body(edge, i) for every sixteen from i up to `end`; the last edge may be narrower.
+// Calls body(edge, i) for each block of 16 in [i, end). The last block may be partial.
 template <class Body>
 HWY_INLINE void by_sixteen(std::size_t i, std::size_t end, Body body) {
   for (; i + block_size <= end; i += block_size) body(Whole(), i);
   if (i < end) body(Edge(end - i), i);
 }
 
-// The TreeSum of what body(edge, i, strands) adds to the strands for every sixteen.
+// Returns the TreeSum of the terms that body(edge, i, sums) adds for each block of 16.
 template <class Body>
 HWY_INLINE double sum_by_sixteen(std::size_t size, Body body) {
   TreeSum sum;
@@ -77,7 +78,7 @@ HWY_INLINE double sum_by_sixteen(std::size_t size, Body body) {
   return sum.total();
 }
 
-// `centre_at(edge, i)` is the block to pull to.
+// center_at(edge, i) returns the block to subtract.
 template <class Centre>
 HWY_INLINE double pull(const float* x, float* gap, std::size_t size, Centre centre_at) {
   return sum_by_sixteen(size, [&](const auto& edge, std::size_t i, Strands& squares) HWY_ATTR {
@@ -89,17 +90,18 @@ HWY_INLINE double pull(const float* x, float* gap, std::size_t size, Centre cent
   });
 }
 
-double PullToOne(float centre, const float* x, float* gap, std::size_t size) {
+double SquaredErrorScalar(float centre, const float* x, float* gap, std::size_t size) {
   Block all;
   for (auto& piece : all.piece) piece = hn::Set(Floats(), centre);
   return pull(x, gap, size, [&](const auto&, std::size_t) HWY_ATTR { return all; });
 }
 
-double PullToEach(const float* centre, const float* x, float* gap, std::size_t size) {
+double SquaredErrorVector(const float* centre, const float* x, float* gap, std::size_t size) {
   return pull(x, gap, size, [&](const auto& edge, std::size_t i) HWY_ATTR { return edge.load(centre + i); });
 }
 
-// With e = exp(-|z|) nothing overflows: 1 / (1 + exp(z)) is e / (1 + e) for z >= 0 and 1 / (1 + e) below.
+// With e = exp(-|z|), which cannot overflow, 1 / (1 + exp(z)) is e / (1 + e) for z >= 0 and 1 / (1 + e)
+// otherwise.
 HWY_INLINE void logistic_at(hn::Vec<Floats>& z, hn::Vec<Floats>& loss) {
   const Floats d;
   const auto zero = hn::Zero(d);
@@ -135,16 +137,16 @@ HWY_AFTER_NAMESPACE();
 #if HWY_ONCE
 namespace tacit::kernels {
 
-HWY_EXPORT(PullToOne);
-HWY_EXPORT(PullToEach);
+HWY_EXPORT(SquaredErrorScalar);
+HWY_EXPORT(SquaredErrorVector);
 HWY_EXPORT(Logistic);
 HWY_EXPORT(Exponential);
 
 double pull_to(float centre, const float* x, float* gap, std::size_t size) {
-  return HWY_DYNAMIC_DISPATCH(PullToOne)(centre, x, gap, size);
+  return HWY_DYNAMIC_DISPATCH(SquaredErrorScalar)(centre, x, gap, size);
 }
 double pull_to(const float* centre, const float* x, float* gap, std::size_t size) {
-  return HWY_DYNAMIC_DISPATCH(PullToEach)(centre, x, gap, size);
+  return HWY_DYNAMIC_DISPATCH(SquaredErrorVector)(centre, x, gap, size);
 }
 double logistic(float* z, std::size_t size) {
   return HWY_DYNAMIC_DISPATCH(Logistic)(z, size);

@@ -9,9 +9,9 @@
 namespace tacit::kernels {
 namespace {
 
-constexpr std::size_t terms_at_once = 4;  // as many as `combine` keeps in registers, the sum included
+constexpr std::size_t terms_at_once = 4;  // the number that `combine` keeps in registers, including the sum
 
-// sum += the `count` terms that term(k) gives
+// sum += term(k) for k in [0, count)
 template <class TermOf>
 void add_terms(float* sum, std::size_t size, std::size_t count, TermOf term) {
   std::array<Term, terms_at_once> terms{Term{1, {sum, size}}};
@@ -23,14 +23,14 @@ void add_terms(float* sum, std::size_t size, std::size_t count, TermOf term) {
 }
 
 Buffer row(const float* m, std::size_t i, std::size_t cols) {
-  return {const_cast<float*>(m) + i * cols, cols};  // only ever read as a term
+  return {const_cast<float*>(m) + i * cols, cols};  // terms are read-only
 }
 
 double norm(const float* column, std::size_t size) {
   return std::sqrt(dot(column, column, size));
 }
 
-// Takes the first `count` columns out of the one behind them.
+// Removes from column `count` its projections onto the preceding columns.
 void take_out(float* columns, std::size_t rows, std::size_t count) {
   float* last = columns + count * rows;
   for (std::size_t c = 0; c < count; ++c) {
@@ -76,7 +76,7 @@ void orthonormalise(float* columns, std::size_t rows, std::size_t rank) {
     float* column = columns + c * rows;
     const double before = norm(column, rows);
     take_out(columns, rows, c);
-    take_out(columns, rows, c);  // once more: cancellation leaves something of the others behind
+    take_out(columns, rows, c);  // reorthogonalize to remove the error from cancellation
     const double after = norm(column, rows);
     if (after <= nothing * before) {
       std::fill_n(column, rows, 0.0f);

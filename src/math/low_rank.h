@@ -1,30 +1,30 @@
-// Matrices written as the product of two thin ones. Same bits for every vector width.
+// Low-rank matrix factorization. Bitwise identical across SIMD widths.
 #pragma once
 
 #include <cstddef>
 
 namespace tacit::kernels {
 
-// What a product of `rows` times `cols` is made of.
+// The dimensions of a factored rows x cols matrix.
 struct Thin {
   std::size_t rows, cols, rank;
 };
 
-// left right^T. Each of the two has `rank` columns, one behind the other.
+// The product left * right^T. Both factors are column-major.
 struct LowRank {
   Thin size;
-  const float* left;   // columns of `rows` numbers
-  const float* right;  // columns of `cols` numbers
+  const float* left;   // rows x rank
+  const float* right;  // cols x rank
 };
 
-// left = m right, summed in double. The rows of `m` lie one behind the other, here and below.
+// left = m * right, accumulated in double. `m` is row-major in all of these functions.
 void project_left(Thin size, const float* m, const float* right, float* left);
-// right = m^T left, summed in the order of the rows.
+// right = m^T * left, accumulated in row order.
 void project_right(Thin size, const float* m, const float* left, float* right);
-// m += weight * left right^T
+// m += weight * left * right^T
 void add_product(const LowRank& thin, float weight, float* m);
-// Makes columns orthogonal and of length one, by Gram and Schmidt in their order. One of which the earlier
-// ones leave nothing but rounding becomes zero.
+// Orthonormalizes the columns in order (Gram-Schmidt). A column that depends linearly on earlier ones, up to
+// rounding, becomes zero.
 void orthonormalise(float* columns, std::size_t rows, std::size_t rank);
 
 }  // namespace tacit::kernels

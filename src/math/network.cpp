@@ -53,7 +53,7 @@ Pass::Pass(std::span<const Layer> layers, std::size_t batch, std::span<std::byte
   pulled_ = {transposed_.data() + transposed_.size(), widest_input(layers) * batch};
 }
 
-// The inputs of all layers lie one behind the other; behind the last is what the network says.
+// The inputs of all layers are stored consecutively, followed by the logits.
 Vec Pass::into(std::size_t layer) const {
   std::size_t before = 0;
   for (std::size_t k = 0; k < layer; ++k) before += layers_[k].in;
@@ -79,7 +79,7 @@ void Pass::add_biases(std::size_t layer, ConstVec x, std::size_t size) const {
     for (std::size_t j = 0; j < width; ++j) out[i * width + j] += biases[j];
   }
   if (layer + 1 == layers_.size()) return;
-  // In this order of the arguments what is not a number stays so.
+  // This argument order propagates NaN.
   for (float& value : out.first(size * width)) value = std::max(value, 0.0F);
 }
 
@@ -98,7 +98,7 @@ void Pass::backward(ConstVec x, std::size_t size, Vec gradient) {
   }
 }
 
-// The slope by a layer's input: slopes * transposed weights, and nothing where the input was cut off at zero.
+// Computes the gradient with respect to a layer's input: grad_output * W^T, masked by the ReLU.
 void Pass::pull_back(std::size_t layer, ConstVec x, std::size_t size) {
   const auto [in, out, offset] = layers_[layer];
   for (std::size_t i = 0; i < in; ++i) {

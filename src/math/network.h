@@ -1,4 +1,4 @@
-// A stack of affine maps with max(0, .) between them and a softmax behind, differentiated by hand.
+// A multilayer perceptron with ReLU activations, a softmax loss and a hand-written backward pass.
 #pragma once
 
 #include <cstddef>
@@ -9,30 +9,31 @@
 
 namespace tacit {
 
-// Maps `in` numbers to `out`. In the model: weights (in rows, out columns), then biases.
+// A linear layer. Its parameters are the row-major in x out weights followed by the biases.
 struct Layer {
   std::size_t in, out, offset;
 
   [[nodiscard]] std::size_t biases() const { return offset + in * out; }
 };
 
-// widths[0] numbers come in, the last of `widths` go out.
+// Returns the layers of an MLP whose widths run from the input to the output.
 std::vector<Layer> layers_of(const std::vector<std::size_t>& widths);
 
-// One pass of at most `batch` samples through a network, in borrowed memory; it allocates nothing.
+// A forward and backward pass over at most `batch` samples. Uses caller-owned memory and never allocates.
 class Pass {
  public:
   Pass(std::span<const Layer> layers, std::size_t batch, std::span<std::byte> memory);
-  // The memory that a pass wants.
+  // Returns the size of the memory that the constructor requires.
   static std::size_t bytes(std::span<const Layer> layers, std::size_t batch);
 
-  // Where sample i of the batch is to be written.
+  // Returns the storage for input sample i.
   [[nodiscard]] Vec input(std::size_t i) { return into(0).subspan(i * layers_[0].in, layers_[0].in); }
 
-  // What the last layer says of the first `size` inputs; may be changed.
+  // Returns the logits of the first `size` samples. The caller may overwrite them.
   Vec forward(ConstVec x, std::size_t size);
 
-  // Takes the slope of the loss by what `forward` said from the place where it said it; writes the gradient.
+  // Computes `gradient`. The caller must have replaced the logits with the gradient of the loss with respect
+  // to them.
   void backward(ConstVec x, std::size_t size, Vec gradient);
 
  private:
@@ -45,7 +46,7 @@ class Pass {
   Vec values_, transposed_, pulled_;
 };
 
-// Turns `said` into softmax minus one at the label; returns -ln of the label's softmax.
+// Returns the cross-entropy loss and replaces `logits` with its gradient, softmax - onehot(label).
 double softmax_loss(Vec said, std::size_t label);
 
 }  // namespace tacit

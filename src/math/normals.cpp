@@ -17,7 +17,7 @@ namespace hn = hwy::HWY_NAMESPACE;
 
 constexpr std::size_t pairs = normals_block / 2;
 
-// 31 bits give the radius, 32 the angle; a block holds 16 cosines, then 16 sines.
+// 31 bits determine the radius and 32 the angle. A block holds 16 cosines followed by 16 sines.
 HWY_INLINE void fill_block(const std::uint64_t* bits, float* out) {
   HWY_ALIGN std::int32_t heights[pairs];
   HWY_ALIGN std::int32_t turns[pairs];

@@ -1,4 +1,4 @@
-// Many standard normals at once, several times faster than Key::normal and not the same numbers.
+// Vectorized standard normal samples. Several times faster than Key::normal, but a different sequence.
 #pragma once
 
 #include <cstddef>
@@ -10,8 +10,8 @@ namespace tacit::kernels {
 
 inline constexpr std::size_t normals_block = 32;
 
-// Fills `out` with the numbers of this key from block `first` on; number i lies in block i / 32. By Box and
-// Muller in float: relative error 1e-6, |x| < 6.7. Same bits for every vector width.
+// Fills `out` with the key's samples, starting at block `first`; sample i is in block i / 32. Uses Box-Muller
+// in float32: relative error 1e-6, |x| < 6.7. Bitwise identical across SIMD widths.
 void normals(Key key, std::size_t first, std::span<float> out);
 
 }  // namespace tacit::kernels

@@ -1,4 +1,4 @@
-// In which format numbers travel. In memory they are float32 everywhere.
+// The element type of a transfer. Buffers in memory are always float32.
 #pragma once
 
 #include <cstddef>

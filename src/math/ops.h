@@ -1,5 +1,5 @@
-// The only way in which nodes, optimizers and exact codecs touch vectors. The host implements it with SIMD; a
-// device registers its own, and no method is written twice.
+// The vector operations used by nodes, optimizers and uncompressed codecs. The host implements them with
+// SIMD. A device provides its own implementation, so each method is written only once.
 #pragma once
 
 #include <cstddef>
@@ -16,33 +16,33 @@ struct Term {
   Buffer buffer;
 };
 
-// What Adam's direction needs beside its two moments.
+// Adam's bias corrections and epsilon.
 struct AdamScale {
   float first;   // 1 / (1 - beta1^t)
   float second;  // 1 / (1 - beta2^t)
   float epsilon;
 };
 
-// All buffers of one call have the same size. Results do not depend on the vector width of the machine:
-// products and sums are rounded one by one, in the order given, and sums over a buffer are TreeSums.
+// All buffers passed to one call have the same size. Results are independent of the SIMD width: each product
+// and sum is rounded separately in the given order, and reductions use TreeSum.
 class Ops {
  public:
   virtual ~Ops() = default;
 
-  // Zeroed memory for buffers, aligned to 64 bytes.
+  // Allocates zeroed memory for buffers, aligned to 64 bytes.
   [[nodiscard]] virtual std::shared_ptr<std::byte> make(std::size_t bytes) const = 0;
-  // The buffer as host memory, or an empty span where the host must not look.
+  // Returns the buffer as host memory, or an empty span if the host cannot access it.
   [[nodiscard]] virtual Vec host(Buffer buffer) const = 0;
   virtual void read(Buffer from, Vec to) const = 0;
   virtual void write(ConstVec from, Buffer to) const = 0;
 
   virtual void copy(Buffer from, Buffer to) const = 0;
   virtual void fill(Buffer out, float value) const = 0;
-  // Every number becomes the nearest that the format can say, ties to even; beyond +-65504 fp16 clips.
+  // Rounds each element to `dtype`, to nearest with ties to even. fp16 clips to +-65504.
   virtual void round(Buffer x, Number number) const = 0;
-  // out = sum of weight * buffer; out may be one of them.
+  // out = sum of weight * buffer. `out` may alias a term.
   virtual void combine(Buffer out, std::span<const Term> terms) const = 0;
-  // Every buffer of `written` becomes the average of `summed`: added in the order given, divided once.
+  // Sums `inputs` in order, divides once, and stores the mean in each of `outputs`.
   virtual void mean(std::span<const Buffer> summed, std::span<const Buffer> written) const = 0;
 
   [[nodiscard]] virtual double dot(Buffer a, Buffer b) const = 0;
@@ -55,10 +55,10 @@ class Ops {
   virtual void adam_direction(Buffer out, Buffer m, Buffer v, AdamScale scale) const = 0;
 };
 
-// The host's memory and its widest vectors.
+// Returns the SIMD implementation for host memory.
 const Ops& host_ops();
 
-// The buffer as host memory; where the host cannot look, a copy of it in `staged`.
+// Returns the buffer as host memory, copying it to `staging` if the host cannot access it.
 inline Vec on_host(const Ops& ops, Buffer buffer, std::vector<float>& staged) {
   if (const Vec seen = ops.host(buffer); !seen.empty()) return seen;
   staged.resize(buffer.size);

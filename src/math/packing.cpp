@@ -14,7 +14,7 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
 
-// Two codes a byte; an odd last one is left to the caller.
+// Packs two codes per byte. The caller handles an odd last code.
 void PackPairs(ConstCodes codes, std::uint8_t* out) {
   const hn::ScalableTag<std::int16_t> d;
   const auto pack = [&](auto tag, std::size_t i) HWY_ATTR {
@@ -37,7 +37,7 @@ void UnpackPairs(const std::uint8_t* packed, Codes codes) {
     const auto byte = hn::PromoteTo(tag, hn::LoadU(narrow, packed + i));
     const auto high = hn::ShiftLeft<4>(hn::And(byte, hn::Set(tag, 0xf0)));
     const auto pair = hn::Or(hn::And(byte, hn::Set(tag, 0x0f)), high);
-    // Sign bits are spread upwards: 8 * 30 = 0xf0.
+    // Sign extension: 8 * 30 = 0xf0.
     const auto spread = hn::Mul(hn::And(pair, hn::Set(tag, 0x0808)), hn::Set(tag, 30));
     hn::StoreU(hn::Or(pair, spread), tag, reinterpret_cast<std::int16_t*>(codes.data() + 2 * i));
   };
@@ -58,7 +58,7 @@ HWY_EXPORT(UnpackPairs);
 
 namespace {
 
-// Eight codes fill as many bytes as each has bits.
+// Eight codes occupy exactly `bits` bytes.
 template <int bits>
 void pack_eights(ConstCodes codes, std::byte* out) {
   const std::int8_t* from = codes.data();
@@ -78,7 +78,7 @@ void pack_eights(ConstCodes codes, std::byte* out) {
   std::memcpy(out, &last, bytes_of_codes(codes.size() % 8, bits));
 }
 
-// The sign bit of a code is moved to the top and back.
+// Sign-extends each code by shifting it to the top of the word and back.
 template <int bits>
 void spread(std::uint64_t word, std::size_t count, std::int8_t* to) {
   for (std::size_t k = 0; k < count; ++k) {
@@ -87,7 +87,7 @@ void spread(std::uint64_t word, std::size_t count, std::int8_t* to) {
   }
 }
 
-// Reads eight bytes at once where there are so many: what lies behind the codes is shifted out.
+// Loads eight bytes at a time while that stays in bounds. The excess bits are shifted out.
 template <int bits>
 void unpack_eights(const std::byte* packed, Codes codes) {
   std::int8_t* to = codes.data();

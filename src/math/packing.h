@@ -1,4 +1,4 @@
-// Small whole numbers in few bits. Same bits for every vector width.
+// Bit packing of small integers. Bitwise identical across SIMD widths.
 #pragma once
 
 #include <cstddef>
@@ -14,7 +14,8 @@ constexpr std::size_t bytes_of_codes(std::size_t count, int bits) {
   return (count * static_cast<std::size_t>(bits) + 7) / 8;
 }
 
-// Codes in two's complement of 2 to 8 bits each, low bits first; the last byte is filled up with zeros.
+// Packs two's complement codes of 2 to 8 bits, least significant bit first. The last byte is padded with
+// zeros.
 void pack_codes(ConstCodes codes, int bits, std::byte* out);
 void unpack_codes(const std::byte* packed, int bits, Codes codes);
 

@@ -18,7 +18,7 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
 
-// `rows` rows of sixteen columns stay in registers.
+// Computes a tile of `rows` x 16 outputs in registers.
 template <std::size_t rows, class Cut>
 HWY_INLINE void tile(Shape shape, Matrix a, const float* b, float* out, const Cut& cut) {
   Block sums[rows];
@@ -49,7 +49,7 @@ HWY_INLINE void column_block(Shape shape, Matrix a, const float* b, float* out, 
   }
 }
 
-void Product(Shape shape, Matrix a, const float* b, float* out) {
+void Matmul(Shape shape, Matrix a, const float* b, float* out) {
   std::size_t j = 0;
   for (; j + block_size <= shape.cols; j += block_size) column_block(shape, a, b + j, out + j, Whole());
   if (j < shape.cols) column_block(shape, a, b + j, out + j, Edge(shape.cols - j));
@@ -61,10 +61,10 @@ HWY_AFTER_NAMESPACE();
 #if HWY_ONCE
 namespace tacit::kernels {
 
-HWY_EXPORT(Product);
+HWY_EXPORT(Matmul);
 
 void product(Shape shape, Matrix a, const float* b, float* out) {
-  HWY_DYNAMIC_DISPATCH(Product)(shape, a, b, out);
+  HWY_DYNAMIC_DISPATCH(Matmul)(shape, a, b, out);
 }
 
 namespace {
@@ -77,8 +77,7 @@ void transpose(const float* from, std::size_t rows, std::size_t cols, float* to)
 
 }  // namespace
 
-// X <- a X + X (b A + c A A) with A = X^T X, on the taller of the matrix and its transpose, so that A is
-// small.
+// X <- a X + X (b A + c A A) with A = X^T X. A wide matrix is transposed first to keep A small.
 void orthogonalise(float* matrix, std::size_t rows, std::size_t cols, std::vector<float>& workspace) {
   constexpr float a = 3.4445F, b = -4.7750F, c = 2.0315F;
   const std::size_t size = rows * cols, width = std::min(rows, cols), height = std::max(rows, cols);

@@ -1,4 +1,4 @@
-// Products of small matrices, one number format and one order of sums: the same bits for every vector width.
+// Small matrix products with a fixed summation order. Bitwise identical across SIMD widths.
 #pragma once
 
 #include <cstddef>
@@ -6,7 +6,7 @@
 
 namespace tacit::kernels {
 
-// Element (i, k) lies at at[i * row_step + k * col_step]; swapping the steps transposes.
+// A strided view: element (i, k) is at[i * row_stride + k * col_stride]. Swapping the strides transposes it.
 struct Matrix {
   const float* at;
   std::size_t row_step, col_step;
@@ -16,11 +16,11 @@ struct Shape {
   std::size_t rows, inner, cols;
 };
 
-// out = a b, with b and out stored row by row; summed over the inner index in order.
+// out = a * b, where b and out are row-major. Sums over the inner index in order.
 void product(Shape shape, Matrix a, const float* b, float* out);
 
-// Makes a matrix, whose rows lie one behind the other, about orthogonal: its singular values come to lie near
-// 1, by five steps of Newton and Schulz with the numbers of Muon (Jordan et al. 2024). Zeros stay zeros.
+// Approximately orthogonalizes a row-major matrix with five Newton-Schulz iterations, using the coefficients
+// of Muon (Jordan et al. 2024). The singular values end up near 1. A zero matrix stays zero.
 void orthogonalise(float* matrix, std::size_t rows, std::size_t cols, std::vector<float>& workspace);
 
 }  // namespace tacit::kernels

@@ -26,8 +26,8 @@ double SquareSum(const float* x, std::size_t size) {
       [&](std::size_t i) HWY_ATTR { fetch_ahead(x + i); });
 }
 
-// Floats without their signs are ordered as their bits are, infinity and not-a-numbers last.
-float Largest(const float* x, std::size_t size) {
+// Magnitudes are ordered like their bit patterns, with infinity and NaN last.
+float MaxAbs(const float* x, std::size_t size) {
   const hn::ScalableTag<std::int32_t> d;
   const hn::RebindToFloat<decltype(d)> f;
   const std::size_t lanes = hn::Lanes(d);
@@ -46,10 +46,10 @@ float Largest(const float* x, std::size_t size) {
   return std::bit_cast<float>(result);
 }
 
-// Stores numbers of at most 127 as codes, to the nearest, and, where it is wanted, what they leave of v.
+// Rounds values within +-127 to the nearest code and optionally stores the residual of v.
 template <bool leaves, class D>
 HWY_INLINE void store_codes(D d, hn::Vec<D> v, hn::Vec<D> number, float step, std::int8_t* to, float* left) {
-  constexpr float magic = 0x1.8p23F;  // floats from here on are spaced by one: their lowest byte is the code
+  constexpr float magic = 0x1.8p23F;  // floats of this size have a spacing of 1, so the low byte is the code
   const hn::RebindToUnsigned<D> whole;
   const hn::Rebind<std::uint8_t, D> narrow;
   const auto shifted = hn::Add(number, hn::Set(d, magic));
@@ -78,7 +78,7 @@ void RoundNearest(ConstVec x, float step, std::int8_t* codes, Vec left) {
 
 using Words = hn::CappedTag<std::uint64_t, 8>;
 
-// words[k] = key.bits(first + k), by the finaliser of SplitMix64; up to seven more are written.
+// words[k] = key.bits(first + k), a vectorized SplitMix64. Writes up to seven words past `count`.
 HWY_INLINE void draw(Key key, std::uint64_t first, std::size_t count, std::uint64_t* words) {
   const Words d;
   const auto gap = hn::Set(d, Key::gap);
@@ -92,7 +92,7 @@ HWY_INLINE void draw(Key key, std::uint64_t first, std::size_t count, std::uint6
   }
 }
 
-// The chance is a copy, for codes that are stored might change another.
+// `params` is passed by value because stores to `codes` could alias a reference.
 template <bool leaves>
 HWY_INLINE void round_block(ConstVec x, Chance chance, const std::uint16_t* draws, std::int8_t* codes,
                             float* left) {
@@ -109,8 +109,8 @@ HWY_INLINE void round_block(ConstVec x, Chance chance, const std::uint16_t* draw
   });
 }
 
-void RoundRandomly(ConstVec x, const Chance& chance, std::int8_t* codes, Vec left) {
-  static_assert(std::endian::native == std::endian::little, "the lowest bits of a word are drawn first");
+void RoundStochastic(ConstVec x, const Chance& chance, std::int8_t* codes, Vec left) {
+  static_assert(std::endian::native == std::endian::little, "samples are taken from the low bits of a word first");
   constexpr std::size_t block = 512;
   HWY_ALIGN std::uint64_t words[block / 4 + 1 + hn::MaxLanes(Words())];
   for (std::size_t begin = 0; begin < x.size(); begin += block) {
@@ -138,7 +138,7 @@ void AddCodes(ConstCodes codes, float step, float weight, Vec out) {
   });
 }
 
-int Lowest(ConstCodes codes) {
+int MinCode(ConstCodes codes) {
   const hn::ScalableTag<std::int8_t> d;
   const hn::CappedTag<std::int8_t, 16> few;
   HWY_ALIGN std::int8_t parts[hn::MaxLanes(hn::ScalableTag<std::int8_t>())];
@@ -165,29 +165,29 @@ HWY_AFTER_NAMESPACE();
 namespace tacit::kernels {
 
 HWY_EXPORT(SquareSum);
-HWY_EXPORT(Largest);
+HWY_EXPORT(MaxAbs);
 HWY_EXPORT(RoundNearest);
-HWY_EXPORT(RoundRandomly);
+HWY_EXPORT(RoundStochastic);
 HWY_EXPORT(AddCodes);
-HWY_EXPORT(Lowest);
+HWY_EXPORT(MinCode);
 
 double square_sum(ConstVec x) {
   return HWY_DYNAMIC_DISPATCH(SquareSum)(x.data(), x.size());
 }
 float largest(ConstVec x) {
-  return HWY_DYNAMIC_DISPATCH(Largest)(x.data(), x.size());
+  return HWY_DYNAMIC_DISPATCH(MaxAbs)(x.data(), x.size());
 }
 void round_nearest(ConstVec x, float step, Codes codes, Vec left) {
   HWY_DYNAMIC_DISPATCH(RoundNearest)(x, step, codes.data(), left);
 }
 void round_randomly(ConstVec x, const Chance& chance, Codes codes, Vec left) {
-  HWY_DYNAMIC_DISPATCH(RoundRandomly)(x, chance, codes.data(), left);
+  HWY_DYNAMIC_DISPATCH(RoundStochastic)(x, chance, codes.data(), left);
 }
 void add_codes(ConstCodes codes, float step, float weight, Vec out) {
   HWY_DYNAMIC_DISPATCH(AddCodes)(codes, step, weight, out);
 }
 int lowest(ConstCodes codes) {
-  return HWY_DYNAMIC_DISPATCH(Lowest)(codes);
+  return HWY_DYNAMIC_DISPATCH(MinCode)(codes);
 }
 
 }  // namespace tacit::kernels

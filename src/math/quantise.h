@@ -1,5 +1,4 @@
-// Numbers as small whole numbers ("codes") of a step, and codes in few bits. Same bits for every vector
-// width.
+// Quantization to small integer multiples ("codes") of a step. Bitwise identical across SIMD widths.
 #pragma once
 
 #include <cstddef>
@@ -10,30 +9,30 @@
 
 namespace tacit::kernels {
 
-// A TreeSum.
+// Returns the TreeSum of the squares.
 double square_sum(ConstVec x);
-// The largest |x|; infinite or not a number if any of x is.
+// Returns max |x|. The result is not finite if any element is not.
 float largest(ConstVec x);
 
-// codes[i] = x[i] / step to the nearest, ties to even, at most 127 in size. Where `left` is not empty, it
-// becomes x - step * codes; it may be x.
+// codes[i] = x[i] / step, rounded to nearest with ties to even and clamped to +-127. A nonempty `residual`
+// receives x - step * codes and may alias x.
 void round_nearest(ConstVec x, float step, Codes codes, Vec left);
 
 struct Chance {
-  float step;   // what a code stands for
-  float steps;  // its inverse, by which |x| is multiplied
+  float step;   // the value of code 1
+  float steps;  // 1 / step
   int levels;   // the largest code
-  Key key;      // number i of x goes up if its sixteen bits, number first + i of the key, say so
+  Key key;      // element i is rounded using key.bits16(first + i)
   std::size_t first;
 };
-// |codes[i]| = min(levels, floor(steps * |x[i]| + bits16 / 65536)), with the sign of x[i]; `left`
-// as above.
+// |codes[i]| = min(levels, floor(inverse_step * |x[i]| + bits16 / 65536)), with the sign of x[i]. `residual`
+// is as in `round_nearest`.
 void round_randomly(ConstVec x, const Chance& chance, Codes codes, Vec left);
 
 // out[i] += weight * (step * codes[i])
 void add_codes(ConstCodes codes, float step, float weight, Vec out);
 
-// The lowest code, 0 where there is none.
+// Returns the minimum of 0 and all codes.
 int lowest(ConstCodes codes);
 
 }  // namespace tacit::kernels

@@ -12,7 +12,7 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
 
-// Folds sixteen lanes onto eight, four, two and one; narrower registers add the same pairs.
+// Reduces 16 lanes to 8, 4, 2 and 1. Narrower registers add the same pairs.
 template <class D>
 HWY_INLINE float folded(D /*d*/, hn::Vec<D> v) {
 #if HWY_TARGET != HWY_SCALAR

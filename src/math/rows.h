@@ -1,5 +1,5 @@
-// Inner products with rows scattered over a large table, and sums of such rows; made for the few coordinates
-// and many rows of a linear model. Same bits for every vector width.
+// Dot products with, and sums of, rows scattered over a large table. Tuned for linear models with few
+// features and many rows. Bitwise identical across SIMD widths.
 #pragma once
 
 #include <cstddef>
@@ -7,17 +7,17 @@
 
 namespace tacit::kernels {
 
-// A row of a table, and where its model lies in a vector of several. The row is filled up with zeros to a
-// multiple of 16 floats and aligned to 64 bytes.
+// A table row and the offset of its model in a vector of stacked models. The row is zero-padded to a multiple
+// of 16 floats and aligned to 64 bytes.
 struct Draw {
   const float* row;
   std::size_t at;
-  bool first;  // the first of its model: it overwrites the sum
+  bool first;  // whether this is its model's first row, which overwrites the sum
 };
 
-// out[k] = <row k, model of k>
+// out[k] = <row k, model of row k>
 void margins(std::span<const Draw> draws, std::size_t dim, const float* x, float* out);
-// The model of k += factors[k] * row k, in the order given.
+// Adds factors[k] * row k to its model's slice of `sum`, in order.
 void add_rows(std::span<const Draw> draws, std::size_t dim, const float* factors, float* sum);
 
 }  // namespace tacit::kernels

@@ -4,7 +4,7 @@
 #include <cassert>
 #include <cmath>
 
-// Two widths beside the baseline are enough for loops that memory limits.
+// Two targets besides the baseline are enough for memory-bound loops.
 #define HWY_DISABLED_TARGETS (HWY_SSSE3 | HWY_SSE4 | HWY_AVX3_DL)
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "math/select.cpp"
@@ -19,7 +19,7 @@ namespace hn = hwy::HWY_NAMESPACE;
 
 using Floats = hn::CappedTag<float, 16>;
 
-// Numbers that stay as they are.
+// A read-only input.
 struct Still {
   const float* v;
 
@@ -32,7 +32,7 @@ struct Still {
   HWY_INLINE void ask_ahead(std::size_t i) const { fetch_ahead(v + i); }
 };
 
-// The memory becomes fresh + fade * memory; what is picked leaves it.
+// An input with error feedback: residual = input + decay * residual, with selected elements zeroed.
 struct Renewed {
   Feedback v;
 
@@ -61,7 +61,8 @@ HWY_INLINE void pick_singly(Source source, IndexRange range, Picks& picks, Chose
   }
 }
 
-// Appends where chosen(tag, numbers) holds. Where that is rare, four vectors are skipped at once.
+// Appends the elements for which predicate(tag, values) holds. If matches are rare, skips four vectors at a
+// time.
 template <class Source, class Chosen>
 HWY_INLINE void pick(Source source, IndexRange range, Picks& picks, Chosen chosen) {
   const Floats d;
@@ -109,11 +110,11 @@ struct Above {
   }
 };
 
-void PickAbove(const float* v, IndexRange range, Magnitude floor, Picks& picks) {
+void SelectAbove(const float* v, IndexRange range, Magnitude floor, Picks& picks) {
   pick(Still{v}, range, picks, Above{floor});
 }
 
-void TakeAbove(const Feedback& v, IndexRange range, Magnitude floor, Picks& picks) {
+void ExtractAbove(const Feedback& v, IndexRange range, Magnitude floor, Picks& picks) {
   pick(Renewed{v}, range, picks, Above{floor});
 }
 
@@ -146,15 +147,15 @@ HWY_AFTER_NAMESPACE();
 #if HWY_ONCE
 namespace tacit::kernels {
 
-HWY_EXPORT(PickAbove);
-HWY_EXPORT(TakeAbove);
+HWY_EXPORT(SelectAbove);
+HWY_EXPORT(ExtractAbove);
 HWY_EXPORT(AddMoments);
 
 void pick_above(const float* v, IndexRange range, Magnitude floor, Picks& picks) {
-  HWY_DYNAMIC_DISPATCH(PickAbove)(v, range, floor, picks);
+  HWY_DYNAMIC_DISPATCH(SelectAbove)(v, range, floor, picks);
 }
 void take_above(const Feedback& v, IndexRange range, Magnitude floor, Picks& picks) {
-  HWY_DYNAMIC_DISPATCH(TakeAbove)(v, range, floor, picks);
+  HWY_DYNAMIC_DISPATCH(ExtractAbove)(v, range, floor, picks);
 }
 void add_moments(const float* v, std::size_t size, Moments& moments) {
   assert(moments.count % TreeSum::block == 0);
@@ -179,12 +180,13 @@ double Moments::deviation() const {
   return std::sqrt(std::max(0.0, squares.total() / n - offset * offset));
 }
 
-// Counts by 4096 equal steps between the bounds, goes down to the step that holds the n-th, and so on within.
+// Radix select: builds a histogram of up to 4096 equal bins, then repeats within the bin that holds the n-th
+// largest.
 Rank nth_largest(std::span<const float> values, std::size_t n) {
   assert(1 <= n && n <= values.size());
   constexpr int most_digits = 12;
   const int digits = std::min(
-      most_digits, 3 + static_cast<int>(std::bit_width(values.size())));  // few counts for few values
+      most_digits, 3 + static_cast<int>(std::bit_width(values.size())));  // fewer bins for small inputs
   Magnitude smallest = magnitude(values[0]), largest = smallest;
   for (const float x : values) {
     smallest = std::min(smallest, magnitude(x));

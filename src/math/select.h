@@ -1,4 +1,4 @@
-// Picking a few numbers out of many: by size, by rank. Same bits for every width of SIMD vectors.
+// Selection by threshold or by rank. Bitwise identical across SIMD widths.
 #pragma once
 
 #include <bit>
@@ -11,7 +11,7 @@
 
 namespace tacit::kernels {
 
-// The bits of |x|, which are ordered as the numbers are; NaN stands above infinity.
+// The bit pattern of |x|, which is ordered like |x|. NaN compares above infinity.
 using Magnitude = std::int32_t;
 inline constexpr Magnitude below_all = -1;
 
@@ -19,25 +19,26 @@ inline Magnitude magnitude(float x) {
   return std::bit_cast<Magnitude>(x) & 0x7fffffff;
 }
 
-// Numbers of a vector and where they stood, by ascending place: the first `count` of both.
+// Selected elements in index order. Only the first `count` entries of both vectors are valid.
 struct Picks {
   std::vector<std::uint32_t> places;
   std::vector<float> values;
   std::size_t count = 0;
 
-  // For so many, and a SIMD vector more: the last store always writes a whole one.
+  // Makes room for `capacity` entries plus one SIMD vector, because the last store is always full-width.
   void make_room(std::size_t most);
 };
 
-// The numbers from `begin` up to `end` of a vector.
+// The half-open range [begin, end).
 struct IndexRange {
   std::size_t begin, end;
 };
 
-// Appends what is larger than `floor` in magnitude. There must be room for the whole range.
+// Appends the elements whose magnitude exceeds `threshold`. The selection must have room for the whole range.
 void pick_above(const float* v, IndexRange range, Magnitude floor, Picks& picks);
 
-// Error feedback: first memory = fresh + fade * memory, then what is picked from it becomes zero there.
+// Error feedback: computes residual = input + decay * residual, selects from it and zeroes the selected
+// elements.
 struct Feedback {
   const float* fresh;
   float* memory;
@@ -45,15 +46,16 @@ struct Feedback {
 };
 void take_above(const Feedback& v, IndexRange range, Magnitude floor, Picks& picks);
 
-// The magnitude of the n-th largest (n from 1), and how many of that very magnitude belong to the first n.
+// The n-th largest magnitude (n starts at 1) and how many elements with exactly that magnitude are in the top
+// n.
 struct Rank {
   Magnitude magnitude;
   std::size_t ties;
 };
 Rank nth_largest(std::span<const float> values, std::size_t n);
 
-// Sums of x - centre and of its square. With a centre from among the numbers the variance is as exact as
-// doubles are, however far the mean is from zero, and that of equal numbers is zero.
+// Sums of x - center and of its square. If the center is one of the values, the variance has double precision
+// regardless of the mean, and is exactly zero for constant input.
 struct Moments {
   double centre = 0;
   std::size_t count = 0;
@@ -62,7 +64,7 @@ struct Moments {
   [[nodiscard]] double mean() const;
   [[nodiscard]] double deviation() const;  // divides by count, not count - 1
 };
-// The count so far must be a multiple of TreeSum::block.
+// Accumulates `v`. The current count must be a multiple of TreeSum::block.
 void add_moments(const float* v, std::size_t size, Moments& moments);
 
 }  // namespace tacit::kernels

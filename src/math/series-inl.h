@@ -1,5 +1,5 @@
-// Series for exp, log and the circle on vectors of floats; included once for every vector width. Products and
-// sums stay apart, so that all widths give the same bits.
+// Vectorized series for exp, log, sin and cos. Included once per SIMD target. FMA is avoided so that results
+// are bitwise identical across targets.
 #if defined(TACIT_MATH_SERIES_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef TACIT_MATH_SERIES_INL_H_
 #undef TACIT_MATH_SERIES_INL_H_
@@ -13,7 +13,7 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
 
-// ln 2 in two pieces; a whole number below 128 times the first is exact.
+// ln 2 split into two terms. Multiplying the first by an integer below 128 is exact.
 inline constexpr float ln2_high = 0x1.62E4p-1F;
 inline constexpr float ln2_low = 1.42860682e-6F;
 
@@ -25,7 +25,7 @@ HWY_INLINE hn::Vec<D> series(D d, hn::Vec<D> x, const float (&factors)[count]) {
   return sum;
 }
 
-// exp(x) for x <= 0 to 1e-7 relative; below -87 it stays at exp(-87). 2^n * Taylor(x - n ln 2).
+// exp(x) for x <= 0 as 2^n * Taylor(x - n ln 2), with relative error 1e-7. Clamps x to at least -87.
 template <class D>
 HWY_INLINE hn::Vec<D> exp_negative(D d, hn::Vec<D> x) {
   static constexpr float factors[] = {1.0F,      1.0F,       1.0F / 2,   1.0F / 6,
@@ -66,7 +66,7 @@ HWY_INLINE hn::Vec<D> log_positive(D d, hn::Vec<D> x) {
   return hn::Add(low, hn::Mul(whole, hn::Set(d, ln2_high)));
 }
 
-// cos and sin of `turn` / 2^32 of a full circle: the quarter is taken off exactly, in whole numbers.
+// Computes cos and sin of 2 pi * turn / 2^32. The reduction to a quadrant is exact integer arithmetic.
 template <class D, class DI>
 HWY_INLINE void circle(D d, DI di, hn::Vec<DI> turn, hn::Vec<D>& cosine, hn::Vec<D>& sine) {
   static constexpr float odd[] = {1.0F, -1.0F / 6, 1.0F / 120, -1.0F / 5040, 1.0F / 362880};

@@ -73,18 +73,18 @@ HWY_INLINE hn::Mask<Tag> load_mask(const std::uint8_t* bits, std::size_t at) {
   return hn::LoadMaskBits(d, piece);
 }
 
-// How many bits lie before the next whole byte, of `size`.
+// Returns the number of bits up to the next byte boundary, at most `size`.
 HWY_INLINE std::size_t before_byte(std::size_t first, std::size_t size) {
   return std::min((8 - first % 8) % 8, size);
 }
 
-// What a sign at the scale leaves of v.
+// Returns v - scale * sign(v).
 template <class D>
 HWY_INLINE hn::Vec<D> left_of(D d, hn::Vec<D> v, hn::Mask<D> up, float scale) {
   return hn::Sub(v, hn::IfThenElse(up, hn::Set(d, scale), hn::Set(d, -scale)));
 }
 
-// Sixteen signs, or eight for which vectors of fewer share a byte.
+// Packs 16 signs, or 8 if the SIMD vectors are narrower than 16 lanes.
 template <bool leaves>
 HWY_INLINE void pack_vector(const float* x, std::uint8_t* bits, float scale, float* left) {
   const Tag d;
@@ -127,7 +127,7 @@ void PackSigns(ConstVec x, std::uint8_t* bits, std::size_t first, SignsLeft left
   pack_all<true>(x, bits, first, left);
 }
 
-// In one loop where the bits of sixteen numbers are two whole bytes.
+// Packs and sums in a single pass if `first` is byte-aligned.
 double PackAndSum(ConstVec x, std::uint8_t* bits, std::size_t first) {
   if (first % 8 != 0) {
     PackSigns(x, bits, first, {});

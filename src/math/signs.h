@@ -1,5 +1,5 @@
-// Sums by sign, and vectors of signs packed into bits, low bits first. Zeros are positive whatever their
-// sign, not-a-numbers negative. Same bits for every vector width.
+// Per-sign sums and sign bit packing, least significant bit first. Both zeros count as positive and NaN as
+// negative. Bitwise identical across SIMD widths.
 #pragma once
 
 #include <cstddef>
@@ -10,25 +10,25 @@ namespace tacit::kernels {
 
 struct SignSums {
   double positive = 0, negative = 0;
-  std::size_t positives = 0;  // how many there are
+  std::size_t positives = 0;  // number of positive elements
 };
 
-// Each a TreeSum.
+// Both functions sum with TreeSum.
 SignSums sums_by_sign(ConstVec x);
 double absolute_sum(ConstVec x);
 
 // x[i] += x[i] >= 0 ? positive : negative
 void add_by_sign(Vec x, float positive, float negative);
 
-// Where what signs at this scale leave of a vector goes; nowhere if empty.
+// The output for the residual of sign compression at `scale`. An empty span disables it.
 struct SignsLeft {
   Vec to = {};
   float scale = 0;
 };
-// Bit first + i becomes x[i] >= 0. Bits below `first` stay; those behind the last, in its byte, become 0.
-// left.to[i] = x[i] -+ left.scale; it may be x.
+// Sets bit first + i to x[i] >= 0. Preserves the bits before `first` and clears the rest of the last byte.
+// Sets residual.to[i] = x[i] -+ residual.scale, which may alias x.
 void pack_signs(ConstVec x, std::byte* bits, std::size_t first, SignsLeft left = {});
-// The same without anything left; returns the sum of |x| as above.
+// Like `pack_signs` without a residual. Returns absolute_sum(x).
 double pack_and_sum(ConstVec x, std::byte* bits, std::size_t first);
 // out[i] += bit first + i ? step : -step
 void add_signs(const std::byte* bits, std::size_t first, float step, Vec out);

@@ -1,4 +1,4 @@
-// How sums over vectors are rounded.
+// Deterministic summation.
 #pragma once
 
 #include <array>
@@ -6,15 +6,14 @@
 
 namespace tacit::kernels {
 
-// Numbers are summed by blocks: in doubles, in sixteen interleaved strands that are then added in order.
-// Blocks are added to their neighbours, those pairs to theirs, and so on; one without a neighbour goes up as
-// it is. So vectors of any width, several threads and a GPU can share the blocks out and come to the same
-// bits.
+// Pairwise summation of blocks. Each block is summed in double as 16 interleaved partial sums, which are then
+// added in order. Block sums are combined in a binary tree, in which an unpaired sum moves up unchanged. The
+// result is therefore bitwise identical for any SIMD width, thread count or device.
 class TreeSum {
  public:
   static constexpr std::size_t block = 4096;
 
-  // The sum of the next block.
+  // Adds the sum of the next block.
   void add(double sum) {
     for (std::size_t pairs = count_++; pairs % 2 == 1; pairs /= 2) sum = waiting_[--height_] + sum;
     waiting_[height_++] = sum;
@@ -28,7 +27,7 @@ class TreeSum {
   }
 
  private:
-  std::array<double, 64> waiting_;  // for a neighbour, the widest first
+  std::array<double, 64> waiting_;  // unpaired subtree sums, largest subtree first
   std::size_t height_ = 0, count_ = 0;
 };
 

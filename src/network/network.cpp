@@ -11,11 +11,11 @@ namespace {
 
 constexpr const char* file = "libtacit_torch.so";
 constexpr const char* advice =
-    "install libtorch-dev, then configure and build tacit again (cmake -B build says whether it was found)";
+    "install libtorch-dev, then reconfigure and rebuild tacit (cmake -B build reports whether it was found)";
 
 struct Module {
   const NetworkModule* networks = nullptr;
-  std::string about;  // the library, or why there is none
+  std::string about;  // the library, or why it is unavailable
 
   static std::string without(const std::string& why) { return fmt::format("none ({}); {}", why, advice); }
 
@@ -25,9 +25,9 @@ struct Module {
       about = without(dlerror());
       return;
     }
-    const auto* const exported = static_cast<const NetworkModule*>(dlsym(module, "tacit_networks"));
+    const auto* const exported = static_cast<const NetworkModule*>(dlsym(module, "tacit_models"));
     if (exported == nullptr || std::string_view(exported->version) != TACIT_VERSION) {
-      about = without(fmt::format("{} belongs to another version of tacit", file));
+      about = without(fmt::format("{} belongs to a different version of tacit", file));
       return;
     }
     networks = exported;
@@ -43,7 +43,7 @@ const Module& module() {
 }  // namespace
 
 std::unique_ptr<Network> make_network(const Architecture& architecture) {
-  if (!has_networks()) fail("{} needs libtorch, and there is {}", architecture.kind, module().about);
+  if (!has_networks()) fail("{} requires libtorch; found: {}", architecture.kind, module().about);
   return module().networks->make(architecture);
 }
 

@@ -1,4 +1,4 @@
-// Neural networks: the seam between tasks, which know data, and a library that differentiates.
+// The interface between tasks, which provide data, and the autograd library that implements neural networks.
 #pragma once
 
 #include <cstddef>
@@ -14,28 +14,27 @@
 
 namespace tacit {
 
-// Which network, and how large. What a kind has no use for stays as it is.
+// A model's kind and dimensions. Fields that do not apply to a kind are ignored.
 struct Architecture {
-  std::string kind;                                 // "resnet20"
-  std::size_t channels = 1, height = 1, width = 1;  // of an image
-  std::size_t classes = 2;                          // of images; of text: words
+  std::string kind;                                 // e.g. "resnet20"
+  std::size_t channels = 1, height = 1, width = 1;  // image dimensions
+  std::size_t classes = 2;                          // vocabulary size for text
   std::size_t layers = 1, hidden = 1, embedding = 1, heads = 1;
-  std::size_t length = 1;  // tokens that are learnt from at once
-  std::size_t batch = 1;   // examples at a time, at most
+  std::size_t length = 1;  // sequence length in tokens
+  std::size_t batch = 1;   // maximum batch size
   double dropout = 0;
-  double smoothing = 0;  // of labels
-  int threads = 1;       // for the arithmetic; the bits depend on it
+  double smoothing = 0;
+  int threads = 1;       // intra-op threads; results depend bitwise on this
 };
 
-// What a node carries from step to step beside its parameters: running means, as many running variances, and
-// what the network remembers of the text so far.
+// The layout of a node's non-trainable state: running means, then running variances, then recurrent state.
 struct Carried {
-  Layout statistics;  // a part for each layer that has some
+  Layout statistics;  // one tensor per layer with running statistics
   std::size_t memory = 0;
 
   [[nodiscard]] std::size_t means() const { return statistics.size(); }
   [[nodiscard]] std::size_t size() const { return 2 * means() + memory; }
-  // Variances begin at one, all else at zero.
+  // Returns the initial contents: ones for the variances and zeros elsewhere.
   [[nodiscard]] std::vector<float> begun() const {
     std::vector<float> values(size());
     for (std::size_t i = means(); i < 2 * means(); ++i) values[i] = 1;
@@ -43,7 +42,7 @@ struct Carried {
   }
 };
 
-// One behind the other: images as floats, or sequences of tokens; a label for each image, or for each token.
+// A contiguous batch of float images or token sequences, with one label per image or token.
 struct Examples {
   std::size_t count = 0;
   std::span<const float> pixels;
@@ -51,49 +50,51 @@ struct Examples {
   std::span<const std::int64_t> labels;
 };
 
-// Told while a gradient is computed: its numbers from `first` on are final.
+// Called during the backward pass when the gradient elements from `first` onward are final.
 using Complete = std::function<void(std::size_t first)>;
 
-// Memory of a node: read, added to, and changed.
+// A node's memory for one pass. The model reads `x`, accumulates into `gradient` and updates `buffers`.
 struct Model {
   ConstVec x;
   Vec gradient;
   Vec carried;
-  const Complete* complete = nullptr;  // or nobody wants to know
+  const Complete* complete = nullptr;  // may be null
 };
 
-// Sums over labels.
+// Sums over all labels in a batch.
 struct Evaluation {
   double loss = 0, correct = 0;
 };
 
-// Serves one thread at a time and any number of nodes: it works in their memory and keeps nothing.
+// A neural network that operates on the caller's memory and keeps no state, so one instance can serve many
+// nodes. Not thread-safe.
 class Network {
  public:
   virtual ~Network() = default;
   [[nodiscard]] virtual const Layout& layout() const = 0;
   [[nodiscard]] virtual Carried carried() const = 0;
   virtual void start(Key key, Vec x) const = 0;
-  // The mean loss; adds `share` of its gradient. Dropout draws from the key.
+  // Returns the mean loss and adds `scale` times its gradient to the gradient buffer. `key` seeds dropout.
   virtual double learn(const Examples& examples, const Model& model, double share, Key key) = 0;
   virtual Evaluation evaluate(const Examples& examples, const Model& model) = 0;
 };
 
-// Throws Error where this program has no library that differentiates.
+// Throws Error if the libtorch module is unavailable.
 std::unique_ptr<Network> make_network(const Architecture& architecture);
-// The library and its version, or why there is none and how to get it.
+// Returns the autograd library and its version, or why it is unavailable and how to install it.
 std::string network_library();
 bool has_networks();
-// What the library computes wrongly on this machine, and what is done about it; empty: nothing was found.
+// Describes a numerical bug found in the library on this machine and the workaround in use. Empty if there is
+// none.
 std::string network_fault();
 
-// What a module of networks exports, as `tacit_networks`. They live in one of their own, so that a program
-// loads libtorch only when it trains a network.
+// The interface that the model module exports as `tacit_models`. Models live in a separate shared library
+// so that libtorch is loaded only when needed.
 struct NetworkModule {
-  const char* version;  // of tacit
-  const char* library;  // that differentiates
+  const char* version;  // tacit version
+  const char* library;  // autograd library and version
   std::unique_ptr<Network> (*make)(const Architecture& architecture);
-  const char* (*fault)();  // of the library on this machine, and what is done about it; empty: none was found
+  const char* (*fault)();  // see model_library_warning()
 };
 
 }  // namespace tacit

@@ -12,23 +12,24 @@ class Average final : public Outer {
   void step(const Ops& ops, const OuterStep& now) const override { ops.copy(now.agreed, now.anchor); }
 };
 
-// anchor - agreed, in the anchor's place: exact between close models. The models are added last.
+// Overwrites the anchor with anchor - averaged, which is exact for nearby models. Callers add the model last.
 Buffer displaced(const Ops& ops, const OuterStep& now) {
   ops.combine(now.anchor, std::array{Term{1, now.anchor}, Term{-1, now.agreed}});
   return now.anchor;
 }
 
-// Wang et al. 2020: u = momentum * u + (anchor - agreed) / g and anchor -= rate * g * u, g the local rate.
+// SlowMo (Wang et al. 2020): u = momentum * u + (anchor - averaged) / g; anchor -= lr * g * u, where g is the
+// inner learning rate.
 class SlowMo final : public Outer {
  public:
   explicit SlowMo(Args& args)
-      : momentum_(args.number("momentum", 0.5, "share of the last slow direction that is kept", fraction())),
-        rate_(args.number("rate", 1, "slow learning rate, times the local one", above(0))) {}
+      : momentum_(args.number("momentum", 0.5, "Slow momentum factor", fraction())),
+        rate_(args.number("lr", 1, "Slow learning rate, as a multiple of the inner learning rate", above(0))) {}
 
   int buffers() const override { return 1; }
 
   void step(const Ops& ops, const OuterStep& now) const override {
-    // No local step moved anything, and u is in units of gradients: there is nothing to learn.
+    // With a zero learning rate the local steps changed nothing, and u would divide by zero.
     if (now.rate <= 0) return ops.copy(now.agreed, now.anchor);
     const Buffer moved = displaced(ops, now), u = now.state[0];
     const auto kept = static_cast<float>(momentum_), down = static_cast<float>(-rate_ * now.rate);
@@ -40,13 +41,13 @@ class SlowMo final : public Outer {
   double momentum_, rate_;
 };
 
-// DiLoCo (Douillard et al. 2023), as PyTorch's Nesterov: with D = anchor - agreed, m = momentum * m + D and
-// anchor -= rate * (D + momentum * m). The local learning rate has no part in it.
+// DiLoCo (Douillard et al. 2023), with PyTorch's Nesterov update: D = anchor - averaged; m = momentum * m +
+// D; anchor -= lr * (D + momentum * m). Independent of the inner learning rate.
 class Nesterov final : public Outer {
  public:
   explicit Nesterov(Args& args)
-      : rate_(args.number("rate", 0.7, "share of the displacement that is taken", above(0))),
-        momentum_(args.number("momentum", 0.9, "share of the last displacement that is kept", fraction())) {}
+      : rate_(args.number("lr", 0.7, "Outer learning rate", above(0))),
+        momentum_(args.number("momentum", 0.9, "Outer momentum factor", fraction())) {}
 
   int buffers() const override { return 1; }
 
@@ -61,12 +62,13 @@ class Nesterov final : public Outer {
   double rate_, momentum_;
 };
 
-// NoLoCo (Kolehmainen et al. 2025), a heavy ball: m = momentum * m + rate * (agreed - anchor), anchor += m.
+// NoLoCo (Kolehmainen et al. 2025), heavy-ball momentum: m = momentum * m + lr * (averaged - anchor); anchor
+// += m.
 class HeavyBall final : public Outer {
  public:
   explicit HeavyBall(Args& args)
-      : rate_(args.number("rate", 0.7, "share of the displacement that is taken", above(0))),
-        momentum_(args.number("momentum", 0.5, "share of the last move that is made again", fraction())) {}
+      : rate_(args.number("lr", 0.7, "Outer learning rate", above(0))),
+        momentum_(args.number("momentum", 0.5, "Outer momentum factor", fraction())) {}
 
   int buffers() const override { return 1; }
 
@@ -81,13 +83,12 @@ class HeavyBall final : public Outer {
   double rate_, momentum_;
 };
 
-// GASLoC: agreed + momentum * (sent - what was sent last), but for the first round, which has nothing to go
-// by.
+// GASLoC: anchor = averaged + momentum * (sent - previously sent). The first round has no momentum term.
 class Velocity final : public Outer {
  public:
   explicit Velocity(Args& args)
       : momentum_(args.number("momentum", 0.2,
-                              "share of this node's own move since the last round that is made again",
+                              "Momentum factor applied to this node's own change since the previous round",
                               fraction())) {}
 
   int buffers() const override { return 1; }
@@ -111,12 +112,12 @@ class Velocity final : public Outer {
 const Shelf<Outer>& outers() {
   using namespace outer;
   static constexpr Item<Outer> items[] = {
-      {"average", "the average is the new model", make<Average>},
-      {"slowmo", "momentum over averages, in units of gradients (SlowMo)", make<SlowMo>},
-      {"nesterov", "Nesterov momentum over averages, in units of parameters (DiLoCo)", make<Nesterov>},
-      {"heavy_ball", "plain momentum over averages or over what neighbours make of a model (NoLoCo)",
+      {"average", "Use the average as the new model", make<Average>},
+      {"slowmo", "Slow momentum on the averaged update, in units of gradients (SlowMo)", make<SlowMo>},
+      {"nesterov", "Nesterov momentum on the averaged update, in units of parameters (DiLoCo)", make<Nesterov>},
+      {"heavy_ball", "Heavy-ball momentum on the result of a global average or gossip round (NoLoCo)",
        make<HeavyBall>},
-      {"velocity", "goes on as the node itself has moved since the last round with neighbours (GASLoC)",
+      {"velocity", "Momentum on the node's own change since the previous gossip round (GASLoC)",
        make<Velocity>},
   };
   static constexpr Shelf<Outer> shelf("outer optimizer", items);

@@ -1,4 +1,4 @@
-// What is done with a global average, or with what a round with neighbours has made of a model.
+// The outer optimizer, which turns the result of a global average or gossip round into the next model.
 #pragma once
 
 #include <memory>
@@ -10,22 +10,23 @@
 namespace tacit {
 
 struct OuterStep {
-  Buffer anchor;                  // the model after the last outer step; becomes the new one
+  Buffer anchor;                  // the model after the previous outer step; receives the new model
   Buffer agreed;                  // the global average
-  std::span<const Buffer> state;  // as many buffers as `buffers()` says, zero at the start
-  double rate;                    // the local learning rate; close to 0, a thousandth of the highest so far
-  Buffer sent = {};               // what this node said of itself, where `wants_sent`
+  std::span<const Buffer> state;  // `num_buffers()` buffers, initially zero
+  double rate;                    // the inner learning rate, at least 1/1000 of its peak so far
+  Buffer sent = {};               // the model that this node sent, if `wants_sent`
 };
 
 class Outer {
  public:
   virtual ~Outer() = default;
-  // Whether it needs an anchor; without one the average itself is the new model and `step` is never called.
+  // Returns whether an anchor is needed. If not, the average becomes the new model and `step` is never
+  // called.
   [[nodiscard]] virtual bool anchored() const { return true; }
   [[nodiscard]] virtual int buffers() const { return 0; }
-  // Whether it compares what it is given with what this node had sent, which only gossip can tell.
+  // Returns whether `step` uses the model that this node sent, which is available only with gossip.
   [[nodiscard]] virtual bool wants_sent() const { return false; }
-  // Leaves the new model in `anchor`.
+  // Writes the new model to `anchor`.
   virtual void step(const Ops& ops, const OuterStep& now) const = 0;
 };
 

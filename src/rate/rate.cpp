@@ -9,12 +9,12 @@ namespace tacit {
 namespace rate {
 namespace {
 
-// The linear climb that every schedule may begin with: from a share `from` of the height to all of it.
+// A linear warmup from `start_factor` to 1, available in every schedule.
 class WarmUp {
  public:
   explicit WarmUp(Args& args)
-      : steps_(args.whole("warmup", 0, "steps of a linear climb to the height", at_least(0))),
-        from_(args.number("from", 0, "share of the height at which the climb begins", between(0, 1))) {}
+      : steps_(args.whole("warmup", 0, "Number of linear warmup steps", at_least(0))),
+        from_(args.number("start_factor", 0, "Fraction of the peak learning rate at the start of warmup", between(0, 1))) {}
 
   [[nodiscard]] long steps() const { return steps_; }
   [[nodiscard]] double factor(long step) const {
@@ -40,7 +40,7 @@ class Constant final : public Rate {
 class Halving final : public Rate {
  public:
   explicit Halving(Args& args)
-      : every_(args.whole("every", 1000, "steps after which the rate is halved again", at_least(1))),
+      : every_(args.whole("every", 1000, "Number of steps between halvings of the learning rate", at_least(1))),
         warmup_(args) {}
 
   double factor(long step, long /*steps*/) const override {
@@ -56,8 +56,8 @@ class Halving final : public Rate {
 class Step final : public Rate {
  public:
   explicit Step(Args& args)
-      : milestones_(args.numbers("milestones", required, "steps at which the rate drops", at_least(0))),
-        factor_(args.number("factor", 0.1, "what each drop multiplies the rate by", between(0, 1))),
+      : milestones_(args.numbers("milestones", required, "Steps at which the learning rate decays", at_least(0))),
+        factor_(args.number("factor", 0.1, "Factor applied to the learning rate at each milestone", between(0, 1))),
         warmup_(args) {}
 
   double factor(long step, long /*steps*/) const override {
@@ -73,11 +73,11 @@ class Step final : public Rate {
   WarmUp warmup_;
 };
 
-// Half a cosine wave from the end of the warm-up to the end of the run.
+// Cosine decay from the end of the warmup to the end of the run.
 class Cosine final : public Rate {
  public:
   explicit Cosine(Args& args)
-      : to_(args.number("to", 0, "share of the height that is left at the end of the run", between(0, 1))),
+      : to_(args.number("end_factor", 0, "Fraction of the peak learning rate at the end of the run", between(0, 1))),
         warmup_(args) {}
 
   double factor(long step, long steps) const override {
@@ -98,12 +98,12 @@ class Cosine final : public Rate {
 const Shelf<Rate>& rates() {
   using namespace rate;
   static constexpr Item<Rate> items[] = {
-      {"constant", "the same rate at every step", make<Constant>},
-      {"halving", "half the rate every so many steps", make<Halving>},
-      {"step", "drops by a factor at given steps", make<Step>},
-      {"cosine", "half a cosine wave down to the end of the run", make<Cosine>},
+      {"constant", "Constant learning rate", make<Constant>},
+      {"halving", "Halve the learning rate at a fixed interval", make<Halving>},
+      {"step", "Multiply the learning rate by a factor at given milestones", make<Step>},
+      {"cosine", "Cosine decay until the end of the run", make<Cosine>},
   };
-  static constexpr Shelf<Rate> shelf("rate schedule", items);
+  static constexpr Shelf<Rate> shelf("learning rate schedule", items);
   return shelf;
 }
 

@@ -1,4 +1,4 @@
-// Learning rates as functions of the step.
+// Learning rate schedules.
 #pragma once
 
 #include <memory>
@@ -7,11 +7,11 @@
 
 namespace tacit {
 
-// A factor on the base rate: 1 at its height, after a linear warm-up where one is asked for.
+// A multiplier on the peak learning rate, with an optional linear warmup.
 class Rate {
  public:
   virtual ~Rate() = default;
-  // `steps` is the length of the whole run (cosine ends there).
+  // Returns the multiplier at `step` of a run of length `steps`.
   [[nodiscard]] virtual double factor(long step, long steps) const = 0;
 };
 

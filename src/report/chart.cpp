@@ -11,24 +11,24 @@
 namespace tacit {
 namespace {
 
-// Where the ticks of an axis stand, and where a value lies on it.
+// The range and tick positions of an axis.
 struct Axis {
   double low = 0, high = 1;
   bool log = false;
   std::vector<double> ticks = {};
   bool powers = false;  // ticks are powers of ten
 
-  // 0 at the low end, 1 at the high one.
+  // Maps a value to 0 at the low end and 1 at the high end.
   [[nodiscard]] double share(double value) const {
     return log ? std::log10(value / low) / std::log10(high / low) : (value - low) / (high - low);
   }
 };
 
-// On a log axis what is less than this share of the greatest value lies at the foot: nodes that agree differ
-// by rounding alone, and that is nothing to make room for.
+// A log axis clamps values below this fraction of the maximum. Synchronized nodes differ only by rounding
+// error, which should not stretch the axis.
 constexpr double least_share = 1e-6;
 
-// Steps of 1, 2 or 5 times a power of ten, about `count` of them.
+// Returns a spacing of 1, 2 or 5 times a power of ten that yields about `count` ticks.
 double tick_step(double span, int count) {
   const double rough = span / count;
   const double power = std::pow(10.0, std::floor(std::log10(rough)));
@@ -45,7 +45,7 @@ std::vector<double> even_ticks(double low, double high) {
   return result;
 }
 
-// Room around what is constant, but for how numbers are rounded.
+// Pads a range that is empty up to rounding error.
 void part(double& low, double& high, bool both_sides) {
   const double size = std::max(std::abs(low), std::abs(high));
   if (high - low > 1e-9 * size) return;
@@ -54,15 +54,15 @@ void part(double& low, double& high, bool both_sides) {
   if (both_sides) low -= room;
 }
 
-// As short as a tick needs: 0.02, 480k, 3M.
+// Formats a tick compactly: 0.02, 480k, 3M.
 std::string tick_text(double value) {
   const double size = std::abs(value);
   if (size >= 1e6 && size < 1e10) return fmt::format("{:.4g}M", value / 1e6);
   return size >= 1e4 && size < 1e6 ? fmt::format("{:.4g}k", value / 1e3) : fmt::format("{:.5g}", value);
 }
 
-// From the last tick at or below `low` to the first at or above `high`: powers of ten, or, where these would
-// be few, also 2 and 5 times as much. Both ends are above zero.
+// Returns an axis from the last tick at or below `low` to the first at or above `high`; both must be
+// positive. Ticks are powers of ten, plus their 2x and 5x multiples on a short axis.
 Axis log_axis(double low, double high) {
   Axis axis{low, high, true, {}, high > 500 * low};
   const int first = static_cast<int>(std::floor(std::log10(low)));
@@ -81,7 +81,7 @@ Axis log_axis(double low, double high) {
   return axis;
 }
 
-// Ticks at 1, 2 or 5 times a power of ten. `widened`: the axis begins and ends at one.
+// Returns a linear axis. If `widened` is set, the axis begins and ends on a tick.
 Axis even_axis(double low, double high, bool widened) {
   part(low, high, widened);
   if (widened) {
@@ -94,17 +94,17 @@ Axis even_axis(double low, double high, bool widened) {
 
 constexpr double gap = 44, bottom = 50, legend_row = 22;
 
-// Colours of Okabe and Ito, which colour-blind readers can tell apart; dashes for print without colour.
+// The colorblind-safe Okabe-Ito palette, and dash patterns for monochrome printing.
 constexpr const char* colours[] = {"#000000", "#0072b2", "#d55e00", "#009e73",
                                    "#cc79a7", "#e69f00", "#56b4e9"};
 constexpr const char* dashes[] = {"none", "9 4", "none", "2 3", "9 3 2 3", "5 3", "12 4 4 4"};
-constexpr std::size_t strokes = std::size(colours), turns = 4;  // then both have come round
+constexpr std::size_t strokes = std::size(colours), turns = 4;  // styles repeat after this many cycles
 
 const char* dash_of(std::size_t place) {
   return dashes[(place + 3 * (place / strokes)) % strokes];
 }
 
-// Not every program that shows SVG knows variables.
+// Returns rules without CSS variables, which some SVG viewers do not support.
 std::string plain_rules(const Chart& chart) {
   std::size_t count = 0;
   for (const Panel& panel : chart.panels) count = std::max(count, panel.series.size());
@@ -145,7 +145,7 @@ Axis axis_of(const Chart& chart, bool vertical) {
   return log ? log_axis(std::max(range.low, least), range.high) : even_axis(range.low, range.high, vertical);
 }
 
-// A panel with its place in the picture.
+// The position and axes of a panel.
 struct Frame {
   const Axis& x;
   const Axis& y;
@@ -153,7 +153,7 @@ struct Frame {
 
   [[nodiscard]] double across(double value) const { return left + x.share(value) * width; }
   [[nodiscard]] double down(double value) const { return top + (1 - y.share(value)) * height; }
-  // What lies beyond an end is drawn at the end; on a log axis that is where zero belongs.
+  // Clamps values to the frame. On a log axis, zero maps to the bottom edge.
   [[nodiscard]] double down_within(double value) const {
     return drawable(value, y.log) ? std::clamp(down(value), top, top + height) : top + height;
   }
@@ -185,7 +185,7 @@ std::string grid_lines(const Frame& frame, bool labelled) {
   return out + fmt::format("<path class=\"frame\" d=\"M{:.1f} {:.1f}H{:.1f}\"/>\n", frame.left, foot, right);
 }
 
-// A gap in the data is a gap in the line.
+// Leaves gaps in the line where data is missing.
 std::string path(const Frame& frame, const Series& series) {
   std::string out;
   bool pen_down = false;
@@ -200,7 +200,7 @@ std::string path(const Frame& frame, const Series& series) {
   return out;
 }
 
-// Around the mean, a deviation to both sides.
+// Returns the outline of the mean plus and minus the deviation.
 std::string band(const Frame& frame, const Series& series) {
   std::string there, back;
   for (std::size_t k = 0; k < series.deviation.size(); ++k) {
@@ -236,7 +236,7 @@ std::string text(const char* style, const std::string& place, const std::string&
   return what.empty() ? "" : fmt::format("<text class=\"{}\" {}>{}</text>\n", style, place, escaped(what));
 }
 
-// Names in rows no wider than the panels.
+// Lays out series names in rows no wider than the panels.
 class Legend {
  public:
   Legend(const Chart& chart, double width) {

@@ -1,4 +1,4 @@
-// Line charts as SVG: panels side by side, one legend, colours and dashes that everybody can tell apart.
+// Renders line charts as SVG, with side-by-side panels, one legend and colorblind-safe line styles.
 #pragma once
 
 #include <string>
@@ -8,13 +8,13 @@ namespace tacit {
 
 struct Mark {
   double x = 0, y = 0;
-  std::string text;  // said where a reader points at it
+  std::string text;  // tooltip
 };
 
 struct Series {
   std::string name;
-  std::vector<double> x, y;            // what is not finite is left out
-  std::vector<double> deviation = {};  // of y: drawn as a band; empty for none
+  std::vector<double> x, y;            // non-finite points are skipped
+  std::vector<double> deviation = {};  // of y, drawn as a band; may be empty
   std::vector<Mark> marks = {};
 };
 
@@ -26,16 +26,16 @@ struct Panel {
 struct Chart {
   std::string title, x_label, y_label;
   bool log_y = false;
-  std::vector<Panel> panels;  // share both axes; series of one place share a colour
+  std::vector<Panel> panels;  // share both axes; series with the same index share a color
   bool log_x = false;
 };
 
-// A picture of its own.
+// Returns a standalone SVG document.
 std::string svg(const Chart& chart);
-// Of a chart with one panel, for a page that brings legend, title and colours (`chart_style`).
+// Renders a single-panel chart for a page that supplies the legend, title and colors (see chart_style()).
 std::string inline_svg(const Chart& chart);
 
-// The class of a line of that place, and the colours and dashes of all classes as rules.
+// Return the CSS class of the series with this index, and the CSS rules for all such classes.
 std::string series_class(std::size_t place);
 std::string chart_style();
 

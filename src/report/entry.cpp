@@ -11,7 +11,7 @@
 namespace tacit {
 namespace {
 
-// The recipe without its seed, and all else that makes a run what it is.
+// Returns a key that identifies a run's configuration except for its seed.
 std::string kind_of(const Record& run) {
   std::string recipe = run.recipe;
   const std::size_t from = recipe.find("\nseed");
@@ -19,7 +19,7 @@ std::string kind_of(const Record& run) {
   return fmt::format("{}\n{}\n{}\n{}\n{}\n{}", run.method, run.task, run.world, run.nodes, run.steps, recipe);
 }
 
-// Where several bear the same name it is followed by what they differ in.
+// Disambiguates equal names by appending the setting in which the groups differ.
 void name_apart(std::vector<Entry>& entries) {
   std::map<std::string, std::vector<Entry*>> named;
   for (Entry& entry : entries) named[entry.name].push_back(&entry);
@@ -42,7 +42,7 @@ void name_apart(std::vector<Entry>& entries) {
   }
 }
 
-// The rows at which every run has a sample, as one place a run.
+// Returns, for each step that all runs logged, its row index in each run.
 std::vector<std::vector<std::size_t>> common_rows(const Entry& entry) {
   std::vector<std::vector<std::size_t>> rows;
   std::vector<std::size_t> at(entry.runs.size());
@@ -100,11 +100,16 @@ std::vector<Entry> entries_of(std::span<const Record* const> runs) {
   return entries;
 }
 
-Line line_of(const Entry& entry, std::span<const std::string_view> names, std::size_t most) {
+Line line_of(const Entry& entry, std::span<const std::string_view> names, std::size_t most,
+             std::span<const std::string_view> smoothed) {
   Line line{entry.name, {}};
   const auto rows = common_rows(entry);
   for (const std::string_view name : names) {
     Column column = column_of(entry, name, rows);
+    if (std::find(smoothed.begin(), smoothed.end(), name) != smoothed.end()) {
+      apply_moving_average(column.mean);
+      apply_moving_average(column.deviation);
+    }
     const auto known = [](double value) { return std::isfinite(value); };
     if (std::any_of(column.mean.begin(), column.mean.end(), known)) line.columns.push_back(std::move(column));
   }
@@ -121,9 +126,9 @@ Line line_of(const Entry& entry, std::span<const std::string_view> names, std::s
 
 namespace {
 
-constexpr double worth_it = 1.05;  // times as fast; less is within what machines differ by from run to run
+constexpr double worth_it = 1.05;  // smaller speedups are within run-to-run noise
 
-// Losses of other tasks, and modelled seconds beside measured ones, say nothing of each other.
+// Losses of different tasks are not comparable, and neither are simulated and measured times.
 bool comparable(std::span<const Entry> entries) {
   return std::all_of(entries.begin(), entries.end(), [&](const Entry& entry) {
     const Record &one = entry.first(), &first = entries.front().first();
@@ -141,7 +146,7 @@ std::string field_of_all(std::span<const Entry> entries) {
   return "";
 }
 
-// Where the mean curve first is at or below the level, by a straight line between samples.
+// Returns the time at which the mean curve first reaches the threshold, interpolating linearly.
 double reaches(const Line& line, const std::string& field, double level) {
   const std::vector<double>& time = line.column("time_s")->mean;
   const std::vector<double>& loss = line.column(field)->mean;
@@ -158,7 +163,7 @@ double reaches(const Line& line, const std::string& field, double level) {
   return unknown;
 }
 
-// Upwards to three digits, so that what a reader sees is what was used.
+// Rounds up to three significant digits so that the displayed threshold is the one used.
 double rounded_up(double level) {
   const double unit = std::pow(10.0, std::floor(std::log10(level)) - 2);
   return std::ceil(level / unit) * unit;
@@ -200,11 +205,11 @@ std::string Race::finding(std::span<const Entry> entries) const {
   const char* what = field == "val/mse" ? "an error" : "a loss";
   if (speed_up(best) < worth_it) {
     const bool all_talk = entries[base].first().method == "parallel";
-    return fmt::format("Nothing gets to {} of {:.3g} more than 5 % sooner than {} ({:.3g} s){}.", what, level,
+    return fmt::format("No method reaches {} of {:.3g} more than 5 % sooner than {} ({:.3g} s){}.", what, level,
                        entries[base].name, seconds[base],
-                       all_talk ? ": here it does not pay to talk less" : "");
+                       all_talk ? ": reducing communication does not help here" : "");
   }
-  return fmt::format("{} is the first to get to {} of {:.3g}: in {:.3g} s, {:.2f} times as fast as {}.",
+  return fmt::format("{} is the first to reach {} of {:.3g}: in {:.3g} s, {:.2f} times as fast as {}.",
                      entries[best].name, what, level, seconds[best], speed_up(best), entries[base].name);
 }
 

@@ -1,5 +1,4 @@
-// Runs that differ in nothing but their seed, as one line of a report; and who of them gets to the same loss
-// first.
+// Groups runs that differ only in their seed, and compares the groups by time to loss.
 #pragma once
 
 #include <span>
@@ -13,29 +12,32 @@
 namespace tacit {
 
 struct Entry {
-  std::string name;  // tells it from the other entries
+  std::string name;  // unique among the groups
   std::vector<const Record*> runs;
 
   [[nodiscard]] const Record& first() const { return *runs.front(); }
-  // Over the last samples of the runs.
+  // Returns statistics of a field over the runs' final log records.
   [[nodiscard]] Spread last(std::string_view field) const;
 };
 
-// In the order in which they come first.
+// Returns the groups in order of first appearance.
 std::vector<Entry> entries_of(std::span<const Record* const> runs);
 
-// The columns that are asked for, means and deviations over the runs, at no more rows than `most`.
-Line line_of(const Entry& entry, std::span<const std::string_view> names, std::size_t most);
+// Returns the mean and standard deviation of the named columns over the runs, downsampled to at most
+// `max_rows` rows.
+// Columns listed in `smoothed` are replaced by their moving average first.
+Line line_of(const Entry& entry, std::span<const std::string_view> names, std::size_t most,
+             std::span<const std::string_view> smoothed = {});
 
-// The lowest loss that all reach whose loss has fallen, and when each has it first.
+// The lowest loss that all converging groups reach, and the time at which each first reaches it.
 struct Race {
-  std::string field;  // val/loss, val/mse or train/loss: what the runs have; empty: nothing to compare
+  std::string field;  // val/loss, val/mse or train/loss; empty if the runs are not comparable
   double level = unknown;
-  std::vector<double> seconds;  // by the world's clock, an entry each; unknown where it never gets there
-  std::size_t base = 0;         // what others are measured against: parallel SGD, or the first
+  std::vector<double> seconds;  // backend time per group; NaN if the loss is never reached
+  std::size_t base = 0;         // index of the baseline: parallel SGD, or else the first group
 
   [[nodiscard]] double speed_up(std::size_t entry) const { return seconds[base] / seconds[entry]; }
-  // In a sentence or two: what is fastest, or that talking less does not pay here.
+  // Returns a sentence that names the fastest method or states that none beats the baseline.
   [[nodiscard]] std::string finding(std::span<const Entry> entries) const;
 };
 

@@ -1,50 +1,29 @@
-// The report of runs that are still going on, for a browser; and what Prometheus asks for. It reads what runs
-// write and knows nothing else of them.
+// HTTP server for the report and Prometheus metrics of running jobs. It only reads the runs' log files.
 #pragma once
 
-#include <chrono>
-#include <map>
+#include <future>
 #include <memory>
 #include <string>
 #include <vector>
-
-#include "report/record.h"
-#include "report/server.h"
 
 namespace tacit {
 
 class Live {
  public:
-  // `where` is PORT or ADDRESS:PORT, of this machine alone unless an address says otherwise; others then need
-  // the token that `url` holds. `paths` are runs, or folders in which runs appear. Throws Error where it
-  // cannot listen.
-  Live(const std::string& where, std::vector<std::string> paths);
+  // Serves the runs in `paths`, including runs that start later. `address` is PORT (loopback only) or
+  // ADDRESS:PORT, in which case clients need the token in url(). Throws Error if it cannot listen.
+  Live(const std::string& address, std::vector<std::string> paths);
+  // Sends the final report to connected browsers. Waits at most two seconds for slow clients.
   ~Live();
 
   [[nodiscard]] const std::string& url() const { return url_; }
 
  private:
-  struct Page {
-    std::string title, body;
-    std::shared_ptr<const std::string> news;  // the same as an event
-    bool runs = false;                        // something has no end yet
-  };
+  class Site;
 
-  [[nodiscard]] bool may_see(const http::Request& request) const;
-  http::Answer answer(const http::Request& request);
-  double look();
-  void read();
-  const Page& page();
-  [[nodiscard]] std::vector<const Record*> records() const;
-
-  std::vector<std::string> paths_;
-  std::string token_, url_;
-  std::map<std::filesystem::path, RunFile> files_;
-  Page page_;
-  std::shared_ptr<const std::string> told_;  // to all who follow
-  bool stale_ = true;                        // the page, since something new was read
-  std::chrono::steady_clock::time_point next_page_;
-  std::unique_ptr<http::Server> server_;
+  std::shared_ptr<Site> site_;  // shared with the server's threads, which a stalled client may keep alive
+  std::future<void> stopped_;
+  std::string url_;
 };
 
 }  // namespace tacit

@@ -9,7 +9,7 @@
 namespace tacit {
 
 std::string escaped(std::string_view text) {
-  std::string clean = script_text(text);  // of which only the replacing of bad bytes matters here
+  std::string clean = script_text(text);  // only to replace invalid UTF-8
   clean = nlohmann::json::parse(clean).get<std::string>();
   std::string result;
   result.reserve(clean.size());
@@ -27,7 +27,7 @@ std::string escaped(std::string_view text) {
   return result;
 }
 
-// "</script>" and "<!--" would end the script or hide its end.
+// Escapes '<' because "</script>" and "<!--" would break out of the script element.
 std::string script_text(std::string_view text) {
   const std::string quoted = text_of(nlohmann::ordered_json(text));
   std::string result;
@@ -66,7 +66,7 @@ std::string html_page(const std::string& title, const std::string& body, Follows
   return fmt::format(
       "<!DOCTYPE html>\n<html lang=\"en\"{}>\n<head>\n<meta charset=\"utf-8\">\n<title>{}</title>\n"
       "<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n"
-      // Nothing is fetched, whatever a name may hold.
+      // Block all external requests, whatever the run names contain.
       "<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'; "
       "script-src 'unsafe-inline'; connect-src {}; img-src data:\">\n"
       "<link rel=\"icon\" href=\"data:,\">\n<style>\n{}{}</style>\n</head>\n<body>\n<main>\n{}</main>\n"
@@ -92,7 +92,7 @@ std::string chart_section(const Sheet& sheet, const std::string& title) {
     out += fmt::format("<figure data-plot=\"{}\"><figcaption><h3>{}</h3><p>{}</p></figcaption>{}</figure>\n",
                        k, escaped(plot.title), escaped(plot.help), inline_svg(chart_of(sheet, plot)));
   }
-  return out + "</div>\n<script type=\"application/json\" class=\"sheet\">" + data_of(sheet) +
+  return out + "</div>\n<script type=\"application/json\" class=\"chart-data\">" + data_of(sheet) +
          "</script>\n</section>\n";
 }
 

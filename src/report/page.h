@@ -1,4 +1,4 @@
-// Pages: one file that needs no other, reads without scripts, and comes alive with them.
+// Builds self-contained HTML pages that are readable without JavaScript and interactive with it.
 #pragma once
 
 #include <string>
@@ -9,23 +9,23 @@
 
 namespace tacit {
 
-// Text within HTML or an attribute; bytes that are no UTF-8 are replaced.
+// Escapes text for HTML content or attributes, replacing invalid UTF-8.
 std::string escaped(std::string_view text);
-// A string for a script within HTML, in quotes.
+// Returns a quoted string literal that is safe inside a <script> element.
 std::string script_text(std::string_view text);
 
-// With columns that a reader can sort by.
+// Returns a table with sortable columns.
 std::string html_table(const Table& table, std::string_view caption);
 
-enum class Follows : unsigned char { nothing, a_run };  // a page that follows a run asks its server for news
+enum class Follows : unsigned char { nothing, a_run };  // a live page subscribes to server updates
 
-// `body` is HTML, the title is text.
+// `body` is HTML; `title` is plain text.
 std::string html_page(const std::string& title, const std::string& body, Follows follows = Follows::nothing);
 
-// The charts of a sheet with their legend and the numbers that the page's script draws them from.
+// Returns the charts of a set, with their legend and the data for the page's script.
 std::string chart_section(const Sheet& sheet, const std::string& title);
 
-// The style and the script of pages, which travel inside the program.
+// Return the CSS and JavaScript embedded in the binary.
 std::string_view page_style();
 std::string_view page_script();
 

@@ -11,7 +11,7 @@ namespace {
 
 constexpr std::array<std::string_view, talks> talk_names = {"gradients", "gossip", "averages"};
 
-// Within quotes.
+// Escapes a label value.
 std::string label(std::string_view text) {
   std::string out;
   for (const char c : text) {
@@ -21,7 +21,7 @@ std::string label(std::string_view text) {
   return out;
 }
 
-// The innermost folder that holds all of them.
+// Returns the deepest directory that contains all runs.
 std::filesystem::path common_folder(std::span<const Record* const> runs) {
   std::filesystem::path common;
   for (const Record* run : runs) {
@@ -43,7 +43,7 @@ std::string name_of(const Record& run, const std::filesystem::path& common) {
       .string();
 }
 
-// The samples of one run of one metric.
+// The samples of one metric for one run.
 class Lines {
  public:
   Lines(std::string_view metric, const std::string& run)
@@ -94,32 +94,32 @@ struct Family {
 constexpr Family families[] = {
     {{"tacit_steps_total", "counter", "Local steps taken."},
      [](Lines& lines, const Record& run) { lines.add(run.last("step")); }},
-    {{"tacit_loss", "gauge", "Loss of the average model on the evaluation set."},
+    {{"tacit_loss", "gauge", "Loss of the averaged model on the evaluation set."},
      [](Lines& lines, const Record& run) { lines.add(run.last("val/loss")); }},
     {{"tacit_train_loss", "gauge", "Mean loss of the latest batches."},
      [](Lines& lines, const Record& run) { lines.add(run.last("train/loss")); }},
-    {{"tacit_accuracy", "gauge", "Share of right answers of the average model."},
+    {{"tacit_accuracy", "gauge", "Accuracy of the averaged model."},
      [](Lines& lines, const Record& run) { lines.add(run.last("val/accuracy")); }},
     {{"tacit_consensus_distance", "gauge", "Mean squared distance of nodes from their average."},
      [](Lines& lines, const Record& run) { lines.add(run.last("comm/consensus_distance")); }},
-    {{"tacit_sync_period", "gauge", "Steps between global averages; 0: none to come."},
+    {{"tacit_sync_period", "gauge", "Steps between global averages; 0 if none are scheduled."},
      [](Lines& lines, const Record& run) { lines.add(run.last("comm/period")); }},
-    {{"tacit_samples_per_second", "gauge", "Samples learnt from in a second, all nodes."},
+    {{"tacit_samples_per_second", "gauge", "Training samples per second, summed over nodes."},
      [](Lines& lines, const Record& run) { lines.add(run.last("perf/samples_per_sec")); }},
-    {{"tacit_members", "gauge", "Nodes that take part."},
+    {{"tacit_members", "gauge", "Number of participating nodes."},
      [](Lines& lines, const Record& run) {
        lines.add(static_cast<double>(run.members > 0 ? run.members : run.nodes));
      }},
-    {{"tacit_membership_generation", "gauge", "Grows from 1 when members go or come."},
+    {{"tacit_membership_generation", "gauge", "Starts at 1 and increases with each membership change."},
      [](Lines& lines, const Record& run) { lines.add(static_cast<double>(run.generation)); }},
-    {{"tacit_comm_bytes_total", "counter", "Bytes that a rank has sent, by what for."}, add_bytes},
+    {{"tacit_comm_bytes_total", "counter", "Bytes sent by a rank, by operation."}, add_bytes},
     {{"tacit_comm_seconds_total", "counter", "Seconds that a rank has waited for messages."},
      [](Lines& lines, const Record& run) { lines.add_ranks(run, &Spent::Node::waited_s); }},
     {{"tacit_compute_seconds_total", "counter", "Seconds that a rank has spent on gradients."},
      [](Lines& lines, const Record& run) { lines.add_ranks(run, &Spent::Node::computed_s); }},
-    {{"tacit_mixing_seconds_total", "counter", "Seconds of a rank in optimizer, codecs and mixing."},
+    {{"tacit_mixing_seconds_total", "counter", "Seconds that a rank has spent in the optimizer, codecs and mixing."},
      [](Lines& lines, const Record& run) { lines.add_ranks(run, &Spent::Node::mixed_s); }},
-    {{"tacit_step_seconds", "histogram", "How long local steps lasted, all ranks."}, add_steps},
+    {{"tacit_step_seconds", "histogram", "Duration of local steps on all ranks."}, add_steps},
 };
 
 }  // namespace

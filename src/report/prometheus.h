@@ -1,4 +1,4 @@
-// What runs have come to, in the text format of Prometheus.
+// Exports run metrics in the Prometheus text format.
 #pragma once
 
 #include <span>
@@ -11,7 +11,7 @@ namespace tacit {
 struct Metric {
   std::string_view name, type, help;
 };
-// In the order of the text. docs/metrics.md lists the same.
+// Returns the metrics in output order. Keep docs/metrics.md in sync.
 std::span<const Metric> metrics();
 
 std::string prometheus_text(std::span<const Record* const> runs);

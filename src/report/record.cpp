@@ -8,6 +8,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
+#include "session/json.h"
 #include "session/measurement.h"
 #include "session/sample.h"
 
@@ -16,23 +17,24 @@ namespace {
 
 using nlohmann::json;
 
-constexpr std::size_t longest_tail = 256;  // bytes by which a file is known again
-constexpr std::size_t longest_text = 200;  // bytes of a name or a setting; more is nobody's intention
+constexpr std::size_t longest_tail = 256;  // bytes compared to detect a rewritten file
+constexpr std::size_t longest_text = 200;  // longer names and settings are truncated
 constexpr std::size_t longest_warning = 1000;
 
-// What is of another type than expected counts as missing: the file may come from anywhere.
-std::string text_of(const json& value, std::size_t longest = longest_text) {
+// The file is untrusted, so a value of the wrong type is treated as missing.
+std::string string_value(const json& value, std::size_t longest = longest_text) {
   if (!value.is_string()) return "";
   const auto& text = value.get_ref<const std::string&>();
   if (text.size() <= longest) return text;
   std::size_t end = longest;
-  while (end > 0 && (static_cast<unsigned char>(text[end]) & 0xC0U) == 0x80U) --end;  // not within a letter
+  // keep UTF-8 sequences whole
+  while (end > 0 && (static_cast<unsigned char>(text[end]) & 0xC0U) == 0x80U) --end;
   return text.substr(0, end) + "...";
 }
 
 std::string text_at(const json& object, const char* key, std::size_t longest = longest_text) {
   const auto found = object.find(key);
-  return found == object.end() ? "" : text_of(*found, longest);
+  return found == object.end() ? "" : string_value(*found, longest);
 }
 
 double number_at(const json& object, std::string_view key) {
@@ -57,23 +59,23 @@ void take_info(Record& record, const json& line) {
   constexpr std::size_t longest_recipe = 20000;
   record.method = text_at(line, "method");
   record.task = text_at(line, "task");
-  record.world = text_at(line, "world");
+  record.world = text_at(line, "backend");
   record.recipe = text_at(line, "recipe_toml", longest_recipe);
   record.nodes = whole_at(line, "nodes", 1);
   record.steps = whole_at(line, "steps", 0);
   record.seed = whole_at(line, "seed", 0);
   record.parameters = number_at(line, "parameters");
-  record.modelled_time = line.value("modelled_time", json(false)) == json(true);
+  record.modelled_time = line.value("simulated_time", json(false)) == json(true);
   record.has_perplexity = line.value("has_perplexity", json(false)) == json(true);
   if (const auto recipe = line.find("recipe"); recipe != line.end() && recipe->is_object())
     record.topology = text_at(*recipe, "topology");
   if (const auto warnings = line.find("warnings"); warnings != line.end() && warnings->is_array()) {
-    for (const json& one : *warnings) record.warnings.push_back(text_of(one, longest_warning));
+    for (const json& one : *warnings) record.warnings.push_back(string_value(one, longest_warning));
   }
   const auto host = line.find("host");
   if (host == line.end() || !host->is_object()) return;
   for (const auto& [key, value] : host->items()) {
-    record.host.emplace_back(key, value.is_string() ? text_of(value, 2000) : value.dump());
+    record.host.emplace_back(key, value.is_string() ? string_value(value, 2000) : value.dump());
   }
 }
 
@@ -136,15 +138,15 @@ std::string Record::caveat() const {
   const long last = taken.empty() ? 0 : static_cast<long>(taken.back());
   std::string text;
   if (ending.empty()) {
-    text = fmt::format("is at step {} of {} and has no end yet: it is still running, or it was cut off.",
+    text = fmt::format("is incomplete at step {} of {}: it is still running or was interrupted.",
                        last, steps);
-  } else if (ending != "finished" && ending != "reached") {
-    text = fmt::format("{} at step {} of {}.", ending == "drained" ? "ran out of data" : "was stopped", last,
+  } else if (ending != "finished" && ending != "target_reached") {
+    text = fmt::format("{} at step {} of {}.", ending == "out_of_data" ? "ran out of data" : "was stopped", last,
                        steps);
   }
   if (unreadable > 0) {
-    text += fmt::format("{}{} line{} of its file could not be read and {} left out.", text.empty() ? "" : " ",
-                        unreadable, unreadable == 1 ? "" : "s", unreadable == 1 ? "is" : "are");
+    text += fmt::format("{}{} malformed line{} in its log {} skipped.", text.empty() ? "" : " ",
+                        unreadable, unreadable == 1 ? "" : "s", unreadable == 1 ? "was" : "were");
   }
   return text;
 }
@@ -157,12 +159,13 @@ void RunFile::begin_anew() {
   read_ = 0;
   rest_.clear();
   tail_.clear();
+  version_checked_ = false;
   record_ = {};
   record_.folder = folder_;
   record_.columns.resize(fields().size());
 }
 
-// A run that has begun to write is newer than one that lies there whole.
+// A non-empty partial file is newer than a complete one.
 std::filesystem::path RunFile::newest() const {
   const auto whole = folder_ / "run.jsonl", partial = folder_ / "run.jsonl.partial";
   std::error_code none;
@@ -175,7 +178,7 @@ bool RunFile::read_on() {
   const auto path = newest();
   std::string text;
   std::ifstream file(path, std::ios::binary);
-  if (!file) fail("{} holds no run: there is neither run.jsonl nor run.jsonl.partial", folder_.string());
+  if (!file) fail("no run found in {}: neither run.jsonl nor run.jsonl.partial exists", folder_.string());
   if (!goes_on(file)) begin_anew();
   const bool ended = path.extension() == ".jsonl" && path_ != path;
   path_ = path;
@@ -192,12 +195,12 @@ bool RunFile::read_on() {
     take_line(std::string_view(rest_).substr(from, end - from));
   }
   rest_.erase(0, from);
-  if (path.extension() == ".jsonl" && !rest_.empty()) ++record_.unreadable;  // cut within a line
+  if (path.extension() == ".jsonl" && !rest_.empty()) ++record_.unreadable;  // truncated last line
   return true;
 }
 
-// Whether what was read last still stands where it stood: another run may have taken the folder, or this one
-// has gone back to a checkpoint.
+// Returns whether the bytes read last are unchanged. Another run may have reused the directory, or this run
+// may have rolled back to a checkpoint.
 bool RunFile::goes_on(std::ifstream& file) const {
   std::string there(tail_.size(), '\0');
   file.seekg(static_cast<std::streamoff>(read_ - tail_.size()));
@@ -205,7 +208,7 @@ bool RunFile::goes_on(std::ifstream& file) const {
   return there == tail_;
 }
 
-// Shown among the warnings; of many only the first.
+// Records a membership change. The first few are also listed as warnings.
 void take_members(Record& record, const json& line) {
   constexpr long most = 20;
   const auto numbers = [&](const char* key) { return line.value(key, std::vector<int>()); };
@@ -215,7 +218,7 @@ void take_members(Record& record, const json& line) {
   change.members = numbers("members");
   change.lost = numbers("lost");
   change.joined = numbers("joined");
-  change.why = text_at(line, "why", longest_warning);
+  change.why = text_at(line, "reason", longest_warning);
   record.members = std::ssize(change.members);
   record.generation = change.generation;
   if (change.generation <= most) record.warnings.push_back(describe(change));
@@ -223,10 +226,19 @@ void take_members(Record& record, const json& line) {
 
 void RunFile::take_line(std::string_view text) {
   const json line = json::parse(text, nullptr, false);
+  if (line.is_object() && !version_checked_) {
+    try {
+      check_run_format({{"format_version", whole_at(line, "format_version", 1)}}, path_.string());
+    } catch (const Error&) {
+      begin_anew();  // so that the next call fails too
+      throw;
+    }
+    version_checked_ = true;
+  }
   const std::string type = line.is_object() ? text_at(line, "type") : "";
   if (type == "run") {
     take_info(record_, line);
-  } else if (type == "sample") {
+  } else if (type == "metrics") {
     take_sample(record_, line);
   } else if (type == "period") {
     record_.changes.push_back({whole_at(line, "step", 0), whole_at(line, "from", 0), whole_at(line, "to", 0),
@@ -235,10 +247,10 @@ void RunFile::take_line(std::string_view text) {
     take_members(record_, line);
   } else if (type == "warning") {
     record_.warnings.push_back(text_at(line, "text", longest_warning));
-  } else if (type == "spent") {
+  } else if (type == "rank_stats") {
     record_.spent.add(spent_of(line));
   } else if (type == "summary") {
-    record_.ending = text_at(line, "ending");
+    record_.ending = text_at(line, "stop_reason");
   } else if (!text.empty()) {
     ++record_.unreadable;
   }
@@ -269,7 +281,7 @@ std::vector<std::filesystem::path> run_folders(const std::vector<std::string>& p
       }
     }
     if (found.empty())
-      fail("{} holds no run; give the folder that `tacit run` or `tacit compare` has written", text);
+      fail("no run found in {}; pass a directory written by `tacit run` or `tacit compare`", text);
     std::sort(found.begin(), found.end());
     for (const auto& folder : found) {
       const auto same = [&](const std::filesystem::path& one) {

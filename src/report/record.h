@@ -1,4 +1,4 @@
-// A run as its own file tells it, be it finished, going on or cut off.
+// The parsed contents of run.jsonl for a finished, running or interrupted run.
 #pragma once
 
 #include <filesystem>
@@ -16,36 +16,37 @@ struct Record {
   std::filesystem::path folder;
   std::string method = "run", task, world;
   std::string recipe;    // as TOML
-  std::string topology;  // of it
+  std::string topology;  // from the recipe
   long nodes = 1, steps = 0, seed = 0;
-  long members = 0, generation = 1;  // since some have last gone or come; 0: none have
+  long members = 0, generation = 1;  // after the last membership change; `members` is 0 before the first
   double parameters = unknown;
   bool modelled_time = false, has_perplexity = false;
   std::vector<std::string> warnings;
   std::vector<std::pair<std::string, std::string>> host;  // version, processor, command, ...
 
-  std::vector<std::vector<double>> columns;  // of the samples, a column a field of fields()
+  std::vector<std::vector<double>> columns;  // logged metrics, one column per entry of fields()
   std::vector<PeriodChange> changes;
-  Spent spent;         // so far
-  std::string ending;  // empty: the file has no summary
-  int unreadable = 0;  // lines
+  Spent spent;         // cumulative
+  std::string ending;  // empty if the file has no summary record
+  int unreadable = 0;  // number of malformed lines
 
-  // Empty where no sample has it.
+  // Returns a metric's values, or an empty vector if it was never logged.
   [[nodiscard]] const std::vector<double>& column(std::string_view name) const;
-  // Of the last sample; unknown where there is none.
+  // Returns a metric's value in the last log record, or NaN.
   [[nodiscard]] double last(std::string_view name) const;
-  // Of the host; empty where it is not told.
+  // Returns a host property, or an empty string if it was not recorded.
   [[nodiscard]] std::string about(std::string_view key) const;
-  // What a reader should know before they trust it; empty if nothing.
+  // Returns a warning if the log is incomplete or damaged, otherwise an empty string.
   [[nodiscard]] std::string caveat() const;
 };
 
-// Reads run.jsonl of a folder, or run.jsonl.partial as long as the run writes it.
+// Incrementally reads a directory's run.jsonl, or run.jsonl.partial while the run is in progress.
 class RunFile {
  public:
   explicit RunFile(std::filesystem::path folder);
 
-  // Reads what has come since the last time; false if nothing has. Throws Error where there is no file.
+  // Reads the records appended since the last call and returns whether anything changed. Throws Error if the
+  // file is missing or has an unsupported format version.
   bool read_on();
   [[nodiscard]] const Record& record() const { return record_; }
 
@@ -56,16 +57,17 @@ class RunFile {
   void take_line(std::string_view line);
 
   std::filesystem::path folder_, path_;
-  std::uintmax_t read_ = 0;  // bytes
-  std::string rest_;         // of a line that has no end yet
-  std::string tail_;         // of what was read
+  std::uintmax_t read_ = 0;  // bytes consumed
+  std::string rest_;         // incomplete last line
+  std::string tail_;         // last bytes consumed, to detect a rewritten file
+  bool version_checked_ = false;
   Record record_;
 };
 
-// As they began.
 void sort_by_start(std::vector<const Record*>& runs);
 
-// The folders of all runs in and below these, in the order of their names. Throws Error for one without any.
+// Returns all run directories at or below `paths`, sorted by name within each path. Throws Error if a path
+// contains no run.
 std::vector<std::filesystem::path> run_folders(const std::vector<std::string>& paths);
 
 }  // namespace tacit

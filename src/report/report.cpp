@@ -24,8 +24,8 @@ namespace tacit {
 namespace {
 
 constexpr const char* megabytes = "MB sent";
-constexpr std::size_t rows_of_all = 24000, rows_of_one = 2000;  // so that a page stays below a few megabytes
-constexpr std::size_t most_marks = 60;                          // of a line
+constexpr std::size_t rows_of_all = 24000, rows_of_one = 2000;  // keeps a page below a few megabytes
+constexpr std::size_t most_marks = 60;                          // per line
 
 struct Drawn {
   std::string_view field;
@@ -35,27 +35,29 @@ struct Drawn {
 };
 
 constexpr Drawn drawn[] = {
-    {"train/loss", "Training loss", "of the batches since the last sample, mean over nodes", true},
-    {"val/loss", "Loss of the average model", "on the evaluation set", true},
-    {"perplexity", "Perplexity of the average model", "on the evaluation set", true},
-    {"val/accuracy", "Accuracy of the average model", "share of right answers on the evaluation set", false},
-    {"val/mse", "Distance from the optimum", "squared, mean over nodes", true},
-    {"comm/consensus_distance", "Consensus distance", "how far nodes are from their average, squared", true},
-    {"comm/period", "Period of global averages", "steps; a dot where a schedule changed it, with its reason",
+    {"train/loss", "Training loss", "Mean over nodes and over the batches since the previous log record", true},
+    {"val/loss", "Loss of the averaged model", "On the evaluation set", true},
+    {"perplexity", "Perplexity of the averaged model", "On the evaluation set", true},
+    {"val/accuracy", "Accuracy of the averaged model", "On the evaluation set", false},
+    {"val/mse", "Distance from the optimum", "Squared distance, mean over nodes", true},
+    {"comm/consensus_distance", "Consensus distance", "Mean squared distance of the nodes from their average (moving average)", true},
+    {"comm/period", "Global averaging period", "In steps; dots mark schedule changes",
      false},
-    {megabytes, "Data sent", "megabytes, mean over nodes", false},
-    {"perf/samples_per_sec", "Speed", "samples a second, all nodes", false},
+    {megabytes, "Data sent", "Megabytes, mean over nodes", false},
+    {"perf/samples_per_sec", "Throughput", "Samples per second, summed over nodes (moving average)", false},
 };
 
 void scale(std::vector<double>& numbers, double unit) {
   for (double& number : numbers) number *= unit;
 }
 
-// With what is not a field itself.
+// Returns the plotted columns of a group, including derived ones.
 Line drawn_line(const Entry& entry, std::size_t most) {
   std::vector<std::string_view> names = {"step", "time_s", "comm/bytes"};
   for (const Drawn& one : drawn) names.push_back(one.field);
-  Line line = line_of(entry, names, most);
+  // These metrics jump at every global average, which would draw a sawtooth.
+  constexpr std::string_view smoothed[] = {"comm/consensus_distance", "perf/samples_per_sec"};
+  Line line = line_of(entry, names, most, smoothed);
   for (Column& column : line.columns) {
     if (column.name == "comm/bytes") {
       column.name = megabytes;
@@ -64,7 +66,7 @@ Line drawn_line(const Entry& entry, std::size_t most) {
     }
     if (column.name != "comm/period") continue;
     for (double& period : column.mean) {
-      if (period == 0) period = unknown;  // there is none
+      if (period == 0) period = unknown;  // no averaging is scheduled
     }
     column.deviation.clear();
   }
@@ -76,7 +78,7 @@ Line drawn_line(const Entry& entry, std::size_t most) {
   return line;
 }
 
-// Whether the values of a column lie so far apart that a linear axis hides most of them.
+// Returns whether a column spans too wide a range for a linear axis.
 bool spans_decades(const std::vector<Line>& lines, const std::string& name) {
   double low = std::numeric_limits<double>::infinity(), high = 0;
   for (const Line& line : lines) {
@@ -91,7 +93,7 @@ bool spans_decades(const std::vector<Line>& lines, const std::string& name) {
   return high > 10 * low;
 }
 
-// All of them, or as many evenly chosen ones.
+// Returns marks for the period changes, evenly subsampled if there are too many.
 std::vector<Mark> marks_of(const Record& run) {
   std::vector<Mark> marks;
   const std::size_t count = run.changes.size(), shown = std::min(count, most_marks);
@@ -106,8 +108,8 @@ std::string time_label(std::span<const Entry> entries) {
   const auto modelled = std::count_if(entries.begin(), entries.end(),
                                       [](const Entry& one) { return one.first().modelled_time; });
   if (modelled == 0) return "seconds";
-  return static_cast<std::size_t>(modelled) == entries.size() ? "modelled seconds"
-                                                              : "seconds, in sim modelled ones";
+  return static_cast<std::size_t>(modelled) == entries.size() ? "simulated seconds"
+                                                              : "seconds (simulated for sim)";
 }
 
 }  // namespace
@@ -117,7 +119,7 @@ Sheet curves_of(std::span<const Entry> entries) {
   const std::size_t most = std::min(rows_of_one, rows_of_all / std::max<std::size_t>(1, entries.size()));
   for (const Entry& entry : entries) sheet.lines.push_back(drawn_line(entry, most));
   sheet.across = {
-      {"time_s", time_label(entries)}, {"step", "steps"}, {megabytes, "megabytes sent by a node"}};
+      {"time_s", time_label(entries)}, {"step", "steps"}, {megabytes, "megabytes sent per node"}};
   if (entries.size() == 1) std::swap(sheet.across[0], sheet.across[1]);
   for (const Drawn& one : drawn) {
     const std::string name(one.field);
@@ -142,7 +144,7 @@ struct TimePart {
 
 constexpr TimePart time_parts[] = {{"compute", "gradients", "perf/compute_seconds"},
                                    {"mixing", "optimizer, codecs, mixing", "perf/mixing_seconds"},
-                                   {"waiting", "waiting for others", "comm/exposed_seconds"}};
+                                   {"waiting", "waiting", "comm/exposed_seconds"}};
 
 constexpr double bars_width = 300, bars_height = 80, bars_foot = 100;
 constexpr std::size_t most_figures = 24;
@@ -176,11 +178,11 @@ std::string bar_row(const Entry& entry, double longest_s) {
   return fmt::format(
       "<tr><th scope=\"row\" class=\"left\">{}<small>{}</small></th><td "
       "class=\"bar\">{}</td>{}<td>{}</td></tr>\n",
-      escaped(entry.name), entry.first().modelled_time ? "modelled" : "measured", bars, cells,
+      escaped(entry.name), entry.first().modelled_time ? "simulated" : "measured", bars, cells,
       total_s > 0 ? percent(waited / total_s) : "-");
 }
 
-// What a step takes on a node, without and with waiting, in milliseconds.
+// A node's working and waiting time per step, in milliseconds.
 struct NodeStep {
   double works_ms, waits_ms;
 };
@@ -203,11 +205,11 @@ std::string slowest(const std::vector<NodeStep>& nodes) {
             [&](auto a, auto b) { return nodes[a].works_ms < nodes[b].works_ms; });
   const double median_ms = nodes[order[order.size() / 2]].works_ms, worst_ms = nodes[order.back()].works_ms;
   if (worst_ms <= 1.1 * median_ms) return "No node works more than 10 % longer than the median.";
-  return fmt::format("Rank {} works {:.3g} ms a step, the median {:.3g}: others wait for it.", order.back(),
+  return fmt::format("Rank {} is a straggler: it works {:.3g} ms per step, and the median is {:.3g} ms.", order.back(),
                      worst_ms, median_ms);
 }
 
-// A bar a node: what it works, and on top of that what it waits.
+// Draws one stacked bar per node: working time below, waiting time above.
 std::string node_bars(const std::vector<NodeStep>& nodes, double longest_ms) {
   const double wide = bars_width / static_cast<double>(nodes.size()), bar = std::min(wide * 0.8, 40.0);
   std::string works, waits;
@@ -229,10 +231,7 @@ std::string node_figure(const Entry& entry) {
   const std::string name = escaped(entry.name), words = slowest(nodes);
   const double below = bars_foot + 16;
   return fmt::format(
-      "<figure><figcaption><h3>{0}</h3><p>{1}</p></figcaption><svg viewBox=\"0 0 {2} {3}\" role=\"img\" "
-      "aria-label=\"{0}: {1}\">{4}<text class=\"tick\" y=\"12\">{5:.3g} ms a step</text>"
-      "<text class=\"tick\" y=\"{6}\">rank 0</text>"
-      "<text class=\"tick\" x=\"{2}\" y=\"{6}\" text-anchor=\"end\">rank {7}</text></svg></figure>\n",
+      "<figure><figcaption><h3>{0}</h3><p>{1}</p></figcaption><svg viewBox=\"0 0 {2} {3}\" role=\"img\" " "aria-label=\"{0}: {1}\">{4}<text class=\"tick\" y=\"12\">{5:.3g} ms per step</text>" "<text class=\"tick\" y=\"{6}\">rank 0</text>" "<text class=\"tick\" x=\"{2}\" y=\"{6}\" text-anchor=\"end\">rank {7}</text></svg></figure>\n",
       name, words, bars_width, below + 4, node_bars(nodes, longest_ms), longest_ms, below, nodes.size() - 1);
 }
 
@@ -242,12 +241,10 @@ std::string time_section(std::span<const Entry> entries) {
   double longest_s = 0;
   for (const Entry& entry : entries) longest_s = std::max(longest_s, seconds_of(entry));
   if (!(longest_s > 0)) return "";
-  std::string out = "<section><h2>Where time goes</h2>\n" + legend() +
-                    "<div class=\"wide\"><table><caption>Seconds of a node, mean over "
-                    "nodes</caption><thead><tr><th scope=\"col\" "
-                    "class=\"left\">method</th><th scope=\"col\" class=\"left\">share of the longest</th>";
+  std::string out = "<section><h2>Time breakdown</h2>\n" + legend() +
+                    "<div class=\"wide\"><table><caption>Seconds, mean over nodes</caption><thead><tr>" "<th scope=\"col\" class=\"left\">method</th>" "<th scope=\"col\" class=\"left\">relative to the slowest</th>";
   for (const TimePart& part : time_parts) out += fmt::format("<th scope=\"col\">{}</th>", part.name);
-  out += "<th scope=\"col\">waits</th></tr></thead><tbody>\n";
+  out += "<th scope=\"col\">waiting fraction</th></tr></thead><tbody>\n";
   for (const Entry& entry : entries) out += bar_row(entry, longest_s);
   return out + "</tbody></table></div></section>\n";
 }
@@ -257,9 +254,7 @@ std::string node_section(std::span<const Entry> entries) {
   for (const Entry& entry : entries.first(std::min(entries.size(), most_figures)))
     figures += node_figure(entry);
   if (figures.empty()) return "";
-  return "<section><h2>A step on each node</h2>\n<p class=\"key\"><span class=\"compute\"></span>working "
-         "<span "
-         "class=\"waiting\"></span>waiting for others</p>\n<div class=\"grid graphs\">" +
+  return "<section><h2>Step time per node</h2>\n<p class=\"key\"><span class=\"compute\"></span>working " "<span class=\"waiting\"></span>waiting</p>\n<div class=\"grid graphs\">" +
          figures + "</div></section>\n";
 }
 
@@ -273,7 +268,7 @@ struct Point {
   double x, y;
 };
 
-// Grids as grids, all others in a circle.
+// Lays out grids and tori as rectangles and all other topologies as circles.
 Point place_of(const std::string& topology, int node, int nodes) {
   const double room = side - 2 * margin;
   if (topology.starts_with("grid") || topology.starts_with("torus")) {
@@ -287,7 +282,7 @@ Point place_of(const std::string& topology, int node, int nodes) {
   return {side / 2 + room / 2 * std::cos(angle), side / 2 + room / 2 * std::sin(angle)};
 }
 
-// How often, of the rounds looked at, two nodes talk.
+// Returns the mean number of messages per round between each pair of nodes.
 std::map<std::pair<int, int>, double> edges_of(const Graph& graph, int nodes) {
   const long rounds = graph.period() > 0 ? std::min(graph.period(), most_rounds) : most_rounds;
   std::map<std::pair<int, int>, double> edges;
@@ -329,9 +324,9 @@ std::string graph_figure(const std::string& topology, int nodes) {
     if (nodes <= most_analysed) {
       const Analysis analysis = analyse(*graph, nodes);
       const std::string rounds =
-          analysis.period > 1 ? fmt::format("its {} rounds leave", analysis.period) : "a round leaves";
+          analysis.period > 1 ? fmt::format("its {} rounds leave", analysis.period) : "one round leaves";
       words += fmt::format(
-          "; β = {:.3g}: {} at most {:.3g} % of disagreement. A node sends {:.3g} message{} a step.",
+          "; β = {:.3g}: {} at most {:.3g} % of the disagreement. Each node sends {:.3g} message{} per step.",
           analysis.beta, rounds, 100 * analysis.beta, analysis.messages_per_step,
           analysis.messages_per_step == 1 ? "" : "s");
     }
@@ -359,14 +354,14 @@ std::string details(const Entry& entry) {
   }
   std::string out = fmt::format("<details><summary>{}</summary>\n<dl>\n", escaped(entry.name));
   out += row("command", run.about("command"));
-  out += row("task", run.task) + row("world", run.world) + row("nodes", std::to_string(run.nodes));
+  out += row("task", run.task) + row("backend", run.world) + row("nodes", std::to_string(run.nodes));
   out += row("steps", std::to_string(run.steps)) +
          row(seeds.size() > 1 ? "seeds" : "seed", fmt::format("{}", fmt::join(seeds, ", ")));
-  out += row("begun", run.about("time")) + row("version", run.about("version"));
+  out += row("started", run.about("time")) + row("version", run.about("version"));
   out += row("compiler", run.about("compiler"));
   out += row("machine", fmt::format("{}: {}, {} cores, {}", run.about("name"), run.about("processor"),
                                     run.about("cores"), run.about("system")));
-  out += row("written to", fmt::format("{}", fmt::join(folders, ", ")));
+  out += row("directory", fmt::format("{}", fmt::join(folders, ", ")));
   return out + fmt::format("</dl>\n<pre>{}</pre></details>\n", escaped(run.recipe));
 }
 
@@ -374,9 +369,7 @@ std::string details(const Entry& entry) {
 
 std::string again_section(std::span<const Entry> entries) {
   std::string out =
-      "<section><h2>To run it again</h2>\n<p>Save a recipe as <code>mine.toml</code> and give it to "
-      "<code>tacit run "
-      "--method mine.toml</code> with the task, world and steps below.</p>\n";
+      "<section><h2>Reproducing these runs</h2>\n<p>Save a recipe as <code>recipe.toml</code> and run " "<code>tacit run --method recipe.toml</code> with the task, backend and steps below.</p>\n";
   for (const Entry& entry : entries) out += details(entry);
   return out + "</section>\n";
 }
@@ -399,9 +392,9 @@ std::string result_table(std::span<const Entry> entries, const Race& race) {
   const bool races = entries.size() > 1 && !std::isnan(race.level);
   Table table{{"method"}, {}};
   if (races) {
-    table.header.push_back(
-        fmt::format("s to {} {:.3g}", race.field == "val/mse" ? "error" : "loss", race.level));
-    table.header.emplace_back("speed-up");
+    const std::string target = fmt::format("{} {:.3g}", race.field == "val/mse" ? "error" : "loss", race.level);
+    table.header.push_back("s to " + target);
+    table.header.push_back("speedup to " + target);
   }
   struct Shown {
     const char* field;
@@ -410,7 +403,7 @@ std::string result_table(std::span<const Entry> entries, const Race& race) {
   };
   constexpr Shown shown[] = {{"val/loss", "loss", 1},        {"val/accuracy", "accuracy", 1},
                              {"val/mse", "error", 1},        {"step", "steps", 1},
-                             {"time_s", "s in all", 1},      {"comm/bytes", "MB sent", 1e-6},
+                             {"time_s", "total s", 1},      {"comm/bytes", "MB sent", 1e-6},
                              {"train/dropped", "dropped", 1}};
   std::vector<Shown> columns;
   for (const Shown& one : shown) {
@@ -460,7 +453,7 @@ std::string graphs(std::span<const Entry> entries) {
     figures += graph_figure(run.topology, static_cast<int>(std::min(run.nodes, 4096L)));
   }
   if (figures.empty()) return "";
-  return "<section><h2>Who talks to whom</h2>\n<div class=\"grid graphs\">" + figures + "</div></section>\n";
+  return "<section><h2>Topologies</h2>\n<div class=\"grid graphs\">" + figures + "</div></section>\n";
 }
 
 }  // namespace

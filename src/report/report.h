@@ -1,4 +1,4 @@
-// A report on runs: what they came to, their curves, where time went, and how to run them again.
+// Builds the HTML report: results, curves, time breakdown and reproduction details.
 #pragma once
 
 #include <span>
@@ -10,29 +10,29 @@
 
 namespace tacit {
 
-// The curves of runs: losses, distances, periods and bytes, against time, steps or bytes.
+// Returns the curves of loss, consensus distance, period and traffic against time, steps or bytes.
 Sheet curves_of(std::span<const Entry> entries);
 
-// Seconds of a node an entry, divided into what they were spent on.
+// Returns the time breakdown per node for each group.
 std::string time_section(std::span<const Entry> entries);
 
-// A figure an entry: the time of a step on each node. Empty where no run tells.
+// Returns one figure per group with the step time of each node, or an empty string without rank stats.
 std::string node_section(std::span<const Entry> entries);
 
-// Who talks to whom, as a picture with what it does to disagreement. Empty for a topology that cannot be made
-// here: its file may be gone.
+// Draws a topology and describes its mixing rate. Returns an empty string if the topology cannot be built,
+// for example because its file is missing.
 std::string graph_figure(const std::string& topology, int nodes);
 
-// What it takes to run something again: recipes, commands, versions, machines.
+// Returns the recipes, commands, versions and machines needed to reproduce the runs.
 std::string again_section(std::span<const Entry> entries);
 
-// What stands between the head and the foot of a page, with its title.
+// The title and HTML body of a report.
 struct Report {
   std::string title, body;
 };
 Report report_on(std::span<const Record* const> runs);
 
-// Reads these folders and writes one page about them. Throws Error where it cannot.
+// Reads the run directories and writes one report. Throws Error on failure.
 void write_report(const std::vector<std::filesystem::path>& folders, const std::filesystem::path& file);
 
 }  // namespace tacit

@@ -11,7 +11,7 @@
 namespace tacit {
 namespace {
 
-// Six digits are more than a screen can show.
+// Six significant digits exceed any screen's resolution.
 void append_numbers(std::string& out, const std::vector<double>& numbers) {
   out += '[';
   for (std::size_t k = 0; k < numbers.size(); ++k) {
@@ -46,7 +46,7 @@ std::string json_of(const Across& across) {
 }
 
 void append(std::string& out, const Plot& plot) {
-  out += fmt::format("{{\"title\":{},\"column\":{},\"log\":{},\"across\":{},\"marks\":[",
+  out += fmt::format("{{\"title\":{},\"column\":{},\"log\":{},\"xAxis\":{},\"marks\":[",
                      script_text(plot.title), script_text(plot.column), plot.log,
                      plot.across.column.empty() ? "null" : json_of(plot.across));
   for (std::size_t k = 0; k < plot.marks.size(); ++k) {
@@ -106,7 +106,7 @@ Sheet sheet_of(const Chart& chart) {
 }
 
 std::string data_of(const Sheet& sheet) {
-  std::string out = "{\"across\":[";
+  std::string out = "{\"xAxes\":[";
   for (const Across& across : sheet.across) {
     out += (&across == sheet.across.data() ? "" : ",") + json_of(across);
   }
@@ -149,6 +149,24 @@ std::vector<std::size_t> telling_rows(const std::vector<const std::vector<double
   std::sort(kept.begin(), kept.end());
   kept.erase(std::unique(kept.begin(), kept.end()), kept.end());
   return kept;
+}
+
+void apply_moving_average(std::vector<double>& values) {
+  std::vector<std::size_t> rows;
+  for (std::size_t row = 0; row < values.size(); ++row) {
+    if (std::isfinite(values[row])) rows.push_back(row);
+  }
+  if (rows.size() < 16) return;
+  const std::size_t radius = std::max<std::size_t>(3, rows.size() / 32);
+  std::vector<double> prefix_sums(rows.size() + 1);
+  // One box filter leaves a ripple unless its width is a multiple of the period; a second one suppresses it.
+  for (int pass = 0; pass < 2; ++pass) {
+    for (std::size_t k = 0; k < rows.size(); ++k) prefix_sums[k + 1] = prefix_sums[k] + values[rows[k]];
+    for (std::size_t k = 0; k < rows.size(); ++k) {
+      const std::size_t begin = k - std::min(k, radius), end = std::min(rows.size(), k + radius + 1);
+      values[rows[k]] = (prefix_sums[end] - prefix_sums[begin]) / static_cast<double>(end - begin);
+    }
+  }
 }
 
 }  // namespace tacit

@@ -1,4 +1,4 @@
-// Curves that share a legend and an axis: what pages draw, and let their readers turn.
+// The data model for a report's interactive charts: curves that share a legend and an x axis.
 #pragma once
 
 #include <string>
@@ -11,15 +11,15 @@ namespace tacit {
 struct Column {
   std::string name;
   std::vector<double> mean;
-  std::vector<double> deviation = {};  // over repetitions; empty for one alone
+  std::vector<double> deviation = {};  // over repetitions; empty for a single run
 };
 
-// What bears one name in the legend. All its columns have as many rows.
+// The data of one legend entry. All columns have the same length.
 struct Line {
   std::string name;
   std::vector<Column> columns;
 
-  // Null where it has none of that name.
+  // Returns null if there is no such column.
   [[nodiscard]] const Column* column(const std::string& name) const;
 };
 
@@ -30,28 +30,33 @@ struct Across {
 
 struct Plot {
   std::string title, help;
-  std::string column;  // upwards
+  std::string column;  // y axis
   bool log = false;
-  Across across = {};                         // in place of the shared ones, where it names a column
-  std::vector<std::vector<Mark>> marks = {};  // a line each, by its own column, else the first shared one
+  Across across = {};                         // overrides the shared x axes if it names a column
+  // Per line. Positions refer to the plot's own x axis if it has one, otherwise to steps.
+  std::vector<std::vector<Mark>> marks = {};
 };
 
 struct Sheet {
-  std::vector<Across> across;  // shared; the first is drawn until a reader takes another
+  std::vector<Across> across;  // selectable x axes; the first is the default
   std::vector<Line> lines;
   std::vector<Plot> plots;
 };
 
 Chart chart_of(const Sheet& sheet, const Plot& plot);
-// A plot a panel.
+// Converts each panel to a plot.
 Sheet sheet_of(const Chart& chart);
 
-// As a page's script reads it: JSON that can stand within HTML.
+// Returns the JSON that the page's script reads, escaped for embedding in HTML.
 std::string data_of(const Sheet& sheet);
 
-// Rows that show a curve as it is: all if there are at most so many, else those in which a column has its
-// least or its greatest value nearby, and both ends. Never more than `most`, if that is at least 4 a column.
+// Returns the row indices to keep when downsampling: both ends, and each column's minimum and maximum in each
+// bucket. Returns at most `max_rows` indices, provided that this allows four per column.
 std::vector<std::size_t> telling_rows(const std::vector<const std::vector<double>*>& columns,
                                       std::size_t most);
+
+// Replaces each finite value with a centered, triangular-weighted mean of its finite neighbors, which removes
+// oscillations shorter than about 1/16 of the series. Series of fewer than 16 values are left unchanged.
+void apply_moving_average(std::vector<double>& values);
 
 }  // namespace tacit

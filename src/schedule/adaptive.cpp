@@ -7,30 +7,31 @@
 namespace tacit::schedule {
 namespace {
 
-// Periods lie in least..cap and begin with `first`.
+// The initial period and its bounds.
 struct Periods {
   long first, cap, least = 1;
 };
 
 Periods checked(const Args& args, Periods periods) {
   if (periods.first > periods.cap) {
-    fail("{}: first must be at most cap = {}, got {}; raise cap", args.owner(), periods.cap, periods.first);
+    fail("{}: initial_period must be at most max_period = {}, got {}; increase max_period", args.owner(), periods.cap, periods.first);
   }
   return periods;
 }
 
-// Averages when so many steps have passed since the last average fell due, and on the last step of the run.
+// Requests an average once a period has passed since the previous one was due, and on the last step of the
+// run.
 class AdaptiveState : public ScheduleState {
  public:
   AdaptiveState(Periods periods, const Horizon& horizon)
       : periods_(periods), steps_(horizon.steps), period_(periods.first) {}
 
   Due at(long step) override {
-    const long left = steps_ - (step + 1);  // of a run whose length is known
+    const long left = steps_ - (step + 1);  // negative if the length of the run is unknown
     const bool leaves_little = left > 0 && left < periods_.least;
     return left == 0 || (step - fell_due_ >= period_ && !leaves_little) ? begin_period(step) : Due::nothing;
   }
-  // After three averages in a row whose numbers were not usable the first period returns.
+  // Falls back to the initial period after three consecutive averages with unusable statistics.
   void learn(const Agreed& agreed) final {
     constexpr long patience = 3;
     Agreed news = agreed;
@@ -47,8 +48,8 @@ class AdaptiveState : public ScheduleState {
   Reason reason() const final { return reason_; }
   void carry(Archive& archive) override {
     archive.scalar("period", period_);
-    archive.scalar("fell_due", fell_due_);
-    archive.scalar("unusable", unusable_);
+    archive.scalar("last_average_step", fell_due_);
+    archive.scalar("unusable_count", unusable_);
   }
 
  protected:
@@ -57,13 +58,14 @@ class AdaptiveState : public ScheduleState {
     Reason reason;
     bool usable = true;
   };
-  // `agreed.step` is the step at which the average fell due, however late it is learnt.
+  // Chooses the next period. `stats.step` is the step at which the average was due, even if it completed
+  // later.
   virtual Choice choose(const Agreed& agreed) = 0;
   [[nodiscard]] Choice keep() const { return {static_cast<double>(period_), reason_}; }
   [[nodiscard]] Choice keep_for_unusable(std::string_view what) const {
     return {static_cast<double>(period_), {what}, false};
   }
-  // Clamped before it becomes a whole number: a quotient of losses may be infinite.
+  // Clamps before converting to an integer, because a ratio of losses can be infinite.
   void set_period(double period, Reason reason) {
     const auto next = static_cast<long>(std::clamp(std::ceil(period), static_cast<double>(periods_.least),
                                                    static_cast<double>(periods_.cap)));
@@ -80,8 +82,8 @@ class AdaptiveState : public ScheduleState {
   Periods periods_;
   long steps_;
   long period_;
-  long fell_due_ = -1;  // step of the last average
-  long unusable_ = 0;   // averages in a row
+  long fell_due_ = -1;
+  long unusable_ = 0;   // consecutive averages with unusable statistics
   Reason reason_{"schedule", 0};
 };
 
@@ -89,7 +91,7 @@ bool usable_loss(double above_floor) {
   return std::isfinite(above_floor) && above_floor > 0;
 }
 
-// What happens in one run decides.
+// A schedule that depends on measurements from the run.
 class AdaptiveSchedule : public Schedule {
  public:
   bool adapts() const final { return true; }
@@ -100,14 +102,14 @@ class LossSchedule : public AdaptiveSchedule {
   bool wants_loss() const final { return true; }
 };
 
-// period = base * (first loss / loss)^exponent. Powers are taken in doubles by the C library, so nodes agree
-// bitwise where they run the same build.
+// period = base * (initial loss / loss)^exponent. This uses the C library's pow, so nodes agree bitwise if
+// they run the same build.
 struct LossRule {
   Periods periods;
   double exponent;
-  double floor = 0;        // subtracted from losses; what is not above it is not usable
-  long warmup = 0;         // steps in which the first loss is smoothed and the period stays
-  bool compounds = false;  // whether the base is the previous period instead of the first
+  double floor = 0;        // subtracted from the loss; a loss at or below it is unusable
+  long warmup = 0;         // steps during which the initial loss is smoothed and the period is fixed
+  bool compounds = false;  // whether the base is the previous period instead of the initial one
 };
 
 class LossState final : public AdaptiveState {
@@ -117,13 +119,13 @@ class LossState final : public AdaptiveState {
 
   void carry(Archive& archive) override {
     AdaptiveState::carry(archive);
-    archive.scalar("first_loss", first_loss_);
+    archive.scalar("initial_loss", first_loss_);
   }
 
  private:
   Choice choose(const Agreed& agreed) override {
     const double loss = agreed.loss - rule_.floor;
-    if (!usable_loss(loss)) return keep_for_unusable("loss not usable");
+    if (!usable_loss(loss)) return keep_for_unusable("unusable loss");
     if (first_loss_ == 0 || agreed.step < rule_.warmup) {
       first_loss_ = first_loss_ == 0 ? loss : (first_loss_ + loss) / 2;
       return keep();
@@ -134,18 +136,18 @@ class LossState final : public AdaptiveState {
   }
 
   LossRule rule_;
-  double first_loss_ = 0;  // 0: none yet
+  double first_loss_ = 0;  // 0 until measured
 };
 
-// Adaptive LUPA-SGD (Haddadpour et al. 2019): period = ceil((F_first / F)^(1/3) * first).
+// Adaptive LUPA-SGD (Haddadpour et al. 2019): period = ceil((F_0 / F)^(1/3) * initial_period).
 class Lupa final : public LossSchedule {
  public:
   explicit Lupa(Args& args) {
-    const long first = args.whole("first", 91, "steps of the first period", between(1, 1e9));
-    rule_.exponent = args.number("exponent", 0.3333333333333333, "power of first loss over loss; 0: constant",
+    const long first = args.whole("initial_period", 91, "Initial period in steps", between(1, 1e9));
+    rule_.exponent = args.number("exponent", 0.3333333333333333, "Exponent of the ratio of initial to current loss; 0 keeps the period constant",
                                  between(0, 8));
-    const long cap = args.whole("cap", 1000, "longest period", between(1, 1e9));
-    rule_.floor = args.number("floor", 0, "a known lower bound of the loss, subtracted");
+    const long cap = args.whole("max_period", 1000, "Maximum period in steps", between(1, 1e9));
+    rule_.floor = args.number("loss_floor", 0, "Known lower bound that is subtracted from the loss");
     rule_.periods = checked(args, {first, cap});
   }
 
@@ -157,24 +159,23 @@ class Lupa final : public LossSchedule {
   LossRule rule_{};
 };
 
-// Gossip-AGA (Chen et al. 2021, eq. 9): period = ceil((F_first / F)^(1/4) * first).
+// Gossip-AGA (Chen et al. 2021, eq. 9): period = ceil((F_0 / F)^(1/4) * initial_period).
 class Aga final : public LossSchedule {
  public:
   explicit Aga(Args& args) {
-    const long first = args.whole("first", 4, "steps of the first period", between(1, 1e9));
+    const long first = args.whole("initial_period", 4, "Initial period in steps", between(1, 1e9));
     rule_.exponent =
-        args.number("exponent", 0.25, "power of first loss over loss; 0: constant", between(0, 8));
+        args.number("exponent", 0.25, "Exponent of the ratio of initial to current loss; 0 keeps the period constant", between(0, 8));
     rule_.compounds =
-        args.choice("base", {"first", "previous"}, "the period that is multiplied") == "previous";
-    const long cap = args.whole("cap", 64, "longest period", between(1, 1e9));
+        args.choice("base", {"first", "previous"}, "Period that the loss ratio multiplies") == "previous";
+    const long cap = args.whole("max_period", 64, "Maximum period in steps", between(1, 1e9));
     rule_.warmup =
         args.whole("warmup", 0,
-                   "steps in which the period stays and the first loss is smoothed; 0: 5 epochs, or 5 % of "
-                   "the run if that is less or the task has no epochs",
+                   "Steps during which the period is fixed and the initial loss is smoothed; 0 means 5 epochs, or 5% of the run if that is shorter or the task has no epochs",
                    between(0, 1e15));
     last_loss_ = args.choice("loss", {"mean", "batch"},
-                             "of the steps since the last average, or of the last one") == "batch";
-    rule_.floor = args.number("floor", 0, "a known lower bound of the loss, subtracted");
+                             "Whether to use the mean loss since the previous average or the loss of the last batch") == "batch";
+    rule_.floor = args.number("loss_floor", 0, "Known lower bound that is subtracted from the loss");
     rule_.periods = checked(args, {first, cap});
   }
 
@@ -206,15 +207,16 @@ class AdaCommState final : public AdaptiveState {
 
   void carry(Archive& archive) override {
     AdaptiveState::carry(archive);
-    archive.scalar("first_loss", first_loss_);
-    archive.scalar("first_rate", first_rate_);
+    archive.scalar("initial_loss", first_loss_);
+    archive.scalar("initial_lr", first_rate_);
   }
 
  private:
-  // Both first values come from the same average; a rate of 0 says nothing about the period.
+  // The initial loss and learning rate come from the same average. Averages with a zero learning rate are
+  // ignored.
   Choice choose(const Agreed& agreed) override {
     const double loss = agreed.loss - floor_;
-    if (!usable_loss(loss)) return keep_for_unusable("loss not usable");
+    if (!usable_loss(loss)) return keep_for_unusable("unusable loss");
     if (!(agreed.rate > 0)) return keep();
     if (first_loss_ == 0) {
       first_loss_ = loss;
@@ -222,22 +224,22 @@ class AdaCommState final : public AdaptiveState {
       return keep();
     }
     const double ratio = loss / first_loss_ * (first_rate_ / agreed.rate);
-    if (!std::isfinite(ratio)) return keep_for_unusable("loss not usable");
+    if (!std::isfinite(ratio)) return keep_for_unusable("unusable loss");
     return {std::sqrt(ratio) * static_cast<double>(first()), {"loss ratio", loss / first_loss_}};
   }
 
   double floor_;
-  double first_loss_ = 0;  // 0: none yet
+  double first_loss_ = 0;  // 0 until measured
   double first_rate_ = 0;
 };
 
-// AdaComm (Wang and Joshi 2019): period = ceil(sqrt(F / F_first * rate_first / rate) * first).
+// AdaComm (Wang and Joshi 2019): period = ceil(sqrt(F / F_0 * lr_0 / lr) * initial_period).
 class AdaComm final : public LossSchedule {
  public:
   explicit AdaComm(Args& args) {
-    const long first = args.whole("first", 16, "steps of the first period", between(1, 1e9));
-    const long cap = args.whole("cap", 64, "longest period", between(1, 1e9));
-    floor_ = args.number("floor", 0, "a known lower bound of the loss, subtracted");
+    const long first = args.whole("initial_period", 16, "Initial period in steps", between(1, 1e9));
+    const long cap = args.whole("max_period", 64, "Maximum period in steps", between(1, 1e9));
+    floor_ = args.number("loss_floor", 0, "Known lower bound that is subtracted from the loss");
     periods_ = checked(args, {first, cap});
   }
 
@@ -253,7 +255,7 @@ class AdaComm final : public LossSchedule {
 struct SpreadRule {
   Periods periods;
   double low, high;
-  long sampling = 0, adapting = 0;  // the steps at which these phases begin, after one with period 1
+  long sampling = 0, adapting = 0;  // first steps of these phases, which follow a phase with period 1
 };
 
 class VarianceState final : public AdaptiveState {
@@ -264,22 +266,22 @@ class VarianceState final : public AdaptiveState {
   }
 
   Due at(long step) override {
-    if (step == rule_.sampling) set_period(static_cast<double>(first()), {"first epoch over", 0});
+    if (step == rule_.sampling) set_period(static_cast<double>(first()), {"end of first epoch", 0});
     return AdaptiveState::at(step);
   }
   void carry(Archive& archive) override {
     AdaptiveState::carry(archive);
-    archive.scalar("spread_over_rate", target_);
-    archive.scalar("spreads_sampled", sampled_);
+    archive.scalar("target_distance_per_lr", target_);
+    archive.scalar("distance_samples", sampled_);
   }
 
  private:
   Choice choose(const Agreed& agreed) override {
     if (agreed.step < rule_.sampling || !(agreed.rate > 0)) return keep();
-    // Rounding may leave a spread of zero slightly negative.
+    // Rounding can make a zero distance slightly negative.
     const double spread = std::isnan(agreed.spread) ? agreed.spread : std::max(0.0, agreed.spread);
     const double scaled = spread / agreed.rate;
-    if (!std::isfinite(scaled)) return keep_for_unusable("spread not usable");
+    if (!std::isfinite(scaled)) return keep_for_unusable("unusable consensus distance");
     if (agreed.step < rule_.adapting) {
       target_ += (scaled - target_) / static_cast<double>(++sampled_);
       return keep();
@@ -287,29 +289,28 @@ class VarianceState final : public AdaptiveState {
     if (target_ == 0) return keep();
     const double ratio = scaled / target_;
     const double change = ratio < rule_.low ? 1 : ratio > rule_.high ? -1 : 0;
-    return {static_cast<double>(period()) + change, {"spread over target", ratio}};
+    return {static_cast<double>(period()) + change, {"consensus distance / target", ratio}};
   }
 
   SpreadRule rule_;
-  double target_ = 0;  // mean of spread / rate over the samples
+  double target_ = 0;  // mean of consensus distance / lr during the sampling phase
   long sampled_ = 0;
 };
 
-// ADPSGD (Jiang and Agrawal 2020): holds spread / rate where it was while it was sampled.
+// ADPSGD (Jiang and Agrawal 2020): keeps consensus distance / lr at its level from the sampling phase.
 class Variance final : public AdaptiveSchedule {
  public:
   explicit Variance(Args& args) {
-    const long first = args.whole("first", 4, "steps of a period while spreads are sampled", between(1, 1e9));
-    sampling_ = args.number("sampling", 0.25, "share of the run in which spreads are sampled",
+    const long first = args.whole("initial_period", 4, "Period in steps during the sampling phase", between(1, 1e9));
+    sampling_ = args.number("sampling", 0.25, "Fraction of the run in which the target consensus distance is sampled",
                             {.low = 0, .high = 1, .low_open = true, .high_open = true});
-    rule_.low = args.number("low", 0.7, "below this share of the target the period grows by 1", share());
-    rule_.high = args.number("high", 1.3, "above this multiple of it the period shrinks by 1", at_least(1));
+    rule_.low = args.number("low", 0.7, "Fraction of the target below which the period grows by 1", share());
+    rule_.high = args.number("high", 1.3, "Multiple of the target above which the period shrinks by 1", at_least(1));
     first_epochs_ =
         args.whole("first_epoch", 1,
-                   "epochs before that with an average every step, at most a quarter of the run; 0 where "
-                   "the task has none",
+                   "Initial epochs that average at every step, limited to a quarter of the run; ignored if the task has no epochs",
                    between(0, 1e6));
-    const long cap = args.whole("cap", 1000, "longest period", between(1, 1e9));
+    const long cap = args.whole("max_period", 1000, "Maximum period in steps", between(1, 1e9));
     rule_.periods = checked(args, {first, cap});
   }
 
@@ -330,8 +331,8 @@ class Variance final : public AdaptiveSchedule {
   long first_epochs_;
 };
 
-// QSR (Gu et al. 2024): period = max(first, floor((alpha / rate)^2)), and the first one while the rate rises.
-// The last average falls on the end of the run.
+// QSR (Gu et al. 2024): period = max(initial_period, floor((alpha / lr)^2)), or initial_period while the
+// learning rate increases. The last average is at the end of the run.
 class QsrState final : public AdaptiveState {
  public:
   QsrState(Periods periods, double alpha, const Horizon& horizon)
@@ -340,10 +341,10 @@ class QsrState final : public AdaptiveState {
  private:
   Choice choose(const Agreed& agreed) override {
     const double rate = agreed.rate;
-    if (rate > agreed.rate_before) return {static_cast<double>(first()), {"rate rises", rate}};
+    if (rate > agreed.rate_before) return {static_cast<double>(first()), {"lr increasing", rate}};
     const double longer =
-        std::floor(alpha_ / rate * (alpha_ / rate));  // infinite at rate 0: what is left of the run
-    return {std::max(static_cast<double>(first()), longer), {"rate", rate}};
+        std::floor(alpha_ / rate * (alpha_ / rate));  // infinite at lr 0, meaning the rest of the run
+    return {std::max(static_cast<double>(first()), longer), {"lr", rate}};
   }
 
   double alpha_;
@@ -352,10 +353,10 @@ class QsrState final : public AdaptiveState {
 class Qsr final : public Schedule {
  public:
   explicit Qsr(Args& args)
-      : alpha_(args.number("alpha", required, "the rate at which every step would end in an average",
+      : alpha_(args.number("alpha", required, "Growth coefficient: the period is (alpha / lr)^2",
                            above(0))) {
-    const long first = args.whole("first", 4, "steps of the shortest period", between(1, 1e9));
-    const long cap = args.whole("cap", 1'000'000'000, "longest period", between(1, 1e9));
+    const long first = args.whole("initial_period", 4, "Initial and minimum period in steps", between(1, 1e9));
+    const long cap = args.whole("max_period", 1'000'000'000, "Maximum period in steps", between(1, 1e9));
     periods_ = checked(args, {first, cap, first});
   }
 
@@ -369,8 +370,8 @@ class Qsr final : public Schedule {
   Periods periods_;
 };
 
-// Averages are made by the clock at first, which tells how far models part; then whenever they have parted so
-// far.
+// Averages at a fixed period at first, to calibrate a drift threshold, and then whenever the drift exceeds
+// it.
 class FdaState final : public AdaptiveState {
  public:
   FdaState(Periods periods, double theta, const Horizon& horizon)
@@ -387,25 +388,25 @@ class FdaState final : public AdaptiveState {
   void carry(Archive& archive) override {
     AdaptiveState::carry(archive);
     archive.scalar("theta", theta_);
-    archive.scalar("bound", bound_);
-    archive.scalar("spread_sum", sum_);
-    archive.scalar("spreads_sampled", sampled_);
+    archive.scalar("drift_bound", bound_);
+    archive.scalar("distance_sum", sum_);
+    archive.scalar("distance_samples", sampled_);
   }
 
  private:
   Choice choose(const Agreed& agreed) override {
     constexpr long samples = 8;
     if (theta_ > 0) return keep();
-    if (!std::isfinite(agreed.spread)) return keep_for_unusable("spread not usable");
+    if (!std::isfinite(agreed.spread)) return keep_for_unusable("unusable consensus distance");
     sum_ += std::max(0.0, agreed.spread);
     if (++sampled_ < samples || sum_ == 0) return keep();
     theta_ = sum_ / static_cast<double>(sampled_);
-    return {static_cast<double>(cap_), {"drift may reach", theta_}};
+    return {static_cast<double>(cap_), {"drift threshold", theta_}};
   }
 
   long cap_;
-  double theta_;      // 0: not known yet
-  double bound_ = 0;  // of the last step that was heard of
+  double theta_;      // 0 until calibrated
+  double bound_ = 0;  // the most recently reported drift bound
   double sum_ = 0;
   long sampled_ = 0;
 };
@@ -416,10 +417,10 @@ class Fda final : public AdaptiveSchedule {
   explicit Fda(Args& args)
       : theta_(args.number(
             "theta", 0,
-            "mean of |x_i - mean x|^2 at which an average is made; 0: that of the first eight periods",
+            "Consensus distance (mean of |x_i - mean x|^2) that triggers an average; 0 uses its mean over the first eight periods",
             at_least(0))) {
-    const long first = args.whole("first", 16, "steps of these periods", between(1, 1e9));
-    const long cap = args.whole("cap", 1000, "longest period", between(1, 1e9));
+    const long first = args.whole("initial_period", 16, "Period in steps while theta is calibrated", between(1, 1e9));
+    const long cap = args.whole("max_period", 1000, "Maximum period in steps", between(1, 1e9));
     periods_ = checked(args, {first, cap});
   }
 
@@ -439,8 +440,8 @@ struct BudgetRule {
   double share, parting;
 };
 
-// Waiting takes the given share of the time where period = waited / computed in a step * (1 - share) / share.
-// Averages in flight stay there until the next one, so that only what they take longer is waited for.
+// Waiting takes a fraction f of the time if period = wait time / compute time per step * (1 - f) / f. An
+// asynchronous average stays in flight until the next one, so only the time beyond that counts as waiting.
 class BudgetState final : public AdaptiveState {
  public:
   BudgetState(const BudgetRule& rule, const Horizon& horizon)
@@ -450,30 +451,30 @@ class BudgetState final : public AdaptiveState {
 
   void carry(Archive& archive) override {
     AdaptiveState::carry(archive);
-    archive.scalar("affordable", affordable_);
-    archive.scalar("spread_over_squared_rate", usual_);
-    archive.scalar("budget.highest_rate", highest_rate_);  // nodes have one, too
-    archive.scalar("waited", waited_);
+    archive.scalar("budget.period", affordable_);
+    archive.scalar("budget.baseline_distance", usual_);
+    archive.scalar("budget.peak_lr", highest_rate_);  // prefixed because the node stores its own peak
+    archive.scalar("budget.has_waited", waited_);
   }
 
  private:
   Choice choose(const Agreed& agreed) override {
-    if (!(agreed.computed_s > 0)) return keep();  // nobody has looked at a clock
+    if (!(agreed.computed_s > 0)) return keep();  // no timings yet
     const double apart = std::max(0.0, agreed.spread) / agreed.rate;
     if (usual_ == 0 && std::isfinite(apart)) usual_ = apart / agreed.rate;
     highest_rate_ = std::max(highest_rate_, agreed.rate);
-    const double usual = usual_ * highest_rate_;       // what a rate that warms up adds is no reason
-    if (!std::exchange(waited_, true)) return keep();  // what is told was measured before the first average
+    const double usual = usual_ * highest_rate_;       // discounts growth due to learning rate warmup
+    if (!std::exchange(waited_, true)) return keep();  // these timings predate the first average
     const double ratio = agreed.waited_s / agreed.computed_s, now = static_cast<double>(period());
     const double fits = affordable(ratio, static_cast<double>(agreed.flown));
-    affordable_ = affordable_ == 0 ? fits : (affordable_ + fits) / 2;  // one slow round is no reason
-    // Models part as fast as the period grows, or as its square: the root arrives in either case.
+    affordable_ = affordable_ == 0 ? fits : (affordable_ + fits) / 2;  // smooths out a single slow round
+    // The distance grows linearly or quadratically with the period. The square root converges in both cases.
     const double bearable = std::sqrt(rule_.parting * usual / apart) * now;
-    if (apart > 0 && bearable < affordable_) return {bearable, {"spread over that at first", apart / usual}};
-    return {affordable_, {"share of waiting", ratio / (ratio + now)}};
+    if (apart > 0 && bearable < affordable_) return {bearable, {"consensus distance / initial", apart / usual}};
+    return {affordable_, {"wait fraction", ratio / (ratio + now)}};
   }
-  // The period, from the steps that waiting takes the time of. Of a flight that nobody waited for it is not
-  // known how much shorter it could be: a quarter is tried.
+  // Returns the period that meets the budget, given the wait and in-flight times in steps. If an asynchronous
+  // round caused little waiting, its slack is unknown, so a 25% shorter period is tried.
   [[nodiscard]] double affordable(double waited, double flown) const {
     constexpr double shorter = 0.75;
     if (flown == 0) return waited * (1 - rule_.share) / rule_.share;
@@ -485,19 +486,19 @@ class BudgetState final : public AdaptiveState {
   bool waited_ = false;  // whether an average has been waited for
 };
 
-// The period that a network affords, as long as models do not part too far.
+// Chooses the period from the network's speed, subject to a limit on drift.
 class Budget final : public AdaptiveSchedule {
  public:
   explicit Budget(Args& args) {
-    rule_.share = args.number("share", 0.1, "of the time that may go into waiting for averages",
+    rule_.share = args.number("wait_fraction", 0.1, "Target fraction of the time spent waiting for averages",
                               {.low = 0, .high = 1, .low_open = true, .high_open = true});
-    const long first = args.whole("first", 4, "steps of the first period", between(1, 1e9));
+    const long first = args.whole("initial_period", 4, "Initial period in steps", between(1, 1e9));
     rule_.parting = args.number(
-        "parting", 16, "how many times as far as in the first period models may part, by spread over rate",
+        "drift", 16, "Maximum of consensus distance / lr, as a multiple of its value in the first period",
         above(0));
-    const long least = args.whole("least", 1, "shortest period, as `lag` wants it", between(1, 1e9));
-    const long cap = args.whole("cap", 1000, "longest period", between(1, 1e9));
-    if (least > first) fail("budget: first must be at least least = {}, got {}", least, first);
+    const long least = args.whole("min_period", 1, "Minimum period in steps; must be large enough for `delay`", between(1, 1e9));
+    const long cap = args.whole("max_period", 1000, "Maximum period in steps", between(1, 1e9));
+    if (least > first) fail("budget: initial_period must be at least min_period = {}, got {}", least, first);
     rule_.periods = checked(args, {first, cap, least});
   }
 

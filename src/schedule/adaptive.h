@@ -1,4 +1,4 @@
-// Schedules that choose their periods by what global averages tell.
+// Schedules that adapt their period to statistics from global averages.
 #pragma once
 
 #include "schedule/schedule.h"

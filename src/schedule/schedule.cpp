@@ -39,7 +39,7 @@ class EveryState final : public ScheduleState {
 class Every final : public Schedule {
  public:
   explicit Every(Args& args)
-      : period_(args.whole("period", required, "steps between global averages", at_least(1))) {}
+      : period_(args.whole("period", required, "Number of steps between global averages", at_least(1))) {}
 
   std::unique_ptr<ScheduleState> start(const Horizon& /*horizon*/) const override {
     return std::make_unique<EveryState>(period_);
@@ -50,7 +50,7 @@ class Every final : public Schedule {
   long period_;
 };
 
-// The schedule that follows counts its own steps from the end of the warm-up.
+// The next schedule counts its steps from the end of the warmup.
 class WarmupState final : public ScheduleState {
  public:
   WarmupState(long steps, std::unique_ptr<ScheduleState> then) : steps_(steps), then_(std::move(then)) {}
@@ -79,8 +79,8 @@ class WarmupState final : public ScheduleState {
 class Warmup final : public ForwardingSchedule {
  public:
   explicit Warmup(Args& args)
-      : steps_(args.whole("steps", required, "first steps, in which gradients are averaged", at_least(0))) {
-    then_ = schedules().make(args.policy("then", "every(16)", "schedule of the steps that follow"));
+      : steps_(args.whole("steps", required, "Number of initial steps that average gradients", at_least(0))) {
+    then_ = schedules().make(args.policy("then", "every(16)", "Schedule to use after the warmup"));
   }
 
   std::unique_ptr<ScheduleState> start(const Horizon& horizon) const override {
@@ -136,10 +136,10 @@ class TrialState final : public ScheduleState {
   long period() const override { return then_ == nullptr ? 1 : then_->period(); }
   long flight(long lag) const override { return then_ == nullptr ? lag : then_->flight(lag); }
   Reason reason() const override {
-    if (then_ == nullptr && diverged_) return {"synchronous model averaging, wait share", waited_};
+    if (then_ == nullptr && diverged_) return {"synchronous model averaging, wait fraction", waited_};
     const Reason reason = then_ == nullptr ? Reason{"schedule"} : then_->reason();
     if (reason.what != "schedule" || waited_ == 0) return reason;
-    return {"with parallel SGD waiting takes a share of", waited_};
+    return {"wait fraction with parallel SGD", waited_};
   }
   void carry(Archive& archive) override {
     long began = began_;
@@ -148,13 +148,13 @@ class TrialState final : public ScheduleState {
     archive.scalar("trial.fast_sum", window_.fast.sum);
     archive.scalar("trial.slow_steps", window_.slow.steps);
     archive.scalar("trial.slow_sum", window_.slow.sum);
-    archive.scalar("trial.waited", waited_);
+    archive.scalar("trial.wait_fraction", waited_);
     archive.scalar("trial.diverged", diverged_);
     archive.scalar("trial.anchored", anchored_);
     archive.scalar("trial.until_probe", until_probe_);
     archive.scalar("trial.fast_probes", fast_probes_);
     archive.scalar("trial.probe_step", probe_step_);
-    archive.scalar("trial.ended", began);
+    archive.scalar("trial.local_start", began);
     if (began == 0) then_.reset();
     if (began != 0 && began != began_) start_local(began);
     began_ = began;
@@ -166,7 +166,7 @@ class TrialState final : public ScheduleState {
   static constexpr long probe_every = 50;  // averages
   static constexpr long probes_to_return = 5;
 
-  // The wait shares of the synchronous steps since the last decision.
+  // The wait fractions of the synchronous steps since the last decision.
   struct Window {
     struct Tally {
       long steps = 0;
@@ -216,26 +216,26 @@ class TrialState final : public ScheduleState {
   const Schedule& schedule_;
   Horizon horizon_;
   Window window_;
-  double waited_ = 0;      // the wait share behind the last decision
+  double waited_ = 0;      // the wait fraction behind the last decision
   bool diverged_ = false;  // whether optimizer states may differ between ranks
   bool anchored_ = false;  // whether models have been averaged
   long until_probe_ = 0;   // averages
-  long fast_probes_ = 0;   // in a row
+  long fast_probes_ = 0;   // consecutive
   long probe_step_ = -1;   // the last step that ran or reported a probe, whose timings would mislead `then_`
   long began_ = 0;         // the first step of `then_`; 0 in synchronous phases
   std::unique_ptr<ScheduleState> then_;
 };
 
-// Parallel SGD, unless that waits too long.
+// Uses parallel SGD unless it spends too much time waiting for the network.
 class Trial final : public ForwardingSchedule {
  public:
   explicit Trial(Args& args) {
-    rule_.steps = args.whole("steps", 20, "first steps, in which gradients are averaged", between(2, 1e9));
+    rule_.steps = args.whole("steps", 20, "Number of initial steps that average gradients and measure the network", between(2, 1e9));
     rule_.share =
-        args.number("share", 0.2, "share of a step spent waiting for the network at which `then` takes over",
+        args.number("wait_fraction", 0.2, "Fraction of a step spent waiting for the network at which `then` takes over",
                     between(0, 1));
     then_ = schedules().make(
-        args.policy("then", "budget(first=4, least=4)", "schedule of the steps that follow"));
+        args.policy("then", "budget(initial_period=4, min_period=4)", "Schedule to use while the network is slow"));
   }
 
   std::unique_ptr<ScheduleState> start(const Horizon& horizon) const override {
@@ -261,7 +261,7 @@ class GrowingState final : public ScheduleState {
         round_ < ends_.size() ? ends_[round_] == step + 1 : (step + 1 - ends_.back()) % period() == 0;
     return over ? Due::everything : Due::nothing;
   }
-  // Who trains on keeps the last one.
+  // Training beyond the planned end keeps the last period.
   long period() const override {
     const std::size_t round = std::min(round_, ends_.size() - 1);
     return ends_[round] - (round == 0 ? 0 : ends_[round - 1]);
@@ -278,15 +278,16 @@ class GrowingState final : public ScheduleState {
   std::size_t round_ = 0;
 };
 
-// LUPA-SGD (Haddadpour et al. 2019): period i is first * (1 + i * growth), with sums that stay exact.
+// LUPA-SGD (Haddadpour et al. 2019): period i is initial_period * (1 + i * growth). The cumulative sums are
+// rounded, so errors do not accumulate.
 class Growing final : public Schedule {
  public:
   explicit Growing(Args& args)
-      : first_(args.whole("first", 91, "steps of the first period", between(1, 1e9))),
+      : first_(args.whole("initial_period", 91, "Initial period in steps", between(1, 1e9))),
         growth_(args.number("growth", 0,
-                            "growth of each period, in first periods; 0: so that the rounds fill the run",
+                            "Increase per period, as a multiple of the initial period; 0 chooses it so that the rounds fill the run",
                             between(0, 1e3))),
-        rounds_(args.whole("rounds", 10, "global averages; the last falls on the end of the run",
+        rounds_(args.whole("rounds", 10, "Number of global averages; the last is at the end of the run",
                            between(1, 1e3))) {}
 
   std::unique_ptr<ScheduleState> start(const Horizon& horizon) const override {
@@ -296,14 +297,14 @@ class Growing final : public Schedule {
   bool follows_length(const Horizon& /*known*/) const override { return true; }
 
  private:
-  // Solves sum over i < rounds of first * (1 + i * growth) = steps; never shrinks.
+  // Solves sum over i < rounds of initial_period * (1 + i * growth) = steps for a nonnegative growth.
   double growth(long steps) const {
     if (growth_ > 0 || rounds_ == 1) return growth_;
     const double constant = static_cast<double>(first_) * static_cast<double>(rounds_);
     return std::max(0.0, 2 * (static_cast<double>(steps) / constant - 1) / static_cast<double>(rounds_ - 1));
   }
 
-  // The last period takes what is left of the run, also what would be less than a first period after it.
+  // The last period extends to the end of the run and absorbs any remainder shorter than the initial period.
   std::vector<long> ends(long steps) const {
     const double slope = growth(steps);
     std::vector<long> result;
@@ -336,7 +337,7 @@ class StagesState final : public ScheduleState {
   }
   long period() const override { return static_cast<long>(periods_[stage_]); }
   void carry(Archive& archive) override {
-    archive.scalar("fell_due", fell_due_);
+    archive.scalar("last_average_step", fell_due_);
     auto stage = static_cast<std::int64_t>(stage_);
     archive.scalar("stage", stage);
     stage_ = static_cast<std::size_t>(stage);
@@ -345,22 +346,21 @@ class StagesState final : public ScheduleState {
  private:
   const std::vector<double>&steps_, &periods_;
   std::size_t stage_ = 0;
-  long fell_due_ = -1;  // step of the last average
+  long fell_due_ = -1;
 };
 
-// So the decisions of an adaptive schedule can be played once more, whatever they were made by.
+// A piecewise constant period, which can replay the decisions of an adaptive schedule.
 class Stages final : public Schedule {
  public:
   explicit Stages(Args& args)
-      : steps_(args.numbers("steps", std::vector<double>{0}, "at which periods begin, the first of them 0",
+      : steps_(args.numbers("steps", std::vector<double>{0}, "First step of each stage, starting with 0",
                             at_least(0))),
-        periods_(args.numbers("periods", std::vector<double>{16}, "as many, in steps", at_least(1))) {
+        periods_(args.numbers("periods", std::vector<double>{16}, "Period of each stage in steps", at_least(1))) {
     const bool rises =
         std::adjacent_find(steps_.begin(), steps_.end(), std::greater_equal<>()) == steps_.end();
     if (steps_.size() != periods_.size() || steps_.empty() || steps_.front() != 0 || !rises) {
       fail(
-          "stages: steps must begin with 0 and rise, and there must be as many periods, got {} and {}; write "
-          "stages(steps=[0, 1000], periods=[4, 16])",
+          "stages: steps must start at 0, increase, and have the same length as periods, got lengths {} and {}; write stages(steps=[0, 1000], periods=[4, 16])",
           steps_.size(), periods_.size());
     }
   }
@@ -382,19 +382,19 @@ class Stages final : public Schedule {
 const Shelf<Schedule>& schedules() {
   using namespace schedule;
   static const Item<Schedule> items[] = {
-      {"never", "no global averages", make<Never>},
-      {"every", "a global average every so many steps", make<Every>},
-      {"warmup", "gradients are averaged first, then another schedule begins", make<Warmup>},
-      {"growing", "periods that grow linearly and fill the run (LUPA-SGD)", make<Growing>},
-      {"lupa", "periods that grow as the loss falls, to the power 1/3 (adaptive LUPA-SGD)", lupa},
-      {"aga", "periods that grow as the loss falls, to the power 1/4 (Gossip-AGA)", aga},
-      {"variance", "periods that hold the spread of the nodes at a sampled level (ADPSGD)", variance},
-      {"adacomm", "periods that shrink as the loss falls, to the power 1/2 (AdaComm)", adacomm},
-      {"qsr", "periods that grow as the learning rate falls, with its inverse square (QSR)", qsr},
-      {"fda", "an average whenever models have parted too far (FDA)", fda},
-      {"budget", "periods that keep waiting for averages to a share of the time", budget},
-      {"trial", "parallel SGD as long as that hardly waits, then another schedule", make<Trial>},
-      {"stages", "given periods from given steps on", make<Stages>},
+      {"never", "No global averaging", make<Never>},
+      {"every", "Global averaging with a fixed period", make<Every>},
+      {"warmup", "Gradient averaging at first, then another schedule", make<Warmup>},
+      {"growing", "Linearly growing periods that fill the run (LUPA-SGD)", make<Growing>},
+      {"lupa", "The period grows as the loss decreases, with exponent 1/3 (adaptive LUPA-SGD)", lupa},
+      {"aga", "The period grows as the loss decreases, with exponent 1/4 (Gossip-AGA)", aga},
+      {"variance", "The period adapts to keep the consensus distance at a sampled level (ADPSGD)", variance},
+      {"adacomm", "The period shrinks as the loss decreases, with exponent 1/2 (AdaComm)", adacomm},
+      {"qsr", "The period grows with the inverse square of the learning rate (QSR)", qsr},
+      {"fda", "Global averaging whenever the drift exceeds a threshold (FDA)", fda},
+      {"budget", "The period adapts to limit the fraction of time spent waiting for averages", budget},
+      {"trial", "Parallel SGD while the network is fast, otherwise another schedule", make<Trial>},
+      {"stages", "A given period for each range of steps", make<Stages>},
   };
   static constexpr Shelf<Schedule> shelf("schedule", items);
   return shelf;

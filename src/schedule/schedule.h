@@ -1,5 +1,5 @@
-// When all nodes average. Settings are a Schedule; its state in a run, the same on every node, is a
-// ScheduleState.
+// Schedules decide when all nodes average. A Schedule holds the configuration; a ScheduleState holds the
+// state of a run, which is identical on all nodes.
 #pragma once
 
 #include <memory>
@@ -12,62 +12,64 @@
 namespace tacit {
 
 enum class Due : unsigned char {
-  nothing,     // gossip, if there is a topology
-  gradients,   // gradients are averaged over everyone before the update
-  everything,  // parameters are averaged over everyone after the update; replaces that step's gossip
-  blocking,  // like `everything`, but completes in this step whatever `lag` is, and so does a round in flight
-  exact,     // like `blocking`, but uncompressed: the anchor may be far from the model
+  nothing,     // no global average; gossip if there is a topology
+  gradients,   // all-reduce the gradients before the update
+  everything,  // average the parameters after the update, instead of gossip
+  blocking,  // like `parameters`, but it and any in-flight round complete in this step regardless of `delay`
+  exact,     // like `blocking`, but uncompressed, because the anchor may be far from the model
 };
 
-// What a schedule may know when it starts.
+// The properties of a run that are known when a schedule starts.
 struct Horizon {
-  long steps = 0;            // of the whole run
-  long steps_per_epoch = 0;  // 0: the task has no epochs
+  long steps = 0;            // length of the run
+  long steps_per_epoch = 0;  // 0 if the task has no epochs
   int nodes = 1;
 };
 
-// What all nodes learnt from a global average: bitwise the same everywhere.
+// Statistics from a global average, bitwise identical on all nodes.
 struct Agreed {
   long step;
-  double loss;    // mean over nodes of the mean batch loss since the last average (or `wants_last_loss`)
-  double spread;  // mean of |x_i - mean x|^2 before it, over who weighs in it; NaN unless `wants_spread`
-  double rate;    // learning rate in force
-  double rate_before = rate;  // in the step before; 0 where there was none
+  double loss;    // mean over nodes of the mean batch loss since the previous average (see `wants_last_loss`)
+  // Mean of |x_i - mean x|^2 over the contributing nodes before averaging. NaN unless
+  // `wants_consensus_distance`.
+  double spread;
+  double rate;    // current learning rate
+  double rate_before = rate;  // learning rate of the previous step, or 0 if there was none
   double computed_s = 0,
-         waited_s = 0;  // of a step, and in all since the last average; 0 unless `wants_times`
-  long flown = 0;       // steps that the average was in flight; 0: all waited for it
+         waited_s = 0;  // per step, and total since the previous average; 0 unless `wants_times`
+  long flown = 0;       // 0 for a blocking average
 };
 
-// How far models have parted by now: never less than the mean of |x_i - mean x|^2. Heard a step late.
+// An upper bound on the consensus distance, the mean of |x_i - mean x|^2. It is reported one step late.
 struct Drift {
   double bound;
 };
 
-// Why a period is what it is: "loss ratio", 0.31.
+// The reason for the current period, such as {"loss ratio", 0.31}.
 struct Reason {
   std::string_view what;
   double value = 0;
 };
 
-// Every node runs its own copy and comes to the same answers.
+// Every node runs its own copy, and all copies make the same decisions.
 class ScheduleState {
  public:
   virtual ~ScheduleState() = default;
-  // Called once a step, in order.
+  // Returns the synchronization for `step`. Called once per step, in order.
   virtual Due at(long step) = 0;
   virtual void learn(const Agreed& /*agreed*/) {}
-  // In every step, where it `watches_drift`.
+  // Called at every step if the schedule `wants_drift`.
   virtual void hear(const Drift& /*drift*/) {}
-  // Receives the share of an earlier `gradients` or `blocking` step that the network cost. Called in the step
-  // whose round delivers the measurement, before `learn`, if the schedule `wants_wait_share`.
+  // Receives the fraction of an earlier `gradients` or `blocking` step spent on the network. Called in the
+  // step whose round delivers the measurement, before `on_average`, if the schedule `wants_wait_fraction`.
   virtual void observe(long /*step*/, double /*wait_share*/) {}
   // Reports that optimizer states may now differ between ranks. Called between steps, on all ranks.
   virtual void optimizers_diverged() {}
-  // The present distance between global averages, for samples; 0: none to come.
+  // Returns the current number of steps between global averages, for logging, or 0 if none will follow.
   [[nodiscard]] virtual long period() const = 0;
-  // Steps that an average which leaves now stays in flight, where `lag` is not 0.
+  // Returns how many steps an average started now stays in flight, given a nonzero `delay`.
   [[nodiscard]] virtual long flight(long lag) const { return lag; }
-  // Of the last decision to change it.
+  // Returns the reason for the most recent change of the period.
   [[nodiscard]] virtual Reason reason() const { return {"schedule", 0}; }
   virtual void carry(Archive& /*archive*/) {}
 };
@@ -76,7 +78,7 @@ class Schedule {
  public:
   virtual ~Schedule() = default;
   [[nodiscard]] virtual std::unique_ptr<ScheduleState> start(const Horizon& horizon) const = 0;
-  // Whether it ever answers `everything`, and the shortest period it may choose.
+  // Returns whether the schedule ever averages parameters.
   [[nodiscard]] virtual bool averages() const { return true; }
   [[nodiscard]] virtual long shortest() const { return 1; }
   [[nodiscard]] virtual bool averages_gradients() const { return false; }
@@ -85,15 +87,16 @@ class Schedule {
   [[nodiscard]] virtual bool wants_wait_share() const { return false; }
   [[nodiscard]] virtual bool watches_drift() const { return false; }
   [[nodiscard]] virtual bool wants_loss() const { return false; }
-  // Whether Agreed::loss is to be that of the last batch alone.
+  // Returns whether AverageStats::loss should cover only the last batch.
   [[nodiscard]] virtual bool wants_last_loss() const { return false; }
-  // Whether what happens in a run decides, so that runs stacked into one vector would disturb each other.
+  // Returns whether decisions depend on measurements, in which case runs stacked into one vector would
+  // interfere.
   [[nodiscard]] virtual bool adapts() const { return wants_spread(); }
-  // Whether it makes something of how many steps the run has, beyond what `known` tells.
+  // Returns whether the schedule depends on the length of the run, given the rest of `known`.
   [[nodiscard]] virtual bool follows_length(const Horizon& /*known*/) const { return false; }
 };
 
-// Goes over to another schedule sooner or later, and promises what that does.
+// A schedule that eventually delegates to another one and inherits its requirements.
 class ForwardingSchedule : public Schedule {
  public:
   [[nodiscard]] bool averages() const override { return then_->averages(); }

@@ -22,15 +22,15 @@ namespace {
 
 namespace fs = std::filesystem;
 
-constexpr const char* seal = "sealed";
-constexpr const char* seal_to_be = "complete";
+constexpr const char* seal = "committed";
+constexpr const char* seal_to_be = "prepared";
 constexpr std::string_view prefix = "step-";
 
 fs::path parent_of(const fs::path& run) {
   return run / "checkpoints";
 }
 
-// Another process may have done so already.
+// Ignores errors, because another process may have removed the path already.
 void take_away(const fs::path& path) {
   std::error_code ignored;
   fs::remove_all(path, ignored);
@@ -48,7 +48,7 @@ std::optional<Checkpoint> sealed(const fs::path& folder) {
   return found;
 }
 
-// The newest first.
+// Returns the committed checkpoints in `parent`, newest first.
 std::vector<Checkpoint> all_sealed(const fs::path& parent) {
   std::vector<Checkpoint> found;
   std::error_code error;
@@ -59,7 +59,16 @@ std::vector<Checkpoint> all_sealed(const fs::path& parent) {
   return found;
 }
 
-// Sealed or not.
+// Before format version 5, the commit marker was named "sealed".
+void reject_old_format(const fs::path& directory) {
+  std::error_code ignored;
+  if (!fs::exists(directory / "sealed", ignored)) return;
+  for (const auto& entry : fs::directory_iterator(directory, ignored)) {
+    if (entry.path().extension() == ".tacit") check_state_version(entry.path());
+  }
+}
+
+// Removes the selected checkpoints, whether committed or not.
 void take_away_where(const fs::path& parent, const std::function<bool(long step)>& unwanted) {
   std::error_code ignored;
   for (const auto& entry : fs::directory_iterator(parent, ignored)) {
@@ -68,12 +77,12 @@ void take_away_where(const fs::path& parent, const std::function<bool(long step)
     long step = 0;
     std::from_chars(name.data() + prefix.size(), name.data() + name.size(), step);
     if (!unwanted(step)) continue;
-    take_away(entry.path() / seal);  // first, so that nobody takes half of it for a checkpoint
+    take_away(entry.path() / seal);  // first, so that a half-deleted checkpoint is never loaded
     take_away(entry.path());
   }
 }
 
-// The steps that rank 0 has, of which a common one must be.
+// Returns the steps of rank 0's checkpoints, which are the candidates for a common one.
 std::vector<long> steps_of_first(World& world, const std::vector<Checkpoint>& mine) {
   std::string text;
   for (const Checkpoint& one : mine) text += fmt::format("{} ", one.step);
@@ -83,30 +92,28 @@ std::vector<long> steps_of_first(World& world, const std::vector<Checkpoint>& mi
   return steps;
 }
 
-// The newest checkpoint of a rank, as numbers travel: 1 + its step.
+// A rank reports its newest checkpoint as 1 + step, or as one of these values.
 constexpr double none = 0, only_others = -1;
 
 std::string described(double newest) {
-  if (newest == only_others) return "those of other ranks";
-  return newest == none ? "none" : fmt::format("a checkpoint of step {}", newest - 1);
+  if (newest == only_others) return "only checkpoints of other ranks";
+  return newest == none ? "no checkpoint" : fmt::format("a checkpoint of step {}", newest - 1);
 }
 
 [[noreturn]] void refuse(const fs::path& path, std::span<const double> newest) {
   const auto [least, most] = std::minmax_element(newest.begin(), newest.end());
   fail(
-      "{}: rank {} has {}, and rank {} has {}, so there is none from which all could go on. Where hosts have "
-      "disks of their own, each has the states of its own nodes: start the ranks where they were. Else copy "
-      "model.safetensors of that checkpoint to all hosts and begin another run with --init",
+      "{}: no checkpoint is available on all ranks: rank {} has {}, and rank {} has {}. If the hosts have separate disks, start each rank on its original host. Otherwise copy the checkpoint's model.safetensors to all hosts and start a new run with --init",
       path.string(), most - newest.begin(), described(*most), least - newest.begin(), described(*least));
 }
 
 void make(const fs::path& path) {
   std::error_code error;
   fs::create_directories(path, error);
-  if (error) fail("{} cannot be made: {}; choose another folder with --out", path.string(), error.message());
+  if (error) fail("cannot create {}: {}; choose another directory with --out", path.string(), error.message());
 }
 
-// What a killed process was writing.
+// Removes the temporary files left by a killed process.
 void take_away_cut_drafts(const fs::path& path) {
   std::error_code ignored;
   for (const auto& entry : fs::recursive_directory_iterator(path, ignored)) {
@@ -142,7 +149,7 @@ void open_checkpoint(const Checkpoint& checkpoint) {
   std::error_code error;
   fs::create_directories(checkpoint.folder, error);
   if (error)
-    throw Unwritten(fmt::format("{} cannot be made: {}", checkpoint.folder.string(), error.message()));
+    throw Unwritten(fmt::format("cannot create {}: {}", checkpoint.folder.string(), error.message()));
   take_away(checkpoint.folder / seal);
 }
 
@@ -156,18 +163,18 @@ void prepare_seal(const Checkpoint& checkpoint) {
 void close_checkpoint(const Checkpoint& checkpoint, int keep) {
   const fs::path parent = checkpoint.folder.parent_path();
   const std::error_code error = rename_durably(checkpoint.folder / seal_to_be, checkpoint.folder / seal);
-  // On a disk that hosts share another one may have been faster.
+  // On a shared disk, another host may have committed first.
   if (error && !sealed(checkpoint.folder))
-    throw Unwritten(fmt::format("{} cannot be sealed: {}", checkpoint.folder.string(), error.message()));
+    throw Unwritten(fmt::format("cannot commit checkpoint {}: {}", checkpoint.folder.string(), error.message()));
   try {
     write_file(parent / "latest", checkpoint.folder.filename().string() + "\n", Draft::Care::durable);
   } catch (const Unwritten&) {
-    take_away(parent / "latest");  // nothing depends on it
+    take_away(parent / "latest");  // informational only
   }
   const std::vector<Checkpoint> all = all_sealed(parent);
   const auto kept = static_cast<std::size_t>(keep);
   if (all.size() <= kept) return;
-  // Later ones are being written.
+  // Spare newer directories: they may still be being written.
   take_away_where(parent, [oldest = all[kept - 1].step](long step) { return step < oldest; });
 }
 
@@ -181,7 +188,13 @@ void forget_later(const Checkpoint& checkpoint) {
 
 std::vector<Checkpoint> sealed_checkpoints(const fs::path& path) {
   if (const auto here = sealed(path)) return {*here};
-  return all_sealed(parent_of(path));
+  std::vector<Checkpoint> found = all_sealed(parent_of(path));
+  if (found.empty()) {
+    reject_old_format(path);
+    std::error_code ignored;
+    for (const auto& entry : fs::directory_iterator(parent_of(path), ignored)) reject_old_format(entry.path());
+  }
+  return found;
 }
 
 std::optional<Checkpoint> newest_checkpoint(const fs::path& path) {
@@ -192,11 +205,11 @@ std::optional<Checkpoint> newest_checkpoint(const fs::path& path) {
 
 Checkpoint find_checkpoint(const fs::path& path) {
   if (const auto newest = newest_checkpoint(path)) return *newest;
-  fail("{} holds no complete checkpoint; give --resume the folder of a run that left one", path.string());
+  fail("{} contains no complete checkpoint; pass --resume the output directory of a run that saved one", path.string());
 }
 
 std::optional<Recipe> recipe_before(const Checkpoint& checkpoint, const Recipe& now) {
-  if (!fs::exists(checkpoint.recipe())) return std::nullopt;  // of an older version, which says so itself
+  if (!fs::exists(checkpoint.recipe())) return std::nullopt;  // older format; loading the state reports it
   Recipe before = load_recipe(checkpoint.recipe().string());
   if (differing_keys(before, now).empty()) return std::nullopt;
   return before;
@@ -237,7 +250,7 @@ std::optional<Checkpoint> common_checkpoint(World& world, const fs::path& path) 
   const auto with_step = [&](long step) {
     return std::find_if(mine.begin(), mine.end(), [&](const Checkpoint& one) { return one.step == step; });
   };
-  // Whether a node has each of these, and at its rank the newest that it has; then of all nodes.
+  // Sum over all ranks: one availability flag per candidate step, then each rank's newest checkpoint.
   const std::vector<double> heard = sum_over_ranks(world, [&](std::size_t rank) {
     std::vector<double> said(steps.size() + static_cast<std::size_t>(world.nodes()));
     for (std::size_t k = 0; k < steps.size(); ++k) said[k] = with_step(steps[k]) == mine.end() ? 0 : 1;
@@ -256,7 +269,7 @@ std::optional<Checkpoint> resumed_checkpoint(World& world, const fs::path& resum
   if (resume.empty()) return std::nullopt;
   if (resume == "auto") return common_checkpoint(world, folder);
   const auto common = common_checkpoint(world, resume);
-  return common ? common : find_checkpoint(resume);  // which says what is missing
+  return common ? common : find_checkpoint(resume);  // throws a descriptive error
 }
 
 fs::path fresh_folder(const fs::path& parent, const std::string& name) {
@@ -266,7 +279,7 @@ fs::path fresh_folder(const fs::path& parent, const std::string& name) {
     std::error_code error;
     if (fs::create_directory(path, error)) return path;
     if (error)
-      fail("{} cannot be made: {}; choose another folder with --out", path.string(), error.message());
+      fail("cannot create {}: {}; choose another directory with --out", path.string(), error.message());
   }
 }
 
@@ -276,21 +289,20 @@ fs::path given_folder(const fs::path& path, Earlier earlier) {
     take_away_cut_drafts(path);
     return path;
   }
-  const bool resumable = newest_checkpoint(path).has_value();
   if (earlier == Earlier::write_over) {
-    std::error_code ignored;  // what is left of it is found when it is written over
+    std::error_code ignored;  // a real failure surfaces on the next write
     fs::remove_all(path / "checkpoints", ignored);
     return path;
   }
+  const bool resumable = newest_checkpoint(path).has_value();
   for (const char* finished : {"run.jsonl", "summary.json"}) {
     if (!fs::exists(path / finished)) continue;
     fail(
-        "{} already holds a finished run ({}); choose another folder with --out, or --force to write over "
-        "it{}",
-        path.string(), finished, resumable ? ", or --resume auto to go on with it" : "");
+        "{} already contains a finished run ({}); choose another directory with --out, or pass --force to overwrite it{}",
+        path.string(), finished, resumable ? ", or --resume auto to continue it" : "");
   }
   if (resumable) {
-    fail("{} holds checkpoints of a run that did not end; --resume auto goes on with it, --force begins anew",
+    fail("{} contains checkpoints of an unfinished run; pass --resume auto to continue it or --force to start over",
          path.string());
   }
   return path;

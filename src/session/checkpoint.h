@@ -1,6 +1,6 @@
-// What a run leaves to go on from, in its folder: RUN/checkpoints/step-N with a file for each node, the
-// average model, and a seal once all of that is there, on all hosts; RUN/checkpoints/latest names the newest,
-// for people.
+// A checkpoint directory, RUN/checkpoints/step-N. It holds one state file per node, the averaged model, and a
+// commit marker that appears once all hosts have written their files. RUN/checkpoints/latest names the newest
+// checkpoint and is informational only.
 #pragma once
 
 #include <filesystem>
@@ -20,73 +20,76 @@ struct Checkpoint {
   std::filesystem::path folder;
   long step = 0;
   int nodes = 0;
-  double step_ms = unknown;  // of the run, by a modelled clock
-  bool regrouped = false;    // its nodes had other ranks than they were started with
+  double step_ms = unknown;  // simulated step time of the run
+  bool regrouped = false;    // membership changes have renumbered the ranks
 
-  // Whether each of so many nodes that are started anew finds the state that was its own.
+  // Returns whether each of `num_nodes` restarted nodes can load its own state.
   [[nodiscard]] bool fits(int started) const { return nodes == started && !regrouped; }
-  // The folder of the run that it belongs to.
+  // Returns the output directory of the run.
   [[nodiscard]] std::filesystem::path run() const { return folder.parent_path().parent_path(); }
   [[nodiscard]] bool is_of(const std::filesystem::path& other) const;
   [[nodiscard]] std::filesystem::path state(int rank) const;
-  // The rank whose state a node takes up where it does not fit, of those that are on this disk.
+  // Returns the rank whose state `rank` loads if the checkpoint does not match the job. Considers only the
+  // state files on this disk.
   [[nodiscard]] std::optional<int> state_for(int rank) const;
   [[nodiscard]] std::filesystem::path model() const { return folder / "model.safetensors"; }
   [[nodiscard]] std::filesystem::path recipe() const { return folder / "recipe.toml"; }
 };
 
-// Where one of this run lies, or will lie.
+// Returns the location of a run's checkpoint for `step`. It need not exist yet.
 Checkpoint checkpoint_at(const std::filesystem::path& run, long step, int nodes);
 
-// Writing one, step by step; these throw Unwritten where the disk does not take it.
-// Makes its folder; what lies there of an earlier try is no longer sealed.
+// The next three functions write a checkpoint with a two-phase commit. They throw WriteError on I/O failure.
+// Creates the directory and removes the commit marker of any earlier attempt.
 void open_checkpoint(const Checkpoint& checkpoint);
-// Once all else is written that this host is to write: to seal it takes no more room.
+// Writes the commit marker under a temporary name, so that committing needs no further disk space. Call after
+// this host has written all its other files.
 void prepare_seal(const Checkpoint& checkpoint);
-// Once all hosts have come that far: seals it, lets `latest` name it, and takes away all but the newest
-// `keep`.
+// Commits the checkpoint, updates `latest`, and deletes all but the newest `keep` checkpoints. Call after all
+// hosts have prepared.
 void close_checkpoint(const Checkpoint& checkpoint, int keep);
-// In place of that, where somebody could not write.
+// Deletes a checkpoint that some rank failed to write.
 void drop_checkpoint(const Checkpoint& checkpoint);
 
-// Takes away what was written after this one, where a run goes on from it in the same folder.
+// Deletes all later checkpoints. Used when a run resumes from this one in the same directory.
 void forget_later(const Checkpoint& checkpoint);
 
-// Those of a run, the newest first, or the one that lies at `path` itself.
+// Returns the committed checkpoints of the run at `path`, newest first, or `path` itself if it is a
+// checkpoint. Throws Error if there are only checkpoints in an older format.
 std::vector<Checkpoint> sealed_checkpoints(const std::filesystem::path& path);
-// The first of these; nothing where there is none.
+// Returns the first of committed_checkpoints(path), if any.
 std::optional<Checkpoint> newest_checkpoint(const std::filesystem::path& path);
-// The same, but throws Error where there is none.
+// Like newest_checkpoint, but throws Error if there is none.
 Checkpoint find_checkpoint(const std::filesystem::path& path);
 
-// With which it was made, if that is another one but for what it says about itself.
+// Returns the checkpoint's recipe if it differs from `current` in more than its name and description.
 std::optional<Recipe> recipe_before(const Checkpoint& checkpoint, const Recipe& now);
 
-// One node's own model and what the task carried there. Throws Error where it belongs to another task.
+// Reads one node's parameters and model buffers. Throws Error if they belong to a different task.
 void read_replica(const Checkpoint& checkpoint, int rank, Vec x, Vec carried);
 
-// Reads one node's state. Where the file is damaged, the Error names an older checkpoint that may be taken.
+// Reads one node's state. If that fails, the Error names the previous checkpoint as a fallback.
 void load_state(const Checkpoint& checkpoint, int rank, const State& state);
 
-// The newest checkpoint at `path`, of a run or the one that lies there itself, that every process finds
-// sealed and with the state of its node: hosts may have disks of their own, and a kill between two seals
-// leaves the newest on some of them only. Nothing where nobody has any. Throws Error, on all of them, where
-// only some have, or none in common. To be called on all processes.
+// Returns the newest checkpoint at `path` for which every process has both the commit marker and its own
+// state file. Hosts may have separate disks, so a crash during a commit can leave the newest one on only some
+// of them. Returns nullopt if no process has a checkpoint; throws Error on all processes if they have none in
+// common. Collective.
 std::optional<Checkpoint> common_checkpoint(World& world, const std::filesystem::path& path);
 
-// The same where a run has been told to `resume`: from such a path, or with `auto` from the run in `folder`.
-// Nothing where it begins: it has not been told to, or there is no run in that folder yet.
+// Resolves the `resume` option, which is a path or "auto" for the run in `directory`. Returns nullopt if the
+// run starts from scratch: `resume` is empty, or "auto" finds no checkpoint. Collective.
 std::optional<Checkpoint> resumed_checkpoint(World& world, const std::filesystem::path& resume,
                                              const std::filesystem::path& folder);
 
-// Makes the first of PARENT/NAME-1, PARENT/NAME-2, ... that does not exist yet.
+// Creates the first of PARENT/NAME-1, PARENT/NAME-2, ... that does not exist yet.
 std::filesystem::path fresh_folder(const std::filesystem::path& parent, const std::string& name);
 
-// What may be done with what an earlier run has left in a folder.
+// How to treat an earlier run in the output directory.
 enum class Earlier : unsigned char { respect, write_over, go_on };
 
-// Makes PATH or takes it as it is; throws Error if it holds a finished run, or one that could go on, and that
-// is to be respected.
+// Creates `path` if necessary. With ExistingRun::protect, throws Error if it holds a finished or resumable
+// run.
 std::filesystem::path given_folder(const std::filesystem::path& path, Earlier earlier);
 
 }  // namespace tacit

@@ -13,8 +13,7 @@
 namespace tacit {
 namespace {
 
-// What the disk takes now is written and taken off the front of the text. Returns errno where something is
-// left, else 0.
+// Writes as much as possible and removes it from the front of `text`. Returns 0, or errno on failure.
 int write_some(std::FILE* file, std::string_view& text) {
   while (!text.empty()) {
     const ssize_t taken = ::write(fileno(file), text.data(), text.size());
@@ -43,7 +42,7 @@ Draft::Draft(std::filesystem::path path, const Stays& stays)
   for (std::string line; std::getline(earlier, line) && !earlier.eof() && stays(line);)
     size += line.size() + 1;
   if (size > 0) std::filesystem::resize_file(partial_, size, error);
-  if (error) fail("{} cannot be gone on with: {}", partial_.string(), error.message());
+  if (error) fail("cannot append to {}: {}", partial_.string(), error.message());
   begun_ = size > 0;
   open(begun_ ? "abe" : "wbe");
 }
@@ -56,14 +55,15 @@ Draft::~Draft() {
 void Draft::open(const char* mode) {
   file_.reset(std::fopen(partial_.c_str(), mode));
   if (file_ == nullptr) {
-    throw Unwritten(fmt::format("{} cannot be written: {}; choose another folder with --out", path_.string(),
+    throw Unwritten(fmt::format("cannot write {}: {}; choose another directory with --out", path_.string(),
                                 std::strerror(errno)));
   }
-  // A process that was stopped may wake when another goes on with its file: it must not write over that.
+  // Always append: a suspended process may wake up after another has taken over its file, and must not
+  // overwrite the newer data.
   fcntl(fileno(file_.get()), F_SETFL, O_APPEND);
 }
 
-// Nothing stays in the program, so that a run can be followed in its file.
+// Unbuffered, so that readers can follow a run through its files.
 void Draft::write(std::string_view text) {
   std::string_view before = late_;
   int error = write_some(file_.get(), before);
@@ -71,7 +71,7 @@ void Draft::write(std::string_view text) {
   if (error == 0) error = write_some(file_.get(), text);
   if (error == 0) return;
   if (care_ != Care::durable) late_ += text;
-  throw Unwritten(fmt::format("{} cannot be written: {}; make room or choose another folder with --out",
+  throw Unwritten(fmt::format("cannot write {}: {}; free some disk space or choose another directory with --out",
                               path_.string(), std::strerror(error)));
 }
 
@@ -86,7 +86,7 @@ void Draft::keep() {
   } else {
     std::filesystem::rename(partial_, path_, error);
   }
-  if (error) throw Unwritten(fmt::format("{} cannot be finished: {}", path_.string(), error.message()));
+  if (error) throw Unwritten(fmt::format("cannot finish writing {}: {}", path_.string(), error.message()));
 }
 
 std::error_code rename_durably(const std::filesystem::path& from, const std::filesystem::path& to) {
@@ -104,7 +104,7 @@ std::string read_file(const std::filesystem::path& path) {
   std::ifstream file(path, std::ios::binary | std::ios::ate);
   const std::streamoff size = file ? static_cast<std::streamoff>(file.tellg()) : 0;
   std::string bytes(static_cast<std::size_t>(std::max<std::streamoff>(0, size)), '\0');
-  if (!file.seekg(0).read(bytes.data(), size)) fail("{} cannot be read", path.string());
+  if (!file.seekg(0).read(bytes.data(), size)) fail("cannot read {}", path.string());
   return bytes;
 }
 

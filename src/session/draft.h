@@ -1,4 +1,4 @@
-// A file that bears its name only once it is finished.
+// Atomic file writes.
 #pragma once
 
 #include <cstdio>
@@ -13,39 +13,40 @@
 
 namespace tacit {
 
-// There is no room on a disk, or it has failed: a run can go on without what should have been written.
+// A write failed because the disk is full or broken. A run can continue without the file.
 class Unwritten : public Error {
  public:
   using Error::Error;
 };
 
-// Written as PATH.partial and renamed by `keep`. One that is never kept stays behind as .partial, unless it
-// is durable: what was measured is not lost, and nobody takes it for complete.
+// A file that is written as PATH.partial and renamed to PATH by commit(). Unless the mode is durable, an
+// uncommitted file remains as PATH.partial, so its data survives but cannot be mistaken for complete.
 class Draft {
  public:
   enum class Care : unsigned char {
     usual,
-    // Must outlive a power failure: it is on the disk before it bears its name, and so is the name. Processes
-    // of several hosts may write the same at once.
+    // Survives power loss: the contents are synced before the rename, and the directory after it. Several
+    // hosts may write the same file concurrently.
     durable,
-    // Others read it while it grows, so that it bears its name from the beginning and is never kept.
+    // Written directly to PATH so that other programs can read it as it grows. Never committed.
     followed,
   };
-  // Throws Unwritten where PATH cannot be written.
+  // Throws WriteError if `path` cannot be written.
   explicit Draft(std::filesystem::path path, Care care = Care::usual);
   ~Draft();
   Draft(const Draft&) = delete;
   Draft& operator=(const Draft&) = delete;
 
-  // Takes up what an earlier run has left of PATH, finished or not, up to the first line that does not stay.
-  // It begins anew where nothing is left. Nothing that stays is written anew, so it cannot be lost.
+  // Reopens the file of an earlier run, committed or not, and truncates it at the first line that `keep_line`
+  // rejects. Starts an empty file if there is none. Kept lines are not rewritten, so a crash cannot lose
+  // them.
   using Stays = std::function<bool(const std::string& line)>;
   Draft(std::filesystem::path path, const Stays& stays);
-  // Whether something has stayed.
+  // Returns whether any lines of an earlier run were kept.
   [[nodiscard]] bool begun() const { return begun_; }
 
-  // Throws Unwritten when the disk is full. What it has not taken then comes with the next text, unless the
-  // draft is durable.
+  // Throws WriteError if the disk is full. Unless the mode is durable, the next call retries the unwritten
+  // text.
   void write(std::string_view text);
   void keep();
 
@@ -59,14 +60,14 @@ class Draft {
   std::filesystem::path path_, partial_;
   Care care_ = Care::usual;
   bool begun_ = false;
-  std::string late_;  // waits for room
+  std::string late_;  // text that a failed write left over
   std::unique_ptr<std::FILE, Close> file_;
 };
 
-// A new name, which is on the disk when this returns without an error.
+// Renames a file and syncs its directory.
 std::error_code rename_durably(const std::filesystem::path& from, const std::filesystem::path& to);
 
-// A whole file at once. Throws Error where it cannot be read, Unwritten where it cannot be written.
+// Read or write a whole file. They throw Error and WriteError, respectively, on failure.
 std::string read_file(const std::filesystem::path& path);
 void write_file(const std::filesystem::path& path, std::string_view text,
                 Draft::Care care = Draft::Care::usual);

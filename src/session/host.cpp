@@ -17,7 +17,7 @@
 namespace tacit {
 namespace {
 
-// The text behind "KEY :" in a file of such lines.
+// Returns the value of `key` in a file of "KEY : VALUE" lines.
 std::string value_in(const char* path, const std::string& key) {
   std::ifstream file(path);
   for (std::string line; std::getline(file, line);) {
@@ -37,7 +37,7 @@ int usable_cores() {
 
 std::string widest_vectors() {
   const auto targets = hwy::SupportedTargets();
-  // Highway numbers better targets lower.
+  // In Highway, better targets have lower bits.
   return hwy::TargetName(targets & -targets);
 }
 

@@ -1,4 +1,4 @@
-// The machine and the program a run was made with, and how that was started.
+// The machine, build and command line of a run.
 #pragma once
 
 #include <cstddef>
@@ -10,25 +10,24 @@ namespace tacit {
 
 struct Host {
   std::string version, compiler;
-  std::string processor, simd;  // simd: the widest vectors in use
+  std::string processor, simd;  // simd: the widest instruction set in use
   std::string system;
-  int cores = 1;  // that this process may use
+  int cores = 1;  // available to this process
   std::size_t memory_bytes = 0;
   std::string huge_pages;  // "always", "madvise", "never" or "unknown"
   std::string name;
-  std::string time;     // of asking, as 2026-12-17T16:02:22.125Z
-  std::string command;  // this process was started with, to be given to a shell
+  std::string time;     // time of the query, e.g. 2026-12-17T16:02:22.125Z
+  std::string command;  // this process's command line, shell-quoted
 };
 
-// Measured afresh at every call.
+// Queries the system on every call.
 Host this_host();
-// Memory that this machine could give to programs now, in bytes.
+// Returns the memory currently available on this machine, in bytes.
 std::size_t free_memory();
 
-// The world that fits how processes were started: `mpi` under mpirun and srun, where this program was built
-// with it, else `tcp`.
+// Returns the default backend for a launcher: "mpi" under mpirun or srun if built with MPI, otherwise "tcp".
 std::string world_under(const Identity& identity);
-// Of this process, as its environment tells.
+// Returns the default backend for this process's environment variables.
 std::string launched_world();
 
 }  // namespace tacit

@@ -3,6 +3,7 @@
 #include <cmath>
 #include <nlohmann/json.hpp>
 
+#include "base/error.h"
 #include "session/run.h"
 
 namespace tacit {
@@ -12,12 +13,20 @@ using nlohmann::ordered_json;
 const char* name_of(Ending ending) {
   switch (ending) {
     case Ending::finished: return "finished";
-    case Ending::reached: return "reached";
-    case Ending::drained: return "drained";
+    case Ending::reached: return "target_reached";
+    case Ending::drained: return "out_of_data";
     case Ending::stopped: return "stopped";
     case Ending::left: return "left";
   }
   return "unknown";
+}
+
+void check_run_format(const ordered_json& first_record, const std::string& path) {
+  const auto found = first_record.find("format_version");
+  const ordered_json version = found == first_record.end() ? ordered_json(1) : *found;
+  if (version == run_format_version) return;
+  fail("{} has format version {}, but this version of tacit reads version {}; use the version that wrote it",
+       path, text_of(version), run_format_version);
 }
 
 std::string text_of(const ordered_json& document, int indent) {
@@ -60,12 +69,12 @@ ordered_json json_of(const Recipe& recipe) {
 ordered_json json_of(const RunInfo& info) {
   ordered_json result = {{"method", info.name},
                          {"task", info.task},
-                         {"world", info.world},
+                         {"backend", info.world},
                          {"nodes", info.nodes},
                          {"steps", info.steps},
                          {"seed", info.recipe.seed},
                          {"parameters", info.parameters},
-                         {"modelled_time", info.modelled_time},
+                         {"simulated_time", info.modelled_time},
                          {"has_perplexity", info.has_perplexity},
                          {"warnings", info.warnings},
                          {"recipe", json_of(info.recipe)},
@@ -103,9 +112,9 @@ ordered_json json_of(const PeriodChange& change) {
 }
 
 ordered_json json_of(const MemberChange& change) {
-  return {{"step", change.step},       {"why", change.why},      {"generation", change.generation},
+  return {{"step", change.step},       {"reason", change.why},      {"generation", change.generation},
           {"members", change.members}, {"lost", change.lost},    {"joined", change.joined},
-          {"places", change.places},   {"cut_in", change.cut_in}};
+          {"progress", change.places},   {"interrupted_generation", change.cut_in}};
 }
 
 ordered_json json_of(const Spent& spent) {
@@ -133,13 +142,13 @@ ordered_json json_of(const Spent& spent) {
 ordered_json json_of(const Summary& summary) {
   const Sample& last = summary.last;
   ordered_json result = {
-      {"method", summary.info.name}, {"steps", last.step}, {"ending", name_of(summary.ending)}};
+      {"method", summary.info.name}, {"steps", last.step}, {"stop_reason", name_of(summary.ending)}};
   put(result, "loss", last.loss);
   put(result, "accuracy", last.accuracy);
-  put(result, "averaged_share", averaged_share(last));
+  put(result, "averaged_fraction", averaged_share(last));
   put(result, "mb_sent", last.bytes / 1e6);
   put(result, "time_s", last.time_s);
-  result["modelled_time"] = summary.info.modelled_time;
+  result["simulated_time"] = summary.info.modelled_time;
   put(result, "step_ms", step_ms_of(summary.info));
   put(result, "wall_s", summary.wall_s);
   if (summary.reached_step >= 0) result["reached_step"] = summary.reached_step;

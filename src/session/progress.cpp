@@ -15,7 +15,7 @@ namespace tacit {
 namespace {
 
 constexpr std::size_t curve_width = 18;
-constexpr double patience_s = 10;  // the longest silence, where samples come
+constexpr double patience_s = 10;  // longest time between lines while records arrive
 
 std::string bar(const Sample& sample, long steps) {
   const double share = steps > 0 ? static_cast<double>(sample.step) / static_cast<double>(steps) : 1;
@@ -24,7 +24,7 @@ std::string bar(const Sample& sample, long steps) {
   return "[" + std::string(full, '=') + std::string(room - full, ' ') + "]";
 }
 
-// Whether the terminal knows letters beyond ASCII.
+// Returns whether the locale uses UTF-8.
 bool knows_letters() {
   for (const char* name : {"LC_ALL", "LC_CTYPE", "LANG"}) {
     const char* value = std::getenv(name);
@@ -79,7 +79,8 @@ void Progress::start(const RunInfo& info) {
   begun_ = said_ = said_change_ = Clock::now();
 }
 
-// What a line says, the most important first; on a terminal no more than fits, or it could not be rewritten.
+// Orders the parts by importance. On a terminal, drops those that do not fit: a wrapped line cannot be
+// redrawn.
 std::string Progress::line(const Sample& sample) const {
   const double elapsed_s = since(begun_), spent_s = sample.waited_s + sample.computed_s + sample.mixed_s;
   std::vector<std::string> parts = {fmt::format("{}/{}", sample.step, steps_)};
@@ -92,7 +93,7 @@ std::string Progress::line(const Sample& sample) const {
   }
   if (!std::isnan(sample.samples_per_s))
     parts.push_back(fmt::format("{} samples/s", short_number(sample.samples_per_s)));
-  if (sample.waited_s > 0) parts.push_back(fmt::format("waits {:.0f}%", 100 * sample.waited_s / spent_s));
+  if (sample.waited_s > 0) parts.push_back(fmt::format("waiting {:.0f}%", 100 * sample.waited_s / spent_s));
   if (sample.period > 0) parts.push_back(fmt::format("period {}", sample.period));
   std::string result = fmt::format("{:<16} ", name_);
   std::size_t width = result.size();

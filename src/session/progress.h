@@ -1,5 +1,5 @@
-// How far a run is: a line with a curve that is rewritten on a terminal, a line now and then elsewhere.
-// Changes of the period get lines of their own, unless the run is one of many.
+// Prints a run's progress: one continuously updated line with a loss sparkline on a terminal, occasional
+// lines otherwise. Period changes get separate lines, except in multi-run mode.
 #pragma once
 
 #include <chrono>
@@ -13,12 +13,12 @@ namespace tacit {
 
 class Progress : public Sink {
  public:
-  // Elsewhere: a line a tenth of the run, but not more often than every `pause_s`. Changes within a pause
-  // share a line.
+  // If `out` is not a terminal, prints a line per tenth of the run, at most every `min_interval_s`. Period
+  // changes within that interval are merged into one line.
   Progress(std::FILE* out, bool terminal, double pause_s = 1);
-  // Standard error, as a terminal if it is one.
+  // Prints to standard error.
   Progress();
-  // For an experiment that ends in a table: its runs come and go on one line, or are silent.
+  // Returns a sink for multi-run experiments: all runs reuse one terminal line, which is cleared afterward.
   static Progress of_many();
 
   void start(const RunInfo& info) override;
@@ -44,9 +44,9 @@ class Progress : public Sink {
   std::string name_;
   long steps_ = 0;
   long next_step_ = 0;
-  long first_step_ = -1;  // of the first sample: others may have been made before, by another run
+  long first_step_ = -1;  // step of the first record; nonzero after resuming
   std::vector<double> losses_;
-  PeriodChange change_;  // from the first to the last of those that were not said yet
+  PeriodChange change_;  // the period changes not yet printed, merged
   long changes_ = 0;
   Clock::time_point begun_, said_, said_change_;
 };

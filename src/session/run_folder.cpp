@@ -29,6 +29,17 @@ Draft begun(const fs::path& file, From from, const Draft::Stays& stays) {
   return from ? Draft(file, stays) : Draft(file);
 }
 
+// Throws Error if the log that a resumed run would append to is in another format version.
+void check_existing_log(const fs::path& directory) {
+  fs::path path = directory / "run.jsonl.partial";
+  if (!fs::exists(path)) path = directory / "run.jsonl";
+  std::ifstream file(path);
+  std::string line;
+  std::getline(file, line);
+  const auto first_record = nlohmann::ordered_json::parse(line, nullptr, false);
+  if (first_record.is_object()) check_run_format(first_record, path.string());
+}
+
 class Jsonl final : public Sink {
  public:
   Jsonl(const fs::path& folder, From from)
@@ -36,20 +47,21 @@ class Jsonl final : public Sink {
           const auto object = nlohmann::json::parse(text, nullptr, false);
           if (!object.is_object() || object.value("type", "summary") == "summary") return false;
           const long step = object.value("step", 0L);
-          if (step <= *from && object["type"] == "sample") told_ = step;
+          if (step <= *from && object["type"] == "metrics") told_ = step;
           return step <= *from;
         })) {}
 
   void start(const RunInfo& info) override {
     if (draft_.begun()) return;
-    auto object = json_of(info);
+    nlohmann::ordered_json object = {{"format_version", run_format_version}};
+    object.update(json_of(info));
     object["host"] = json_of(this_host());
     write("run", object);
   }
   void sample(const Sample& sample) override {
-    if (sample.step > std::exchange(told_, std::max(told_, sample.step))) write("sample", json_of(sample));
+    if (sample.step > std::exchange(told_, std::max(told_, sample.step))) write("metrics", json_of(sample));
   }
-  void spent(const Spent& spent) override { write("spent", json_of(spent)); }
+  void spent(const Spent& spent) override { write("rank_stats", json_of(spent)); }
   void change(const PeriodChange& change) override { write("period", json_of(change)); }
   void regroup(const MemberChange& change) override { write("members", json_of(change)); }
   void warn(const Warning& warning) override {
@@ -67,15 +79,15 @@ class Jsonl final : public Sink {
     draft_.write(text_of(typed) + '\n');
   }
 
-  long told_ = -1;  // step of the last sample that stays
+  long told_ = -1;  // step of the last metrics record in the file
   Draft draft_;
 };
 
 class Csv final : public Sink {
  public:
   Csv(const fs::path& folder, From from)
-      : draft_(begun(folder / "samples.csv", from, [&](const std::string& text) {
-          long step = -1;  // the first column; none in the first line
+      : draft_(begun(folder / "metrics.csv", from, [&](const std::string& text) {
+          long step = -1;  // first column; stays -1 for the header
           std::from_chars(text.data(), text.data() + text.size(), step);
           if (step <= *from) told_ = std::max(told_, step);
           return step <= *from;
@@ -104,14 +116,14 @@ class Csv final : public Sink {
   Draft draft_;
 };
 
-static_assert(std::endian::native == std::endian::little, "numbers are written as they lie in memory");
+static_assert(std::endian::native == std::endian::little, "the file format requires a little-endian host");
 
 template <class Number>
 std::string raw(Number value) {
   return {reinterpret_cast<const char*>(&value), sizeof value};
 }
 
-// A message of protocol buffers, as much of them as events need: a field is a number and what follows it.
+// A minimal protocol buffers encoder, sufficient for TensorBoard events.
 class Fields {
  public:
   Fields& number(int field, std::uint64_t value) {
@@ -145,7 +157,7 @@ class Fields {
   std::string bytes_;
 };
 
-// Of event.proto and summary.proto.
+// Field numbers from event.proto and summary.proto.
 namespace event {
 constexpr int time = 1, step = 2, version = 3, summary = 5, session = 7;
 constexpr int value = 1, tag = 1, simple = 2, tensor = 8, metadata = 9;
@@ -159,7 +171,7 @@ Fields event_at(long step) {
   return Fields().real(event::time, now_s()).number(event::step, static_cast<std::uint64_t>(step));
 }
 
-// A string under its tag, which the text page shows.
+// Returns a summary value for TensorBoard's text dashboard.
 Fields text_value(std::string_view tag, std::string_view text) {
   constexpr std::uint64_t string_type = 7;
   const Fields shape = Fields().message(2, Fields().number(1, 1));
@@ -174,8 +186,8 @@ std::string masked_crc(std::string_view text) {
 
 class TensorBoard final : public Sink {
  public:
-  // What earlier runs have left there goes, unless this one goes on with it: TensorBoard then forgets what
-  // lies behind that step.
+  // Deletes the event files of earlier runs unless resuming. When resuming, a session start event makes
+  // TensorBoard discard the data after `resume_step`.
   TensorBoard(fs::path folder, From from) : folder_(std::move(folder)), from_(from) {}
 
   void start(const RunInfo& info) override {
@@ -184,7 +196,7 @@ class TensorBoard final : public Sink {
                   Draft::Care::followed);
     write(event_at(0).text(event::version, "brain.Event:2"));
     if (from_) return write(event_at(*from_ + 1).message(event::session, Fields().number(1, 1)));
-    // Four blanks in front make it stand as it is in a page that reads Markdown.
+    // Indent by four spaces, so that Markdown renders the text as a code block.
     std::string text = "    " + print(info.recipe);
     for (std::size_t at = text.find('\n'); at != std::string::npos; at = text.find('\n', at + 1))
       text.insert(at + 1, "    ");
@@ -211,7 +223,7 @@ class TensorBoard final : public Sink {
     }
   }
 
-  // A record: its length, what guards that, itself, and what guards it.
+  // Writes a TFRecord: length, CRC of the length, data, CRC of the data.
   void write(const Fields& record) {
     const std::string length = raw(static_cast<std::uint64_t>(record.bytes().size()));
     file_->write(length + masked_crc(length) + record.bytes() + masked_crc(record.bytes()));
@@ -239,6 +251,7 @@ std::optional<long> told_before(const fs::path& folder, fs::file_time_type began
 }
 
 RunFolder::RunFolder(const fs::path& folder, std::optional<long> from) {
+  if (from) check_existing_log(folder);
   files_.push_back(std::make_unique<Jsonl>(folder, from));
   files_.push_back(std::make_unique<Csv>(folder, from));
   files_.push_back(std::make_unique<TensorBoard>(folder, from));

@@ -1,7 +1,7 @@
-// What every run leaves of its samples in its folder, as docs/file-formats.md describes it:
-//   run.jsonl     what the run is, its samples, changes and warnings, its summary; one JSON object a line
-//   samples.csv   a column for each of fields(), a row a sample; what was not measured is empty
-//   events.out... the samples for TensorBoard, with the recipe as text
+// The log files in a run's output directory (see docs/file-formats.md):
+// * run.jsonl: configuration, metrics, changes, warnings and summary, one JSON object per line
+// * metrics.csv: one column per metric_fields() entry and one row per log record; unmeasured cells are empty
+// * events.out.*: the metrics and the recipe for TensorBoard
 #pragma once
 
 #include <memory>
@@ -12,14 +12,14 @@
 
 namespace tacit {
 
-// The last step that another process has told anything of before it was lost; nothing where its files are not
-// here. A record that was finished before `began` is of an earlier run.
+// Returns the last step logged by a previous primary process that was lost, or nullopt if its files are not
+// in `directory`. Ignores a log that was finished before `start_time`, which belongs to an earlier run.
 std::optional<long> told_before(const std::filesystem::path& folder, std::filesystem::file_time_type began);
 
 class RunFolder : public Sink {
  public:
-  // Throws Error where the folder cannot be written, so before anything is run. `from`: the step from which a
-  // run goes on in it; what was told before that stays.
+  // Opens the files at once, so that an unwritable directory throws Error before training. If `resume_step`
+  // is set, keeps the existing records up to that step; throws Error if they are in another format version.
   explicit RunFolder(const std::filesystem::path& folder, std::optional<long> from = {});
 
   void start(const RunInfo& info) override { tell(&Sink::start, info); }
@@ -31,7 +31,7 @@ class RunFolder : public Sink {
   void finish(const Summary& summary) override { tell(&Sink::finish, summary); }
 
  private:
-  // All hear of it, also where one finds no room.
+  // Forwards the event to every file, even if one of them fails.
   template <class Event>
   void tell(void (Sink::*what)(const Event&), const Event& event) {
     std::optional<Unwritten> failure;

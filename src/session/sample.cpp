@@ -26,35 +26,35 @@ constexpr Field field(std::string_view name, std::string_view unit, std::string_
 
 std::span<const Field> fields() {
   static constexpr Field table[] = {
-      field<&Sample::step>("step", "steps", "local steps taken so far"),
-      field<&Sample::epoch>("epoch", "epochs", "passes over the data, where the task has epochs"),
-      field<&Sample::rate>("lr", "", "learning rate of the local optimizer"),
+      field<&Sample::step>("step", "steps", "Local steps taken so far"),
+      field<&Sample::epoch>("epoch", "epochs", "Passes over the data, if the task has epochs"),
+      field<&Sample::rate>("lr", "", "Learning rate of the inner optimizer"),
       field<&Sample::time_s>("time_s", "seconds",
-                             "the world's clock at the slowest node: modelled in sim, real elsewhere"),
-      field<&Sample::train_loss>("train/loss", "", "mean batch loss over all nodes since the last sample"),
-      field<&Sample::loss>("val/loss", "", "of the average model on the evaluation set"),
-      field<&Sample::accuracy>("val/accuracy", "share",
-                               "right answers of the average model on the evaluation set"),
+                             "Elapsed time on the slowest node (simulated time with the sim backend)"),
+      field<&Sample::train_loss>("train/loss", "", "Mean batch loss over all nodes since the previous record"),
+      field<&Sample::loss>("val/loss", "", "Loss of the averaged model on the evaluation set"),
+      field<&Sample::accuracy>("val/accuracy", "fraction",
+                               "Accuracy of the averaged model on the evaluation set"),
       field<&Sample::error>("val/mse", "",
-                            "mean squared distance of the nodes from the exact optimum, where it is known"),
+                            "Mean squared distance of the nodes from the exact optimum, if it is known"),
       field<&Sample::error_deviation>("val/mse_sd", "",
-                                      "standard deviation of val/mse over the task's repetitions"),
-      field<&Sample::bytes>("comm/bytes", "bytes", "sent so far, mean over nodes"),
-      field<&Sample::messages>("comm/messages", "messages", "sent so far, mean over nodes"),
+                                      "Standard deviation of val/mse over the task's repetitions"),
+      field<&Sample::bytes>("comm/bytes", "bytes", "Bytes sent so far, mean over nodes"),
+      field<&Sample::messages>("comm/messages", "messages", "Messages sent so far, mean over nodes"),
       field<&Sample::waited_s>("comm/exposed_seconds", "seconds",
-                               "spent waiting for messages so far, mean over nodes"),
+                               "Time spent waiting for messages so far, mean over nodes"),
       field<&Sample::computed_s>("perf/compute_seconds", "seconds",
-                                 "taking gradients so far, mean over nodes"),
+                                 "Time spent computing gradients so far, mean over nodes"),
       field<&Sample::mixed_s>("perf/mixing_seconds", "seconds",
-                              "in optimizer, codecs and mixing so far, mean over nodes"),
+                              "Time spent in the optimizer, codecs and mixing so far, mean over nodes"),
       field<&Sample::samples_per_s>("perf/samples_per_sec", "samples/s",
-                                    "learnt from since the last sample, all nodes; of text: words"),
-      field<&Sample::period>("comm/period", "steps", "between global averages at present; 0: none to come"),
-      field<&Sample::averages>("comm/averages", "averages", "global averages so far"),
+                                    "Throughput of all nodes since the previous record (tokens for text)"),
+      field<&Sample::period>("comm/period", "steps", "Current interval between global averages; 0 if none is scheduled"),
+      field<&Sample::averages>("comm/averages", "averages", "Global averages so far"),
       field<&Sample::consensus>("comm/consensus_distance", "",
-                                "mean squared distance of the nodes from the average model"),
+                                "Mean squared distance of the nodes from the averaged model"),
       field<&Sample::dropped>("train/dropped", "updates",
-                              "dropped so far because they were not finite, all nodes"),
+                              "Non-finite updates dropped so far, total over nodes"),
   };
   return table;
 }
@@ -63,15 +63,15 @@ std::string describe(const MemberChange& change) {
   const auto ranks = [](const std::vector<int>& all, const char* fate) {
     if (all.empty()) return std::string();
     const bool one = all.size() == 1;
-    return fmt::format("rank{} {} {} {}, ", one ? "" : "s", fmt::join(all, ", "), one ? "has" : "have", fate);
+    return fmt::format("rank{} {} {}, ", one ? "" : "s", fmt::join(all, ", "), fate);
   };
   if (!change.why.empty())
-    return fmt::format("step {}: {}; {} go on", change.step, change.why, change.members.size());
-  return fmt::format("step {}: {}{}{} go on", change.step, ranks(change.lost, "gone"),
+    return fmt::format("step {}: {}; continuing with {}", change.step, change.why, change.members.size());
+  return fmt::format("step {}: {}{}continuing with {}", change.step, ranks(change.lost, "left"),
                      ranks(change.joined, "joined"), change.members.size());
 }
 
-// A value of zero has nothing to say.
+// Omits a value of zero.
 std::string describe(const PeriodChange& change, long count) {
   std::string result = fmt::format("step {}: period ", change.step);
   result += change.from == change.to ? fmt::format("stays {}", change.to)

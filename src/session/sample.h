@@ -1,4 +1,4 @@
-// What a run tells about itself, and who listens. Reports read samples and nothing else.
+// The records that a run logs and the Sink interface that receives them. Reports are built only from these.
 #pragma once
 
 #include <array>
@@ -15,69 +15,70 @@ namespace tacit {
 
 inline constexpr double unknown = std::numeric_limits<double>::quiet_NaN();
 
-// The state of a run after `step` steps. Unmeasured numbers are NaN. Names in files: docs/metrics.md.
+// The metrics of a run after `step` steps. Unmeasured values are NaN. docs/metrics.md lists the names in
+// files.
 struct Sample {
   long step = 0;
   double epoch = unknown;
   double rate = unknown;
-  double time_s = 0;            // by the world's clock: modelled in sim, real elsewhere; of the slowest node
-  double train_loss = unknown;  // mean batch loss over nodes since the last sample
-  double loss = unknown;        // of the average model on the evaluation set
-  double accuracy = unknown;    // likewise
+  double time_s = 0;            // backend clock of the slowest node; simulated in sim
+  double train_loss = unknown;  // mean batch loss over nodes since the previous record
+  double loss = unknown;        // of the averaged model on the evaluation set
+  double accuracy = unknown;    // of the averaged model on the evaluation set
   double consensus = unknown;   // mean of |x_i - mean x|^2
-  double error = unknown;       // mean of |x_i - optimum|^2, averaged over copies
-  double error_deviation = unknown;  // its standard deviation over copies
-  double bytes = 0;                  // sent by a node, mean
-  double messages = 0;               // likewise
-  double waited_s = 0;               // likewise
-  double computed_s = 0;             // taking gradients, mean over nodes
-  double mixed_s = 0;                // in the method without waiting, likewise
-  double samples_per_s = unknown;    // of all nodes since the last sample
-  long period = 0;                   // steps between global averages at present; 0: none to come
+  double error = unknown;       // mean of |x_i - optimum|^2, averaged over repetitions
+  double error_deviation = unknown;  // standard deviation of `error` over repetitions
+  double bytes = 0;                  // sent so far, mean over nodes
+  double messages = 0;               // sent so far, mean over nodes
+  double waited_s = 0;               // waiting for messages, mean over nodes
+  double computed_s = 0;             // computing gradients, mean over nodes
+  double mixed_s = 0;                // in the method, excluding waits, mean over nodes
+  double samples_per_s = unknown;    // total over nodes since the previous record
+  long period = 0;                   // current steps between global averages; 0 if none is scheduled
   long averages = 0;                 // global averages so far
-  long dropped = 0;                  // updates dropped because they were not finite, all nodes
+  long dropped = 0;                  // non-finite updates dropped, total over nodes
 };
 
-// Steps that ended in a global average, of all.
+// Returns the fraction of steps that ended in a global average.
 inline double averaged_share(const Sample& sample) {
   if (sample.step == 0) return unknown;
   return static_cast<double>(sample.averages) / static_cast<double>(sample.step);
 }
 
-// A number of a sample as files, tables and the manual name it.
+// Describes one LogRecord metric for files, tables and documentation.
 struct Field {
   std::string_view name;
   std::string_view unit;
   std::string_view help;
   double (*get)(const Sample&);
   void (*set)(Sample&, double);
-  bool whole;  // written without a decimal point
+  bool whole;
 };
-// In the order of columns. docs/metrics.md lists the same.
+// Returns the metrics in column order. docs/metrics.md must match.
 std::span<const Field> fields();
 
-// A step lasted at most so many seconds; longer ones have a place of their own at the end.
+// Upper bounds of the step time histogram's buckets, in seconds. One more bucket holds longer steps.
 inline constexpr std::array<double, 14> step_bounds = {1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2,
                                                        3e-2, 0.1,  0.3,  1,    3,    10,   30};
 
-// Where the time and the bytes of every node went between two samples.
+// Per-node time and traffic between two log records.
 struct Spent {
   struct Node {
     double computed_s = 0, mixed_s = 0, waited_s = 0;
     std::array<double, talks> bytes = {};
   };
 
-  long step = 0;                                          // the interval ends with it
-  std::vector<Node> nodes;                                // empty where they are too many to be listed
-  std::array<double, step_bounds.size() + 1> steps = {};  // of all nodes, by how long they lasted
-  double steps_s = 0;                                     // how long they lasted together
+  long step = 0;                                          // last step of the interval
+  std::vector<Node> nodes;                                // empty if there are too many nodes to list
+  std::array<double, step_bounds.size() + 1> steps = {};  // step times of all nodes
+  double steps_s = 0;                                     // sum of those step times
 
-  // Takes the interval that follows this one.
+  // Extends this interval by the one that follows it.
   void add(const Spent& next);
   [[nodiscard]] double steps_taken() const;
 };
 
-// An adaptive schedule changed its period at this step, because of that number.
+// A period change by an adaptive schedule. `value` is the measurement that triggered it.
 struct PeriodChange {
   long step = 0;
   long from = 0, to = 0;
@@ -85,37 +86,38 @@ struct PeriodChange {
   double value = 0;
 };
 
-// "step 20: period 4 -> 5: loss ratio 0.5"; of several, the last and what was before the first.
+// Returns e.g. "step 20: period 4 -> 5: loss ratio 0.5". `count` is the number of changes merged into
+// `change`.
 std::string describe(const PeriodChange& change, long count = 1);
 
-// Members of the job have gone or come, and the others have gone on. Each is named by its first rank.
+// A membership change that the job survived. Members are identified by their initial ranks.
 struct MemberChange {
-  long step = 0;                           // from which they went on
-  long generation = 1;                     // that began with it; the run's first is 1
-  std::vector<int> members, lost, joined;  // `members`: all who are there
-  std::vector<long> places;                // where each of them was cut off, by Engine::place,
-  long cut_in = 1;                         // in that generation: those between the two came to nothing
-  std::string why;                         // in words; may be empty
+  long step = 0;                           // at which training continued
+  long generation = 1;                     // the new generation; the first one is 1
+  std::vector<int> members, lost, joined;  // `members`: all current members
+  std::vector<long> places;                // where each member was interrupted; see Engine::`place`
+  long cut_in = 1;                         // generation that `progress` refers to; any between it and the new one were aborted
+  std::string why;                         // human-readable; may be empty
 };
 
-// "step 20: rank 3 has gone, 7 go on", or why instead.
+// Returns e.g. "step 20: rank 3 left, continuing with 7". A nonempty reason replaces the list of ranks.
 std::string describe(const MemberChange& change);
 
-// What a user should know as soon as it shows.
+// A warning raised during training.
 struct Warning {
   long step = 0;
   std::string text;
 };
 
-// What a run is, before it starts.
+// The description of a run, known before it starts.
 struct RunInfo {
-  std::string name;  // of the method
+  std::string name;  // method name
   Recipe recipe;
-  std::string task, world;  // as spelled
+  std::string task, world;  // spec strings
   int nodes = 1;
   long steps = 0;
   std::size_t parameters = 0;
-  bool has_perplexity = false;  // which is the exponential of the loss
+  bool has_perplexity = false;  // perplexity is exp(loss)
   bool modelled_time = false;
   std::vector<std::string> warnings;
 };
@@ -125,27 +127,27 @@ enum class Ending : unsigned char {
   reached,
   drained,
   stopped,
-  left,  // this process alone was told to end: the others go on
+  left,  // only this process was asked to stop; the other ranks continue
 };
 
-// The summary row.
+// The final result of a run.
 struct Summary {
   RunInfo info;
   Sample last;
   Ending ending = Ending::finished;
   double wall_s = 0;
-  long reached_step = -1;      // where --until was met
-  double reached_s = unknown;  // by the world's clock
+  long reached_step = -1;      // step at which --until was met
+  double reached_s = unknown;  // by the backend's clock
 };
 
-// Where samples go: files, a terminal, a curve in memory. Called on rank 0 only: start, then samples, changes
-// and warnings as they come, then finish.
+// Receives the records of a run, for example to write or display them. Called only on rank 0: on_start, then
+// metrics, changes and warnings as they occur, then on_finish.
 class Sink {
  public:
   virtual ~Sink() = default;
   virtual void start(const RunInfo& /*info*/) {}
   virtual void sample(const Sample& /*sample*/) {}
-  // What has been spent up to the sample that was just told.
+  // Reports the interval that ends at the preceding log record.
   virtual void spent(const Spent& /*spent*/) {}
   virtual void change(const PeriodChange& /*change*/) {}
   virtual void regroup(const MemberChange& /*change*/) {}
@@ -153,7 +155,7 @@ class Sink {
   virtual void finish(const Summary& /*summary*/) {}
 };
 
-// Keeps the samples of a run in memory.
+// A sink that keeps the log records in memory.
 class Curve : public Sink {
  public:
   void sample(const Sample& sample) override { samples_.push_back(sample); }

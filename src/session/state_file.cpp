@@ -14,10 +14,12 @@
 namespace tacit {
 namespace {
 
-constexpr std::string_view magic = "tacit checkpoint 4\n";
-static_assert(std::endian::native == std::endian::little, "numbers are written as they lie in memory");
+// A state file starts with a line that holds this prefix and the format version.
+constexpr std::string_view magic = "tacit checkpoint ";
+constexpr std::string_view format_version = "5";
+static_assert(std::endian::native == std::endian::little, "the file format requires a little-endian host");
 
-// The last entry is `end` and says how many came before it.
+// The last entry has kind `end` and holds the number of preceding entries.
 enum class Kind : char { real = 'd', whole = 'i', buffer = 'f', end = '.' };
 
 std::size_t width(Kind kind) {
@@ -33,12 +35,26 @@ std::uint32_t checksum(std::string_view bytes, std::uint32_t before = 0) {
   return crc32c(std::as_bytes(std::span(bytes)), before);
 }
 
+// Returns the size of the header line. Throws Error unless it names the current format version.
+std::size_t check_header(std::string_view bytes, const std::string& path) {
+  const std::size_t end = bytes.substr(0, magic.size() + 8).find('\n');
+  if (!bytes.starts_with(magic) || end == std::string_view::npos) fail("{} is not a tacit checkpoint", path);
+  const std::string_view version = bytes.substr(magic.size(), end - magic.size());
+  if (version != format_version) {
+    fail(
+        "{} has checkpoint format version {}, but this version of tacit reads version {}; start a new run "
+        "from the checkpoint's model.safetensors with --init",
+        path, version, format_version);
+  }
+  return end + 1;
+}
+
 class Writer final : public Archive {
  public:
   using Archive::scalar;
 
   explicit Writer(const std::filesystem::path& file) : draft_(file, Draft::Care::durable) {
-    draft_.write(magic);
+    draft_.write(fmt::format("{}{}\n", magic, format_version));
   }
 
   bool loading() const override { return false; }
@@ -54,7 +70,7 @@ class Writer final : public Archive {
   }
 
  private:
-  // Buffers go from where they lie into the file.
+  // Writes `data` to the file without copying it.
   void entry(Kind kind, std::string_view name, const void* data, std::size_t count) {
     std::string head(1, static_cast<char>(kind));
     append(head, static_cast<std::uint32_t>(name.size()));
@@ -73,15 +89,14 @@ class Writer final : public Archive {
   std::uint64_t entries_ = 0;
 };
 
-// By name of its entries, whose checksums have been verified.
+// Verifies all checksums on construction, then looks up entries by name.
 class Reader final : public Archive {
  public:
   using Archive::scalar;
 
   explicit Reader(const std::filesystem::path& file) : path_(file.string()), bytes_(read_file(file)) {
     std::string_view rest = bytes_;
-    if (!rest.starts_with(magic)) fail("{} is not a checkpoint that this version reads", path_);
-    rest.remove_prefix(magic.size());
+    rest.remove_prefix(check_header(rest, path_));
     for (std::uint64_t count = 0; index(rest, count); ++count) {
     }
     if (!rest.empty()) damaged();
@@ -120,7 +135,7 @@ class Reader final : public Archive {
     return value;
   }
 
-  // False at the end.
+  // Indexes the next entry. Returns false at the end marker.
   bool index(std::string_view& rest, std::uint64_t count_before) {
     const std::string_view begin = rest;
     const Kind kind{take<char>(rest)};
@@ -143,25 +158,25 @@ class Reader final : public Archive {
   void copy(Kind kind, std::string_view name, void* out, std::size_t count) const {
     const auto found = entries_.find(name);
     if (found == entries_.end() || found->second.kind != kind) {
-      fail("{} has no '{}': it belongs to another recipe; resume with the one in its run.jsonl", path_, name);
+      fail("{} has no entry '{}', so it was saved with a different recipe; resume with the recipe recorded in its run.jsonl", path_, name);
     }
     if (found->second.count != count) {
-      fail("{}: '{}' has {} numbers where this run has {}; resume with the same task", path_, name,
+      fail("{}: '{}' has {} elements, but this run expects {}; resume with the same task", path_, name,
            found->second.count, count);
     }
-    if (count > 0) std::memcpy(out, found->second.data, count * width(kind));  // an empty buffer lies nowhere
+    if (count > 0) std::memcpy(out, found->second.data, count * width(kind));  // an empty buffer may be null
   }
 
   std::string path_, bytes_;
   std::map<std::string, Entry, std::less<>> entries_;
 };
 
-// A tensor by name, and where it lies.
+// A named view of a tensor.
 struct Tensor {
   std::string name;
   std::vector<std::size_t> shape;
   Vec values;
-  bool wanted = true;  // or may be missing
+  bool wanted = true;
 };
 
 std::vector<Tensor> tensors(const NamedModel& names, Vec x, Vec carried) {
@@ -185,7 +200,7 @@ Vec writable(ConstVec values) {
   return {const_cast<float*>(values.data()), values.size()};
 }
 
-// A file's table of contents, and its numbers, which are not copied.
+// The parsed header of a safetensors file and a view of its data.
 struct Content {
   nlohmann::json table;
   std::string_view data;
@@ -197,13 +212,13 @@ Content content(std::string_view bytes, const std::string& path) {
   const std::string_view rest = bytes.substr(std::min(bytes.size(), sizeof size));
   const std::string_view head = rest.substr(0, size <= rest.size() ? size : 0);
   Content found{nlohmann::json::parse(head, nullptr, false), rest.substr(head.size())};
-  if (!found.table.is_object()) fail("{} is no file in the format of safetensors, or damaged", path);
+  if (!found.table.is_object()) fail("{} is not a valid safetensors file", path);
   return found;
 }
 
 void read(const std::string& path, const Content& from, const Tensor& tensor) {
   if (!from.table.contains(tensor.name)) {
-    if (tensor.wanted) fail("{} has no tensor '{}'; it belongs to another model", path, tensor.name);
+    if (tensor.wanted) fail("{} has no tensor '{}'; it belongs to a different model", path, tensor.name);
     return;
   }
   const nlohmann::json& entry = from.table[tensor.name];
@@ -211,9 +226,9 @@ void read(const std::string& path, const Content& from, const Tensor& tensor) {
   if (entry.at("dtype") != "F32") fail("{}: '{}' must be float32 (F32)", path, tensor.name);
   const std::size_t bytes = tensor.values.size() * sizeof(float);
   if (places.size() != 2 || places[0] > places[1] || places[1] > from.data.size())
-    fail("{} is cut short", path);
+    fail("{} is truncated", path);
   if (places[1] - places[0] != bytes) {
-    fail("{}: '{}' has {} numbers where this model has {}", path, tensor.name,
+    fail("{}: '{}' has {} elements, but this model expects {}", path, tensor.name,
          (places[1] - places[0]) / sizeof(float), tensor.values.size());
   }
   if (bytes > 0) std::memcpy(tensor.values.data(), &from.data[places[0]], bytes);
@@ -227,6 +242,10 @@ void write_state(const std::filesystem::path& file, const State& state) {
   writer.finish();
 }
 
+void check_state_version(const std::filesystem::path& file) {
+  check_header(read_file(file), file.string());
+}
+
 void read_state(const std::filesystem::path& file, const State& state) {
   Reader reader(file);
   state(reader);
@@ -234,7 +253,7 @@ void read_state(const std::filesystem::path& file, const State& state) {
 
 void write_model(const std::filesystem::path& file, const NamedModel& names, ConstVec x, ConstVec carried) {
   const std::vector<Tensor> all = tensors(names, writable(x), writable(carried));
-  nlohmann::ordered_json table = {{"__metadata__", {{"format", "pt"}, {"made by", "tacit " TACIT_VERSION}}}};
+  nlohmann::ordered_json table = {{"__metadata__", {{"format", "pt"}, {"producer", "tacit " TACIT_VERSION}}}};
   std::size_t at = 0;
   for (const Tensor& tensor : all) {
     const std::size_t end = at + tensor.values.size() * sizeof(float);
@@ -259,7 +278,7 @@ void read_model(const std::filesystem::path& file, const NamedModel& names, Vec 
   try {
     for (const Tensor& tensor : tensors(names, x, carried)) read(file.string(), from, tensor);
   } catch (const nlohmann::json::exception&) {
-    fail("{} is no file in the format of safetensors, or damaged", file.string());
+    fail("{} is not a valid safetensors file", file.string());
   }
 }
 

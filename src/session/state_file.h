@@ -1,5 +1,4 @@
-// Files of what a node carries from step to step (docs/checkpoint-format.md), and of models in the format of
-// safetensors, which PyTorch and others read.
+// Reads and writes node state files (docs/checkpoint-format.md) and models in the safetensors format.
 #pragma once
 
 #include <filesystem>
@@ -10,23 +9,26 @@
 
 namespace tacit {
 
-// Visits everything that is to be kept.
+// Visits all state that is to be saved or restored.
 using State = std::function<void(Archive&)>;
 
-// On the disk, whole and under its name, when this returns.
+// Writes the file atomically and durably.
 void write_state(const std::filesystem::path& file, const State& state);
-// Throws Error for a file that is cut, changed or of another run, before anything has been read back.
+// Throws Error if the file is truncated, corrupt or in another format version (before restoring anything), or
+// if it belongs to a different run.
 void read_state(const std::filesystem::path& file, const State& state);
+// Throws Error, naming both versions, if the file is not in the current format.
+void check_state_version(const std::filesystem::path& file);
 
-// Where it comes from, or where it goes: the parameters, and what `Carried` describes.
+// The names and shapes of a model's parameters and buffers.
 struct NamedModel {
   const Layout& layout;
   const Carried& carried;
 };
 
-// Running statistics become NAME.running_mean and NAME.running_var, as PyTorch calls them.
+// Saves running statistics under PyTorch's names, NAME.running_mean and NAME.running_var.
 void write_model(const std::filesystem::path& file, const NamedModel& names, ConstVec x, ConstVec carried);
-// Throws Error naming what is missing or has another size. Statistics may be missing.
+// Throws Error naming any tensor that is missing or has the wrong size. Running statistics are optional.
 void read_model(const std::filesystem::path& file, const NamedModel& names, Vec x, Vec carried);
 
 }  // namespace tacit

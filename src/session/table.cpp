@@ -10,7 +10,7 @@
 namespace tacit {
 namespace {
 
-// Characters, not bytes, of UTF-8 text.
+// Returns the number of characters in UTF-8 text.
 std::size_t width(const std::string& text) {
   return static_cast<std::size_t>(std::count_if(
       text.begin(), text.end(), [](char c) { return (static_cast<unsigned char>(c) & 0xC0) != 0x80; }));
@@ -64,7 +64,7 @@ Spread spread_of(std::span<const double> values) {
   const double mean = sum / count;
   for (const double value : values) squares += (value - mean) * (value - mean);
   const double deviation = values.size() > 1 ? std::sqrt(squares / (count - 1)) : 0;
-  return {mean, deviation < 1e-9 * std::abs(mean) ? 0 : deviation};  // or it is how numbers are rounded
+  return {mean, deviation < 1e-9 * std::abs(mean) ? 0 : deviation};  // ignore rounding noise
 }
 
 double median(std::vector<double> values) {

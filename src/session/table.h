@@ -1,4 +1,4 @@
-// Numbers for readers: tables with aligned columns, means with their deviations, a curve in a line of text.
+// Text formatting of results: aligned tables, means with standard deviations, and sparklines.
 #pragma once
 
 #include <limits>
@@ -11,33 +11,33 @@ namespace tacit {
 struct Table {
   std::vector<std::string> header;
   std::vector<std::vector<std::string>> rows;
-  std::size_t left = 1;  // so many first columns are flush left, the others flush right
+  std::size_t left = 1;  // number of leading left-aligned columns; the rest are right-aligned
 };
 
-// A line a row, with a rule below the header.
+// Formats one line per row, with a rule below the header.
 std::string print(const Table& table);
 
-// A number with so many significant digits; "-" for one that is not known.
+// Formats a value with `digits` significant digits, or "-" for NaN.
 std::string cell(double value, int digits = 4);
-// A share in percent, as "16.7%"; "-" for none and for one that is not known.
+// Formats a fraction as e.g. "16.7%", or "-" for zero and NaN.
 std::string percent(double share);
-// A number as it stands between commas; empty unless it is finite.
+// Formats a value for CSV. Non-finite values give an empty string.
 std::string csv_cell(double value);
 
-// A number over repetitions.
+// The mean and standard deviation of repeated measurements.
 struct Spread {
   double mean = std::numeric_limits<double>::quiet_NaN();
-  double deviation = 0;  // standard deviation; 0 for a single run
+  double deviation = 0;  // 0 for a single run
 };
 Spread spread_of(std::span<const double> values);
-// "0.11 ± 0.0016", or the mean alone.
+// Formats as "0.11 ± 0.0016", or only the mean if the deviation is zero.
 std::string cell(const Spread& spread);
 
-// Of at least one number; of an even count the greater of the middle two.
+// Returns the median, or the upper of the two middle values. `values` must not be empty.
 double median(std::vector<double> values);
 
-// So many letters, low blocks for low values; on a scale of powers where all are above zero. Blanks as long
-// as nothing is known.
+// Returns a sparkline of `num_chars` characters, on a log scale if all values are positive. It is blank if no
+// value is finite.
 std::string sparkline(std::span<const double> values, std::size_t letters);
 
 }  // namespace tacit

@@ -31,9 +31,9 @@ void append_rank(std::string& text, std::size_t rank, const std::string& host) {
                   rank, text_of(fmt::format("rank {} ({})", rank, host)));
 }
 
-constexpr int beats = 8;  // that rank 0 exchanges with each other node to compare clocks
+constexpr int beats = 8;  // timestamp exchanges between rank 0 and each other node
 
-// Of one start of one machine; a container may have a clock of its own.
+// Identifies the monotonic clock by boot and time namespace, since a container may have its own clock.
 std::string clock_name() {
   std::string name;
   std::ifstream("/proc/sys/kernel/random/boot_id") >> name;
@@ -49,12 +49,12 @@ class Traced final : public NodeProgram {
   void leave() override { trainer_->leave(); }
 
  private:
-  // By which clock a node's times are. Where it is the same one they only count from other moments.
+  // A node's time base. Nodes that share a clock differ only in `zero_s`.
   struct Origin {
     std::array<char, 64> host = {};
-    std::array<char, 64> clock = {};  // names it
+    std::array<char, 64> clock = {};  // see clock_name()
     double zero_s = 0;
-    double least_s = 0;  // that a message from rank 0 seemed to take
+    double least_s = 0;  // minimum apparent latency from rank 0
   };
 
   [[nodiscard]] Origin origin() const;
@@ -73,7 +73,7 @@ class Traced final : public NodeProgram {
   bool trains_ = true;
   long phase_ = 0;  // since training ended
   std::vector<int> others_;
-  std::vector<double> least_s_;  // at rank 0: that a message from each seemed to take
+  std::vector<double> least_s_;  // on rank 0: minimum apparent latency from each rank
   int peer_ = 0;
   double sent_s_ = 0;
   std::vector<std::byte> message_;
@@ -85,7 +85,7 @@ Traced::Traced(std::unique_ptr<Trainer> trainer, const Run& run, Engine& engine)
   trainer_->keep_track(&track_);
 }
 
-// Modelled clocks are one.
+// Simulated nodes share one clock.
 int Traced::clock_rounds() const {
   return run_.world.simulated() ? 0 : beats * (engine_.size() - 1);
 }
@@ -111,7 +111,7 @@ bool Traced::advance() {
   }
 }
 
-// Two phases a beat: what one sends, the next hears.
+// Each exchange takes two phases: send, then receive.
 void Traced::compare_clocks(long phase) {
   const int other = 1 + static_cast<int>(phase / 2) / beats;
   if (engine_.rank() != 0 && engine_.rank() != other) return;
@@ -166,8 +166,7 @@ void Traced::send_track() {
   request_ = engine_.exchange({Channel::tracks, phase_, {{}, message_, {}}, std::span(&peer_, 1), {}, most});
 }
 
-// Between machines a message takes as long there as back, so what it seems to take differs by twice the
-// shift.
+// Across machines, assumes symmetric latency, so the two apparent latencies differ by twice the clock offset.
 double Traced::shift_of(const Origin& other, int rank) const {
   const Origin mine = origin();
   if (other.clock == mine.clock) return other.zero_s - mine.zero_s;
@@ -225,7 +224,7 @@ std::string chrome_trace(std::span<const RankTrack> ranks) {
   const bool cut = std::any_of(ranks.begin(), ranks.end(), [](const RankTrack& track) { return track.full; });
   std::string text = "{\"displayTimeUnit\":\"ms\",";
   if (cut)
-    text += "\"otherData\":{\"left out\":\"the last steps asked for: there was no room; ask for fewer\"},";
+    text += "\"otherData\":{\"truncated\":\"the trace is full and omits the last steps; request fewer steps\"},";
   text += "\"traceEvents\":[\n";
   for (std::size_t rank = 0; rank < ranks.size(); ++rank) {
     append_rank(text, rank, ranks[rank].host);

@@ -1,4 +1,4 @@
-// What each node did when, for the steps that a trace is asked for, as a file in Chrome's format.
+// Per-node activity timelines for a window of steps, exported in the Chrome trace format.
 #pragma once
 
 #include <cstdint>
@@ -15,17 +15,17 @@ struct Interval {
   double from_s = 0, to_s = 0;
   std::int32_t step = 0;
   Activity what{};
-  bool waits = false;  // for what it takes to do that
+  bool waits = false;  // waiting for the activity's input
 };
 
 class Track {
  public:
-  // Of all nodes together; what comes after them is left out, so that a file stays small enough to open.
+  // Limit over all nodes, which keeps the file small enough to open. Later intervals are dropped.
   static constexpr std::size_t most_intervals = 100000;
 
   Track(const Window& window, int nodes);
 
-  // Waiting comes first wherever something is waited for.
+  // Any wait is placed at the start of the activity.
   struct Times {
     double began_s, waited_s, ended_s;
   };
@@ -42,19 +42,20 @@ class Track {
   std::vector<Interval> intervals_;
 };
 
-// A node's track, with what must be added to its times to have them by the clock of rank 0.
+// One node's timeline. Adding `clock_offset_s` converts its times to rank 0's clock.
 struct RankTrack {
   std::string host;
   double shift_s = 0;
   std::vector<Interval> intervals;
-  bool full = false;  // what came later has been left out
+  bool full = false;  // later intervals were dropped
 };
 
-// Opens in chrome://tracing and ui.perfetto.dev: a process a rank, times from the first interval on.
+// Returns JSON for chrome://tracing and ui.perfetto.dev, with one process per rank and times relative to the
+// first interval.
 std::string chrome_trace(std::span<const RankTrack> ranks);
 
-// The same node, which keeps a track and brings it to rank 0 when it has done training; there trace.json is
-// written.
+// Wraps a trainer so that it records a timeline and, after training, sends it to rank 0, which writes
+// trace.json.
 std::unique_ptr<NodeProgram> traced(std::unique_ptr<Trainer> trainer, const Run& run, Engine& engine);
 
 }  // namespace tacit

@@ -42,13 +42,13 @@ Grid parse_grid(const std::string& text) {
     high = number_in<double>(all.substr(dots + 2, times - dots - 2));
     count = number_in<int>(all.substr(times + 1));
   }
-  if (!low || !high || !count) fail("tune: {} cannot be read; write a grid like rate=0.01..1x7", text);
+  if (!low || !high || !count) fail("tune: cannot parse {}; write a grid like lr=0.01..1x7", text);
   Grid grid{text.substr(0, equals), *low, *high, *count};
   if (!(grid.low > 0) || !(grid.high > grid.low) || !std::isfinite(grid.high)) {
-    fail("tune: a grid goes from a number above 0 to a larger one, got {}..{}", grid.low, grid.high);
+    fail("tune: grid bounds must satisfy 0 < low < high, got {}..{}", grid.low, grid.high);
   }
   if (grid.count < 3 || grid.count > 1000) {
-    fail("tune: a grid has 3 to 1000 values (an optimum needs neighbours), got {}", grid.count);
+    fail("tune: a grid must have 3 to 1000 values, got {}", grid.count);
   }
   return grid;
 }
@@ -71,7 +71,7 @@ Tuned tune(const Grid& grid, const std::function<double(double)>& loss_at) {
     try {
       loss = finite_loss(beyond);
     } catch (const Error&) {
-      // Beyond what the parameter accepts: the edge of the grid is the edge of what is legal.
+      // The value is outside the parameter's valid range.
     }
     result.trials.insert(lowest ? result.trials.begin() : result.trials.end(), {beyond, loss});
     ++result.extended;

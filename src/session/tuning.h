@@ -1,5 +1,4 @@
-// The same search for every method: a grid of values of one parameter, extended while the best lies on its
-// edge.
+// Grid search over one hyperparameter. The grid is extended while the best value is at its boundary.
 #pragma once
 
 #include <functional>
@@ -8,7 +7,7 @@
 
 namespace tacit {
 
-// `count` values from `low` to `high` in equal factors.
+// `count` geometrically spaced values from `low` to `high`.
 struct Grid {
   std::string key;
   double low = 0, high = 0;
@@ -18,22 +17,22 @@ struct Grid {
   [[nodiscard]] std::vector<double> values() const;
 };
 
-// "rate=0.01..1x7". Throws Error saying how to write it.
+// Parses e.g. "lr=0.01..1x7". Throws Error if the text is malformed.
 Grid parse_grid(const std::string& text);
 
 struct Trial {
   double value;
-  double loss;  // infinite where the run diverged
+  double loss;  // infinite if the run diverged
 };
 
 struct Tuned {
   double value = 0;
-  std::vector<Trial> trials;  // in ascending order of values
-  int extended = 0;           // values tried beyond the grid
-  bool on_edge = false;       // the best is still the outermost
+  std::vector<Trial> trials;  // in ascending order of value
+  int extended = 0;           // number of values tried outside the grid
+  bool on_edge = false;       // the best value is still the smallest or largest tried
 };
 
-// The value with the least loss. A loss that is not finite, or an Error beyond the grid, counts as worst.
+// Finds the value with the lowest loss. A non-finite loss, or an Error outside the grid, counts as infinite.
 Tuned tune(const Grid& grid, const std::function<double(double)>& loss_at);
 
 }  // namespace tacit

@@ -14,14 +14,14 @@
 namespace tacit::study {
 namespace {
 
-// Of the file, of a part or of a row, beside those of recipes and any number of a paper or its machine.
+// Keys allowed in a file, part or row, in addition to recipe keys, paper.* and machine.*.
 const std::vector<std::string> row_keys = {
-    "title",   "name",    "notes",     "like",      "task",       "world",       "method",  "nodes",
-    "trials",  "seeds",   "steps",     "length",    "sample",     "evaluate",    "until",   "tune",
-    "remark",  "twin",    "better",    "columns",   "played",     "largest",     "spreads", "chart.file",
-    "chart.x", "chart.y", "chart.log", "full.task", "full.steps", "full.numbers"};
-const std::vector<std::string> claim_keys = {"what",     "number", "least",  "most",  "rows",
-                                             "expected", "within", "unless", "remark"};
+    "title",   "name",    "notes",     "extends",      "task",       "backend",       "method",  "nodes",
+    "trials",  "seeds",   "steps",     "length",    "log_every",     "eval_every",    "until",   "tune",
+    "remark",  "reference",    "ranking",    "columns",   "default_variant",     "max_nodes_only",     "record_consensus", "chart.file",
+    "chart.x", "chart.y", "chart.log", "full.task", "full.steps", "full.parameters"};
+const std::vector<std::string> claim_keys = {"description",     "value", "min",  "max",  "rows",
+                                             "expected", "tolerance", "unless", "remark"};
 
 void check_key(const std::string& name, std::vector<std::string> known) {
   if (known == row_keys) {
@@ -29,7 +29,7 @@ void check_key(const std::string& name, std::vector<std::string> known) {
     for (const RecipeKey& key : recipe_keys()) known.emplace_back(key.name);
   }
   if (std::find(known.begin(), known.end(), name) == known.end()) {
-    fail("no key '{}'{}", name, suggestion(name, known));
+    fail("unknown key '{}'{}", name, suggestion(name, known));
   }
 }
 
@@ -38,10 +38,10 @@ std::string item_of(const toml::node& node) {
   if (const auto* whole = node.as_integer()) return std::to_string(whole->get());
   if (const auto* number = node.as_floating_point()) return fmt::format("{}", number->get());
   if (const auto* yes = node.as_boolean()) return yes->get() ? "1" : "0";
-  fail("a text, a number or a list of them must stand here");
+  fail("expected a string, a number or a list of them");
 }
 
-// Reads one file. Tables in lists, which are rows, claims and parts, are no keys.
+// Parses one file. Arrays of tables (rows, claims and parts) are not treated as keys.
 class ExperimentReader {
  public:
   explicit ExperimentReader(std::string origin) : origin_(std::move(origin)) {}
@@ -51,8 +51,8 @@ class ExperimentReader {
     for (const toml::table* row : tables(table, "row")) part.rows.push_back(entries(*row, row_keys));
     for (const toml::table* claim : tables(table, "claim")) {
       part.claims.push_back(entries(*claim, claim_keys));
-      if (!part.claims.back().text("number").empty()) continue;
-      fail("{}, line {}: a claim needs a number, as in number = \"loss[PGA] / loss[gossip]\"", origin_,
+      if (!part.claims.back().text("value").empty()) continue;
+      fail("{}, line {}: a claim needs a value, such as value = \"loss[PGA] / loss[gossip]\"", origin_,
            claim->source().begin.line);
     }
     return part;
@@ -70,7 +70,7 @@ class ExperimentReader {
                   const std::string& prefix = "") const {
     Entries entries;
     for (const auto& [key, node] : table) {
-      const std::string name(todays_name(prefix + unescape_utf8(key.str())));
+      const std::string name = prefix + unescape_utf8(key.str());
       if (node.is_array_of_tables()) continue;
       if (node.is_table()) {
         entries.merge(this->entries(*node.as_table(), known, name + "."));
@@ -113,7 +113,7 @@ Experiment parse_experiment(std::string_view text, const std::string& origin) {
   const ExperimentReader reader(origin);
   Part common = reader.part(file.table());
   for (const TravellingExperiment& one : travelling_experiments()) {
-    if (one.name != common.keys.text("like")) continue;
+    if (one.name != common.keys.text("extends")) continue;
     const toml::parse_result like = parsed(one.text, std::string(one.name));
     const Entries keys = ExperimentReader(std::string(one.name)).part(like.table()).keys;
     common.keys.insert(keys.begin(), keys.end());
@@ -130,7 +130,7 @@ Experiment parse_experiment(std::string_view text, const std::string& origin) {
   for (const Part& part : experiment.parts) {
     const auto nameless = [](const Entries& row) { return row.text("name").empty(); };
     if (part.rows.empty() || std::any_of(part.rows.begin(), part.rows.end(), nameless)) {
-      fail("{}: every part needs rows with a name; write [[row]] and below it name = and method =", origin);
+      fail("{}: every part needs named rows; add [[row]] tables with the keys name and method", origin);
     }
   }
   return experiment;

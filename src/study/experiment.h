@@ -1,4 +1,5 @@
-// Experiments: files of rows that are trained alike, and of what is expected of them.
+// An experiment is a TOML file of rows (methods trained under the same conditions) and claims about their
+// results.
 #pragma once
 
 #include <deque>
@@ -12,21 +13,21 @@
 
 namespace tacit::study {
 
-// What stands behind a key: a text, or a list of them.
+// The value of a key: one string or a list of strings.
 struct Entry {
   std::vector<std::string> items;
-  std::string place;  // file and line, for errors
+  std::string place;  // file and line, for error messages
 };
 
-// Keys of a table. Those of tables within it are joined by a dot: paper.hours.
+// The keys of a TOML table. Nested keys are joined with a dot, as in paper.hours.
 struct Entries : std::map<std::string, Entry, std::less<>> {
-  // Null where it is not there.
+  // Returns null if the key is missing.
   [[nodiscard]] const Entry* entry(std::string_view key) const;
-  // Its text, or nothing.
+  // Returns the key's first item, or an empty string.
   [[nodiscard]] std::string text(std::string_view key) const;
 };
 
-// Rows on one task. What the file says for all parts is in each of them.
+// A set of rows trained on one task. Each part inherits the file's top-level keys.
 struct Part {
   Entries keys;
   std::vector<Entries> rows, claims;
@@ -37,18 +38,18 @@ struct Experiment {
   std::vector<Part> parts;
 };
 
-// Throws Error for keys that do not exist.
+// Throws Error for unknown keys.
 Experiment parse_experiment(std::string_view toml, const std::string& origin);
-// Whether a file has rows, which a recipe never has.
+// Returns whether a file defines rows, which distinguishes an experiment from a recipe.
 bool is_experiment(const std::string& path);
 
-// An error that says where in a file it lies.
+// An error whose message already includes a file and line.
 class PlacedError : public Error {
  public:
   using Error::Error;
 };
 
-// Says of errors where they lie.
+// Calls `action` and prefixes any Error with the setting's file and line.
 template <class Work>
 auto within(const Entry& entry, const Work& work) {
   try {
@@ -60,7 +61,7 @@ auto within(const Entry& entry, const Work& work) {
   }
 }
 
-// The files of experiments/, which travel with the program. Each begins with its title.
+// A file from experiments/, embedded in the binary. Its first line must be the title.
 struct TravellingExperiment {
   std::string_view name, text;
 
@@ -72,113 +73,114 @@ struct TravellingExperiment {
 };
 std::span<const TravellingExperiment> travelling_experiments();
 
-// What whoever plays an experiment chooses. What is empty or 0 is as the file says.
+// Options for running an experiment. Empty or zero values keep the file's settings.
 struct Choices {
   std::vector<int> nodes = {};
   long trials = 0, steps = 0, seed = 0;
   std::string part = {}, world = {}, data = {};
   double latency_us = 25, gbit_per_s = 1;
-  bool full = false;                                   // networks as large as the paper's
+  bool full = false;                                   // use models of the paper's size
   bool quick = false;                                  // a tenth of the steps, one trial
-  std::function<std::filesystem::path()> folder = {};  // for data that are generated
-  Findings* findings = nullptr;                        // of the same experiment, stopped before
-  Sink* watcher = nullptr;                             // of every run that is kept
+  std::function<std::filesystem::path()> folder = {};  // directory for generated data
+  Findings* findings = nullptr;                        // results of an earlier, interrupted attempt
+  Sink* watcher = nullptr;                             // receives every run except tuning runs
 };
 
 struct Run {
   std::vector<Sample> samples = {};
-  double reached_s = unknown;      // by the world's clock, where the file says until when
-  std::vector<Agreed> heard = {};  // at global averages, where the file asks for spreads
+  double reached_s = unknown;      // backend time to reach the `until` target
+  std::vector<Agreed> heard = {};  // one per global average, if `record_consensus` is set
 };
 
 struct Row {
   std::string name;
-  double length = 1;  // steps, times those of the others
+  double length = 1;  // step count relative to the other rows
   long steps = 0;
   Recipe recipe = {};
-  std::string usual = {};  // the recipe for the usual length: rows that share it share a rate
-  double rate = unknown;   // what was best of the grid
-  double parameters = unknown, message_bytes = unknown;  // of the model; of a gradient
+  std::string usual = {};  // recipe at the default length; rows that share it share a tuned value
+  double rate = unknown;   // best value on the tuning grid
+  double parameters = unknown, message_bytes = unknown;  // model size; encoded gradient size
   std::vector<Run> runs = {};
 };
 
-// A part on so many nodes.
+// A part at one node count.
 struct Panel {
   const Part& part;
   const Choices& choices;
-  const Panel* before;  // null: the first
+  const Panel* before;  // null for the first panel
   int nodes = 1;
   long trials = 1, steps = 0;
-  bool resized = false;    // not as large as the file says
-  std::string world = {};  // as spelled
-  double step_s = 0;       // of a network, as measured here
+  bool resized = false;    // whether the step or node count differs from the file's
+  std::string world = {};  // spec string
+  double step_s = 0;       // measured step time of a neural model
   bool by_accuracy = false;
-  Layout paper = {};  // of the network in the paper
+  Layout paper = {};  // layout of the paper's model
   std::vector<Row> rows = {};
 };
 
-// Where a formula is read: a row at a sample of one run, or on average over all.
+// The context in which a formula is evaluated: a row, one run or the mean of all runs, and a log record.
 struct Place {
   static constexpr std::size_t none = std::string::npos, all = none, last = none;
 
   const Panel* panel;
   std::size_t row = 0, run = all, sample = last;
 
-  // Null where it has not been played.
+  // Returns the row, or null if it has not been added yet.
   [[nodiscard]] const Row* at() const { return row < panel->rows.size() ? &panel->rows[row] : nullptr; }
-  // Of its run, or of the first.
+  // Returns the log records of the selected run, or of the first run.
   [[nodiscard]] std::span<const Sample> samples() const;
-  // Means over the runs that it stands for; unknown where nothing has run.
+  // Return the mean over the selected runs, or NaN if there are none.
   [[nodiscard]] double mean(const std::function<double(const Run&)>& get) const;
   [[nodiscard]] double sampled(double (*get)(const Sample&)) const;
-  // The same run at the end of another row: one of this name, "first", or the "twin" that the row names.
-  // "PART: ROW" is one of the first panel of that part, and its ROW may be "same".
+  // Returns the same run at the last log record of another row. `name` is a row name, "first", or "reference"
+  // (the row's `reference` key). "PART: ROW" selects a row in the first panel of that part, where ROW may be
+  // "same".
   [[nodiscard]] Place in(const std::string& name) const;
 
-  // What the row says of a key, or else its part; null where neither does.
+  // Looks up a key in the row and then in its part. Returns null if neither defines it.
   [[nodiscard]] const Entry* find(std::string_view key) const;
   [[nodiscard]] std::string text(std::string_view key, const char* fallback = "") const;
   [[nodiscard]] double number(std::string_view key, double fallback = unknown) const;
-  // With numbers and data in place of what stands in braces.
+  // Replaces each {placeholder} with a formula's value or a data spec.
   [[nodiscard]] std::string filled(std::string_view text) const;
 };
 
-// As it is spelled, at full size where that is chosen.
+// Returns the task's spec string, at full size if requested.
 std::string task_of(const Place& place);
-// How a task spells images, digits, letters or rows: what the user has, or what is generated. Empty for other
-// names.
+// Returns the data spec for the placeholder images, digits, text or libsvm: the user's data if provided,
+// otherwise synthetic data. Returns an empty string for other names.
 std::string data_named(std::string_view name, const Choices& choices);
 
-// "loss % = 100 * loss", or a formula alone.
+// A table column, written as "loss % = 100 * loss" or as a bare formula.
 struct Column {
   std::string title;
   Formula number;
 };
 Column column_of(const std::string& text);
 
-// Every part on every number of nodes. Both arguments must live as long.
+// Returns one panel per part and node count. Both arguments must outlive the result.
 std::deque<Panel> panels_of(const Experiment& experiment, const Choices& choices);
-// Adds a row, whose recipe may depend on those before it.
+// Adds a row, whose recipe may depend on the results of earlier rows.
 void add_row(Panel& panel, const Entries& keys);
-// Refuses what cannot run before anything is trained.
+// Validates all rows and formulas before any training.
 void prepare(Panel& panel);
-// How long a step of a network takes here.
+// Measures the step time of a neural model on this machine.
 void measure(Panel& panel);
-// Cut short where `stop` is raised.
+// Trains all rows. Returns early if `stop` is raised.
 void play(Panel& panel, const StopFlag& stop);
 
-// What was said, beside what was measured.
+// A measured value and the range in which it is expected.
 struct Claim {
   std::string what;
   double measured = 0;
-  double low = -std::numeric_limits<double>::infinity();  // what was said lies from here ...
-  double high = std::numeric_limits<double>::infinity();  // ... to here
-  std::string remark = {};                                // why another number is no surprise
+  double low = -std::numeric_limits<double>::infinity();  // inclusive
+  double high = std::numeric_limits<double>::infinity();  // inclusive
+  std::string remark = {};                                // explains a known discrepancy
 
   [[nodiscard]] bool holds() const { return measured >= low && measured <= high; }
 };
 std::vector<Claim> claims_of(const Panel& panel);
-// Those that can be judged without any training.
+// Returns the claims that can be evaluated without training.
 std::vector<Claim> foretell(Panel& panel);
 
 }  // namespace tacit::study

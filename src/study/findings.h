@@ -1,5 +1,5 @@
-// What an experiment has found, in a file beside its results: where it was stopped, it goes on with what is
-// missing.
+// Caches the results of an experiment's runs in its output directory so that an interrupted experiment can
+// resume.
 #pragma once
 
 #include <filesystem>
@@ -14,15 +14,16 @@ namespace tacit::study {
 
 class Findings {
  public:
-  // Takes up what is left in `folder` of an experiment that was stopped.
+  // Loads the results of an interrupted experiment, if any. Throws Error if they have an unsupported format
+  // version.
   explicit Findings(const std::filesystem::path& folder);
   static bool left_in(const std::filesystem::path& folder);
   static void forget(const std::filesystem::path& folder);
 
-  // What was found by this key before, or is found now. Null, which is not written down: nothing came of it.
+  // Returns the cached result for `key`, or computes and stores it. A null result is not stored.
   using Find = std::function<nlohmann::ordered_json()>;
   nlohmann::ordered_json look_up(const std::string& key, const Find& find);
-  // The experiment has ended.
+  // Marks the experiment as finished.
   void keep() { file_.keep(); }
 
  private:

@@ -33,8 +33,8 @@ double steps(const Formulas& /*none*/, Place place) {
   return static_cast<double>(place.at() == nullptr ? place.panel->steps : place.at()->steps);
 }
 
-// Share of the steps that end in a global average: of the run, or before it as the schedule or the paper
-// says.
+// Returns the fraction of steps that end in a global average. Before the run it is predicted from the
+// schedule, or taken from the paper if the schedule is adaptive.
 double averaged(const Formulas& /*none*/, Place place) {
   const Row* const row = place.at();
   if (row == nullptr || !row->runs.empty()) return place.sampled(averaged_share);
@@ -45,7 +45,7 @@ double averaged(const Formulas& /*none*/, Place place) {
   return footprint(method, any, place.panel->nodes, {960, 0, place.panel->nodes}).averaged;
 }
 
-// Averages with everybody, of gradients or of models.
+// Returns the number of all-reduce rounds, of gradients or of models.
 double rounds(const Formulas& /*none*/, Place place) {
   const bool gradients = place.at() != nullptr && place.at()->recipe.gradients.name != "none";
   return place.sampled([](const Sample& sample) {
@@ -53,7 +53,7 @@ double rounds(const Formulas& /*none*/, Place place) {
   }) + (gradients ? place.sampled([](const Sample& sample) { return static_cast<double>(sample.step); }) : 0);
 }
 
-// At the last sample up to a step; nothing is known beyond the end.
+// at(STEP, X) evaluates X at the last log record up to STEP. It is NaN after the end of the run.
 double at(const Formulas& arguments, Place place) {
   const double step = arguments[0](place);
   const auto samples = place.samples();
@@ -65,7 +65,7 @@ double at(const Formulas& arguments, Place place) {
   return arguments[1](place);
 }
 
-// Mean over so many samples around this one.
+// moving_average(COUNT, X) averages X over a centered window of log records.
 double around(const Formulas& arguments, Place place) {
   const auto window = static_cast<std::size_t>(arguments[0](place));
   const std::size_t size = place.samples().size(), now = std::min(place.sample, size - 1);
@@ -80,7 +80,7 @@ double previous(const Formulas& arguments, Place place) {
   return arguments[0](place);
 }
 
-// Over seeds, each reckoned for itself.
+// Evaluates the argument for each seed.
 Spread over_seeds(const Formulas& arguments, Place place) {
   std::vector<double> values;
   const std::size_t runs = place.at() == nullptr ? 0 : place.at()->runs.size();
@@ -88,7 +88,7 @@ Spread over_seeds(const Formulas& arguments, Place place) {
   return {spread_of(values).mean, runs > 1 ? spread_of(values).deviation : unknown};
 }
 
-// The greatest over all samples of all seeds.
+// Returns the maximum over all log records of all seeds.
 double most(const Formulas& arguments, Place place) {
   double found = -infinity;
   const std::size_t runs = place.at() == nullptr ? 0 : place.at()->runs.size();
@@ -101,24 +101,24 @@ double most(const Formulas& arguments, Place place) {
   return found == -infinity ? unknown : found;
 }
 
-// Accuracy in percent; of texts, and where there is none, the loss.
+// Returns the accuracy in percent, or the loss for tasks that are not ranked by accuracy.
 double score(const Formulas& /*none*/, Place place) {
   if (!place.panel->by_accuracy) return place.sampled([](const Sample& sample) { return sample.loss; });
   return 100 * place.sampled([](const Sample& sample) { return sample.accuracy; });
 }
 
-// How much better that is than the first row's.
+// Returns the improvement of the score over the first row.
 double ahead(const Formulas& none, Place place) {
   const double more = score(none, place) - score(none, place.in("first"));
   return place.panel->by_accuracy ? more : -more;
 }
 
-// What is called close: a point of accuracy, or a hundredth of the first row's loss.
+// Returns one point of accuracy, or 1 % of the first row's loss.
 double near(const Formulas& none, Place place) {
   return place.panel->by_accuracy ? 1 : 0.01 * score(none, place.in("first"));
 }
 
-// The part of the run after which the row is close to where the first one ends.
+// Returns the fraction of the run that the row needs to come within tolerance of the first row's final score.
 double target(const Formulas& none, Place place) {
   const std::size_t samples = place.samples().size();
   for (place.sample = 0; place.sample < samples; ++place.sample) {
@@ -128,7 +128,7 @@ double target(const Formulas& none, Place place) {
   return unknown;
 }
 
-// The step from which on the error stays within a share of the first row's; infinite if it never does.
+// Returns the step from which the error stays within a fraction of the first row's, or infinity.
 double transient(const Formulas& arguments, Place place) {
   const auto samples = place.samples(), reference = place.in("first").samples();
   if (samples.empty() || samples.size() != reference.size()) return unknown;
@@ -138,8 +138,8 @@ double transient(const Formulas& arguments, Place place) {
   return settled == samples.size() ? infinity : static_cast<double>(samples[settled].step);
 }
 
-// Rate times spread summed over a run, which bounds its error. A step that ends in an average counts with the
-// spread just before it, or with none.
+// Sums learning rate times consensus distance over a run, which bounds its error. A step that ends in an
+// average contributes the distance either before or after that average.
 template <bool unaveraged>
 double spreads(const Formulas& /*none*/, Place place) {
   return place.mean([](const Run& run) {
@@ -155,7 +155,7 @@ double spreads(const Formulas& /*none*/, Place place) {
   });
 }
 
-// On the machine of the paper, which waited for every message that did not fly while it computed.
+// Predicts the training time on the paper's hardware. Only delayed gossip overlaps with computation.
 double hours(const Formulas& none, Place place) {
   if (place.at() == nullptr) return unknown;
   const Method method = make_method(place.at()->recipe);
@@ -168,7 +168,8 @@ double hours(const Formulas& none, Place place) {
   return place.at()->length * place.number("machine.steps") * step_s / 3600;
 }
 
-// Steps that ended in a global average after the first epoch, which is short in the papers' long runs.
+// Returns the fraction of steps that ended in a global average, excluding the first epoch, which is
+// negligible in the papers' long runs.
 double later_share(const Place& place) {
   const auto samples = place.samples();
   for (const Sample& sample : samples) {
@@ -179,12 +180,12 @@ double later_share(const Place& place) {
   return averaged({}, place);
 }
 
-// exchange(NODES, SECONDS A MESSAGE, SECONDS A BYTE): of what a node sends in a step with the paper's
-// network.
+// comm_cost(NODES, COST_PER_MESSAGE, COST_PER_BYTE) is the cost of one node's traffic per step with the
+// paper's model.
 double exchange(const Formulas& arguments, Place place) {
   const Layout& layout = place.panel->paper;
   if (place.at() == nullptr || layout.parts.empty()) return unknown;
-  constexpr long steps = 960;  // whole periods of all constant schedules
+  constexpr long steps = 960;  // a multiple of all constant periods
   const Method method = make_method(place.at()->recipe);
   const int nodes = static_cast<int>(arguments[0](place));
   const Footprint sent = footprint(method, layout, nodes, {steps, 0, nodes});
@@ -193,8 +194,7 @@ double exchange(const Formulas& arguments, Place place) {
   return factor * (sent.messages_per_step * arguments[1](place) + sent.bytes_per_step * arguments[2](place));
 }
 
-// Seconds in which this machine's core writes a gradient of the paper's network and reads it; 0 where the
-// gradient itself travels.
+// Measures the seconds needed to encode and decode one gradient of the paper's model; 0 if uncompressed.
 double coding_s(const Formulas& /*none*/, Place place) {
   const Layout& layout = place.panel->paper;
   if (place.at() == nullptr || layout.parts.empty()) return unknown;
@@ -207,7 +207,7 @@ double coding_s(const Formulas& /*none*/, Place place) {
   const auto coder = codec.start(layout);
   Bytes message;
   double least = 0;
-  for (int time = 0; time < 2; ++time) {  // the first one touches the memory
+  for (int time = 0; time < 2; ++time) {  // the first pass warms up the memory
     const auto begin = std::chrono::steady_clock::now();
     coder->write(0, {time, key, key}, {gradient, memory}, message);
     coder->read(message, 1, codec.corrects() ? Vec(gradient) : Vec(sum));
@@ -216,7 +216,7 @@ double coding_s(const Formulas& /*none*/, Place place) {
   return least;
 }
 
-// A word of the language: a number, or a function of others.
+// A built-in variable or function.
 struct Word {
   std::string_view name;
   std::size_t arguments;
@@ -226,10 +226,10 @@ struct Word {
 constexpr Word words[] = {
     {"steps", 0, steps},
     {"length", 0, of_row<&Row::length>},
-    {"rate", 0, of_row<&Row::rate>},
+    {"tuned_lr", 0, of_row<&Row::rate>},
     {"parameters", 0, of_row<&Row::parameters>},
     {"message_bytes", 0, of_row<&Row::message_bytes>},
-    {"coding_s", 0, coding_s},
+    {"codec_s", 0, coding_s},
     {"nodes", 0, of_panel<&Panel::nodes>},
     {"trials", 0, of_panel<&Panel::trials>},
     {"resized", 0, of_panel<&Panel::resized>},
@@ -240,14 +240,14 @@ constexpr Word words[] = {
     {"averaged", 0, averaged},
     {"rounds", 0, rounds},
     {"score", 0, score},
-    {"ahead", 0, ahead},
-    {"near", 0, near},
+    {"improvement", 0, ahead},
+    {"tolerance", 0, near},
     {"target", 0, target},
     {"hours", 0, hours},
-    {"spread_before", 0, spreads<true>},
-    {"spread_after", 0, spreads<false>},
+    {"distance_before", 0, spreads<true>},
+    {"distance_after", 0, spreads<false>},
     {"transient", 1, transient},
-    {"exchange", 3, exchange},
+    {"comm_cost", 3, exchange},
     {"abs", 1, of_number<std::abs>},
     {"ceil", 1, of_number<std::ceil>},
     {"floor", 1, of_number<std::floor>},
@@ -255,20 +255,20 @@ constexpr Word words[] = {
     {"sqrt", 1, of_number<std::sqrt>},
     {"max", 2, [](const Formulas& of, Place place) { return std::max(of[0](place), of[1](place)); }},
     {"mean", 1, [](const Formulas& of, Place place) { return over_seeds(of, place).mean; }},
-    {"deviation", 1, [](const Formulas& of, Place place) { return over_seeds(of, place).deviation; }},
-    {"most", 1, most},
+    {"stddev", 1, [](const Formulas& of, Place place) { return over_seeds(of, place).deviation; }},
+    {"peak", 1, most},
     {"at", 2, at},
-    {"around", 2, around},
+    {"moving_average", 2, around},
     {"previous", 1, previous},
 };
 
 struct Operator {
   std::string_view symbol;
-  int binds;  // the more, the earlier it is reckoned
+  int binds;  // higher binds tighter
   double (*of)(double, double);
 };
 
-// Longer symbols stand before those that they begin with.
+// A symbol must precede its prefixes.
 constexpr Operator operators[] = {
     {"<=", 1, [](double a, double b) { return a <= b ? 1.0 : 0.0; }},
     {">=", 1, [](double a, double b) { return a >= b ? 1.0 : 0.0; }},
@@ -283,7 +283,7 @@ constexpr Operator operators[] = {
     {"^", 4, [](double a, double b) { return std::pow(a, b); }},
 };
 
-// Recursive descent; what has been read becomes a function at once.
+// Recursive-descent parser that compiles a formula to closures.
 class FormulaReader {
  public:
   explicit FormulaReader(std::string_view text) : text_(text), rest_(text) { takes(""); }
@@ -296,11 +296,11 @@ class FormulaReader {
 
  private:
   [[noreturn]] void refuse() const {
-    fail("'{}' cannot be read{}; write a formula like loss[PGA] / loss[gossip] - 1", text_,
-         rest_.empty() ? " to its end" : fmt::format(" from '{}' on", rest_));
+    fail("syntax error in '{}'{}; write a formula like loss[PGA] / loss[gossip] - 1", text_,
+         rest_.empty() ? " at the end" : fmt::format(" at '{}'", rest_));
   }
 
-  // Takes the symbol and the blanks behind it, if it comes next.
+  // Consumes the symbol and the following whitespace if the input starts with it.
   bool takes(std::string_view symbol) {
     if (!rest_.starts_with(symbol)) return false;
     rest_.remove_prefix(symbol.size());
@@ -311,7 +311,7 @@ class FormulaReader {
     if (!takes(symbol)) refuse();
   }
 
-  // Operands joined by operators that bind at least so much.
+  // Parses operands joined by operators of at least the given precedence.
   Formula terms(int least) {
     Formula left = operand();
     while (true) {
@@ -351,7 +351,7 @@ class FormulaReader {
     return [value](const Place& /*place*/) { return value; };
   }
 
-  // A word of the language, a number of samples, or with a dot a key of the file.
+  // Parses a built-in, a metric, or a dotted key of the experiment file.
   Formula named() {
     const std::string name(
         rest_.substr(0, rest_.find_first_not_of("abcdefghijklmnopqrstuvwxyz0123456789_.")));
@@ -371,7 +371,7 @@ class FormulaReader {
       if (own == name) return [get = field.get](const Place& place) { return place.sampled(get); };
       known.push_back(own);
     }
-    fail("no number '{}'{}", name, suggestion(name, known));
+    fail("unknown variable '{}'{}", name, suggestion(name, known));
   }
 
   Formula called(const Word& word) {

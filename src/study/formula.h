@@ -1,4 +1,5 @@
-// Arithmetic on what rows came to: loss[PGA] / loss[gossip] - 1.
+// Formulas over the results of an experiment, such as loss[PGA] / loss[gossip] - 1. Evaluation is lazy:
+// X[row], mean(X) and at(STEP, X) evaluate X again for another row, seed or step.
 #pragma once
 
 #include <functional>
@@ -9,7 +10,7 @@ namespace tacit::study {
 struct Place;
 using Formula = std::function<double(const Place&)>;
 
-// Throws Error for what it cannot read.
+// Throws Error for a syntax error or an unknown name.
 Formula parse_formula(std::string_view text);
 
 }  // namespace tacit::study

@@ -8,7 +8,7 @@
 namespace tacit::study {
 namespace {
 
-// Of the library where it names a method; keys of the row count more than those of its part.
+// Starts from the named method, if any, then applies the part's keys and finally the row's.
 Recipe recipe_of(const Place& place) {
   const Entry* const method = place.find("method");
   Recipe recipe;
@@ -44,26 +44,26 @@ void add_panels(const Part& part, const Choices& choices, std::deque<Panel>& pan
                  : choices.quick    ? 1
                                     : std::lround(place.number("trials", 1));
   std::vector<int> nodes = choices.nodes.empty() ? usual : choices.nodes;
-  if (place.number("largest", 0) != 0) nodes = {nodes.back()};
+  if (place.number("max_nodes_only", 0) != 0) nodes = {nodes.back()};
   for (const int count : nodes) {
     panel.nodes = count;
     panel.resized = panel.steps != steps || std::find(usual.begin(), usual.end(), count) == usual.end();
-    panel.world = choices.world.empty() ? place.text("world", "sim") : choices.world;
+    panel.world = choices.world.empty() ? place.text("backend", "sim") : choices.world;
     panel.before = panels.empty() ? nullptr : &panels.back();
     panels.push_back(panel);
   }
 }
 
-// A convex problem of 8000 rows.
+// Returns a synthetic logistic regression problem with 8000 rows in LIBSVM format.
 std::string problem(long seed) {
   constexpr std::size_t rows = 8000, dim = 20;
-  constexpr float scale = 0.25F;  // so that rows are about as long as those of a9a, and the same rates fit
+  constexpr float scale = 0.25F;  // matches the row norms of a9a, so the same learning rates work
   data::Table table(rows, dim);
   const Key key = Key(static_cast<std::uint64_t>(seed)).at(Purpose::data);
   data::fill_logistic({dim, 10}, {key, key}, {0, rows}, table);
   std::string text;
   for (std::size_t i = 0; i < rows; ++i) {
-    const float label = i % 2 == 0 ? 1 : -1;  // a row of the table is label times features
+    const float label = i % 2 == 0 ? 1 : -1;  // each table row is the label times the features
     text += label > 0 ? "+1" : "-1";
     for (std::size_t j = 0; j < dim; ++j)
       text += fmt::format(" {}:{}", j + 1, label * scale * table.row(i)[j]);
@@ -72,25 +72,25 @@ std::string problem(long seed) {
   return text;
 }
 
-// That one row ends with a better score than another: "PGA > gossip".
+// Returns the claim that one row ends with a better score than another, written as "PGA > gossip".
 Claim claim_order(const Panel& panel, const std::string& order) {
   const std::size_t than = order.find(" > ");
-  if (than == std::string::npos) fail("'{}' is no order; write BETTER > WORSE, as in PGA > gossip", order);
+  if (than == std::string::npos) fail("invalid ranking '{}'; write BETTER > WORSE, such as PGA > gossip", order);
   const Place better = Place{&panel}.in(order.substr(0, than)),
               worse = Place{&panel}.in(order.substr(than + 3));
-  const Formula ahead = parse_formula("ahead"), deviation = parse_formula("deviation(score)");
+  const Formula ahead = parse_formula("improvement"), deviation = parse_formula("stddev(score)");
   Claim claim{fmt::format("{} ahead of {}, {}", order.substr(0, than), order.substr(than + 3),
-                          panel.by_accuracy ? "points of accuracy" : "loss"),
+                          panel.by_accuracy ? "accuracy points" : "loss"),
               ahead(better) - ahead(worse), 0};
   if (std::abs(claim.measured) < std::hypot(deviation(better), deviation(worse))) {
-    claim.remark = "less than what seeds differ by";
+    claim.remark = "within the variation between seeds";
   }
   return claim;
 }
 
-// A number that is expected of every row. It is near within 30 %, as honest runs are, and so is the ratio to
-// the first row's; where both have come to the same, what is random is common to them, and the ratio must be
-// sharper.
+// Sets the accepted range for a value that is expected of every row. Both the value and its ratio to the
+// first row may deviate by 30 %, as independent runs do. Rows that have converged to the first row share its
+// noise, so their ratio has a tighter tolerance.
 void limit(Claim& claim, const std::vector<double>& expected, std::size_t row, double first) {
   constexpr double honest = 0.3, same = 1.1, sharp = 0.06;
   const double ratio = expected[row] / expected[0], slack = row > 0 && ratio < same ? sharp : honest;
@@ -117,15 +117,15 @@ void add_claims(const Panel& panel, const Entries& keys, std::vector<Claim>& all
   }
   for (std::size_t k = 0; k < rows.size(); ++k) {
     const Place place = rows[k].empty() ? Place{&panel} : Place{&panel}.in(rows[k]);
-    Claim claim{place.filled(keys.text("what")), number("number", place, unknown),
-                number("least", place, -any), number("most", place, any), keys.text("remark")};
+    Claim claim{place.filled(keys.text("description")), number("value", place, unknown),
+                number("min", place, -any), number("max", place, any), keys.text("remark")};
     if (!rows[k].empty()) claim.what = rows[k] + ": " + claim.what;
     if (!expected.empty()) {
       if (std::isnan(claim.measured) || std::isnan(expected[k])) continue;
-      const double slack = number("within", place, unknown);
+      const double slack = number("tolerance", place, unknown);
       claim.low = expected[k] - slack;
       claim.high = expected[k] + slack;
-      if (std::isnan(slack)) limit(claim, expected, k, number("number", {&panel}, unknown));
+      if (std::isnan(slack)) limit(claim, expected, k, number("value", {&panel}, unknown));
     }
     all.push_back(std::move(claim));
   }
@@ -152,7 +152,7 @@ double Place::sampled(double (*get)(const Sample&)) const {
 
 Place Place::in(const std::string& name) const {
   const Panel* of = panel;
-  std::string wanted = name == "twin" ? text("twin") : name;
+  std::string wanted = name == "reference" ? text("reference") : name;
   if (const std::size_t colon = name.find(": "); colon != std::string::npos) {
     wanted = name.substr(colon + 2);
     for (const Panel* one = panel; one != nullptr; one = one->before) {
@@ -164,7 +164,7 @@ Place Place::in(const std::string& name) const {
   std::vector<std::string> known;
   for (const Entries& keys : of->part.rows) known.push_back(keys.text("name"));
   const auto found = std::find(known.begin(), known.end(), wanted);
-  if (found == known.end()) fail("no row '{}'{}", wanted, suggestion(wanted, known));
+  if (found == known.end()) fail("unknown row '{}'{}", wanted, suggestion(wanted, known));
   return {of, static_cast<std::size_t>(found - known.begin()), run};
 }
 
@@ -184,14 +184,14 @@ double Place::number(std::string_view key, double fallback) const {
                           : within(*entry, [&] { return parse_formula(entry->items.front())(*this); });
 }
 
-// What depends on runs is taken for 1 until there are any, so that recipes can be checked before.
+// Values that depend on results evaluate to 1 until a run exists, so that recipes can be validated first.
 std::string Place::filled(std::string_view text) const {
   std::string result;
   while (true) {
     const std::size_t open = text.find('{'), close = text.find('}', open);
     result += text.substr(0, open);
     if (open == std::string_view::npos) return result;
-    if (close == std::string_view::npos) fail("'{}' lacks a }}", text);
+    if (close == std::string_view::npos) fail("missing }} in '{}'", text);
     const std::string_view inner = text.substr(open + 1, close - open - 1);
     const std::string data = data_named(inner, panel->choices);
     const double value = data.empty() ? parse_formula(inner)(*this) : 0;
@@ -203,14 +203,14 @@ std::string Place::filled(std::string_view text) const {
 
 std::string data_named(std::string_view name, const Choices& choices) {
   struct Data {
-    std::string_view name, at;  // below the folder that a user gives
+    std::string_view name, at;  // `path` is relative to the user's data directory
     const char *given, *drawn;
   };
   constexpr Data known[] = {
-      {"images", "cifar10", "cifar10(path=\"{}\")", "drawn(size=32, channels=3, samples=20000, patterns=50)"},
-      {"digits", "mnist", "mnist(path=\"{}\")", "drawn(samples=20000, patterns=20)"},
-      {"letters", "tinyshakespeare/input.txt", "characters(path=\"{}\")", "drawn(length=1000000)"}};
-  if (name == "rows") {
+      {"images", "cifar10", "cifar10(path=\"{}\")", "synthetic(size=32, channels=3, samples=20000, patterns=50)"},
+      {"digits", "mnist", "mnist(path=\"{}\")", "synthetic(samples=20000, patterns=20)"},
+      {"text", "tinyshakespeare/input.txt", "characters(path=\"{}\")", "synthetic(length=1000000)"}};
+  if (name == "libsvm") {
     if (!choices.data.empty()) return choices.data;
     const auto path = choices.folder() / fmt::format("problem-{}.svm", choices.seed);
     if (!std::filesystem::exists(path)) write_file(path, problem(choices.seed));
@@ -221,7 +221,7 @@ std::string data_named(std::string_view name, const Choices& choices) {
   for (const Data& data : known) {
     if (data.name != name) continue;
     if (!folder.empty() && std::none_of(std::begin(known), std::end(known), there)) {
-      fail("data: {} has none of {}, {} and {}; without --data images and text are generated", choices.data,
+      fail("data: {} contains none of {}, {} and {}; omit --data to use synthetic images and text", choices.data,
            known[0].at, known[1].at, known[2].at);
     }
     return there(data) ? fmt::format(fmt::runtime(data.given), (folder / data.at).string()) : data.drawn;
@@ -240,12 +240,12 @@ std::deque<Panel> panels_of(const Experiment& experiment, const Choices& choices
   std::vector<std::string> names = {"all"};
   for (const Part& part : experiment.parts) {
     const std::string name = part.keys.text("name");
-    const std::string wanted = choices.part.empty() ? part.keys.text("played") : choices.part;
+    const std::string wanted = choices.part.empty() ? part.keys.text("default_variant") : choices.part;
     if (wanted.empty() || wanted == "all" || wanted == name) add_panels(part, choices, panels);
     names.push_back(name);
   }
   if (panels.empty())
-    fail("{}: no variant '{}'{}", experiment.name, choices.part, suggestion(choices.part, names));
+    fail("{}: unknown variant '{}'{}", experiment.name, choices.part, suggestion(choices.part, names));
   return panels;
 }
 
@@ -262,12 +262,12 @@ void add_row(Panel& panel, const Entries& keys) {
 
 std::vector<Claim> claims_of(const Panel& panel) {
   std::vector<Claim> all;
-  if (const Entry* const orders = panel.part.keys.entry("better")) {
+  if (const Entry* const orders = panel.part.keys.entry("ranking")) {
     within(*orders, [&] {
       for (const std::string& order : orders->items) all.push_back(claim_order(panel, order));
     });
   }
-  // Hours that a paper reports follow from its machine to a few hundredths.
+  // The hours reported in a paper follow from its hardware constants to within 3 %.
   const Formula hours = parse_formula("hours");
   for (Place place{&panel}; place.row < panel.rows.size(); ++place.row) {
     const double there = place.number("paper.hours"), here = hours(place);
@@ -280,7 +280,7 @@ std::vector<Claim> claims_of(const Panel& panel) {
 }
 
 std::vector<Claim> foretell(Panel& panel) {
-  panel.paper.add("model", 1, static_cast<std::size_t>(Place{&panel}.number("full.numbers", 0)));
+  panel.paper.add("model", 1, static_cast<std::size_t>(Place{&panel}.number("full.parameters", 0)));
   for (const Entries& keys : panel.part.rows) add_row(panel, keys);
   std::vector<Claim> claims = claims_of(panel);
   std::erase_if(claims, [](const Claim& claim) { return std::isnan(claim.measured); });

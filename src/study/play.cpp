@@ -11,8 +11,8 @@
 namespace tacit::study {
 namespace {
 
-// Decides as another schedule, asks for the spread before averages too, and writes down what it hears. The
-// nodes must live in one thread: whichever comes first writes.
+// Wraps a schedule and records the consensus distance before each global average. All nodes must run on one
+// thread; the first to reach a step records it.
 class Overheard final : public ForwardingSchedule {
  public:
   Overheard(std::unique_ptr<Schedule> schedule, std::vector<Agreed>& heard) : heard_(heard) {
@@ -50,17 +50,17 @@ class Overheard final : public ForwardingSchedule {
 using nlohmann::ordered_json;
 
 ordered_json json_of(const Run& run) {
-  ordered_json json = {{"samples", ordered_json::array()}, {"heard", ordered_json::array()}};
-  for (const Sample& sample : run.samples) json["samples"].push_back(tacit::json_of(sample));
-  for (const Agreed& agreed : run.heard) json["heard"].push_back({agreed.step, agreed.spread});
+  ordered_json json = {{"metrics", ordered_json::array()}, {"consensus_distances", ordered_json::array()}};
+  for (const Sample& sample : run.samples) json["metrics"].push_back(tacit::json_of(sample));
+  for (const Agreed& agreed : run.heard) json["consensus_distances"].push_back({agreed.step, agreed.spread});
   put(json, "reached_s", run.reached_s);
   return json;
 }
 
 Run run_of(const ordered_json& json) {
   Run run;
-  for (const ordered_json& sample : json["samples"]) run.samples.push_back(sample_of(sample));
-  for (const ordered_json& one : json["heard"]) {
+  for (const ordered_json& sample : json["metrics"]) run.samples.push_back(sample_of(sample));
+  for (const ordered_json& one : json["consensus_distances"]) {
     run.heard.push_back(
         {one[0].get<long>(), unknown, one[1].is_null() ? unknown : one[1].get<double>(), unknown});
   }
@@ -68,14 +68,14 @@ Run run_of(const ordered_json& json) {
   return run;
 }
 
-// What rows are trained on: made once for all that name the same task, and drawn anew for every seed.
+// A workload shared by all rows with the same task. Its data is regenerated for each seed.
 struct Drawn {
   std::string task;
   long seed;
   Workload workload;
 };
 
-// Plays the last row.
+// Trains the most recently added row.
 class Player {
  public:
   Player(Panel& panel, std::optional<Drawn>& drawn, const StopFlag& stop)
@@ -109,7 +109,7 @@ class Player {
     const std::string task = task_of(place_);
     const long seed = panel_.choices.seed;
     if (drawn && drawn->task == task) return *drawn;
-    drawn.reset();  // there may not be room for both
+    drawn.reset();  // both workloads may not fit in memory
     return drawn.emplace(Drawn{task, seed, make_workload(task, panel_.world, panel_.nodes, seed)});
   }
 
@@ -118,7 +118,8 @@ class Player {
     return recipe;
   }
 
-  // The value after which the first seed's loss is least. Rows that differ in their length alone share it.
+  // Returns the grid value with the lowest final loss on the first seed. Rows that differ only in length
+  // share it.
   double tuned(const Grid& grid) {
     for (const Row& row : panel_.rows) {
       if (row.usual == row_.usual && !std::isnan(row.rate)) return row.rate;
@@ -135,7 +136,7 @@ class Player {
         .value;
   }
 
-  // Keeps the runs with the value by which all seeds reach the goal soonest.
+  // Keeps the runs for the grid value that minimizes the total time to the target over all seeds.
   void play_fastest(const Grid& grid) {
     double least_s = unknown;
     for (const double value : grid.values()) {
@@ -152,8 +153,8 @@ class Player {
   std::vector<Run> play_all(const Recipe& recipe) {
     RunOptions options;
     options.steps = row_.steps;
-    options.sample = std::lround(place_.number("sample", 0));
-    options.evaluate = std::lround(place_.number("evaluate", 1));
+    options.sample = std::lround(place_.number("log_every", 0));
+    options.evaluate = std::lround(place_.number("eval_every", 1));
     if (place_.find("until") != nullptr) options.until = parse_goal(place_.text("until"));
     const long seeds = std::lround(place_.number("seeds", static_cast<double>(panel_.trials)));
     std::vector<Run> runs;
@@ -164,14 +165,14 @@ class Player {
     return runs;
   }
 
-  // Anew only where it has not been found before.
+  // Trains unless the result is cached.
   Run play_once(Recipe recipe, long seed, const RunOptions& options, Sink* watcher) {
     recipe.seed = seed;
     Findings* const findings = panel_.choices.findings;
     if (findings == nullptr) return train(recipe, options, watcher);
     const std::string until = options.until ? place_.text("until") : "";
     const std::string key =
-        fmt::format("{} on {} of {}, {} steps, sampled {}, evaluated {}, until [{}]\n{}",
+        fmt::format("{} on {} with {} nodes, {} steps, log every {}, eval every {}, until [{}]\n{}",
                     print(workload_.task_name), print(workload_.world_name), panel_.nodes, options.steps,
                     options.sample, options.evaluate, until, print(recipe));
     Run played;
@@ -182,12 +183,12 @@ class Player {
     return found.is_null() ? played : run_of(found);
   }
 
-  // A run that breaks down ends with a loss that is unknown.
+  // A run that fails ends with a NaN loss.
   Run train(const Recipe& recipe, const RunOptions& options, Sink* watcher) {
     if (recipe.seed != drawn_.seed) draw_again(workload_, drawn_.seed = recipe.seed);
     Run played;
     Method method = make_method(recipe);
-    if (place_.find("spreads") != nullptr) {
+    if (place_.find("record_consensus") != nullptr) {
       method.schedule = std::make_unique<Overheard>(std::move(method.schedule), played.heard);
     }
     tacit::Run run(method, *workload_.task, *workload_.work, *workload_.world);
@@ -257,14 +258,14 @@ void measure(Panel& panel) {
     RunInfo info;
     info.world = print(workload.world_name);
     info.modelled_time = workload.world->simulated();
-    ordered_json found = {{"world", info.world}};
+    ordered_json found = {{"backend", info.world}};
     put(found, "step_s", 1e-3 * step_ms_of(info));
     return found;
   };
   Findings* const findings = panel.choices.findings;
-  const std::string key = fmt::format("a step of {} on {} of {}", task, panel.world, panel.nodes);
+  const std::string key = fmt::format("step time of {} on {} with {} nodes", task, panel.world, panel.nodes);
   const ordered_json found = findings == nullptr ? look() : findings->look_up(key, look);
-  panel.world = found["world"];
+  panel.world = found["backend"];
   panel.step_s = found.value("step_s", unknown);
 }
 

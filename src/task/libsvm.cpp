@@ -67,17 +67,17 @@ class LibsvmWork final : public Work {
   }
 
   long batch_size() const override { return settings_.batch; }
-  // The longest epoch of any node: shards differ by one row at most.
+  // Uses the largest shard. Shard sizes differ by at most one row.
   long steps_per_epoch() const override {
     const long rows = data::dealt(files_->train.rows(), nodes_, 0), batch = settings_.batch;
     return (rows + batch - 1) / batch;
   }
 
  private:
-  // Each has a weight; the bias lies behind them.
+  // The parameters are one weight per feature, followed by the bias.
   [[nodiscard]] std::size_t features() const { return files_->train.cols; }
 
-  // Features behind the last of the training data have weight zero.
+  // Features beyond those in the training data have weight zero.
   [[nodiscard]] float output(std::span<const data::Entry> row, ConstVec x) const {
     float sum = settings_.bias ? x[features()] : 0;
     for (const data::Entry& entry : row) {
@@ -86,7 +86,7 @@ class LibsvmWork final : public Work {
     return sum;
   }
 
-  // Adds up to `rows_at_once` samples of the batch to its mean gradient; returns the sum of their losses.
+  // Adds up to `block_size` samples to the batch's mean gradient. Returns the sum of their losses.
   double add_block(const Place& at, std::size_t first, ConstVec x, Vec gradient) const {
     const data::SparseRows& rows = files_->train;
     std::size_t drawn[rows_at_once];
@@ -105,7 +105,7 @@ class LibsvmWork final : public Work {
     return loss;
   }
 
-  // Rows are shuffled and dealt to the nodes in turn; a node goes through its own in a new order every epoch.
+  // Rows are shuffled and assigned to nodes round-robin. Each node reshuffles its shard every epoch.
   std::size_t row_of(const Place& at, std::size_t k) const {
     const std::size_t rows = files_->train.rows();
     const std::uint64_t shard = data::dealt(rows, nodes_, at.node);
@@ -144,7 +144,7 @@ class Libsvm final : public Task {
   std::unique_ptr<Work> on(int nodes, Key key) const override {
     const std::size_t rows = files_->train.rows();
     if (rows < static_cast<std::size_t>(nodes)) {
-      fail("libsvm: {} rows cannot be dealt to {} nodes; use at most {} nodes", rows, nodes, rows);
+      fail("libsvm: cannot shard {} rows across {} nodes; use at most {} nodes", rows, nodes, rows);
     }
     return std::make_unique<LibsvmWork>(files_, settings_, nodes, key);
   }
@@ -157,13 +157,13 @@ class Libsvm final : public Task {
 }  // namespace
 
 std::unique_ptr<Task> make_libsvm(Args& args) {
-  const std::string path = args.text("path", required, "training data: a label and index:value pairs a line");
-  const std::string test = args.text("test", "", "data to evaluate on; empty: the training data");
+  const std::string path = args.text("path", required, "Training file with a label and index:value pairs on each line");
+  const std::string test = args.text("test", "", "Evaluation file; empty: evaluate on the training data");
   LibsvmSettings settings;
-  settings.l2 = args.number("l2", 0, "weight of |w|^2 / 2 in the loss", at_least(0));
-  settings.batch = args.size("batch", 32, "batch size", 1e8);
+  settings.l2 = args.number("l2", 0, "Coefficient of |w|^2 / 2 in the loss", at_least(0));
+  settings.batch = args.size("batch", 32, "Batch size", 1e8);
   settings.bias =
-      args.flag("bias", true, "learn a constant beside the features; l2 and weight decay leave it alone");
+      args.flag("bias", true, "Learn a bias term, exempt from l2 and weight decay");
   Files files;
   if (!args.describes()) {
     files.train = data::read_libsvm(path);

@@ -16,8 +16,8 @@ constexpr std::size_t draws_at_once = 64;
 
 struct LogisticSettings {
   data::LogisticSamples samples;
-  bool iid = false;         // one truth for all nodes instead of one a node
-  std::size_t rows = 8000;  // a node
+  bool iid = false;         // all nodes share one ground truth
+  std::size_t rows = 8000;  // per node
   std::size_t batch = 1;
   int trials = 1;
 };
@@ -26,7 +26,8 @@ std::size_t draws_of(const LogisticSettings& settings) {
   return settings.trials * settings.batch;
 }
 
-// The batch that is drawn in advance, at the beginning of a thread's scratch memory; its draws lie behind.
+// Identifies the prefetched batch. Stored at the start of a thread's scratch memory, followed by the batch's
+// rows.
 struct Ahead {
   bool known;
   int node, last_node;
@@ -41,7 +42,7 @@ class LogisticWork final : public Work {
         run_(run),
         table_(settings.trials * nodes_ * settings.rows, settings.samples.dim) {
     for (int trial = 0; trial < settings.trials; ++trial) make(trial);
-    // One trial without a minimum leaves nothing to measure the others against.
+    // The optimum is reported only if every trial has one.
     if (optimum_.size() != settings.trials * dim()) optimum_.clear();
   }
 
@@ -57,8 +58,8 @@ class LogisticWork final : public Work {
       kernels::Draw now[draws_at_once];
       std::copy_n(&draws[first], size, now);
       draw(ahead.key, ahead.node, first, draws.subspan(first, size));
-      // Rows come from far away: asking for the next batch's now hides the way and halves the time; in three
-      // parts, for a core waits when it has asked for more than it can remember.
+      // Prefetching the next batch's rows hides memory latency and halves the step time. It is done in three
+      // parts because a core stalls when too many prefetches are outstanding.
       const auto ask = [&](std::size_t part) {
         for (std::size_t k = part * size / 3; k < (part + 1) * size / 3; ++k) {
           __builtin_prefetch(draws[first + k].row);
@@ -106,7 +107,7 @@ class LogisticWork final : public Work {
     if (minimum) optimum_.insert(optimum_.end(), minimum->begin(), minimum->end());
   }
 
-  // The rows that draws first, first + 1, ... of a place fall on. Each 64 bits serve two draws.
+  // Samples the rows at positions first, first + 1, ... of a batch. Each 64-bit random value yields two rows.
   void draw(Key key, int node, std::size_t first, std::span<kernels::Draw> draws) const {
     const std::uint64_t count = settings_.rows;
     std::size_t trial = first / settings_.batch, in_batch = first % settings_.batch;
@@ -121,7 +122,8 @@ class LogisticWork final : public Work {
     }
   }
 
-  // Worlds run node after node, or one node for many steps: the next place lies as far on as the last did.
+  // Predicts the next batch on this thread. Backends either iterate over the nodes or run one node for many
+  // steps, so the last pattern is assumed to repeat.
   void guess_next(const Place& at, Ahead& ahead) const {
     const bool same_node = ahead.known && ahead.last_node == at.node;
     const bool last = at.node + 1 >= at.nodes;
@@ -132,7 +134,7 @@ class LogisticWork final : public Work {
     ahead.known = true;
   }
 
-  // The sum over the rows of a node.
+  // Returns the summed loss over one node's rows.
   double loss(ConstVec x, std::size_t trial, std::size_t first) const {
     double total = 0;
     for (std::size_t begin = 0; begin < settings_.rows; begin += draws_at_once) {
@@ -186,12 +188,12 @@ class Logistic final : public Task {
 
 std::unique_ptr<Task> make_logistic(Args& args) {
   LogisticSettings settings;
-  settings.samples.dim = args.size("dim", 10, "features of a sample", 1000);
-  settings.rows = args.size("samples", 8000, "samples of a node", 1e9);
-  settings.iid = args.flag("iid", false, "whether one truth labels the samples of all nodes");
-  settings.batch = args.size("batch", 1, "batch size; drawn with replacement", 1e6);
-  settings.trials = args.size("trials", 1, "independent repetitions, side by side in one vector", 1e6);
-  settings.samples.variance = args.number("variance", 10, "variance of every feature", above(0));
+  settings.samples.dim = args.size("dim", 10, "Number of features", 1000);
+  settings.rows = args.size("samples", 8000, "Samples per node", 1e9);
+  settings.iid = args.flag("iid", false, "Label all nodes' samples with the same ground truth");
+  settings.batch = args.size("batch", 1, "Batch size; sampled with replacement", 1e6);
+  settings.trials = args.size("trials", 1, "Independent repetitions, concatenated in one parameter vector", 1e6);
+  settings.samples.variance = args.number("variance", 10, "Variance of each feature", above(0));
   return std::make_unique<Logistic>(settings);
 }
 

@@ -118,7 +118,7 @@ class Mlp final : public Task {
     return layout;
   }
 
-  // He's start: weights of variance 2 / in, biases zero.
+  // He initialization: weights with variance 2 / fan_in and zero biases.
   void start(Key key, Vec x) const override {
     const Key draws = key.at(Purpose::start);
     std::fill(x.begin(), x.end(), 0.0F);
@@ -151,17 +151,17 @@ class Mlp final : public Task {
 
 std::unique_ptr<Task> make_mlp(Args& args) {
   MlpSettings settings;
-  settings.hidden = args.size("hidden", 64, "width of a hidden layer", 1e5);
-  settings.layers = args.size("layers", 2, "hidden layers", 100);
-  settings.batch = args.size("batch", 32, "batch size", 1e6);
-  settings.samples = args.size("samples", 2000, "samples of a node", 1e9);
+  settings.hidden = args.size("hidden", 64, "Width of each hidden layer", 1e5);
+  settings.layers = args.size("layers", 2, "Number of hidden layers", 100);
+  settings.batch = args.size("batch", 32, "Batch size", 1e6);
+  settings.samples = args.size("samples", 2000, "Samples per node", 1e9);
   settings.mix =
-      args.number("mix", 1, "share of a node's samples that come from all classes, 0: none", between(0, 1));
-  settings.clusters.classes = args.size("classes", 10, "classes", 1e5);
-  settings.clusters.clusters = args.size("clusters", 3, "clusters of a class", 1e5);
-  settings.clusters.features = args.size("features", 32, "features of a sample", 1e5);
-  settings.clusters.noise = args.number("noise", 1.1, "standard deviation around a centre", at_least(0));
-  settings.evaluated = args.size("evaluated", 2000, "held-out samples, the same for all nodes", 1e9);
+      args.number("iid_fraction", 1, "Fraction of a node's samples that come from all classes", between(0, 1));
+  settings.clusters.classes = args.size("classes", 10, "Number of classes", 1e5);
+  settings.clusters.clusters = args.size("clusters", 3, "Clusters per class", 1e5);
+  settings.clusters.features = args.size("features", 32, "Number of features", 1e5);
+  settings.clusters.noise = args.number("noise", 1.1, "Standard deviation within a cluster", at_least(0));
+  settings.evaluated = args.size("eval_samples", 2000, "Number of held-out samples, shared by all nodes", 1e9);
   return std::make_unique<Mlp>(settings);
 }
 

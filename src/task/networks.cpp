@@ -9,23 +9,23 @@
 #include "data/texts.h"
 #include "task/task.h"
 
-// Tasks that a network on libtorch learns.
+// Tasks that train libtorch models.
 namespace tacit::task {
 namespace {
 
-// Networks at work: an instance serves one thread at a time, and is kept for the next.
+// A thread-safe pool of model instances, each used by one thread at a time.
 class NetworkPool {
  public:
   explicit NetworkPool(Architecture architecture) : architecture_(std::move(architecture)) {}
 
-  // Gives a network back to the pool that it was taken from.
+  // A deleter that returns the model to its pool.
   struct GiveBack {
     NetworkPool* pool;
     void operator()(Network* network) const { pool->keep(std::unique_ptr<Network>(network)); }
   };
   using Taken = std::unique_ptr<Network, GiveBack>;
 
-  // One that nobody else uses until it is gone.
+  // Returns a model for exclusive use until the lease is destroyed.
   Taken take() {
     const std::lock_guard lock(mutex_);
     if (idle_.empty()) return {make_network(architecture_).release(), {this}};
@@ -47,7 +47,8 @@ class NetworkPool {
   std::vector<std::unique_ptr<Network>> idle_;
 };
 
-// Data that some work still uses are not read again: where members change they are only dealt anew.
+// Shares a dataset while any ShardedTask still uses it, so that a membership change reshards it without
+// reloading.
 template <class Data>
 class DataCache {
  public:
@@ -66,7 +67,7 @@ class DataCache {
   std::weak_ptr<const Data> data_;
 };
 
-// What the works of a task have in common.
+// The resources shared by all ShardedTask instances of a task.
 template <class Data>
 struct Shared {
   std::shared_ptr<NetworkPool> networks;
@@ -92,9 +93,9 @@ struct ImageSettings {
   bool augment = false;
 };
 
-constexpr std::int64_t farthest = 4;  // pixels that an image is moved by
+constexpr std::int64_t farthest = 4;  // pixels, for augmentation
 
-// Memory for a batch as a network reads it.
+// A view of scratch memory as an image batch.
 struct ImageBatch {
   std::span<float> pixels;
   std::span<std::int64_t> labels;
@@ -116,7 +117,7 @@ struct ImageData {
     for (std::size_t channel = 0; channel < shape.channels; ++channel) scales.push_back(scale_of(channel));
   }
 
-  // To mean 0 and variance 1 over the images to learn from.
+  // Returns the scale that normalizes a channel of the training images to mean 0 and variance 1.
   [[nodiscard]] Scale scale_of(std::size_t channel) const {
     double sum = 0, squares = 0;
     for (std::size_t i = 0; i < sets.train.size(); ++i) {
@@ -137,7 +138,7 @@ struct ImageData {
 
   data::ImageShape shape;
   data::ImageSets sets;
-  std::vector<Scale> scales;  // by channel
+  std::vector<Scale> scales;  // per channel
 };
 
 class ImageWork final : public Work {
@@ -153,7 +154,7 @@ class ImageWork final : public Work {
     const bool idle =
         std::any_of(dealt_.begin(), dealt_.end(), [](const auto& mine) { return mine.empty(); });
     if (idle || sets_.test.size() == 0) {
-      fail("{}: {} images for {} nodes and {} held out are too few", networks_->architecture().kind,
+      fail("{}: too little data: {} training images for {} nodes and {} held-out images", networks_->architecture().kind,
            sets_.train.size(), nodes, sets_.test.size());
     }
   }
@@ -200,14 +201,15 @@ class ImageWork final : public Work {
   }
 
  private:
-  // An image, and how it is shown while it is learnt from.
+  // An image and its augmentation.
   struct Shown {
     std::size_t image = 0;
     std::int64_t down = 0, across = 0;
     bool mirrored = false;
   };
 
-  // The `i`-th sample of a node's step, as a function of seed, node and how much it has seen.
+  // Loads the `i`-th sample of a node's step. The choice depends only on the seed, the node and the sample
+  // count.
   void draw(const Place& at, std::size_t i, const ImageBatch& to, std::size_t place) const {
     const data::Places& mine = dealt_[at.node];
     const std::size_t step = settings_.batch * settings_.pieces;
@@ -284,7 +286,7 @@ class ImageTask final : public NetworkTask {
   mutable DataCache<ImageData> data_;
 };
 
-// Text cut into as many streams as a batch has examples, each read from its beginning to its end.
+// A token sequence split into `count` contiguous streams, one per batch row.
 struct Streams {
   std::span<const std::int32_t> tokens;
   std::size_t count;
@@ -295,7 +297,7 @@ struct Streams {
   }
 };
 
-// Memory for a batch as a network reads it: tokens, and the ones that follow them.
+// A view of scratch memory as a text batch: input tokens and their next-token labels.
 struct TextBatch {
   std::span<std::int64_t> tokens, labels;
 
@@ -305,7 +307,7 @@ struct TextBatch {
   TextBatch(std::span<std::byte> memory, std::size_t count)
       : tokens(reinterpret_cast<std::int64_t*>(memory.data()), count), labels(tokens.data() + count, count) {}
 
-  // The tokens from `first` on, so many, as the sequence `place`.
+  // Copies `length` tokens starting at `first` into batch row `slot`.
   void show(std::span<const std::int32_t> stream, std::size_t first, std::size_t place,
             std::size_t length) const {
     std::copy_n(&stream[first], length, &tokens[place * length]);
@@ -322,7 +324,7 @@ class TextWork final : public Work {
         nodes_(nodes),
         run_(run) {
     if (steps_per_epoch() > 0) return;
-    fail("{}: {} words for {} nodes are too few for batches of {} x {}; reduce batch or length",
+    fail("{}: {} tokens across {} nodes are too few for batches of {} x {}; reduce the batch size or sequence length",
          network_.kind, texts_->train.size(), nodes, network_.batch, network_.length);
   }
 
@@ -330,8 +332,8 @@ class TextWork final : public Work {
     std::fill(gradient.begin(), gradient.end(), 0.0F);
     const Streams mine = part(at.node);
     const std::uint64_t windows = steps_per_epoch(), step = at.step;
-    const bool remembers = !workspace.carried.empty();  // a text network carries nothing else
-    // Whoever remembers reads in order, and forgets where the text begins again.
+    const bool remembers = !workspace.carried.empty();  // text models have no other buffers
+    // A recurrent model reads the windows in order and resets its state at the start of each epoch.
     const Key order = run_.at(Purpose::batch).at(at.node);
     const std::uint64_t window = remembers ? step % windows : data::in_epochs(order, windows, step);
     if (window == 0 && remembers) std::fill(workspace.carried.begin(), workspace.carried.end(), 0.0F);
@@ -371,7 +373,7 @@ class TextWork final : public Work {
   }
 
  private:
-  // Each node reads a stretch of its own.
+  // Returns the node's contiguous shard of the training text.
   [[nodiscard]] Streams part(int node) const {
     const std::size_t size = texts_->train.size() / nodes_;
     return {std::span(texts_->train).subspan(node * size, size), network_.batch};
@@ -397,7 +399,7 @@ class TextTask final : public NetworkTask {
   }
 
  private:
-  // Only the text knows how many words there are.
+  // Created lazily, because the vocabulary size may require reading the text.
   std::shared_ptr<NetworkPool> networks() const override {
     std::call_once(read_, [this] {
       Architecture architecture = architecture_;
@@ -414,7 +416,7 @@ class TextTask final : public NetworkTask {
   mutable std::shared_ptr<NetworkPool> networks_;
 };
 
-// What each network has of its own.
+// The defaults and help text of one image model.
 struct ImageNetwork {
   std::string_view kind;
   const char* data;
@@ -422,20 +424,20 @@ struct ImageNetwork {
   const char* width_help;
 };
 constexpr ImageNetwork networks[] = {
-    {"fnn3", "drawn", 200, "of the two hidden layers"},
-    {"cnn", "drawn", 16, "channels of the first filter; the second has twice as many"},
-    {"resnet20", "drawn(size=32, channels=3)", 16, "channels of the first stage"},
-    {"vgg16", "drawn(size=32, channels=3)", 64, "channels of the first two filters"},
+    {"fnn3", "synthetic", 200, "Width of the two hidden layers"},
+    {"cnn", "synthetic", 16, "Channels of the first convolution; the second has twice as many"},
+    {"resnet20", "synthetic(size=32, channels=3)", 16, "Channels of the first stage"},
+    {"vgg16", "synthetic(size=32, channels=3)", 64, "Channels of the first two convolutions"},
 };
 
-// Reads what all of them have in common.
+// Reads the arguments common to all text tasks.
 std::unique_ptr<Task> text_task(Args& args, Architecture architecture) {
   auto source =
-      data::text_sources().make(args.policy("data", "drawn", "text: drawn, characters, words, tokens"));
-  architecture.batch = args.size("batch", 20, "batch size, in sequences");
+      data::text_sources().make(args.policy("data", "synthetic", "Text dataset: synthetic, characters, words or tokens"));
+  architecture.batch = args.size("batch", 20, "Batch size in sequences");
   architecture.dropout =
-      args.number("dropout", 0, "share of numbers that is left out between layers", fraction());
-  architecture.threads = args.size("threads", 1, "of the arithmetic of a node; the bits depend on it");
+      args.number("dropout", 0, "Dropout probability between layers", fraction());
+  architecture.threads = args.size("threads", 1, "Intra-op threads per node; results depend bitwise on this");
   return std::make_unique<TextTask>(std::move(source), std::move(architecture));
 }
 
@@ -446,14 +448,14 @@ std::unique_ptr<Task> make_image_task(Args& args) {
                                               [&](const auto& one) { return one.kind == args.owner(); });
   ImageSettings settings;
   settings.source =
-      data::image_sources().make(args.policy("data", network.data, "images: drawn, mnist, cifar10, arrays"));
-  settings.batch = args.size("batch", 32, "batch size", 1e6);
-  settings.pieces = args.size("pieces", 1, "batches whose gradients a step adds up", 1e6);
+      data::image_sources().make(args.policy("data", network.data, "Image dataset: synthetic, mnist, cifar10 or arrays"));
+  settings.batch = args.size("batch", 32, "Batch size", 1e6);
+  settings.pieces = args.size("grad_accum", 1, "Batches accumulated per step", 1e6);
   settings.evaluated =
-      args.whole("evaluated", 0, "held-out images that are looked at, the first ones; 0: all", at_least(0));
-  settings.augment = args.flag("augment", false, "move images by up to four pixels and mirror half of them");
+      args.whole("eval_samples", 0, "Evaluate on only the first N held-out images; 0: all", at_least(0));
+  settings.augment = args.flag("augment", false, "Apply random shifts of up to four pixels and horizontal flips");
   settings.partition = data::partitions().make(
-      args.policy("partition", "iid", "who learns from what: iid, shards, dirichlet"));
+      args.policy("partition", "iid", "Data partition across nodes: iid, shards or dirichlet"));
   const data::ImageShape shape = settings.source->shape();
   Architecture architecture{.kind = args.owner(),
                             .channels = shape.channels,
@@ -463,26 +465,26 @@ std::unique_ptr<Task> make_image_task(Args& args) {
   architecture.batch = settings.batch;
   architecture.hidden = args.size("width", network.width, network.width_help, 1e5);
   architecture.smoothing =
-      args.number("smoothing", 0, "share of a label that is spread over all classes", fraction());
-  architecture.threads = args.size("threads", 1, "of the arithmetic of a node; the bits depend on it", 1024);
+      args.number("label_smoothing", 0, "Label smoothing factor", fraction());
+  architecture.threads = args.size("threads", 1, "Intra-op threads per node; results depend bitwise on this", 1024);
   return std::make_unique<ImageTask>(std::move(settings), std::move(architecture));
 }
 
 std::unique_ptr<Task> make_lstm(Args& args) {
   Architecture architecture{.kind = "lstm"};
-  architecture.hidden = args.size("hidden", 64, "numbers that a layer remembers");
-  architecture.layers = args.size("layers", 2, "of the network");
-  architecture.embedding = args.size("embedding", 64, "numbers that stand for a word");
-  architecture.length = args.size("length", 35, "words through which gradients go back");
+  architecture.hidden = args.size("hidden", 64, "Hidden state size");
+  architecture.layers = args.size("layers", 2, "Number of layers");
+  architecture.embedding = args.size("embedding", 64, "Embedding dimension");
+  architecture.length = args.size("length", 35, "Sequence length for truncated backpropagation");
   return text_task(args, std::move(architecture));
 }
 
 std::unique_ptr<Task> make_transformer(Args& args) {
   Architecture architecture{.kind = "transformer"};
-  architecture.hidden = args.size("width", 64, "numbers that stand for a word");
-  architecture.layers = args.size("layers", 2, "of attention");
-  architecture.heads = args.size("heads", 4, "of attention in a layer");
-  architecture.length = args.size("context", 64, "context length, in tokens");
+  architecture.hidden = args.size("width", 64, "Embedding dimension");
+  architecture.layers = args.size("layers", 2, "Number of layers");
+  architecture.heads = args.size("heads", 4, "Attention heads per layer");
+  architecture.length = args.size("context", 64, "Context length in tokens");
   if (architecture.hidden % architecture.heads != 0) {
     fail("transformer: width must be a multiple of heads, got {} and {}", architecture.hidden,
          architecture.heads);

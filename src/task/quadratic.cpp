@@ -90,7 +90,7 @@ class Quadratic final : public Task {
   bool alike() const override { return settings_.spread == 0; }
   std::unique_ptr<Work> on(int nodes, Key key) const override {
     const double floats = settings_.flat ? 1.0 : static_cast<double>(settings_.dim);
-    data::require_memory(floats * nodes * sizeof(float), "quadratic: the centres of all nodes",
+    data::require_memory(floats * nodes * sizeof(float), "quadratic: the centers of all nodes",
                          "reduce dim or set flat=true");
     return std::make_unique<QuadraticWork>(settings_, nodes, key);
   }
@@ -103,17 +103,17 @@ class Quadratic final : public Task {
 
 std::unique_ptr<Task> make_quadratic(Args& args) {
   QuadraticSettings settings;
-  settings.dim = args.size("dim", 1000, "parameters", 1e10);
+  settings.dim = args.size("dim", 1000, "Number of parameters", 1e10);
   settings.rows =
-      args.size("rows", 1, "of the matrix that they are, for codecs that look at its shape", 1e10);
+      args.size("rows", 1, "Rows of the parameter matrix, for codecs that use its shape", 1e10);
   if (settings.dim % settings.rows != 0) {
-    fail("quadratic: {} parameters do not make {} rows; take dim={}", settings.dim, settings.rows,
+    fail("quadratic: {} parameters cannot be split into {} rows; use dim={}", settings.dim, settings.rows,
          (settings.dim / settings.rows + 1) * settings.rows);
   }
-  settings.spread = args.number("spread", 1, "standard deviation of the nodes' centres", at_least(0));
+  settings.spread = args.number("heterogeneity", 1, "Standard deviation of the nodes' centers", at_least(0));
   settings.noise =
-      args.number("noise", 0, "standard deviation of the noise on every gradient entry", at_least(0));
-  settings.flat = args.flag("flat", false, "whether a node's centre is one number for all coordinates");
+      args.number("noise", 0, "Standard deviation of the noise on each gradient element", at_least(0));
+  settings.flat = args.flag("flat", false, "Use the same value for all coordinates of a node's center");
   return std::make_unique<Quadratic>(settings);
 }
 

@@ -17,17 +17,17 @@ std::unique_ptr<Task> make_unequal(Args& args);
 const Shelf<Task>& tasks() {
   using namespace task;
   static constexpr Item<Task> items[] = {
-      {"mlp", "a small network on generated clusters, with accuracy", make_mlp},
-      {"logistic", "logistic regression on generated data, as in the Gossip-PGA paper", make_logistic},
-      {"quadratic", "a quadratic per node, with a known optimum", make_quadratic},
-      {"libsvm", "logistic regression on a file in LIBSVM's format", make_libsvm},
-      {"fnn3", "three affine maps on images, by libtorch", make_image_task},
-      {"cnn", "two convolutions on images, by libtorch", make_image_task},
-      {"resnet20", "a residual network for small images, by libtorch", make_image_task},
-      {"vgg16", "thirteen convolutions on small images, by libtorch", make_image_task},
-      {"lstm", "a language model that remembers, by libtorch", make_lstm},
-      {"transformer", "a language model that attends, by libtorch", make_transformer},
-      {"unequal", "another task on machines of unequal speed: some learn from more batches", make_unequal},
+      {"mlp", "A small MLP classifier on synthetic clusters", make_mlp},
+      {"logistic", "Logistic regression on synthetic data, as in the Gossip-PGA paper", make_logistic},
+      {"quadratic", "One quadratic per node, with a known optimum", make_quadratic},
+      {"libsvm", "Logistic regression on a LIBSVM file", make_libsvm},
+      {"fnn3", "A three-layer fully connected image classifier (libtorch)", make_image_task},
+      {"cnn", "A two-layer convolutional image classifier (libtorch)", make_image_task},
+      {"resnet20", "ResNet-20 for small images (libtorch)", make_image_task},
+      {"vgg16", "VGG-16 for small images (libtorch)", make_image_task},
+      {"lstm", "An LSTM language model (libtorch)", make_lstm},
+      {"transformer", "A transformer language model (libtorch)", make_transformer},
+      {"unequal", "Wraps a task for machines of unequal speed: faster ranks process more batches per step", make_unequal},
   };
   static constexpr Shelf<Task> shelf("task", items);
   return shelf;

@@ -1,4 +1,4 @@
-// What is learnt. Tasks are shared by all nodes and threads and keep no state of their own.
+// Training problems. A task is stateless and shared by all nodes and threads.
 #pragma once
 
 #include <memory>
@@ -13,48 +13,50 @@
 
 namespace tacit {
 
-// Where a batch is drawn: it is a pure function of this.
+// Identifies a batch. The batch's contents are a pure function of these fields.
 struct Place {
   int node = 0;
   int nodes = 1;
   long step = 0;
-  Key key{0};  // of the run, already at this node and step
+  Key key{0};  // the run's key, derived for this node and step
 };
 
-// Sums over the part of the evaluation set that one node looked at.
+// Sums over one node's part of the evaluation set.
 struct Score {
   double loss = 0;
-  double correct = 0;  // stays 0 where the task has no accuracy
+  double correct = 0;  // 0 if the task has no accuracy
   double count = 0;
 };
 
-// Memory that a work finds beside the model.
+// The memory that a ShardedTask uses in addition to the parameters and gradient.
 struct Workspace {
-  // Of the thread: zero at first, then as the last call for any node left it: good for hints, not for state.
+  // Per thread. Initially zero, then left as the previous call for any node wrote it. Suitable for hints, not
+  // for state.
   std::span<std::byte> scratch;
-  Vec carried = {};                    // of the node, as its last batch left it; as much as the task asks for
-  const Complete* complete = nullptr;  // to be told of the gradient, by tasks that can
+  Vec carried = {};                    // the node's model buffers, preserved between batches
+  const Complete* complete = nullptr;  // called by tasks that report gradient progress
 };
 
-// Data laid out for a number of nodes. Everything is const: many threads call it at once.
+// A task's data, sharded for a fixed number of nodes. All methods are const and thread-safe.
 class Work {
  public:
   virtual ~Work() = default;
-  // The loss of this place's batch at x; writes the gradient.
+  // Writes the batch's gradient at x and returns its loss.
   virtual double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace& workspace) const = 0;
-  // False once this node's data has run out (it then answers with weight zero until all are done).
+  // Returns false once the node is out of data. It then participates with weight zero until all nodes finish.
   [[nodiscard]] virtual bool ready(int /*node*/, long /*step*/) const { return true; }
-  // Whether `gradient` knows the loss.
+  // Returns whether gradient() returns a meaningful loss.
   [[nodiscard]] virtual bool tells_loss() const { return true; }
-  // Part `part` of `parts` of the evaluation of a model; running statistics are the nodes' average.
+  // Evaluates x on slice `part` of `parts` of the evaluation set. The running statistics in `workspace` are
+  // the average over nodes.
   [[nodiscard]] virtual Score score(ConstVec x, int part, int parts, const Workspace& workspace) const = 0;
-  // The exact minimiser where it is known, laid out like x; otherwise empty.
+  // Returns the exact minimizer, laid out like x, or an empty span if it is unknown.
   [[nodiscard]] virtual ConstVec optimum() const { return {}; }
-  // Samples (of text: words) of a batch; 0: not known.
+  // Returns the samples (tokens for text) per batch, or 0 if unknown.
   [[nodiscard]] virtual long batch_size() const { return 0; }
-  // How many batches this node learns from in a step.
+  // Returns the number of batches that the node processes per step.
   [[nodiscard]] virtual int batches(int /*node*/) const { return 1; }
-  // Steps an epoch takes; 0: the task has no epochs.
+  // Returns 0 if the task has no epochs.
   [[nodiscard]] virtual long steps_per_epoch() const { return 0; }
 };
 
@@ -62,28 +64,30 @@ class Task {
  public:
   virtual ~Task() = default;
   [[nodiscard]] virtual Layout layout() const = 0;
-  // Every node starts from the same x.
+  // Writes the initial parameters, which are the same on every node.
   virtual void start(Key key, Vec x) const = 0;
-  // Makes or reads the data for `nodes` nodes; throws Error for data that cannot be used.
+  // Generates or loads the data and shards it across `nodes` nodes. Throws Error for unusable data.
   [[nodiscard]] virtual std::unique_ptr<Work> on(int nodes, Key key) const = 0;
-  // The same after some have gone or come: for these, by rank, each with the number that it had at first.
+  // Like shard(), after a membership change. `members` lists each current member's initial rank, in rank
+  // order.
   [[nodiscard]] virtual std::unique_ptr<Work> on_members(std::span<const int> members, Key key) const {
     return on(static_cast<int>(members.size()), key);
   }
-  // Independent repetitions stacked into one vector, each `layout().size() / copies()` long.
+  // Returns the number of independent repetitions concatenated in the parameter vector. All have the same
+  // length.
   [[nodiscard]] virtual int copies() const { return 1; }
   [[nodiscard]] virtual bool has_accuracy() const { return false; }
-  // Whether the loss is that of the next word, so that its exponential is a perplexity.
+  // Returns whether the loss is a next-token cross-entropy, whose exponential is a perplexity.
   [[nodiscard]] virtual bool reads_text() const { return false; }
-  // Whether all nodes draw from the same distribution.
+  // Returns whether all nodes sample from the same distribution.
   [[nodiscard]] virtual bool alike() const { return true; }
-  // Whether batches tell what of a gradient is final while the rest is computed.
+  // Returns whether gradient() reports finished parts of the gradient during the backward pass.
   [[nodiscard]] virtual bool tells_gradients() const { return false; }
-  // What a user should know of how this machine computes it; empty: nothing.
+  // Returns a warning about running the task on this machine, or an empty string.
   [[nodiscard]] virtual std::string warns() const { return {}; }
-  // What each node carries from step to step beside the model.
+  // Returns the layout of each node's non-trainable state.
   [[nodiscard]] virtual Carried carried() const { return {}; }
-  // Bytes of scratch memory that `gradient` and `score` want.
+  // Returns the scratch memory that gradient() and evaluate() need.
   [[nodiscard]] virtual std::size_t scratch() const { return 0; }
 };
 

@@ -1,4 +1,4 @@
-// Machines of unequal speed: a fast one learns from several batches while a slow one learns from one.
+// A task wrapper for machines of unequal speed. Faster nodes process several batches per step.
 #include <cmath>
 #include <functional>
 #include <numeric>
@@ -11,16 +11,17 @@
 namespace tacit::task {
 namespace {
 
-// Where the sum of a step's earlier gradients lies in scratch memory: behind what the task itself has there.
+// Returns the scratch offset of the gradient accumulator, which follows the wrapped task's own scratch
+// memory.
 std::size_t behind_scratch(const Task& task) {
   return (task.scratch() + 63) / 64 * 64;
 }
 
-// The data are laid out in a shard for every batch of a step, and a node has as many shards as it takes
-// batches. So all come to the end of an epoch together, and have seen what so many equal nodes would see.
+// Gives each node one shard per batch that it processes in a step. All nodes thus finish an epoch together,
+// having seen the same data as one equal node per shard would.
 class UnequalWork final : public Work {
  public:
-  // `first`: the first shard of each node, and at last the number of all.
+  // `first` holds each node's first shard, followed by the total number of shards.
   UnequalWork(const Task& task, std::vector<int> first, Key run)
       : first_(std::move(first)),
         shards_(task.on(first_.back(), run)),
@@ -41,7 +42,8 @@ class UnequalWork final : public Work {
       loss += learn(batch, gradient, nullptr);
       kernels::add(earlier.data(), gradient.data(), gradient.size());
     }
-    // What is final of the last batch's gradient becomes the mean at once, so that it may leave early.
+    // Convert each finished part of the last batch's gradient to the mean immediately, so that it can be sent
+    // early.
     std::size_t open = gradient.size();
     const auto finish = [&](std::size_t first) {
       kernels::add(gradient.data() + first, earlier.data() + first, open - first);
@@ -83,7 +85,7 @@ class Unequal final : public Task {
   std::unique_ptr<Work> on_members(std::span<const int> members, Key key) const override {
     if (carried().memory > 0)
       fail(
-          "unequal: this network remembers from one batch to the next and takes one a step; try transformer");
+          "unequal: a recurrent model can process only one batch per step; try transformer");
     std::vector<int> first = {0};
     for (const int number : members)
       first.push_back(first.back() + (number < std::ssize(batches_) ? batches_[number] : 1));
@@ -103,19 +105,19 @@ class Unequal final : public Task {
 
  private:
   const std::unique_ptr<const Task> task_;
-  const std::vector<int> batches_;  // by the number of a member
+  const std::vector<int> batches_;  // indexed by initial rank
 };
 
 }  // namespace
 
 std::unique_ptr<Task> make_unequal(Args& args) {
-  const Spelled task = args.policy("task", "mlp", "what is learnt");
-  if (task.name == args.owner()) fail("unequal: task must be another one; give all batches in one list");
+  const Spelled task = args.policy("task", "mlp", "Task to wrap");
+  if (task.name == args.owner()) fail("unequal: the task cannot itself be unequal; put all batch counts in one list");
   std::vector<int> batches;
   for (const double count : args.numbers("batches", std::vector{2.0},
-                                         "of a step, by rank; further ranks take one", between(1, 1000))) {
+                                         "Batches per step for each rank; unlisted ranks process one", between(1, 1000))) {
     if (count != std::floor(count))
-      fail("unequal: batches must be whole numbers, got {}; for 1.5 to 1 write [3, 2]", count);
+      fail("unequal: batches must be integers, got {}; for a ratio of 1.5 to 1, write [3, 2]", count);
     batches.push_back(static_cast<int>(count));
   }
   return std::make_unique<Unequal>(tasks().make(task), std::move(batches));

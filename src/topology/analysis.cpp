@@ -34,7 +34,7 @@ bool is_symmetric(const Sparse& w) {
   return (w - Sparse(w.transpose())).norm() == 0;
 }
 
-// What one round says besides its norm; messages are summed over all nodes.
+// Accumulates the weight and message statistics of one round. Messages are summed over all nodes.
 void note(const Sparse& w, Analysis& result) {
   std::vector<long> sent(w.cols());
   for (Eigen::Index i = 0; i < w.rows(); ++i) {
@@ -57,14 +57,15 @@ double largest_eigenvalue(const Matrix& symmetric) {
   return solved.eigenvalues().cwiseAbs().maxCoeff();
 }
 
-// The norm of P (I - J). A symmetric P has it as an eigenvalue; else it is the root of one of A'A.
+// Returns the norm of A = P (I - J): an eigenvalue of A if P is symmetric, otherwise the square root of one
+// of A'A.
 double norm(Matrix p, bool symmetric) {
   p.colwise() -= p.rowwise().mean().eval();
   if (symmetric) return largest_eigenvalue(p);
   return std::sqrt(largest_eigenvalue(p.transpose() * p));
 }
 
-// The root of the norm of E[(I - J) W'W (I - J)].
+// Returns the square root of the norm of E[(I - J) W'W (I - J)].
 double norm_of_mean(Matrix square) {
   square.colwise() -= square.rowwise().mean().eval();
   square.rowwise() -= square.colwise().mean().eval();
@@ -72,7 +73,7 @@ double norm_of_mean(Matrix square) {
 }
 
 void require_solvable(int nodes) {
-  if (nodes > most_nodes) fail("analysis: solves for at most {} nodes, got {}", most_nodes, nodes);
+  if (nodes > most_nodes) fail("analysis: supports at most {} nodes, got {}", most_nodes, nodes);
 }
 
 }  // namespace
@@ -93,7 +94,7 @@ Analysis analyse(const Graph& graph, int nodes) {
   const bool drawn = result.period == 0;
   result.rounds = drawn ? rounds_of_random : result.period;
 
-  // Of W'W, or the product of W so far.
+  // The sum of W'W for a random graph, otherwise the running product of W.
   Matrix sum = Matrix::Zero(nodes, nodes);
   if (!drawn) sum.setIdentity();
   for (long round = 0; round < result.rounds; ++round) {

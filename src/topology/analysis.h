@@ -1,4 +1,4 @@
-// What a mixing matrix does to disagreement, in numbers.
+// Spectral analysis of mixing matrices.
 #pragma once
 
 #include "topology/topology.h"
@@ -6,29 +6,29 @@
 namespace tacit {
 
 struct Analysis {
-  // The norm of P (I - J): the largest factor by which one period leaves disagreement behind. P is the
-  // product of W over the period; where rows and columns sum to one this is the largest singular value of P -
-  // J. For graphs drawn afresh it is the root of the norm of E[(I - J) W'W (I - J)], the mean taken over the
-  // first `rounds`.
+  // The norm of P (I - J), where P is the product of W over one period: the worst-case factor by which a
+  // period shrinks the deviation from the mean. For a doubly stochastic P this is the largest singular value
+  // of P - J. For a random graph it is the square root of the norm of E[(I - J) W'W (I - J)], estimated over
+  // the first `rounds` rounds.
   double beta = 0;
   double gap = 1;                // 1 - beta
-  double step_beta = 0;          // the same of round 0 alone; of one round where drawn afresh
-  long period = 1;               // 0: drawn afresh every round
-  long rounds = 1;               // how many were looked at
-  double messages_per_step = 0;  // that a node sends, on average
-  long most_messages = 0;        // that one node sends in one round
-  double smallest_weight = 1;    // of those that are not zero, a node's own among them
+  double step_beta = 0;          // beta of round 0 alone; equal to beta for a random graph
+  long period = 1;               // 0 for a graph that is resampled every round
+  long rounds = 1;               // number of rounds analyzed
+  double messages_per_step = 0;  // mean number sent per node
+  long most_messages = 0;        // maximum sent by one node in one round
+  double smallest_weight = 1;    // among nonzero weights, including the diagonal
   double largest_weight = 0;
-  bool symmetric = true;  // W = W' in every round looked at
+  bool symmetric = true;  // whether W = W' in every round analyzed
   Stochasticity stochasticity = Stochasticity::doubly;
 };
 
-// Solves a dense eigenproblem: fails above 2048 nodes.
+// Solves a dense eigenproblem. Throws Error for more than 2048 nodes.
 Analysis analyse(const Graph& graph, int nodes);
 
-// Whether W = W' in round 0.
+// Returns whether W = W' in round 0.
 bool symmetric(const Graph& graph, int nodes);
-// Of a symmetric W. Fails above 2048 nodes.
+// Requires a symmetric W. Throws Error for more than 2048 nodes.
 double smallest_eigenvalue(const Graph& graph, int nodes);
 
 }  // namespace tacit

@@ -43,7 +43,7 @@ class Fixed final : public Graph {
   std::vector<Row> rows_;
 };
 
-// How many nodes hear of node 0, or with `backwards` how many node 0 hears of.
+// Returns how many nodes are reachable from node 0 or, with `reverse`, can reach it.
 int reached(const Graph& graph, int nodes, bool backwards) {
   std::vector<bool> seen(nodes);
   seen[0] = true;

@@ -1,4 +1,4 @@
-// What topologies with the same W in every round are made of.
+// Building blocks for static topologies, whose W is the same in every round.
 #pragma once
 
 #include <compare>
@@ -9,14 +9,14 @@
 
 namespace tacit::topology {
 
-// Node `to` gives `weight` to what it hears from node `from`.
+// A directed edge: node `to` applies `weight` to the model it receives from node `from`.
 struct Link {
   int to, from;
   double weight;
 };
 
-// The graph of these links between different nodes, each at most once. A node's own weight is what its column
-// lacks to one, also after rounding: so the mean, or push-sum's total, is kept and does not creep.
+// Builds a graph from distinct links without self-loops. Each self-weight makes its column sum to one after
+// rounding, so the mean (or the push-sum total) does not drift.
 std::unique_ptr<Graph> weighted(int nodes, std::vector<Link> links,
                                 Stochasticity stochasticity = Stochasticity::doubly);
 
@@ -26,14 +26,15 @@ struct Edge {
   auto operator<=>(const Edge&) const = default;
 };
 
-// Metropolis-Hastings: w_ij = 1 / (1 + max(degree_i, degree_j)). Loops and repeated edges do not count.
+// Builds a graph with Metropolis-Hastings weights, w_ij = 1 / (1 + max(degree_i, degree_j)). Ignores
+// self-loops and duplicate edges.
 std::unique_ptr<Graph> metropolis(int nodes, std::vector<Edge> edges);
 
-// Whether in round 0 there is a way from every node to every other.
+// Returns whether the graph of round 0 is strongly connected.
 bool connected(const Graph& graph, int nodes);
 
-// The rectangle that so many nodes fill, as square as it gets: `rows` is the largest divisor that is at most
-// the root. A prime number has one row.
+// The most nearly square grid with `nodes` cells: `rows` is the largest divisor that is at most the square
+// root. A prime gives one row.
 struct Rectangle {
   explicit Rectangle(int nodes);
   int rows, columns;

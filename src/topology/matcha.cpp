@@ -19,12 +19,11 @@ class Colouring {
   Colouring(int nodes, int colours)
       : colours_(colours), via_(static_cast<std::size_t>(nodes) * colours, nobody) {}
 
-  // The neighbour of `node` over its edge of that colour.
+  // Returns the neighbor of `node` across its edge of this color.
   [[nodiscard]] int via(int node, int colour) const { return via_[place(node, colour)]; }
 
-  // Colours one more edge; a few others change theirs. A fan is needed only where the path of two colours
-  // leads back to the new edge, which it never does in a bipartite graph: so that one gets by with as many
-  // colours as its degree.
+  // Colors a new edge, possibly recoloring others. A fan is needed only if the alternating path returns to
+  // the new edge. That never happens in a bipartite graph, which therefore needs only max degree colors.
   void add(Edge edge) {
     const int hub = edge.a;
     const int of_hub = unused(hub);
@@ -32,7 +31,7 @@ class Colouring {
     if (path_of(hub, unused(edge.b), of_hub).back() == edge.b) fan = fan_of(hub, edge.b);
     const int of_last = unused(fan.back());
     invert(path_of(hub, of_last, of_hub), of_last, of_hub);
-    // Now `of_last` is unused at the hub, and at some node up to which the fan is still one.
+    // Now `last_color` is free at the hub and at some node whose prefix of the fan is still a fan.
     std::size_t turned = 0;
     while (via(fan[turned], of_last) != nobody) ++turned;
     rotate(hub, fan, turned);
@@ -60,7 +59,8 @@ class Colouring {
     via_[place(b, colour)] = nobody;
   }
 
-  // Neighbours of the hub, each joined to it by a colour that the one before lacks; as many as possible.
+  // Returns a maximal fan: neighbors of the hub, each connected to it by a color that is free at the previous
+  // one.
   [[nodiscard]] std::vector<int> fan_of(int hub, int first) const {
     std::vector<int> fan{first};
     for (int colour = 0; colour < colours_;) {
@@ -73,7 +73,7 @@ class Colouring {
     return fan;
   }
 
-  // Leaves `start` over the first colour, goes on over the second, and so in turn to its end.
+  // Returns the maximal path from `start` that alternates between the two colors.
   [[nodiscard]] std::vector<int> path_of(int start, int first, int second) const {
     std::vector<int> path{start};
     for (int colour = first; via(path.back(), colour) != nobody; colour = first + second - colour) {
@@ -82,13 +82,13 @@ class Colouring {
     return path;
   }
 
-  // Exchanges the two colours along their path.
+  // Swaps the two colors along the path.
   void invert(const std::vector<int>& path, int first, int second) {
     for (std::size_t i = 1; i < path.size(); ++i) wipe(path[i - 1], path[i], i % 2 == 1 ? first : second);
     for (std::size_t i = 1; i < path.size(); ++i) paint(path[i - 1], path[i], i % 2 == 1 ? second : first);
   }
 
-  // Every edge of the fan before `last` takes the colour of the next; the edge to `last` has none then.
+  // Gives each fan edge before `last` the color of the next one, leaving the edge to `last` uncolored.
   void rotate(int hub, const std::vector<int>& fan, std::size_t last) {
     for (std::size_t i = 0; i < last; ++i) {
       int colour = 0;
@@ -104,7 +104,7 @@ class Colouring {
 
 using Numbers = std::vector<double>;
 
-// The sum of p_j L_j over all matchings.
+// Returns the sum of p_j L_j over all matchings.
 Eigen::MatrixXd laplacian(int nodes, const std::vector<Matching>& matchings, const Numbers& p) {
   Eigen::MatrixXd sum = Eigen::MatrixXd::Zero(nodes, nodes);
   for (std::size_t j = 0; j < matchings.size(); ++j) {
@@ -118,7 +118,7 @@ Eigen::MatrixXd laplacian(int nodes, const std::vector<Matching>& matchings, con
   return sum;
 }
 
-// lambda2 of the expected graph and a super-gradient of it: v' L_j v averaged over its eigenvectors v.
+// lambda2 of the expected graph and a supergradient: v' L_j v averaged over its eigenvectors v.
 struct Slope {
   double value;
   Numbers by;
@@ -138,7 +138,7 @@ Slope slope(int nodes, const std::vector<Matching>& matchings, const Numbers& p)
   return result;
 }
 
-// The largest sum of by_j q_j with 0 <= q <= 1 and sum q <= budget: the steepest first.
+// Greedily maximizes the sum of gradient_j q_j subject to 0 <= q <= 1 and sum q <= budget.
 double reachable(Numbers by, double budget) {
   std::sort(by.begin(), by.end(), std::greater<>());
   double sum = 0;
@@ -149,7 +149,7 @@ double reachable(Numbers by, double budget) {
   return sum;
 }
 
-// The nearest point with 0 <= p <= 1 and sum p <= budget: all p less one shift, cut to [0, 1].
+// Projects onto 0 <= p <= 1, sum p <= budget by subtracting a common shift and clamping to [0, 1].
 void project(Numbers& p, double budget) {
   const auto cut = [](double value) { return std::clamp(value, 0.0, 1.0); };
   const auto excess = [&](double shift) {
@@ -167,9 +167,9 @@ void project(Numbers& p, double budget) {
   for (double& x : p) x = cut(x - high);
 }
 
-// Projected super-gradient ascent with steps as if `hope` above the best value so far were in reach; where
-// that gets no further, hope halves. lambda2 grows in proportion to p and is concave, so lambda2(q) <= by * q
-// for every q: the first slope bounds what can be hoped for at all.
+// Projected supergradient ascent with Polyak steps toward the best value plus `target_gap`, which halves when
+// progress stalls. lambda2 is concave and homogeneous in p, so lambda2(q) <= gradient * q for all q, and the
+// first supergradient bounds the initial gap.
 Numbers probabilities(int nodes, const std::vector<Matching>& matchings, double share) {
   const double budget = share * static_cast<double>(matchings.size());
   Numbers p(matchings.size(), share);
@@ -221,8 +221,8 @@ double argmin(const std::function<double(double)>& f, double low, double high) {
   return (low + high) / 2;
 }
 
-// E[W^2] = I - 2 a L + a^2 (L^2 + 2 sum p_j (1 - p_j) L_j), for L_j^2 = 2 L_j; convex in a. The best a is
-// below 2 / lambda_max(L), where |1 - a lambda_max| alone reaches one.
+// Since L_j^2 = 2 L_j, E[W^2] = I - 2 a L + a^2 (L^2 + 2 sum p_j (1 - p_j) L_j), which is convex in a. The
+// optimum is below 2 / lambda_max(L), where |1 - a lambda_max| reaches one.
 double best_edge_weight(int nodes, const std::vector<Matching>& matchings, const Numbers& p) {
   Numbers variance(p.size());
   std::transform(p.begin(), p.end(), variance.begin(), [](double x) { return x * (1 - x); });
@@ -239,7 +239,7 @@ double best_edge_weight(int nodes, const std::vector<Matching>& matchings, const
                 2 / largest(mean));
 }
 
-// A neighbour and the matching in which it is met.
+// A neighbor and the matching that contains the edge to it.
 struct Meeting {
   int peer;
   std::size_t matching;
@@ -283,7 +283,7 @@ class Matchings final : public Graph {
   Key key_;
 };
 
-// The edges of a graph, or nothing if some node hears another that does not hear it.
+// Returns the edges of a graph, or nullopt if it is directed.
 std::optional<std::vector<Edge>> edges_of(const Graph& graph, int nodes) {
   std::vector<Edge> edges;
   Neighbours row;
@@ -300,24 +300,24 @@ std::optional<std::vector<Edge>> edges_of(const Graph& graph, int nodes) {
 class Matcha final : public Topology {
  public:
   explicit Matcha(Args& args) {
-    const Spelled base = args.policy("base", "ring", "the undirected topology whose edges are used");
-    budget_ = args.number("budget", 0.5, "share of the base's matchings that speak in a round, on average",
+    const Spelled base = args.policy("base", "ring", "Undirected topology that provides the edges");
+    budget_ = args.number("budget", 0.5, "Expected fraction of the matchings that are active in a round",
                           share());
-    seed_ = args.whole("seed", 0, "which random rounds", at_least(0));
+    seed_ = args.whole("seed", 0, "Random seed for the active matchings", at_least(0));
     base_ = topologies().make(base);
-    if (!base_->fixed()) fail("matcha: base must be the same in every round, got {}; try ring", print(base));
+    if (!base_->fixed()) fail("matcha: base must be a static topology, got {}; try ring", print(base));
   }
 
   std::optional<std::string> refuses(int nodes) const override {
     if (nodes <= 1) return Topology::refuses(nodes);
-    if (const auto reason = base_->refuses(nodes)) return "matcha: its base refuses: " + *reason;
+    if (const auto reason = base_->refuses(nodes)) return "matcha: invalid base topology: " + *reason;
     const auto graph = base_->on(nodes);
     if (!edges_of(*graph, nodes)) {
-      return fmt::format("matcha: its base must be undirected, which it is not on {} nodes; try base=ring",
+      return fmt::format("matcha: base must be undirected, but is directed on {} nodes; try base=ring",
                          nodes);
     }
     if (!connected(*graph, nodes)) {
-      return fmt::format("matcha: its base must be connected, which it is not on {} nodes; try base=ring",
+      return fmt::format("matcha: base must be connected, but is disconnected on {} nodes; try base=ring",
                          nodes);
     }
     return std::nullopt;
@@ -325,7 +325,7 @@ class Matcha final : public Topology {
 
   std::optional<std::string> warns(int nodes) const override {
     if (nodes <= 512) return base_->warns(nodes);
-    return fmt::format("matcha: the plan for {} nodes takes a while: dozens of dense eigenproblems", nodes);
+    return fmt::format("matcha: planning for {} nodes is slow because it solves dozens of dense eigenproblems", nodes);
   }
 
   std::unique_ptr<Graph> graph(int nodes) const override {

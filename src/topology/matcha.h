@@ -1,4 +1,4 @@
-// MATCHA (Wang et al., 2019): in a round some edges of a graph are used, of which no two meet.
+// MATCHA (Wang et al., 2019): each round activates a random subset of a graph's matchings.
 #pragma once
 
 #include <vector>
@@ -7,10 +7,10 @@
 
 namespace tacit::topology {
 
-// Edges of which no two meet: they can speak at the same time.
+// A set of edges without common nodes, which can all communicate concurrently.
 using Matching = std::vector<Edge>;
 
-// Divides different edges into matchings, at most one more than the largest degree (Misra and Gries, 1992).
+// Partitions distinct edges into at most max degree + 1 matchings (Misra and Gries, 1992).
 std::vector<Matching> matchings(int nodes, const std::vector<Edge>& edges);
 
 // Matching j is active with probabilities[j]; W = I - edge_weight * (sum of the Laplacians of active
@@ -20,9 +20,9 @@ struct Plan {
   double edge_weight = 0;
 };
 
-// Of all probabilities with which on average at most the share `budget` of the matchings is active, those
-// that connect the expected graph best; `edge_weight` minimises the norm of E[W^2] - J. The matchings
-// together must connect all nodes.
+// Returns the probabilities that maximize the expected graph's algebraic connectivity while activating at
+// most a fraction `budget` of the matchings on average, and the `edge_weight` that minimizes the norm of
+// E[W^2] - J. The union of the matchings must be connected.
 Plan plan(int nodes, const std::vector<Matching>& matchings, double budget);
 
 }  // namespace tacit::topology

@@ -11,7 +11,7 @@ bool has(const std::vector<int>& peers, int peer) {
   return std::find(peers.begin(), peers.end(), peer) != peers.end();
 }
 
-// A regular graph that forgets its start by random swaps of two edges, which keep every degree.
+// A regular graph randomized by degree-preserving double edge swaps.
 class Shuffled {
  public:
   Shuffled(int nodes, int degree, Key key) : peers_(nodes), key_(key) {
@@ -21,7 +21,7 @@ class Shuffled {
     }
   }
 
-  // Replaces (a, b) and (c, d) by (a, d) and (c, b), unless that makes a loop or a second edge.
+  // Replaces (a, b) and (c, d) with (a, d) and (c, b), unless that creates a self-loop or a duplicate edge.
   void swap() {
     Edge& one = draw_edge();
     Edge& other = draw_edge();
@@ -63,13 +63,13 @@ class Shuffled {
 class Random final : public Topology {
  public:
   explicit Random(Args& args)
-      : degree_(args.whole("degree", 4, "neighbours of every node", between(1, 1e6))),
-        seed_(args.whole("seed", 0, "which of the regular graphs", at_least(0))) {}
+      : degree_(args.whole("degree", 4, "Number of neighbors per node", between(1, 1e6))),
+        seed_(args.whole("seed", 0, "Random seed for the graph", at_least(0))) {}
 
   std::optional<std::string> refuses(int nodes) const override {
     if (nodes <= 1) return Topology::refuses(nodes);
     if (degree_ == 1 && nodes > 2) {
-      return fmt::format("random: with degree=1 only 2 nodes are connected, got {}; try a larger degree",
+      return fmt::format("random: degree=1 can connect only 2 nodes, got {}; try a larger degree",
                          nodes);
     }
     if (degree_ >= nodes) {
@@ -85,7 +85,7 @@ class Random final : public Topology {
   std::unique_ptr<Graph> graph(int nodes) const override {
     if (nodes == 1) return weighted(1, {});
     Shuffled shuffled(nodes, degree_, Key(seed_).at(Purpose::topology));
-    // Ten swaps an edge leave no trace of the start; more follow only while the graph falls apart.
+    // Ten swaps per edge randomize the graph. Swapping continues while it is disconnected.
     constexpr std::size_t swaps_per_edge = 10;
     while (true) {
       for (std::size_t i = 0; i < swaps_per_edge * shuffled.edges().size(); ++i) shuffled.swap();
@@ -98,14 +98,14 @@ class Random final : public Topology {
   long degree_, seed_;
 };
 
-// Who sends to whom in one round: the choices of sender j at to[j * degree], the senders that receiver i
-// hears at from[first[i]] .. from[first[i + 1]].
+// The edges of one round. The receivers of node j start at to[j * degree]; the senders to node i are
+// from[first[i]] up to from[first[i + 1]].
 struct Round {
   long round = -1;
   std::vector<int> to, from, first;
 };
 
-// A receiver knows its senders only when all choices are drawn, so a round is kept for the others.
+// Finding a node's senders requires sampling all nodes' receivers, so the latest round is cached.
 class Pushes final : public Graph {
  public:
   Pushes(int nodes, int degree, Key key)
@@ -133,7 +133,7 @@ class Pushes final : public Graph {
   void draw(long round) const {
     const Key key = key_.at(round);
     for (int sender = 0; sender < nodes_; ++sender) choose(key.at(sender), sender);
-    // Counting sort by receiver; `first` is filled two places late and moves along with the senders.
+    // Counting sort by receiver. The counts in `first` are shifted by two and advance as senders are placed.
     auto& first = drawn_.first;
     std::fill(first.begin(), first.end(), 0);
     for (const int receiver : drawn_.to) ++first[receiver + 2];
@@ -145,7 +145,7 @@ class Pushes final : public Graph {
     drawn_.round = round;
   }
 
-  // `degree` different nodes out of the others, each set equally likely (Floyd's sampling).
+  // Samples `degree` distinct other nodes uniformly (Floyd's algorithm).
   void choose(Key key, int sender) const {
     const auto begin = drawn_.to.begin() + static_cast<long>(sender) * degree_;
     for (int k = 0; k < degree_; ++k) {
@@ -168,8 +168,8 @@ class Pushes final : public Graph {
 class Push final : public Topology {
  public:
   explicit Push(Args& args)
-      : degree_(args.whole("degree", 1, "how many others a node sends to in a round", between(1, 1e6))),
-        seed_(args.whole("seed", 0, "which random choices", at_least(0))) {}
+      : degree_(args.whole("degree", 1, "Number of peers that a node sends to in each round", between(1, 1e6))),
+        seed_(args.whole("seed", 0, "Random seed for the choice of peers", at_least(0))) {}
 
   std::optional<std::string> refuses(int nodes) const override {
     if (nodes <= 1 || degree_ < nodes) return Topology::refuses(nodes);

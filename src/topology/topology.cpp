@@ -31,7 +31,7 @@ std::unique_ptr<Graph> Topology::on(int nodes) const {
 
 namespace topology {
 
-// Those with a file of their own.
+// Factories defined in other files.
 std::unique_ptr<Topology> make_random(Args& args);
 std::unique_ptr<Topology> make_push(Args& args);
 std::unique_ptr<Topology> make_matcha(Args& args);
@@ -41,7 +41,7 @@ namespace {
 
 using Edges = std::vector<Edge>;
 
-// Who hears somebody is heard by them, and weights follow from the degrees: see `metropolis`.
+// A symmetric topology with Metropolis-Hastings weights.
 class Undirected : public Topology {
   std::unique_ptr<Graph> graph(int nodes) const final { return metropolis(nodes, edges(nodes)); }
   [[nodiscard]] virtual Edges edges(int nodes) const = 0;
@@ -67,10 +67,10 @@ class Star final : public Undirected {
   }
 };
 
-// What to say of a number that makes a rectangle of one row although one could expect more.
+// Returns a warning if a prime number of nodes reduces a grid to one row.
 std::optional<std::string> warns_of_line(int nodes, const char* name, const char* line) {
   if (nodes <= 2 || Rectangle(nodes).rows > 1) return std::nullopt;
-  return fmt::format("{}: {} is prime: a {} of it is a {}, which mixes slowly; {} nodes make a rectangle",
+  return fmt::format("{}: {} is prime, so the {} degenerates to a {}, which mixes slowly; {} nodes would form a rectangle",
                      name, nodes, name, line, nodes + 1);
 }
 
@@ -87,7 +87,7 @@ class Grid final : public Undirected {
   }
 };
 
-// On a side of 2 both directions lead to the same node.
+// Along a side of length 2, both directions lead to the same node.
 class Torus final : public Undirected {
   std::optional<std::string> warns(int nodes) const override { return warns_of_line(nodes, "torus", "ring"); }
   Edges edges(int nodes) const override {
@@ -118,7 +118,7 @@ class Hypercube final : public Undirected {
   }
 };
 
-// Node i hears i - 2^t for all 2^t < n. For every n these are different nodes.
+// Node i receives from i - 2^t for all 2^t < n. These nodes are distinct for every n.
 class Exponential final : public Topology {
   std::unique_ptr<Graph> graph(int nodes) const override {
     int hops = 0;
@@ -134,7 +134,7 @@ class Exponential final : public Topology {
   }
 };
 
-// Counts instead of storing its n * n links.
+// Generates its n * n links on demand.
 class CompleteGraph final : public Graph {
  public:
   explicit CompleteGraph(int nodes) : nodes_(nodes), weight_(static_cast<float>(1.0 / nodes)) {
@@ -163,7 +163,8 @@ class Complete final : public Topology {
   std::unique_ptr<Graph> graph(int nodes) const override { return std::make_unique<CompleteGraph>(nodes); }
 };
 
-// In round k node i hears i - 2^(k mod L), L = ceil(log2 n). A period is exactly J if n is a power of two.
+// In round k, node i receives from i - 2^(k mod L), where L = ceil(log2 n). If n is a power of two, the
+// product over one period is exactly J.
 class Hops final : public Graph {
  public:
   explicit Hops(int nodes) : nodes_(nodes) {
@@ -191,9 +192,9 @@ class OnePeer final : public Topology {
   std::unique_ptr<Graph> graph(int nodes) const override { return std::make_unique<Hops>(nodes); }
 };
 
-// A tournament of an even number of seats, one of them empty where the nodes are odd: in its game k nodes i
-// and j meet where i + j = k modulo seats - 1, and the last seat meets whom that leaves alone. Which game a
-// round is, is drawn.
+// Each round samples one pairing from a round-robin tournament, padded with an idle seat if the number of
+// nodes is odd. Pairing k matches i and j if i + j = k modulo seats - 1; the last seat takes the unmatched
+// node.
 class Tournament final : public Graph {
  public:
   Tournament(int nodes, long seed)
@@ -217,7 +218,7 @@ class Tournament final : public Graph {
     const auto game = static_cast<int>(
         key_.at(static_cast<std::uint64_t>(round)).below(static_cast<std::uint64_t>(others_), 0));
     const auto half =
-        static_cast<int>(static_cast<long>(game) * (others_ + 1) / 2 % others_);  // 2 * half = game
+        static_cast<int>(static_cast<long>(game) * (others_ + 1) / 2 % others_);  // 2 * half = pairing
     if (me == others_) return half;
     return me == half ? others_ : (game - me + others_) % others_;
   }
@@ -228,7 +229,7 @@ class Tournament final : public Graph {
 
 class Pairs final : public Topology {
  public:
-  explicit Pairs(Args& args) : seed_(args.whole("seed", 0, "of the draws", at_least(0))) {}
+  explicit Pairs(Args& args) : seed_(args.whole("seed", 0, "Random seed for the pairings", at_least(0))) {}
 
   bool fixed() const override { return false; }
 
@@ -246,21 +247,21 @@ class Pairs final : public Topology {
 const Shelf<Topology>& topologies() {
   using namespace topology;
   static constexpr Item<Topology> items[] = {
-      {"none", "nobody", make<None>},
-      {"complete", "everybody; mixes in one round, n - 1 messages a node", make<Complete>},
-      {"ring", "the node before and the one behind", make<Ring>},
-      {"grid", "up to four neighbours on a rectangle, as square as the number of nodes allows", make<Grid>},
-      {"torus", "a grid whose opposite sides touch", make<Torus>},
-      {"exponential", "the nodes 1, 2, 4, ... places behind, all at once", make<Exponential>},
-      {"one_peer", "the nodes 1, 2, 4, ... places behind, one a round; exact after a period of 2^k nodes",
+      {"none", "No gossip", make<None>},
+      {"complete", "All-to-all; mixes in one round with n - 1 messages per node", make<Complete>},
+      {"ring", "The previous and the next node", make<Ring>},
+      {"grid", "Up to four neighbors on a grid that is as square as the number of nodes allows", make<Grid>},
+      {"torus", "A grid that wraps around", make<Torus>},
+      {"exponential", "The nodes at distances 1, 2, 4, ..., all in every round", make<Exponential>},
+      {"one_peer", "The nodes at distances 1, 2, 4, ..., one per round; averages exactly in k rounds on 2^k nodes",
        make<OnePeer>},
-      {"pairs", "one other node, drawn in every round", make<Pairs>},
-      {"hypercube", "the nodes whose number differs in one bit", make<Hypercube>},
-      {"star", "everybody with node 0", make<Star>},
-      {"random", "a random regular graph, the same in every round", make_random},
-      {"push", "others drawn afresh every round, one-sided: push-sum", make_push},
-      {"matcha", "random matchings of a graph within a communication budget", make_matcha},
-      {"file", "a weighted graph from a text file", make_file},
+      {"pairs", "One random partner per round", make<Pairs>},
+      {"hypercube", "The nodes whose rank differs in one bit", make<Hypercube>},
+      {"star", "Every node is connected to node 0", make<Star>},
+      {"random", "A static random regular graph", make_random},
+      {"push", "Random directed edges, resampled every round, with push-sum", make_push},
+      {"matcha", "Random matchings of a graph within a communication budget (MATCHA)", make_matcha},
+      {"file", "A weighted graph from a text file", make_file},
   };
   static constexpr Shelf<Topology> shelf("topology", items);
   return shelf;

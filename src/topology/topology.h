@@ -1,4 +1,4 @@
-// Whom a node mixes parameters with. Pure functions of (round, node): they never touch the network.
+// Gossip topologies. A graph is a pure function of (round, node) and never communicates.
 #pragma once
 
 #include <memory>
@@ -10,11 +10,11 @@
 
 namespace tacit {
 
-// One row of the mixing matrix W: x_me becomes self * x_me + sum of weights[k] * x_from[k]. Peers in rank
-// order, without `me`; equal peers appear once.
+// One row of the mixing matrix W: x_node = self * x_node + sum of weights[k] * x_from[k]. Peers are distinct,
+// sorted by rank, and exclude the node itself.
 struct Neighbours {
   std::vector<int> to, from;
-  std::vector<float> weights;  // one for each of `from`
+  std::vector<float> weights;  // parallel to `from`
   float self = 1;
 
   void clear() {
@@ -25,40 +25,41 @@ struct Neighbours {
   }
 };
 
-// What the rows and columns of every W add up to.
+// Which sums of W are one in every round.
 enum class Stochasticity : unsigned char {
-  doubly,   // doubly stochastic, rows and columns sum to one: gossip keeps the mean
-  columns,  // only columns: push-sum carries a mass beside the parameters
+  doubly,   // rows and columns, so gossip preserves the mean
+  columns,  // only columns, so push-sum tracks a weight alongside the parameters
 };
 
-// A topology on a given number of nodes. If i hears j in a round then j speaks to i in it.
+// A topology instantiated for a number of nodes. In any round, i receives from j if and only if j sends to i.
 class Graph {
  public:
   virtual ~Graph() = default;
-  // Refills `out`; no allocation once its vectors have grown.
+  // Overwrites `out` with the node's row. Does not allocate once its vectors are large enough.
   virtual void at(long round, int me, Neighbours& out) const = 0;
-  // The weights of `at` before rounding to float, the node's own last. For analysis: it may allocate.
+  // Returns the weights of `at` before rounding to float, with the self-weight last. For analysis; may
+  // allocate.
   [[nodiscard]] virtual std::vector<double> exact(long round, int me) const;
-  // Rounds after which W repeats; 0 for one drawn afresh every round.
+  // Returns the number of rounds after which W repeats, or 0 if it is resampled every round.
   [[nodiscard]] virtual long period() const { return 1; }
   [[nodiscard]] virtual Stochasticity stochasticity() const { return Stochasticity::doubly; }
 };
 
-// Settings of a topology.
+// The configuration of a topology.
 class Topology {
  public:
   virtual ~Topology() = default;
-  // Why this number of nodes cannot be had, and which can.
+  // Returns an error message, with valid alternatives, if this number of nodes is unsupported.
   [[nodiscard]] virtual std::optional<std::string> refuses(int nodes) const;
-  // What is legal but probably not meant ("7 is prime: a grid of it is a line").
+  // Returns a warning if this number of nodes is valid but probably unintended, such as a prime for a grid.
   [[nodiscard]] virtual std::optional<std::string> warns(int nodes) const;
-  // Throws Error if it refuses `nodes`. One node always gives W = [1].
+  // Builds the graph. Throws Error if `nodes` is unsupported. A single node always gives W = [1].
   [[nodiscard]] std::unique_ptr<Graph> on(int nodes) const;
-  // Whether W is the same in every round.
+  // Returns whether W is the same in every round.
   [[nodiscard]] virtual bool fixed() const { return true; }
 
  private:
-  // For a number of nodes that it does not refuse.
+  // Builds the graph for a supported number of nodes.
   [[nodiscard]] virtual std::unique_ptr<Graph> graph(int nodes) const = 0;
 };
 

@@ -13,7 +13,7 @@ namespace {
 constexpr int most_nodes = 1 << 16;
 constexpr double tolerance = 5e-6;
 
-// The numbers of one line of the text.
+// The values on one line of the file.
 struct Line {
   std::size_t number;
   std::vector<double> values;
@@ -44,7 +44,7 @@ double checked_weight(double value, std::string_view name, std::size_t line) {
 
 int checked_node(double value, std::string_view name, std::size_t line) {
   if (value < 0 || value >= most_nodes || value != std::floor(value)) {
-    fail("{}: line {}: a node must be a whole number in 0..{}, got {}", name, line, most_nodes - 1, value);
+    fail("{}: line {}: a node must be an integer in 0..{}, got {}", name, line, most_nodes - 1, value);
   }
   return static_cast<int>(value);
 }
@@ -70,7 +70,7 @@ Weights read_entries(const std::vector<Line>& lines, std::string_view name) {
   Weights result;
   for (const auto& [number, values] : lines) {
     if (values.size() != 3)
-      fail("{}: line {}: expected 'i j weight', got {} numbers", name, number, values.size());
+      fail("{}: line {}: expected 'i j weight', got {} values", name, number, values.size());
     const Link link{checked_node(values[0], name, number), checked_node(values[1], name, number),
                     checked_weight(values[2], name, number)};
     result.nodes = std::max({result.nodes, link.to + 1, link.from + 1});
@@ -87,7 +87,7 @@ Weights read_entries(const std::vector<Line>& lines, std::string_view name) {
   return result;
 }
 
-// The first of these sums that is not one.
+// Returns the index of the first sum that is not one.
 std::optional<std::size_t> wrong(const std::vector<double>& sums) {
   const auto found =
       std::find_if(sums.begin(), sums.end(), [](double sum) { return !(std::abs(sum - 1) <= tolerance); });
@@ -95,7 +95,7 @@ std::optional<std::size_t> wrong(const std::vector<double>& sums) {
   return static_cast<std::size_t>(found - sums.begin());
 }
 
-// Gossip, push-sum or an error, by what the rows and columns sum to.
+// Classifies W by its row and column sums. Throws Error if the columns do not sum to one.
 Stochasticity stochasticity_of(const Weights& weights, std::string_view name) {
   std::vector<double> rows(weights.nodes);
   std::vector<double> columns = rows;
@@ -128,7 +128,7 @@ class File final : public Topology {
     if (nodes != weights_.nodes)
       return fmt::format("file: {} has {} nodes and is not used", path_, weights_.nodes);
     if (connected(*on(nodes), nodes)) return std::nullopt;
-    return fmt::format("file: the graph of {} is not connected: some nodes never hear of others", path_);
+    return fmt::format("file: the graph in {} is not connected, so some nodes never receive updates from others", path_);
   }
 
   std::unique_ptr<Graph> graph(int nodes) const override {
@@ -145,7 +145,7 @@ std::string read(const std::string& path) {
   std::error_code error;
   const auto bytes = std::filesystem::file_size(path, error);
   if (!error && bytes > most_weights_bytes) {
-    fail("file: {} has {} bytes; at most {} are read", path, bytes, most_weights_bytes);
+    fail("file: {} has {} bytes; the limit is {}", path, bytes, most_weights_bytes);
   }
   const auto text = whole_file(path);
   if (!text) fail("file: cannot read '{}'; path must name a text file of weights", path);
@@ -156,7 +156,7 @@ std::string read(const std::string& path) {
 
 Weights parse_weights(std::string_view text, std::string_view name) {
   if (text.size() > most_weights_bytes)
-    fail("{}: a topology file may have {} MiB, not more", name, most_weights_bytes >> 20);
+    fail("{}: a topology file must not exceed {} MiB", name, most_weights_bytes >> 20);
   const std::vector<Line> lines = parse_lines(text, name);
   if (lines.empty()) fail("{}: no weights; write n rows of n weights, or lines 'i j weight'", name);
   const bool entries = lines.front().values.size() == 3 && lines.size() != 3;
@@ -167,7 +167,7 @@ Weights parse_weights(std::string_view text, std::string_view name) {
 }
 
 std::unique_ptr<Topology> make_file(Args& args) {
-  const std::string path = args.text("path", required, "text file: rows of W, or lines 'i j weight'");
+  const std::string path = args.text("path", required, "Text file with the rows of W or with lines 'i j weight'");
   if (args.describes()) return std::make_unique<File>(path, Weights{});
   return std::make_unique<File>(path, parse_weights(read(path), path));
 }

@@ -1,4 +1,4 @@
-// Reads the mixing matrix that a user wrote down.
+// Parser for user-defined mixing matrices.
 #pragma once
 
 #include <cstddef>
@@ -13,16 +13,16 @@ inline constexpr std::size_t most_weights_bytes = std::size_t{64} << 20;
 
 struct Weights {
   int nodes = 0;
-  std::vector<Link> links;  // without zeros and without the diagonal, which is what the columns lack to one
+  std::vector<Link> links;  // nonzero off-diagonal entries; the diagonal completes each column to one
   Stochasticity stochasticity = Stochasticity::doubly;
 };
 
-// Weights are numbers in [0, 1] between blanks; # starts a comment, empty lines do not count. Either
-//   n lines of n weights: row i says what node i gives to each node's model, or
-//   lines "i j weight" with nodes from 0: the entries that are not zero, the diagonal too. (Three lines of
-//   three numbers are the rows of a matrix.)
-// Six digits are enough: columns, and for gossip also rows, must sum to one within 5e-6. If only columns do,
-// W is for push-sum. Throws Error with `name` and the line, or the row or column and its sum.
+// Parses whitespace-separated weights in [0, 1], ignoring empty lines and # comments, in one of two formats:
+// * Dense: n lines of n weights. Row i holds the weights that node i applies to each node's model.
+// * Sparse: one line "i j weight" per nonzero entry, including the diagonal, with nodes numbered from 0.
+// Three lines of three values are dense. Columns, and for gossip also rows, must sum to one within 5e-6, so
+// six digits suffice. If only the columns do, W uses push-sum. Throws Error with `name` and the offending
+// line, row or column.
 Weights parse_weights(std::string_view text, std::string_view name);
 
 }  // namespace tacit::topology

@@ -6,7 +6,7 @@
 namespace tacit {
 namespace {
 
-// Small enough for a run of a hundred short vectors.
+// Kept small so that a run with a few short vectors stays cheap.
 constexpr std::size_t smallest_chunk = std::size_t{1} << 16;
 
 }  // namespace
@@ -15,7 +15,7 @@ std::span<std::byte> Arena::memory(std::size_t bytes) {
   const std::lock_guard lock(mutex_);
   const std::size_t whole = (bytes + 63) / 64 * 64;
   if (whole > free_bytes_) {
-    // Growing chunks keep the buffers of many nodes next to each other, on few and large pages.
+    // Larger chunks keep the buffers of many nodes adjacent, on a few large pages.
     const std::size_t pieces = chunks_.empty() ? 1 : static_cast<std::size_t>(std::min(64, nodes_));
     const std::size_t chunk = std::max(smallest_chunk, pieces * whole);
     chunks_.push_back(ops_.make(chunk));
@@ -28,7 +28,7 @@ std::span<std::byte> Arena::memory(std::size_t bytes) {
   return piece;
 }
 
-// The smallest that will do, or a new one in the place of the largest.
+// Takes the smallest buffer that fits, or replaces the largest with a new one.
 Inboxes::Inbox Inboxes::take(std::size_t bytes) {
   if (bytes == 0) return {};
   Inbox inbox;
@@ -55,7 +55,7 @@ void Inboxes::put_back(Inbox& inbox) {
 
 std::span<std::byte> GrowingBuffer::resized(std::size_t bytes) {
   if (bytes > capacity_) {
-    capacity_ = bytes + bytes / 4;  // messages of some codecs vary in length
+    capacity_ = bytes + bytes / 4;  // some codecs produce variable-length messages
     memory_.reset();
     memory_ = allocate(capacity_);
   }

@@ -1,4 +1,4 @@
-// Memory for the buffers of nodes, and to receive into.
+// Allocators for node buffers and receive buffers.
 #pragma once
 
 #include <cstddef>
@@ -12,13 +12,13 @@
 
 namespace tacit {
 
-// Hands out pieces of chunks that grow, and frees all with itself; `ops` must outlive it.
+// A bump allocator over growing chunks. All memory is freed with the arena, which `ops` must outlive.
 class Arena {
  public:
-  // `nodes` will ask for pieces of about the same size.
+  // `nodes` is the number of nodes that will request blocks of similar size.
   Arena(const Ops& ops, int nodes) : ops_(ops), nodes_(nodes) {}
 
-  // Zeroed, aligned to 64 bytes; lives as long as the arena. From any thread.
+  // Returns zeroed, 64-byte-aligned memory that lives as long as the arena. Thread-safe.
   std::span<std::byte> memory(std::size_t bytes);
 
  private:
@@ -30,7 +30,7 @@ class Arena {
   std::size_t free_bytes_ = 0;
 };
 
-// What rounds receive into: what one is done with the next one takes, on whatever channel.
+// A pool of receive buffers shared by the rounds of all channels.
 class Inboxes {
  public:
   struct Inbox {
@@ -45,18 +45,18 @@ class Inboxes {
 
   explicit Inboxes(const Ops& ops) : ops_(ops) {}
   Inbox take(std::size_t bytes);
-  // Leaves an empty one.
+  // Returns the block to the pool and leaves it empty.
   void put_back(Inbox& inbox);
 
  private:
   const Ops& ops_;
-  std::vector<Inbox> free_;  // the smallest first
+  std::vector<Inbox> free_;  // sorted by increasing capacity
 };
 
-// Kept from round to round, never zeroed.
+// A buffer that is reused across rounds and never zeroed.
 class GrowingBuffer {
  public:
-  // At least so many bytes, aligned for buffers. What was in it is lost when it grows.
+  // Returns `bytes` bytes, aligned for a Buffer. Growing discards the contents.
   std::span<std::byte> resized(std::size_t bytes);
   [[nodiscard]] std::span<std::byte> bytes(std::size_t first, std::size_t last) const {
     return {memory_.get() + first, last - first};

@@ -25,31 +25,34 @@ RecordedRun read_turns(const std::string& file) {
     const auto object = nlohmann::json::parse(line, nullptr, false);
     if (!object.is_object()) continue;
     const std::string type = object.value("type", "");
+    if (type == "run" && object.value("format_version", 1) < 2)
+      fail("replay: {} has format version 1, which this version of tacit cannot read", file);
     if (type == "run") run.nodes = object.value("nodes", 0);
     if (type != "members") continue;
-    // Who told of a generation may have been the only one who came to its end, and be lost by now.
-    const long cut_in = object.value("cut_in", 1L);
+    // The rank that logged a generation may have been the only one to complete it, and may have failed since.
+    const long cut_in = object.value("interrupted_generation", 1L);
     while (!run.turns.empty() && run.turns.back().generation > cut_in) run.turns.pop_back();
     const auto numbers = [&](const char* key) { return object.value(key, std::vector<int>()); };
-    run.turns.push_back({numbers("members"), numbers("joined"), object.value("places", std::vector<long>()),
+    run.turns.push_back({numbers("members"), numbers("joined"), object.value("progress", std::vector<long>()),
                          object.value("generation", 0L)});
-    // Those who go back so may not know any more where they were cut off, but have told it before.
+    // After such a rollback a member may no longer know its progress, so use the value that it logged
+    // earlier.
     Turn& turn = run.turns.back();
     for (std::size_t k = 0; k < std::min(turn.members.size(), turn.places.size()); ++k) {
       long& told = places[{cut_in, turn.members[k]}];
       turn.places[k] = told = turn.places[k] > 0 ? turn.places[k] : told;
     }
   }
-  if (run.nodes < 1) fail("as: {} is no record of a run; give its run.jsonl", file);
+  if (run.nodes < 1) fail("replay: {} is not a run log; pass the run's run.jsonl", file);
   return run;
 }
 
 Churn churn_of(Args& args, int nodes) {
   Churn churn;
-  churn.losses = args.number("losses", 0, "chance that a node is lost, in each of its steps", between(0, 1));
-  churn.joins = args.number("joins", 0, "chance that a lost node is back, in each step", between(0, 1));
+  churn.losses = args.number("failure_prob", 0, "Probability that a node fails in each step", between(0, 1));
+  churn.joins = args.number("rejoin_prob", 0, "Probability that a failed node rejoins in each step", between(0, 1));
   churn.least = static_cast<int>(
-      args.whole("least", 0, "nodes that go on without the others; 0: more than half", between(0, 1 << 20)));
+      args.whole("min_ranks", 0, "Minimum number of nodes needed to continue; 0 means a majority", between(0, 1 << 20)));
   if (churn.least == 0) churn.least = nodes / 2 + 1;
   return churn;
 }
@@ -96,7 +99,7 @@ void Attendance::attend(int rank, long place) const {
 bool Attendance::move(int rank, NodeProgram& program) {
   Node& node = at(rank);
   if (node.goes_in > 0 && --node.goes_in == 0)
-    return node.gone = true;  // the others have still to hear of it
+    return node.gone = true;  // the other nodes have yet to detect it
   if (node.gone || node.left) return false;
   try {
     return program.advance();
@@ -123,7 +126,7 @@ void Attendance::settle() {
     if (!begins && node.hears_in > 0) --node.hears_in;
   }
   if (turn_ == nullptr) return;
-  // Those who were lost go on as long as others may hear of them.
+  // Failed nodes keep running as long as the survivors may still need their messages.
   const bool over = std::all_of(nodes_.begin(), nodes_.end(),
                                 [](const Node& node) { return node.cut_at < 0 || node.left; });
   for (Node& node : nodes_) node.gone = node.gone || (over && node.cut_at < 0);
@@ -136,11 +139,11 @@ Turn Attendance::next() const {
     if (!nodes_[rank].gone) next.members.push_back(members_[rank]);
   }
   if (next.members.empty())
-    fail("all nodes were lost at once, and the model with them; let fewer go (`losses`)");
+    fail("all nodes failed at once and the model was lost; reduce `failure_prob`");
   const auto holds = [](const std::vector<int>& numbers, int number) {
     return std::find(numbers.begin(), numbers.end(), number) != numbers.end();
   };
-  // Those who are too few wait until others are back.
+  // Without a quorum, the remaining nodes wait for failed ones to rejoin.
   const auto least = static_cast<std::size_t>(churn_.least);
   for (int number = 0; number < all_; ++number) {
     const bool is_awaited = churn_.joins > 0 && next.members.size() < least;
@@ -149,7 +152,7 @@ Turn Attendance::next() const {
     next.joined.push_back(number);
   }
   if (next.members.size() < least) {
-    fail("{} of {} nodes are left, and {} must be there to go on; give `joins`, or `least`",
+    fail("only {} of {} nodes remain, but {} are required to continue; set `rejoin_prob` or lower `min_ranks`",
          next.members.size(), all_, least);
   }
   return next;

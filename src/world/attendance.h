@@ -1,4 +1,4 @@
-// Who of a simulated job is there: members go and come at drawn moments, or as the record of a run says.
+// Simulated membership changes: nodes fail and rejoin at random, or as recorded in a run log.
 #pragma once
 
 #include <string>
@@ -10,63 +10,64 @@
 
 namespace tacit {
 
-// The beginning of a generation, as a run has recorded it: who was there, by number, and where each of them
-// had been cut off in the one before.
+// The recorded start of a generation: its members by global rank, and the progress at which each was
+// interrupted in the previous generation.
 struct Turn {
   std::vector<int> members, joined;
   std::vector<long> places;
   long generation = 0;
 };
 
-// How often members go and come, as shares of a node's steps; or what is to happen once more.
+// Per-step failure and rejoin probabilities, or a recorded sequence of generations to replay.
 struct Churn {
   double losses = 0, joins = 0;
-  int least = 1;  // so many go on at least
+  int least = 1;  // quorum needed to continue
   Key key{0};
   std::vector<Turn> record;
 
   [[nodiscard]] bool any() const { return losses > 0 || !record.empty(); }
 };
-// What is written in the brackets of a world whose nodes go and come at drawn moments.
+// Parses the spec arguments that control random membership changes.
 Churn churn_of(Args& args, int nodes);
 
 struct RecordedRun {
   int nodes = 0;
   std::vector<Turn> turns;
 };
-// From its run.jsonl. Throws Error where there is none.
+// Reads the generations from a run.jsonl. Throws Error if the file is not a run log.
 RecordedRun read_turns(const std::string& file);
 
-// While a generation plays. A node that goes does so some phases after it was drawn, and the others hear of
-// it some phases later, each at its own time. Where they are then is as varied as on a network.
+// Simulates membership changes during one generation. A node fails a few phases after its failure is sampled,
+// and each other node detects the failure after a further random delay. The nodes are thus interrupted at
+// different points, as on a real network.
 class Attendance {
  public:
-  // `members`: those who begin, by rank; `generation`: the first is 1.
+  // `members` lists the initial members in rank order. Generations are numbered from 1.
   Attendance(const Churn& churn, int nodes, const std::vector<int>& members, long generation);
 
   [[nodiscard]] bool may_change() const { return churn_.any(); }
-  // By the node, as it begins a step, and wherever it may wait.
+  // Called by a node at the start of each step and at each point where it may wait, respectively.
   void begin_step(int rank);
   void attend(int rank, long place) const;
-  // Moves a node's program by a phase. False once it has nothing more to do.
+  // Advances a node's program by one phase. Returns false once the node is done.
   bool move(int rank, NodeProgram& program);
-  // The same where each node moves by itself, on a thread of its own: whether this one goes now, or is the
-  // first to see that others come.
+  // Replaces advance() when each node has its own thread. Returns true if this node fails now or is the first
+  // to detect a joining node.
   bool ends(int rank);
-  // Between two phases.
+  // Updates the state between two phases.
   void settle();
-  // Whether somebody has gone or comes: then who is missed is no error.
+  // Returns true if a node has failed or is joining, in which case a missing peer is not an error.
   [[nodiscard]] bool changed() const { return changed_; }
   [[nodiscard]] bool follows_record() const { return turn_ != nullptr; }
   [[nodiscard]] bool stays(int rank) const { return !at(rank).gone; }
-  // Who goes on, and who of them is new.
+  // Returns the members of the next generation, including those that join.
   [[nodiscard]] Turn next() const;
 
  private:
   struct Node {
     long steps = 0;
-    int goes_in = -1, hears_in = -1;  // phases; -1: not at all
-    long cut_at = -1;                 // as recorded
+    int goes_in = -1, hears_in = -1;  // in phases; -1 means never
+    long cut_at = -1;                 // recorded progress at the interruption
     bool gone = false, left = false;
   };
 
@@ -77,14 +78,14 @@ class Attendance {
   const Churn& churn_;
   const Key key_;
   const std::vector<int> members_;
-  const Turn* turn_ = nullptr;  // with which the next generation begins, as recorded
+  const Turn* turn_ = nullptr;  // the next generation, when replaying
   const int all_;
   std::vector<int> coming_;
   std::vector<Node> nodes_;
   bool changed_ = false;
 };
 
-// A world whose nodes all live in this process, and go and come as drawn.
+// Base class of backends that run all nodes in this process and simulate membership changes.
 class LocalWorld : public World {
  public:
   LocalWorld(int nodes, Churn churn);
@@ -95,14 +96,15 @@ class LocalWorld : public World {
   void run(const NodeFactory& make) final;
 
  private:
-  // A generation, until all have finished or the attendance has changed: who stays has left its program then.
+  // Runs one generation until all nodes finish or the membership changes. After a change, calls `leave` on
+  // the programs of the surviving nodes.
   virtual void play(const NodeFactory& make, Attendance& attendance) = 0;
   void begin_anew();
 
   const int all_;
   const Churn churn_;
   std::vector<int> members_, newcomers_;
-  long generation_ = 0;  // that have ended
+  long generation_ = 0;  // number of completed generations
 };
 
 }  // namespace tacit

@@ -1,4 +1,4 @@
-// What a simulated network charges. Every node has one full-duplex link; messages on it queue up.
+// Cost model of the simulated network. Each node has one full-duplex link on which messages queue.
 #pragma once
 
 #include <optional>
@@ -10,7 +10,7 @@
 
 namespace tacit {
 
-// How long a message of that length was measured to keep a link busy.
+// The measured time for which a message of a given size occupies a link.
 struct TransferTime {
   double bytes = 0, busy_s = 0;
 };
@@ -19,35 +19,33 @@ struct Link {
   double latency_s = 0;
   double s_per_byte = 0;
   std::vector<TransferTime> transfer_times =
-      {};  // by length; in between and beyond them in proportion. Empty: bytes * s_per_byte
+      {};  // sorted by size and interpolated linearly; if empty, bytes * s_per_byte
 
   [[nodiscard]] double busy_s(double bytes) const;
 };
 
-// How a vector is averaged, by what every node does: hear and say 2 (n-1)/n of it in so many rounds of
-// messages.
+// All-reduce algorithms. Except with `tree`, each node sends and receives 2 (n-1)/n of the vector.
 enum class AllReduce : unsigned char {
-  direct,   // two rounds: to everybody at once
-  ring,     // 2 (n-1)
-  halving,  // 2 log2 n; where n is no power of two, those beyond it say and hear the whole first and last
-  tree,     // 2 log2 n, rounded up, and the whole vector in each
+  direct,   // 2 rounds, each all-to-all
+  ring,     // 2 (n-1) rounds
+  halving,  // 2 log2 n rounds; nodes beyond a power of two send the full vector first and receive it last
+  tree,     // 2 ceil(log2 n) rounds, each with the full vector
 };
 
 struct Fabric {
-  Link between;                  // any two nodes of different hosts
-  Link inside;                   // two nodes of one host
-  int host = 1;                  // nodes a host
-  std::optional<Link> averages;  // between hosts as averages find it, where that has been measured
+  Link between;                  // between nodes on different hosts
+  Link inside;                   // between nodes on the same host
+  int host = 1;
+  std::optional<Link> averages;  // inter-host link as measured by all-reduces, if available
   AllReduce all_reduce = AllReduce::direct;
 
   [[nodiscard]] const Link& wire(int a, int b) const { return a / host == b / host ? inside : between; }
   [[nodiscard]] const Link& wire(const Group& group) const;
-  // How long an average of that many bytes takes once all are there.
+  // Returns the duration of an all-reduce of `bytes` bytes after all members have arrived.
   [[nodiscard]] double all_reduce_s(const Group& group, double bytes) const;
 };
 
-// A message on its way in: its last byte comes no earlier than `last_s`, and it keeps the link busy for so
-// long.
+// An incoming message. It occupies the link for `busy_s`, and its last byte arrives no earlier than `last_s`.
 struct Arrival {
   double last_s = 0;
   double busy_s = 0;
@@ -55,15 +53,16 @@ struct Arrival {
   [[nodiscard]] double first_s() const { return last_s - busy_s; }
 };
 
-// The time of one node.
+// The simulated time of one node.
 struct NodeClock {
   double now_s = 0;
   double sends_until_s = 0;
   double receives_until_s = 0;
 
-  // Queues a message of `busy_s` on the outgoing link; returns when its last byte has left.
+  // Queues a message that takes `busy_s` on the outgoing link. Returns the time at which its last byte is
+  // sent.
   double send(double busy_s);
-  // Takes messages in, one after the other in the order in which they begin to arrive. Sorts them.
+  // Receives the messages one at a time, in the order in which they start to arrive. Sorts `arrivals`.
   void receive(std::span<Arrival> arrivals);
 };
 

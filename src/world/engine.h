@@ -1,4 +1,4 @@
-// The network as one node sees it. Kept this narrow so that a new world is one file.
+// The communication interface of one node. It is kept small so that a new backend fits in one file.
 #pragma once
 
 #include <array>
@@ -10,12 +10,12 @@
 
 namespace tacit {
 
-// What a node has sent, and how long it has waited. Counted at the sender; measure and result are free.
+// A node's sent traffic and wait time. All-reduces on the `measure` and `result` channels are not counted.
 struct Traffic {
   double bytes = 0;
   double messages = 0;
   double waited_s = 0;
-  std::array<double, talks> bytes_for = {};  // of `bytes`
+  std::array<double, talks> bytes_for = {};  // `bytes` by traffic kind
 
   void count(const Exchange& exchange) {
     messages += static_cast<double>(exchange.to.size());
@@ -41,7 +41,7 @@ struct Traffic {
 
 class Engine;
 
-// A round that has been opened. Move-only; `wait_sent` before what it lent is written again.
+// A move-only handle to an open round. Call wait_sent() before overwriting the round's send buffers.
 class Request {
  public:
   Request() = default;
@@ -55,26 +55,26 @@ class Request {
 
   [[nodiscard]] bool open() const { return engine_ != nullptr; }
 
-  // The messages in the order of `from`, valid until `release`; for a mean none: its buffer and scalars are
-  // in place.
+  // Blocks until the round completes. Returns the messages in the order of `from`, valid until release(). An
+  // all-reduce returns no messages and updates its buffer and scalars in place.
   std::span<const Message> wait();
-  // The same, once nobody looks at what was lent either.
+  // Like wait(), but also waits until the send buffers can be reused.
   std::span<const Message> wait_for_all();
-  // Of a mean that has been waited for: when its last member came, by the members' clocks.
+  // Returns the time at which the last member entered a completed all-reduce, by that member's clock.
   [[nodiscard]] double last_came_s() const;
-  // The messages are no longer looked at.
+  // Releases the received messages.
   void release();
-  // Whether `wait` would return at once, as far as that is known.
+  // Returns true if wait() is known not to block.
   [[nodiscard]] bool over() const;
-  // Returns when nobody looks at what was lent.
+  // Blocks until the send buffers can be reused.
   void wait_sent();
-  // Both, where no messages are wanted.
+  // Calls wait() and wait_sent(), for callers that do not need the messages.
   void finish() {
     wait();
     wait_sent();
   }
-  // The same of a part of a round: in other worlds it may be one with the rest, so that a node stays in its
-  // place.
+  // Like finish(), for one part of a round. Does not advance Engine::progress(), because other backends may
+  // run the whole round as one operation.
   void finish_part();
 
  private:
@@ -88,29 +88,31 @@ class Engine {
   [[nodiscard]] virtual int rank() const = 0;
   [[nodiscard]] virtual int size() const = 0;
   [[nodiscard]] virtual const Ops& ops() const = 0;
-  // Zeroed memory for buffers, where this world can lend it from; lives as long as the world plays.
+  // Returns zeroed buffer memory that this backend can send from. It is valid until the run ends.
   virtual std::span<std::byte> memory(std::size_t bytes) = 0;
-  // Memory of the thread for buffers: zero at first, then one and the same for the n-th request of every node
-  // that it plays.
+  // Returns per-thread buffer memory, initially zeroed. All nodes that run on a thread share the block
+  // returned for their n-th request.
   virtual std::span<std::byte> scratch(std::size_t bytes) = 0;
-  // The same in memory that the host can look into.
+  // Like scratch(), but in host-accessible memory.
   virtual std::span<std::byte> workspace(std::size_t bytes) = 0;
 
   virtual Request exchange(const Exchange& exchange) = 0;
   virtual Request mean(const Mean& mean) = 0;
 
-  // Whether neighbours get copies of what is sent, and never look into the buffer itself.
+  // Returns true if peers receive copies of sent data and never read the send buffer directly.
   [[nodiscard]] virtual bool sends_copies() const { return false; }
-  // Whether rounds go on while this thread computes.
+  // Returns true if rounds make progress while this thread computes.
   [[nodiscard]] virtual bool works_alone() const { return false; }
-  // Whether members may go and come: then `Request::wait` and `computing` may throw Regroup.
+  // Returns true if the membership may change. Request::wait() and begin_compute() may then throw
+  // MembershipChanged.
   [[nodiscard]] virtual bool may_regroup() const { return false; }
-  // How often this node has waited or begun a step: where it was when members went or came.
+  // Returns the number of waits and steps that this node has begun. It identifies the point at which a
+  // membership change interrupted the node.
   [[nodiscard]] long place() const { return place_; }
-  // The arithmetic of a local step begins and is done; a simulated clock moves on there.
+  // Mark the start and end of a local step's computation, which advances a simulated clock.
   virtual void computing() = 0;
   virtual void computed(long step) = 0;
-  // Seconds since the start by this world's clock.
+  // Returns the seconds since the start by this backend's clock.
   [[nodiscard]] virtual double now() const = 0;
   [[nodiscard]] virtual const Traffic& traffic() const = 0;
 
@@ -126,12 +128,12 @@ class Engine {
   virtual void wait_sent(int id) = 0;
 };
 
-// Of each channel at most two rounds are open; they take turns at two places.
+// Assigns round IDs. A channel has at most two open rounds, which alternate between two slots.
 class RoundIds {
  public:
   static constexpr std::size_t count = 2 * channels;
 
-  // Of the round that a channel opens now.
+  // Returns the ID of the next round on `channel`.
   int next(Channel channel) {
     int& turn = turns_[static_cast<std::size_t>(channel)];
     turn = 1 - turn;

@@ -23,10 +23,9 @@ bool on_one_host(const Witness& witness) {
   return witness.local_size && witness.local_size == witness.size;
 }
 
-// A launcher may bring its own daemons to the hosts by another one: mpirun and torchrun do so by srun, one a
-// host. That one then speaks of daemons. Only Open MPI brings them also to hosts where it starts nothing;
-// else what went to several hosts, and says that all its processes are on one, has been started many times
-// over.
+// Returns true if the variables of `outer` can describe the daemons of `inner`: mpirun and torchrun start one
+// daemon per host through srun. Only Open MPI also starts daemons on hosts that run no ranks. Any other
+// launcher that was started on several hosts but reports a single one was started several times by mistake.
 bool carried(const Witness& witness, const Witness& by) {
   if (by.size == 1) return true;
   if (!witness.launched || !by.launched) return false;
@@ -36,8 +35,7 @@ bool carried(const Witness& witness, const Witness& by) {
 
 [[noreturn]] void refuse_both(const Witness& one, const Witness& other) {
   fail(
-      "this process is {}, but also {}: start the processes by one of them alone, or unset what the other "
-      "has left behind (env -u NAME)",
+      "conflicting launchers: this process is {}, but also {}; use only one launcher, or unset the stale variables of the other (env -u NAME)",
       words_of(one), words_of(other));
 }
 
@@ -54,7 +52,7 @@ bool complete(const Witness& witness) {
   return witness.rank && witness.size;
 }
 
-// What the user has said, and one launcher has not, belongs to what it says.
+// Completes the first launcher's information with the user's values.
 void fill(std::vector<Witness>& found, const Given& given) {
   if (found.empty() || found.front().allocation) return;
   Witness& first = found.front();
@@ -70,16 +68,16 @@ void fill(std::vector<Witness>& found, const Given& given) {
 
 [[noreturn]] void refuse_incomplete(const Witness& witness) {
   if (witness.family == "PMIx") {
-    fail("this process is {}, but nobody says of how many: give nodes=, or start with mpirun or srun",
+    fail("this process is {}, but the number of processes is unknown; set nodes=, or start with mpirun or srun",
          words_of(witness));
   }
-  fail("{} is set but {} is not: set both, or neither", witness.said, witness.missing);
+  fail("{} is set but {} is not; set both or neither", witness.said, witness.missing);
 }
 
 Witness of_flags(const Given& given) {
-  if (given.rank && !given.size) fail("rank={} is given but nodes is not: of how many?", *given.rank);
+  if (given.rank && !given.size) fail("rank={} is set but nodes is not; set nodes= to the number of processes", *given.rank);
   if (!given.rank && *given.size > 1) {
-    fail("nodes={} is given but neither rank nor a launcher says which of them this is: give rank=",
+    fail("nodes={} is set, but the rank of this process is unknown; set rank= or use a launcher",
          *given.size);
   }
   Witness witness;
@@ -88,7 +86,7 @@ Witness of_flags(const Given& given) {
   witness.size = *given.size;
   witness.said = fmt::format("rank={}, nodes={}", *witness.rank, *witness.size);
   if (*witness.rank < 0 || *witness.rank >= *witness.size) {
-    fail("rank={} must be from 0 to nodes - 1, nodes={}", *witness.rank, *witness.size);
+    fail("rank={} must be between 0 and nodes - 1, where nodes={}", *witness.rank, *witness.size);
   }
   if (witness.size == 1) witness.local_size = 1;
   return witness;
@@ -98,25 +96,24 @@ void check_given(const Given& given, const Witness& witness) {
   if (equal_where_known(given.rank, witness.rank) && equal_where_known(given.size, witness.size)) return;
   const std::string said =
       given.rank ? fmt::format("rank={}", *given.rank) : fmt::format("nodes={}", *given.size);
-  fail("{} is given, but this process is {}: leave it out, or give both rank= and nodes=", said,
+  fail("{} is set, but this process is {}; omit it, or set both rank= and nodes=", said,
        words_of(witness));
 }
 
-// Alone in room for many: a launcher was forgotten.
+// A single process in an allocation for several means that the launcher was omitted.
 [[noreturn]] void refuse_alone(const Witness& witness) {
   fail(
-      "Slurm has set aside room for {} processes ({}), but this one is none of its tasks: put srun before "
-      "the command, start it with mpirun, torchrun or tacit launch, or give rank= and nodes=",
+      "Slurm allocated {} tasks ({}), but this process is not one of them; start it with srun, mpirun, torchrun or tacit launch, or set rank= and nodes=",
       *witness.size, witness.said);
 }
 
-// Nothing where nobody says anything of more than one process.
+// Returns nullopt if neither a launcher nor the user provides a rank or size.
 std::optional<Witness> chosen(const Given& given, std::vector<Witness> found) {
   if (given.rank && given.size) return of_flags(given);
   fill(found, given);
   const auto first = std::find_if(found.begin(), found.end(), complete);
   if (first != found.end()) {
-    if (*first->rank >= *first->size) fail("{}: the rank must be below the number", first->said);
+    if (*first->rank >= *first->size) fail("{}: the rank must be less than the number of processes", first->said);
     check_against(*first, found);
     check_given(given, *first);
     return *first;
@@ -129,25 +126,23 @@ std::optional<Witness> chosen(const Given& given, std::vector<Witness> found) {
 }
 
 std::string advice(const std::string& family) {
-  if (family == "Open MPI") return "add -x MASTER_ADDR=HOST to mpirun, or use the world mpi";
-  if (family == "MPICH") return "add -genv MASTER_ADDR HOST to mpirun, or use the world mpi";
+  if (family == "Open MPI") return "add -x MASTER_ADDR=HOST to mpirun, or use the mpi backend";
+  if (family == "MPICH") return "add -genv MASTER_ADDR HOST to mpirun, or use the mpi backend";
   if (family == "Slurm") return "SLURM_STEP_NODELIST is not set; export MASTER_ADDR=HOST before srun";
-  if (family == "flags") return "give master=HOST, or set MASTER_ADDR";
-  return "set MASTER_ADDR=HOST, or give master=HOST";
+  if (family == "flags") return "set master=HOST or MASTER_ADDR";
+  return "set MASTER_ADDR=HOST or master=HOST";
 }
 
 [[noreturn]] void refuse_unplaced(const Witness& witness) {
   fail(
-      "this process is {}, but nobody says where rank 0 is: {}, where HOST is the name or address of its "
-      "host",
+      "this process is {}, but the address of rank 0 is unknown: {}, where HOST is the name or address of rank 0's host",
       words_of(witness), advice(witness.family));
 }
 
 void check_master(const Witness& witness, const std::string& master) {
   if (!means_loopback(master) || !witness.spread) return;
   fail(
-      "the master {} is each host itself, but this process is {} on several hosts: name the host of rank 0 "
-      "as all can reach it (MASTER_ADDR or master=)",
+      "the master {} is a loopback address, but this process is {} in a multi-host job; set MASTER_ADDR or master= to an address of rank 0 that all hosts can reach",
       master, words_of(witness));
 }
 
@@ -158,7 +153,7 @@ std::string master_of(const Given& given, const Witness& witness, const Environm
   return on_one_host(witness) ? "127.0.0.1" : "";
 }
 
-// From 20000 to 29999, below those that systems hand out by themselves (FNV-1a).
+// Hashes the job name (FNV-1a) to a port in 20000-29999, below the ephemeral range.
 int port_of(const std::string& job) {
   std::uint32_t hash = 2166136261U;
   for (const char letter : job) hash = (hash ^ static_cast<unsigned char>(letter)) * 16777619U;
@@ -169,10 +164,10 @@ int port_of(const Given& given, const Witness& witness, const Environment& envir
   const auto set = number(environment, "MASTER_PORT");
   const int port = given.port ? *given.port : set ? *set : usual_port;
   if (port < 1 || port > 65535) {
-    fail("{} must be from 1 to 65535, got {}", given.port ? "port" : "MASTER_PORT", port);
+    fail("{} must be between 1 and 65535, got {}", given.port ? "port" : "MASTER_PORT", port);
   }
   const bool open = !given.port && !set && !witness.job.empty();
-  // torchrun's own processes always know its port; a name for the job is no sign of another.
+  // torchrun always provides its port, so its job name never selects a different one.
   return open && !witness.family.starts_with("torchrun") ? port_of(witness.job) : port;
 }
 
@@ -181,8 +176,7 @@ void locate(Identity& identity, const Given& given, const Witness& witness, cons
   if (identity.master.empty()) refuse_unplaced(witness);
   check_master(witness, identity.master);
   identity.port = port_of(given, witness, environment);
-  // Torchrun listens there, or a process group of PyTorch may, whose variables these are: it can come any
-  // time.
+  // torchrun or a PyTorch process group reads the same variables and may bind this port at any time.
   const bool of_pytorch = witness.family.starts_with("torchrun") || witness.family == "tacit launch";
   identity.port_taken = of_pytorch && !given.port;
 }
@@ -214,7 +208,7 @@ Identity identify(const Given& given, const Environment& environment, bool needs
   identity.job = variable(environment, "TACIT_JOB").value_or(witness->job);
   if (identity.size == 1) return identity;
   if (needs_master) locate(identity, given, *witness, environment);
-  // Processes may spell the master differently, never its port.
+  // Processes may use different names for the master, but always the same port.
   if (identity.job.empty()) identity.job = fmt::format("port {}", identity.port);
   return identity;
 }

@@ -22,7 +22,7 @@
 namespace tacit {
 namespace {
 
-// Where a datagram could go, so that the system tells the way; none is ever sent.
+// A destination used to query the routing table. No datagram is ever sent.
 struct Target {
   sockaddr_storage address{};
   socklen_t size = 0;
@@ -57,7 +57,7 @@ std::vector<Target> resolve(const std::string& name) {
   addrinfo* first = nullptr;
   const int failed = getaddrinfo(name.c_str(), "9", &wanted, &first);
   if (failed != 0) {
-    fail("the master '{}' does not resolve: {}; give an address, or a name that this host knows", name,
+    fail("cannot resolve the master '{}': {}; use an address or a host name that this host can resolve", name,
          gai_strerror(failed));
   }
   const std::unique_ptr<addrinfo, decltype(&freeaddrinfo)> all(first, &freeaddrinfo);
@@ -72,7 +72,7 @@ std::vector<Target> resolve(const std::string& name) {
   return targets;
 }
 
-// The address of this machine from which the target is reached.
+// Returns the local address from which `target` is reached.
 std::optional<std::string> source_towards(const Target& target) {
   const int handle = socket(target.address.ss_family, SOCK_DGRAM | SOCK_CLOEXEC, 0);
   if (handle < 0) return {};
@@ -103,13 +103,13 @@ std::string text_of(const Target& target) {
   return text_of(reinterpret_cast<const sockaddr*>(&target.address), target.size);
 }
 
-// Where the name is this machine's own: Debian writes 127.0.1.1 beside it.
+// True for this machine's own host name on Debian, which maps it to 127.0.1.1.
 bool lead_nowhere(const std::vector<Target>& targets) {
   return std::all_of(targets.begin(), targets.end(),
                      [](const Target& target) { return is_loopback(text_of(target)); });
 }
 
-// An address that nobody has (RFC 5737, RFC 3849): its way is the one to the world.
+// Returns unassigned documentation addresses (RFC 5737, RFC 3849), which select the default route.
 std::vector<Target> outside() {
   std::vector<Target> targets = resolve("198.51.100.1");
   const std::vector<Target> more = resolve("2001:db8::1");
@@ -117,7 +117,7 @@ std::vector<Target> outside() {
   return targets;
 }
 
-// The first of `all` from which a target is reached.
+// Returns the first interface in `all` with a route to one of the targets.
 const Interface* on_the_way(const std::vector<Interface>& all, const std::vector<Target>& targets) {
   for (const Target& target : targets) {
     const auto source = source_towards(target);
@@ -127,7 +127,7 @@ const Interface* on_the_way(const std::vector<Interface>& all, const std::vector
   return nullptr;
 }
 
-// The first of the kind of address by which the targets are reached.
+// Returns the first interface with the same address family as the targets.
 const Interface& alike(const std::vector<Interface>& all, const std::vector<Target>& targets) {
   const bool ipv6 = !targets.empty() &&
                     std::none_of(targets.begin(), targets.end(),
@@ -143,7 +143,7 @@ const Interface* first_of(const std::vector<Interface>& all, bool loopback) {
   return found == all.end() ? nullptr : &*found;
 }
 
-// Not all networks have a way to the world.
+// Prefers the default route, which not every network has.
 Interface outward(const std::vector<Interface>& all) {
   const Interface* found = on_the_way(all, outside());
   if (found == nullptr) found = first_of(all, false);
@@ -162,13 +162,13 @@ Wish wish_of(const std::string& wanted, const Environment& environment) {
   return {};
 }
 
-// Those that the user, or the site, allows.
+// Returns the interfaces allowed by `requested` or the environment.
 std::vector<Interface> wished(const std::string& wanted, const Environment& environment,
                               const std::vector<Interface>& all) {
   const Wish wish = wish_of(wanted, environment);
   std::vector<Interface> fit = wish.names.empty() ? all : fitting(all, wish.names);
   if (!fit.empty()) return fit;
-  fail("{}={}: no interface that is up fits; there are {}", wish.by, wish.names, listed(all));
+  fail("{}={}: no active network interface matches; available interfaces: {}", wish.by, wish.names, listed(all));
 }
 
 }  // namespace
@@ -227,7 +227,7 @@ Interface choose_interface(const std::string& wanted, const std::string& master,
   if (lead_nowhere(targets)) return outward(fit);
   if (const Interface* found = on_the_way(fit, targets)) return *found;
   if (fit.size() < all.size()) return alike(fit, targets);
-  fail("no way leads to the master {}; there are {}", master, listed(all));
+  fail("no route to the master {}; available interfaces: {}", master, listed(all));
 }
 
 Interface choose_outward(const std::string& wanted, const Environment& environment) {

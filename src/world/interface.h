@@ -1,4 +1,4 @@
-// Which of this machine's network interfaces a job uses.
+// Selects the network interface that a job uses.
 #pragma once
 
 #include <array>
@@ -14,33 +14,33 @@ struct Interface {
   bool loopback = false;
 };
 
-// Where users and sites say which to take: the first that is set counts.
+// Environment variables that select the interface, in order of precedence.
 inline constexpr std::array interface_variables = {"TACIT_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME",
                                                    "NCCL_SOCKET_IFNAME"};
 
-// Every address of those that are up; of each interface IPv4 first, addresses that reach no further than the
-// link last.
+// Returns every address of the interfaces that are up. Within an interface, IPv4 comes first and link-local
+// addresses come last.
 std::vector<Interface> interfaces();
 
-// Those that a wish allows: names that begin with "eth,ib", are exactly "=eth0,eth1", do not begin with
-// "^docker,lo", are not exactly "^=eth0". In the order of the wish.
+// Returns the interfaces that match `filter`, in the filter's order. "eth,ib" matches prefixes, "=eth0,eth1"
+// matches exact names, "^docker,lo" excludes prefixes and "^=eth0" excludes exact names.
 std::vector<Interface> fitting(const std::vector<Interface>& all, const std::string& wish);
 
-// The interface that `wanted` allows, else TACIT_SOCKET_IFNAME, GLOO_SOCKET_IFNAME or NCCL_SOCKET_IFNAME; of
-// several, or of all where nobody wishes, that of the route to `master`, a name or an address. The loopback
-// where `master` is the loopback, or is empty and nobody wishes. Throws Error, naming those that exist, where
-// none fits, and where the master's name does not resolve.
+// Returns the interface selected by `filter`, or else by TACIT_SOCKET_IFNAME, GLOO_SOCKET_IFNAME or
+// NCCL_SOCKET_IFNAME. Among several candidates, picks the one on the route to `master` (a name or address).
+// Returns the loopback interface if `master` is a loopback address, or if it is empty and no filter is set.
+// Throws Error if no interface matches or `master` does not resolve.
 Interface choose_interface(const std::string& wanted, const std::string& master,
                            const Environment& environment = process_environment());
 
-// The same where other hosts must reach it and no master is known.
+// Like choose_interface(), for a process that must be reachable from other hosts when no master is known.
 Interface choose_outward(const std::string& wanted, const Environment& environment = process_environment());
 
-// The addresses under which to look for the master, where it binds the one that was chosen there: its own
-// host may know it by a name that leads to the loopback.
+// Returns the addresses at which to look for the master. Loopback results are replaced with the address of
+// `chosen`, because the master's own host may resolve its name to the loopback interface.
 std::vector<std::string> ways_to(const std::string& master, const Interface& chosen);
 
-// Whether each host takes that name for itself.
+// Returns true if `host` refers to the local host on every machine.
 bool means_loopback(const std::string& host);
 
 }  // namespace tacit

@@ -13,7 +13,7 @@ namespace {
 
 constexpr std::size_t most = 1 << 20;
 
-// At commas that lie outside of brackets.
+// Splits at commas outside brackets.
 std::vector<std::string_view> items_of(std::string_view list) {
   std::vector<std::string_view> items;
   int depth = 0;
@@ -29,17 +29,17 @@ std::vector<std::string_view> items_of(std::string_view list) {
   return items;
 }
 
-// A whole number from 0.
+// Parses a non-negative integer.
 std::optional<int> number_of(std::string_view digits) {
   const auto number = number_in<int>(digits);
   return number && *number >= 0 ? number : std::nullopt;
 }
 
 [[noreturn]] void refuse(std::string_view what) {
-  fail("the node list must read like 'a[01-03,7],b', got '{}'", what);
+  fail("the node list must have the form 'a[01-03,7],b', got '{}'", what);
 }
 
-// "01-03" is 01 02 03.
+// Expands "01-03" to 01 02 03.
 std::vector<std::string> range_of(std::string_view range) {
   const std::size_t dash = range.find('-');
   const std::string_view low = range.substr(0, dash);
@@ -51,7 +51,7 @@ std::vector<std::string> range_of(std::string_view range) {
   return all;
 }
 
-// Every beginning with every end that the item's first bracket and what follows it allow.
+// Expands the first bracket and, recursively, the rest of the item.
 std::vector<std::string> expanded(std::string_view item) {
   const std::size_t open = item.find('[');
   if (open == std::string_view::npos) {
@@ -74,13 +74,13 @@ std::vector<std::string> expanded(std::string_view item) {
   return all;
 }
 
-// The variables of a family; of several names for one thing the first that is set counts.
+// The variable names of a launcher. Among alternatives, the first that is set is used.
 struct Names {
   std::string rank, size;
   std::vector<std::string> local_rank, local_size, job;
 };
 
-// The first of these variables that is set; an empty name where none is.
+// Returns the first of `names` that is set, or "" if none is.
 std::string first_set(const Environment& environment, const std::vector<std::string>& names) {
   for (const std::string& name : names) {
     if (variable(environment, name)) return name;
@@ -90,16 +90,16 @@ std::string first_set(const Environment& environment, const std::vector<std::str
 
 void check(const Witness& witness, const Names& names) {
   if (witness.rank && witness.size && *witness.rank >= *witness.size) {
-    fail("{}={} must be below {}={}: ranks count from 0", names.rank, *witness.rank, names.size,
+    fail("{}={} must be less than {}={}; ranks are numbered from 0", names.rank, *witness.rank, names.size,
          *witness.size);
   }
   if (witness.local_size && witness.size && *witness.local_size > *witness.size) {
-    fail("{}: {} processes on this host are more than {}={}", witness.family, *witness.local_size, names.size,
+    fail("{}: the number of processes on this host ({}) exceeds {}={}", witness.family, *witness.local_size, names.size,
          *witness.size);
   }
 }
 
-// Nothing where neither rank nor size are set.
+// Returns nullopt if neither the rank nor the size is set.
 std::optional<Witness> read(const Environment& environment, const std::string& family, const Names& names) {
   Witness witness;
   witness.family = family;
@@ -128,7 +128,7 @@ std::optional<Witness> torchrun_witness(const Environment& environment) {
   witness->launched = own || !witness->job.empty();
   if (own) witness->family = "tacit launch";
   if (!witness->launched) witness->family = "torchrun's variables";
-  // What torchrun says where nobody gave the job a name.
+  // torchrun reports "none" for an unnamed job.
   if (own || witness->job == "none") witness->job.clear();
   return witness;
 }
@@ -142,7 +142,7 @@ std::optional<Witness> open_mpi_witness(const Environment& environment) {
                {"PMIX_NAMESPACE", "OMPI_MCA_ess_base_jobid", "OMPI_MCA_orte_ess_jobid"}});
 }
 
-// MPICH, Intel MPI and all else that Hydra starts; srun's PMI plug-ins set the same first two.
+// Covers MPICH, Intel MPI and other Hydra launchers. srun's PMI plugins also set PMI_RANK and PMI_SIZE.
 std::optional<Witness> mpich_witness(const Environment& environment) {
   return read(environment, "MPICH",
               {"PMI_RANK",
@@ -156,13 +156,13 @@ std::optional<Witness> pmix_witness(const Environment& environment) {
   return read(environment, "PMIx", {"PMIX_RANK", "", {}, {}, {"PMIX_NAMESPACE"}});
 }
 
-// Steps from here on are Slurm's own: the batch script, an interactive shell.
+// Higher step IDs are reserved by Slurm for the batch script and interactive shells.
 bool ordinary(const std::string& step) {
   return step.size() < 10 || step < "4294967280";
 }
 
-// Slurm tells a batch script the tasks of its job, and that it is the first of them, though it is none: only
-// srun starts tasks, and numbers the step.
+// A batch script also sees the job's task count and SLURM_PROCID=0, although it is not a task. Only srun
+// starts tasks and assigns a step ID.
 bool is_task(const Environment& environment) {
   const auto rank = number(environment, "SLURM_PROCID");
   if (!rank) return false;
@@ -183,7 +183,7 @@ std::optional<int> tasks_here(const Environment& environment) {
   return counts[static_cast<std::size_t>(*node)];
 }
 
-// The first host of the list has task 0; on a single host nobody needs its name.
+// Task 0 runs on the first host of the list. A single-host job needs no master name.
 void place(Witness& witness, const Environment& environment) {
   witness.local_size = tasks_here(environment);
   const auto list = variable(
@@ -195,7 +195,7 @@ void place(Witness& witness, const Environment& environment) {
   if (static_cast<int>(nodes.size()) == *witness.size || *witness.size == 1) witness.local_size = 1;
 }
 
-// Of a task of a step, or of an allocation.
+// Describes either a task of a job step or an allocation.
 std::optional<Witness> slurm_witness(const Environment& environment) {
   if (is_task(environment)) {
     std::string size = first_set(environment, {"SLURM_STEP_NUM_TASKS", "SLURM_NTASKS", "SLURM_NPROCS"});
@@ -234,7 +234,7 @@ std::optional<int> number(const Environment& environment, const std::string& nam
   const auto text = variable(environment, name);
   if (!text) return {};
   const auto value = number_of(*text);
-  if (!value) fail("{} must be a whole number from 0, got '{}'", name, *text);
+  if (!value) fail("{} must be a non-negative integer, got '{}'", name, *text);
   return value;
 }
 
@@ -248,7 +248,8 @@ std::string words_of(const Witness& witness) {
 std::vector<Witness> witnesses(const Environment& environment) {
   const auto slurm = slurm_witness(environment);
   auto mpich = mpich_witness(environment);
-  // srun's plug-ins speak PMI and PMIx for Slurm, which says more; Hydra always counts the local ranks.
+  // srun's plugins set PMI and PMIx variables, but Slurm's own are more complete. Hydra always sets the local
+  // size.
   const bool hydra = variable(environment, "MPI_LOCALNRANKS").has_value();
   if (mpich && slurm && !hydra && equal(*mpich, *slurm)) mpich.reset();
   const auto open_mpi = open_mpi_witness(environment);
@@ -281,7 +282,7 @@ std::vector<int> expand_counts(const std::string& list) {
       times = item.ends_with(')') ? number_of(item.substr(open + 2, item.size() - open - 3)) : std::nullopt;
     }
     if (!count || !times || static_cast<std::size_t>(*times) > most) {
-      fail("tasks per node must read like '2(x3),1', got '{}'", list);
+      fail("tasks per node must have the form '2(x3),1', got '{}'", list);
     }
     counts.insert(counts.end(), static_cast<std::size_t>(*times), *count);
   }

@@ -14,7 +14,7 @@ bool Mailboxes::happened(const Posting& posting, Event event, long step) {
   switch (event) {
     case Event::posted: return posting.step.load(std::memory_order_acquire) == step;
     case Event::reduced: return posting.reduced.load(std::memory_order_acquire) == step;
-    // A posting that has been used again since had been released before.
+    // A slot is reused only after it has been released.
     case Event::released:
       return posting.step.load(std::memory_order_acquire) != step ||
              posting.readers.load(std::memory_order_acquire) == 0;
@@ -35,7 +35,7 @@ void Mailboxes::announce(int rank, std::atomic<long>& mark, long step) {
 void Mailboxes::release(int rank, Posting& posting) {
   if (posting.readers.fetch_sub(1, std::memory_order_acq_rel) != 1 || !wakes_) return;
   Mailbox& box = mailboxes_[static_cast<std::size_t>(rank)];
-  { const std::lock_guard lock(box.mutex); }  // the owner is either before its check or already asleep
+  { const std::lock_guard lock(box.mutex); }  // the owner has not checked yet or is already waiting
   box.changed.notify_all();
 }
 
@@ -95,7 +95,7 @@ int MailboxEngine::open_round(Channel channel, long step) {
   int id = 0;
   while (id < static_cast<int>(rounds_.size()) && rounds_[static_cast<std::size_t>(id)].used) ++id;
   if (id == static_cast<int>(rounds_.size())) {
-    fail("node {}: {} rounds are open at step {} and none has ended", rank_, id, step);
+    fail("node {}: too many open rounds ({}) at step {}", rank_, id, step);
   }
   Round& round = rounds_[static_cast<std::size_t>(id)];
   round.used = true;
@@ -109,7 +109,7 @@ Request MailboxEngine::exchange(const Exchange& exchange) {
   const int id = open_round(exchange.channel, exchange.step);
   Round& round = rounds_[static_cast<std::size_t>(id)];
   Posting& posting = *round.mine;
-  assert((may_regroup() || posting.readers.load() == 0) && "a posting is still being read");
+  assert((may_regroup() || posting.readers.load() == 0) && "the slot is still being read");
   round.averages = false;
   round.from.assign(exchange.from.begin(), exchange.from.end());
   posting.message = exchange.message;

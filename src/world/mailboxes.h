@@ -1,5 +1,5 @@
-// How nodes of one process exchange messages: what both sim and threads are built on. A message is a pointer
-// to the sender's own memory, so nothing is copied.
+// In-process message passing for the sim and threads backends. A message points to the sender's memory, so
+// payloads are not copied.
 #pragma once
 
 #include <algorithm>
@@ -16,18 +16,18 @@
 
 namespace tacit {
 
-// What one node has posted for one round of a channel.
+// The data that one node has posted for one round of a channel.
 struct Posting {
-  std::atomic<long> step{-1};     // posted for this step
-  std::atomic<long> reduced{-1};  // a mean: the share of this node is done for this step
-  std::atomic<int> readers{0};    // who still looks at it
+  std::atomic<long> step{-1};     // step of the current contents
+  std::atomic<long> reduced{-1};  // all-reduce: step for which this node's slice is reduced
+  std::atomic<int> readers{0};    // receivers that have not released it
   Message message;
   std::vector<double> scalars;  // copied, so that sums can be written in place
   double weight = 1;
   double posted_s = 0;            // by the sender's clock
-  std::vector<int> to;            // whom it is for,
-  std::vector<std::size_t> ends;  // what of it each of them gets, as in Exchange,
-  std::vector<double> arrives_s;  // and, simulated, when it gets there; of a mean, when it ends
+  std::vector<int> to;            // receivers
+  std::vector<std::size_t> ends;  // see Exchange::ends
+  std::vector<double> arrives_s;  // simulated arrival times, or the end time of an all-reduce
 
   [[nodiscard]] std::size_t place_of(int rank) const {
     return static_cast<std::size_t>(std::lower_bound(to.begin(), to.end(), rank) - to.begin());
@@ -39,7 +39,7 @@ struct Posting {
 
 enum class Event : unsigned char { posted, reduced, released };
 
-// Something that a node waits for: an event of the posting that `rank` posts for that step.
+// An event of the slot that `rank` posts for `step`.
 struct Awaited {
   int rank;
   Channel channel;
@@ -56,14 +56,14 @@ class Mailboxes {
   };
 
  public:
-  // Only where nodes really sleep (`wakes`) do events take locks.
+  // Events take locks only if `blocking` is set, that is, if nodes sleep while they wait.
   Mailboxes(int nodes, const Ops& ops, bool wakes);
 
   [[nodiscard]] int nodes() const { return static_cast<int>(mailboxes_.size()); }
   [[nodiscard]] const Ops& ops() const { return ops_; }
   std::span<std::byte> memory(std::size_t bytes) { return arena_.memory(bytes); }
 
-  // The posting of that step if it has been posted, else the one that the next post of `rank` will use.
+  // Returns the slot posted for `step`, or else the slot that the next post of `rank` will use.
   Posting& posting(int rank, Channel channel, long step) {
     auto& pair = mailboxes_[static_cast<std::size_t>(rank)].postings[static_cast<std::size_t>(channel)];
     return pair[0].step.load(std::memory_order_acquire) == step ? pair[0] : pair[1];
@@ -76,20 +76,19 @@ class Mailboxes {
   }
   [[nodiscard]] static bool happened(const Posting& posting, Event event, long step);
 
-  // Makes an event of `rank`'s posting visible and wakes who waits for it.
+  // Publishes an event of a slot of `rank` and wakes its waiters.
   void announce(int rank, std::atomic<long>& mark, long step);
   void release(int rank, Posting& posting);
 
-  // Waits until the event has happened, the deadline passes (false) or another node fails (throws).
+  // Blocks until the event occurs. Returns false on timeout and throws if another node has failed.
   bool wait(const Awaited& what, double seconds);
 
-  // Averages one of `parts` pieces of the buffers that all members have posted, and puts it into each of
-  // them.
+  // Averages one of `parts` slices of the members' posted buffers and writes the result into each buffer.
   void average(const Mean& mean, int part, int parts, Average& average);
-  // Their scalars, added up in rank order; returns when the last member came.
+  // Sums the members' scalars in rank order. Returns the arrival time of the last member.
   double sum_scalars(const Mean& mean, std::span<double> sums);
 
-  // Wakes everybody; whoever would have to wait then throws the first that was told here.
+  // Wakes all nodes. Any wait that would block then throws the first error passed here.
   void fail(const std::exception_ptr& why);
 
  private:
@@ -104,7 +103,7 @@ class Mailboxes {
   std::exception_ptr failure_;
 };
 
-// The engine of a node whose peers live in the same process. A world adds how to wait, and its clock.
+// The engine of a node whose peers run in the same process. Subclasses provide waiting and a clock.
 class MailboxEngine : public Engine {
  public:
   MailboxEngine(Mailboxes& mailboxes, int rank) : mailboxes_(mailboxes), rank_(rank) {}
@@ -119,7 +118,7 @@ class MailboxEngine : public Engine {
   const Traffic& traffic() const final { return traffic_; }
 
  protected:
-  // A round of this node between its posting and its reclaiming.
+  // The state of an open round.
   struct Round {
     bool used = false;
     bool averages = false;
@@ -133,17 +132,16 @@ class MailboxEngine : public Engine {
     double last_came_s = 0;
   };
 
-  // Where this node is, by `place`: it may have to leave.
+  // Called at each wait. May throw MembershipChanged.
   virtual void attend() {}
-  // Returns once the event has happened to that node's posting; throws Error if it cannot or does not in
-  // time.
+  // Blocks until `event` occurs on the slot of `peer`. Throws Error on deadlock or timeout.
   virtual void await(int peer, const Round& round, Event event) = 0;
-  // A posting is about to be posted: charge the network for it.
+  // Called before a slot is posted, to account for the network cost.
   virtual void sending(const Exchange& /*exchange*/, Posting& /*posting*/) {}
   virtual void averaging(const Mean& /*mean*/, Posting& /*posting*/) {}
-  // Everything awaited is there.
+  // Called once all messages of the round have arrived.
   virtual void received(const Round& /*round*/) {}
-  // Brings buffer and scalars of a mean in place.
+  // Completes an all-reduce, updating its buffer and scalars in place.
   virtual void reduce(Round& round) = 0;
 
   Mailboxes& mailboxes_;

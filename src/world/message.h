@@ -1,4 +1,4 @@
-// What nodes say to each other.
+// Messages and communication operations between nodes.
 #pragma once
 
 #include <cstddef>
@@ -11,27 +11,27 @@
 
 namespace tacit {
 
-// What a message belongs to. A channel carries either exchanges or means over the same members, so that a
-// round of it begins on a node only when the last but one has ended on all of them.
+// Identifies an independent stream of rounds. A channel carries either exchanges or all-reduces over fixed
+// members, so a node starts round k only after round k - 2 has ended on all of them.
 enum class Channel : unsigned char {
   gradients,
-  group,  // gradients inside a group
+  group,  // gradients within a group
   gossip,
   average,
-  tracking,  // of gradients, beside gossip
+  tracking,  // gradient tracking, alongside gossip
   momentum,
   agreement,
   measure,
   result,
-  early,   // gradients that leave while others are computed
-  tracks,  // what nodes did when, told after the run
-  asked,   // averages that a program asks for
+  early,   // gradients sent while the backward pass is running
+  tracks,  // trace events, collected after the run
+  asked,   // all-reduces requested by the caller
   guard,   // update norms, which detect a corrupted rank
 };
 inline constexpr std::size_t channels = 13;
 std::string_view name_of(Channel channel);
 
-// What bytes are spent on.
+// Categories for traffic accounting.
 enum class Talk : unsigned char { gradients, gossip, averages };
 inline constexpr std::size_t talks = 3;
 Talk talk_of(Channel channel);
@@ -45,8 +45,8 @@ struct Group {
   [[nodiscard]] int member(int k) const { return first + k * stride; }
 };
 
-// A buffer or encoded bytes, and a few doubles beside it that are never encoded. Lent: it may not change
-// before `Request::wait_sent` returns.
+// A buffer or encoded bytes, plus a few uncompressed scalars. The memory is borrowed and must not change
+// until Request::wait_sent() returns.
 struct Message {
   Buffer buffer;
   std::span<const std::byte> bytes;
@@ -57,16 +57,15 @@ struct Message {
   }
 };
 
-// The same message to each of `to`, one message from each of `from`; both in rank order. All messages are
-// alike: a buffer of the same size, or encoded bytes, and as many scalars.
+// Sends a message to each rank in `to` and receives one from each rank in `from`, both in rank order. All
+// messages have the same form: equally sized buffers or encoded bytes, and the same number of scalars.
 struct Exchange {
   Channel channel;
   long step;
   Message message;
   std::span<const int> to, from;
-  std::size_t most_bytes = 0;  // encoded: no message is longer than that
-  // Encoded bytes may be shared out: the k-th of `to` gets those before ends[k] and behind what the one
-  // before it got.
+  std::size_t most_bytes = 0;  // upper bound on the size of an encoded message
+  // Optionally splits the encoded bytes: to[k] receives the range [ends[k - 1], ends[k]).
   std::span<const std::size_t> ends = {};
 
   [[nodiscard]] Message message_for(std::size_t k) const {
@@ -79,9 +78,9 @@ struct Exchange {
   }
 };
 
-// Over the group, in rank order: the buffer becomes the average of the buffers by their weights (of all
-// alike, if all weigh nothing), the scalars become sums. Once waited for, nobody looks at either. The
-// buffer's numbers travel as `number`: they have been rounded to it, and so is the average.
+// An in-place all-reduce over a group, in rank order. The buffer becomes the weighted average (the plain
+// average if all weights are zero) and the scalars become sums. Both may be reused after the wait. The buffer
+// is sent as `dtype`: its values must already be rounded to that type, and the average is rounded as well.
 struct Mean {
   Channel channel;
   long step;
@@ -96,7 +95,7 @@ struct Mean {
   }
 };
 
-// One of `parts` pieces of about the same size: what a member averages for all.
+// Returns one of `parts` nearly equal slices. Each member of an all-reduce averages one slice.
 inline Buffer slice(const Buffer& buffer, int part, int parts) {
   const auto begin = [&](int k) {
     return buffer.size * static_cast<std::size_t>(k) / static_cast<std::size_t>(parts);
@@ -104,18 +103,18 @@ inline Buffer slice(const Buffer& buffer, int part, int parts) {
   return buffer.part(begin(part), begin(part + 1) - begin(part));
 }
 
-// The average in rank order, which gives the same bits in every world.
+// Averages buffers in rank order, so that the result is bitwise identical on every backend.
 class Average {
  public:
   void clear();
-  void add(const Buffer& buffer, double weight);  // by rank
-  // Every buffer of `into`, which may be those that were added, becomes it, rounded to `number`.
+  void add(const Buffer& buffer, double weight);  // call in rank order
+  // Writes the average, rounded to `dtype`, to every buffer of `into`, which may alias the inputs.
   void write(const Ops& ops, std::span<const Buffer> into, Number number) const;
   [[nodiscard]] std::span<const Buffer> added() const { return all_; }
 
  private:
   std::vector<Buffer> all_, weighed_;
-  std::vector<double> weights_;  // of the latter
+  std::vector<double> weights_;  // one per element of `weighted_`
 };
 
 }  // namespace tacit

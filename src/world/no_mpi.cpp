@@ -1,4 +1,4 @@
-// What stands for the world `mpi` in a program that was built without one.
+// Stub of the `mpi` backend for builds without MPI.
 
 #include "base/error.h"
 #include "world/world.h"
@@ -10,12 +10,11 @@ bool tacit::has_mpi() {
 namespace tacit::world {
 
 std::unique_ptr<World> make_mpi(Args& args) {
-  args.whole("nodes", 0, "processes that must have been started (this program was built without MPI)",
+  args.whole("nodes", 0, "Expected number of processes (unavailable: tacit was built without MPI)",
              at_least(0));
   if (args.describes()) return nullptr;
   fail(
-      "mpi: tacit was built where no MPI was found; install libopenmpi-dev or libmpich-dev, then configure "
-      "and build again (cmake -B build says which one it found)");
+      "mpi: tacit was built without MPI; install libopenmpi-dev or libmpich-dev, then reconfigure and rebuild (cmake -B build prints the MPI that it finds)");
 }
 
 }  // namespace tacit::world

@@ -13,7 +13,7 @@ Channel channel_of(int id) {
   return static_cast<Channel>(id / 2);
 }
 
-// Of a world of one: there is nobody to talk to.
+// The transport of a single-node backend.
 class NoWire final : public Wire {
  public:
   std::size_t piece() const override { return std::size_t{1} << 20; }
@@ -127,7 +127,8 @@ void ProcessEngine::await(int id, const std::atomic<int>& pending) {
   const double begin = now();
   wire_.publish(status_ = waiting(id, begin));
   const auto wait = [&](double seconds) { return wire_.wait(pending, seconds); };
-  // What is awaited may stand behind another round's bytes, or whoever is to send it wait for others.
+  // Count progress anywhere: the awaited data may be queued behind another round, or its sender may be
+  // waiting for other ranks.
   const auto moved = [&] {
     wire_.publish(status_ = waiting(id, begin));
     return status_.moved + wire_.moved_elsewhere();
@@ -156,11 +157,10 @@ Status ProcessEngine::waiting(int id, double since) const {
 
 void ProcessEngine::give_up(int id, double since) const {
   const Status status = waiting(id, since);
-  const std::string whom = status.peer < 0 ? "the others to read what it sent"
+  const std::string whom = status.peer < 0 ? "the other ranks to receive its message"
                                            : describe(wire_.number(status.peer), wire_.member(status.peer));
   fail(
-      "{}: waited {:.0f} s at step {} for {} ({}, phase {}, {:.0f} of {:.0f} bytes came, none for {:.3g} s); "
-      "it is stuck or far slower: see `timeout_s`. The others, when last heard of:\n{}",
+      "{}: timed out after {:.0f} s at step {} waiting for {} ({}, phase {}, {:.0f} of {:.0f} bytes received, none for {:.3g} s); the peer is stuck or very slow (see `timeout_s`). Last known status of the other ranks:\n{}",
       describe(wire_.number(seat_.rank), wire_.member(seat_.rank)), status.now - since, status.step, whom,
       name_of(status.channel), status.phase, status.bytes, status.expected, seat_.timeout_s, wire_.others());
 }

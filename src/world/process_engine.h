@@ -1,4 +1,4 @@
-// The engine of a node that has a process of its own: rounds over a wire.
+// The engine of a node that runs in its own process and communicates through a Transport.
 #pragma once
 
 #include <array>
@@ -12,12 +12,12 @@
 
 namespace tacit {
 
-// Where a node sits in its job.
+// A rank's position in its job and the settings of its engine.
 struct Seat {
   int rank = 0, size = 1;
-  double timeout_s = 300;                       // longest wait for another rank in which no byte comes
-  std::chrono::steady_clock::time_point begin;  // when all ranks began
-  bool may_regroup = false;                     // members may go and come
+  double timeout_s = 300;                       // maximum wait for another rank while no data arrives
+  std::chrono::steady_clock::time_point begin;  // start time of the run
+  bool may_regroup = false;                     // the membership may change
 };
 
 class ProcessEngine : public Engine, private Listener {
@@ -27,8 +27,8 @@ class ProcessEngine : public Engine, private Listener {
   ProcessEngine(const ProcessEngine&) = delete;
   ProcessEngine& operator=(const ProcessEngine&) = delete;
 
-  // Plays a node to its end, then `finish`. Nobody looks at what the program had lent any more when it goes,
-  // also where an exception leaves.
+  // Runs the node's program to completion and then calls `finish`. The transport is detached before the
+  // program's buffers are destroyed, even if an exception is thrown.
   void run(const NodeFactory& make, const std::function<void()>& finish);
 
   int rank() const final { return seat_.rank; }
@@ -50,7 +50,7 @@ class ProcessEngine : public Engine, private Listener {
   const Traffic& traffic() const final { return traffic_; }
 
  protected:
-  // Of each channel at most two are open.
+  // A channel has at most two open rounds.
   struct Round {
     Round(Wire& wire, Inboxes& inboxes, int rank)
         : exchange(wire, inboxes), mean(wire, inboxes, host_ops(), rank) {}
@@ -68,11 +68,11 @@ class ProcessEngine : public Engine, private Listener {
   void release(int id) override;
   void wait_sent(int id) override;
 
-  // These two make that round one over the wire.
+  // Open round `id` on the transport.
   void open(int id, const Exchange& exchange);
   void open(int id, const Mean& mean);
   [[nodiscard]] Round& round(int id) const { return *rounds_[static_cast<std::size_t>(id)]; }
-  // Waits until `pending` is zero; `id` is the round that it belongs to. Throws Error at the deadline.
+  // Blocks until `pending`, a counter of round `id`, is zero. Throws Error on timeout.
   void await(int id, const std::atomic<int>& pending);
 
   Wire& wire_;
@@ -90,11 +90,11 @@ class ProcessEngine : public Engine, private Listener {
   Arena arena_;
   Inboxes inboxes_;
   std::array<std::unique_ptr<Round>, RoundIds::count> rounds_;
-  std::atomic<std::size_t> moved_{0};  // bytes that have come and left
+  std::atomic<std::size_t> moved_{0};  // bytes sent and received
   Status status_;
 };
 
-// Of one process, whose node has nobody to talk to.
+// Returns a backend with a single node and no communication.
 std::unique_ptr<World> make_alone();
 
 }  // namespace tacit

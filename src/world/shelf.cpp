@@ -12,12 +12,12 @@ std::unique_ptr<World> make_mpi(Args& args);
 
 const Shelf<World>& worlds() {
   static constexpr Item<World> items[] = {
-      {"sim", "all nodes in one loop, with modelled links and time", world::make_sim},
-      {"threads", "one thread a node, shared memory, real time", world::make_threads},
-      {"tcp", "a process a node, over TCP, on one host or many", world::make_tcp},
-      {"mpi", "one process a node, started by mpirun or srun; shared memory within a host", world::make_mpi},
+      {"sim", "All nodes in one process, with a simulated network and clock", world::make_sim},
+      {"threads", "One thread per node, with shared memory and real time", world::make_threads},
+      {"tcp", "One process per node over TCP, on one or more hosts", world::make_tcp},
+      {"mpi", "One process per node, started by mpirun or srun, with shared memory within a host", world::make_mpi},
   };
-  static constexpr Shelf<World> shelf("world", items);
+  static constexpr Shelf<World> shelf("backend", items);
   return shelf;
 }
 

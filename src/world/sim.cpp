@@ -14,13 +14,12 @@
 namespace tacit {
 namespace {
 
-// A barrier for a few threads that meet every few microseconds: it spins a little before it gives the core
-// away.
+// A barrier for a few threads that synchronize every few microseconds. It spins briefly before yielding.
 class Barrier {
  public:
   explicit Barrier(int threads) : threads_(threads) {}
 
-  // The last to come runs `settle` while the others still wait.
+  // The last thread to arrive runs `completion` before the others are released.
   template <class Settle>
   void meet(const Settle& settle) {
     const long round = round_.load(std::memory_order_acquire);
@@ -41,7 +40,7 @@ class Barrier {
   std::atomic<long> round_{0};
 };
 
-// Memory of one worker that all its nodes use in turn: a piece for each purpose of a node, the same for all.
+// Scratch memory of one worker thread. Its nodes run in turn and share one block per purpose.
 class Scratch {
  public:
   explicit Scratch(const Ops& ops) : ops_(ops) {}
@@ -72,13 +71,14 @@ bool is_free(Channel channel) {
   return channel == Channel::measure || channel == Channel::result;
 }
 
-// Averages posted in a phase. After it every worker reduces a slice of each; then they are settled.
+// The all-reduces posted in a phase. After the phase, each worker reduces one slice of each, and complete()
+// finishes them.
 class Means {
  public:
   Means(Mailboxes& mailboxes, const Fabric& network, std::vector<NodeClock>& clocks)
       : mailboxes_(mailboxes), network_(network), clocks_(clocks) {}
 
-  // By the first member of each group.
+  // Called by the first member of each group.
   void add(const Mean& mean) {
     const std::lock_guard lock(mutex_);
     posted_.push_back(mean);
@@ -117,7 +117,7 @@ class Means {
   std::vector<double> sums_;
 };
 
-// Scalars are handed back through each member's own posting; all leave when the last came.
+// Returns the scalars through each member's own slot. All members finish at the same simulated time.
 void Means::settle(const Mean& mean) {
   sums_.resize(mean.scalars.size());
   const double came_s = mailboxes_.sum_scalars(mean, sums_);
@@ -177,7 +177,7 @@ class SimEngine final : public MailboxEngine {
   }
 
  private:
-  // Every node begins with the peer behind it, so that no node hears all of its peers at the same time.
+  // Each node sends to its successor first, so that no node receives from all peers at once.
   void sending(const Exchange& exchange, Posting& posting) override {
     posting.arrives_s.resize(posting.to.size());
     const auto behind = std::upper_bound(posting.to.begin(), posting.to.end(), rank_) - posting.to.begin();
@@ -199,10 +199,10 @@ class SimEngine final : public MailboxEngine {
   void await(int peer, const Round& round, Event event) override {
     const Posting& posting = mailboxes_.posting(peer, round.channel, round.step);
     if (Mailboxes::happened(posting, event, round.step)) return;
-    // Between processes nobody waits for those who have left to read what is on its way to them.
+    // As on a real network, a sender does not wait for failed nodes to read its messages.
     if (event == Event::released && attendance_.follows_record()) return;
     if (attendance_.changed()) throw Regroup();
-    fail("node {} waits at step {} for node {} ({}, {}), which has not come that far: a deadlock", rank_,
+    fail("deadlock: node {} is waiting at step {} for node {} ({}, {}), which has not reached that point", rank_,
          round.step, peer, name_of(round.channel),
          event == Event::released ? "to finish reading" : "to send");
   }
@@ -211,7 +211,7 @@ class SimEngine final : public MailboxEngine {
     if (round.mine->reduced.load(std::memory_order_acquire) != round.step) {
       for (int k = 0; k < round.mean.group.count; ++k)
         await(round.mean.group.member(k), round, Event::posted);
-      fail("node {} waits at step {} for an average ({}) opened in this very phase", rank_, round.step,
+      fail("node {} is waiting at step {} for an all-reduce ({}) that was opened in the same phase", rank_, round.step,
            name_of(round.channel));
     }
     round.last_came_s = round.mine->posted_s;
@@ -245,7 +245,7 @@ class SimEngine final : public MailboxEngine {
   std::vector<Arrival> arrivals_;
 };
 
-// One play: the mailboxes, the engines, and the workers that move them phase by phase.
+// One simulated generation: the mailboxes, the engines, and the workers that advance them phase by phase.
 class Play {
  public:
   Play(const SimSettings& settings, const Ops& ops, Attendance& attendance)
@@ -284,7 +284,7 @@ class Play {
     return static_cast<std::size_t>(static_cast<long>(rank) * settings_.workers / settings_.nodes);
   }
 
-  // All workers run this; they part only to play their own nodes and to average their own slices.
+  // The main loop of every worker. Each runs its own nodes and averages its own slices.
   void work(int worker) {
     do {
       guarded([&] { run_phase(worker); });
@@ -330,8 +330,8 @@ class Play {
   std::vector<std::unique_ptr<Worker>> workers_;
   std::vector<std::unique_ptr<SimEngine>> engines_;
   std::vector<std::unique_ptr<NodeProgram>> programs_;
-  std::atomic<bool> more_{false};          // some program has not finished
-  bool go_on_ = true, averaging_ = false;  // written while all workers meet
+  std::atomic<bool> more_{false};          // at least one program has not finished
+  bool go_on_ = true, averaging_ = false;  // written only inside the barrier
   std::mutex failure_mutex_;
   std::exception_ptr failure_;
 };
@@ -376,33 +376,33 @@ std::unique_ptr<World> make_sim_world(const SimSettings& settings, const Ops& op
 
 SimSettings sim_settings(Args& args) {
   SimSettings sim;
-  sim.nodes = static_cast<int>(args.whole("nodes", 16, "virtual nodes", between(1, 1 << 20)));
-  sim.workers = static_cast<int>(args.whole("workers", 1, "threads that play them", between(1, 256)));
+  sim.nodes = static_cast<int>(args.whole("nodes", 16, "Number of simulated nodes", between(1, 1 << 20)));
+  sim.workers = static_cast<int>(args.whole("threads", 1, "Number of threads that run the nodes", between(1, 256)));
   const auto wire = [&](const std::string& prefix, double latency_us, double gbit_per_s,
                         const std::string& where) {
     Link result;
     result.latency_s =
-        1e-6 * args.number(prefix + "latency_us", latency_us, "of a message " + where, at_least(0));
+        1e-6 * args.number(prefix + "latency_us", latency_us, "Message latency in microseconds " + where, at_least(0));
     result.s_per_byte =
-        8e-9 / args.number(prefix + "gbit_per_s", gbit_per_s, "of each node's link " + where, above(0));
+        8e-9 / args.number(prefix + "gbit_per_s", gbit_per_s, "Bandwidth in Gbit/s of each node's link " + where, above(0));
     return result;
   };
   sim.network.between = wire("", 50, 10, "between hosts");
   sim.compute.step_s =
-      1e-3 * args.number("step_ms", 1, "arithmetic of a local step; of a network measured unless given",
+      1e-3 * args.number("step_ms", 1, "Compute time of a local step in milliseconds; measured by default for neural models",
                          at_least(0));
   sim.compute.measured =
-      args.flag("measured", false, "take this machine's time for a step instead of step_ms");
-  sim.compute.stragglers = args.number("stragglers", 0, "share of steps that are slow", between(0, 1));
-  sim.compute.slowdown = args.number("slowdown", 4, "how many times as long a slow step takes", at_least(1));
+      args.flag("measured", false, "Use the measured step time on this machine instead of step_ms");
+  sim.compute.stragglers = args.number("stragglers", 0, "Fraction of steps that are slow", between(0, 1));
+  sim.compute.slowdown = args.number("slowdown", 4, "Factor by which a slow step takes longer", at_least(1));
   const std::vector<std::string> ways = {"direct", "ring", "halving", "tree"};
-  const std::string way = args.choice("all_reduce", ways, "algorithm of averages over everyone");
+  const std::string way = args.choice("all_reduce", ways, "All-reduce algorithm of the cost model");
   sim.network.all_reduce = static_cast<AllReduce>(std::find(ways.begin(), ways.end(), way) - ways.begin());
-  sim.network.host = static_cast<int>(args.whole("host", 1, "nodes a host", at_least(1)));
-  sim.network.inside = wire("host_", 5, 100, "inside a host");
-  sim.compute.key = Key(static_cast<std::uint64_t>(args.whole("seed", 0, "of the stragglers", at_least(0))));
+  sim.network.host = static_cast<int>(args.whole("nodes_per_host", 1, "Number of nodes per host", at_least(1)));
+  sim.network.inside = wire("host_", 5, 100, "within a host");
+  sim.compute.key = Key(static_cast<std::uint64_t>(args.whole("seed", 0, "Random seed for stragglers and failures", at_least(0))));
   std::vector<Turn> record;
-  if (const std::string file = args.text("as", "", "run.jsonl of a run whose nodes go and come once more");
+  if (const std::string file = args.text("replay", "", "Path to a run.jsonl whose membership changes are replayed");
       !file.empty() && !args.describes()) {
     RecordedRun run = read_turns(file);
     sim.nodes = run.nodes;

@@ -1,4 +1,4 @@
-// The simulated world: all nodes in one loop, each with a clock of its own.
+// The simulator backend: all nodes run in one loop, each with its own simulated clock.
 #pragma once
 
 #include <memory>
@@ -12,18 +12,18 @@
 
 namespace tacit {
 
-// How long a local step takes.
+// Models the duration of a local step.
 struct Compute {
   double step_s = 0.001;
-  bool measured = false;  // by the clock of this machine's thread instead
-  double stragglers = 0;  // share of steps that take `slowdown` times as long
+  bool measured = false;  // use this thread's measured CPU time instead of `step_s`
+  double stragglers = 0;  // fraction of steps that take `slowdown` times as long
   double slowdown = 4;
   Key key{0};
 
   [[nodiscard]] double seconds(int node, long step) const;
 };
 
-// Processor time of the thread that asks.
+// Returns the CPU time of the calling thread.
 double thread_seconds();
 
 struct SimSettings {
@@ -34,7 +34,7 @@ struct SimSettings {
   Churn churn;
 };
 
-// What is written in the brackets of `sim(...)`.
+// Parses the arguments of `sim(...)`.
 SimSettings sim_settings(Args& args);
 
 std::unique_ptr<World> make_sim_world(const SimSettings& settings, const Ops& ops);

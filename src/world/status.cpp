@@ -11,7 +11,7 @@
 namespace tacit {
 namespace {
 
-// Less than this is the ordinary time between two beats.
+// Shorter gaps between heartbeats are normal and not reported.
 constexpr double silence_s = 2;
 
 using Clock = std::chrono::steady_clock;
@@ -22,7 +22,7 @@ std::string place_of(const Status& status) {
 }
 
 std::string wait_of(const Status& status, double lasting_s) {
-  std::string text = fmt::format("waits {:.1f} s", lasting_s);
+  std::string text = fmt::format("waiting {:.1f} s", lasting_s);
   if (status.peer >= 0) text += fmt::format(" for rank {}", status.peer);
   text += fmt::format("{} ({}, phase {}", place_of(status), name_of(status.channel), status.phase);
   if (status.expected > 0) text += fmt::format(", {:.0f} of {:.0f} bytes", status.bytes, status.expected);
@@ -31,11 +31,11 @@ std::string wait_of(const Status& status, double lasting_s) {
 
 std::string work_of(const Status& status, double lasting_s) {
   switch (status.doing) {
-    case Doing::starting: return fmt::format("starts since {:.1f} s", lasting_s);
-    case Doing::computing: return fmt::format("computes {:.1f} s{}", lasting_s, place_of(status));
+    case Doing::starting: return fmt::format("starting for {:.1f} s", lasting_s);
+    case Doing::computing: return fmt::format("computing for {:.1f} s{}", lasting_s, place_of(status));
     case Doing::waiting: return wait_of(status, lasting_s);
-    case Doing::finishing: return fmt::format("finishes since {:.1f} s", lasting_s);
-    case Doing::ended: return "has ended";
+    case Doing::finishing: return fmt::format("finishing for {:.1f} s", lasting_s);
+    case Doing::ended: return "exited";
   }
   return "";
 }
@@ -45,7 +45,7 @@ Row row_of(std::size_t rank, const Member& member) {
           member.interface};
 }
 
-// A signal handler has no other way to reach what a world does than variables of the program.
+// A signal handler can reach the status only through global variables.
 struct {
   std::atomic<int> rank{-1}, peer{-1}, phase{0};
   std::atomic<Doing> doing{Doing::starting};
@@ -54,7 +54,7 @@ struct {
   std::atomic<Clock::rep> since{0};
 } last;
 
-// Texts and numbers one behind the other, as far as there is room.
+// Appends strings and integers to a fixed buffer, truncating when it is full.
 class Words {
  public:
   explicit Words(std::span<char> out) : out_(out) {}
@@ -95,7 +95,7 @@ std::string describe(int rank, const Member& member) {
 std::string describe(int rank, const Member& member, const Status& status, double age_s) {
   const double lasting_s = std::max(0.0, status.now - status.since);
   std::string text = fmt::format("{}: {}", describe(rank, member), work_of(status, lasting_s));
-  if (age_s >= silence_s && status.doing != Doing::ended) text += fmt::format("; silent for {:.1f} s", age_s);
+  if (age_s >= silence_s && status.doing != Doing::ended) text += fmt::format("; no heartbeat for {:.1f} s", age_s);
   return text;
 }
 

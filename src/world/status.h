@@ -1,4 +1,4 @@
-// What a process is doing, for those who wait for it: it is read without asking it.
+// Process status, published so that waiting ranks can report it without a request.
 #pragma once
 
 #include <cstddef>
@@ -16,41 +16,41 @@ namespace tacit {
 enum class Doing : unsigned char { starting, computing, waiting, finishing, ended };
 std::string_view name_of(Doing doing);
 
-// Plain memory, so that it can lie in a page that processes share or travel as it is.
+// Trivially copyable, so that it can be placed in shared memory or sent as raw bytes.
 struct Status {
-  long beat = 0;     // grows as long as the process lives
-  double since = 0;  // when it began to do this, by its own clock
-  double now = 0;    // when it said so
+  long beat = 0;     // increases while the process is alive
+  double since = 0;  // start of the activity, by the process's own clock
+  double now = 0;    // time of this report
   Doing doing = Doing::starting;
   Channel channel{};
   int phase = 0;
-  int peer = -1;  // whom it waits for; -1: nobody in particular
+  int peer = -1;  // rank being waited for, or -1
   long step = -1;
-  double bytes = 0, expected = 0;  // of what it waits for
-  double moved = 0;                // bytes, of anything, that have come and left so far
+  double bytes = 0, expected = 0;  // received and expected size of the awaited data
+  double moved = 0;                // total bytes sent and received
   Position position = {};          // of a training script; set by the TCP backend only
 };
 
-// Where a process of the job runs.
+// The location of a process of the job.
 struct Member {
   std::string host, address, interface;
   long pid = 0;
   std::uint64_t incarnation = 0;  // random; identifies the process, since containers often share a pid
 };
 
-// "rank 3 (host b, pid 41): waits 2.1 s for rank 1 at step 17 (gossip, phase 0, 512 of 4096 bytes)"; `age_s`:
-// how long nothing has been heard of it.
+// Returns, for example, "rank 3 (host b, pid 41): waiting 2.1 s for rank 1 at step 17 (gossip, phase 0, 512
+// of 4096 bytes)". `age_s` is the time since the last heartbeat.
 std::string describe(int rank, const Member& member, const Status& status, double age_s);
-// "rank 3 (host b, pid 41)".
+// Returns, for example, "rank 3 (host b, pid 41)".
 std::string describe(int rank, const Member& member);
-// The members in columns under their names, a line each; without columns that nobody fills.
+// Formats the members as a table with one row each. Empty columns are omitted.
 std::string table(const std::vector<Member>& members);
 
-// What this process is doing, for a signal handler to write when somebody ends it from outside: what
-// `last_words` tells from now on, and of which rank. From any thread; takes no lock and no memory.
+// Stores the status that format_last_status() reports when the process is killed by a signal. Thread-safe,
+// lock-free and allocation-free.
 void remember(int rank, const Status& status);
-// Fills `out` with "rank 3 was waiting for 2.1 s for rank 1 at step 17 (gossip, phase 0)" and returns its
-// length; nothing where nothing was remembered. May be called by a signal handler.
+// Writes, for example, "rank 3 was waiting for 2.1 s for rank 1 at step 17 (gossip, phase 0)" to `out` and
+// returns its length, or 0 if no status was stored. Async-signal-safe.
 std::size_t last_words(std::span<char> out);
 
 }  // namespace tacit

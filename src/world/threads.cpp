@@ -1,4 +1,4 @@
-// One thread a node, shared memory, real time.
+// The threads backend: one thread per node, with shared memory and real time.
 #include <chrono>
 #include <exception>
 #include <optional>
@@ -44,8 +44,7 @@ class ThreadEngine final : public MailboxEngine {
     const auto begin = Clock::now();
     if (!mailboxes_.wait({peer, round.channel, round.step, event}, timeout_s_)) {
       fail(
-          "node {}: waited {:.0f} s at step {} for node {} ({}, {}); it is stuck or far slower: see "
-          "`timeout_s`",
+          "node {}: timed out after {:.0f} s at step {} waiting for node {} ({}, {}); the peer is stuck or very slow (see `timeout_s`)",
           rank_, timeout_s_, round.step, peer, name_of(round.channel),
           event == Event::released ? "to finish reading" : "to send");
     }
@@ -69,7 +68,7 @@ class ThreadEngine final : public MailboxEngine {
   Average average_;
 };
 
-// A node of this process.
+// The engine and program of one node.
 struct Seated {
   std::optional<ThreadEngine> engine;
   std::unique_ptr<NodeProgram> program;
@@ -86,7 +85,7 @@ class Threads final : public LocalWorld {
     const auto begin = Clock::now();
     std::exception_ptr first;
     std::mutex mutex;
-    // The first failure counts; mailboxes.fail wakes who waits for the failed one.
+    // Keeps the first failure. mailboxes.fail() wakes the nodes that are waiting for the failed one.
     const auto failed = [&](int rank, const char* what) {
       {
         const std::lock_guard lock(mutex);
@@ -94,7 +93,7 @@ class Threads final : public LocalWorld {
       }
       mailboxes.fail(std::make_exception_ptr(Error(fmt::format("node {} failed: {}", rank, what))));
     };
-    // All stay until the last has ended: others may still read what one that has failed had lent.
+    // Destroyed only after all threads have ended, since peers may still read a failed node's buffers.
     std::vector<Seated> seats(static_cast<std::size_t>(nodes()));
     std::vector<std::jthread> threads;
     for (int rank = 0; rank < nodes(); ++rank) {
@@ -105,14 +104,14 @@ class Threads final : public LocalWorld {
             seat.program = make(seat.engine.emplace(mailboxes, rank, attendance, timeout_s_, begin));
             while (seat.program->advance()) {
             }
-          } catch (const Regroup&) {  // the others hear of it where they would have to wait
+          } catch (const Regroup&) {  // the other nodes throw it at their next blocking wait
             mailboxes.fail(std::current_exception());
           } catch (const std::exception& error) {
             failed(rank, error.what());
           }
         });
       } catch (const std::system_error&) {
-        failed(rank, "no thread could be started for it");
+        failed(rank, "cannot start its thread");
         break;
       }
     }
@@ -130,10 +129,10 @@ class Threads final : public LocalWorld {
 }  // namespace
 
 std::unique_ptr<World> make_threads(Args& args) {
-  const auto nodes = static_cast<int>(args.whole("nodes", 4, "threads, one a node", between(1, 4096)));
-  const double timeout_s = args.number("timeout_s", 300, "longest wait for another node", above(0));
+  const auto nodes = static_cast<int>(args.whole("nodes", 4, "Number of nodes, one thread each", between(1, 4096)));
+  const double timeout_s = args.number("timeout_s", 300, "Seconds to wait for another node", above(0));
   Churn churn = churn_of(args, nodes);
-  churn.key = Key(static_cast<std::uint64_t>(args.whole("seed", 0, "of who goes and comes", at_least(0))));
+  churn.key = Key(static_cast<std::uint64_t>(args.whole("seed", 0, "Random seed for failures and rejoins", at_least(0))));
   return std::make_unique<Threads>(nodes, churn, timeout_s);
 }
 

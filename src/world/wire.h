@@ -1,4 +1,4 @@
-// Moves bytes between processes: what an engine stands on whose peers live elsewhere.
+// The interface that moves bytes between processes, on which ProcessEngine is built.
 #pragma once
 
 #include <atomic>
@@ -10,25 +10,25 @@
 
 namespace tacit {
 
-// Names a message between two processes; both ends name it alike, and each pair names the messages of a
-// channel in the same order.
+// Identifies a message between two processes. Both ends use the same tag and post the messages of a channel
+// in the same order.
 struct Tag {
   Channel channel{};
-  int phase = 0;  // of a mean: 0 gives, 1 hands back
+  int phase = 0;  // all-reduce: 0 is reduce-scatter, 1 is all-gather
   long step = 0;
 
   bool operator==(const Tag&) const = default;
 };
 
-// A message is a head, a few doubles of which both ends know how many, and a body. It travels in pieces that
-// may overtake one another; the head goes with the first of them, also where the body is empty.
+// A message consists of a few scalars, whose count both ends know, and a payload. It is sent in chunks that
+// may arrive out of order. The scalars accompany the first chunk, even if the payload is empty.
 struct Sending {
   int peer;
   Tag tag;
   std::span<const double> head;     // copied
-  std::span<const std::byte> body;  // lent until `left` was told of all of it
-  std::size_t first = 0;  // a sending may be a part of the message: bytes [first, last) of the body,
-  std::size_t last = 0;   // cut where pieces are cut
+  std::span<const std::byte> body;  // borrowed until on_sent() has reported all of it
+  std::size_t first = 0;  // this operation sends bytes [first, last) of the payload,
+  std::size_t last = 0;   // aligned to chunk boundaries
 };
 
 struct Receiving {
@@ -36,58 +36,58 @@ struct Receiving {
   Tag tag;
   std::span<double> head;
   std::span<std::byte> body;  // written in place
-  bool exact = true;          // else the body may be shorter than this
+  bool exact = true;          // if false, the message may be shorter than `payload`
 };
 
-// Bytes [first, last) of a body of `total`.
+// Bytes [first, last) of a payload of `total` bytes.
 struct Landed {
   std::size_t first, last, total;
 };
 
-// Told one at a time, by a thread of the wire's or one that waits there. It may send and receive.
+// Receives transport events. Calls are serialized and come from a transport thread or a waiting thread. They
+// may call send() and receive().
 class Listener {
  public:
   virtual ~Listener() = default;
-  // These bytes are in place; where first = 0 the message's head, too.
+  // Reports that a range has been received. If it starts at 0, the scalars have been received as well.
   virtual void came(int peer, const Tag& tag, const Landed& bytes) = 0;
-  // The wire looks no longer at bytes [first, last) of a body that was sent.
+  // Reports that the transport no longer reads bytes [first, last) of a sent payload.
   virtual void left(int peer, const Tag& tag, std::size_t first, std::size_t last) = 0;
 };
 
 class Wire {
  public:
   virtual ~Wire() = default;
-  // Bodies are cut at multiples of this, itself a multiple of 64.
+  // Returns the size of the chunks into which payloads are split, a multiple of 64.
   [[nodiscard]] virtual std::size_t piece() const = 0;
-  // Whether a thread of its own moves the bytes; else they move while somebody waits.
+  // Returns true if a background thread makes progress. Otherwise data moves only during wait().
   [[nodiscard]] virtual bool works_alone() const { return false; }
-  // Whom to tell; before anything is sent, and nobody once it has gone.
+  // Sets the observer. Call before the first send, and with nullptr before the observer is destroyed.
   virtual void attach(Listener* listener) = 0;
-  // From any thread, or from within the listener. They do not block and do not throw: what goes wrong, also a
-  // message of another size than was expected, is thrown by `wait`.
+  // May be called from any thread, including from the observer. They neither block nor throw: wait() throws
+  // any error, such as a size mismatch.
   virtual void send(const Sending& sending) = 0;
   virtual void receive(const Receiving& receiving) = 0;
-  // Returns true as soon as `pending`, which the listener counts down, is zero, and false when `seconds` have
-  // passed. Throws Error once the job has failed, with the culprit's name, and Regroup where its members
-  // have changed.
+  // Returns true once `pending`, which the observer decrements, is zero, or false after `seconds`. Throws
+  // Error naming the failed rank if the job has failed, and MembershipChanged if its membership has changed.
   virtual bool wait(const std::atomic<int>& pending, double seconds) = 0;
 
-  // Whether members have gone or come, so that `wait` throws Regroup where it would have to wait.
+  // Returns true if the membership has changed, so that a blocking wait() would throw MembershipChanged.
   [[nodiscard]] virtual bool regroups() const { return false; }
 
-  // Lets the other processes know what this one does.
+  // Publishes this process's status to the other ranks.
   virtual void publish(const Status& status) = 0;
-  // What every other rank was last known to do, a line each. Asks nobody.
+  // Returns the last known status of the other ranks, one per line, without communicating.
   [[nodiscard]] virtual std::string others() const = 0;
-  // The bytes that the others were last known to have moved. It changes while one of them gets on.
+  // Returns the last known byte count of the other ranks. It changes while any of them makes progress.
   [[nodiscard]] virtual double moved_elsewhere() const = 0;
   [[nodiscard]] virtual const Member& member(int rank) const = 0;
-  // As the launcher numbers them: ranks are others once members have gone or come.
+  // Returns the launcher-assigned rank, which differs from `rank` after a membership change.
   [[nodiscard]] virtual int number(int rank) const { return rank; }
 };
 
-// Whether `wait`, which is told for how many seconds, has ended before `moved` has stood still for
-// `timeout_s`: however long a transfer takes, it is given up only where no byte comes any more.
+// Calls `wait(seconds)` until it returns true. Returns false once `progress()` has been constant for
+// `timeout_s`, so a slow transfer never times out while data keeps arriving.
 template <class Wait, class Moved>
 bool wait_while_moving(const Wait& wait, const Moved& moved, double timeout_s) {
   constexpr int looks = 16;

@@ -9,10 +9,10 @@
 namespace tacit {
 namespace {
 
-constexpr std::size_t weight = 0, came_at = 1, first_scalar = 2;  // in the head of a mean
-constexpr std::size_t short_share = 16;  // of a piece: there latency counts for more than order
+constexpr std::size_t weight = 0, came_at = 1, first_scalar = 2;  // indices into an all-reduce's scalars
+constexpr std::size_t short_share = 16;  // below chunk_size() / 16, latency matters more than send order
 
-// What an empty body counts, too.
+// An empty payload counts as one byte, so that its completion is tracked.
 std::size_t at_least_one(std::size_t bytes) {
   return std::max<std::size_t>(1, bytes);
 }
@@ -30,7 +30,7 @@ void Incoming::expect(int from, std::size_t numbers, Inboxes::Inbox inbox, std::
 
 void WireExchange::open(const Exchange& exchange) {
   const Message& mine = exchange.message;
-  assert((mine.buffer.size == 0 || mine.bytes.empty()) && "a buffer or encoded bytes");
+  assert((mine.buffer.size == 0 || mine.bytes.empty()) && "a message has either a buffer or encoded bytes");
   release();
   exchange_ = exchange;
   awaited_ = exchange.from.size();
@@ -47,7 +47,7 @@ void WireExchange::open(const Exchange& exchange) {
   leaving_ = exchange.to.empty() ? 0 : 1;
   coming_ = static_cast<int>(awaited_);
   const Tag tag{exchange.channel, 0, exchange.step};
-  // The wire may tell of each as soon as it is awaited.
+  // Initialize all entries first: the transport may report a message as soon as its receive is posted.
   for (std::size_t k = 0; k < awaited_; ++k)
     incoming_[k]->expect(exchange.from[k], mine.scalars.size(), inboxes_.take(most), most);
   for (std::size_t k = 0; k < awaited_; ++k) {
@@ -108,7 +108,7 @@ WireMean::Other& WireMean::behind(int places) const {
   return *others_[static_cast<std::size_t>((place_ + places + count) % count)];
 }
 
-// A member's slice as it travels: in the buffer itself, or where it is packed.
+// Returns a member's slice in wire format, either in the buffer itself or in the packed copy.
 std::span<std::byte> WireMean::travelling(int place) {
   const Buffer buffer = slice(mean_.buffer, place, mean_.group.count);
   if (mean_.number == Number::float32) return std::as_writable_bytes(std::span(buffer.at, buffer.size));
@@ -116,7 +116,7 @@ std::span<std::byte> WireMean::travelling(int place) {
   return packed_.bytes(first * width, (first + buffer.size) * width);
 }
 
-// What bytes [first, last) of a member's slice stand for.
+// Returns the elements that correspond to bytes [first, last) of a member's slice.
 Buffer WireMean::numbers(int place, std::size_t first, std::size_t last) const {
   const std::size_t width = bytes_of(mean_.number);
   return slice(mean_.buffer, place, mean_.group.count).part(first / width, (last - first) / width);
@@ -138,7 +138,7 @@ void WireMean::open(const Mean& mean, double posted_s) {
   mine_ = travelling(place_);
   arrived_.assign((mine_.size() + wire_.piece() - 1) / wire_.piece(), 0);
   heads_ = 0;
-  coming_ = mine_.empty() ? 1 : count;  // what is given to me; what I hand back leaves
+  coming_ = mine_.empty() ? 1 : count;  // one for all scatter receives, plus one per gather send
   for (int place = 0; place < count; ++place) {
     if (place != place_) expect(place);
   }
@@ -153,7 +153,7 @@ void WireMean::expect(int place) {
   one.given_leaving = at_least_one(one.slice.size());
   one.back_leaving = one.given_coming = mine_.size();
   one.back_coming = one.slice.size();
-  coming_ += one.slice.empty() ? 1 : 2;  // what I give leaves, and comes back
+  coming_ += one.slice.empty() ? 1 : 2;  // the scatter send and the gather receive
 }
 
 void WireMean::post() {
@@ -161,12 +161,12 @@ void WireMean::post() {
   const bool together = mine_.size() <= wire_.piece() / short_share;
   const int first = together ? others : 1;
   begun_ = together ? 2 * others : first;
-  // All that is given is awaited at once: what came before its receive would hold up other rounds.
+  // Post all scatter receives up front, since data without a receive would block other rounds.
   for (int k = 1; k <= others; ++k) {
     Other& one = behind(-k);
     wire_.receive({one.peer, tag(0), one.head, one.body.bytes(0, mine_.size()), true});
   }
-  // From here on others may go on for this thread.
+  // From here on, callbacks on other threads may advance this round.
   for (int k = 1; k <= first; ++k) give(behind(k));
 }
 
@@ -174,8 +174,8 @@ void WireMean::give(const Other& one) {
   wire_.send({one.peer, tag(0), head_, one.slice, 0, one.slice.size()});
 }
 
-// A message begins when the one before it has left and the one that came meanwhile is here, but for a last
-// piece, beside which it gathers speed.
+// The next send starts when the previous send and the concurrent receive are each within one chunk of
+// completion. The overlap lets the new transfer ramp up.
 bool WireMean::may_go_on() const {
   const int others = mean_.group.count - 1;
   const std::size_t tail = mine_.size() > wire_.piece() ? wire_.piece() : 0;
@@ -213,10 +213,10 @@ void WireMean::came(int peer, const Tag& tag, std::size_t first, std::size_t las
     over = one.back_coming == 0 ? 1 : 0;
   }
   go_on();
-  coming_ -= over;  // at the end: then the next mean may be opened here
+  coming_ -= over;  // last, because the caller may then reuse this object
 }
 
-// Returns how much less is coming.
+// Returns the amount by which to decrement `pending_receives_`.
 int WireMean::take(Other& one, std::size_t first, std::size_t last) {
   const int others = mean_.group.count - 1;
   one.given_coming -= last - first;
@@ -230,7 +230,7 @@ int WireMean::take(Other& one, std::size_t first, std::size_t last) {
     if (arrived_[first / wire_.piece()] == others) average(first / wire_.piece());
     return 0;
   }
-  // The last head: weights are known, and what came before it can be averaged.
+  // All weights are now known, so average the chunks that are already complete.
   for (std::size_t piece = 0; piece < arrived_.size(); ++piece) {
     if (arrived_[piece] == others) average(piece);
   }
@@ -242,13 +242,13 @@ void WireMean::left(int peer, const Tag& tag, std::size_t first, std::size_t las
   std::size_t& leaving = tag.phase == 0 ? one.given_leaving : one.back_leaving;
   leaving -= tag.phase == 0 ? at_least_one(last - first) : last - first;
   if (leaving > 0) return;
-  // What comes back is written over what has left.
+  // The result overwrites the slice that has just been sent.
   if (tag.phase == 0 && !one.slice.empty()) wire_.receive({one.peer, this->tag(1), {}, one.slice, true});
   go_on();
   --coming_;
 }
 
-// Averages a piece of my slice and hands it back to those whose turn has come.
+// Averages one chunk of the local slice and sends it to the peers whose gather message has started.
 void WireMean::average(std::size_t piece) {
   const int others = mean_.group.count - 1;
   const std::size_t first = piece * wire_.piece(), last = std::min(mine_.size(), first + wire_.piece());
@@ -289,8 +289,8 @@ double WireMean::close() {
   return last_s;
 }
 
-// Who has not given all yet is to blame, before those who cannot hand back for want of it; the first in the
-// order in which this member receives, for those behind it may be kept waiting by it.
+// Reports a peer with an incomplete contribution before any peer that only waits for it. Picks the first in
+// receive order, since it may be delaying the later ones.
 Arrivals WireMean::arrivals() const {
   Arrivals result;
   result.phase = 1;

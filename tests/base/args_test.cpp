@@ -8,7 +8,7 @@
 namespace tacit::args_test {
 namespace {
 
-// What a policy with one parameter of every kind reads.
+// The arguments of a component with one parameter of each type.
 struct Everything {
   double density;
   long count;
@@ -20,13 +20,13 @@ struct Everything {
 
 Everything read(Args& args) {
   Everything all;
-  all.density = args.number("density", 0.5, "share that is kept", share());
-  all.count = args.whole("count", required, "how many", at_least(1));
-  all.fast = args.flag("fast", false, "whether to hurry");
-  all.path = args.text("path", "here", "where it lies");
-  all.mode = args.choice("mode", {"direct", "ring"}, "which way");
-  all.marks = args.numbers("marks", std::vector<double>{1, 2}, "where to look", at_least(0));
-  all.then = args.policy("then", "every(6)", "what follows");
+  all.density = args.number("density", 0.5, "Fraction to keep", share());
+  all.count = args.whole("count", required, "Number of items", at_least(1));
+  all.fast = args.flag("fast", false, "Fast mode");
+  all.path = args.text("path", "here", "File path");
+  all.mode = args.choice("mode", {"direct", "ring"}, "Routing mode");
+  all.marks = args.numbers("marks", std::vector<double>{1, 2}, "Positions", at_least(0));
+  all.then = args.policy("then", "every(6)", "Next schedule");
   args.done();
   return all;
 }
@@ -40,7 +40,7 @@ std::string refusal(std::string_view text) {
   return test::refusal_of([&] { return read(text); });
 }
 
-TEST(Args, TakeDefaultsForWhatIsNotGiven) {
+TEST(Args, UsesDefaultsForOmittedArguments) {
   const Everything all = read("f(count=3)");
   EXPECT_EQ(all.density, 0.5);
   EXPECT_EQ(all.count, 3);
@@ -51,7 +51,7 @@ TEST(Args, TakeDefaultsForWhatIsNotGiven) {
   EXPECT_EQ(print(all.then), "every(6)");
 }
 
-TEST(Args, AreFoundByNameInAnyOrder) {
+TEST(Args, AcceptsKeywordArgumentsInAnyOrder) {
   const Everything all = read(
       "f(then=warmup(steps=3, then=every(2)), marks=[3, 0.5], mode=ring, path=/a/b.csv, fast=true, "
       "count=2.0, density=1)");
@@ -64,7 +64,7 @@ TEST(Args, AreFoundByNameInAnyOrder) {
   EXPECT_EQ(print(all.then), "warmup(steps=3, then=every(2))");
 }
 
-TEST(Args, AreFoundByPlaceInTheOrderOfTheManual) {
+TEST(Args, AcceptsPositionalArgumentsInDocumentedOrder) {
   const Everything all = read("f(0.25, 7, true, \"my file\", mode=ring)");
   EXPECT_EQ(all.density, 0.25);
   EXPECT_EQ(all.count, 7);
@@ -73,42 +73,42 @@ TEST(Args, AreFoundByPlaceInTheOrderOfTheManual) {
   EXPECT_EQ(all.mode, "ring");
 }
 
-TEST(Args, RefuseTheWrongType) {
+TEST(Args, RejectsWrongType) {
   EXPECT_EQ(refusal("f(many, 1)"), "f: density must be a number, got many");
-  EXPECT_EQ(refusal("f(count=2.5)"), "f: count must be a whole number, got 2.5");
-  EXPECT_EQ(refusal("f(count=99999999999999999999)"), "f: count must be a whole number, got 1e+20");
+  EXPECT_EQ(refusal("f(count=2.5)"), "f: count must be an integer, got 2.5");
+  EXPECT_EQ(refusal("f(count=99999999999999999999)"), "f: count must be an integer, got 1e+20");
   EXPECT_EQ(refusal("f(count=1, fast=1)"), "f: fast must be true or false, got 1");
-  EXPECT_EQ(refusal("f(count=1, path=3)"), "f: path must be text, got 3");
-  EXPECT_EQ(refusal("f(count=1, path=g(3))"), "f: path must be text, got g(3)");
+  EXPECT_EQ(refusal("f(count=1, path=3)"), "f: path must be a string, got 3");
+  EXPECT_EQ(refusal("f(count=1, path=g(3))"), "f: path must be a string, got g(3)");
   EXPECT_EQ(refusal("f(count=1, marks=3)"), "f: marks must be a list like [1, 2], got 3");
   EXPECT_EQ(refusal("f(count=1, marks=[a])"), "f: marks must be a list of numbers, got [a]");
   EXPECT_EQ(refusal("f(count=1, then=6)"), "f: then must be a policy like every(6), got 6");
 }
 
-TEST(Args, RefuseWhatIsOutOfRange) {
+TEST(Args, RejectsOutOfRangeValues) {
   EXPECT_EQ(refusal("f(density=0, count=1)"), "f: density must be in (0, 1], got 0");
   EXPECT_EQ(refusal("f(density=1.5, count=1)"), "f: density must be in (0, 1], got 1.5");
   EXPECT_EQ(refusal("f(count=0)"), "f: count must be at least 1, got 0");
   EXPECT_EQ(refusal("f(count=1, marks=[1, -1])"), "f: marks must be at least 0, got -1");
 }
 
-TEST(Args, RefuseUnknownNamesWithTheNearest) {
-  EXPECT_EQ(refusal("f(count=1, densty=1)"), "f: no parameter 'densty', did you mean 'density'?");
+TEST(Args, RejectsUnknownNamesAndSuggestsClosest) {
+  EXPECT_EQ(refusal("f(count=1, densty=1)"), "f: unknown parameter 'densty', did you mean 'density'?");
   EXPECT_EQ(refusal("f(count=1, zebra=1)"),
-            "f: no parameter 'zebra'; known: density, count, fast, path, mode, marks, then");
-  EXPECT_EQ(refusal("f(count=1, mode=rong)"), "f: rong is not a mode, did you mean 'ring'?");
-  EXPECT_EQ(refusal("f(count=1, mode=sideways)"), "f: sideways is not a mode; known: direct, ring");
+            "f: unknown parameter 'zebra'; known: density, count, fast, path, mode, marks, then");
+  EXPECT_EQ(refusal("f(count=1, mode=rong)"), "f: 'rong' is not a valid value for mode, did you mean 'ring'?");
+  EXPECT_EQ(refusal("f(count=1, mode=sideways)"), "f: 'sideways' is not a valid value for mode; known: direct, ring");
 }
 
-TEST(Args, RefuseWhatIsMissingTwiceOrTooMuch) {
-  EXPECT_EQ(refusal("f"), "f: count is missing (how many); write f(count=...)");
+TEST(Args, RejectsMissingDuplicateAndExtraArguments) {
+  EXPECT_EQ(refusal("f"), "f: missing required argument count (Number of items); write f(count=...)");
   EXPECT_EQ(refusal("f(count=1, count=2)"), "f: count (parameter 2) is given twice");
   EXPECT_EQ(refusal("f(0.5, density=0.5, count=1)"), "f: density (parameter 1) is given twice");
-  EXPECT_EQ(refusal("f(count=1, 0.5)"), "f(count=1, 0.5): 0.5 stands behind a named argument; name it too");
-  EXPECT_EQ(refusal("f(0.5, 1, true, a, ring, [1], g, 8)"), "f: 8 is one argument too many (it takes 7)");
+  EXPECT_EQ(refusal("f(count=1, 0.5)"), "f(count=1, 0.5): positional argument 0.5 follows a keyword argument; pass it by name");
+  EXPECT_EQ(refusal("f(0.5, 1, true, a, ring, [1], g, 8)"), "f: unexpected argument 8 (takes at most 7)");
 }
 
-TEST(Args, SayThatAPolicyWithoutParametersTakesNone) {
+TEST(Args, RejectsArgumentsIfThereAreNoParameters) {
   Args args(parse_spelled("never(x=1)"));
   try {
     args.done();
@@ -118,23 +118,23 @@ TEST(Args, SayThatAPolicyWithoutParametersTakesNone) {
   }
 }
 
-TEST(Args, DescribeEveryParameterThatIsRead) {
+TEST(Args, IntrospectionRecordsEveryParameter) {
   Args args = Args::describing("f");
   const Everything all = read(args);
-  EXPECT_EQ(all.count, 1) << "a required parameter is the smallest that fits";
+  EXPECT_EQ(all.count, 1) << "a required parameter evaluates to the smallest valid value";
   ASSERT_EQ(args.parameters().size(), 7u);
   const Parameter& density = args.parameters()[0];
   EXPECT_EQ(density.name, "density");
   EXPECT_EQ(density.type, "number");
   EXPECT_EQ(density.fallback, "0.5");
-  EXPECT_EQ(density.help, "share that is kept");
-  EXPECT_EQ(args.parameters()[1].fallback, "") << "it must be given";
-  EXPECT_EQ(args.parameters()[4].help, "which way (direct | ring)");
+  EXPECT_EQ(density.help, "Fraction to keep");
+  EXPECT_EQ(args.parameters()[1].fallback, "") << "required parameters have no default";
+  EXPECT_EQ(args.parameters()[4].help, "Routing mode (direct | ring)");
   EXPECT_EQ(args.parameters()[5].fallback, "[1, 2]");
   EXPECT_EQ(args.parameters()[6].fallback, "every(6)");
 }
 
-TEST(Args, DescribingGivesRequiredNumbersThatFit) {
+TEST(Args, IntrospectionReturnsValidValuesForRequiredParameters) {
   for (const Range range :
        {Range{}, at_least(3), above(0), between(2, 5), share(), fraction(), Range{.high = -4}}) {
     Args args = Args::describing("f");
@@ -142,11 +142,11 @@ TEST(Args, DescribingGivesRequiredNumbersThatFit) {
   }
 }
 
-TEST(Range, SaysWhatItHolds) {
+TEST(Range, FormatsItsBounds) {
   EXPECT_EQ(share().text(), "in (0, 1]");
   EXPECT_EQ(fraction().text(), "in [0, 1)");
   EXPECT_EQ(at_least(1).text(), "at least 1");
-  EXPECT_EQ(above(0).text(), "above 0");
+  EXPECT_EQ(above(0).text(), "greater than 0");
   EXPECT_EQ((Range{.high = 3}.text()), "at most 3");
 }
 

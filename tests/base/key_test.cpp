@@ -24,7 +24,7 @@ Key key_of(const nlohmann::json& expected) {
   return key;
 }
 
-TEST(Key, DrawsTheNumbersOfTheIndependentProgram) {
+TEST(Key, MatchesReferenceImplementation) {
   for (const auto& expected : golden()) {
     const Key key = key_of(expected);
     for (std::size_t k = 0; k < expected["draws"].size(); ++k) {
@@ -37,20 +37,20 @@ TEST(Key, DrawsTheNumbersOfTheIndependentProgram) {
   }
 }
 
-TEST(Key, KnowsAPurposeByItsNumber) {
+TEST(Key, PurposeIsEquivalentToItsValue) {
   EXPECT_EQ(Key(5).at(Purpose::batch).bits(), Key(5).at(2).bits());
 }
 
-TEST(Key, DependsOnTheOrderOfItsCoordinates) {
+TEST(Key, DependsOnCoordinateOrder) {
   EXPECT_NE(Key(5).at(1).at(2).bits(), Key(5).at(2).at(1).bits());
 }
 
-TEST(Key, TellsSeedsFromCoordinates) {
+TEST(Key, DistinguishesSeedsFromCoordinates) {
   EXPECT_NE(Key(1).at(2).bits(), Key(2).at(1).bits());
   EXPECT_NE(Key(1).at(1).bits(), Key(2).at(2).bits());
 }
 
-TEST(Key, GivesNeighbouringPlacesDifferentNumbers) {
+TEST(Key, AdjacentKeysDoNotCollide) {
   std::set<std::uint64_t> seen;
   for (std::uint64_t seed = 0; seed < 10; ++seed)
     for (std::uint64_t node = 0; node < 10; ++node)
@@ -76,14 +76,14 @@ Moments moments(Draw draw) {
   return sum;
 }
 
-// The bounds below are five standard errors of a million draws.
-TEST(Key, UniformHasTheMomentsOfTheUnitInterval) {
+// The tolerances below are five standard errors of a million samples.
+TEST(Key, UniformHasExpectedMoments) {
   const auto found = moments([key = Key(1).at(2)](std::uint64_t i) { return key.uniform(i); });
   EXPECT_NEAR(found.mean, 1.0 / 2, 5 * 0.2887e-3);
   EXPECT_NEAR(found.square, 1.0 / 3, 5 * 0.2981e-3);
 }
 
-TEST(Key, NormalHasTheMomentsOfTheStandardNormal) {
+TEST(Key, NormalHasExpectedMoments) {
   const auto found = moments([key = Key(1).at(3)](std::uint64_t i) { return key.normal(i); });
   EXPECT_NEAR(found.mean, 0, 5 * 1.000e-3);
   EXPECT_NEAR(found.square, 1, 5 * 1.414e-3);
@@ -101,7 +101,7 @@ double chi_square(Draw draw) {
   return sum;
 }
 
-TEST(Key, FillsAHundredCellsEvenlyAlongDrawsAndAlongPlaces) {
+TEST(Key, PassesChiSquareTestAcrossIndicesAndKeys) {
   const Key key(9);
   EXPECT_NEAR(chi_square([&](std::uint64_t i) { return key.below(100, i); }), 99, 5 * 14.07);
   EXPECT_NEAR(chi_square([&](std::uint64_t i) { return key.at(i).below(100); }), 99, 5 * 14.07);
@@ -109,7 +109,7 @@ TEST(Key, FillsAHundredCellsEvenlyAlongDrawsAndAlongPlaces) {
               5 * 14.07);
 }
 
-TEST(Key, DrawsOfOnePlaceAreUncorrelated) {
+TEST(Key, ConsecutiveSamplesAreUncorrelated) {
   const Key key(11);
   double neighbours = 0;
   for (std::uint64_t i = 0; i < many; ++i) neighbours += (key.uniform(i) - 0.5) * (key.uniform(i + 1) - 0.5);

@@ -19,7 +19,7 @@ std::string refusal(std::string_view text) {
   return test::refusal_of([&] { return parse_spelled(text); });
 }
 
-// Draws spellings of every kind of value, nested up to a depth.
+// Generates random specs with values of every type, nested up to a given depth.
 class Author {
  public:
   explicit Author(std::uint64_t seed) : key_(Key{99}.at(seed)) {}
@@ -64,7 +64,7 @@ class Author {
   std::uint64_t next_ = 0;
 };
 
-TEST(Spelled, ReadsNamesPlacesAndNestedPolicies) {
+TEST(Spec, ParsesPositionalKeywordAndNestedArguments) {
   const Spelled read = parse_spelled("warmup( 1000, then = every(16) )");
   EXPECT_EQ(read.name, "warmup");
   ASSERT_EQ(read.args.size(), 2u);
@@ -74,14 +74,14 @@ TEST(Spelled, ReadsNamesPlacesAndNestedPolicies) {
   EXPECT_EQ(std::get<Spelled>(read.args[1].value).name, "every");
 }
 
-TEST(Spelled, KeepsTheKindOfEveryValue) {
+TEST(Spec, PreservesValueTypes) {
   const Spelled read = parse_spelled("f(true, 3, 3.0, \"3\", [1, 2.5], g, +7, -.5, 1e-3, ./a/b-c.txt)");
   const std::size_t kinds[] = {0, 1, 2, 3, 4, 5, 1, 2, 2, 5};
   ASSERT_EQ(read.args.size(), std::size(kinds));
   for (std::size_t i = 0; i < std::size(kinds); ++i) EXPECT_EQ(read.args[i].value.index(), kinds[i]) << i;
 }
 
-TEST(Spelled, PrintsInOneWayOnly) {
+TEST(Spec, PrintsCanonicalForm) {
   EXPECT_EQ(reprinted("ring"), "ring");
   EXPECT_EQ(reprinted(" ring( ) "), "ring");
   EXPECT_EQ(reprinted("topk(density=1e-2)"), "topk(density=0.01)");
@@ -89,7 +89,7 @@ TEST(Spelled, PrintsInOneWayOnly) {
   EXPECT_EQ(reprinted("f(\"a \\\"b\\\" \\\\c\")"), "f(\"a \\\"b\\\" \\\\c\")");
 }
 
-TEST(Spelled, ParseAfterPrintIsTheIdentity) {
+TEST(Spec, PrintAndParseRoundTrip) {
   for (std::uint64_t seed = 0; seed < 2000; ++seed) {
     const Spelled drawn = Author(seed).spelled(3);
     const std::string text = print(drawn);
@@ -99,17 +99,17 @@ TEST(Spelled, ParseAfterPrintIsTheIdentity) {
   }
 }
 
-TEST(Spelled, CutTextsAreRefusedOrReadButNeverCrash) {
+TEST(Spec, TruncatedInputNeverCrashes) {
   for (std::uint64_t seed = 0; seed < 100; ++seed) {
     const std::string text = print(Author(seed).spelled(2));
     for (std::size_t end = 0; end < text.size(); ++end) (void)refusal(std::string_view(text).substr(0, end));
   }
 }
 
-TEST(Spelled, ErrorsNameThePlaceOfTheFirstWrongCharacter) {
+TEST(Spec, ErrorsReportFirstInvalidCharacter) {
   EXPECT_EQ(refusal(""), "'': expected a name at the end");
   EXPECT_EQ(refusal("7"), "'7': expected a name at character 1 ('7')");
-  EXPECT_EQ(refusal("a b"), "'a b': expected nothing more at character 3 ('b')");
+  EXPECT_EQ(refusal("a b"), "'a b': expected end of input at character 3 ('b')");
   EXPECT_EQ(refusal("every(6"), "'every(6': expected ',' or ')' at the end");
   EXPECT_EQ(refusal("every(6 7)"), "'every(6 7)': expected ',' or ')' at character 9 ('7')");
   EXPECT_EQ(refusal("every(,)"), "'every(,)': expected a name at character 7 (',')");
@@ -119,24 +119,24 @@ TEST(Spelled, ErrorsNameThePlaceOfTheFirstWrongCharacter) {
   EXPECT_EQ(refusal("f(\"open)"), "'f(\"open)': expected a closing '\"' at the end");
 }
 
-TEST(Spelled, OnlyFiniteNumbersAreNumbers) {
+TEST(Spec, RejectsMalformedAndNonFiniteNumbers) {
   for (const std::string number : {"1e999", "-1e999", "3x", "1.2.3", "--1", "+-1", "1-2"}) {
     EXPECT_THAT(refusal("f(" + number + ")"), testing::HasSubstr("expected a finite number at character 3"))
         << number;
   }
 }
 
-TEST(Spelled, AnAddressIsText) {
+TEST(Spec, ParsesIpv4AddressAsString) {
   EXPECT_EQ(reprinted("f(a=10.0.0.1, b=1)"), "f(a=\"10.0.0.1\", b=1)");
   EXPECT_THAT(refusal("f(10.0.0.x)"), testing::HasSubstr("expected a finite number"));
 }
 
-TEST(Spelled, NestingHasALimit) {
+TEST(Spec, LimitsNestingDepth) {
   std::string calls, lists;
   for (int i = 0; i < 100; ++i) calls += "f(";
   for (int i = 0; i < 100; ++i) lists += "[";
-  EXPECT_THAT(refusal(calls), testing::HasSubstr("nested more than 16 deep"));
-  EXPECT_THAT(refusal("f(" + lists), testing::HasSubstr("nested more than 16 deep"));
+  EXPECT_THAT(refusal(calls), testing::HasSubstr("nested more than 16 levels deep"));
+  EXPECT_THAT(refusal("f(" + lists), testing::HasSubstr("nested more than 16 levels deep"));
 }
 
 }  // namespace

@@ -7,7 +7,7 @@
 namespace tacit::text_test {
 namespace {
 
-TEST(HostPort, ReadsNamesAndAddressesWithAndWithoutAPort) {
+TEST(HostPort, ParsesHostsWithAndWithoutPort) {
   EXPECT_EQ(parse_host_port("master", "a").host, "a");
   EXPECT_FALSE(parse_host_port("master", "a").port);
   EXPECT_EQ(parse_host_port("master", "10.0.0.1:80").host, "10.0.0.1");
@@ -17,7 +17,7 @@ TEST(HostPort, ReadsNamesAndAddressesWithAndWithoutAPort) {
   EXPECT_EQ(parse_host_port("master", "[fe80::1]:81").port, 81);
 }
 
-TEST(HostPort, NamesWhatIsWrong) {
+TEST(HostPort, RejectsInvalidHostOrPort) {
   for (const char* text : {"a:", "a:0", "a:99999", "a:x", ":80"}) {
     try {
       parse_host_port("master", text);

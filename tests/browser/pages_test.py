@@ -1,6 +1,6 @@
-"""Pages as a browser shows them: the report of a real comparison, and one that follows a run.
+"""Tests the HTML report of a comparison and the live report of a run in a browser.
 
-TACIT_PROGRAM is the program; pictures are left in TACIT_PICTURES.
+TACIT_PROGRAM names the executable. Screenshots are saved in TACIT_PICTURES.
 """
 
 import os
@@ -18,22 +18,22 @@ PICTURES = pathlib.Path(os.environ.get("TACIT_PICTURES", tempfile.gettempdir()))
 METHODS = ("parallel", "local", "gossip-aga")
 
 CURVES = "return [...document.querySelectorAll('[data-plot]')].map(f => f.querySelectorAll('.series:not(.raw)').length)"
-# The least height of letters, on the screen.
-SMALLEST = """return Math.min(...[...document.querySelectorAll('svg text, td, th, p, dd')]
+# Returns the smallest rendered text height.
+MIN_TEXT_HEIGHT = """return Math.min(...[...document.querySelectorAll('svg text, td, th, p, dd')]
     .filter(e => e.checkVisibility() && e.textContent.trim()).map(e => e.getBoundingClientRect().height))"""
 
 
-def tacit(folder, *words):
-    subprocess.run([PROGRAM, *words], cwd=folder, check=True, capture_output=True, text=True, timeout=120)
+def tacit(directory, *args):
+    subprocess.run([PROGRAM, *args], cwd=directory, check=True, capture_output=True, text=True, timeout=120)
 
 
-class Pages(unittest.TestCase):
+class BrowserTestCase(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         PICTURES.mkdir(parents=True, exist_ok=True)
-        cls.place = tempfile.TemporaryDirectory()
-        cls.folder = pathlib.Path(cls.place.name)
-        cls.addClassCleanup(cls.place.cleanup)
+        cls.tmp = tempfile.TemporaryDirectory()
+        cls.directory = pathlib.Path(cls.tmp.name)
+        cls.addClassCleanup(cls.tmp.cleanup)
         cls.browser = browser.Browser(PICTURES)
         cls.addClassCleanup(cls.browser.close)
 
@@ -42,21 +42,21 @@ class Pages(unittest.TestCase):
         self.browser.open(page.as_uri(), width)
 
     def tearDown(self):
-        self.assertEqual(self.browser.complaints(), [])
+        self.assertEqual(self.browser.console_messages(), [])
 
 
-class Report(Pages):
+class Report(BrowserTestCase):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        tacit(cls.folder, "compare", *METHODS, "--steps", "200", "--nodes", "4", "--seeds", "2", "--out", "compare")
-        cls.page = cls.folder / "compare" / "report.html"
+        tacit(cls.directory, "compare", *METHODS, "--steps", "200", "--nodes", "4", "--seeds", "2", "--out", "compare")
+        cls.page = cls.directory / "compare" / "report.html"
 
-    def test_it_asks_for_nothing(self):
+    def test_loads_no_external_resources(self):
         self.open(self.page)
         self.assertEqual(self.browser.requests(), [self.page.as_uri()])
 
-    def test_every_chart_has_a_curve_a_method_with_a_point_a_sample(self):
+    def test_plots_every_method_and_log_record(self):
         self.open(self.page)
         curves = self.browser.run(CURVES)
         self.assertGreaterEqual(len(curves), 6)
@@ -73,7 +73,7 @@ class Report(Pages):
         self.open(self.page)
         label = "return [...document.querySelectorAll('[data-plot] text')].some(t => t.textContent === arguments[0])"
         self.assertFalse(self.browser.run(label, "steps"))
-        self.browser.run("document.querySelectorAll('[name=across]')[1].click()")
+        self.browser.run("document.querySelectorAll('[name=x-axis]')[1].click()")
         self.assertTrue(self.browser.run(label, "steps"))
         path = "return document.querySelector('[data-plot] .series').getAttribute('d')"
         before = self.browser.run(path)
@@ -96,12 +96,12 @@ class Report(Pages):
     def test_tables_can_be_sorted(self):
         self.open(self.page)
         column = "return [...document.querySelectorAll('.sortable tbody tr')].map(r => parseFloat(r.cells[7].textContent))"
-        for way in (1, -1):
+        for order in (1, -1):
             self.browser.run("document.querySelectorAll('.sortable th button')[7].click()")
             values = self.browser.run(column)
-            self.assertEqual(values, sorted(values, reverse=way < 0))
+            self.assertEqual(values, sorted(values, reverse=order < 0))
 
-    def test_it_can_be_read_on_a_phone_on_a_wall_and_on_paper(self):
+    def test_is_legible_on_all_media(self):
         for name, width, kind, scheme in (("phone", 360, "", "light"), ("wide", 1920, "", "light"),
                                           ("dark", 1280, "", "dark"), ("print", 794, "print", "light")):
             with self.subTest(name):
@@ -109,48 +109,48 @@ class Report(Pages):
                 self.open(self.page, width)
                 self.browser.fit()
                 self.assertLessEqual(self.browser.run("return document.documentElement.scrollWidth"), width)
-                self.assertGreaterEqual(self.browser.run(SMALLEST), 11)
-                self.browser.picture(f"report-{name}.png")
+                self.assertGreaterEqual(self.browser.run(MIN_TEXT_HEIGHT), 11)
+                self.browser.screenshot(f"report-{name}.png")
         self.browser.media()
 
-    def test_it_can_be_read_without_scripts(self):
-        self.browser.scripts(False)
+    def test_works_without_javascript(self):
+        self.browser.enable_scripts(False)
         self.open(self.page)
-        self.browser.picture("report-without-scripts.png", whole=False)
-        self.browser.scripts(True)
+        self.browser.screenshot("report-without-scripts.png", full_page=False)
+        self.browser.enable_scripts(True)
         self.assertEqual(set(self.browser.run(CURVES)[:3]), {len(METHODS)})
 
-    def test_a_hostile_name_is_text(self):
+    def test_escapes_html_in_names(self):
         name = "<img src=x onerror=\"document.title='caught'\">&'"
-        (self.folder / f"{name}.toml").write_text('schedule = "every(5)"\nabout = "</pre><script>document.title=1</script>"\n')
-        tacit(self.folder, "run", "--method", f"{name}.toml", "--steps", "50", "--out", "hostile")
-        self.open(self.folder / "hostile" / "report.html")
+        (self.directory / f"{name}.toml").write_text('schedule = "every(5)"\ndescription = "</pre><script>document.title=1</script>"\n')
+        tacit(self.directory, "run", "--method", f"{name}.toml", "--steps", "50", "--out", "hostile")
+        self.open(self.directory / "hostile" / "report.html")
         self.assertIn("<img src=x", self.browser.run("return document.querySelector('h1').textContent"))
         self.assertIn("<img src=x", self.browser.run("return document.title"))
 
 
-class Following(Pages):
+class LiveReport(BrowserTestCase):
     STATE = "return document.querySelector('.state').textContent"
     POINTS = "return +document.querySelector('[data-plot] .series')?.dataset.points"
 
-    def wait_for(self, holds, seconds=30):
-        until = time.monotonic() + seconds
-        while not holds():
-            self.assertLess(time.monotonic(), until, "nothing has changed")
+    def wait_for(self, predicate, seconds=30):
+        deadline = time.monotonic() + seconds
+        while not predicate():
+            self.assertLess(time.monotonic(), deadline, "timed out waiting for the page to update")
             time.sleep(0.1)
 
-    def test_a_page_follows_a_run_and_outlives_it(self):
-        run = subprocess.Popen([PROGRAM, "run", "--world", "threads(nodes=2)", "--steps", "40000000", "--sample", "4000",
-                                "--out", "followed", "--serve", "0"], cwd=self.folder, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+    def test_updates_during_run_and_persists_afterward(self):
+        run = subprocess.Popen([PROGRAM, "run", "--backend", "threads(nodes=2)", "--steps", "40000000", "--log-every", "4000",
+                                "--out", "live", "--serve", "0"], cwd=self.directory, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         self.addCleanup(run.kill)
-        address = run.stderr.readline().split()[-1]
-        self.browser.open(address)
+        url = run.stderr.readline().split()[-1]
+        self.browser.open(url)
         self.wait_for(lambda: (self.browser.run(self.POINTS) or 0) >= 3)
-        self.browser.run("document.querySelectorAll('[name=across]')[1].click()")
+        self.browser.run("document.querySelectorAll('[name=x-axis]')[1].click()")
         before = self.browser.run(self.POINTS)
         self.wait_for(lambda: self.browser.run(self.POINTS) > before)
-        self.assertTrue(self.browser.run("return document.querySelectorAll('[name=across]')[1].checked"))
-        self.browser.picture("followed.png", whole=False)
+        self.assertTrue(self.browser.run("return document.querySelectorAll('[name=x-axis]')[1].checked"))
+        self.browser.screenshot("live.png", full_page=False)
         run.terminate()
         run.communicate(timeout=30)
         self.wait_for(lambda: "has ended" in self.browser.run(self.STATE))
@@ -160,6 +160,6 @@ class Following(Pages):
 
 if __name__ == "__main__":
     if browser.missing():
-        print(f"skipped: no {', '.join(browser.missing())} on this machine; scripts/install-deps --pages gets them")
+        print(f"skipped: missing {', '.join(browser.missing())}; run scripts/install-deps --pages")
         sys.exit(77)
     unittest.main()

@@ -14,7 +14,7 @@ namespace {
 using nlohmann::json;
 using testing::HasSubstr;
 
-// Small enough to run in a blink.
+// Flags for a very short run.
 const std::vector<std::string> small = {"--task", "quadratic", "--nodes", "4", "--steps", "60"};
 
 std::vector<std::string> with(std::vector<std::string> words, const std::vector<std::string>& more) {
@@ -22,12 +22,12 @@ std::vector<std::string> with(std::vector<std::string> words, const std::vector<
   return words;
 }
 
-// Files that bear a name which promises a finished result.
+// Returns the names of the files that only a completed run writes.
 std::vector<std::string> finished_files(const Program& tacit) {
   std::vector<std::string> names;
   for (const auto& entry : std::filesystem::recursive_directory_iterator(tacit.folder().path())) {
     const std::string name = entry.path().filename();
-    if (name == "run.jsonl" || name == "samples.csv" || name == "summary.json") names.push_back(name);
+    if (name == "run.jsonl" || name == "metrics.csv" || name == "summary.json") names.push_back(name);
   }
   return names;
 }
@@ -43,11 +43,11 @@ void expect_refused(const std::vector<std::string>& words, const std::string& pa
   EXPECT_TRUE(finished_files(tacit).empty());
 }
 
-TEST(Run, WritesItsFilesAndSaysWhere) {
+TEST(Run, WritesOutputFilesAndPrintsTheirLocation) {
   const Program tacit;
   const Ran ran = tacit(with({"run", "--method", "gossip"}, small));
   EXPECT_EQ(ran.code, 0) << ran.err;
-  EXPECT_THAT(ran.out, HasSubstr("written to runs/gossip-1"));
+  EXPECT_THAT(ran.out, HasSubstr("results: runs/gossip-1"));
   EXPECT_EQ(finished_files(tacit).size(), 2U);
 }
 
@@ -58,32 +58,32 @@ TEST(Run, PrintsOneJsonDocument) {
   EXPECT_EQ(summary["steps"], 60);
   EXPECT_GT(summary["mb_sent"], 0);
   EXPECT_EQ(summary["last"]["comm/averages"], 10);
-  EXPECT_EQ(summary["averaged_share"], 10.0 / 60);
+  EXPECT_EQ(summary["averaged_fraction"], 10.0 / 60);
 }
 
-TEST(Run, LaysFlagsOverTheMethod) {
+TEST(Run, FlagsOverrideTheRecipe) {
   const Program tacit;
-  const json plan = json::parse(tacit(with({"run", "--method", "local", "--lag", "2", "--period", "5", "--lr",
-                                            "0.25", "--agree", "32", "--dry-run", "--json"},
+  const json plan = json::parse(tacit(with({"run", "--method", "local", "--delay", "2", "--period", "5", "--lr",
+                                            "0.25", "--stop-check-every", "32", "--dry-run", "--json"},
                                            small))
                                     .out);
-  EXPECT_EQ(plan["recipe"]["lag"], 2);
-  EXPECT_EQ(plan["recipe"]["stop_check_every"], 32) << "by its older name";
+  EXPECT_EQ(plan["recipe"]["delay"], 2);
+  EXPECT_EQ(plan["recipe"]["stop_check_every"], 32);
   EXPECT_EQ(plan["recipe"]["schedule"], "every(5)");
-  EXPECT_EQ(plan["recipe"]["inner"], "sgd(rate=0.25)");
+  EXPECT_EQ(plan["recipe"]["inner"], "sgd(lr=0.25)");
 }
 
-TEST(Run, DryRunSaysWhatItCostsAndWritesNothing) {
+TEST(Run, DryRunReportsCostAndWritesNothing) {
   const Program tacit;
   const json plan =
       json::parse(tacit(with({"run", "--method", "gossip-ring", "--dry-run", "--json"}, small)).out);
   EXPECT_EQ(plan["messages_per_step"], 2);
   EXPECT_EQ(plan["bytes_per_step"], 2 * 4 * plan["parameters"].get<long>());
-  EXPECT_EQ(plan["lanes"].size(), 2U);
+  EXPECT_EQ(plan["buffers"].size(), 2U);
   EXPECT_FALSE(std::filesystem::exists(tacit.folder().path() / "runs"));
 }
 
-TEST(Run, DryRunCountsWhatTheRunThenSends) {
+TEST(Run, DryRunPredictsMessageCount) {
   const Program tacit;
   for (const char* method : {"parallel", "local", "gossip", "gossip-pga", "hierarchical"}) {
     const json plan = json::parse(tacit(with({"run", "--method", method, "--dry-run", "--json"}, small)).out);
@@ -93,19 +93,19 @@ TEST(Run, DryRunCountsWhatTheRunThenSends) {
   }
 }
 
-TEST(Run, StopsAtAGoalWheneverItIsMet) {
+TEST(Run, StopsWhenTargetIsReached) {
   const Program tacit;
   for (const char* goal : {"accuracy=0.3", "accuracy=0.6", "accuracy=0.7"}) {
     const Ran ran = tacit({"run", "--nodes", "4", "--steps", "400", "--until", goal, "--json"});
     ASSERT_EQ(ran.code, 0) << goal << ": " << ran.err;
     const json summary = json::parse(ran.out);
-    EXPECT_EQ(summary["ending"], "reached");
+    EXPECT_EQ(summary["stop_reason"], "target_reached");
     EXPECT_LT(summary["steps"], 400);
     EXPECT_GT(summary["reached_s"], 0);
   }
 }
 
-TEST(Run, NeverWritesOverAFinishedRunUnlessForced) {
+TEST(Run, OverwritesFinishedRunOnlyWithForce) {
   const Program tacit;
   const auto words = with({"run", "--out", "mine"}, small);
   EXPECT_EQ(tacit(words).code, 0);
@@ -117,22 +117,22 @@ TEST(Run, NeverWritesOverAFinishedRunUnlessForced) {
 
 TEST(Run, ReadsARecipeFile) {
   const Program tacit;
-  tacit.folder().write("mine.toml", "topology = \"ring\"\nlag = 1\n");
+  tacit.folder().write("mine.toml", "topology = \"ring\"\ndelay = 1\n");
   EXPECT_THAT(tacit(with({"run", "--method", "mine.toml"}, small)).out, HasSubstr("runs/mine-1"));
 }
 
-TEST(Run, EndsAfterTheSameStepOnCtrlC) {
+TEST(Run, StopsCleanlyOnSignal) {
   const Program tacit;
   const Ran ran = tacit({"run", "--steps", "100000000", "--sample", "100", "--out", "mine"}, SIGINT);
   EXPECT_EQ(ran.code, 130);
   EXPECT_THAT(ran.out, HasSubstr("stopped"));
   EXPECT_THAT(ScratchFolder::read(tacit.folder().path() / "mine/run.jsonl"),
-              HasSubstr("\"ending\":\"stopped\""));
+              HasSubstr("\"stop_reason\":\"stopped\""));
   const Program other;
   EXPECT_EQ(other({"run", "--steps", "100000000", "--sample", "100"}, SIGTERM).code, 143);
 }
 
-TEST(Run, GoesOnFromACheckpointAsIfItHadNeverStopped) {
+TEST(Run, ResumedRunMatchesUninterruptedRun) {
   const Program tacit;
   const std::vector<std::string> words = {"run",      "-n", "2",          "--steps", "1500",
                                           "--sample", "5",  "--evaluate", "0"};
@@ -145,40 +145,58 @@ TEST(Run, GoesOnFromACheckpointAsIfItHadNeverStopped) {
   EXPECT_EQ(resumed["last"]["comm/consensus_distance"], whole["last"]["comm/consensus_distance"]);
 }
 
-TEST(Compare, EndsWithATableAndThePathOfWhatItWrote) {
+TEST(Compare, PrintsTableAndOutputDirectory) {
   const Program tacit;
   const Ran ran = tacit(with({"compare"}, small));
   EXPECT_EQ(ran.code, 0) << ran.err;
-  for (const char* part : {"parallel", "local", "gossip", "gossip-pga", "averaged", "16.7%", "speed-up",
+  for (const char* part : {"parallel", "local", "gossip", "gossip-pga", "averaged", "16.7%", "run-time speedup",
                            "best loss: ", "runs/compare-1"}) {
     EXPECT_THAT(ran.out, HasSubstr(part));
   }
   EXPECT_EQ(finished_files(tacit).size(), 9U);
 }
 
+// The terminal compares total run times, whereas the report compares times to a loss threshold.
+TEST(Compare, LabelsRunTimeAndTimeToLossSpeedupsDifferently) {
+  const Program tacit;
+  const std::vector<std::string> args = {"compare", "parallel", "local", "-n", "4", "--steps", "100"};
+  const std::string terminal = tacit(with(args, {"--out", "results"})).out;
+  EXPECT_THAT(terminal, HasSubstr("run-time speedup"));
+  EXPECT_THAT(terminal, testing::Not(HasSubstr("speedup to")));
+  const std::string report = ScratchFolder::read(tacit.folder().path() / "results/report.html");
+  EXPECT_THAT(report, HasSubstr("speedup to loss "));
+  EXPECT_THAT(report, testing::Not(HasSubstr("run-time speedup")));
+
+  const json summary = json::parse(ScratchFolder::read(tacit.folder().path() / "results/summary.json"));
+  const json& methods = summary["methods"];
+  EXPECT_DOUBLE_EQ(methods[1]["speedup"].get<double>(),
+                   methods[0]["time_s"].get<double>() / methods[1]["time_s"].get<double>());
+  EXPECT_THAT(tacit(with(args, {"--until", "accuracy=0.3"})).out, HasSubstr("speedup to accuracy=0.3"));
+}
+
 TEST(Compare, TunesEveryMethodOnTheSameGrid) {
   const Program tacit;
-  const auto words = with({"compare", "local", "gossip", "--tune", "rate=0.001..0.01x3", "--json"}, small);
+  const auto words = with({"compare", "local", "gossip", "--tune", "lr=0.001..0.01x3", "--json"}, small);
   const json document = json::parse(tacit(words).out);
   ASSERT_EQ(document["methods"].size(), 2U);
   for (const json& method : document["methods"]) EXPECT_GE(method["tuned"]["trials"].size(), 3U);
 }
 
-TEST(Compare, RepeatsWithOtherSeeds) {
+TEST(Compare, RepeatsWithSeveralSeeds) {
   const Program tacit;
   const json document = json::parse(tacit(with({"compare", "local", "--seeds", "3", "--json"}, small)).out);
   EXPECT_EQ(document["methods"][0]["runs"], 3);
   EXPECT_TRUE(std::filesystem::exists(tacit.folder().path() / "runs/compare-1/local/seed-2/run.jsonl"));
 }
 
-TEST(Compare, LeavesNoSummaryWhenItIsStopped) {
+TEST(Compare, WritesNoSummaryWhenInterrupted) {
   const Program tacit;
   EXPECT_EQ(tacit({"compare", "--steps", "100000000", "--sample", "100"}, SIGINT).code, 130);
   const auto names = finished_files(tacit);
   EXPECT_EQ(std::count(names.begin(), names.end(), "summary.json"), 0);
 }
 
-TEST(List, DescribesEverything) {
+TEST(List, DescribesAllComponents) {
   const Program tacit;
   const json all = json::parse(tacit({"list", "--json"}).out);
   EXPECT_GE(all["topologies"].size(), 10U);
@@ -186,7 +204,19 @@ TEST(List, DescribesEverything) {
   EXPECT_THAT(tacit({"list", "topologies"}).out, HasSubstr("ring"));
   EXPECT_THAT(tacit({"list", "every"}).out, HasSubstr("steps between global averages"));
   EXPECT_THAT(tacit({"list", "gossip-pga"}).out, HasSubstr("schedule = \"every(6)\""));
-  EXPECT_THAT(tacit({"list", "keys"}).out, HasSubstr("sgd(rate=0.1)"));
+  EXPECT_THAT(tacit({"list", "keys"}).out, HasSubstr("sgd(lr=0.1)"));
+}
+
+TEST(List, ShowsRecommendedRecipesFirst) {
+  const Program tacit;
+  const std::string text = tacit({"list", "recipes"}).out;
+  EXPECT_TRUE(text.starts_with("recommended recipes")) << text;
+  EXPECT_THAT(text, HasSubstr("research recipes"));
+  const json recipes = json::parse(tacit({"list", "recipes", "--json"}).out)["recipes"];
+  const auto recommended = [](const json& recipe) { return recipe["recommended"].get<bool>(); };
+  EXPECT_TRUE(recommended(recipes.front()));
+  EXPECT_FALSE(recommended(recipes.back()));
+  EXPECT_TRUE(std::is_partitioned(recipes.begin(), recipes.end(), recommended));
 }
 
 TEST(TopologyCommand, ReportsTheBetaOfTheRing) {
@@ -198,14 +228,14 @@ TEST(TopologyCommand, ReportsTheBetaOfTheRing) {
   EXPECT_EQ(ring["messages_per_step"], 2);
 }
 
-TEST(Doctor, SaysWhatWasFound) {
+TEST(Doctor, ReportsCoresAndBackends) {
   const Program tacit;
   const json found = json::parse(tacit({"doctor", "--json"}).out);
   EXPECT_GE(found["cores"], 1);
-  EXPECT_THAT(found["worlds"], testing::Contains("sim"));
+  EXPECT_THAT(found["backends"], testing::Contains("sim"));
 }
 
-TEST(Reproduce, WritesCurvesAndAPicture) {
+TEST(Reproduce, WritesCsvAndSvg) {
   const Program tacit;
   const Ran ran = tacit({"reproduce", "figure1", "-n", "4,8", "--trials", "2", "--steps", "200", "--json"});
   ASSERT_EQ(ran.code, 0) << ran.err;
@@ -217,8 +247,8 @@ TEST(Reproduce, WritesCurvesAndAPicture) {
   EXPECT_THAT(ScratchFolder::read(folder / "ring.csv"), HasSubstr("\n\"ring\",8,\"gossip-pga\",0,200,"));
 }
 
-// The whole experiment at its smallest size.
-TEST(Reproduce, MeetsTheIndependentNumbersOfFigure1OnTwentyNodes) {
+// Runs the full experiment at its smallest node count.
+TEST(Reproduce, Figure1MatchesReferenceValuesOnTwentyNodes) {
   const Program tacit;
   const Ran ran = tacit({"reproduce", "figure1", "-n", "20", "--json"});
   ASSERT_EQ(ran.code, 0) << ran.err;
@@ -229,17 +259,17 @@ TEST(Reproduce, MeetsTheIndependentNumbersOfFigure1OnTwentyNodes) {
   EXPECT_LE(found["rows"][2][stage], found["rows"][1][stage]) << "Gossip-PGA is never slower";
 }
 
-TEST(Reproduce, PaysForTheTransientStage) {
+TEST(Reproduce, Table5ReportsStepTimes) {
   const Program tacit;
   const Ran ran = tacit({"reproduce", "table5", "-n", "4", "--trials", "2", "--steps", "200", "--json"});
   ASSERT_EQ(ran.code, 0) << ran.err;
   const json found = json::parse(ran.out)["results"];
   ASSERT_EQ(found.size(), 2U);
   EXPECT_EQ(found[0]["rows"][1]["method"], "gossip");
-  EXPECT_GT(found[0]["rows"][1]["us a step"], 0);
+  EXPECT_GT(found[0]["rows"][1]["us/step"], 0);
 }
 
-TEST(Help, IsThereForWhoeverTypesNothingOrHelp) {
+TEST(Help, IsPrintedWithoutArgumentsAndByHelpCommand) {
   const Program tacit;
   const std::string help = tacit({"--help"}).out, help_of_run = tacit({"run", "--help"}).out;
   EXPECT_THAT(help, HasSubstr("compare"));
@@ -252,29 +282,39 @@ TEST(Help, IsThereForWhoeverTypesNothingOrHelp) {
   }
 }
 
-TEST(BadInput, IsRefusedWithOneLineThatSaysWhatToDo) {
+TEST(BadInput, IsRejectedWithOneLineError) {
   expect_refused({"rnu"}, "did you mean 'run'?");
   expect_refused({"help", "rnu"}, "did you mean 'run'?");
-  expect_refused({"run", "compare"}, "'compare' is one word too many");
+  expect_refused({"run", "compare"}, "unexpected argument 'compare'");
   expect_refused({"run", "--topolgy", "ring"}, "did you mean '--topology'?");
   expect_refused({"run", "--topology", "rign"}, "did you mean 'ring'?");
   expect_refused({"run", "--method", "gosip"}, "did you mean 'gossip'?");
   expect_refused({"run", "--steps", "many"}, "--steps");
   expect_refused({"run", "--steps", "0"}, "at least 1");
-  expect_refused({"run", "--lag", "soon"}, "whole number");
+  expect_refused({"run", "--delay", "soon"}, "integer");
   expect_refused({"run", "--nodes", "0"}, "nodes must be");
   expect_refused({"run", "--topology", "hypercube", "--nodes", "6"}, "power of two");
   expect_refused({"topology", "hypercube", "--nodes", "6"}, "power of two");
   expect_refused({"run", "--until", "speed=3"}, "loss=0.2");
-  expect_refused({"compare", "--tune", "rat=0.1..1x3"}, "did you mean 'rate'?");
-  expect_refused({"compare", "--tune", "rate=0.1"}, "rate=0.01..1x7");
+  expect_refused({"compare", "--tune", "lrr=0.1..1x3"}, "did you mean 'lr'?");
+  expect_refused({"compare", "--tune", "lr=0.1"}, "lr=0.01..1x7");
   expect_refused({"reproduce", "figure1", "--variant", "rang"}, "did you mean 'ring'?");
 }
 
-TEST(BadInput, AnUnwritableFolderIsFoundBeforeAnythingIsRun) {
+TEST(BadInput, UnwritableDirectoryIsRejectedBeforeTraining) {
   expect_refused({"run", "--out", "/proc/none/here"}, "--out");
   expect_refused({"compare", "--out", "/proc/none/here"}, "--out");
   expect_refused({"reproduce", "figure1", "--out", "/proc/none/here"}, "--out");
+}
+
+TEST(BadInput, RunLogWithOldFormatVersionIsRejected) {
+  const Program tacit;
+  tacit.folder().write("old/run.jsonl", "{\"type\":\"run\",\"method\":\"local\",\"task\":\"mlp\"}\n");
+  for (const char* command : {"report", "watch", "evaluate"}) {
+    const Ran ran = tacit({command, "old"});
+    EXPECT_EQ(ran.code, 2) << command;
+    EXPECT_THAT(ran.err, HasSubstr("has format version 1")) << command;
+  }
 }
 
 void expect_file_refused(const std::string& name, const std::string& text, const std::string& part) {
@@ -289,10 +329,10 @@ void expect_file_refused(const std::string& name, const std::string& text, const
   EXPECT_TRUE(finished_files(tacit).empty());
 }
 
-TEST(BadInput, NamesTheFileAndTheLine) {
+TEST(BadInput, ErrorNamesFileAndLine) {
   expect_file_refused("cut.toml", "topology = \"ring\"\nschedule = \"every(", "cut.toml, line 2");
-  expect_file_refused("key.toml", "lag = 1\ntopolgy = \"ring\"\n", "did you mean 'topology'?");
-  expect_file_refused("type.toml", "lag = \"one\"\n", "whole number");
+  expect_file_refused("key.toml", "delay = 1\ntopolgy = \"ring\"\n", "did you mean 'topology'?");
+  expect_file_refused("type.toml", "delay = \"one\"\n", "integer");
   expect_file_refused("data.svm", "+1 1:0.5 2:1\n-1 1:nan 2:0.5\n", "data.svm");
 }
 

@@ -5,10 +5,10 @@
 namespace tacit::chunk_topk_test {
 namespace {
 
-TEST(ChunkTopk, PicksTheLargestAlsoBehindManyThatAreEqual) {
+TEST(ChunkTopk, SelectsLargestElementAfterManyTies) {
   Layout layout;
   layout.add("x", 1, 8);
-  const auto coder = codecs().make("chunk_topk(largest=1024)")->start(layout);  // two of eight
+  const auto coder = codecs().make("chunk_topk(k=1024)")->start(layout);  // two of eight
   const std::vector<float> v{1, 1, 1, 1, 1, 1, 1, 5};
   Bytes message;
   coder->write(0, {}, {v}, message);

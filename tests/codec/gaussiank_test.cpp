@@ -37,26 +37,26 @@ Bytes message_of(std::uint32_t count, std::vector<std::uint32_t> indices, std::v
   return message;
 }
 
-TEST(GaussianK, ChoosesWhatTheReferenceChooses) {
+TEST(GaussianK, MatchesReferenceImplementation) {
   for (const auto& item : golden("sparse.json", "gaussiank")) {
     const auto v = item["v"].get<std::vector<float>>();
     const Bytes message = written("gaussiank(" + item["density"].dump() + ")", v);
-    EXPECT_EQ(places(message), item["places"].get<std::vector<std::uint32_t>>()) << item["name"];
+    EXPECT_EQ(places(message), item["indices"].get<std::vector<std::uint32_t>>()) << item["name"];
   }
 }
 
-TEST(GaussianK, HitsItsTargetOnNormalNumbersAtOnce) {
+TEST(GaussianK, HitsTargetDensityOnGaussianInput) {
   const std::vector<float> v = test::normals(100000);
   EXPECT_NEAR(double(places(written("gaussiank(0.001)", v)).size()), 100, 40);
   EXPECT_NEAR(double(places(written("gaussiank(0.1)", v)).size()), 10000, 400);
 }
 
-TEST(GaussianK, WritesTheCountTheIndicesAndTheValues) {
+TEST(GaussianK, EncodesCountIndicesAndValues) {
   EXPECT_EQ(written("gaussiank(0.25)", {0, -9, 0, 0}), message_of(1, {1}, {-9}));
 }
 
-// A slice of a small model may be a single number.
-TEST(GaussianK, SendsTheFirstOfEqualNumbersAndNothingOfZeros) {
+// A slice of a small model can be a single element.
+TEST(GaussianK, SendsFirstOfEqualValuesAndNoZeros) {
   for (const std::size_t size : {1, 2, 1000}) {
     EXPECT_EQ(written("gaussiank", std::vector<float>(size, 0.1f)), message_of(1, {0}, {0.1f})) << size;
     EXPECT_EQ(written("gaussiank", std::vector<float>(size)), message_of(0, {}, {})) << size;
@@ -64,7 +64,7 @@ TEST(GaussianK, SendsTheFirstOfEqualNumbersAndNothingOfZeros) {
   EXPECT_EQ(written("gaussiank", {}), message_of(0, {}, {}));
 }
 
-TEST(GaussianK, NeverStarvesOnNumbersThatLieFarFromZeroAndCloseTogether) {
+TEST(GaussianK, SendsEntriesForLargeMeanAndSmallVariance) {
   std::vector<float> v = test::normals(1000);
   for (float& x : v) x = 50 + x / 10;
   EXPECT_GT(places(written("gaussiank(0.01)", v)).size(), 0U);
@@ -72,7 +72,7 @@ TEST(GaussianK, NeverStarvesOnNumbersThatLieFarFromZeroAndCloseTogether) {
   EXPECT_GT(places(written("gaussiank(0.01)", v)).size(), 0U);
 }
 
-TEST(GaussianK, SendsNothingOfNumbersThatAreNotFinite) {
+TEST(GaussianK, SendsNothingForNonFiniteInput) {
   for (const test::Hard& hard : test::hard_vectors(1000)) {
     const bool finite = std::all_of(hard.v.begin(), hard.v.end(), [](float x) { return std::isfinite(x); });
     if (finite) continue;
@@ -80,7 +80,7 @@ TEST(GaussianK, SendsNothingOfNumbersThatAreNotFinite) {
   }
 }
 
-TEST(GaussianK, LeavesInTheMemoryExactlyWhatItDoesNotSend) {
+TEST(GaussianK, ResidualIsExactlyTheUnsentPart) {
   for (const std::size_t size : {1, 17, 5000, 20001}) {
     for (const test::Hard& hard : test::hard_vectors(size)) {
       for (const float fade : {1.0f, 0.3f}) {
@@ -104,14 +104,14 @@ TEST(GaussianK, LeavesInTheMemoryExactlyWhatItDoesNotSend) {
   }
 }
 
-TEST(GaussianK, WritesTheSameBytesForEveryWidth) {
+TEST(GaussianK, IsBitwiseIdenticalAcrossSimdTargets) {
   for (const test::Hard& hard : test::hard_vectors(20011)) {
     const Bytes want = written("gaussiank(0.01)", hard.v);
     test::on_every_target([&] { EXPECT_EQ(written("gaussiank(0.01)", hard.v), want) << hard.name; });
   }
 }
 
-TEST(GaussianK, RefusesWhatItWouldNotWrite) {
+TEST(GaussianK, RejectsMalformedMessages) {
   const auto coder = codecs().make("gaussiank(0.5)")->start(layout_of(4));
   std::vector<float> sum(4);
   for (const Bytes& wrong :

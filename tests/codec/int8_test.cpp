@@ -22,7 +22,7 @@ Said say(const std::string& spelling, const std::vector<float>& v) {
   return test::say(spelling, layout, v);
 }
 
-TEST(Int8, SaysStepsOfAHundredAndTwentySeventhOfTheLargestOfABucket) {
+TEST(Int8, QuantizesToMultiplesOfBucketMaxOver127) {
   std::vector<float> v(1000);
   for (std::size_t i = 0; i < v.size(); ++i) v[i] = float(Key{1}.normal(i));
   for (const std::size_t bucket : {1, 7, 512, 5000}) {
@@ -39,7 +39,7 @@ TEST(Int8, SaysStepsOfAHundredAndTwentySeventhOfTheLargestOfABucket) {
   }
 }
 
-TEST(Int8, SendsAScaleAndOneByteANumberForEachBucket) {
+TEST(Int8, EncodesScaleAndOneBytePerElement) {
   const Said said = say("int8(bucket=2)", {-127, 2.5F, 254});
   const unsigned char want[] = {0, 0, 0x80, 0x3f, 0x81, 2, 0, 0, 0, 0x40, 127};
   ASSERT_EQ(said.message.size(), sizeof(want));
@@ -47,7 +47,7 @@ TEST(Int8, SendsAScaleAndOneByteANumberForEachBucket) {
   EXPECT_EQ(said.memory, (std::vector<float>{0, 0.5F, 0}));
 }
 
-TEST(Int8, ZerosAndWhatIsTooSmallForAStepAreSaidAsZeros) {
+TEST(Int8, EncodesZerosAndUnderflowAsZero) {
   EXPECT_EQ(say("int8", {0, -0.0F, 0}).decoded, std::vector<float>(3));
   EXPECT_EQ(say("int8", {}).message.size(), 0U);
   const Said tiny = say("int8", {smallest, -smallest});
@@ -55,19 +55,19 @@ TEST(Int8, ZerosAndWhatIsTooSmallForAStepAreSaidAsZeros) {
   EXPECT_EQ(tiny.memory, (std::vector<float>{smallest, -smallest}));
 }
 
-TEST(Int8, TheLargestFloatsAreSaid) {
+TEST(Int8, EncodesLargestFloats) {
   const Said said = say("int8", {largest, -largest, 0});
   EXPECT_NEAR(said.decoded[0] / largest, 1, 1e-6);
   EXPECT_EQ(said.decoded[1], -said.decoded[0]);
 }
 
-TEST(Int8, AVectorThatIsNotFiniteMakesAMessageThatReadersRefuse) {
+TEST(Int8, DecoderRejectsNonFiniteInput) {
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
     EXPECT_THROW(say("int8", {1, bad, -1}), Error);
   }
 }
 
-TEST(Int8, ReadersRefuseBadScalesAndTheCodeThatIsNeverWritten) {
+TEST(Int8, RejectsNegativeScaleAndOutOfRangeCode) {
   Layout layout;
   layout.add("x", 1, 3);
   const auto coder = codecs().make("int8")->start(layout);

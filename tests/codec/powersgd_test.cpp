@@ -54,7 +54,7 @@ std::vector<float> outer_product(const Layout& layout, std::uint64_t seed) {
   return result;
 }
 
-// Differences that have no mean.
+// Returns two different vectors with the given mean.
 Vectors around(const std::vector<float>& mean) {
   const auto noise = draw(99, mean.size());
   Vectors result{mean, mean};
@@ -65,7 +65,7 @@ Vectors around(const std::vector<float>& mean) {
   return result;
 }
 
-TEST(PowerSgd, IsExactWhereTheMeanHasTheRankThatIsSent) {
+TEST(PowerSgd, IsExactIfMeanHasLowRank) {
   for (const std::string spelled : {"powersgd(rank=1)", "powersgd(rank=2)", "powersgd(rank=4)"}) {
     const Layout layout = matrix(40, 30);
     const auto codec = codecs().make(spelled);
@@ -77,10 +77,10 @@ TEST(PowerSgd, IsExactWhereTheMeanHasTheRankThatIsSent) {
   }
 }
 
-TEST(PowerSgd, FindsTheBestApproximationOfAMatrixThatStays) {
+TEST(PowerSgd, ConvergesToBestApproximationOfConstantMatrix) {
   for (const auto& [rows, cols] : {std::pair<std::size_t, std::size_t>{60, 20}, {20, 60}}) {
     const Layout layout = matrix(rows, cols);
-    // Terms that halve, so that sixty rounds tell the second from the third.
+    // Each term is half the previous one, so 60 rounds separate the second singular value from the third.
     Matrix m = Matrix::Zero(Eigen::Index(rows), Eigen::Index(cols));
     for (std::uint64_t k = 0; k < 8; ++k) {
       m += float(std::pow(0.5, k)) * as_matrix(layout, outer_product(layout, 2 * k));
@@ -97,16 +97,16 @@ TEST(PowerSgd, FindsTheBestApproximationOfAMatrixThatStays) {
   }
 }
 
-TEST(PowerSgd, SendsNoHigherRankThanTheMatrixHasRows) {
+TEST(PowerSgd, LimitsRankToMatrixDimensions) {
   const Layout layout = matrix(3, 200);
   const auto codec = codecs().make("powersgd(rank=50, min_compression=1)");
-  EXPECT_EQ(codec->bytes(layout), 4u * 3 * 200) << "rank 3 would be longer than the matrix itself";
+  EXPECT_EQ(codec->bytes(layout), 4u * 3 * 200) << "rank 3 would be larger than the matrix itself";
   const auto ranks = codecs().make("powersgd(rank=2, min_compression=1)");
   EXPECT_EQ(ranks->bytes(layout), 4u * 2 * (3 + 200));
   EXPECT_EQ(ranks->bytes(matrix(2, 200)), 4u * 2 * 200);
 }
 
-TEST(PowerSgd, LeavesVectorsAndSmallMatricesAsTheyAre) {
+TEST(PowerSgd, SendsVectorsAndSmallMatricesUncompressed) {
   Layout layout;
   layout.add("bias", 1, 50);
   layout.add("column", 50, 1);
@@ -119,7 +119,7 @@ TEST(PowerSgd, LeavesVectorsAndSmallMatricesAsTheyAre) {
   EXPECT_EQ(nodes.memories[1], std::vector<float>(x.size()));
 }
 
-TEST(PowerSgd, RecoversFromRoundsWithoutAGradient) {
+TEST(PowerSgd, RecoversFromZeroGradients) {
   const Layout layout = matrix(30, 30);
   const auto codec = codecs().make("powersgd(rank=2)");
   CodedNodes nodes(*codec, layout, 2);
@@ -129,7 +129,7 @@ TEST(PowerSgd, RecoversFromRoundsWithoutAGradient) {
   EXPECT_LT(length(difference(nodes.average(1, {mean, mean})[0], mean)), 1e-5 * length(mean));
 }
 
-TEST(PowerSgd, EachNodeRemembersWhatItsOwnFactorLeavesOut) {
+TEST(PowerSgd, ResidualIsLocalCompressionError) {
   const Layout layout = matrix(40, 30);
   const auto codec = codecs().make("powersgd(rank=2)");
   CodedNodes nodes(*codec, layout, 2);
@@ -148,7 +148,7 @@ TEST(PowerSgd, EachNodeRemembersWhatItsOwnFactorLeavesOut) {
   }
 }
 
-TEST(PowerSgd, NodesRememberTogetherWhatTheMeanLeavesOut) {
+TEST(PowerSgd, MeanResidualIsErrorOfMean) {
   const Layout layout = matrix(40, 30);
   const auto codec = codecs().make("powersgd(rank=2)");
   CodedNodes nodes(*codec, layout, 2);
@@ -160,7 +160,7 @@ TEST(PowerSgd, NodesRememberTogetherWhatTheMeanLeavesOut) {
   }
 }
 
-TEST(PowerSgd, GivesTheSameBitsAtEveryWidth) {
+TEST(PowerSgd, IsBitwiseIdenticalAcrossSimdTargets) {
   Layout layout = matrix(37, 41);
   layout.add("bias", 1, 41);
   layout.add("wide", 3, 1001);

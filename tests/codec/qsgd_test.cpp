@@ -25,7 +25,7 @@ std::vector<float> draw(std::size_t size) {
   return v;
 }
 
-// What is heard of v when it is written with this key.
+// Encodes v with this key and decodes the result.
 std::vector<float> heard(const std::string& spelling, const std::vector<float>& v, Key key = Key{9}) {
   const auto coder = coder_of(spelling, v.size());
   Bytes message;
@@ -35,7 +35,7 @@ std::vector<float> heard(const std::string& spelling, const std::vector<float>& 
   return sum;
 }
 
-// The formula of the page, number by number.
+// A scalar implementation of the documented formula.
 std::vector<float> expected(const std::vector<float>& v, int bits, std::size_t bucket) {
   const float top = float((1 << (bits - 1)) - 1);
   std::vector<float> result(v.size());
@@ -52,7 +52,7 @@ std::vector<float> expected(const std::vector<float>& v, int bits, std::size_t b
   return result;
 }
 
-TEST(Qsgd, SaysLevelsOfTheNormOfABucket) {
+TEST(Qsgd, QuantizesToLevelsOfBucketNorm) {
   const std::vector<float> v = draw(1234);
   for (int bits = 2; bits <= 8; ++bits) {
     for (const std::size_t bucket : {1, 7, 512, 1000, 5000}) {
@@ -63,16 +63,17 @@ TEST(Qsgd, SaysLevelsOfTheNormOfABucket) {
   }
 }
 
-TEST(Qsgd, SendsANormAndPackedCodesForEachBucket) {
+TEST(Qsgd, EncodesNormAndPackedCodesPerBucket) {
   const auto coder = coder_of("qsgd(bits=4, bucket=3)", 4);
   Bytes message;
   coder->write(0, {}, {std::vector<float>{0, -7, 0, 2}}, message);
-  const unsigned char want[] = {0, 0, 0xe0, 0x40, 0x90, 0, 0, 0, 0, 0x40, 7};  // 7: 0 -7 0; 2: 7
+  // norm 7, codes 0 -7 0; norm 2, code 7
+  const unsigned char want[] = {0, 0, 0xe0, 0x40, 0x90, 0, 0, 0, 0, 0x40, 7};
   ASSERT_EQ(message.size(), sizeof(want));
   EXPECT_EQ(std::memcmp(message.data(), want, sizeof(want)), 0);
 }
 
-TEST(Qsgd, IsRightOnAverage) {
+TEST(Qsgd, IsUnbiased) {
   constexpr int trials = 4000;
   const std::vector<float> v = draw(50);
   for (const int bits : {2, 4, 8}) {
@@ -92,7 +93,7 @@ TEST(Qsgd, IsRightOnAverage) {
   }
 }
 
-TEST(Qsgd, AMemoryHoldsWhatIsNotSaidWhereOneIsGiven) {
+TEST(Qsgd, UpdatesResidualIfProvided) {
   const std::vector<float> fresh = draw(1000);
   const auto coder = coder_of("qsgd(bits=5, bucket=300)", fresh.size());
   std::vector<float> memory(fresh.size(), 0.25F), said(fresh.size());
@@ -102,25 +103,25 @@ TEST(Qsgd, AMemoryHoldsWhatIsNotSaidWhereOneIsGiven) {
   for (std::size_t i = 0; i < said.size(); ++i) ASSERT_EQ(memory[i], fresh[i] + 0.125F - said[i]) << i;
 }
 
-TEST(Qsgd, ZerosAndWhatIsTooSmallForStepsAreSaidAsZeros) {
+TEST(Qsgd, EncodesZerosAndUnderflowAsZero) {
   EXPECT_EQ(heard("qsgd", {0, -0.0F, 0}), std::vector<float>(3));
   EXPECT_EQ(heard("qsgd", {smallest, -smallest}), std::vector<float>(2));
   EXPECT_EQ(heard("qsgd", {}), std::vector<float>());
 }
 
-TEST(Qsgd, ANormBeyondFloatsIsSaidAsTheLargest) {
+TEST(Qsgd, ClampsNormThatOverflowsFloat) {
   const auto said = heard("qsgd", std::vector<float>{largest, -largest, largest});
   for (const float x : said) EXPECT_NEAR(std::abs(x) / largest, 1, 1e-6);
   EXPECT_LT(said[1], 0);
 }
 
-TEST(Qsgd, AVectorThatIsNotFiniteMakesAMessageThatReadersRefuse) {
+TEST(Qsgd, DecoderRejectsNonFiniteInput) {
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
     EXPECT_THROW(heard("qsgd", {1, bad, -1}), Error);
   }
 }
 
-TEST(Qsgd, ReadersRefuseBadNormsTooLowCodesAndBitsBehindTheEnd) {
+TEST(Qsgd, RejectsNegativeNormOutOfRangeCodeAndPadding) {
   for (const int bits : {3, 4, 8}) {
     const auto coder = coder_of("qsgd(bits=" + std::to_string(bits) + ")", 3);
     Bytes good;
@@ -128,7 +129,7 @@ TEST(Qsgd, ReadersRefuseBadNormsTooLowCodesAndBitsBehindTheEnd) {
     Bytes negative = good, low = good, behind = good;
     negative[0] = std::byte{1}, negative[3] = std::byte{0x80};
     low[4] = std::byte(1U << (bits - 1));
-    behind.back() |= std::byte{0x80};  // with 8 bits, of the last code
+    behind.back() |= std::byte{0x80};  // with 8 bits, this corrupts the last code
     std::vector<float> sum(3);
     for (const Bytes& bad : {negative, low, behind}) EXPECT_THROW(coder->read(bad, 1, sum), Error) << bits;
     EXPECT_NO_THROW(coder->read(good, 1, sum));

@@ -32,16 +32,16 @@ std::vector<float> written(const std::string& codec, const std::vector<float>& v
   return floats(message);
 }
 
-TEST(RandK, DrawsThePlacesOfTheReference) {
+TEST(RandK, MatchesReferenceIndices) {
   for (const auto& item : golden("sparse.json", "randk")) {
     const StepKeys keys{.shared = Key{item["seed"].get<std::uint64_t>()}};
     const auto v = counting(item["size"].get<std::size_t>());
     EXPECT_EQ(written("randk(" + item["density"].dump() + ")", v, keys),
-              item["places"].get<std::vector<float>>());
+              item["indices"].get<std::vector<float>>());
   }
 }
 
-TEST(RandK, TakesOneOfEachStratum) {
+TEST(RandK, SamplesOneIndexPerStratum) {
   const std::vector<float> got = written("randk(0.03)", counting(1001), now);
   ASSERT_EQ(got.size(), 30U);
   for (std::size_t j = 0; j < 30; ++j) {
@@ -50,18 +50,18 @@ TEST(RandK, TakesOneOfEachStratum) {
   }
 }
 
-TEST(RandK, AsksTheSharedKeyAlone) {
+TEST(RandK, DependsOnlyOnSharedKey) {
   const std::vector<float> v = counting(1000);
   EXPECT_EQ(written("randk", v, {.step = 9, .own = Key{2}, .shared = now.shared}), written("randk", v, now));
   EXPECT_NE(written("randk", v, {.step = 3, .own = Key{1}, .shared = Key{8}}), written("randk", v, now));
 }
 
-TEST(RandK, ScalesWhatItSendsWhenItIsUnbiased) {
+TEST(RandK, RescalesValuesIfUnbiased) {
   const std::vector<float> v(10, 2.0f);
   EXPECT_EQ(written("randk(0.3, unbiased=true)", v, now), (std::vector<float>{6, 6, 8}));
 }
 
-TEST(RandK, IsUnbiasedInTheMeanOverKeys) {
+TEST(RandK, IsUnbiasedOverKeys) {
   const std::vector<float> v = counting(10);
   const auto coder = codecs().make("randk(0.3, unbiased=true)")->start(layout_of(10));
   std::vector<float> sum(10);
@@ -74,7 +74,7 @@ TEST(RandK, IsUnbiasedInTheMeanOverKeys) {
   for (std::size_t i = 0; i < 10; ++i) EXPECT_NEAR(sum[i], v[i], 0.06f * v[i] * 2);
 }
 
-TEST(RandK, LeavesInTheMemoryExactlyWhatItDoesNotSend) {
+TEST(RandK, ResidualIsExactlyTheUnsentPart) {
   for (const std::size_t size : {1, 17, 5000, 20001}) {
     for (const float fade : {1.0f, 0.3f}) {
       const std::vector<float> fresh = test::normals(size);
@@ -96,7 +96,7 @@ TEST(RandK, LeavesInTheMemoryExactlyWhatItDoesNotSend) {
   }
 }
 
-TEST(RandK, TheMeanOfMessagesSaysTheMeanOfVectors) {
+TEST(RandK, AveragingCommutesWithDecoding) {
   const std::vector<float> a = counting(100), b(100, 4.0f);
   const auto coder = codecs().make("randk(0.1)")->start(layout_of(100));
   Bytes of_a, of_b;
@@ -110,7 +110,7 @@ TEST(RandK, TheMeanOfMessagesSaysTheMeanOfVectors) {
   EXPECT_EQ(together, apart);
 }
 
-TEST(RandK, RefusesMessagesOfAnotherSize) {
+TEST(RandK, RejectsWrongMessageSize) {
   const auto coder = codecs().make("randk(0.5)")->start(layout_of(4));
   std::vector<float> sum(4);
   for (const std::size_t size : {0, 4, 7, 9, 12}) EXPECT_THROW(coder->read(Bytes(size), 1, sum), Error);

@@ -24,26 +24,26 @@ Said say(const Layout& layout, const std::vector<float>& v) {
   return test::say("sign", layout, v);
 }
 
-TEST(Sign, SaysOneBitANumberTimesTheMeanSizeOfItsPart) {
+TEST(Sign, DecodesToSignTimesMeanMagnitude) {
   const Said said = say(layout_of({3, 2}), {1, -2, 3, -5, 1});
   EXPECT_EQ(said.decoded, (std::vector<float>{2, -2, 2, -3, 3}));
   EXPECT_EQ(said.memory, (std::vector<float>{-1, 0, 1, -2, -2}));
 }
 
-TEST(Sign, SendsAllMeanSizesThenAllBits) {
+TEST(Sign, EncodesScalesBeforeBits) {
   const Said said = say(layout_of({3, 7}), {1, -2, 3, -5, 1, 1, -1, 1, 1, 4});
   const unsigned char want[] = {0, 0, 0, 0x40, 0, 0, 0, 0x40, 0b10110101, 0b11};
   ASSERT_EQ(said.message.size(), sizeof(want));
   EXPECT_EQ(std::memcmp(said.message.data(), want, sizeof(want)), 0);
 }
 
-TEST(Sign, ZerosOfEitherSignAreHeardAsPositive) {
+TEST(Sign, TreatsBothZerosAsPositive) {
   const Said said = say(layout_of({4}), {0, -0.0F, 4, -4});
   EXPECT_EQ(said.decoded, (std::vector<float>{2, 2, 2, -2}));
   EXPECT_EQ(said.memory, (std::vector<float>{-2, -2, 2, -2}));
 }
 
-TEST(Sign, MessageAndMemoryAreTheVectorHoweverItIsCutIntoParts) {
+TEST(Sign, DecodedPlusResidualIsInputForAnyLayout) {
   for (const auto& layout : {layout_of({10000}), layout_of({1, 0, 7, 9, 4099, 5884}), layout_of({})}) {
     std::vector<float> v(layout.size());
     for (std::size_t i = 0; i < v.size(); ++i) v[i] = float(Key{1}.normal(i));
@@ -55,7 +55,7 @@ TEST(Sign, MessageAndMemoryAreTheVectorHoweverItIsCutIntoParts) {
   }
 }
 
-TEST(Sign, WhatIsRememberedIsSaidLater) {
+TEST(Sign, SendsResidualInLaterSteps) {
   const auto codec = codecs().make("sign");
   test::CodedNodes node(*codec, layout_of({3}), 1);
   std::vector<float> heard(3);
@@ -67,19 +67,19 @@ TEST(Sign, WhatIsRememberedIsSaidLater) {
   for (std::size_t i = 0; i < 3; ++i) EXPECT_NEAR(heard[i], v[i], 5e-3);
 }
 
-TEST(Sign, TheLargestAndSmallestFloatsAreSaid) {
+TEST(Sign, EncodesLargestAndSmallestFloats) {
   EXPECT_EQ(say(layout_of({2}), {largest, -largest}).decoded, (std::vector<float>{largest, -largest}));
   EXPECT_EQ(say(layout_of({2}), {smallest, -smallest}).decoded, (std::vector<float>{smallest, -smallest}));
   EXPECT_EQ(say(layout_of({3}), {smallest, 0, 0}).memory, (std::vector<float>{smallest, 0, 0}));
 }
 
-TEST(Sign, AVectorThatIsNotFiniteMakesAMessageThatReadersRefuse) {
+TEST(Sign, DecoderRejectsNonFiniteInput) {
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
     EXPECT_THROW(say(layout_of({3}), {1, bad, -1}), Error);
   }
 }
 
-TEST(Sign, ReadersRefuseNegativeScalesAndBitsBehindTheEnd) {
+TEST(Sign, RejectsNegativeScaleAndPadding) {
   const Layout layout = layout_of({3});
   const auto coder = codecs().make("sign")->start(layout);
   const Bytes good = say(layout, {1, 2, 3}).message;

@@ -17,7 +17,7 @@ namespace {
 using kernels::magnitude;
 using test::layout_of;
 
-// What a message says: places and values.
+// The indices and values of a message.
 struct Said {
   std::vector<std::uint32_t> places;
   std::vector<float> values;
@@ -32,7 +32,7 @@ Said said(const Bytes& message) {
   return result;
 }
 
-// By sorting everything.
+// Computes top-k by a full sort.
 Said largest(const std::vector<float>& v, std::size_t k) {
   std::vector<std::uint32_t> order(v.size());
   std::iota(order.begin(), order.end(), 0U);
@@ -78,17 +78,17 @@ TEST(TopK, KeepsTheLargestEntriesAndBreaksTiesByIndex) {
   EXPECT_EQ(got.values, (std::vector<float>{-3, 2, -2}));
 }
 
-TEST(TopK, WritesAllIndicesAndThenAllValues) {
+TEST(TopK, EncodesIndicesBeforeValues) {
   EXPECT_EQ(written("topk(0.5)", {1, -3, 2, 0}), message_of({1, 2}, {-3, 2}));
 }
 
-TEST(TopK, SendsAtLeastOne) {
+TEST(TopK, SendsAtLeastOneEntry) {
   EXPECT_EQ(said(written("topk(0.001)", {0, 1, 5})).places, std::vector<std::uint32_t>{2});
   EXPECT_EQ(said(written("topk(0.001)", {0})).places, std::vector<std::uint32_t>{0});
   EXPECT_TRUE(written("topk", {}).empty());
 }
 
-// One step with a memory; what is sent and what is left must be what sorting gives, to the bit.
+// Runs one step with error feedback. The message and the residual must match a full sort bitwise.
 void expect_exact(Coder& coder, double density, const std::vector<float>& fresh, float fade) {
   const std::vector<float> before = test::normals(fresh.size(), 5);
   std::vector<float> v = fresh, memory = before;
@@ -118,7 +118,7 @@ void expect_exact_without_and_with_memory(const test::Hard& hard, double density
   expect_exact(*coder, density, hard.v, 0.3f);
 }
 
-TEST(TopK, IsExactForEveryVectorWithAndWithoutMemory) {
+TEST(TopK, IsExactWithAndWithoutErrorFeedback) {
   for (const std::size_t size : {1, 2, 17, 255, 257, 5000}) {
     for (const test::Hard& hard : test::hard_vectors(size)) {
       for (const double density : {1e-9, 0.001, 0.01, 0.3, 1.0}) {
@@ -128,20 +128,20 @@ TEST(TopK, IsExactForEveryVectorWithAndWithoutMemory) {
   }
 }
 
-TEST(TopK, IsExactWhereASampleMisleads) {
+TEST(TopK, IsExactIfSampleIsUnrepresentative) {
   for (const test::Hard& hard : test::hard_vectors(60001)) {
     for (const double density : {0.0002, 0.01}) expect_exact_without_and_with_memory(hard, density);
   }
 }
 
-TEST(TopK, WritesTheSameBytesForEveryWidth) {
+TEST(TopK, IsBitwiseIdenticalAcrossSimdTargets) {
   for (const test::Hard& hard : test::hard_vectors(20011)) {
     const Bytes want = written("topk(0.01)", hard.v);
     test::on_every_target([&] { EXPECT_EQ(written("topk(0.01)", hard.v), want) << hard.name; });
   }
 }
 
-TEST(TopK, SaysWhatIsLeftLater) {
+TEST(TopK, SendsResidualInLaterSteps) {
   const auto coder = codecs().make("topk(0.25)")->start(layout_of(4));
   std::vector<float> memory(4), sum(4);
   Bytes message;
@@ -154,14 +154,14 @@ TEST(TopK, SaysWhatIsLeftLater) {
   EXPECT_EQ(memory, std::vector<float>(4));
 }
 
-TEST(TopK, ReadsByAddingWeightTimesValue) {
+TEST(TopK, DecodeAddsWeightedValues) {
   const auto coder = codecs().make("topk(0.5)")->start(layout_of(4));
   std::vector<float> sum{10, 20, 30, 40};
   coder->read(message_of({0, 3}, {1, -2}), 0.5f, sum);
   EXPECT_EQ(sum, (std::vector<float>{10.5f, 20, 30, 39}));
 }
 
-TEST(TopK, WarmsUpByQuartersOfTheDensity) {
+TEST(TopK, WarmupQuartersDensityInEachStage) {
   const std::vector<float> v = test::normals(4096);
   const auto sent = [&](long step) { return written("topk(density=0.01, warmup=10)", v, step).size() / 8; };
   EXPECT_EQ(sent(0), 1024U);
@@ -172,7 +172,7 @@ TEST(TopK, WarmsUpByQuartersOfTheDensity) {
   EXPECT_EQ(sent(1'000'000'000'000), 40U);
 }
 
-TEST(TopK, ReadsMessagesOfEveryStageAndNoOthers) {
+TEST(TopK, AcceptsOnlyMessageSizesOfWarmupStages) {
   const std::vector<float> v = test::normals(4096);
   const auto coder = codecs().make("topk(density=0.01, warmup=10)")->start(layout_of(v.size()));
   std::vector<float> sum(v.size());
@@ -184,7 +184,7 @@ TEST(TopK, ReadsMessagesOfEveryStageAndNoOthers) {
   }
 }
 
-TEST(TopK, RefusesWhatItWouldNotWrite) {
+TEST(TopK, RejectsMalformedMessages) {
   const auto coder = codecs().make("topk(0.5)")->start(layout_of(4));
   std::vector<float> sum(4);
   for (const Bytes& wrong :
@@ -196,7 +196,7 @@ TEST(TopK, RefusesWhatItWouldNotWrite) {
   }
 }
 
-TEST(TopK, AllocatesNothingOnceItIsWarm) {
+TEST(TopK, DoesNotAllocateInSteadyState) {
   const std::vector<float> v = test::normals(100000);
   std::vector<float> memory(v.size());
   const auto coder = codecs().make("topk(0.01)")->start(layout_of(v.size()));

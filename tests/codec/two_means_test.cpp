@@ -31,7 +31,7 @@ void expect_near(const Vectors& got, const Vectors& want) {
   }
 }
 
-// What two nodes hold after an average in the words of `spelling`.
+// Returns the nodes' vectors after one average with the given codec.
 Vectors corrected(const std::string& spelling, const Vectors& vectors, const Layout& layout) {
   const auto codec = codecs().make(spelling);
   return CodedNodes(*codec, layout, vectors.size()).average(0, vectors);
@@ -40,14 +40,14 @@ Vectors corrected(const std::string& spelling, const Vectors& vectors, const Lay
 const Vectors worked = {{1, 3, -2, 0}, {2, -4, 6, -2}};
 const Vectors one_class_empty = {{1, 3}, {2, -4}};
 
-TEST(TwoMeans, MovesEachSignOfTwoNodesToTheMeanOfTheirMeans) {
+TEST(TwoMeans, ShiftsEachSignToGlobalMean) {
   const Vectors want = {{7 / 3.F, 13 / 3.F, -2.5F, 4 / 3.F}, {2 / 3.F, -3.5F, 14 / 3.F, -1.5F}};
   for (const std::string spelling : {"two_means", "two_means(empty=exclude)"}) {
     expect_near(corrected(spelling, worked, layout_of({4})), want);
   }
 }
 
-TEST(TwoMeans, SendsTheMeanOfWhatIsPositiveThenOfWhatIsNegative) {
+TEST(TwoMeans, EncodesPositiveMeanThenNegativeMean) {
   const auto codec = codecs().make("two_means");
   CodedNodes nodes(*codec, layout_of({4}), 2);
   nodes.average(0, worked);
@@ -55,11 +55,11 @@ TEST(TwoMeans, SendsTheMeanOfWhatIsPositiveThenOfWhatIsNegative) {
   EXPECT_EQ(floats(nodes.messages[1]), (std::vector<float>{4, -3}));
 }
 
-TEST(TwoMeans, AnEmptyClassCountsAsZeroAsPublished) {
+TEST(TwoMeans, EmptyClassCountsAsZeroByDefault) {
   expect_near(corrected("two_means", one_class_empty, layout_of({2})), {{1, 3}, {2, -2}});
 }
 
-TEST(TwoMeans, AnEmptyClassMayStayOutOfTheMean) {
+TEST(TwoMeans, EmptyClassCanBeExcluded) {
   const auto codec = codecs().make("two_means(empty=exclude)");
   CodedNodes nodes(*codec, layout_of({2}), 2);
   expect_near(nodes.average(0, one_class_empty), {{1, 3}, {2, -4}});
@@ -67,13 +67,13 @@ TEST(TwoMeans, AnEmptyClassMayStayOutOfTheMean) {
   EXPECT_EQ(floats(nodes.messages[1]), (std::vector<float>{2, 1, -4, 1}));
 }
 
-TEST(TwoMeans, AClassThatIsEmptyEverywhereStaysSo) {
+TEST(TwoMeans, HandlesClassThatIsEmptyOnAllNodes) {
   for (const std::string spelling : {"two_means", "two_means(empty=exclude)"}) {
     expect_near(corrected(spelling, {{-1, -3}, {-2, -4}}, layout_of({2})), {{-1.5F, -3.5F}, {-1.5F, -3.5F}});
   }
 }
 
-TEST(TwoMeans, TensorsMayHaveMeansOfTheirOwn) {
+TEST(TwoMeans, SupportsPerTensorMeans) {
   const auto codec = codecs().make("two_means(scope=tensor)");
   const Layout layout = layout_of({2, 0, 3});
   CodedNodes nodes(*codec, layout, 2);
@@ -83,11 +83,11 @@ TEST(TwoMeans, TensorsMayHaveMeansOfTheirOwn) {
   EXPECT_EQ(codec->bytes(layout), 24U);
 }
 
-TEST(TwoMeans, OneNodeKeepsItsVeryGradient) {
+TEST(TwoMeans, SingleNodeKeepsItsGradient) {
   EXPECT_EQ(corrected("two_means", {worked[0]}, layout_of({4}))[0], worked[0]);
 }
 
-TEST(TwoMeans, SumsLongVectorsInDoubles) {
+TEST(TwoMeans, AccumulatesInDouble) {
   const std::size_t size = 3'000'001;
   std::vector<float> v(size, 0.1F);
   v[size - 1] = -7;
@@ -97,7 +97,7 @@ TEST(TwoMeans, SumsLongVectorsInDoubles) {
   EXPECT_EQ(floats(node.messages[0]), (std::vector<float>{0.1F, -7}));
 }
 
-TEST(TwoMeans, TheLargestAndSmallestFloatsHaveMeans) {
+TEST(TwoMeans, HandlesLargestAndSmallestFloats) {
   const float large = std::numeric_limits<float>::max(), small = std::numeric_limits<float>::denorm_min();
   const auto codec = codecs().make("two_means");
   CodedNodes node(*codec, layout_of({5}), 1);
@@ -107,7 +107,7 @@ TEST(TwoMeans, TheLargestAndSmallestFloatsHaveMeans) {
   EXPECT_EQ(floats(node.messages[0]), (std::vector<float>{0, -3}));
 }
 
-TEST(TwoMeans, ReadersRefuseMeansAndSharesThatCannotBe) {
+TEST(TwoMeans, RejectsInvalidMeansAndFractions) {
   const float nan = std::numeric_limits<float>::quiet_NaN(),
               infinity = std::numeric_limits<float>::infinity();
   const auto coder = codecs().make("two_means(empty=exclude)")->start(layout_of({2}));
@@ -122,7 +122,7 @@ TEST(TwoMeans, ReadersRefuseMeansAndSharesThatCannotBe) {
   }
 }
 
-TEST(TwoMeans, AGradientThatIsNotFiniteMakesAMessageThatReadersRefuse) {
+TEST(TwoMeans, DecoderRejectsNonFiniteInput) {
   const auto codec = codecs().make("two_means");
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity(),
                           -std::numeric_limits<float>::infinity()}) {
@@ -130,7 +130,7 @@ TEST(TwoMeans, AGradientThatIsNotFiniteMakesAMessageThatReadersRefuse) {
   }
 }
 
-TEST(TwoMeans, AVectorOfNoNumbersHasTwoMeans) {
+TEST(TwoMeans, HandlesEmptyVector) {
   EXPECT_EQ(corrected("two_means", {{}, {}}, layout_of({})), (Vectors{{}, {}}));
 }
 

@@ -11,10 +11,10 @@
 namespace tacit::wire_format_test {
 namespace {
 
-// What a line of the page says of a codec: its spelling, then its messages.
+// One example from the documentation: a codec's spec string followed by its messages.
 using Example = std::vector<std::string>;
 
-// The texts between backquotes.
+// Returns the backquoted substrings of a line.
 Example backquoted(const std::string& line) {
   Example result;
   std::size_t open = line.find('`');
@@ -51,7 +51,7 @@ Layout layout_of_examples() {
   return layout;
 }
 
-TEST(WireFormat, CodecsWriteTheBytesThatThePageShows) {
+TEST(WireFormat, CodecsMatchDocumentedBytes) {
   const Layout layout = layout_of_examples();
   const std::vector<float> v{1, -2, 3, 0.5f, -0.25f, 0, 4, -1};
   for (const Example& example : examples()) {
@@ -68,7 +68,7 @@ TEST(WireFormat, CodecsWriteTheBytesThatThePageShows) {
   }
 }
 
-TEST(WireFormat, ThePageShowsEveryCodec) {
+TEST(WireFormat, DocumentationCoversEveryCodec) {
   std::set<std::string> shown;
   for (const Example& example : examples()) shown.insert(example[0].substr(0, example[0].find('(')));
   const auto names = codecs().names();

@@ -26,7 +26,7 @@ std::string idx(std::vector<unsigned char> head, std::size_t bytes, char value =
   return std::string(head.begin(), head.end()) + std::string(bytes, value);
 }
 
-TEST(Idx, HoldsLengthsAndBytes) {
+TEST(Idx, ParsesShapeAndBytes) {
   const std::string file = idx({0, 0, 8, 2, 0, 0, 0, 3, 0, 0, 0, 2}, 6, 7);
   const Array read = parse_idx(file, "x");
   EXPECT_THAT(read.lengths, testing::ElementsAre(3, 2));
@@ -34,7 +34,7 @@ TEST(Idx, HoldsLengthsAndBytes) {
   for (std::size_t i = 0; i < read.size(); ++i) EXPECT_EQ(read[i], 7);
 }
 
-TEST(Idx, IsRefusedUnlessItIsAsLongAsItSays) {
+TEST(Idx, RejectsSizeMismatchAndUnsupportedType) {
   const std::string good = idx({0, 0, 8, 1, 0, 0, 0, 5}, 5);
   EXPECT_NO_THROW(parse_idx(good, "x"));
   for (std::size_t size = 0; size < good.size(); ++size)
@@ -46,7 +46,7 @@ TEST(Idx, IsRefusedUnlessItIsAsLongAsItSays) {
       Error);
 }
 
-// A data set of two images to learn from and one held out.
+// A dataset with two training images and one test image.
 class MnistFiles : public testing::Test {
  protected:
   void SetUp() override {
@@ -63,7 +63,7 @@ class MnistFiles : public testing::Test {
   ScratchFolder folder_;
 };
 
-TEST_F(MnistFiles, AreReadPackedOrNot) {
+TEST_F(MnistFiles, LoadsPlainAndGzippedFiles) {
   const ImageSets plain = image_sources().make(source())->load(Key(0));
   EXPECT_EQ(plain.train.size(), 2U);
   EXPECT_THAT(plain.train.labels, testing::ElementsAre(9, 9));
@@ -75,20 +75,20 @@ TEST_F(MnistFiles, AreReadPackedOrNot) {
   std::filesystem::remove(path);
   EXPECT_EQ(image_sources().make(source())->load(Key(0)).train.labels, plain.train.labels);
   std::filesystem::resize_file(path.string() + ".gz", 20);
-  EXPECT_THAT(failure(source()), HasSubstr("damaged"));
+  EXPECT_THAT(failure(source()), HasSubstr("corrupt"));
 }
 
-TEST_F(MnistFiles, AreRefusedWhereTheyDoNotFitTogether) {
+TEST_F(MnistFiles, RejectsInconsistentFiles) {
   write("train-labels-idx1-ubyte", idx({0, 0, 8, 1, 0, 0, 0, 3}, 3));
   EXPECT_THAT(failure(source()), HasSubstr("label for each of the 2 images"));
   write("train-labels-idx1-ubyte", idx({0, 0, 8, 1, 0, 0, 0, 2}, 2, 10));
-  EXPECT_THAT(failure(source()), HasSubstr("a label 10"));
+  EXPECT_THAT(failure(source()), HasSubstr("contains label 10"));
   std::filesystem::remove(folder_.path() / "t10k-images-idx3-ubyte");
   write("train-labels-idx1-ubyte", idx({0, 0, 8, 1, 0, 0, 0, 2}, 2, 1));
   EXPECT_THAT(failure(source()), HasSubstr("t10k-images-idx3-ubyte"));
 }
 
-TEST(Cifar10, IsReadByRecord) {
+TEST(Cifar10, ParsesAndValidatesRecords) {
   const ScratchFolder folder;
   const std::string source = "cifar10(path=\"" + folder.path().string() + "\")";
   const std::string record = std::string(1, 3) + std::string(3072, 5);
@@ -98,13 +98,13 @@ TEST(Cifar10, IsReadByRecord) {
   folder.write("data_batch_2.bin", record + "x");
   EXPECT_THAT(failure(source), HasSubstr("data_batch_2.bin has 3074 bytes"));
   folder.write("data_batch_2.bin", std::string(1, 11) + std::string(3072, 5));
-  EXPECT_THAT(failure(source), HasSubstr("a label 11 in record 0"));
+  EXPECT_THAT(failure(source), HasSubstr("contains label 11 in record 0"));
 }
 
-TEST(Images, OfRealDataSetsAreReadWhole) {
+TEST(Images, LoadsRealDatasets) {
   const char* const folder = std::getenv("TACIT_DATA");
   const std::string data = folder == nullptr ? "" : folder;
-  if (!std::filesystem::exists(data + "/mnist")) GTEST_SKIP() << "TACIT_DATA holds no mnist";
+  if (!std::filesystem::exists(data + "/mnist")) GTEST_SKIP() << "TACIT_DATA does not contain mnist";
   const ImageSets digits = image_sources().make("mnist(path=\"" + data + "/mnist\")")->load(Key(0));
   EXPECT_EQ(digits.train.size(), 60000U);
   EXPECT_EQ(digits.test.size(), 10000U);
@@ -112,8 +112,8 @@ TEST(Images, OfRealDataSetsAreReadWhole) {
   EXPECT_EQ(colours.train.size(), 20000U);
 }
 
-TEST(Images, AreDrawnFromTheKeyAlone) {
-  const auto source = image_sources().make("drawn(size=5, samples=40, evaluated=10)");
+TEST(Images, SyntheticDataDependsOnlyOnKey) {
+  const auto source = image_sources().make("synthetic(size=5, samples=40, eval_samples=10)");
   EXPECT_EQ(source->load(Key(3)).train.pixels, source->load(Key(3)).train.pixels);
   EXPECT_NE(source->load(Key(3)).train.pixels, source->load(Key(4)).train.pixels);
 }

@@ -31,7 +31,7 @@ std::string refused_task(const std::string& spelling, int nodes) {
   return test::refusal_of([&] { return tasks().make(spelling)->on(nodes, Key(0)); });
 }
 
-TEST(Libsvm, ReadsRowsWithTheirLabels) {
+TEST(Libsvm, ParsesRowsAndLabels) {
   const auto rows = parse_libsvm("+1 1:0.5 3:-2e-3\n\n# a comment\n-1 2:1 # another\r\n-1\n", "file.svm");
   ASSERT_EQ(rows.rows(), 3U);
   EXPECT_EQ(rows.cols, 3U);
@@ -43,43 +43,43 @@ TEST(Libsvm, ReadsRowsWithTheirLabels) {
   EXPECT_TRUE(rows.row(2).empty());
 }
 
-TEST(Libsvm, ReadsZeroAndOneAsLabels) {
+TEST(Libsvm, AcceptsZeroOneLabels) {
   EXPECT_THAT(parse_libsvm("0 1:1\n1 1:2", "file.svm").labels, testing::ElementsAre(-1, 1));
 }
 
-TEST(Libsvm, NamesTheFileAndTheLineOfWhatIsWrong) {
+TEST(Libsvm, ErrorsNameFileAndLine) {
   EXPECT_EQ(refusal("1 1:1\n1 2:nan\n"), "libsvm: file.svm:2: the value must be a finite number, got 'nan'");
   EXPECT_EQ(refusal("1 1:inf"), "libsvm: file.svm:1: the value must be a finite number, got 'inf'");
   EXPECT_EQ(refusal("1 1:1e99"), "libsvm: file.svm:1: the value must be a finite number, got '1e99'");
   EXPECT_EQ(refusal("1 1:"), "libsvm: file.svm:1: the value must be a finite number, got ''");
-  EXPECT_EQ(refusal("1 3:1 2:1"), "libsvm: file.svm:1: indices must rise, got 2 after 3");
-  EXPECT_EQ(refusal("1 3:1 3:1"), "libsvm: file.svm:1: indices must rise, got 3 after 3");
-  EXPECT_EQ(refusal("1 0:1"), "libsvm: file.svm:1: an index must be a whole number from 1 on, got '0'");
-  EXPECT_EQ(refusal("1 x:1"), "libsvm: file.svm:1: an index must be a whole number from 1 on, got 'x'");
+  EXPECT_EQ(refusal("1 3:1 2:1"), "libsvm: file.svm:1: indices must be increasing, got 2 after 3");
+  EXPECT_EQ(refusal("1 3:1 3:1"), "libsvm: file.svm:1: indices must be increasing, got 3 after 3");
+  EXPECT_EQ(refusal("1 0:1"), "libsvm: file.svm:1: an index must be a positive integer, got '0'");
+  EXPECT_EQ(refusal("1 x:1"), "libsvm: file.svm:1: an index must be a positive integer, got 'x'");
   EXPECT_EQ(refusal("1 99999999999:1"),
-            "libsvm: file.svm:1: an index must be a whole number from 1 on, got '99999999999'");
+            "libsvm: file.svm:1: an index must be a positive integer, got '99999999999'");
   EXPECT_EQ(refusal("1 word"), "libsvm: file.svm:1: expected index:value, got 'word'");
   EXPECT_EQ(refusal("cat 1:1"), "libsvm: file.svm:1: the label must be a finite number, got 'cat'");
   EXPECT_EQ(refusal("2 1:1"), "libsvm: file.svm:1: labels must be -1 and 1 or 0 and 1, got 2");
   EXPECT_EQ(refusal("-1 1:1\n1 1:1\n0 1:1"),
-            "libsvm: file.svm:3: label 0 does not go with label -1 of line 1; use -1 and 1 or 0 and 1");
+            "libsvm: file.svm:3: label 0 conflicts with label -1 on line 1; use -1 and 1 or 0 and 1");
 }
 
-TEST(Libsvm, RefusesFilesWithoutData) {
-  EXPECT_THAT(refusal(""), testing::HasSubstr("file.svm holds no rows"));
-  EXPECT_THAT(refusal("# nothing\n\n"), testing::HasSubstr("file.svm holds no rows"));
-  EXPECT_THAT(refusal("1\n-1\n"), testing::HasSubstr("file.svm holds no features"));
+TEST(Libsvm, RejectsMissingOrEmptyFiles) {
+  EXPECT_THAT(refusal(""), testing::HasSubstr("file.svm contains no rows"));
+  EXPECT_THAT(refusal("# nothing\n\n"), testing::HasSubstr("file.svm contains no rows"));
+  EXPECT_THAT(refusal("1\n-1\n"), testing::HasSubstr("file.svm contains no features"));
   EXPECT_THAT(refused_task("libsvm(path=\"/no/such/file\")", 1),
-              testing::HasSubstr("there is no file /no/such/file"));
+              testing::HasSubstr("neither /no/such/file nor"));
   EXPECT_THAT(refused_task("libsvm(path=\"" + testing::TempDir() + "\")", 1),
-              testing::HasSubstr("there is no file"));
-  EXPECT_THAT(refused_task("libsvm()", 1), testing::HasSubstr("path is missing"));
+              testing::HasSubstr("pass the path of the dataset"));
+  EXPECT_THAT(refused_task("libsvm()", 1), testing::HasSubstr("missing required argument path"));
   const std::string two = written("two.svm", "1 1:1\n-1 2:1\n");
   EXPECT_THAT(refused_task("libsvm(path=\"" + two + "\")", 3), testing::HasSubstr("use at most 2 nodes"));
 }
 
-// Row i is the only one with feature i, so a gradient at zero tells which rows a step looked at.
-TEST(LibsvmTask, LooksAtEveryRowOnceInAnEpochOfAllNodes) {
+// Only row i has feature i, so the gradient at zero reveals which rows a step used.
+TEST(LibsvmTask, VisitsEveryRowOncePerEpoch) {
   constexpr int nodes = 3;
   constexpr std::size_t rows = 30;
   std::string text;
@@ -116,12 +116,13 @@ TEST(LibsvmTask, EvaluatesOnTheTestFile) {
   EXPECT_EQ(score.correct, 2);
   EXPECT_NEAR(score.loss, std::log1p(std::exp(-2.0)) + std::log1p(std::exp(2.0)) + std::log1p(std::exp(-6.0)),
               1e-6);
-  const Score shifted = tasks().make(task + ")")->on(1, Key(0))->score(x, 0, 1, {});  // by 1: to 3, 3 and -5
+  // the bias shifts the outputs to 3, 3 and -5
+  const Score shifted = tasks().make(task + ")")->on(1, Key(0))->score(x, 0, 1, {});
   EXPECT_NEAR(shifted.loss,
               std::log1p(std::exp(-3.0)) + std::log1p(std::exp(3.0)) + std::log1p(std::exp(-5.0)), 1e-6);
 }
 
-// After some steps of plain SGD on one node.
+// Returns the score after `steps` steps of plain SGD on one node.
 Score learnt(const std::string& task, long steps, float rate) {
   const auto made = tasks().make(task);
   const auto work = made->on(1, Key(0));
@@ -133,8 +134,8 @@ Score learnt(const std::string& task, long steps, float rate) {
   return work->score(x, 0, 1, {});
 }
 
-// One row in ten is positive, and only how large its feature is tells it apart.
-TEST(LibsvmTask, NeedsABiasWhereFeaturesAreAllPositive) {
+// One row in ten is positive, and only the magnitude of its feature distinguishes it.
+TEST(LibsvmTask, NeedsBiasIfAllFeaturesArePositive) {
   std::string text;
   for (int i = 0; i < 100; ++i) text += i % 10 == 0 ? "1 1:2\n" : "-1 1:1\n";
   const std::string task = "libsvm(path=\"" + written("uneven.svm", text) + "\", l2=0.001";
@@ -145,7 +146,7 @@ TEST(LibsvmTask, NeedsABiasWhereFeaturesAreAllPositive) {
 TEST(LibsvmTask, LearnsA9a) {
   const char* folder = std::getenv("TACIT_DATA");
   const std::string path = folder == nullptr ? "" : std::string(folder) + "/libsvm/a9a";
-  if (folder == nullptr || !std::filesystem::exists(path)) GTEST_SKIP() << "TACIT_DATA holds no libsvm/a9a";
+  if (folder == nullptr || !std::filesystem::exists(path)) GTEST_SKIP() << "TACIT_DATA does not contain libsvm/a9a";
   const auto rows = data::read_libsvm(path);
   EXPECT_EQ(rows.rows(), 32561U);
   EXPECT_EQ(rows.cols, 123U);

@@ -9,7 +9,7 @@
 namespace tacit::mlp_test {
 namespace {
 
-TEST(Clusters, MixClassesAsMuchAsAsked) {
+TEST(Clusters, IidFractionControlsClassDistribution) {
   const data::Clusters clusters;
   const auto classes = [&](double mix) {
     const auto own = draw_clusters(clusters, Key(1), Key(2), {4000, 3, 16, mix});
@@ -18,13 +18,13 @@ TEST(Clusters, MixClassesAsMuchAsAsked) {
     return share;
   };
   for (const double share : classes(1)) EXPECT_NEAR(share, 0.1, 0.03);
-  // The fourth of sixteen stretches of ten sorted classes is [1.875, 2.5).
+  // Node 3 of 16 covers the range [1.875, 2.5) of the ten classes.
   EXPECT_NEAR(classes(0)[1], 0.2, 0.03);
   EXPECT_NEAR(classes(0)[2], 0.8, 0.03);
   EXPECT_NEAR(classes(0.5)[2], 0.45, 0.03);
 }
 
-TEST(Clusters, GiveEveryClassToSomeNodeWhateverTheirNumber) {
+TEST(Clusters, CoversAllClassesForAnyNodeCount) {
   const data::Clusters clusters;
   for (const int nodes : {1, 3, 10, 16, 64}) {
     std::set<int> seen;
@@ -57,13 +57,13 @@ double accuracy_after(const std::string& spelling, int nodes, long steps) {
   return score.correct / score.count;
 }
 
-TEST(Mlp, LearnsItsClustersAlsoWhereEveryNodeSeesOtherClasses) {
+TEST(Mlp, LearnsIidAndNonIidData) {
   EXPECT_GT(accuracy_after("mlp", 8, 400), 0.88);
-  EXPECT_GT(accuracy_after("mlp(mix=0)", 8, 400), 0.85);
+  EXPECT_GT(accuracy_after("mlp(iid_fraction=0)", 8, 400), 0.85);
 }
 
-TEST(Mlp, BeatsEveryPlaneOnlyWithItsHiddenLayers) {
-  // Two hidden units can hardly tell ten classes apart.
+TEST(Mlp, NeedsEnoughHiddenUnits) {
+  // Two hidden units can barely separate ten classes.
   EXPECT_LT(accuracy_after("mlp(hidden=2)", 4, 400), 0.7);
 }
 
@@ -75,7 +75,7 @@ TEST(Mlp, DecaysWeightsButNotBiases) {
   EXPECT_EQ(layout.parts[0].cols, 64U);
 }
 
-TEST(Mlp, CountsTheStepsOfAnEpoch) {
+TEST(Mlp, RoundsUpStepsPerEpoch) {
   EXPECT_EQ(tasks().make("mlp(samples=33)")->on(2, Key(0))->steps_per_epoch(), 2);
 }
 

@@ -25,7 +25,7 @@ std::string failure(const std::function<void()>& action) {
   return test::refusal_of([&] { return action(); });
 }
 
-TEST(Npy, HoldsWholeNumbersOfAnyWidth) {
+TEST(Npy, ParsesIntegersOfAnyWidth) {
   const auto values = [](const std::string& file) {
     const Array array = parse_npy(file, "x");
     std::vector<std::int64_t> all;
@@ -39,14 +39,14 @@ TEST(Npy, HoldsWholeNumbersOfAnyWidth) {
   EXPECT_THAT(values(npy("<i8", "()", std::string("\7\0\0\0\0\0\0\0", 8))), ElementsAre(7));
 }
 
-TEST(Npy, IsRefusedUnlessItIsWhatItSays) {
+TEST(Npy, RejectsSizeMismatchAndUnsupportedDtype) {
   const std::string good = npy("|u1", "(5,)", "12345");
   EXPECT_NO_THROW(parse_npy(good, "x"));
   for (std::size_t size = 0; size < good.size(); ++size)
     EXPECT_THROW(parse_npy(good.substr(0, size), "x"), Error) << size;
   EXPECT_THROW(parse_npy(good + "6", "x"), Error);
   EXPECT_THAT(failure([] { parse_npy(npy("<f4", "(1,)", "1234"), "x.npy"); }),
-              HasSubstr("x.npy holds '<f4'"));
+              HasSubstr("x.npy has dtype '<f4'"));
   EXPECT_THROW(parse_npy(npy("|u1", "(9999999999, 9999999999)", "12345"), "x"), Error);
 }
 
@@ -66,25 +66,25 @@ class ArrayFiles : public testing::Test {
   ScratchFolder folder_;
 };
 
-TEST_F(ArrayFiles, AreImagesWithLabels) {
+TEST_F(ArrayFiles, LoadsImagesAndLabels) {
   write_set("train");
   write_set("test");
   const ImageSets sets = image_sources().make(source(", classes=2"))->load(Key(0));
   EXPECT_EQ(sets.train.pixels.size(), 12U);
   EXPECT_THAT(sets.test.labels, ElementsAre(1, 0));
   EXPECT_THAT(failure([&] { (void)image_sources().make(source(", classes=1"))->load(Key(0)); }),
-              HasSubstr("train-labels.npy holds 1, not a number from 0 to 0"));
+              HasSubstr("train-labels.npy contains 1, which is outside the range 0 to 0"));
   EXPECT_THAT(failure([&] { (void)image_sources().make(source(", channels=3"))->load(Key(0)); }),
-              HasSubstr("does not hold 2 images of 3 x 2 x 3"));
+              HasSubstr("does not contain 2 images (one per label) of shape 3 x 2 x 3"));
 }
 
-TEST_F(ArrayFiles, AreWordsAsNumbers) {
+TEST_F(ArrayFiles, LoadsTokenIds) {
   write("train.npy", npy("|u1", "(4,)", "\1\2\3\4"));
   write("test.npy", npy("|u1", "(1,)", "\1"));
-  const std::string tokens = "tokens(path=\"" + folder_.path().string() + "\", words=";
+  const std::string tokens = "tokens(path=\"" + folder_.path().string() + "\", vocab_size=";
   EXPECT_THAT(text_sources().make(tokens + "5)")->load(Key(0)).train, ElementsAre(1, 2, 3, 4));
   EXPECT_THAT(failure([&] { (void)text_sources().make(tokens + "4)")->load(Key(0)); }),
-              HasSubstr("train.npy holds 4, not a number from 0 to 3"));
+              HasSubstr("train.npy contains 4, which is outside the range 0 to 3"));
 }
 
 }  // namespace

@@ -9,7 +9,7 @@
 namespace tacit::data::order_test {
 namespace {
 
-TEST(Order, IsAPermutationOfAnyLength) {
+TEST(Order, ShuffleIsPermutationForAnyLength) {
   for (const std::uint64_t count : {1, 2, 3, 5, 16, 17, 100, 1000, 4097}) {
     std::vector<int> seen(count);
     for (std::uint64_t i = 0; i < count; ++i) ++seen.at(shuffled(Key(3), count, i));
@@ -17,7 +17,7 @@ TEST(Order, IsAPermutationOfAnyLength) {
   }
 }
 
-TEST(Order, PutsEveryThingAnywhereEquallyOften) {
+TEST(Order, ShuffleIsUniform) {
   constexpr std::uint64_t count = 6;
   constexpr int keys = 6000;
   std::vector<std::vector<int>> where(count, std::vector<int>(count));
@@ -30,7 +30,7 @@ TEST(Order, PutsEveryThingAnywhereEquallyOften) {
   }
 }
 
-TEST(Order, IsAnotherOneInEveryEpoch) {
+TEST(Order, EachEpochHasNewPermutation) {
   std::vector<std::uint64_t> first;
   std::vector<std::uint64_t> second;
   for (std::uint64_t i = 0; i < 50; ++i) {
@@ -43,7 +43,7 @@ TEST(Order, IsAnotherOneInEveryEpoch) {
   EXPECT_EQ(first, second);
 }
 
-TEST(Order, DealsEvenly) {
+TEST(Order, ShardSizesAreBalanced) {
   EXPECT_EQ(dealt(10, 4, 0), 3);
   EXPECT_EQ(dealt(10, 4, 1), 3);
   EXPECT_EQ(dealt(10, 4, 2), 2);

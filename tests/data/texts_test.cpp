@@ -15,7 +15,7 @@ namespace {
 using testing::ElementsAre;
 using testing::HasSubstr;
 
-class TextFolder : public testing::Test {
+class TextDirectory : public testing::Test {
  protected:
   Texts read(const std::string& kind, const std::string& more = "") const {
     return text_sources().make(kind + "(path=\"" + folder_.path().string() + "\"" + more + ")")->load(Key(0));
@@ -27,8 +27,9 @@ class TextFolder : public testing::Test {
   ScratchFolder folder_;
 };
 
-// Also by those that only the held-out text has: War and Peace has its one % in the last tenth.
-TEST_F(TextFolder, IsNumberedByCharacter) {
+// The vocabulary includes characters that occur only in the held-out text, like the single % in War and
+// Peace.
+TEST_F(TextDirectory, TokenizesByCharacter) {
   folder_.write("train.txt", "cab a\n");
   folder_.write("test.txt", "a%bba");
   const Texts texts = read("characters");
@@ -37,17 +38,17 @@ TEST_F(TextFolder, IsNumberedByCharacter) {
   EXPECT_THAT(texts.test, ElementsAre(3, 2, 4, 4, 3));
 }
 
-TEST_F(TextFolder, IsNumberedByWordTheMostFrequentFirst) {
+TEST_F(TextDirectory, TokenizesWordsByFrequency) {
   folder_.write("train.txt", "b a b\nb c\n");
   folder_.write("test.txt", "c d b");
   const Texts texts = read("words");
   EXPECT_EQ(texts.words, 5U);  // <unk> b <eos> a c
   EXPECT_THAT(texts.train, ElementsAre(1, 3, 1, 2, 1, 4, 2));
   EXPECT_THAT(texts.test, ElementsAre(4, 0, 1));
-  EXPECT_THAT(read("words", ", most=2").train, ElementsAre(1, 0, 1, 0, 1, 0, 0));
+  EXPECT_THAT(read("words", ", max_vocab=2").train, ElementsAre(1, 0, 1, 0, 1, 0, 0));
 }
 
-TEST_F(TextFolder, TakesTheWordsOfAVocabulary) {
+TEST_F(TextDirectory, UsesVocabularyFile) {
   folder_.write("train.txt", "b a b\n");
   folder_.write("test.txt", "a c");
   folder_.write("words.txt", "a\nz\n");
@@ -56,14 +57,14 @@ TEST_F(TextFolder, TakesTheWordsOfAVocabulary) {
   EXPECT_THAT(texts.train, ElementsAre(0, 1, 0, 3));
 }
 
-TEST_F(TextFolder, IsRefusedWithoutText) {
+TEST_F(TextDirectory, RejectsMissingOrEmptyText) {
   EXPECT_THAT(failure("words"), HasSubstr("train.txt"));
   folder_.write("train.txt", "");
   folder_.write("test.txt", "a");
   EXPECT_THAT(failure("words"), HasSubstr("too little text"));
 }
 
-TEST(Texts, OfOneFileHoldOutItsLastTenth) {
+TEST(Texts, HoldsOutLastTenthOfSingleFile) {
   const ScratchFolder folder;
   folder.write("all.txt", std::string(450, 'a') + " " + std::string(49, 'a'));
   const auto source =
@@ -73,15 +74,15 @@ TEST(Texts, OfOneFileHoldOutItsLastTenth) {
   EXPECT_EQ(texts.test.size(), 50U);
 }
 
-TEST(Texts, OfRealDataSetsAreReadWhole) {
+TEST(Texts, LoadsRealDatasets) {
   const char* const folder = std::getenv("TACIT_DATA");
   const std::string data = folder == nullptr ? "" : folder;
-  if (!std::filesystem::exists(data + "/wikitext-2")) GTEST_SKIP() << "TACIT_DATA holds no wikitext-2";
+  if (!std::filesystem::exists(data + "/wikitext-2")) GTEST_SKIP() << "TACIT_DATA does not contain wikitext-2";
   const auto shakespeare =
       text_sources().make("characters(path=\"" + data + "/tinyshakespeare/input.txt\")")->load(Key(0));
   EXPECT_EQ(shakespeare.words, 65U);
   EXPECT_EQ(shakespeare.train.size() + shakespeare.test.size(), 1115394U);
-  const auto wiki = text_sources().make("words(path=\"" + data + "/wikitext-2\", most=100000)")->load(Key(0));
+  const auto wiki = text_sources().make("words(path=\"" + data + "/wikitext-2\", max_vocab=100000)")->load(Key(0));
   EXPECT_EQ(wiki.words, 33278U);
   EXPECT_EQ(wiki.train.size(), 2088628U);
 }

@@ -27,7 +27,7 @@ const OperationCost& operation(const Survey& found, const std::string& name) {
   throw Error("not measured: " + name);
 }
 
-TEST(Survey, FindsTheLinksThatASimulationModels) {
+TEST(NetworkBenchmark, RecoversSimulatedLinkParameters) {
   SurveySettings settings;
   settings.largest = 1 << 20;
   settings.topologies = {"ring", "one_peer"};
@@ -48,7 +48,7 @@ TEST(Survey, FindsTheLinksThatASimulationModels) {
   expect_line("one_peer", 70e-6, 1);
 }
 
-TEST(Survey, CountsBytesOnTheBusAsNcclTestsDo) {
+TEST(NetworkBenchmark, BusFactorMatchesNcclTests) {
   SurveySettings settings;
   settings.largest = 64;
   const Survey found = surveyed("sim(nodes=8)", settings);
@@ -58,7 +58,7 @@ TEST(Survey, CountsBytesOnTheBusAsNcclTestsDo) {
   EXPECT_DOUBLE_EQ(operation(found, "one_peer").bus_factor, 1);
 }
 
-TEST(Survey, MeasuresEverySizeOfEveryTopologyThatFits) {
+TEST(NetworkBenchmark, MeasuresEverySizeOfEverySupportedTopology) {
   SurveySettings settings;
   settings.largest = 1024;
   settings.iterations = 1;
@@ -75,7 +75,7 @@ TEST(Survey, MeasuresEverySizeOfEveryTopologyThatFits) {
   EXPECT_THAT(found.remarks, testing::ElementsAre(HasSubstr("random: degree=4 needs at least 5 nodes")));
 }
 
-TEST(Survey, LeavesOutSizesThatTakeTooLongAndSaysSo) {
+TEST(NetworkBenchmark, SkipsSlowSizesAndReportsWhy) {
   SurveySettings settings;
   settings.seconds = 1e-9;
   settings.largest = 1 << 16;
@@ -87,7 +87,7 @@ TEST(Survey, LeavesOutSizesThatTakeTooLongAndSaysSo) {
   }
 }
 
-TEST(Survey, HasOneNodeAverageWithItself) {
+TEST(NetworkBenchmark, MeasuresOnlyAllReduceOnSingleNode) {
   SurveySettings settings;
   settings.largest = 64;
   const Survey found = surveyed("threads(nodes=1)", settings);
@@ -96,21 +96,21 @@ TEST(Survey, HasOneNodeAverageWithItself) {
   EXPECT_EQ(found.operations.front().bus_factor, 0);
 }
 
-TEST(Survey, RefusesATopologyThatTheUserNamedAndThatDoesNotFit) {
+TEST(NetworkBenchmark, RejectsUnsupportedNamedTopology) {
   SurveySettings settings;
   settings.topologies = {"hypercube"};
   settings.largest = 64;
   EXPECT_THROW(surveyed("threads(nodes=3)", settings), Error);
 }
 
-TEST(Survey, FitsALineThroughTimesOfAnySize) {
+TEST(NetworkBenchmark, FitsLineAcrossOrdersOfMagnitude) {
   const LinearCost line =
       fit({{4, 2e-6 + 4e-9, 1}, {4096, 2e-6 + 4096e-9, 1}, {1 << 28, 2e-6 + (1 << 28) * 1e-9, 1}});
   EXPECT_NEAR(line.alpha_s, 2e-6, 1e-12);
   EXPECT_NEAR(line.beta_s_per_byte, 1e-9, 1e-15);
 }
 
-TEST(Survey, FitsNoLineThatWouldBeNegativeSomewhere) {
+TEST(NetworkBenchmark, FitHasNonNegativeCoefficients) {
   const LinearCost steep = fit({{4, 1e-9, 1}, {64, 1e-6, 1}});
   EXPECT_EQ(steep.alpha_s, 0);
   EXPECT_GT(steep.beta_s_per_byte, 0);
@@ -130,8 +130,8 @@ std::vector<std::string> with(std::vector<std::string> words, const std::vector<
 }
 
 void expect_document(const json& document) {
-  EXPECT_EQ(document["format"], 1);
-  EXPECT_EQ(document["world"], "sim(nodes=2)");
+  EXPECT_EQ(document["format"], 2);
+  EXPECT_EQ(document["backend"], "sim(nodes=2)");
   EXPECT_EQ(document["nodes"], 2);
   EXPECT_EQ(document["hosts"].size(), 2U);
   EXPECT_EQ(document["edges"][0]["from"], 0);
@@ -147,14 +147,14 @@ void expect_document(const json& document) {
   EXPECT_EQ(document["operations"][1]["name"], "one_peer");
 }
 
-TEST(Bench, PrintsANetworkAsOneJsonDocument) {
+TEST(Bench, NetPrintsJson) {
   const Program tacit;
   const Ran ran = tacit(with(small_net, {"--json"}));
   EXPECT_EQ(ran.code, 0) << ran.err;
   expect_document(json::parse(ran.out));
 }
 
-TEST(Bench, WritesANetworkToAFileBesideItsTable) {
+TEST(Bench, NetWritesJsonFileAndPrintsTable) {
   const Program tacit;
   const Ran ran = tacit(with(small_net, {"--json", "net.json"}));
   EXPECT_EQ(ran.code, 0) << ran.err;
@@ -163,14 +163,14 @@ TEST(Bench, WritesANetworkToAFileBesideItsTable) {
   expect_document(json::parse(ScratchFolder::read(tacit.folder().path() / "net.json")));
 }
 
-TEST(Bench, MeasuresMixesAgainstTheMemory) {
+TEST(Bench, MixReportsFractionOfMemoryBandwidth) {
   const Program tacit;
   const json document = json::parse(tacit({"bench", "mix", "--size", "64K", "--json"}).out);
   EXPECT_GT(document["memory_bytes_per_s"], 0);
   ASSERT_EQ(document["costs"].size(), 5U);
   EXPECT_EQ(document["costs"][0]["name"], "mix 1");
   EXPECT_EQ(document["costs"][0]["traffic_bytes"], 3 * 65536);
-  EXPECT_GT(document["costs"][0]["share_of_memory_bandwidth"], 0);
+  EXPECT_GT(document["costs"][0]["memory_bandwidth_fraction"], 0);
 }
 
 void expect_refused(const std::vector<std::string>& words, const std::string& part) {
@@ -180,11 +180,11 @@ void expect_refused(const std::vector<std::string>& words, const std::string& pa
   EXPECT_EQ(ran.out, "");
 }
 
-TEST(Bench, RefusesWhatItCannotMeasure) {
-  expect_refused({"bench"}, "net or mix");
+TEST(Bench, RejectsInvalidArguments) {
+  expect_refused({"bench"}, "'net' or 'mix'");
   expect_refused({"bench", "disk"}, "'disk'");
-  expect_refused({"bench", "net", "--sizes", "4..lots"}, "a size must be a number of bytes");
-  expect_refused({"bench", "net", "--sizes", "64..4"}, "sizes must be at least 4 bytes and grow");
+  expect_refused({"bench", "net", "--sizes", "4..lots"}, "expected a size in bytes");
+  expect_refused({"bench", "net", "--sizes", "64..4"}, "sizes must be ascending and at least 4 bytes");
   expect_refused({"bench", "net", "--topologie", "ring"}, "--topologie");
   expect_refused({"bench", "net", "--topology", "rink"}, "did you mean 'ring'?");
   expect_refused({"bench", "mix", "--size", "1"}, "at least 4 bytes, got 0");

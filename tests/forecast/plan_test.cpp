@@ -1,4 +1,4 @@
-// The planner as its users meet it.
+// End-to-end tests of `tacit plan` and `tacit simulate`.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -21,36 +21,36 @@ json planned(const std::vector<std::string>& words) {
   return json::parse(ran.out);
 }
 
-TEST(Plan, SaysWhatPaysOnASlowNetworkAndWhatNotOnAFastOne) {
+TEST(Plan, RecommendsParallelSgdOnlyOnFastNetwork) {
   const json slow =
       planned({"local", "gossip", "--gbit", "0.1", "-n", "8", "--step-ms", "0.5", "--pilot", "60"});
-  EXPECT_NE(slow["advice"]["recipe"], "parallel");
-  EXPECT_GT(slow["advice"]["faster"], 1.5);
+  EXPECT_NE(slow["recommendation"]["recipe"], "parallel");
+  EXPECT_GT(slow["recommendation"]["predicted_speedup"], 1.5);
   const json fast = planned({"local", "--gbit", "100", "-n", "8", "--step-ms", "50", "--pilot", "60"});
-  EXPECT_EQ(fast["advice"]["recipe"], "parallel");
-  EXPECT_THAT(fast["advice"]["flags"], HasSubstr("--gradients 'bf16"));
+  EXPECT_EQ(fast["recommendation"]["recipe"], "parallel");
+  EXPECT_THAT(fast["recommendation"]["flags"], HasSubstr("--gradients 'bf16"));
 }
 
-TEST(Plan, LooksAtAllRecipesThatFitUnlessToldOtherwise) {
+TEST(Plan, ConsidersAllApplicableRecipesByDefault) {
   const json plan = planned({"-n", "6", "--step-ms", "5", "--pilot", "0"});
   EXPECT_GT(plan["methods"].size(), 25U);
-  EXPECT_TRUE(plan["left_out"].contains("hierarchical"));
+  EXPECT_TRUE(plan["skipped"].contains("hierarchical"));
 }
 
-TEST(Plan, TakesAModelThatIsNoTask) {
+TEST(Plan, AcceptsParameterCountInsteadOfTask) {
   const json plan = planned({"parallel", "local", "--parameters", "25e6", "--step-ms", "150", "--gbit", "1"});
   EXPECT_NEAR(plan["parameters"].get<double>(), 25e6, 1e4);
-  EXPECT_EQ(plan["advice"]["recipe"], "local");
-  EXPECT_THAT(plan["advice"]["reason"], HasSubstr("only a pilot on a task can tell"));
+  EXPECT_EQ(plan["recommendation"]["recipe"], "local");
+  EXPECT_THAT(plan["recommendation"]["reason"], HasSubstr("only a pilot run on a task can verify"));
 }
 
-TEST(Plan, TriesRecipesOnWholeHosts) {
-  const json plan = planned({"local", "--world", "sim(nodes=18, host=3, gbit_per_s=0.1)", "--pilot", "50"});
+TEST(Plan, PilotUsesWholeHosts) {
+  const json plan = planned({"local", "--world", "sim(nodes=18, nodes_per_host=3, gbit_per_s=0.1)", "--pilot", "50"});
   EXPECT_EQ(plan["pilot"]["nodes"], 15);
-  EXPECT_THAT(plan["advice"]["command"], HasSubstr("tacit run --task 'mlp' -n 18"));
+  EXPECT_THAT(plan["recommendation"]["command"], HasSubstr("tacit run --task 'mlp' -n 18"));
 }
 
-TEST(Plan, ReadsWhatBenchNetHasMeasured) {
+TEST(Plan, ReadsBenchNetOutput) {
   const Program tacit;
   const Ran measured = tacit({"bench", "net", "--world", "sim(nodes=4, gbit_per_s=0.2)", "--sizes", "4..1M",
                               "--topology", "one_peer", "--json", "net.json"});
@@ -65,20 +65,20 @@ TEST(Plan, ReadsWhatBenchNetHasMeasured) {
   EXPECT_NEAR(found["methods"][0]["time_s"].get<double>() / run["time_s"].get<double>(), 1, 0.02);
 }
 
-// In `sim` what a run waits for is known before.
-TEST(Plan, IsHeldAgainstEveryRun) {
+// On the `sim` backend, the waiting time is exactly predictable.
+TEST(Plan, RunComparesMeasuredAndPredictedWaiting) {
   const Program tacit;
   const Ran ran = tacit({"run", "--steps", "50", "--nodes", "4", "--json"});
   ASSERT_EQ(ran.code, 0) << ran.err;
-  const json step = json::parse(ran.out)["a_step"];
+  const json step = json::parse(ran.out)["step_time"];
   EXPECT_GT(step["waited_s"], 0);
-  EXPECT_NEAR(step["foretold_s"].get<double>() / step["waited_s"].get<double>(), 1, 1e-3);
-  EXPECT_FALSE(step.contains("why"));
+  EXPECT_NEAR(step["predicted_s"].get<double>() / step["waited_s"].get<double>(), 1, 1e-3);
+  EXPECT_FALSE(step.contains("reason"));
   const Ran threads = tacit({"run", "--steps", "50", "--world", "threads(nodes=2)"});
-  EXPECT_THAT(threads.out, HasSubstr("foretold"));
+  EXPECT_THAT(threads.out, HasSubstr("predicted"));
 }
 
-TEST(Plan, RefusesWhatItCannotUse) {
+TEST(Plan, RejectsInvalidArguments) {
   const auto refused = [](const std::vector<std::string>& words, const std::string& part) {
     const Program tacit;
     const Ran ran = tacit(words);
@@ -89,14 +89,14 @@ TEST(Plan, RefusesWhatItCannotUse) {
   refused({"plan", "--network", "none.json"}, "tacit bench net --json");
   refused({"plan", "--parameters", "1000"}, "--step-ms");
   refused({"plan", "--gbit", "nan"}, "above 0");
-  refused({"plan", "-n", "1"}, "nobody to talk to");
-  refused({"plan", "local", "--inner", "sgd(rate=0)"}, "does not fall");
+  refused({"plan", "-n", "1"}, "at least two nodes");
+  refused({"plan", "local", "--inner", "sgd(lr=0)"}, "did not decrease");
   refused({"plan", "--world", "tcp"}, "--network FILE");
   refused({"plan", "gosip"}, "did you mean 'gossip'?");
-  refused({"simulate", "hierarchical", "-n", "7"}, "groups");
+  refused({"simulate", "hierarchical", "-n", "7"}, "group");
 }
 
-TEST(ReproduceHours, SetsThePapersTimesBesideWhatAFewConstantsSay) {
+TEST(ReproduceHours, PredictsPublishedTrainingTimes) {
   const Program tacit;
   const Ran ran = tacit({"reproduce", "hours", "--json"});
   ASSERT_EQ(ran.code, 0) << ran.err;

@@ -1,4 +1,4 @@
-// When talking less pays, and when it does not.
+// Tests when the planner recommends reducing communication.
 #include "forecast/planner.h"
 
 #include <gtest/gtest.h>
@@ -15,7 +15,8 @@ SimSettings world_of(const std::string& arguments) {
   return sim_settings(args);
 }
 
-// A model of a million numbers. All but parallel SGD need so many times as many steps.
+// Returns a scenario with a million parameters, in which all methods except parallel SGD need `step_ratio`
+// times as many steps.
 Situation situation(const std::string& world, double more) {
   Situation given;
   given.layout.add("model", 1000, 1000);
@@ -33,33 +34,33 @@ std::vector<Estimate> look_at(const Planner& planner, const std::vector<std::str
 
 const std::vector<std::string> some = {"parallel", "local", "gossip", "gossip-pga"};
 
-TEST(Planner, FindsThatParallelSgdWinsWhereArithmeticTakesLongest) {
+TEST(Planner, PrefersParallelSgdWhenComputeDominates) {
   const Planner planner(situation("nodes=8, gbit_per_s=100, step_ms=50", 1.05));
   const Advice advice = advise(planner, look_at(planner, some));
   EXPECT_EQ(advice.recipe, "parallel");
-  EXPECT_NE(advice.reason.find("nothing pays here; something does below"), std::string::npos)
+  EXPECT_NE(advice.reason.find("no method is faster here, but some are below"), std::string::npos)
       << advice.reason;
 }
 
-TEST(Planner, FindsThatParallelSgdWinsWhereDistanceCostsMoreStepsThanItSavesTime) {
+TEST(Planner, PrefersParallelSgdWhenExtraStepsOutweighSavings) {
   const Planner planner(situation("nodes=8, gbit_per_s=1, step_ms=20", 3));
   EXPECT_EQ(advise(planner, look_at(planner, some)).recipe, "parallel");
 }
 
-TEST(Planner, FindsThatNothingPaysWhereLatencyIsAllThatCounts) {
+TEST(Planner, PrefersParallelSgdWhenLatencyDominates) {
   const Planner planner(situation("nodes=2, gbit_per_s=400, latency_us=1, step_ms=1", 1.05));
   EXPECT_EQ(advise(planner, look_at(planner, {"gossip", "gossip-pga"})).recipe, "parallel");
 }
 
-TEST(Planner, FindsThatLocalSgdPaysOnSlowLinks) {
+TEST(Planner, PrefersLocalSgdOnSlowLinks) {
   const Planner planner(situation("nodes=8, gbit_per_s=0.1, step_ms=5", 1.05));
   const Advice advice = advise(planner, look_at(planner, some));
   EXPECT_EQ(advice.recipe, "local");
   EXPECT_GT(advice.faster, 2.5);
 }
 
-// Tuned parallel SGD hides 2 MB but for a bucket; `local` sends 4 MB every 16 steps.
-TEST(Planner, KnowsBelowWhichSpeedARecipePays) {
+// Tuned parallel SGD overlaps all but one bucket of its 2 MB; `local` sends 4 MB once per period.
+TEST(Planner, FindsBreakEvenBandwidth) {
   const Planner planner(situation("nodes=8, gbit_per_s=1, latency_us=0, step_ms=10", 1));
   const Estimate local = look_at(planner, {"local"}).front();
   ASSERT_GT(local.pays->to, 0);
@@ -69,7 +70,7 @@ TEST(Planner, KnowsBelowWhichSpeedARecipePays) {
   EXPECT_NEAR(planner.parallel_s(there) / own_s, worth_it, 0.03);
 }
 
-TEST(Planner, LooksForStepsOnlyWhereTheyAreFaster) {
+TEST(Planner, EstimatesStepCountOnlyForFasterMethods) {
   Situation given = situation("nodes=8, gbit_per_s=1, step_ms=10", 1);
   std::vector<std::string> tried;
   given.judge = [&](const std::string& name, const Recipe&, double longest) {
@@ -81,7 +82,7 @@ TEST(Planner, LooksForStepsOnlyWhereTheyAreFaster) {
   EXPECT_EQ(tried, std::vector<std::string>{"local"});
 }
 
-TEST(Planner, SaysThatNobodyHasLookedWhereThereIsNoPilot) {
+TEST(Planner, NotesAssumptionWithoutPilot) {
   Situation given = situation("nodes=8, gbit_per_s=0.1, step_ms=5", 1);
   given.judge = {};
   const Planner planner(given);
@@ -96,16 +97,16 @@ TEST(Planner, FitsPeriodAndTopologyToTheNetwork) {
   EXPECT_FALSE(fit_recipe(Planner(situation("nodes=8, gbit_per_s=100, step_ms=50", 1.1)), Recipe{}.inner));
 }
 
-TEST(Planner, DoesNotKnowWhereARecipePaysThatNeverCameToTheLoss) {
+TEST(Planner, HasNoBreakEvenForRecipeThatMissesTargetLoss) {
   const Planner planner(situation("nodes=8, gbit_per_s=0.1, step_ms=5", INFINITY));
   EXPECT_FALSE(look_at(planner, {"local"}).front().pays);
   EXPECT_EQ(advise(planner, look_at(planner, some)).recipe, "parallel");
 }
 
-// Nodes with unlike data need more steps the less they talk.
-TEST(Pilot, FindThatUnlikeDataCostSteps) {
+// With non-IID data, less frequent averaging needs more steps.
+TEST(Pilot, DetectsExtraStepsOnNonIidData) {
   const StopFlag never;
-  const Pilot pilot({"mlp(mix=0)", 8, 100, Recipe{}.inner, 0}, never);
+  const Pilot pilot({"mlp(iid_fraction=0)", 8, 100, Recipe{}.inner, 0}, never);
   const auto more = [&](const std::string& recipe) {
     return pilot.of("it", parse_recipe(recipe), 4).value();
   };

@@ -1,4 +1,4 @@
-// The tables of the Gossip-PGA paper, with numbers computed elsewhere.
+// Checks the tables of the Gossip-PGA paper against independently computed values.
 #include "forecast/theory.h"
 
 #include <gtest/gtest.h>
@@ -18,10 +18,10 @@ Case on_ring(double nodes, double unlike) {
 }
 
 void expect_near(double value, double expected) {
-  EXPECT_NEAR(value / expected, 1, 0.06) << value << " for " << expected;  // printed with two digits
+  EXPECT_NEAR(value / expected, 1, 0.06) << value << " for " << expected;  // expected values have two digits
 }
 
-TEST(Theory, KnowsTheTransientStagesOfRings) {
+TEST(Theory, MatchesTransientStagesOnRings) {
   struct Row {
     double nodes, gossip, gossip_unlike, pga, pga_unlike, local, local_unlike;
   };
@@ -38,17 +38,18 @@ TEST(Theory, KnowsTheTransientStagesOfRings) {
   }
 }
 
-TEST(Theory, KnowsWhatAPeriodSumsUpTo) {
+TEST(Theory, MatchesCBetaAndDBeta) {
   EXPECT_NEAR(c_beta(ring(20), 16), 12.62, 0.005);
   EXPECT_NEAR(c_beta(ring(50), 16), 15.38, 0.005);
   EXPECT_NEAR(c_beta(ring(100), 16), 15.84, 0.005);
   EXPECT_EQ(d_beta(ring(20), 16), 16);
   EXPECT_DOUBLE_EQ(d_beta(0.5, 16), 2);
-  EXPECT_EQ(c_beta(1, 16), 16);  // nobody gossips: Local SGD
+  EXPECT_EQ(c_beta(1, 16), 16);  // no gossip, as in local SGD
 }
 
-// Beyond its transient stage a method is as fast as parallel SGD, and the bounds keep the paper's order.
-TEST(Theory, RatesMeetThatOfParallelSgdAfterTheTransientStage) {
+// After its transient stage, a method converges as fast as parallel SGD. The bounds preserve the paper's
+// ranking.
+TEST(Theory, BoundsApproachParallelSgdAfterTransientStage) {
   for (const double unlike : {0.0, 1.0}) {
     const Case given = on_ring(20, unlike);
     for (const Way way : {Way::gossip, Way::local, Way::pga}) {
@@ -61,20 +62,21 @@ TEST(Theory, RatesMeetThatOfParallelSgdAfterTheTransientStage) {
   }
 }
 
-TEST(Theory, FindsTheEndOfTheTransientStageFromTheBoundsThemselves) {
+TEST(Theory, DerivesTransientStageFromBounds) {
   for (const double unlike : {0.0, 1.0}) {
     const Case given = on_ring(50, unlike);
     for (const Way way : {Way::gossip, Way::local, Way::pga}) {
       const double ratio = settled_after(way, given) / transient_steps(way, given);
       EXPECT_GT(ratio, 0.9);
-      EXPECT_LT(ratio, 65);  // two terms where the table counts one, to the sixth power
+      EXPECT_LT(ratio, 65);  // the bound has two terms and the table one, hence 2^6
     }
   }
   EXPECT_LT(settled_after(Way::local, {.nodes = 8, .period = 16, .noise = 10}),
             settled_after(Way::local, {.nodes = 8, .period = 16, .noise = 1}));
 }
 
-// Table 5: on a grid, whose gap shrinks as 1/n, transient time grows with n^7 and with n^5 or n^5.5.
+// Table 5: on a grid, whose spectral gap shrinks as 1/n, the transient time grows as n^7 for gossip and as
+// n^5 or n^5.5 for Gossip-PGA.
 TEST(Theory, TransientTimesGrowAsInTable5) {
   const auto time = [](Way way, double nodes, const MessageCosts& costs) {
     const Case given{

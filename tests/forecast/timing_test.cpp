@@ -1,4 +1,4 @@
-// What is foretold without vectors is what the world `sim` charges.
+// Checks that the timing prediction matches the `sim` backend.
 #include "forecast/timing.h"
 
 #include <gtest/gtest.h>
@@ -23,15 +23,15 @@ Timing timing_of(const std::string& recipe, const std::string& task, const std::
 
 class Timings : public testing::TestWithParam<std::string> {};
 
-TEST_P(Timings, TakesTheTimeThatIsForetold) {
+TEST_P(Timings, PredictionMatchesSimulatedRun) {
   constexpr long steps = 40;
   const std::string recipe = shortened(GetParam()), task = "quadratic(dim=4096)";
   for (const std::string world : {"sim(nodes=8, latency_us=100, gbit_per_s=0.1)",
                                   "sim(nodes=8, latency_us=2000, gbit_per_s=1, all_reduce=halving)",
-                                  "sim(nodes=8, gbit_per_s=0.05, host=4, host_gbit_per_s=2)"}) {
+                                  "sim(nodes=8, gbit_per_s=0.05, nodes_per_host=4, host_gbit_per_s=2)"}) {
     const Result played = play({recipe, task, world, steps, steps});
     const Timing foretold = timing_of(recipe, task, world, steps);
-    // Messages of some codecs vary, and adaptive periods are not foreseen.
+    // Variable-size messages and adaptive periods are only approximated.
     const Method method = make_method(parse_recipe(recipe));
     const bool varies = method.gradients->varies() || method.codec->varies() || method.global_codec->varies();
     const bool adapts = method.schedule->adapts() && !method.schedule->wants_times();
@@ -48,7 +48,7 @@ INSTANTIATE_TEST_SUITE_P(All, Timings, testing::ValuesIn(recipe_names()), [](con
   return name;
 });
 
-TEST(Timing, DrawsTheSameStragglers) {
+TEST(Timing, SamplesSameStragglersAsSimulatedRun) {
   const std::string world = "sim(nodes=8, gbit_per_s=0.1, stragglers=0.1, slowdown=5)";
   for (const std::string recipe :
        {"gradients = \"dense\"", "topology = \"ring\"", "schedule = \"every(4)\""}) {
@@ -57,7 +57,7 @@ TEST(Timing, DrawsTheSameStragglers) {
   }
 }
 
-TEST(Timing, HidesEarlyGradientsBehindTheRestOfTheStep) {
+TEST(Timing, OverlapsBucketsWithBackwardPass) {
   const Method method = make_method(parse_recipe("gradients = \"bf16(bucket=0.1)\""));
   const Layout layout = tasks().make("quadratic(dim=1000000)")->layout();
   Cluster cluster{world_of("sim(nodes=4, gbit_per_s=1, latency_us=0, step_ms=100)")};
@@ -65,7 +65,7 @@ TEST(Timing, HidesEarlyGradientsBehindTheRestOfTheStep) {
   EXPECT_NEAR(simulate_timing(method, layout, cluster, 10).step_s(), 0.1 + sent_s, 1e-4);
   cluster.early = true;
   EXPECT_NEAR(simulate_timing(method, layout, cluster, 10).step_s(), 0.1 + sent_s / 20,
-              1e-4);  // the last of 20 parts
+              1e-4);  // the last of 20 buckets
   cluster.world.network.between.s_per_byte *= 10;
   EXPECT_NEAR(simulate_timing(method, layout, cluster, 10).step_s(), 0.1 / 3 + 0.1 / 30 + 10 * sent_s, 1e-3);
 }

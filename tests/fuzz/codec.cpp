@@ -9,7 +9,7 @@
 namespace tacit {
 namespace {
 
-// The bytes as finite numbers, over and over.
+// Returns `count` finite floats made by repeating `bytes`.
 std::vector<float> numbers(ByteView bytes, std::size_t count) {
   std::vector<float> result(count);
   for (std::size_t i = 0; i < count && !bytes.empty(); ++i) {
@@ -31,7 +31,7 @@ void must_read_what_it_writes(const Codec& codec, Coder& coder, const std::vecto
   try {
     coder.read(message, 1, sum);
   } catch (const Error&) {
-    must(false, "what is written is read");
+    must(false, "an encoded message decodes");
   }
 }
 
@@ -41,7 +41,7 @@ void read(const Coder& coder, ByteView message, std::size_t count) {
   try {
     coder.read(message, 1, sum);
   } catch (const Error&) {
-    must(sum == before, "a refused message leaves no trace");
+    must(sum == before, "a rejected message leaves the output unchanged");
     throw;
   }
 }

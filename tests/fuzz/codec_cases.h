@@ -1,4 +1,4 @@
-// What the first two bytes of an input of the codec target choose; the rest is a message.
+// The codecs and layouts selected by the first two bytes of a codec fuzz input. The rest is the message.
 #pragma once
 
 #include <memory>

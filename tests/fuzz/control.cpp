@@ -1,4 +1,4 @@
-// What a member and the centre may say to each other. The first byte chooses as what the rest is read.
+// Fuzzes the control messages between ranks and the coordinator. The first byte selects the message type.
 #include "fuzz.h"
 #include "world/tcp/messages.h"
 
@@ -8,7 +8,7 @@ namespace {
 template <class T>
 T read_as(std::string_view text) {
   T value = unpack<T>(text);
-  must(pack(value) == text, "it is written as it was read");
+  must(pack(value) == text, "the message round-trips");
   return value;
 }
 
@@ -16,11 +16,11 @@ void read_header(std::string_view text) {
   if (text.size() < message_header_bytes) return;
   const MessageHeader header =
       read_message_header(std::as_bytes(std::span(text)).first(message_header_bytes));
-  must(header.length <= longest(header.type), "no message is longer than it may be");
+  must(header.length <= longest(header.type), "the length is within the limit for its type");
 }
 
 void compare(const std::vector<Introduction>& all) {
-  if (!all.empty()) must(!difference(all).value_or("none").empty(), "a difference has words");
+  if (!all.empty()) must(!difference(all).value_or("none").empty(), "a mismatch has a description");
 }
 
 void read(char kind, std::string_view text) {

@@ -1,4 +1,4 @@
-// A stream of frames from a peer that may lie about anything: the input says which lies.
+// Fuzzes the frame reader with a stream from a faulty peer. The input selects the faults.
 #include "world/tcp/frame.h"
 
 #include <algorithm>
@@ -20,7 +20,7 @@ constexpr std::uint64_t sizes[] = {0, 1, 100, piece, piece + 5, 3 * piece, 70000
 constexpr std::uint64_t offsets[] = {0, piece, 2 * piece, 3 * piece, 64, std::uint64_t{1} << 40, 0, piece};
 constexpr std::size_t steps = 7;
 
-// Bytes of the input, zeros behind its end.
+// Yields the input bytes, then zeros.
 class Input {
  public:
   explicit Input(std::string_view text) : text_(text) {}
@@ -36,7 +36,7 @@ class Input {
   std::string_view text_;
 };
 
-// What every frame carries, as far as it is long.
+// Returns the pattern whose prefix is the payload of every frame.
 std::span<const std::byte> pattern() {
   static const Bytes bytes = [] {
     Bytes all(piece + 3 * sizeof(double));
@@ -48,7 +48,7 @@ std::span<const std::byte> pattern() {
 
 enum Lie : unsigned { header_sum = 1, payload_sum = 2, raw = 4, length = 8 };
 
-// What the input makes the peer send.
+// Builds the peer's byte stream from the input.
 Bytes stream_of(Input& input) {
   Bytes stream;
   for (int frames = 0; !input.empty() && frames < 16; ++frames) {
@@ -82,7 +82,7 @@ Bytes stream_of(Input& input) {
   return stream;
 }
 
-// A node that expects messages on two channels; of one size and of at most another by turns.
+// A receiver that expects messages on two channels, alternating between exact and maximum sizes.
 class Node final : public Receiver {
  public:
   Node() : inbox_(piece) {
@@ -93,7 +93,7 @@ class Node final : public Receiver {
     }
   }
   std::optional<Landing> land(const Frame& frame) override {
-    if (frame.epoch != 0) fail("another play");
+    if (frame.epoch != 0) fail("wrong epoch");
     const auto landing = inbox_.land(frame);
     if (!landing) return landing;
     landing_ = *landing;
@@ -105,16 +105,16 @@ class Node final : public Receiver {
     ++frames;
     bytes += landing_.head.size() + landing_.piece.size();
     must(std::memcmp(landing_.piece.data(), pattern().data() + landing_.head.size(), frame.length) == 0,
-         "a piece lies where it belongs");
+         "a chunk is stored at its offset");
   }
 
   int frames = 0;
   std::size_t bytes = 0;
-  std::string end;  // why it reads no further
+  std::string end;  // why reading stopped
 
  private:
   void expect(const Tag& tag) {
-    // Made once, for speed, and no longer than they must be, so that a byte too many is noticed.
+    // Allocated once for speed, and with exact sizes so that the sanitizer detects any overrun.
     static std::unique_ptr<std::byte[]> bodies[steps];
     static std::vector<double> heads[] = {{}, {0}};
     const auto size = static_cast<std::size_t>(sizes[tag.step]);
@@ -135,7 +135,7 @@ void feed(Node& node, std::span<const std::byte> stream, std::size_t most) {
   try {
     while (!stream.empty() && wants == Wants::bytes) {
       const auto into = reader.next();
-      must(!into.empty(), "there is room for what comes");
+      must(!into.empty(), "the reader has buffer space");
       const std::size_t count = std::min({most, into.size(), stream.size()});
       std::memcpy(into.data(), stream.data(), count);
       reader.filled(count);
@@ -148,7 +148,7 @@ void feed(Node& node, std::span<const std::byte> stream, std::size_t most) {
     must(!node.end.empty(), "an error has a message");
   }
   must(node.bytes + static_cast<std::size_t>(node.frames) * header_bytes <= all,
-       "nothing comes from nowhere");
+       "no more bytes are delivered than were sent");
 }
 
 }  // namespace
@@ -163,7 +163,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     Node whole, cut;
     feed(whole, stream, stream.size());
     feed(cut, stream, std::max<std::size_t>(most, stream.size() / 4096));
-    must(whole.frames == cut.frames, "the same frames however the bytes are cut");
-    must(whole.end == cut.end, "the same end however the bytes are cut");
+    must(whole.frames == cut.frames, "the frames do not depend on how the stream is split");
+    must(whole.end == cut.end, "the final state does not depend on how the stream is split");
   });
 }

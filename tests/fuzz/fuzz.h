@@ -1,4 +1,4 @@
-// What every fuzz target shares: foreign text in, an Error or something that holds together out.
+// Helpers for fuzz targets. Untrusted input must produce either an Error or a valid result.
 #pragma once
 
 #include <cstddef>
@@ -9,14 +9,14 @@
 
 #include "base/error.h"
 
-// Ends the run, so that the fuzzer keeps the input.
+// Aborts unless the condition holds, so that the fuzzer saves the input.
 inline void must(bool holds, const char* what) {
   if (holds) return;
-  std::fprintf(stderr, "does not hold: %s\n", what);
+  std::fprintf(stderr, "check failed: %s\n", what);
   std::abort();
 }
 
-// Feeds the input to `read`. An Error is a proper refusal as long as it says something in one line.
+// Passes the input to `read`. Throwing an Error with a message is a valid way to reject it.
 template <class Read>
 int fuzz(const std::uint8_t* data, std::size_t size, Read read) {
   try {

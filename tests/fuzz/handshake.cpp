@@ -1,5 +1,4 @@
-// What a stranger may say at a port of a job, or answer where a process calls: all that is read of somebody
-// who has not proved to know the secret.
+// Fuzzes both sides of the handshake: all data read from a peer before it is authenticated.
 #include "world/tcp/handshake.h"
 
 #include "fuzz.h"
@@ -27,27 +26,27 @@ const Secret& secret() {
   return drawn;
 }
 
-// Nobody who does not know the secret gets in.
+// Checks that a client without the secret is never accepted.
 void call(Piece said) {
   Answerer answerer(secret());
   if (said.size() < head_bytes || answerer.head(said) != Refusal::none || said.size() < hello_bytes) return;
   const Refusal why = answerer.hello(said.first(hello_bytes), hello());
-  must(answerer.refusal(why).size() <= head_bytes, "a refusal is short");
-  must(answerer.other().host.size() < 48, "a host's name is short");
+  must(answerer.refusal(why).size() <= head_bytes, "a rejection is short");
+  must(answerer.other().host.size() < 48, "the host name is bounded");
   said = said.subspan(hello_bytes);
   if (why != Refusal::none || said.size() < proof_bytes) return;
   must(answerer.proof(said.first(proof_bytes)) == Refusal::secret && !answerer.proved(),
-       "a stranger proves nothing");
+       "a client without the secret is rejected");
 }
 
 void answer(Piece said) {
   Caller caller(secret(), hello());
   if (said.size() < head_bytes || caller.head(said) != Refusal::none || said.size() < answer_bytes) return;
   must(caller.answer(said.first(answer_bytes)) != Refusal::none && !caller.proved(),
-       "a stranger proves nothing");
+       "a server without the secret is rejected");
   said = said.subspan(answer_bytes);
   if (said.size() >= verdict_bytes)
-    must(caller.verdict(said.first(verdict_bytes)) == Refusal::secret, "nor later");
+    must(caller.verdict(said.first(verdict_bytes)) == Refusal::secret, "its verdict is rejected too");
 }
 
 }  // namespace

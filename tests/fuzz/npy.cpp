@@ -7,6 +7,6 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     std::size_t count = 1;
     for (const std::size_t length : array.lengths) count *= length;
     for (std::size_t i = 0; i < array.size(); ++i) (void)array[i];
-    must(array.size() == count, "there are as many numbers as the shape says");
+    must(array.size() == count, "the element count matches the shape");
   });
 }

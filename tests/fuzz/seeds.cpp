@@ -1,5 +1,5 @@
-// Writes well-formed messages for the targets that read such, into a folder for each. They are made anew for
-// every run: kept ones would be refused at their first bytes once a format has changed.
+// Writes valid seed messages into one directory per fuzz target. They are regenerated for every run because
+// stored seeds would be rejected at the first bytes after a format change.
 #include <fmt/format.h>
 
 #include <filesystem>
@@ -80,7 +80,7 @@ Bytes message_of(const Codec& codec, const Layout& layout) {
   return message;
 }
 
-// What each codec says of one vector in each layout.
+// Writes one encoded vector for each codec and layout.
 void write_codecs(const Seeds& seeds) {
   const auto cases = codec_cases();
   const auto layouts = layout_cases();
@@ -98,7 +98,7 @@ void write_codecs(const Seeds& seeds) {
 
 int main(int count, char** arguments) {
   if (count != 2) {
-    fmt::print(stderr, "usage: fuzz_seeds FOLDER\n");
+    fmt::print(stderr, "usage: fuzz_seeds DIR\n");
     return 2;
   }
   using namespace tacit::tcp;

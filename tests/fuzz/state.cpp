@@ -8,7 +8,7 @@
 
 namespace {
 
-// Both readers take files.
+// Writes the input to a file, since both readers take a path.
 const std::filesystem::path& written(std::string_view text) {
   static const std::filesystem::path file =
       std::filesystem::temp_directory_path() / ("tacit-fuzz-" + std::to_string(getpid()));
@@ -18,7 +18,7 @@ const std::filesystem::path& written(std::string_view text) {
 
 }  // namespace
 
-// The first letter says which of the two is read.
+// The first byte selects the checkpoint reader or the model reader.
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   return fuzz(data, size, [](std::string_view text) {
     if (text.empty()) return;

@@ -1,17 +1,17 @@
-"""How nodes mix what they hold with their neighbours: w[i, j] is the weight with which node i hears node j."""
+"""Reference gossip mixers. w[i, j] is the weight that node i gives to node j."""
 import numpy as np
 
-from coding import F32, Bf16, Dense
+from compressors import F32, Bf16, Dense
 
 
 def rounded(w):
-    """Weights in float32; what is kept is what others do not take, also after rounding, so that sums are kept."""
+    """Rounds weights to float32 and adjusts the diagonal so that the column sums stay 1."""
     others = (w * ~np.eye(len(w), dtype=bool)).astype(F32)
     return others + np.diag(1 - others.astype(float).sum(axis=0)).astype(F32)
 
 
-def blend(w, rows, onto=0):
-    """Row i becomes the sum over j of w[i, j] * row j, added to `onto` in rank order."""
+def weighted_sum(w, rows, onto=0):
+    """Returns `onto` + w @ rows, accumulated in rank order."""
     result = onto
     for j in range(len(rows)):
         result = result + w[:, j:j + 1] * rows[j]
@@ -19,44 +19,44 @@ def blend(w, rows, onto=0):
 
 
 class Exact:
-    """x += pull * (W x - x)"""
+    """x += step_size * (W x - x)"""
 
-    def __init__(self, codec, pull):
-        self.codec, self.pull = codec, pull
+    def __init__(self, codec, step_size):
+        self.codec, self.step_size = codec, step_size
 
-    def mix(self, x, w, draws):
+    def mix(self, x, w, keys):
         self.codec.bytes[:] = 4 * x.shape[1]
-        return blend(self.pull * w + (1 - self.pull) * np.eye(len(x), dtype=w.dtype), x)
+        return weighted_sum(self.step_size * w + (1 - self.step_size) * np.eye(len(x), dtype=w.dtype), x)
 
     def reset(self, x):
-        """A global average has made x the model of every node."""
+        """Resets the state after a global average has set every model to x."""
 
 
 class Cast(Exact):
-    """x_i += pull * (sum over j of w_ij x^_j - x^_i), where x^ is what a receiver decodes: this keeps the mean."""
+    """x_i += step_size * (sum_j w_ij x^_j - x^_i), where x^ is the decoded value. This preserves the mean."""
 
-    def mix(self, x, w, draws):
-        return blend(self.pull * (w - np.eye(len(x), dtype=w.dtype)), self.codec.say(x, draws), onto=x)
+    def mix(self, x, w, keys):
+        return weighted_sum(self.step_size * (w - np.eye(len(x), dtype=w.dtype)), self.codec.roundtrip(x, keys), onto=x)
 
 
 class Choco(Exact):
-    """CHOCO-SGD (Koloskova et al. 2019): x^ is what all know of a node, s the sum of w_ij x^_j."""
+    """CHOCO-SGD (Koloskova et al. 2019): `estimate` is a node's public copy x^, and `sum` is sum_j w_ij x^_j."""
 
-    def __init__(self, codec, pull):
-        super().__init__(codec, pull)
-        self.known = self.sum = 0
+    def __init__(self, codec, step_size):
+        super().__init__(codec, step_size)
+        self.estimate = self.sum = 0
 
-    def mix(self, x, w, draws):
-        said = self.codec.say(x - self.known, draws)
-        self.known = self.known + said
-        self.sum = blend(w, said, onto=self.sum)
-        return x + self.pull * self.sum - self.pull * self.known
+    def mix(self, x, w, keys):
+        decoded = self.codec.roundtrip(x - self.estimate, keys)
+        self.estimate = self.estimate + decoded
+        self.sum = weighted_sum(w, decoded, onto=self.sum)
+        return x + self.step_size * self.sum - self.step_size * self.estimate
 
     def reset(self, x):
-        self.known = self.sum = x
+        self.estimate = self.sum = x
 
 
-def mixer(codec, pull):
+def mixer(codec, step_size):
     if isinstance(codec, Dense):
-        return Exact(codec, pull)
-    return Cast(codec, pull) if isinstance(codec, Bf16) else Choco(codec, pull)
+        return Exact(codec, step_size)
+    return Cast(codec, step_size) if isinstance(codec, Bf16) else Choco(codec, step_size)

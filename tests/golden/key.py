@@ -1,20 +1,20 @@
 #!/usr/bin/python3
-"""The draws of tacit's Key in NumPy, written from its definition, not from its code.
+"""NumPy reference for tacit's counter-based random generator (Key), written from its specification.
 
-    key.py          writes key.json, the values that key_test.cpp expects
+    key.py          writes key.json, the expected values for key_test.cpp
 """
 import json
 import pathlib
 
 import numpy as np
 
-GAP = np.uint64(0x9E3779B97F4A7C15)
+GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)
 PURPOSES = {"data": 1, "batch": 2, "start": 3, "topology": 4, "straggler": 5, "noise": 6, "partition": 7,
             "codec": 8}
 
 
 def mix(z):
-    """The finaliser of SplitMix64 (Steele, Lea, Flood 2014)."""
+    """Applies the SplitMix64 finalizer (Steele, Lea, Flood 2014)."""
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return z ^ (z >> np.uint64(31))
@@ -25,19 +25,19 @@ class Key:
 
     def __init__(self, seed, state=None):
         with np.errstate(over="ignore"):
-            self.state = mix(mix(np.uint64(seed) + GAP)) if state is None else state
+            self.state = mix(mix(np.uint64(seed) + GOLDEN_GAMMA)) if state is None else state
 
     def at(self, coordinate):
         with np.errstate(over="ignore"):
-            place = np.asarray(PURPOSES[coordinate] if isinstance(coordinate, str) else coordinate, dtype=np.uint64)
-            return Key(0, state=mix(self.state ^ mix(place + GAP)))
+            value = np.asarray(PURPOSES[coordinate] if isinstance(coordinate, str) else coordinate, dtype=np.uint64)
+            return Key(0, state=mix(self.state ^ mix(value + GOLDEN_GAMMA)))
 
     def bits(self, i=0):
         with np.errstate(over="ignore"):
-            return mix(self.state + np.asarray(i, dtype=np.uint64) * GAP)
+            return mix(self.state + np.asarray(i, dtype=np.uint64) * GOLDEN_GAMMA)
 
     def bits16(self, i):
-        """Sixteen random bits each; four draws share one of `bits`."""
+        """Returns 16 random bits per index; four consecutive indices share one value of `bits`."""
         i = np.asarray(i, dtype=np.uint64)
         four, sixteen = np.uint64(4), np.uint64(16)
         return (self.bits(i // four) >> (sixteen * (i % four))) & np.uint64(0xFFFF)
@@ -47,9 +47,9 @@ class Key:
 
     def below(self, count, i=0):
         bits, count, half = self.bits(i), np.uint64(count), np.uint64(32)
-        low = (bits & np.uint64(0xFFFFFFFF)) * count >> half  # the product has 96 bits: in two halves
-        drawn = ((bits >> half) * count + low >> half).astype(int)
-        return drawn if np.ndim(drawn) else int(drawn)
+        low = (bits & np.uint64(0xFFFFFFFF)) * count >> half  # computes the 96-bit product in two halves
+        result = ((bits >> half) * count + low >> half).astype(int)
+        return result if np.ndim(result) else int(result)
 
     def normal(self, i=0):
         i = np.asarray(i, dtype=np.uint64)
@@ -62,15 +62,15 @@ def reference(seed, path):
     key = Key(seed)
     for coordinate in path:
         key = key.at(coordinate)
-    draws = np.array([0, 1, 2, 1000, 2**40], dtype=np.uint64)
+    indices = np.array([0, 1, 2, 1000, 2**40], dtype=np.uint64)
     return {
         "seed": seed,
         "path": path,
-        "draws": [int(i) for i in draws],
-        "bits": [str(b) for b in key.bits(draws)],
-        "uniform": key.uniform(draws).tolist(),
-        "below_1000": key.below(1000, draws).tolist(),
-        "normal": key.normal(draws).tolist(),
+        "draws": [int(i) for i in indices],
+        "bits": [str(b) for b in key.bits(indices)],
+        "uniform": key.uniform(indices).tolist(),
+        "below_1000": key.below(1000, indices).tolist(),
+        "normal": key.normal(indices).tolist(),
     }
 
 

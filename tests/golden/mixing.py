@@ -1,4 +1,4 @@
-"""Mixing matrices: w[i, j] is the weight with which node i hears node j."""
+"""Mixing matrices. w[i, j] is the weight that node i gives to node j."""
 import functools
 import pathlib
 
@@ -8,7 +8,7 @@ from key import Key
 
 
 def metropolis(edges, n):
-    """Metropolis and Hastings: w_ij = 1 / (1 + max(deg_i, deg_j)); the rest stays at home."""
+    """Returns Metropolis-Hastings weights: w_ij = 1 / (1 + max(deg_i, deg_j)), with the remainder on the diagonal."""
     linked = np.zeros((n, n), dtype=bool)
     for i, j in edges:
         if i != j:
@@ -19,7 +19,7 @@ def metropolis(edges, n):
 
 
 def sides(n):
-    """Rows and columns of the grid: the rows are the largest divisor not above the root."""
+    """Returns the grid's rows and columns; the row count is the largest divisor of n not above sqrt(n)."""
     rows = max(m for m in range(1, n + 1) if n % m == 0 and m * m <= n)
     return rows, n // rows
 
@@ -48,12 +48,12 @@ def lattice(n, wraps):
 
 
 def hops(n):
-    """1, 2, 4, ... below n: as many as ceil(log2 n)."""
+    """Returns the ceil(log2 n) powers of two below n."""
     return [2**t for t in range((n - 1).bit_length())]
 
 
 def shift(n, hop):
-    """Node i hears node i - hop."""
+    """Returns the permutation in which node i receives from node i - hop."""
     return np.roll(np.eye(n), hop, axis=0)
 
 
@@ -72,20 +72,20 @@ def one_peer(n, phase):
 
 
 def pairs(n, phase):
-    """A game of a tournament, drawn: i and j meet where i + j is its number, modulo an odd number of seats; whom that
-    leaves alone meets the last seat, or nobody where there is none."""
-    seats = n - 1 + n % 2
-    game, w = Key(0).at("topology").at(phase).below(seats), np.eye(n)
+    """Returns a random round of a round-robin tournament: i and j are paired if i + j equals the round modulo an odd
+    slot count. The remaining node is paired with the last node if n is even, and is idle otherwise."""
+    slots = n - 1 + n % 2
+    round_index, w = Key(0).at("topology").at(phase).below(slots), np.eye(n)
     for i in range(n):
         for j in range(i):
-            meet = (i + j - game) % seats == 0 if i < seats else (2 * j - game) % seats == 0
-            if meet:
+            paired = (i + j - round_index) % slots == 0 if i < slots else (2 * j - round_index) % slots == 0
+            if paired:
                 w[i, i] = w[j, j] = w[i, j] = w[j, i] = 0.5
     return w
 
 
 def push(n, phase):
-    """push(degree=1): every node halves what it has with one other, drawn anew in every round."""
+    """push(degree=1): each node sends half of its value to one peer, sampled in every round."""
     to = np.array([Key(0).at("topology").at(phase).at(i).below(n - 1) for i in range(n)])
     to += to >= np.arange(n)
     w = np.eye(n) / 2
@@ -94,33 +94,33 @@ def push(n, phase):
 
 
 @functools.lru_cache
-def best_pull(n):
-    """Of half a ring's matchings: minimises the norm of E[W'W] - J, where with L = (L_even + L_odd) / 2
+def best_step_size(n):
+    """Returns the step size a for a ring with budget 0.5. It minimizes |E[W'W] - J|, where L = (L_even + L_odd) / 2 and
     E[W'W] = I - 2 a L + a^2 (L^2 + L)."""
-    values = 1 - np.cos(2 * np.pi * np.arange(1, n) / n)  # of L
+    values = 1 - np.cos(2 * np.pi * np.arange(1, n) / n)  # eigenvalues of L
     low, high = 0.0, 1.0
     for _ in range(6):
-        pulls = np.linspace(low, high, 101)
-        rates = np.abs(1 - 2 * np.outer(pulls, values) + np.outer(pulls**2, values**2 + values))
+        step_sizes = np.linspace(low, high, 101)
+        rates = np.abs(1 - 2 * np.outer(step_sizes, values) + np.outer(step_sizes**2, values**2 + values))
         best = rates.max(axis=1).argmin()
-        low, high = pulls[max(0, best - 1)], pulls[min(100, best + 1)]
-    return pulls[best]
+        low, high = step_sizes[max(0, best - 1)], step_sizes[min(100, best + 1)]
+    return step_sizes[best]
 
 
 def matcha(n, phase):
-    """The two matchings of an even ring, each in half of the rounds."""
+    """Activates each of the two matchings of an even ring with probability 0.5."""
     even, odd = (np.roll(np.kron(np.eye(n // 2), [[1, -1], [-1, 1]]), (k, k), (0, 1)) for k in (0, 1))
     on = Key(0).at("topology").at(phase).uniform(np.arange(2)) < 0.5
-    return np.eye(n) - best_pull(n) * (on[0] * even + on[1] * odd)
+    return np.eye(n) - best_step_size(n) * (on[0] * even + on[1] * odd)
 
 
 def weights_file(path, n):
-    """Lines `i j weight`, i hears j; what is not named is zero."""
+    """Reads lines `i j weight`, where i receives from j. Missing entries are zero."""
     w = np.zeros((n, n))
     for line in pathlib.Path(path).read_text().splitlines():
-        words = line.split("#")[0].split()
-        if words:
-            w[int(words[0]), int(words[1])] = float(words[2])
+        fields = line.split("#")[0].split()
+        if fields:
+            w[int(fields[0]), int(fields[1])] = float(fields[2])
     return w
 
 

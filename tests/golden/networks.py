@@ -1,7 +1,7 @@
 #!/usr/bin/python3
-"""Trains small networks with PyTorch's own layers and writes what tests/task/networks_test.cpp compares: networks.json.
+"""Trains small models with PyTorch and writes networks.json, the reference for tests/task/networks_test.cpp.
 
-Parameters, images and text follow from formulas that both programs know, so no file of them is needed.
+Both programs generate the parameters, images and text from the same formulas, so no data files are needed.
 """
 
 import json
@@ -13,11 +13,11 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-STEPS, RATE = 10, 0.05
+STEPS, LR = 10, 0.05
 
 
-def drawn(first, count):
-    """Numbers in [-1, 1) that look random."""
+def pseudorandom(first, count):
+    """Returns pseudorandom values in [-1, 1)."""
     wave = np.sin((np.arange(first, first + count, dtype=np.float64) + 1) * 12.9898) * 43758.5453
     return 2 * (wave - np.floor(wave)) - 1
 
@@ -45,35 +45,35 @@ class Cnn(nn.Module):
 
 
 class Block(nn.Module):
-    def __init__(self, before, after, stride):
+    def __init__(self, in_channels, out_channels, stride):
         super().__init__()
-        self.conv1 = nn.Conv2d(before, after, 3, stride, 1, bias=False)
-        self.bn1 = nn.BatchNorm2d(after)
-        self.conv2 = nn.Conv2d(after, after, 3, 1, 1, bias=False)
-        self.bn2 = nn.BatchNorm2d(after)
-        self.stride, self.missing = stride, after - before
+        self.conv1 = nn.Conv2d(in_channels, out_channels, 3, stride, 1, bias=False)
+        self.bn1 = nn.BatchNorm2d(out_channels)
+        self.conv2 = nn.Conv2d(out_channels, out_channels, 3, 1, 1, bias=False)
+        self.bn2 = nn.BatchNorm2d(out_channels)
+        self.stride, self.extra_channels = stride, out_channels - in_channels
 
     def forward(self, x):
-        around = x
+        shortcut = x
         if self.stride > 1:
-            half = self.missing // 2
-            around = functional.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, half, self.missing - half))
-        return functional.relu(self.bn2(self.conv2(functional.relu(self.bn1(self.conv1(x))))) + around)
+            half = self.extra_channels // 2
+            shortcut = functional.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, half, self.extra_channels - half))
+        return functional.relu(self.bn2(self.conv2(functional.relu(self.bn1(self.conv1(x))))) + shortcut)
 
 
 class Resnet20(nn.Module):
     def __init__(self, channels, width, classes):
         super().__init__()
         self.conv1, self.bn1 = nn.Conv2d(channels, width, 3, padding=1, bias=False), nn.BatchNorm2d(width)
-        before = width
+        in_channels = width
         for stage in range(3):
             blocks = []
             for _ in range(3):
-                after = width << stage
-                blocks.append(Block(before, after, 2 if after > before else 1))
-                before = after
+                out_channels = width << stage
+                blocks.append(Block(in_channels, out_channels, 2 if out_channels > in_channels else 1))
+                in_channels = out_channels
             setattr(self, f"layer{stage + 1}", nn.Sequential(*blocks))
-        self.fc = nn.Linear(before, classes)
+        self.fc = nn.Linear(in_channels, classes)
 
     def forward(self, x):
         x = functional.relu(self.bn1(self.conv1(x)))
@@ -83,37 +83,37 @@ class Resnet20(nn.Module):
 class Vgg16(nn.Module):
     def __init__(self, channels, width, classes):
         super().__init__()
-        steps, before = [], channels
+        layers, in_channels = [], channels
         for factor in (1, 1, 0, 2, 2, 0, 4, 4, 4, 0, 8, 8, 8, 0, 8, 8, 8, 0):
             if factor == 0:
-                steps.append(nn.MaxPool2d(2))
+                layers.append(nn.MaxPool2d(2))
                 continue
-            steps += [nn.Conv2d(before, factor * width, 3, padding=1), nn.BatchNorm2d(factor * width), nn.ReLU()]
-            before = factor * width
-        self.features, self.classifier = nn.Sequential(*steps), nn.Linear(before, classes)
+            layers += [nn.Conv2d(in_channels, factor * width, 3, padding=1), nn.BatchNorm2d(factor * width), nn.ReLU()]
+            in_channels = factor * width
+        self.features, self.classifier = nn.Sequential(*layers), nn.Linear(in_channels, classes)
 
     def forward(self, x):
         return self.classifier(self.features(x).flatten(1))
 
 
 class Lstm(nn.Module):
-    def __init__(self, words, embedding, hidden, layers):
+    def __init__(self, vocab_size, embedding, hidden, layers):
         super().__init__()
-        self.encoder = nn.Embedding(words, embedding)
+        self.encoder = nn.Embedding(vocab_size, embedding)
         widths = [embedding] + [hidden] * layers
         self.rnn = nn.ModuleList(nn.LSTM(a, b, batch_first=True) for a, b in zip(widths, widths[1:]))
-        self.decoder = nn.Linear(hidden, words)
+        self.decoder = nn.Linear(hidden, vocab_size)
         self.state = [None] * layers
 
     def forward(self, x):
         x = self.encoder(x)
         for k, layer in enumerate(self.rnn):
             x, state = layer(x, self.state[k])
-            self.state[k] = tuple(one.detach() for one in state)
+            self.state[k] = tuple(item.detach() for item in state)
         return self.decoder(x).flatten(0, 1)
 
 
-class Attentive(nn.Module):
+class TransformerBlock(nn.Module):
     def __init__(self, width, heads):
         super().__init__()
         self.ln1, self.qkv = nn.LayerNorm(width), nn.Linear(width, 3 * width)
@@ -124,18 +124,18 @@ class Attentive(nn.Module):
     def forward(self, x):
         count, length, width = x.shape
         q, k, v = (part.view(count, length, self.heads, -1).transpose(1, 2) for part in self.qkv(self.ln1(x)).chunk(3, 2))
-        fits = q @ k.transpose(2, 3) / math.sqrt(width // self.heads)
-        fits = fits.masked_fill(torch.ones(length, length).triu(1).bool(), -math.inf)
-        x = x + self.proj((fits.softmax(3) @ v).transpose(1, 2).reshape(x.shape))
+        scores = q @ k.transpose(2, 3) / math.sqrt(width // self.heads)
+        scores = scores.masked_fill(torch.ones(length, length).triu(1).bool(), -math.inf)
+        x = x + self.proj((scores.softmax(3) @ v).transpose(1, 2).reshape(x.shape))
         return x + self.fc2(functional.gelu(self.fc1(self.ln2(x))))
 
 
 class Transformer(nn.Module):
-    def __init__(self, words, length, width, heads, layers):
+    def __init__(self, vocab_size, length, width, heads, layers):
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(words, width), nn.Embedding(length, width)
-        self.blocks = nn.ModuleList(Attentive(width, heads) for _ in range(layers))
-        self.ln, self.head = nn.LayerNorm(width), nn.Linear(width, words, bias=False)
+        self.tokens, self.positions = nn.Embedding(vocab_size, width), nn.Embedding(length, width)
+        self.blocks = nn.ModuleList(TransformerBlock(width, heads) for _ in range(layers))
+        self.ln, self.head = nn.LayerNorm(width), nn.Linear(width, vocab_size, bias=False)
 
     def forward(self, x):
         x = self.tokens(x) + self.positions(torch.arange(x.shape[1]))
@@ -157,10 +157,10 @@ def cases():
     )
 
 
-def set_parameters(network):
+def set_parameters(model):
     first = 0
-    for parameter in network.parameters():
-        values = drawn(first, parameter.numel())
+    for parameter in model.parameters():
+        values = pseudorandom(first, parameter.numel())
         if parameter.dim() > 1:
             values /= math.sqrt(parameter.numel() / parameter.shape[0])
         else:
@@ -172,38 +172,38 @@ def set_parameters(network):
 def batch(shape, step, count=4):
     if "length" in shape:
         length = shape["length"]
-        values = (drawn(step * 1000, count * length + 1) + 1) / 2 * shape["classes"]
+        values = (pseudorandom(step * 1000, count * length + 1) + 1) / 2 * shape["classes"]
         tokens = torch.tensor(np.floor(values), dtype=torch.int64)
         return tokens[:-1].view(count, length), tokens[1:]
     size = (count, shape.get("channels", 1), shape["height"], shape["width"])
-    pixels = torch.tensor(drawn(step * 100000, math.prod(size)), dtype=torch.float32).view(size)
+    pixels = torch.tensor(pseudorandom(step * 100000, math.prod(size)), dtype=torch.float32).view(size)
     return pixels, torch.tensor([(7 * i + step) % shape["classes"] for i in range(count)])
 
 
-def trained(shape, network):
-    set_parameters(network)
-    result = {**shape, "parameters": sum(p.numel() for p in network.parameters())}
+def train(shape, model):
+    set_parameters(model)
+    result = {**shape, "parameters": sum(p.numel() for p in model.parameters())}
     losses = []
     for step in range(STEPS):
         inputs, labels = batch(shape, step)
-        network.zero_grad()
-        loss = functional.cross_entropy(network(inputs), labels)
+        model.zero_grad()
+        loss = functional.cross_entropy(model(inputs), labels)
         loss.backward()
         if step == 0:
-            result["names"] = [name for name, _ in network.named_parameters()]
-            result["gradient"] = [[p.grad.norm().item(), p.grad.flatten()[-1].item()] for p in network.parameters()]
+            result["names"] = [name for name, _ in model.named_parameters()]
+            result["gradient"] = [[p.grad.norm().item(), p.grad.flatten()[-1].item()] for p in model.parameters()]
         losses.append(loss.item())
         with torch.no_grad():
-            for parameter in network.parameters():
-                parameter -= RATE * parameter.grad
+            for parameter in model.parameters():
+                parameter -= LR * parameter.grad
     return {**result, "losses": losses}
 
 
 def main():
     torch.set_num_threads(1)
-    results = [trained(shape, network.train()) for shape, network in cases()]
+    results = [train(shape, model.train()) for shape, model in cases()]
     path = pathlib.Path(__file__).with_name("networks.json")
-    path.write_text("[\n" + ",\n".join(json.dumps(one) for one in results) + "\n]\n")
+    path.write_text("[\n" + ",\n".join(json.dumps(item) for item in results) + "\n]\n")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Adaptive periods from the papers' rules (AGA, ADPSGD, LUPA-SGD, AdaComm, FDA) and from shares of waiting, fed hostile traces:
-periods.json."""
+"""Writes periods.json: reference periods of the adaptive schedules (AGA, ADPSGD, LUPA-SGD, AdaComm, FDA, budget) on
+adversarial traces."""
 import json
 import math
 import os
@@ -10,191 +10,192 @@ import numpy as np
 NAN, INF = math.nan, math.inf
 
 
-def clamp(x, cap):
-    return min(max(x, 1), cap)
+def clamp(x, max_period):
+    return min(max(x, 1), max_period)
 
 
-class Losses:
-    """Three losses in a row that cannot be used bring the first period back."""
+class LossRule:
+    """Base of loss-driven rules. Three consecutive unusable losses restore the initial period."""
 
-    def __init__(self, first, cap, floor=0.0):
-        self.first, self.cap, self.floor, self.bad, self.period = first, cap, floor, 0, first
-        self.origin = None
+    def __init__(self, initial_period, max_period, loss_floor=0.0):
+        self.initial_period, self.max_period, self.loss_floor, self.unusable, self.period = initial_period, max_period, loss_floor, 0, initial_period
+        self.initial = None
 
-    def hear(self, due, loss, spread, rate):
-        excess = loss - self.floor
+    def observe(self, due, loss, distance, lr):
+        excess = loss - self.loss_floor
         if not math.isfinite(excess) or excess <= 0:
-            self.bad += 1
-            if self.bad >= 3:
-                self.period = self.first
+            self.unusable += 1
+            if self.unusable >= 3:
+                self.period = self.initial_period
             return
-        self.bad = 0
-        self.rule(due, excess, rate)
+        self.unusable = 0
+        self.rule(due, excess, lr)
 
 
-class Aga(Losses):
-    def __init__(self, steps, epoch, first=4, exponent=0.25, base="first", cap=64, warmup=0, floor=0.0):
-        super().__init__(first, cap, floor)
+class Aga(LossRule):
+    def __init__(self, steps, epoch, initial_period=4, exponent=0.25, base="first", max_period=64, warmup=0, loss_floor=0.0):
+        super().__init__(initial_period, max_period, loss_floor)
         self.exponent, self.base = exponent, base
-        usual = min(5 * epoch, steps // 20) if epoch else steps // 20
-        self.warmup = warmup or usual
+        default = min(5 * epoch, steps // 20) if epoch else steps // 20
+        self.warmup = warmup or default
 
-    def rule(self, due, loss, _rate):
-        if self.origin is None:
-            self.origin = loss
+    def rule(self, due, loss, _lr):
+        if self.initial is None:
+            self.initial = loss
         elif due < self.warmup:
-            self.origin = 0.5 * (self.origin + loss)
+            self.initial = 0.5 * (self.initial + loss)
         else:
-            base = self.period if self.base == "previous" else self.first
-            grown = (self.origin / loss) ** self.exponent * base
-            self.period = clamp(math.ceil(grown) if grown < 1e9 else 10**9, self.cap)
+            base = self.period if self.base == "previous" else self.initial_period
+            grown = (self.initial / loss) ** self.exponent * base
+            self.period = clamp(math.ceil(grown) if grown < 1e9 else 10**9, self.max_period)
 
 
 class Lupa(Aga):
-    def __init__(self, steps, epoch, first=91, exponent=0.3333333333333333, cap=1000, floor=0.0):
-        super().__init__(steps, epoch, first, exponent, "first", cap, 0, floor)
+    def __init__(self, steps, epoch, initial_period=91, exponent=0.3333333333333333, max_period=1000, loss_floor=0.0):
+        super().__init__(steps, epoch, initial_period, exponent, "first", max_period, 0, loss_floor)
         self.warmup = 0
 
 
-class AdaComm(Losses):
-    def __init__(self, steps, epoch, first=16, cap=64, floor=0.0):
-        super().__init__(first, cap, floor)
+class AdaComm(LossRule):
+    def __init__(self, steps, epoch, initial_period=16, max_period=64, loss_floor=0.0):
+        super().__init__(initial_period, max_period, loss_floor)
 
-    def rule(self, _due, loss, rate):
-        if rate == 0:
+    def rule(self, _due, loss, lr):
+        if lr == 0:
             return
-        if self.origin is None:
-            self.origin = (loss, rate)
+        if self.initial is None:
+            self.initial = (loss, lr)
             return
-        loss0, rate0 = self.origin
-        self.period = clamp(math.ceil(math.sqrt(loss / loss0 * (rate0 / rate)) * self.first), self.cap)
+        loss0, lr0 = self.initial
+        self.period = clamp(math.ceil(math.sqrt(loss / loss0 * (lr0 / lr)) * self.initial_period), self.max_period)
 
 
-class Spreads:
-    """Three spreads in a row that cannot be used bring the first period back."""
+class DistanceRule:
+    """Base of distance-driven rules. Three consecutive unusable consensus distances restore the initial period."""
 
-    def __init__(self, first, cap):
-        self.first, self.cap, self.bad, self.samples = first, cap, 0, []
+    def __init__(self, initial_period, max_period):
+        self.initial_period, self.max_period, self.unusable, self.samples = initial_period, max_period, 0, []
 
-    def usable(self, spread):
-        if math.isfinite(spread):
-            self.bad = 0
+    def usable(self, distance):
+        if math.isfinite(distance):
+            self.unusable = 0
             return True
-        self.bad += 1
-        if self.bad >= 3:
-            self.period = self.first
+        self.unusable += 1
+        if self.unusable >= 3:
+            self.period = self.initial_period
         return False
 
 
-class Variance(Spreads):
-    def __init__(self, steps, epoch, first=4, sampling=0.25, low=0.7, high=1.3, first_epoch=1, cap=1000):
-        super().__init__(first, cap)
+class Variance(DistanceRule):
+    def __init__(self, steps, epoch, initial_period=4, sampling=0.25, low=0.7, high=1.3, first_epoch=1, max_period=1000):
+        super().__init__(initial_period, max_period)
         self.low, self.high = low, high
-        self.opening = min(first_epoch * epoch, steps // 4)
-        self.sampled_until = self.opening + sampling * steps
-        self.period = 1 if self.opening else first
+        self.first_epoch_steps = min(first_epoch * epoch, steps // 4)
+        self.sampled_until = self.first_epoch_steps + sampling * steps
+        self.period = 1 if self.first_epoch_steps else initial_period
 
     def tick(self, step):
-        if step == self.opening:
-            self.period = self.first
+        if step == self.first_epoch_steps:
+            self.period = self.initial_period
 
-    def hear(self, due, loss, spread, rate):
-        if due < self.opening:
+    def observe(self, due, loss, distance, lr):
+        if due < self.first_epoch_steps:
             return
-        if rate == 0:
-            self.bad = 0
+        if lr == 0:
+            self.unusable = 0
             return
-        if not self.usable(spread):
+        if not self.usable(distance):
             return
-        spread = max(spread, 0.0)
+        distance = max(distance, 0.0)
         if due < self.sampled_until:
-            self.samples.append(spread / rate)
+            self.samples.append(distance / lr)
             return
         level = float(np.mean(self.samples)) if self.samples else 0.0
         if level == 0:
             return
-        if spread < self.low * rate * level:
-            self.period = min(self.period + 1, self.cap)
-        elif spread > self.high * rate * level:
+        if distance < self.low * lr * level:
+            self.period = min(self.period + 1, self.max_period)
+        elif distance > self.high * lr * level:
             self.period = max(self.period - 1, 1)
 
 
-class Fda(Spreads):
-    """Eight spreads give the bound; from then on models average when they have parted further, or after `cap` steps."""
+class Fda(DistanceRule):
+    """Estimates the threshold from eight distances, then averages when drift exceeds it or after `max_period` steps."""
 
-    def __init__(self, steps, epoch, first=16, theta=0.0, cap=1000):
-        super().__init__(first, cap)
-        self.theta, self.period = theta, cap if theta else first
+    def __init__(self, steps, epoch, initial_period=16, theta=0.0, max_period=1000):
+        super().__init__(initial_period, max_period)
+        self.theta, self.period = theta, max_period if theta else initial_period
 
-    def hear(self, due, loss, spread, rate):
-        if self.theta or not self.usable(spread):
+    def observe(self, due, loss, distance, lr):
+        if self.theta or not self.usable(distance):
             return
-        self.samples.append(max(spread, 0.0))
+        self.samples.append(max(distance, 0.0))
         if len(self.samples) >= 8 and sum(self.samples) > 0:
-            self.theta, self.period = sum(self.samples) / len(self.samples), self.cap
+            self.theta, self.period = sum(self.samples) / len(self.samples), self.max_period
 
 
 class Budget:
-    """Half of the period that the last average can afford and half of what was affordable before; shorter where models part."""
+    """Tracks a moving average of the period that meets the wait budget, and shortens it when models drift apart."""
 
-    def __init__(self, steps, epoch, share=0.1, first=4, parting=16.0, least=1, cap=1000):
-        self.share, self.period, self.parting, self.least, self.cap = share, first, parting, least, cap
-        self.affordable, self.usual, self.highest, self.heard = None, None, 0, 0
+    def __init__(self, steps, epoch, wait_fraction=0.1, initial_period=4, drift=16.0, min_period=1, max_period=1000):
+        self.wait_fraction, self.period, self.drift, self.min_period, self.max_period = wait_fraction, initial_period, drift, min_period, max_period
+        self.affordable, self.baseline, self.peak_lr, self.observed = None, None, 0, 0
 
-    def hear(self, due, loss, spread, rate, computed, waited, flown=0):
-        if computed <= 0:
+    def observe(self, due, loss, distance, lr, compute_s, wait_s, overlapped=0):
+        if compute_s <= 0:
             return
-        apart = max(spread, 0.0) / rate
-        if not self.usual:
-            self.usual = apart / rate
-        self.highest = max(self.highest, rate)
-        self.heard += 1
-        if self.heard == 1:  # nobody had waited for an average yet
+        distance_per_lr = max(distance, 0.0) / lr
+        if not self.baseline:
+            self.baseline = distance_per_lr / lr
+        self.peak_lr = max(self.peak_lr, lr)
+        self.observed += 1
+        if self.observed == 1:  # the first average has no wait time yet
             return
-        fits = waited / computed * (1 - self.share) / self.share
-        if flown:  # it is waited for after that
-            longer = waited / computed
-            fits = flown * 3 / 4 if longer < self.share * flown else (flown + longer) * (1 - self.share)
-        self.affordable = (self.affordable + fits) / 2 if self.affordable else fits
+        fitting_period = wait_s / compute_s * (1 - self.wait_fraction) / self.wait_fraction
+        if overlapped:  # asynchronous: waiting starts after the overlapped steps
+            longer = wait_s / compute_s
+            fitting_period = overlapped * 3 / 4 if longer < self.wait_fraction * overlapped else (overlapped + longer) * (1 - self.wait_fraction)
+        self.affordable = (self.affordable + fitting_period) / 2 if self.affordable else fitting_period
         wanted = self.affordable
-        if apart > 0:
-            wanted = min(wanted, math.sqrt(self.parting * self.usual * self.highest / apart) * self.period)
-        self.period = min(max(math.ceil(wanted), self.least), self.cap)
+        if distance_per_lr > 0:
+            wanted = min(wanted, math.sqrt(self.drift * self.baseline * self.peak_lr / distance_per_lr) * self.period)
+        self.period = min(max(math.ceil(wanted), self.min_period), self.max_period)
 
 
 RULES = {"aga": Aga, "lupa": Lupa, "variance": Variance, "adacomm": AdaComm, "fda": Fda, "budget": Budget}
 
 
-def text(value):
+def to_json(value):
     return value if math.isfinite(value) else str(value)
 
 
-def spelled(rule, args):
+def format_spec(rule, args):
     return f"{rule}({', '.join(f'{k}={v}' for k, v in args.items())})"
 
 
-def play(name, rule, feed, steps=600, epoch=0, late=0, drift=None, **args):
-    """Steps that average, and after each average what was heard when and the period it led to. `drift` tells after each step how
-    far models have parted."""
-    pace = RULES[rule](steps, epoch, **args)
-    due, heard, pending, last, drifts = [], [], [], -1, []
+def trace(name, rule, feed, steps=600, epoch=0, delay=0, drift_at=None, **args):
+    """Runs a rule and returns its averaging steps and, for each average, the observation and the new period.
+
+    `drift_at` returns the model drift after each step."""
+    schedule = RULES[rule](steps, epoch, **args)
+    due, observed, pending, last, drifts = [], [], [], -1, []
     for step in range(steps):
-        if hasattr(pace, "tick"):
-            pace.tick(step)
-        parted = drift and pace.theta and step and drifts[-1] > pace.theta
+        if hasattr(schedule, "tick"):
+            schedule.tick(step)
+        drifted = drift_at and schedule.theta and step and drifts[-1] > schedule.theta
         left = steps - 1 - step
-        if parted or left == 0 or step - last >= pace.period and left >= getattr(pace, "least", 0):
+        if drifted or left == 0 or step - last >= schedule.period and left >= getattr(schedule, "min_period", 0):
             due.append(step)
-            pending.append((step + late, step, feed(len(due) - 1, step, step - last)))
+            pending.append((step + delay, step, feed(len(due) - 1, step, step - last)))
             last = step
         while pending and pending[0][0] == step:
-            _, fell_due, numbers = pending.pop(0)
-            pace.hear(fell_due, *numbers)
-            heard.append([step, *map(text, numbers), pace.period])
-        if drift:
-            drifts.append(drift(step, step - last))
-    return {**({"drifts": drifts} if drift else {}), "name": name, "schedule": spelled(rule, args), "steps": steps, "steps_per_epoch": epoch,
-            "due": due, "heard": heard}
+            _, due_step, values = pending.pop(0)
+            schedule.observe(due_step, *values)
+            observed.append([step, *map(to_json, values), schedule.period])
+        if drift_at:
+            drifts.append(drift_at(step, step - last))
+    return {**({"drifts": drifts} if drift_at else {}), "name": name, "schedule": format_spec(rule, args), "steps": steps, "steps_per_epoch": epoch,
+            "due": due, "observed": observed}
 
 
 def falling(_index, step, _period):
@@ -205,19 +206,19 @@ def rising(_index, step, _period):
     return 0.5 * 1.02**step, NAN, 0.1
 
 
-def listed(losses, rates=(0.1,)):
+def losses_from(losses, lrs=(0.1,)):
     def feed(index, _step, _period):
-        return losses[min(index, len(losses) - 1)], NAN, rates[min(index, len(rates) - 1)]
+        return losses[min(index, len(losses) - 1)], NAN, lrs[min(index, len(lrs) - 1)]
 
     return feed
 
 
-def level(rate_of, nodes=16):
-    """S = rate^2 sigma^2 p (1 - 1/n): the model of section 1.9, with sigma = 1."""
+def level(lr_at, nodes=16):
+    """Returns a feed with consensus distance lr^2 sigma^2 p (1 - 1/n), for period p and sigma = 1."""
 
     def feed(_index, step, period):
-        rate = rate_of(step)
-        return 1.0, rate * rate * period * (1 - 1 / nodes), rate
+        lr = lr_at(step)
+        return 1.0, lr * lr * period * (1 - 1 / nodes), lr
 
     return feed
 
@@ -226,9 +227,9 @@ def drop_at(when, factor=0.1):
     return lambda step: 0.1 * (factor if step >= when else 1.0)
 
 
-def spreads(values, rates=(0.1,)):
+def distances(values, lrs=(0.1,)):
     def feed(index, _step, _period):
-        return 1.0, values[min(index, len(values) - 1)], rates[min(index, len(rates) - 1)]
+        return 1.0, values[min(index, len(values) - 1)], lrs[min(index, len(lrs) - 1)]
 
     return feed
 
@@ -240,111 +241,111 @@ def noisy(index, _step, period):
     return 1.0, 0.01 * period * float(NOISE[index]), 0.1
 
 
-def waits(seconds, spread=lambda step, period: 0.01 * period):
-    """One average takes so long, a step a millisecond."""
+def blocking(seconds, distance=lambda step, period: 0.01 * period):
+    """Returns a feed in which an average takes `seconds(step)` and a step takes one millisecond."""
     def feed(_index, step, period):
-        return 1.0, spread(step, period), 0.1, 1e-3, seconds(step)
+        return 1.0, distance(step, period), 0.1, 1e-3, seconds(step)
 
     return feed
 
 
-def flies(seconds):
-    """An average takes so long, and is in flight until the next one."""
+def overlapping(seconds):
+    """Like blocking(), but each average overlaps with the steps until the next one."""
     return lambda _index, step, period: (1.0, 0.01 * period, 0.1, 1e-3, max(0.0, seconds(step) - 1e-3 * period), period)
 
 
-def warming(feed):
-    """Its rate rises for a hundred steps and falls from the three hundredth on; models part by its square."""
+def with_warmup(feed):
+    """Adds an lr warm-up of 100 steps and a decay from step 300. The distance scales with lr^2."""
     def warm(index, step, period):
-        loss, spread, rate, computed, waited = feed(index, step, period)
-        share = min(1, (step + 1) / 100, 300 / (step + 1))
-        return loss, spread * share**2, rate * share, computed, waited
+        loss, distance, lr, compute_s, wait_s = feed(index, step, period)
+        factor = min(1, (step + 1) / 100, 300 / (step + 1))
+        return loss, distance * factor**2, lr * factor, compute_s, wait_s
 
     return warm
 
 
-HOSTILE = [2.0, 1.0, NAN, 0.5, INF, -1.0, 0.25, 0.0, NAN, -INF, NAN, 0.1, 0.1]
+UNUSABLE_LOSSES = [2.0, 1.0, NAN, 0.5, INF, -1.0, 0.25, 0.0, NAN, -INF, NAN, 0.1, 0.1]
 
 TRACES = {
     "aga": [
-        play("the loss falls", "aga", falling),
-        play("the loss rises", "aga", rising),
-        play("losses that cannot be used", "aga", listed(HOSTILE), warmup=1),
-        play("no usable loss in the warm-up", "aga", listed([NAN, NAN, 2.0, 1.0, 0.01]), warmup=8),
-        play("never a usable loss", "aga", listed([NAN])),
-        play("a floor", "aga", listed([2.0, 1.5, 1.2, 1.0, 0.9, 1.01]), warmup=1, floor=1.0),
-        play("epochs make the warm-up", "aga", falling, epoch=12),
-        play("epochs longer than the run", "aga", falling, epoch=1000),
-        play("compounding up to the cap", "aga", falling, base="previous", cap=20),
-        play("exponent one", "aga", falling, exponent=1.0),
-        play("exponent nought", "aga", falling, exponent=0),
-        play("a warm-up that halves", "aga", listed([8.0, 4.0, 2.0, 1.0, 0.5, 0.25]), warmup=12),
-        play("learning late", "aga", falling, late=1),
-        play("the end of the warm-up learnt late", "aga", listed([8.0, 1.0]), warmup=8, late=1),
-        play("a loss of next to nothing", "aga", listed([1.0, 1e-320]), warmup=1),
-        play("longer than the run", "aga", falling, steps=10, first=50),
+        trace("the loss falls", "aga", falling),
+        trace("the loss rises", "aga", rising),
+        trace("unusable losses", "aga", losses_from(UNUSABLE_LOSSES), warmup=1),
+        trace("no usable loss in the warm-up", "aga", losses_from([NAN, NAN, 2.0, 1.0, 0.01]), warmup=8),
+        trace("never a usable loss", "aga", losses_from([NAN])),
+        trace("loss floor", "aga", losses_from([2.0, 1.5, 1.2, 1.0, 0.9, 1.01]), warmup=1, loss_floor=1.0),
+        trace("warm-up from epochs", "aga", falling, epoch=12),
+        trace("epochs longer than the run", "aga", falling, epoch=1000),
+        trace("compounding up to max_period", "aga", falling, base="previous", max_period=20),
+        trace("exponent one", "aga", falling, exponent=1.0),
+        trace("exponent zero", "aga", falling, exponent=0),
+        trace("loss halves during warm-up", "aga", losses_from([8.0, 4.0, 2.0, 1.0, 0.5, 0.25]), warmup=12),
+        trace("delayed observations", "aga", falling, delay=1),
+        trace("delayed end of warm-up", "aga", losses_from([8.0, 1.0]), warmup=8, delay=1),
+        trace("subnormal loss", "aga", losses_from([1.0, 1e-320]), warmup=1),
+        trace("longer than the run", "aga", falling, steps=10, initial_period=50),
     ],
     "lupa": [
-        play("the loss falls", "lupa", falling, steps=5469),
-        play("the loss rises", "lupa", rising, first=20),
-        play("losses that cannot be used", "lupa", listed(HOSTILE), first=10),
-        play("a cap", "lupa", falling, first=30, cap=40),
-        play("a floor", "lupa", falling, first=10, floor=0.04),
-        play("learning late", "lupa", falling, first=10, late=1),
-        play("longer than the run", "lupa", falling, steps=90),
+        trace("the loss falls", "lupa", falling, steps=5469),
+        trace("the loss rises", "lupa", rising, initial_period=20),
+        trace("unusable losses", "lupa", losses_from(UNUSABLE_LOSSES), initial_period=10),
+        trace("max_period", "lupa", falling, initial_period=30, max_period=40),
+        trace("loss floor", "lupa", falling, initial_period=10, loss_floor=0.04),
+        trace("delayed observations", "lupa", falling, initial_period=10, delay=1),
+        trace("longer than the run", "lupa", falling, steps=90),
     ],
     "variance": [
-        play("a steady spread", "variance", level(drop_at(10**9)), steps=1000),
-        play("a rate that drops", "variance", level(drop_at(1000)), steps=2000),
-        play("a rate that drops twice", "variance",
+        trace("steady distance", "variance", level(drop_at(10**9)), steps=1000),
+        trace("lr drops", "variance", level(drop_at(1000)), steps=2000),
+        trace("lr drops twice", "variance",
              level(lambda k: 0.2 if k < 2000 else 0.02 if k < 3000 else 0.002), steps=4000),
-        play("a rate that rises", "variance", level(drop_at(300, 5.0))),
-        play("noise", "variance", noisy, steps=3000),
-        play("a first epoch", "variance", level(drop_at(350)), epoch=40),
-        play("a first epoch learnt late", "variance", level(drop_at(350)), epoch=40, late=1),
-        play("an epoch longer than the run", "variance", level(drop_at(350)), epoch=10000),
-        play("no spread at all", "variance", spreads([0.0])),
-        play("no spread any more", "variance", spreads([1.0] * 40 + [0.0]), cap=9),
-        play("a spread below nought by rounding", "variance", spreads([1.0] * 40 + [-1e-12])),
-        play("only such spreads while sampling", "variance", spreads([-1e-12] * 40 + [1.0])),
-        play("no average while sampling", "variance", noisy, first=200),
-        play("rate nought", "variance", spreads([1.0, 1.0, 0.1], [0.1] * 40 + [0.0])),
-        play("spreads that cannot be used", "variance",
-             spreads([1.0] * 40 + [0.1, 0.1, NAN, 0.1, NAN, INF, NAN, NAN, 0.1])),
-        play("thresholds", "variance", noisy, steps=2000, low=0.95, high=1.05, sampling=0.1),
+        trace("lr rises", "variance", level(drop_at(300, 5.0))),
+        trace("noise", "variance", noisy, steps=3000),
+        trace("a first epoch", "variance", level(drop_at(350)), epoch=40),
+        trace("first epoch with delayed observations", "variance", level(drop_at(350)), epoch=40, delay=1),
+        trace("an epoch longer than the run", "variance", level(drop_at(350)), epoch=10000),
+        trace("distance always zero", "variance", distances([0.0])),
+        trace("distance drops to zero", "variance", distances([1.0] * 40 + [0.0]), max_period=9),
+        trace("negative distance from rounding", "variance", distances([1.0] * 40 + [-1e-12])),
+        trace("only negative distances while sampling", "variance", distances([-1e-12] * 40 + [1.0])),
+        trace("no average while sampling", "variance", noisy, initial_period=200),
+        trace("zero lr", "variance", distances([1.0, 1.0, 0.1], [0.1] * 40 + [0.0])),
+        trace("unusable distances", "variance",
+             distances([1.0] * 40 + [0.1, 0.1, NAN, 0.1, NAN, INF, NAN, NAN, 0.1])),
+        trace("thresholds", "variance", noisy, steps=2000, low=0.95, high=1.05, sampling=0.1),
     ],
     "adacomm": [
-        play("the loss falls", "adacomm", falling),
-        play("the loss rises", "adacomm", rising),
-        play("losses that cannot be used", "adacomm", listed(HOSTILE)),
-        play("a rate that drops", "adacomm", lambda i, k, p: (*falling(i, k, p)[:2], 0.1 if k < 300 else 0.01)),
-        play("rate nought", "adacomm", listed([4.0, 1.0, 1.0, 0.25], [0.0, 0.1, 0.0, 0.1])),
-        play("a floor", "adacomm", falling, first=8, floor=0.05),
-        play("learning late", "adacomm", falling, late=1),
+        trace("the loss falls", "adacomm", falling),
+        trace("the loss rises", "adacomm", rising),
+        trace("unusable losses", "adacomm", losses_from(UNUSABLE_LOSSES)),
+        trace("lr drops", "adacomm", lambda i, k, p: (*falling(i, k, p)[:2], 0.1 if k < 300 else 0.01)),
+        trace("zero lr", "adacomm", losses_from([4.0, 1.0, 1.0, 0.25], [0.0, 0.1, 0.0, 0.1])),
+        trace("loss floor", "adacomm", falling, initial_period=8, loss_floor=0.05),
+        trace("delayed observations", "adacomm", falling, delay=1),
     ],
 }
 
 TRACES |= {
     "fda": [
-        play("the bound is sampled, then kept", "fda", spreads([0.5, 1.5]), first=4, drift=lambda k, since: 0.02 * since * since),
-        play("a bound that is given", "fda", spreads([1.0]), theta=2, cap=40, drift=lambda k, since: 0.3 * since),
-        play("nobody parts", "fda", spreads([1.0]), theta=2, cap=40, drift=lambda k, since: 0.0),
-        play("no spread while sampling", "fda", spreads([0.0] * 12 + [1.0]), first=4, drift=lambda k, since: 0.05 * since),
-        play("spreads that cannot be used", "fda", spreads([1.0, NAN, NAN, NAN, 1.0]), first=4, drift=lambda k, since: 0.1 * since),
+        trace("estimated threshold", "fda", distances([0.5, 1.5]), initial_period=4, drift_at=lambda k, since: 0.02 * since * since),
+        trace("explicit threshold", "fda", distances([1.0]), theta=2, max_period=40, drift_at=lambda k, since: 0.3 * since),
+        trace("no drift", "fda", distances([1.0]), theta=2, max_period=40, drift_at=lambda k, since: 0.0),
+        trace("zero distance while sampling", "fda", distances([0.0] * 12 + [1.0]), initial_period=4, drift_at=lambda k, since: 0.05 * since),
+        trace("unusable distances", "fda", distances([1.0, NAN, NAN, NAN, 1.0]), initial_period=4, drift_at=lambda k, since: 0.1 * since),
     ],
     "budget": [
-        play("a steady network", "budget", waits(lambda k: 2e-3)),
-        play("a network that becomes slow", "budget", waits(lambda k: 1e-3 if k < 200 else 1e-2)),
-        play("a network that becomes fast", "budget", waits(lambda k: 1e-2 if k < 200 else 1e-4), least=3),
-        play("one slow average", "budget", waits(lambda k: 5e-2 if 100 < k < 104 else 1e-3), first=8),
-        play("nothing is waited for", "budget", waits(lambda k: 0.0), first=8, least=4),
-        play("models that part", "budget", waits(lambda k: 2e-2, lambda k, period: 0.01 * period**2), share=0.05, parting=8),
-        play("a rate that warms up and falls", "budget", warming(waits(lambda k: 2e-2)), share=0.05, parting=8),
-        play("a cap", "budget", waits(lambda k: 1.0), cap=50),
-        play("in flight", "budget", flies(lambda k: 4.6e-3), first=2, least=2),
-        play("in flight, one slow average", "budget", flies(lambda k: 3e-2 if 100 < k < 130 else 1e-3), first=2, least=2),
-        play("in flight over a network that becomes slow", "budget", flies(lambda k: 1e-3 if k < 200 else 2e-2), first=2, least=2),
-        play("no clock", "budget", lambda i, k, p: (1.0, 0.1, 0.1, 0.0, 0.0)),
+        trace("a steady network", "budget", blocking(lambda k: 2e-3)),
+        trace("a network that becomes slow", "budget", blocking(lambda k: 1e-3 if k < 200 else 1e-2)),
+        trace("a network that becomes fast", "budget", blocking(lambda k: 1e-2 if k < 200 else 1e-4), min_period=3),
+        trace("one slow average", "budget", blocking(lambda k: 5e-2 if 100 < k < 104 else 1e-3), initial_period=8),
+        trace("no wait time", "budget", blocking(lambda k: 0.0), initial_period=8, min_period=4),
+        trace("models drift", "budget", blocking(lambda k: 2e-2, lambda k, period: 0.01 * period**2), wait_fraction=0.05, drift=8),
+        trace("lr warm-up and decay", "budget", with_warmup(blocking(lambda k: 2e-2)), wait_fraction=0.05, drift=8),
+        trace("max_period", "budget", blocking(lambda k: 1.0), max_period=50),
+        trace("in flight", "budget", overlapping(lambda k: 4.6e-3), initial_period=2, min_period=2),
+        trace("in flight, one slow average", "budget", overlapping(lambda k: 3e-2 if 100 < k < 130 else 1e-3), initial_period=2, min_period=2),
+        trace("in flight over a network that becomes slow", "budget", overlapping(lambda k: 1e-3 if k < 200 else 2e-2), initial_period=2, min_period=2),
+        trace("no timings", "budget", lambda i, k, p: (1.0, 0.1, 0.1, 0.0, 0.0)),
     ],
 }
 

@@ -1,14 +1,14 @@
 #!/usr/bin/python3
-"""What sparse codecs choose, from their definitions in coding.py.
+"""Computes the indices that the sparse codecs of compressors.py select.
 
-    sparse.py       writes sparse.json, which gaussiank_test.cpp and randk_test.cpp expect
+    sparse.py       writes sparse.json, the expected values for gaussiank_test.cpp and randk_test.cpp
 """
 import json
 import pathlib
 
 import numpy as np
 
-from coding import F32, Draws, GaussianK, RandK
+from compressors import F32, StepKeys, GaussianK, RandK
 from key import Key
 
 
@@ -16,17 +16,17 @@ def gaussian(name, v, density):
     v = np.asarray(v, dtype=F32)
     codec = GaussianK(density)
     codec.start(1, [(1, v.size)])
-    chosen = codec.chosen(v)
-    assert codec.margin > 1e-6, f"{name}: too near a threshold to be sure"
-    return {"name": name, "density": density, "v": v.tolist(), "places": np.flatnonzero(chosen).tolist()}
+    selected = codec.select(v)
+    assert codec.margin > 1e-6, f"{name}: a value is too close to the threshold"
+    return {"name": name, "density": density, "v": v.tolist(), "indices": np.flatnonzero(selected).tolist()}
 
 
 def random(seed, size, density):
     codec = RandK(density)
     codec.start(1, [(1, size)])
-    v = np.arange(1, size + 1, dtype=F32)[None, :]  # no zeros, which would not be seen
-    said = codec.say(v, Draws(0, [], Key(seed)))
-    return {"seed": seed, "size": size, "density": density, "places": np.flatnonzero(said).tolist()}
+    v = np.arange(1, size + 1, dtype=F32)[None, :]  # nonzero, so that every selected element is visible
+    decoded = codec.roundtrip(v, StepKeys(0, [], Key(seed)))
+    return {"seed": seed, "size": size, "density": density, "indices": np.flatnonzero(decoded).tolist()}
 
 
 def main():

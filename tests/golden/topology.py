@@ -1,6 +1,6 @@
-"""Writes topology.json: what mixing matrices do, by brute force or by many draws.
+"""Writes topology.json: spectral properties of mixing matrices, computed by brute force or sampling.
 
-Run: python3 topology.py (a minute). W[i, j] is the weight with which node i hears node j.
+Run: python3 topology.py (one minute). W[i, j] is the weight that node i gives to node j.
 """
 import itertools
 import json
@@ -15,49 +15,49 @@ def norm(matrix):
     return float(np.linalg.norm(matrix, 2))
 
 
-def flat(n):
+def uniform(n):
     return np.full((n, n), 1.0 / n)
 
 
 def one_peer(n):
-    """The norm of W - J for the first round and for a whole period."""
+    """Returns the norm of W - J for the first round and for a full period."""
     product = np.eye(n)
     for phase in range(len(mixing.hops(n))):
         product = mixing.one_peer(n, phase) @ product
-    return {"n": n, "step": norm(mixing.one_peer(n, 0) - flat(n)), "period": norm(product - flat(n))}
+    return {"n": n, "step": norm(mixing.one_peer(n, 0) - uniform(n)), "period": norm(product - uniform(n))}
 
 
 def regular(n, degree, rng):
-    """A connected simple regular graph by the pairing model: stubs are joined at random until the graph is simple."""
+    """Returns beta of a connected simple regular graph, sampled from the pairing model by rejection."""
     while True:
         stubs = rng.permutation(np.repeat(np.arange(n), degree)).reshape(-1, 2)
         keys = {tuple(sorted(pair)) for pair in stubs.tolist()}
         if len(keys) < len(stubs) or any(a == b for a, b in keys):
             continue
         w = mixing.metropolis(keys, n)
-        beta = norm(w - flat(n))
+        beta = norm(w - uniform(n))
         if beta < 1 - 1e-9:
             return beta
 
 
-def random_regular(n, degree, draws=300):
+def random_regular(n, degree, samples=300):
     rng = np.random.default_rng(n * 10 + degree)
-    betas = [regular(n, degree, rng) for _ in range(draws)]
-    spread = float(np.std(betas, ddof=1))
-    return {"n": n, "degree": degree, "draws": draws, "mean": float(np.mean(betas)), "deviation": spread}
+    betas = [regular(n, degree, rng) for _ in range(samples)]
+    stddev = float(np.std(betas, ddof=1))
+    return {"n": n, "degree": degree, "draws": samples, "mean": float(np.mean(betas)), "deviation": stddev}
 
 
 def push(n, degree):
-    """The root of the norm of E[(I - J) W'W (I - J)], the mean taken over all choices that there are."""
+    """Returns sqrt(|E[(I - J) W'W (I - J)]|), enumerating all choices of receivers."""
     choices = [list(itertools.combinations([i for i in range(n) if i != j], degree)) for j in range(n)]
     mean = np.zeros((n, n))
     count = 0
-    for chosen in itertools.product(*choices):
+    for selected in itertools.product(*choices):
         w = np.eye(n)
-        for j, receivers in enumerate(chosen):
+        for j, receivers in enumerate(selected):
             w[list(receivers), j] = 1
         w /= degree + 1
-        rest = w @ (np.eye(n) - flat(n))
+        rest = w @ (np.eye(n) - uniform(n))
         mean += rest.T @ rest
         count += 1
     return {"n": n, "degree": degree, "beta": float(np.sqrt(norm(mean / count)))}
@@ -74,41 +74,41 @@ def laplacian(edges, n):
 
 
 def matcha(n, matchings, budget):
-    """Three matchings: the best probabilities lie on a triangle, searched by ever finer grids; a by a fine scan."""
-    parts = [laplacian(edges, n) for edges in matchings]
+    """Solves MATCHA for three matchings: the probabilities by grid refinement, the step size by a line search."""
+    laplacians = [laplacian(edges, n) for edges in matchings]
     total = budget * 3
 
     def connectivity(p):
-        return np.linalg.eigvalsh(sum(q * part for q, part in zip(p, parts)))[1]
+        return np.linalg.eigvalsh(sum(q * part for q, part in zip(p, laplacians)))[1]
 
-    def fits(p):
+    def feasible(p):
         return all(-1e-12 <= q <= 1 + 1e-12 for q in p)
 
     best, width = (total / 3,) * 3, 1.0
     for _ in range(12):
         steps = np.linspace(-width, width, 21)
-        around = [(best[0] + s, best[1] + t, total - best[0] - s - best[1] - t) for s in steps for t in steps]
-        best = max(filter(fits, around), key=connectivity)
+        candidates = [(best[0] + s, best[1] + t, total - best[0] - s - best[1] - t) for s in steps for t in steps]
+        best = max(filter(feasible, candidates), key=connectivity)
         width /= 3
 
-    # E[W'W] over all eight rounds that can happen, without the closed form.
-    def rate(a):
+    # Computes E[W'W] by enumerating all eight activation patterns instead of using the closed form.
+    def contraction(a):
         mean = np.zeros((n, n))
         for active in itertools.product((0, 1), repeat=3):
-            chance = np.prod([q if on else 1 - q for q, on in zip(best, active)])
-            w = np.eye(n) - a * sum(on * part for on, part in zip(active, parts))
-            mean += chance * w.T @ w
-        return norm(mean - flat(n))
+            probability = np.prod([q if on else 1 - q for q, on in zip(best, active)])
+            w = np.eye(n) - a * sum(on * part for on, part in zip(active, laplacians))
+            mean += probability * w.T @ w
+        return norm(mean - uniform(n))
 
-    pulls = np.linspace(0, 1, 2001)
-    pull = min(pulls, key=rate)
+    step_sizes = np.linspace(0, 1, 2001)
+    step_size = min(step_sizes, key=contraction)
     for _ in range(3):
-        width = pulls[1] - pulls[0]
-        pulls = np.linspace(pull - width, pull + width, 201)
-        pull = min(pulls, key=rate)
+        width = step_sizes[1] - step_sizes[0]
+        step_sizes = np.linspace(step_size - width, step_size + width, 201)
+        step_size = min(step_sizes, key=contraction)
     return {
         "n": n, "matchings": matchings, "budget": budget, "connectivity": float(connectivity(best)),
-        "probabilities": [float(q) for q in best], "pull": float(pull), "beta": float(np.sqrt(rate(pull))),
+        "probabilities": [float(q) for q in best], "pull": float(step_size), "beta": float(np.sqrt(contraction(step_size))),
     }
 
 

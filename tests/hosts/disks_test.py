@@ -1,110 +1,110 @@
-"""Runs of hosts that share no disk: what a kill or a full disk leaves on one of them is no reason to stop."""
+"""Tests checkpoints on hosts without a shared file system, including after a kill or a full disk."""
 
 import subprocess
 
-import rig
+import cluster
 
 HOSTS = 2
 
 
-class Disks(rig.Hosts):
+class LocalDisks(cluster.HostsTestCase):
     def setUp(self):
         super().setUp()
-        self.disk = self.folder / "disk"
+        self.disk = self.directory / "disk"
         self.disk.mkdir()
         self.on_each("mount", "-t", "tmpfs", "none", str(self.disk))
 
-    def on(self, host, *words):
-        done = subprocess.run(["on-host", str(host), *words], capture_output=True, text=True, check=True)
-        return done.stdout.split()
+    def on(self, host, *args):
+        result = subprocess.run(["on-host", str(host), *args], capture_output=True, text=True, check=True)
+        return result.stdout.split()
 
-    def on_each(self, *words):
-        return [self.on(host, *words) for host in range(1, HOSTS + 1)]
+    def on_each(self, *args):
+        return [self.on(host, *args) for host in range(1, HOSTS + 1)]
 
-    def train(self, *more, save=10, out="mine", code=0):
-        """What the ranks say."""
-        words = [rig.PROGRAM, "run", "--world", "tcp", "--task", "quadratic(dim=20000)", "--save", str(save), "--sample", "10"]
-        words += ["--steps", "60", "--evaluate", "0", "--out", str(self.disk / out), *more]
-        ranks = self.start_ranks(words, HOSTS)
+    def train(self, *extra, save=10, out="run", code=0):
+        """Trains on all hosts and returns their combined output."""
+        args = [cluster.PROGRAM, "run", "--backend", "tcp", "--task", "quadratic(dim=20000)", "--save-every", str(save), "--log-every", "10"]
+        args += ["--steps", "60", "--eval-every", "0", "--out", str(self.disk / out), *extra]
+        ranks = self.start_ranks(args, HOSTS)
         for rank in ranks:
-            self.assertEqual(self.finish(rank), code, rank.said())
-        return "".join(rank.said() for rank in ranks)
+            self.assertEqual(self.finish(rank), code, rank.output())
+        return "".join(rank.output() for rank in ranks)
 
-    def model(self, out="mine"):
+    def model(self, out="run"):
         return self.on(1, "sha256sum", str(self.disk / out / "model.safetensors"))[0]
 
-    def checkpoints(self, out="mine"):
-        return self.on_each("sh", "-c", f"ls -d {self.disk / out}/checkpoints/step-*/sealed | grep -o 'step-[0-9]*'")
+    def checkpoints(self, out="run"):
+        return self.on_each("sh", "-c", f"ls -d {self.disk / out}/checkpoints/step-*/committed | grep -o 'step-[0-9]*'")
 
     def latest(self):
-        return int(self.on(2, "cat", str(self.disk / "mine/checkpoints/latest"))[0].removeprefix("step-"))
+        return int(self.on(2, "cat", str(self.disk / "run/checkpoints/latest"))[0].removeprefix("step-"))
 
     def stop(self, ranks):
-        """Returns after which step they have."""
+        """Terminates the ranks and returns the step of their last checkpoint."""
         for rank in ranks:
             rank.popen.terminate()
         for rank in ranks:
-            self.assertEqual(self.finish(rank), 143, rank.said())
+            self.assertEqual(self.finish(rank), 143, rank.output())
         return self.latest()
 
-    def test_go_on_after_a_kill_between_two_seals(self):
+    def test_resumes_after_partial_commit(self):
         self.train()
         model = self.model()
         self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
         for host in (1, 2):
-            self.on(host, "rm", str(self.disk / "mine/checkpoints/step-50/sealed"))
-            self.on(1, "rm", str(self.disk / "mine/run.jsonl"), str(self.disk / "mine/model.safetensors"))
+            self.on(host, "rm", str(self.disk / "run/checkpoints/step-50/committed"))
+            self.on(1, "rm", str(self.disk / "run/run.jsonl"), str(self.disk / "run/model.safetensors"))
             self.train("--resume", "auto")
             self.assertEqual(self.model(), model)
             self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
 
-    def test_go_on_after_rank_0_has_come_back_as_the_last(self):
-        words = [rig.PROGRAM, "run", "--world", "tcp", "--least", "1", "--task", "quadratic", "--save", "200", *rig.ENDLESS]
-        words += ["--out", str(self.disk / "mine"), "--resume", "auto"]
-        first, second = self.start_ranks(words, HOSTS)
-        self.wait_until(lambda: self.on(2, "sh", "-c", f"ls {self.disk}/mine/checkpoints/latest || true"), [first, second])
-        first.end()
-        self.wait_until(lambda: "1 go" in second.said(), [second])
-        first = self.start_rank(words, 0, HOSTS)
-        self.wait_until(lambda: "has joined" in second.said(), [first, second])
+    def test_resumes_after_rank_0_rejoins(self):
+        args = [cluster.PROGRAM, "run", "--backend", "tcp", "--min-ranks", "1", "--task", "quadratic", "--save-every", "200", *cluster.ENDLESS]
+        args += ["--out", str(self.disk / "run"), "--resume", "auto"]
+        first, second = self.start_ranks(args, HOSTS)
+        self.wait_until(lambda: self.on(2, "sh", "-c", f"ls {self.disk}/run/checkpoints/latest || true"), [first, second])
+        first.kill()
+        self.wait_until(lambda: "continuing with 1" in second.output(), [second])
+        first = self.start_rank(args, 0, HOSTS)
+        self.wait_until(lambda: "has joined" in second.output(), [first, second])
         stopped_at = self.stop([first, second])
-        ranks = self.start_ranks(words, HOSTS)
-        self.wait_until(lambda: f"go on from the average model at step {stopped_at}," in ranks[0].said(), ranks)
+        ranks = self.start_ranks(args, HOSTS)
+        self.wait_until(lambda: f"resuming from the averaged model at step {stopped_at}," in ranks[0].output(), ranks)
         self.wait_until(lambda: self.latest() > stopped_at, ranks)
 
-    def test_say_so_where_one_has_nothing_to_go_on_from(self):
-        self.train("--resume", "auto")  # nobody has anything yet
-        self.on(1, "rm", str(self.disk / "mine/run.jsonl"))  # as if it had not come to its end
-        self.on(2, "rm", "-r", str(self.disk / "mine"))
-        said = self.train("--resume", "auto", code=2)
-        self.assertIn("rank 0 has a checkpoint of step 50, and rank 1 has none", said)
+    def test_reports_missing_checkpoint(self):
+        self.train("--resume", "auto")  # no checkpoint exists yet
+        self.on(1, "rm", str(self.disk / "run/run.jsonl"))  # makes the run look unfinished
+        self.on(2, "rm", "-r", str(self.disk / "run"))
+        output = self.train("--resume", "auto", code=2)
+        self.assertIn("rank 0 has a checkpoint of step 50, and rank 1 has no checkpoint", output)
 
-    def test_do_nothing_after_the_end(self):
+    def test_resuming_finished_run_does_nothing(self):
         self.train("--resume", "auto")
-        self.assertEqual(self.train("--resume", "auto").count("has come to its end"), HOSTS)
+        self.assertEqual(self.train("--resume", "auto").count("has already finished"), HOSTS)
 
-    def test_keep_checkpoints_until_all_have_come_to_write_over_them(self):
+    def test_force_keeps_checkpoints_until_rendezvous(self):
         self.train()
-        alone = self.start_rank([rig.PROGRAM, "run", "--world", "tcp(start_s=0.3)", "--out", str(self.disk / "mine"), "--force"], 0, HOSTS)
+        alone = self.start_rank([cluster.PROGRAM, "run", "--backend", "tcp(start_timeout_s=0.3)", "--out", str(self.disk / "run"), "--force"], 0, HOSTS)
         self.assertEqual(self.finish(alone), 2)
         self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
 
-    def test_never_mix_two_runs(self):
+    def test_does_not_mix_runs(self):
         self.train()
-        self.on(1, "rm", "-r", str(self.disk / "mine"))
+        self.on(1, "rm", "-r", str(self.disk / "run"))
         self.assertIn("--resume auto", self.train(code=2))
         self.train("--force", save=25)
         self.assertEqual(self.checkpoints(), [["step-25", "step-50"]] * HOSTS)
 
-    def test_go_on_while_one_is_full(self):
+    def test_continues_with_full_disk(self):
         self.train(out="roomy")
         self.on(2, "umount", str(self.disk))
-        self.on(2, "mount", "-t", "tmpfs", "-o", "size=200k", "none", str(self.disk))  # has room for one of 160 kB
-        said = self.train()
-        self.assertIn("no checkpoint of step 20: rank 1 could not write", said)
+        self.on(2, "mount", "-t", "tmpfs", "-o", "size=200k", "none", str(self.disk))  # fits one 160 kB checkpoint
+        output = self.train()
+        self.assertIn("no checkpoint of step 20: rank 1 could not write", output)
         self.assertEqual(self.model(), self.model("roomy"))
         self.assertEqual(self.checkpoints(), [["step-10"]] * HOSTS)
 
 
 if __name__ == "__main__":
-    rig.main()
+    cluster.main()

@@ -1,41 +1,40 @@
-"""`tacit launch` to other hosts: what it starts there, and that nothing of it is left."""
+"""Tests that `tacit launch` starts ranks on remote hosts and leaves no processes behind."""
 
 import os
 import signal
-import unittest
 
-import rig
+import cluster
 
 
-class Launch(rig.Hosts):
-    def command(self, *words):
-        return [rig.PROGRAM, "launch", "-H", ",".join(f"{address}:2" for address in rig.ADDRESSES[:2]), *words]
+class Launch(cluster.HostsTestCase):
+    def command(self, *args):
+        return [cluster.PROGRAM, "launch", "-H", ",".join(f"{address}:2" for address in cluster.ADDRESSES[:2]), *args]
 
-    def nobody_is_left(self):
-        self.wait_until(lambda: not rig.running(), [], 15)
+    def expect_no_processes(self):
+        self.wait_until(lambda: not cluster.running(), [], 15)
 
-    def test_bears_the_rank_before_each_line(self):
-        said = self.run_to_end(self.command("sh", "-c", "echo rank $RANK on $(hostname)"))
-        places = enumerate(["host1", "host1", "host2", "host2"])
-        self.assertEqual(sorted(said.splitlines()), [f"[{rank}] rank {rank} on {host}" for rank, host in places])
+    def test_prefixes_lines_with_rank(self):
+        output = self.run_checked(self.command("sh", "-c", "echo rank $RANK on $(hostname)"))
+        placement = enumerate(["host1", "host1", "host2", "host2"])
+        self.assertEqual(sorted(output.splitlines()), [f"[{rank}] rank {rank} on {host}" for rank, host in placement])
 
-    def test_runs_between_hosts_and_leaves_nobody(self):
-        said = self.run_to_end(self.command("tacit", "run", "--method", "gossip-pga", "--steps", "50"))
-        self.assertEqual(sorted(rig.rank_pids(said)), [0, 1, 2, 3])
-        self.assertRegex(said, r"(?m)^\[0\] written to runs/gossip-pga-1, drawn in")
-        self.nobody_is_left()
+    def test_trains_and_cleans_up(self):
+        output = self.run_checked(self.command("tacit", "run", "--method", "gossip-pga", "--steps", "50"))
+        self.assertEqual(sorted(cluster.rank_pids(output)), [0, 1, 2, 3])
+        self.assertRegex(output, r"(?m)^\[0\] results: runs/gossip-pga-1, report:")
+        self.expect_no_processes()
 
-    def test_goes_on_until_too_few_are_left_and_leaves_nobody(self):
-        before = rig.sent(2)
-        job = self.start(self.command("tacit", "run", "--method", "gossip", *rig.ENDLESS))
-        self.wait_until(lambda: len(rig.rank_pids(job.said())) == 4 and rig.sent(2) > before + 200_000, [job])
-        os.kill(rig.rank_pids(job.said())[3], signal.SIGKILL)
-        self.wait_until(lambda: "has died" in job.said(), [job])  # as rank 0 tells it, not the launcher
-        os.kill(rig.rank_pids(job.said())[1], signal.SIGKILL)
+    def test_continues_until_quorum_is_lost_and_cleans_up(self):
+        before = cluster.bytes_sent(2)
+        job = self.start(self.command("tacit", "run", "--method", "gossip", *cluster.ENDLESS))
+        self.wait_until(lambda: len(cluster.rank_pids(job.output())) == 4 and cluster.bytes_sent(2) > before + 200_000, [job])
+        os.kill(cluster.rank_pids(job.output())[3], signal.SIGKILL)
+        self.wait_until(lambda: "has died" in job.output(), [job])  # reported by rank 0, not by the launcher
+        os.kill(cluster.rank_pids(job.output())[1], signal.SIGKILL)
         self.assertEqual(self.finish(job, 20), 128 + signal.SIGKILL)
-        self.assertRegex(job.said(), r"rank 3.*host2|10\.77\.0\.2.*rank 3")
-        self.nobody_is_left()
+        self.assertRegex(job.output(), r"rank 3.*host2|10\.77\.0\.2.*rank 3")
+        self.expect_no_processes()
 
 
 if __name__ == "__main__":
-    rig.main()
+    cluster.main()

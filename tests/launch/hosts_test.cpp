@@ -18,7 +18,7 @@ using testing::HasSubstr;
 constexpr int skipped = 77;
 constexpr int patience_ms = 20000;
 
-// scripts/hosts with a command, and what that prints.
+// Runs a command under scripts/hosts and captures its output.
 class Hosts {
  public:
   explicit Hosts(std::vector<std::string> words) {
@@ -46,13 +46,13 @@ class Hosts {
   Hosts(const Hosts&) = delete;
   Hosts& operator=(const Hosts&) = delete;
 
-  // All that is printed until nobody is left who could print, or until `end` has come.
+  // Reads output until all writers have exited or the text `end` appears.
   std::string output(const std::string& end = "") {
     std::string text;
     pollfd ready{output_, POLLIN, 0};
     char piece[512];
     while (end.empty() || text.find(end) == std::string::npos) {
-      if (poll(&ready, 1, patience_ms) <= 0) return text + "[nothing more came]";
+      if (poll(&ready, 1, patience_ms) <= 0) return text + "[timed out]";
       const ssize_t got = read(output_, piece, sizeof piece);
       if (got <= 0) break;
       text.append(piece, static_cast<std::size_t>(got));
@@ -77,10 +77,10 @@ class Hosts {
 
 #define SKIP_WITHOUT_NAMESPACES(hosts)                                                  \
   if ((hosts).code() == skipped) {                                                      \
-    GTEST_SKIP() << "no network namespaces here: run as root to test with hosts apart"; \
+    GTEST_SKIP() << "network namespaces are unavailable; run as root to test with separate hosts"; \
   }
 
-TEST(Hosts, HaveNamesAndAddressesOfTheirOwn) {
+TEST(Hosts, HaveDistinctNamesAndAddresses) {
   Hosts hosts({"-n", "3", "--", "sh", "-c",
                "hostname; on-host 2 hostname; on-host 10.77.0.3 hostname; on-host host1 ip -br addr; echo "
                "$TACIT_HOSTS"});
@@ -91,13 +91,13 @@ TEST(Hosts, HaveNamesAndAddressesOfTheirOwn) {
   EXPECT_THAT(output, HasSubstr("10.77.0.1 10.77.0.2 10.77.0.3\n"));
 }
 
-TEST(Hosts, ReturnWhatTheCommandReturns) {
+TEST(Hosts, PropagateExitCode) {
   Hosts hosts({"-n", "1", "--", "sh", "-c", "exit 5"});
   SKIP_WITHOUT_NAMESPACES(hosts);
   EXPECT_EQ(hosts.code(), 5);
 }
 
-TEST(Hosts, CountTheBytesOfLimitedLinks) {
+TEST(Hosts, LimitBandwidthAndCountBytes) {
   const std::string stream = test::source("/bench/net/stream.py");
   Hosts hosts({"-n", "2", "--rate", "80mbit", "--", "sh", "-c",
                "on-host 1 " + stream + " receive 10.77.0.1 & on-host 2 " + stream +
@@ -106,12 +106,12 @@ TEST(Hosts, CountTheBytesOfLimitedLinks) {
   SKIP_WITHOUT_NAMESPACES(hosts);
   double bytes_per_s = 0, sent = 0;
   output >> bytes_per_s >> sent;
-  EXPECT_LT(bytes_per_s, 1.1e7);  // 80 Mbit/s are 1e7 bytes a second
+  EXPECT_LT(bytes_per_s, 1.1e7);  // 80 Mbit/s is 1e7 bytes/s
   EXPECT_GT(sent, 1048576);
   EXPECT_EQ(hosts.code(), 0);
 }
 
-TEST(Hosts, ReachEachOtherBySshInAnEnvironmentOfItsOwn) {
+TEST(Hosts, SupportSshWithCleanEnvironment) {
   Hosts hosts({"-n", "2", "--", "sh", "-c",
                "export MINE=here; on-host 1 ssh -T -o BatchMode=yes host2 'hostname; echo [$MINE]' a 'b  c'; "
                "ssh nowhere true"});
@@ -121,21 +121,21 @@ TEST(Hosts, ReachEachOtherBySshInAnEnvironmentOfItsOwn) {
   EXPECT_EQ(hosts.code(), 255);
 }
 
-TEST(Hosts, EndTheirCommandWhenTheyAreToldToEnd) {
-  Hosts hosts({"-n", "2", "--", "sh", "-c", "echo begun; sleep 1000"});
-  const std::string begun = hosts.output("begun\n");
+TEST(Hosts, TerminateCommandOnSigterm) {
+  Hosts hosts({"-n", "2", "--", "sh", "-c", "echo started; sleep 1000"});
+  const std::string begun = hosts.output("started\n");
   if (begun.empty()) SKIP_WITHOUT_NAMESPACES(hosts);
   hosts.signal(SIGTERM);
   EXPECT_EQ(hosts.output(), "");
   EXPECT_EQ(hosts.code(), 128 + SIGTERM);
 }
 
-TEST(Hosts, LeaveNothingBehindEvenWhenTheyAreKilled) {
-  Hosts hosts({"-n", "2", "--", "sh", "-c", "on-host 1 setsid sleep 1000 & echo begun; sleep 1000"});
-  const std::string begun = hosts.output("begun\n");
+TEST(Hosts, LeaveNoProcessAfterSigkill) {
+  Hosts hosts({"-n", "2", "--", "sh", "-c", "on-host 1 setsid sleep 1000 & echo started; sleep 1000"});
+  const std::string begun = hosts.output("started\n");
   if (begun.empty()) SKIP_WITHOUT_NAMESPACES(hosts);
   hosts.signal(SIGKILL);
-  EXPECT_EQ(hosts.output(), "");  // the last one that held the pipe has gone
+  EXPECT_EQ(hosts.output(), "");  // every process holding the pipe has exited
   EXPECT_EQ(hosts.code(), 128 + SIGKILL);
 }
 

@@ -1,4 +1,4 @@
-// Signals, and that no process is left behind.
+// Tests signal handling and that the launcher leaves no process running.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -13,7 +13,7 @@ namespace {
 
 using testing::HasSubstr;
 
-// A rank with a child in its group, and one that has left it; all of them deaf to polite signals.
+// A rank with one child in its process group and one outside it. All ignore SIGTERM, SIGINT and SIGHUP.
 const std::string stubborn =
     "trap '' TERM INT HUP; echo pid $$; sleep 300 & echo pid $!; "
     "setsid sh -c 'echo pid $$; sleep 300' & wait; wait";
@@ -34,7 +34,7 @@ std::vector<pid_t> children_of(pid_t parent) {
   return children;
 }
 
-TEST(LaunchEnd, LeavesNobodyBehindWhenARankFails) {
+TEST(LaunchShutdown, CleansUpWhenRankFails) {
   Launched job({"-n", "3", "--grace", "0.2"}, "test $RANK = 2 && { sleep 1; exit 5; }; " + stubborn);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
@@ -42,7 +42,7 @@ TEST(LaunchEnd, LeavesNobodyBehindWhenARankFails) {
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-TEST(LaunchEnd, LeavesNobodyBehindWhenARankIsKilled) {
+TEST(LaunchShutdown, CleansUpWhenRankIsKilled) {
   Launched job({"-n", "2", "--grace", "0.2"}, stubborn);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
@@ -52,7 +52,7 @@ TEST(LaunchEnd, LeavesNobodyBehindWhenARankIsKilled) {
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-TEST(LaunchEnd, LeavesNobodyBehindWhenAllGoesWell) {
+TEST(LaunchShutdown, CleansUpAfterSuccess) {
   Launched job({"-n", "2"}, "sleep 300 & echo pid $!; setsid sleep 300 & echo pid $!");
   EXPECT_EQ(job.code(), 0) << job.err();
   const auto pids = job.pids(4);
@@ -60,7 +60,7 @@ TEST(LaunchEnd, LeavesNobodyBehindWhenAllGoesWell) {
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-TEST(LaunchEnd, LeavesNobodyBehindWhenTheLauncherIsKilled) {
+TEST(LaunchShutdown, CleansUpWhenLauncherIsKilled) {
   Launched job({"-n", "2"}, stubborn);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
@@ -69,7 +69,7 @@ TEST(LaunchEnd, LeavesNobodyBehindWhenTheLauncherIsKilled) {
   expect_all_gone(pids);
 }
 
-TEST(LaunchEnd, LeavesNobodyBehindWhenItsAgentIsKilled) {
+TEST(LaunchShutdown, CleansUpWhenAgentIsKilled) {
   Launched job({"-n", "2", "--grace", "0.2"}, stubborn);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
@@ -81,19 +81,19 @@ TEST(LaunchEnd, LeavesNobodyBehindWhenItsAgentIsKilled) {
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-TEST(LaunchEnd, PassesEachSignalOnOnce) {
+TEST(LaunchShutdown, ForwardsEachSignalOnce) {
   for (const int number : {SIGINT, SIGTERM, SIGHUP}) {
     Launched job({"-n", "2"},
-                 "trap 'echo told' INT TERM HUP; echo pid $$; sleep 1.5 & wait; wait; wait; echo over");
+                 "trap 'echo signaled' INT TERM HUP; echo pid $$; sleep 1.5 & wait; wait; wait; echo over");
     ASSERT_EQ(job.pids(2).size(), 2U);
     job.signal(number);
     EXPECT_EQ(job.code(), 128 + number) << job.err();
-    EXPECT_EQ(job.said("told").size(), 2U) << job.out();
-    EXPECT_THAT(job.err(), HasSubstr("all were told to end"));
+    EXPECT_EQ(job.said("signaled").size(), 2U) << job.out();
+    EXPECT_THAT(job.err(), HasSubstr("asked all ranks to stop"));
   }
 }
 
-TEST(LaunchEnd, PassesTheUsersSignalsOnAndGoesOn) {
+TEST(LaunchShutdown, ForwardsUserSignalsWithoutStopping) {
   Launched job(
       {"-n", "2"},
       "trap 'echo one' USR1; trap 'echo two; exit 0' USR2; echo pid $$; while :; do sleep 0.1; done");
@@ -105,19 +105,19 @@ TEST(LaunchEnd, PassesTheUsersSignalsOnAndGoesOn) {
   EXPECT_EQ(job.said("two").size(), 2U);
 }
 
-TEST(LaunchEnd, KillsAtTheSecondInterrupt) {
+TEST(LaunchShutdown, KillsOnSecondInterrupt) {
   Launched job({"-n", "2"}, stubborn);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
   job.signal(SIGINT);
-  ASSERT_TRUE(job.has_written("once more kills them"));
+  ASSERT_TRUE(job.has_written("signal again to kill them"));
   for (const pid_t pid : pids) EXPECT_TRUE(alive(pid));
   job.signal(SIGINT);
   EXPECT_EQ(job.code(), 130);
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-TEST(LaunchEnd, KillsThoseThatDoNotStopInTime) {
+TEST(LaunchShutdown, KillsAfterStopTimeout) {
   Launched job({"-n", "2", "--stop-timeout", "0.3"}, stubborn);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
@@ -126,17 +126,17 @@ TEST(LaunchEnd, KillsThoseThatDoNotStopInTime) {
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-TEST(LaunchEnd, PassesOneInterruptOnForEachCtrlC) {
-  Launched job({"-n", "2"}, "trap 'echo told' INT; echo pid $$; sleep 1.5 & wait; wait; wait; echo over", {},
+TEST(LaunchShutdown, ForwardsOneInterruptPerCtrlC) {
+  Launched job({"-n", "2"}, "trap 'echo signaled' INT; echo pid $$; sleep 1.5 & wait; wait; wait; echo over", {},
                Launched::Output::terminal);
   ASSERT_EQ(job.pids(2).size(), 2U);
   job.type('\x03');
   EXPECT_EQ(job.code(), 130) << job.err();
-  EXPECT_EQ(job.said("told").size(), 2U);
+  EXPECT_EQ(job.said("signaled").size(), 2U);
   EXPECT_EQ(job.said("over").size(), 2U);
 }
 
-TEST(LaunchEnd, RestsWithItsRanksWhenItIsSuspended) {
+TEST(LaunchShutdown, SuspendsAndResumesRanks) {
   Launched job({"-n", "2", "--lost-timeout", "2"}, "sleep 3 & echo pid $$; wait; echo over");
   const auto pids = job.pids(2);
   ASSERT_EQ(pids.size(), 2U);
@@ -149,7 +149,7 @@ TEST(LaunchEnd, RestsWithItsRanksWhenItIsSuspended) {
   EXPECT_EQ(job.said("over").size(), 2U);
 }
 
-TEST(LaunchEnd, EndsTheRanksOfALauncherThatIsSilent) {
+TEST(LaunchShutdown, AgentKillsRanksAfterHeartbeatTimeout) {
   Launched job({"-n", "2", "--lost-timeout", "1"}, stubborn);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
@@ -159,7 +159,7 @@ TEST(LaunchEnd, EndsTheRanksOfALauncherThatIsSilent) {
   EXPECT_EQ(job.code(), 255);
 }
 
-TEST(LaunchEnd, IsNotTakenForLostWhileNobodyReadsItsOutput) {
+TEST(LaunchShutdown, BlockedOutputDoesNotCauseTimeout) {
   Launched job({"-n", "2", "--lost-timeout", "2", "--verbose"}, "head -c 3000000 /dev/zero | tr '\\0' '\\n'",
                {}, Launched::Output::unread_pipe);
   std::this_thread::sleep_for(std::chrono::milliseconds(3000));
@@ -168,10 +168,10 @@ TEST(LaunchEnd, IsNotTakenForLostWhileNobodyReadsItsOutput) {
   EXPECT_EQ(text.size(), 2 * 3000000 * std::string("[0] \n").size());
 }
 
-TEST(LaunchEnd, EndsAllWhenItsOutputGoesNowhere) {
+TEST(LaunchShutdown, StopsWhenOutputPipeCloses) {
   Launched job({"-n", "2"}, "while :; do echo x; done", {}, Launched::Output::closed_pipe);
   EXPECT_EQ(job.code(), 128 + SIGPIPE);
-  EXPECT_THAT(job.err(), HasSubstr("the output goes nowhere any more: Broken pipe"));
+  EXPECT_THAT(job.err(), HasSubstr("cannot write to standard output: Broken pipe"));
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// Other hosts, behind a program that stands in for ssh.
+// Tests remote hosts through a fake ssh.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -16,8 +16,8 @@ using testing::HasSubstr;
 using testing::Not;
 using testing::UnorderedElementsAre;
 
-// As ssh does it: the command runs in a session of its own on a host with its own environment, and is told
-// nothing when the connection drops but that its input has ended. The connection is the two cats.
+// Imitates ssh: the command runs in its own session with a clean environment, and a dropped connection only
+// closes its input. The two cat processes are the connection.
 constexpr const char* connection = R"(#!/bin/sh
 echo "$1 $2" >> trace
 relay() { sh -c 'echo $$ >> relays; echo $$ > $0; exec cat' $1; }
@@ -31,7 +31,7 @@ relay in.$1 | {
 exit $(cat code.$1)
 )";
 
-// Works in a folder of its own.
+// A fake ssh program in its own directory.
 class Ssh {
  public:
   explicit Ssh(std::string script = connection) {
@@ -56,7 +56,7 @@ const std::string stubborn =
     "trap '' TERM INT HUP; echo pid $$; sleep 300 & echo pid $!; "
     "setsid sh -c 'echo pid $$; sleep 300' & wait; wait";
 
-TEST(LaunchHosts, StartsRanksWhereTheyBelong) {
+TEST(LaunchHosts, PlacesRanksOnHosts) {
   const Ssh ssh;
   Launched job({"-H", "ann@a:2,b:1"},
                "echo at $HERE $RANK $LOCAL_RANK/$LOCAL_WORLD_SIZE $GROUP_RANK $MASTER_ADDR",
@@ -66,7 +66,7 @@ TEST(LaunchHosts, StartsRanksWhereTheyBelong) {
   EXPECT_THAT(ssh.trace(), HasSubstr("b exec " + test::tacit_program() + " launch --agent\n"));
 }
 
-TEST(LaunchHosts, ReadsTheHostsFromAFile) {
+TEST(LaunchHosts, ReadsHostfile) {
   const Ssh ssh;
   const ScratchFolder folder;
   const std::string file = folder.write("hosts", "a slots=2\nb:2 # not needed\n");
@@ -75,7 +75,7 @@ TEST(LaunchHosts, ReadsTheHostsFromAFile) {
   EXPECT_THAT(job.said("at "), UnorderedElementsAre("a 127.0.0.1", "a 127.0.0.1"));
 }
 
-TEST(LaunchHosts, GivesThisMachineAnAddressThatOthersReach) {
+TEST(LaunchHosts, ChoosesReachableMasterAddress) {
   const Ssh ssh;
   Launched job({"-H", "localhost,127.0.0.2", "--network-interface", "lo"},
                "echo at ${HERE-here} $MASTER_ADDR", ssh.environment());
@@ -83,18 +83,18 @@ TEST(LaunchHosts, GivesThisMachineAnAddressThatOthersReach) {
   EXPECT_THAT(job.said("at "), UnorderedElementsAre("here 127.0.0.1", "127.0.0.2 127.0.0.1"));
 }
 
-TEST(LaunchHosts, TakeAlongTheVariablesThatTheyShall) {
+TEST(LaunchHosts, ForwardsOnlySelectedVariables) {
   const Ssh ssh;
   auto environment = ssh.environment();
-  environment.insert({{"TACIT_COLOUR", "blue\n'green'"}, {"TASTE", "sweet"}, {"SMELL", "none"}});
+  environment.insert({{"TACIT_COLOR", "blue\n'green'"}, {"TASTE", "sweet"}, {"SMELL", "none"}});
   Launched job({"-H", "a", "-x", "TASTE", "-x", "SOUND=loud bang"},
-               "echo got \"$TACIT_COLOUR\" $TASTE $SOUND ${SMELL-nothing} ${TACIT_SSH-nothing} $PWD",
+               "echo got \"$TACIT_COLOR\" $TASTE $SOUND ${SMELL-nothing} ${TACIT_SSH-nothing} $PWD",
                environment);
   EXPECT_EQ(job.code(), 0) << job.err();
   EXPECT_THAT(job.out(), HasSubstr("got blue\n'green' sweet loud bang nothing nothing /"));
 }
 
-TEST(LaunchHosts, HearTheSecretOverNoCommandLine) {
+TEST(LaunchHosts, KeepsSecretOffCommandLines) {
   const Ssh ssh;
   Launched job({"-H", "a,b"}, "tr '\\0' ' ' < /proc/$PPID/cmdline; echo; echo secret $TACIT_SECRET",
                ssh.environment());
@@ -107,7 +107,7 @@ TEST(LaunchHosts, HearTheSecretOverNoCommandLine) {
   EXPECT_THAT(ssh.trace(), Not(HasSubstr(secrets[0])));
 }
 
-TEST(LaunchHosts, EndAllWhenOneFailsElsewhere) {
+TEST(LaunchHosts, StopsAllRanksWhenRemoteRankFails) {
   const Ssh ssh;
   Launched job({"-H", "a:2,b:2", "--grace", "0.2"}, "test $RANK = 2 && { sleep 1; kill -9 $$; }; " + stubborn,
                ssh.environment());
@@ -115,12 +115,12 @@ TEST(LaunchHosts, EndAllWhenOneFailsElsewhere) {
   ASSERT_EQ(pids.size(), 9U);
   EXPECT_EQ(job.code(), 137);
   EXPECT_THAT(job.err(), AllOf(HasSubstr("rank 2 (host b, pid "),
-                               HasSubstr("was killed by signal 9 (Killed); 3 others")));
+                               HasSubstr("was killed by signal 9 (Killed); 3 other ranks")));
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-// Whom the death of a rank takes along may be heard of long before it.
-TEST(LaunchHosts, AreHeardOutBeforeAnybodyIsBlamed) {
+// A secondary failure may be reported long before the failure that caused it.
+TEST(LaunchHosts, WaitsForAllHostsBeforeReportingRootCause) {
   const Ssh ssh;
   const ScratchFolder folder;
   const std::string begin =
@@ -136,18 +136,18 @@ TEST(LaunchHosts, AreHeardOutBeforeAnybodyIsBlamed) {
   EXPECT_THAT(job.err(), HasSubstr("rank 1 (host b, pid "));
 }
 
-TEST(LaunchHosts, PassASignalOnOnce) {
+TEST(LaunchHosts, ForwardsSignalOnce) {
   const Ssh ssh;
   Launched job({"-H", "a:1,localhost:1"},
-               "trap 'echo told' INT; echo pid $$; sleep 1 & wait; wait; wait; echo over", ssh.environment());
+               "trap 'echo signaled' INT; echo pid $$; sleep 1 & wait; wait; wait; echo over", ssh.environment());
   ASSERT_EQ(job.pids(2).size(), 2U);
   job.signal(SIGINT);
   EXPECT_EQ(job.code(), 130) << job.err();
-  EXPECT_EQ(job.said("told").size(), 2U);
+  EXPECT_EQ(job.said("signaled").size(), 2U);
   EXPECT_EQ(job.said("over").size(), 2U);
 }
 
-TEST(LaunchHosts, EndTheirRanksWhenTheConnectionDrops) {
+TEST(LaunchHosts, KillsRanksWhenConnectionDrops) {
   const Ssh ssh;
   Launched job({"-H", "a:2", "--grace", "0.2"}, stubborn, ssh.environment());
   const auto pids = job.pids(6);
@@ -158,7 +158,7 @@ TEST(LaunchHosts, EndTheirRanksWhenTheConnectionDrops) {
   for (const pid_t pid : pids) EXPECT_TRUE(becomes_true([pid] { return !alive(pid); }));
 }
 
-TEST(LaunchHosts, EndTheirRanksWhenTheLauncherIsKilled) {
+TEST(LaunchHosts, KillsRanksWhenLauncherIsKilled) {
   const Ssh ssh;
   Launched job({"-H", "a:1,b:1"}, stubborn, ssh.environment());
   const auto pids = job.pids(6);
@@ -168,7 +168,7 @@ TEST(LaunchHosts, EndTheirRanksWhenTheLauncherIsKilled) {
   for (const pid_t pid : pids) EXPECT_TRUE(becomes_true([pid] { return !alive(pid); }));
 }
 
-TEST(LaunchHosts, AreGivenUpWhenNothingIsHeardOfThem) {
+TEST(LaunchHosts, DropsHostAfterHeartbeatTimeout) {
   const Ssh ssh;
   Launched job({"-H", "a,localhost", "--lost-timeout", "1", "--grace", "0.2"}, stubborn, ssh.environment());
   const auto pids = job.pids(6);
@@ -176,11 +176,11 @@ TEST(LaunchHosts, AreGivenUpWhenNothingIsHeardOfThem) {
   ssh.send_to_relays(SIGSTOP);
   EXPECT_EQ(job.code(), 255);
   EXPECT_THAT(job.err(),
-              AllOf(HasSubstr("nothing has been heard of host a for 1 s"), HasSubstr("1 other gets")));
+              AllOf(HasSubstr("no heartbeat from host a for 1 s"), HasSubstr("1 other rank has")));
   for (const pid_t pid : pids) EXPECT_TRUE(becomes_true([pid] { return !alive(pid); }));
 }
 
-TEST(LaunchHosts, MayGreetTheirUsersFirst) {
+TEST(LaunchHosts, ToleratesLoginBanner) {
   const Ssh ssh("#!/bin/sh\necho Welcome to $1, tacit-agent; echo Be careful. >&2; exec sh -c \"$2\"\n");
   Launched job({"-H", "a:2"}, "echo $RANK", ssh.environment());
   EXPECT_EQ(job.code(), 0) << job.err();
@@ -188,45 +188,45 @@ TEST(LaunchHosts, MayGreetTheirUsersFirst) {
   EXPECT_EQ(job.err(), "tacit launch: host a: Be careful.\n");
 }
 
-TEST(LaunchHosts, AreNamedWhenTheyCannotBeReached) {
+TEST(LaunchHosts, ReportsUnreachableHost) {
   const Ssh ssh("#!/bin/sh\ntest $1 = a && exec sh -c \"$2\"\necho Permission denied. >&2; exit 255\n");
   Launched job({"-H", "a,b"}, "echo started", ssh.environment());
   EXPECT_EQ(job.code(), 2);
   EXPECT_THAT(job.err(),
-              AllOf(HasSubstr("tacit: launch: host b: "), HasSubstr("did not get there (code 255)"),
-                    HasSubstr("it said: Permission denied.")));
+              AllOf(HasSubstr("tacit: launch: host b: "), HasSubstr("failed to connect (code 255)"),
+                    HasSubstr("stderr: Permission denied.")));
   EXPECT_EQ(job.out(), "");
 }
 
-TEST(LaunchHosts, AreNamedWhenTacitIsNotThere) {
+TEST(LaunchHosts, ReportsMissingRemoteExecutable) {
   const Ssh ssh;
   Launched job({"-H", "a", "--remote-tacit", "/opt/no/tacit"}, "echo started", ssh.environment());
   EXPECT_EQ(job.code(), 2);
-  EXPECT_THAT(job.err(), AllOf(HasSubstr("host a: /opt/no/tacit is not there"), HasSubstr("--remote-tacit")));
+  EXPECT_THAT(job.err(), AllOf(HasSubstr("host a: /opt/no/tacit is missing"), HasSubstr("--remote-tacit")));
 }
 
-TEST(LaunchHosts, AreNamedWhenTheyHaveAnotherVersion) {
+TEST(LaunchHosts, ReportsVersionMismatch) {
   const Ssh ssh("#!/bin/sh\nprintf '\\ntacit-agent 0.0.1\\n'; sleep 100\n");
   Launched job({"-H", "a"}, "echo started", ssh.environment());
   EXPECT_EQ(job.code(), 2);
-  EXPECT_THAT(job.err(), HasSubstr("host a has tacit 0.0.1, here is"));
+  EXPECT_THAT(job.err(), HasSubstr("host a has tacit 0.0.1, but this machine has"));
 }
 
-TEST(LaunchHosts, AreNamedWhenTheyDoNotAnswerInTime) {
+TEST(LaunchHosts, ReportsStartTimeout) {
   const Ssh ssh("#!/bin/sh\necho Connecting... >&2; sleep 300\n");
   Launched job({"-H", "a", "--start-timeout", "0.3"}, "echo started", ssh.environment());
   EXPECT_EQ(job.code(), 2);
   EXPECT_THAT(job.err(), AllOf(HasSubstr("host a has not started its processes within 0.3 s"),
-                               HasSubstr("it said: Connecting...")));
+                               HasSubstr("stderr: Connecting...")));
 }
 
-TEST(LaunchHosts, AreNamedWhenTheProgramToReachThemIsMissing) {
+TEST(LaunchHosts, ReportsMissingSshProgram) {
   Launched job({"-H", "a", "--ssh", "/no/such/ssh"}, "echo started");
   EXPECT_EQ(job.code(), 2);
-  EXPECT_THAT(job.err(), HasSubstr("'/no/such/ssh', which is to reach host a, cannot be started"));
+  EXPECT_THAT(job.err(), HasSubstr("cannot start '/no/such/ssh' to reach host a"));
 }
 
-TEST(LaunchHosts, AreNotWaitedForOnceTheUserWantsToEnd) {
+TEST(LaunchHosts, InterruptAbortsConnecting) {
   const Ssh ssh("#!/bin/sh\nsleep 300\n");
   Launched job({"-H", "a,b", "--verbose"}, "echo started", ssh.environment());
   ASSERT_TRUE(job.has_written("host b"));
@@ -234,7 +234,7 @@ TEST(LaunchHosts, AreNotWaitedForOnceTheUserWantsToEnd) {
   EXPECT_EQ(job.code(), 130);
 }
 
-TEST(LaunchHosts, AreStartedAnewAfterAConnectionWasLost) {
+TEST(LaunchHosts, RestartsAfterLostConnection) {
   const Ssh ssh;
   Launched job({"-H", "a", "--max-restarts", "1"}, "echo pid $$; test $TACIT_RESTART = 1 || sleep 300",
                ssh.environment());

@@ -23,30 +23,30 @@ std::string prefixed(const std::vector<std::string>& pieces) {
   return lines + stream.end();
 }
 
-TEST(Lines, MakesWholeLinesOfPieces) {
+TEST(LinePrefixer, AssemblesLinesFromChunks) {
   EXPECT_EQ(prefixed({"one\ntw", "", "o\n\nth", "ree"}), "[3] one\n[3] two\n[3] \n[3] three\n");
   EXPECT_EQ(prefixed({}), "");
   EXPECT_EQ(prefixed({"\n"}), "[3] \n");
 }
 
-TEST(Lines, TakesACarriageReturnForTheEndOfALine) {
+TEST(LinePrefixer, TreatsCarriageReturnAsLineEnd) {
   EXPECT_EQ(prefixed({"a\r", "\nb\r\n", "\r\n", "c\n"}), "[3] a\n[3] b\n[3] \n[3] c\n");
   EXPECT_EQ(prefixed({"\r 10%", "\r 20%", "\n"}), "[3]  10%\n[3]  20%\n");
 }
 
-TEST(Lines, CutsOnlyLinesThatAreLongerThanItKeeps) {
+TEST(LinePrefixer, SplitsOnlyOverlongLines) {
   const std::string longest(Lines::longest, 'x');
   EXPECT_EQ(prefixed({longest, "\n"}), "[3] " + longest + "\n");
   EXPECT_EQ(prefixed({longest, "yz\n"}), "[3] " + longest + "\n[3] yz\n");
   EXPECT_EQ(prefixed({longest + longest + "y"}), "[3] " + longest + "\n[3] " + longest + "\n[3] y\n");
 }
 
-TEST(Lines, LetsAllPassWithoutAPrefix) {
+TEST(LinePrefixer, PassesThroughWithoutPrefix) {
   Lines stream("");
   EXPECT_EQ(stream.put("a\rb") + stream.end(), "a\rb");
 }
 
-TEST(Messages, ArriveInPiecesOfAnyLength) {
+TEST(AgentMessages, DecodesChunksOfAnyLength) {
   const std::string out = packed({Kind::out, 7, 0, std::string_view("x\0y", 3)});
   const std::string ended = packed({Kind::ended, 8, -1});
   const std::string all = out + ended;
@@ -62,7 +62,7 @@ TEST(Messages, ArriveInPiecesOfAnyLength) {
   }
 }
 
-TEST(Messages, AreReadAsTheyWereWritten) {
+TEST(AgentMessages, RoundTrip) {
   std::string bytes = packed({Kind::refused, 3, 127, "no 'x'\n"});
   take_messages(bytes, [](const Message& message) {
     EXPECT_EQ(message.kind, Kind::refused);
@@ -73,31 +73,31 @@ TEST(Messages, AreReadAsTheyWereWritten) {
   EXPECT_EQ(bytes, "");
 }
 
-TEST(Messages, RefuseWhatCannotBeOne) {
+TEST(AgentMessages, RejectsGarbage) {
   std::string bytes = "Last login: yesterday";
   EXPECT_THAT(complaint_of([&] { take_messages(bytes, [](const Message&) {}); }),
-              HasSubstr("cannot be understood"));
+              HasSubstr("malformed message"));
 }
 
-TEST(Greetings, AreFoundBehindWhatAShellSays) {
+TEST(AgentGreeting, SkipsShellOutput) {
   std::string bytes;
   for (const char* piece : {"", "Welcome!\n", "\ntacit-agent ", "0.0"}) {
     bytes += piece;
     EXPECT_FALSE(take_greeting(bytes, "a")) << piece;
   }
   bytes += ".1\n";
-  EXPECT_THAT(complaint_of([&] { take_greeting(bytes, "a"); }), HasSubstr("host a has tacit 0.0.1, here is"));
+  EXPECT_THAT(complaint_of([&] { take_greeting(bytes, "a"); }), HasSubstr("host a has tacit 0.0.1, but this machine has"));
 }
 
-// Whom a death takes along is another matter: LaunchHosts.AreHeardOutBeforeAnybodyIsBlamed.
-TEST(Blame, FallsOnTheFirstThatFailedAndNotOnOneThatIsKilledLater) {
+// For secondary failures, see LaunchHosts.WaitsForAllHostsBeforeReportingRootCause.
+TEST(RootCause, IsFirstFailureRatherThanLaterKill) {
   Launched job({"-n", "2", "--grace", "20"}, "test $RANK = 1 && exit 3; sleep 2; kill -9 $$");
   EXPECT_EQ(job.code(), 3);
   EXPECT_THAT(job.err(), testing::StartsWith("tacit launch: rank 1 "));
 }
 
-TEST(Endings, AreSaidWithCodeOrSignal) {
-  EXPECT_EQ(describe(W_EXITCODE(3, 0)), "ended with code 3");
+TEST(ExitStatus, DescribesExitCodeOrSignal) {
+  EXPECT_EQ(describe(W_EXITCODE(3, 0)), "exited with code 3");
   EXPECT_EQ(exit_code(W_EXITCODE(3, 0)), 3);
   EXPECT_EQ(describe(W_EXITCODE(0, SIGKILL)), "was killed by signal 9 (Killed)");
   EXPECT_EQ(exit_code(W_EXITCODE(0, SIGKILL)), 137);
@@ -110,7 +110,7 @@ Settings reached_by(const std::vector<std::string>& ssh, const std::string& path
   return settings;
 }
 
-TEST(Reach, AsksSshForNothingThatNeedsAnAnswer) {
+TEST(RemoteShell, RunsSshNoninteractively) {
   Settings settings = reached_by({"/usr/bin/ssh", "-v"}, "/opt/my tacit");
   settings.ssh_port = 2222;
   const auto words = agent_words({"ann@b", 2, false}, settings);
@@ -122,19 +122,19 @@ TEST(Reach, AsksSshForNothingThatNeedsAnAnswer) {
               ElementsAre("/proc/self/exe", "launch", "--agent"));
 }
 
-TEST(Reach, GivesAnotherProgramTheHostAndTheCommandOnly) {
+TEST(RemoteShell, PassesOnlyHostAndCommandToOtherShells) {
   EXPECT_THAT(agent_words({"b", 2, false}, reached_by({"./agent.sh"}, "/bin/tacit")),
               ElementsAre("./agent.sh", "b", "exec /bin/tacit launch --agent"));
 }
 
-TEST(Reach, SaysWhatToDoAboutAHostThatDoesNotAnswer) {
+TEST(RemoteShell, ExplainsConnectionFailures) {
   Settings settings = reached_by({"ssh"}, "/opt/tacit");
   settings.ssh_port = 22;
-  EXPECT_THAT(unreachable({"b", 2, false}, settings, 127), HasSubstr("/opt/tacit is not there"));
+  EXPECT_THAT(unreachable({"b", 2, false}, settings, 127), HasSubstr("/opt/tacit is missing"));
   EXPECT_THAT(unreachable({"b", 2, false}, settings, 255), HasSubstr("`ssh -p 22 b true`"));
 }
 
-TEST(Reach, QuotesWordsForTheShell) {
+TEST(RemoteShell, QuotesShellArguments) {
   EXPECT_EQ(shell_quoted("/usr/bin/tacit-1.0"), "/usr/bin/tacit-1.0");
   EXPECT_EQ(shell_quoted("it's"), "'it'\\''s'");
   EXPECT_EQ(shell_quoted(""), "''");

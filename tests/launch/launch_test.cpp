@@ -24,14 +24,14 @@ std::vector<std::string> lines_of(const std::string& text) {
   return lines;
 }
 
-TEST(Launch, TellsEveryProcessWhoItIs) {
+TEST(Launch, SetsRankVariables) {
   Launched job({"-n", "3"}, "echo $RANK/$WORLD_SIZE $LOCAL_RANK/$LOCAL_WORLD_SIZE $GROUP_RANK $MASTER_ADDR");
   EXPECT_EQ(job.code(), 0) << job.err();
   EXPECT_THAT(lines_of(job.out()), UnorderedElementsAre("[0] 0/3 0/3 0 127.0.0.1", "[1] 1/3 1/3 0 127.0.0.1",
                                                         "[2] 2/3 2/3 0 127.0.0.1"));
 }
 
-TEST(Launch, GivesAllTheSamePortJobAndSecret) {
+TEST(Launch, SharesPortJobIdAndSecret) {
   Launched job({"-np", "4"}, "echo same $MASTER_PORT $TACIT_JOB $TACIT_SECRET $TACIT_LAUNCH $TACIT_RESTART",
                {{"SLURM_PROCID", "0"}, {"OMP_NUM_THREADS", "3"}});
   EXPECT_EQ(job.code(), 0) << job.err();
@@ -42,16 +42,16 @@ TEST(Launch, GivesAllTheSamePortJobAndSecret) {
   EXPECT_EQ(said[0].substr(0, said[0].rfind(" 1 0")).size(), said[0].find(' ') + 1 + 16 + 1 + 64);
 }
 
-TEST(Launch, LeavesTheUsersEnvironmentAsItIs) {
+TEST(Launch, PreservesUserEnvironment) {
   Launched job(
-      {"-n", "2", "-x", "COLOUR=blue", "--network-interface", "lo"},
-      "echo got $OMP_NUM_THREADS $COLOUR $TACIT_SOCKET_IFNAME $GLOO_SOCKET_IFNAME ${SLURM_PROCID-none}",
+      {"-n", "2", "-x", "COLOR=blue", "--network-interface", "lo"},
+      "echo got $OMP_NUM_THREADS $COLOR $TACIT_SOCKET_IFNAME $GLOO_SOCKET_IFNAME ${SLURM_PROCID-none}",
       {{"SLURM_PROCID", "0"}, {"OMP_NUM_THREADS", "3"}});
   EXPECT_EQ(job.code(), 0) << job.err();
   EXPECT_THAT(job.said("got "), UnorderedElementsAre("3 blue lo lo none", "3 blue lo lo none"));
 }
 
-TEST(Launch, SharesOutTheCores) {
+TEST(Launch, DividesCoresAmongRanks) {
   const unsigned cores = std::thread::hardware_concurrency();
   for (const unsigned processes : {2U, 2 * cores}) {
     Launched job({"-n", std::to_string(processes)}, "echo threads $OMP_NUM_THREADS",
@@ -61,7 +61,7 @@ TEST(Launch, SharesOutTheCores) {
   }
 }
 
-TEST(Launch, KeepsLinesWhole) {
+TEST(Launch, DoesNotInterleaveLines) {
   Launched job({"-n", "3"},
                "for i in 1 2 3; do head -c 1000000 /dev/zero | tr '\\0' $RANK; echo; done; printf 'the end "
                "of %d' $RANK");
@@ -77,14 +77,14 @@ TEST(Launch, KeepsLinesWhole) {
   EXPECT_EQ(last_lines, (std::map<char, int>{{'0', 1}, {'1', 1}, {'2', 1}}));
 }
 
-TEST(Launch, KeepsStandardErrorApart) {
+TEST(Launch, KeepsStandardErrorSeparate) {
   Launched job({"-n", "2"}, "echo good; echo bad >&2");
   EXPECT_EQ(job.code(), 0);
   EXPECT_THAT(lines_of(job.out()), UnorderedElementsAre("[0] good", "[1] good"));
   EXPECT_THAT(lines_of(job.err()), UnorderedElementsAre("[0] bad", "[1] bad"));
 }
 
-TEST(Launch, LetsTheOutputOfASingleProcessPass) {
+TEST(Launch, OmitsPrefixForSingleRankOrOnRequest) {
   Launched one({"-n", "1"}, "printf 'a\\rb'");
   EXPECT_EQ(one.code(), 0);
   EXPECT_EQ(one.out(), "a\rb");
@@ -93,7 +93,7 @@ TEST(Launch, LetsTheOutputOfASingleProcessPass) {
   EXPECT_EQ(two.out(), "a\na\n");
 }
 
-TEST(Launch, WritesAFileForEachRank) {
+TEST(Launch, WritesPerRankOutputFiles) {
   const ScratchFolder folder;
   const std::string logs = folder.path() / "deep" / "logs";
   Launched job({"-n", "2", "--output-filename", logs}, "printf $RANK; echo bad >&2");
@@ -103,38 +103,37 @@ TEST(Launch, WritesAFileForEachRank) {
   EXPECT_EQ(lines_of(job.out()).size(), 2U);
 }
 
-TEST(Launch, EndsWithTheCodeOfTheFirstThatFails) {
+TEST(Launch, ExitsWithCodeOfFirstFailure) {
   Launched job({"-n", "3", "--grace", "0.1"}, "test $RANK = 1 && exit 7; sleep 100");
   EXPECT_EQ(job.code(), 7);
   EXPECT_THAT(job.err(),
-              testing::MatchesRegex("tacit launch: rank 1 \\(host localhost, pid [0-9]+\\) ended with "
-                                    "code 7; 2 others get 0.1 s to end\n"));
+              testing::MatchesRegex("tacit launch: rank 1 \\(host localhost, pid [0-9]+\\) exited with code 7; 2 other ranks have 0.1 s to exit\n"));
 }
 
-TEST(Launch, LetsTheOthersSayWhatTheyHaveToSay) {
+TEST(Launch, ForwardsOutputDuringGracePeriod) {
   Launched job({"-n", "2", "--grace", "20"},
                "test $RANK = 1 && kill -9 $$; sleep 0.5; echo rank 1 is lost >&2; exit 3");
   EXPECT_EQ(job.code(), 137);
-  EXPECT_THAT(job.err(), HasSubstr("was killed by signal 9 (Killed); 1 other gets 20 s to end"));
+  EXPECT_THAT(job.err(), HasSubstr("was killed by signal 9 (Killed); 1 other rank has 20 s to exit"));
   EXPECT_THAT(job.err(), HasSubstr("[0] rank 1 is lost"));
 }
 
-TEST(Launch, SaysThatThereIsNoSuchCommand) {
+TEST(Launch, ReportsMissingOrNonexecutableCommand) {
   Launched job({"-n", "2", "no-such-command"}, "");
   EXPECT_EQ(job.code(), 127);
-  EXPECT_EQ(job.err(), "tacit launch: host localhost: there is no command 'no-such-command'\n");
+  EXPECT_EQ(job.err(), "tacit launch: host localhost: command 'no-such-command' not found\n");
   Launched folder({"-n", "2", "/"}, "");
   EXPECT_EQ(folder.code(), 126);
-  EXPECT_THAT(folder.err(), HasSubstr("'/' cannot be run: Permission denied"));
+  EXPECT_THAT(folder.err(), HasSubstr("cannot run '/': Permission denied"));
 }
 
-TEST(Launch, TakesTacitForThisVeryProgram) {
+TEST(Launch, ResolvesTacitToOwnExecutable) {
   Launched job({"-n", "2", "tacit", "--version"}, "", {{"PATH", "/bin:/usr/bin"}});
   EXPECT_EQ(job.code(), 0) << job.err();
   EXPECT_THAT(lines_of(job.out()), UnorderedElementsAre(HasSubstr("[0] "), HasSubstr("[1] ")));
 }
 
-TEST(Launch, LetsTheUsersSecretBe) {
+TEST(Launch, PreservesUserSecret) {
   const std::string secret(64, 'a');
   Launched job({"-n", "1"}, "echo $TACIT_SECRET", {{"TACIT_SECRET", secret}});
   EXPECT_EQ(job.code(), 0);
@@ -144,17 +143,17 @@ TEST(Launch, LetsTheUsersSecretBe) {
   EXPECT_EQ(file.out(), "own\n");
 }
 
-TEST(Launch, RefusesWhatItCannotDo) {
+TEST(Launch, RejectsInvalidOptions) {
   const std::vector<std::pair<std::vector<std::string>, std::string>> cases = {
       {{"-n", "0"}, "--np: must be a number of at least 1, got 0"},
-      {{"--npp", "2"}, "no flag '--npp', did you mean '--np'?"},
-      {{}, "say how many processes"},
+      {{"--npp", "2"}, "unknown flag '--npp', did you mean '--np'?"},
+      {{}, "specify the number of processes"},
       {{"-H", "a:2", "-n", "3"}, "3 processes do not fit into 2 slots (a:2)"},
-      {{"-H", "a", "--hostfile", "b"}, "give -H or --hostfile, not both"},
-      {{"--hostfile", "none"}, "hostfile none cannot be read: No such file or directory"},
-      {{"--nnodes", "2"}, "--nnodes 2 needs --master-addr"},
-      {{"-n", "1", "-x", "NOT_THERE"}, "-x NOT_THERE: there is no such variable"},
-      {{"-n", "1", "--workdir", "/not/there"}, "host localhost: cannot work in /not/there: No such file"},
+      {{"-H", "a", "--hostfile", "b"}, "pass either -H or --hostfile, not both"},
+      {{"--hostfile", "none"}, "cannot read hostfile none: No such file or directory"},
+      {{"--nnodes", "2"}, "--nnodes 2 requires --master-addr"},
+      {{"-n", "1", "-x", "NOT_THERE"}, "-x NOT_THERE: the variable is not set"},
+      {{"-n", "1", "--workdir", "/not/there"}, "host localhost: cannot change to directory /not/there: No such file"},
       {{"-n", "1", "--rdzv-endpoint", "a:x"}, "--rdzv-endpoint: the port must be from 1 to 65535, got 'x'"},
   };
   for (const auto& [flags, part] : cases) {
@@ -165,7 +164,7 @@ TEST(Launch, RefusesWhatItCannotDo) {
   }
 }
 
-TEST(Launch, TakesTheNamesOfTorchrunForAMachineOfSeveral) {
+TEST(Launch, AcceptsTorchrunFlags) {
   Launched job(
       {"--nproc_per_node=2", "--nnodes", "3", "--node_rank", "1", "--rdzv_endpoint", "a:4711"},
       "echo at $RANK/$WORLD_SIZE $LOCAL_RANK $GROUP_RANK $MASTER_ADDR:$MASTER_PORT ${TACIT_JOB-none}");
@@ -173,33 +172,33 @@ TEST(Launch, TakesTheNamesOfTorchrunForAMachineOfSeveral) {
   EXPECT_THAT(job.said("at "), UnorderedElementsAre("2/6 0 1 a:4711 none", "3/6 1 1 a:4711 none"));
 }
 
-TEST(Launch, StartsTwoHundred) {
+TEST(Launch, StartsTwoHundredRanks) {
   Launched job({"-n", "200"}, "true");
   EXPECT_EQ(job.code(), 0) << job.err();
   EXPECT_EQ(job.out() + job.err(), "");
 }
 
-TEST(Launch, StartsAnewAsOftenAsItMay) {
+TEST(Launch, RestartsUpToMaxRestarts) {
   Launched job({"-n", "2", "--max-restarts", "2", "--grace", "0.1"},
                "echo start $TACIT_RESTART $TACIT_JOB; test $RANK = 1 && exit 9; sleep 100");
   EXPECT_EQ(job.code(), 9);
   const std::vector<std::string> starts = job.said("start ");
   EXPECT_EQ(starts.size(), 6U);
   EXPECT_EQ(std::set<std::string>(starts.begin(), starts.end()).size(), 3U);
-  EXPECT_THAT(job.err(), HasSubstr("all are started anew (restart 2 of 2)"));
+  EXPECT_THAT(job.err(), HasSubstr("restarting all ranks (restart 2 of 2)"));
 }
 
-TEST(Launch, StopsStartingAnewOnceAllGoesWell) {
+TEST(Launch, StopsRestartingAfterSuccess) {
   Launched job({"-n", "2", "--max-restarts", "5", "--grace", "0.1"}, "exit $((1 - TACIT_RESTART))");
   EXPECT_EQ(job.code(), 0) << job.err();
   EXPECT_THAT(job.err(), HasSubstr("restart 1 of 5"));
   EXPECT_THAT(job.err(), Not(HasSubstr("restart 2 of 5")));
 }
 
-TEST(Launch, StartsNothingAnewThatCannotWork) {
+TEST(Launch, DoesNotRestartAfterPermanentFailure) {
   Launched job({"-n", "2", "--max-restarts", "5", "no-such-command"}, "");
   EXPECT_EQ(job.code(), 127);
-  EXPECT_THAT(job.err(), Not(HasSubstr("anew")));
+  EXPECT_THAT(job.err(), Not(HasSubstr("restarting")));
 }
 
 }  // namespace

@@ -13,8 +13,8 @@ const std::vector<std::string> spellings = {
     "topk(density=0.05)",      "topk(density=0.3)", "randk(density=0.3)", "randk(density=0.9, unbiased=true)",
     "qsgd(bits=4, bucket=16)", "qsgd(bits=3)",      "int8(bucket=64)"};
 
-// What check lets gossip be pulled by.
-TEST(Codecs, SayAboutTheShareOfNormalNumbersThatTheyPromise) {
+// Recipe validation uses this estimate to bound the consensus step size of gossip.
+TEST(Codecs, ContractionEstimateHoldsForGaussianInput) {
   Layout layout;
   layout.add("x", 1, 20000);
   for (const auto& [name, codec] : whole_shelf(codecs(), spellings)) {

@@ -21,7 +21,7 @@ namespace {
 using test::CodedNodes;
 using test::Vectors;
 
-// Beside what the shelf has by default.
+// Tested in addition to the default configuration of each codec.
 const std::vector<std::string> spellings = {"topk(density=0.05)",
                                             "topk(density=1)",
                                             "topk(density=0.01, warmup=1)",
@@ -35,10 +35,10 @@ const std::vector<std::string> spellings = {"topk(density=0.05)",
                                             "powersgd(rank=1)",
                                             "powersgd(rank=3, min_compression=1)",
                                             "powersgd(min_compression=1000)",
-                                            "topk(density=0.05, keep=0.9)",
-                                            "chunk_topk(largest=512, keep=1)"};
+                                            "topk(density=0.05, error_decay=0.9)",
+                                            "chunk_topk(k=512, error_decay=1)"};
 
-// What they say is all there is: the very bits come back.
+// Lossless configurations.
 const std::vector<std::string> exact = {"dense", "topk(density=1)", "randk(density=1)",
                                         "randk(density=1, unbiased=true)", "powersgd(min_compression=1000)"};
 
@@ -61,7 +61,7 @@ Vectors draw_both(std::uint64_t seed, std::size_t count) {
   return {draw(2 * seed, count), draw(2 * seed + 1, count)};
 }
 
-// Calls body(codec, layout) for everything on the shelf.
+// Calls body(codec, layout) for every codec and layout.
 template <class Body>
 void for_every_codec(Body body) {
   for (const auto& [name, codec] : whole_shelf(codecs(), spellings)) {
@@ -72,7 +72,7 @@ void for_every_codec(Body body) {
   }
 }
 
-// Two nodes that have averaged once, a message between them, and what may be read into.
+// Two nodes after one average, a message from that round, and a vector to decode into.
 struct Heard {
   Heard(const Codec& codec, const Layout& layout) : nodes(codec, layout, 2) {
     const Vectors vectors = draw_both(11, layout.size());
@@ -91,14 +91,14 @@ struct Heard {
   std::vector<float> before;
 };
 
-TEST(Codecs, ReadingWithWeightZeroChangesNothing) {
+TEST(Codecs, DecodingWithZeroWeightIsNoOp) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     const Heard heard(codec, layout);
     EXPECT_EQ(heard.read(heard.message, 0), heard.before);
   });
 }
 
-TEST(Codecs, ReadingIsLinearInTheWeight) {
+TEST(Codecs, DecodingIsLinearInWeight) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     const Heard heard(codec, layout);
     const std::vector<float> once = heard.read(heard.message, 1), thrice = heard.read(heard.message, 3);
@@ -109,7 +109,7 @@ TEST(Codecs, ReadingIsLinearInTheWeight) {
   });
 }
 
-TEST(Codecs, ExactOnesGiveBackTheVeryBits) {
+TEST(Codecs, LosslessCodecsRoundTripBitwise) {
   for (const std::string& name : exact) {
     for (const Layout& layout : layouts()) {
       const auto codec = codecs().make(name);
@@ -121,7 +121,7 @@ TEST(Codecs, ExactOnesGiveBackTheVeryBits) {
   }
 }
 
-TEST(Codecs, WhatMayBeLentIsTheVectorRounded) {
+TEST(Codecs, CastCodecsEqualElementwiseRounding) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     if (!codec.element_type()) return;
     CodedNodes node(codec, layout, 1);
@@ -133,7 +133,7 @@ TEST(Codecs, WhatMayBeLentIsTheVectorRounded) {
   });
 }
 
-TEST(Codecs, SameKeysGiveSameBytes) {
+TEST(Codecs, AreDeterministic) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     CodedNodes one(codec, layout, 2), other(codec, layout, 2);
     for (long step = 0; step < 3; ++step) {
@@ -145,7 +145,7 @@ TEST(Codecs, SameKeysGiveSameBytes) {
   });
 }
 
-TEST(Codecs, MessagesHaveThePromisedSize) {
+TEST(Codecs, MessagesHaveDeclaredSize) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     if (codec.varies()) return;
     CodedNodes nodes(codec, layout, 2);
@@ -156,21 +156,21 @@ TEST(Codecs, MessagesHaveThePromisedSize) {
   });
 }
 
-TEST(Codecs, CutAndLengthenedMessagesAreRefused) {
+TEST(Codecs, RejectTruncatedAndExtendedMessages) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     const Heard heard(codec, layout);
     std::vector<float> sum = heard.before;
     for (std::size_t size = 0; size <= heard.message.size() + 9; ++size) {
       if (size == heard.message.size()) continue;
-      Bytes other(size);  // a block of its own: the sanitizer sees its end
+      Bytes other(size);  // a separate allocation, so that the sanitizer detects overreads
       std::copy_n(heard.message.begin(), std::min(size, heard.message.size()), other.begin());
       EXPECT_THROW(heard.nodes.coders[0]->read(other, 1, sum), Error) << size << " bytes";
     }
-    EXPECT_EQ(sum, heard.before) << "a refused message must leave no trace";
+    EXPECT_EQ(sum, heard.before) << "a rejected message must not modify the output";
   });
 }
 
-TEST(Codecs, CorruptedMessagesAreRefusedWithoutATraceOrReadWithinTheirEnds) {
+TEST(Codecs, HandleCorruptMessagesSafely) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     const Heard heard(codec, layout);
     for (std::uint64_t trial = 0; trial < 200; ++trial) {
@@ -189,7 +189,7 @@ TEST(Codecs, CorruptedMessagesAreRefusedWithoutATraceOrReadWithinTheirEnds) {
   });
 }
 
-TEST(Codecs, TheMemoryHoldsWhatTheMessageDoesNotSay) {
+TEST(Codecs, ResidualIsCompressionError) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     if (!codec.biased()) return;
     CodedNodes nodes(codec, layout, 2);
@@ -206,7 +206,7 @@ TEST(Codecs, TheMemoryHoldsWhatTheMessageDoesNotSay) {
   });
 }
 
-TEST(Codecs, WhatIsHeardAndWhatIsRememberedAreTheMeanTogether) {
+TEST(Codecs, AveragePlusMeanResidualIsTrueMean) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     if (!codec.biased()) return;
     CodedNodes nodes(codec, layout, 2);
@@ -220,7 +220,7 @@ TEST(Codecs, WhatIsHeardAndWhatIsRememberedAreTheMeanTogether) {
   });
 }
 
-TEST(Codecs, ZerosAreHeardAsZeros) {
+TEST(Codecs, ZerosDecodeToZeros) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     CodedNodes nodes(codec, layout, 2);
     nodes.average(0, draw_both(11, layout.size()), 0);
@@ -230,7 +230,7 @@ TEST(Codecs, ZerosAreHeardAsZeros) {
   });
 }
 
-TEST(Codecs, NumbersThatAreNotFiniteDoNotBreakThem) {
+TEST(Codecs, NonFiniteInputDoesNotCrash) {
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
     for_every_codec([bad](const Codec& codec, const Layout& layout) {
       CodedNodes nodes(codec, layout, 2);
@@ -238,13 +238,13 @@ TEST(Codecs, NumbersThatAreNotFiniteDoNotBreakThem) {
       vectors[0][layout.size() / 2] = bad;
       try {
         nodes.average(0, vectors);
-      } catch (const Error&) {  // a message that has no meaning may be refused
+      } catch (const Error&) {  // rejecting the message is allowed
       }
     });
   }
 }
 
-TEST(Codecs, GoOnFromACheckpointAsIfThereHadBeenNone) {
+TEST(Codecs, ResumeExactlyFromCheckpoint) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     CodedNodes whole(codec, layout, 2), resumed(codec, layout, 2);
     for (long step = 0; step < 2; ++step) whole.average(step, draw_both(std::uint64_t(step), layout.size()));
@@ -262,7 +262,7 @@ TEST(Codecs, GoOnFromACheckpointAsIfThereHadBeenNone) {
   });
 }
 
-TEST(Codecs, AllocateNothingAfterTheFirstSteps) {
+TEST(Codecs, DoNotAllocateInSteadyState) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     const auto coder = codec.start(layout);
     const std::vector<float> fresh = draw(11, layout.size());
@@ -282,7 +282,7 @@ TEST(Codecs, AllocateNothingAfterTheFirstSteps) {
   });
 }
 
-TEST(Codecs, GiveTheSameBitsAtEveryWidth) {
+TEST(Codecs, AreBitwiseIdenticalAcrossSimdTargets) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
     test::expect_same_on_every_target([&] {
       CodedNodes nodes(codec, layout, 2);

@@ -21,18 +21,18 @@ void expect_described(const Shelf<T>& shelf) {
   std::set<std::string_view> names;
   for (const Item<T>& item : shelf.items()) {
     SCOPED_TRACE(item.name);
-    EXPECT_TRUE(names.insert(item.name).second) << "stands on the shelf twice";
+    EXPECT_TRUE(names.insert(item.name).second) << "duplicate registry entry";
     EXPECT_FALSE(item.help.empty());
     std::set<std::string> parameters;
     for (const Parameter& parameter : Shelf<T>::parameters(item)) {
       EXPECT_FALSE(parameter.help.empty()) << parameter.name;
       EXPECT_FALSE(parameter.type.empty()) << parameter.name;
-      EXPECT_TRUE(parameters.insert(parameter.name).second) << parameter.name << " is read twice";
+      EXPECT_TRUE(parameters.insert(parameter.name).second) << parameter.name << " is declared twice";
     }
   }
 }
 
-TEST(Shelves, DescribeEverythingThatStandsOnThem) {
+TEST(Registries, DocumentEveryEntryAndParameter) {
   expect_described(topologies());
   expect_described(schedules());
   expect_described(codecs());
@@ -43,12 +43,12 @@ TEST(Shelves, DescribeEverythingThatStandsOnThem) {
   expect_described(worlds());
 }
 
-// What `tacit list` shows as a default can be typed.
+// Every default that `tacit list` shows must be valid spec syntax.
 template <class T>
 void expect_typed_defaults(const Shelf<T>& shelf) {
   for (const Item<T>& item : shelf.items()) {
     for (const Parameter& parameter : Shelf<T>::parameters(item)) {
-      if (parameter.fallback.empty() || parameter.type == "text") continue;
+      if (parameter.fallback.empty() || parameter.type == "string") continue;
       const std::string typed =
           std::string(item.name) + "(" + parameter.name + "=" + parameter.fallback + ")";
       EXPECT_NO_THROW((void)parse_spelled(typed)) << typed;
@@ -56,7 +56,7 @@ void expect_typed_defaults(const Shelf<T>& shelf) {
   }
 }
 
-TEST(Shelves, ShowDefaultsAsTheyAreTyped) {
+TEST(Registries, ShowDefaultsThatParse) {
   expect_typed_defaults(topologies());
   expect_typed_defaults(schedules());
   expect_typed_defaults(codecs());

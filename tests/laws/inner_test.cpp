@@ -13,7 +13,7 @@
 namespace tacit::inner_laws {
 namespace {
 
-// An optimizer at work on buffers of its own.
+// Runs an optimizer on buffers that this class owns.
 class Descent {
  public:
   Descent(const Inner& inner, Layout layout, std::vector<float> start)
@@ -22,7 +22,7 @@ class Descent {
     for (auto& buffer : state_) buffers_.push_back({buffer.data(), buffer.size()});
   }
 
-  // `gradient` maps (index, x) to a number.
+  // `gradient` maps (index, x) to that element's gradient.
   template <class Gradient>
   void step(long step, long steps, Gradient gradient) {
     for (std::size_t i = 0; i < x_.size(); ++i) gradient_[i] = static_cast<float>(gradient(double(i), x_[i]));
@@ -56,12 +56,12 @@ double loss(const std::vector<float>& x) {
   return sum;
 }
 
-TEST(InnerOptimizers, AllSolveASmallConvexProblem) {
+TEST(InnerOptimizers, SolveSmallConvexProblem) {
   Layout layout;
   layout.add("weights", 4, 4);
   layout.add("bias", 1, 4, false);
   const std::vector<std::string> spellings = {"sgd(momentum=0.9)", "sgd(momentum=0.9, nesterov=true)",
-                                              "adamw(rate=0.01, schedule=cosine)"};
+                                              "adamw(lr=0.01, schedule=cosine)"};
   for (const auto& [name, inner] : whole_shelf(inners(), spellings)) {
     const std::vector<float> start(layout.size(), 0.5f);
     Descent descent(*inner, layout, start);
@@ -72,22 +72,22 @@ TEST(InnerOptimizers, AllSolveASmallConvexProblem) {
   }
 }
 
-TEST(InnerOptimizers, LeaveThePlaceAloneAtRateZeroAndGradientZero) {
+TEST(InnerOptimizers, KeepParametersWithZeroLrOrZeroGradient) {
   Layout layout;
   layout.add("x", 1, 33);
   const std::vector<float> start(33, 0.25f);
   for (const std::string name : {"sgd", "adamw", "lamb"}) {
-    for (const std::string settings : {"(rate=0)", "(decay=0)"}) {
+    for (const std::string settings : {"(lr=0)", "(weight_decay=0)"}) {
       const auto inner = inners().make(name + settings);
       Descent descent(*inner, layout, start);
-      const double slope = settings == "(rate=0)" ? 1 : 0;
+      const double slope = settings == "(lr=0)" ? 1 : 0;
       for (long step = 0; step < 3; ++step) descent.step(step, 3, [&](double, double) { return slope; });
       EXPECT_EQ(descent.x(), start) << name << settings;
     }
   }
 }
 
-TEST(InnerOptimizers, FollowAnIndependentProgram) {
+TEST(InnerOptimizers, MatchReferenceImplementation) {
   std::ifstream file(test::source("/tests/golden/inner.json"));
   const auto golden = nlohmann::json::parse(file);
   Layout layout;
@@ -112,7 +112,7 @@ TEST(InnerOptimizers, FollowAnIndependentProgram) {
   }
 }
 
-// Counts what an optimizer asks for.
+// Counts an optimizer's calls to `combine`.
 class CountingOps final : public Ops {
  public:
   mutable int combines = 0;
@@ -144,7 +144,7 @@ class CountingOps final : public Ops {
   }
 };
 
-TEST(Sgd, WalksOnceOverTheWholeLaneWherePartsDecayAlike) {
+TEST(Sgd, MergesAdjacentTensorsWithSameWeightDecay) {
   Layout alike, mixed;
   for (int p = 0; p < 5; ++p) alike.add("p", 2, 3);
   mixed = alike;
@@ -157,11 +157,11 @@ TEST(Sgd, WalksOnceOverTheWholeLaneWherePartsDecayAlike) {
     return ops.combines;
   };
   EXPECT_EQ(combines("sgd", mixed), 1);
-  EXPECT_EQ(combines("sgd(decay=0.1)", alike), 1);
-  EXPECT_EQ(combines("sgd(decay=0.1)", mixed), 2);
+  EXPECT_EQ(combines("sgd(weight_decay=0.1)", alike), 1);
+  EXPECT_EQ(combines("sgd(weight_decay=0.1)", mixed), 2);
 }
 
-TEST(Sgd, RefusesToLookAheadWithoutMomentum) {
+TEST(Sgd, RejectsNesterovWithoutMomentum) {
   EXPECT_THROW((void)inners().make("sgd(nesterov=true)"), Error);
 }
 

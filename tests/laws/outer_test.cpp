@@ -10,7 +10,7 @@
 namespace tacit::outer_laws {
 namespace {
 
-// An outer optimizer with buffers of its own.
+// Runs an outer optimizer on buffers that this class owns.
 class Rounds {
  public:
   Rounds(const Outer& outer, std::vector<float> start) : outer_(outer), anchor_(std::move(start)) {
@@ -40,7 +40,7 @@ std::vector<float> waves(std::size_t count, double phase) {
   return result;
 }
 
-TEST(OuterOptimizers, StayWhereEverybodyAgrees) {
+TEST(OuterOptimizers, KeepModelIfAverageEqualsAnchor) {
   const std::vector<float> start = waves(100, 1);
   for (const auto& [name, outer] : whole_shelf(outers())) {
     Rounds rounds(*outer, start);
@@ -48,12 +48,12 @@ TEST(OuterOptimizers, StayWhereEverybodyAgrees) {
   }
 }
 
-TEST(OuterOptimizers, AllReachTheOptimumOfASmallConvexProblem) {
+TEST(OuterOptimizers, SolveSmallConvexProblem) {
   const std::vector<float> optimum = waves(20, 2);
   for (const auto& [name, outer] : whole_shelf(outers())) {
     Rounds rounds(*outer, waves(20, 0));
     for (int round = 0; round < 200; ++round) {
-      std::vector<float> agreed = rounds.anchor();  // ten local steps of gradient x - optimum
+      std::vector<float> agreed = rounds.anchor();  // simulates ten local steps with gradient x - optimum
       for (std::size_t i = 0; i < agreed.size(); ++i) {
         agreed[i] = optimum[i] + (agreed[i] - optimum[i]) * std::pow(0.95f, 10.0f);
       }
@@ -70,8 +70,8 @@ TEST(OuterOptimizers, OnlyPlainAveragingNeedsNoAnchor) {
   EXPECT_TRUE(outers().make("nesterov")->anchored());
 }
 
-TEST(SlowMo, MovesAsTheManualSays) {
-  const auto outer = outers().make("slowmo(momentum=0.5, rate=1)");
+TEST(SlowMo, MatchesDocumentedExample) {
+  const auto outer = outers().make("slowmo(momentum=0.5, lr=1)");
   Rounds rounds(*outer, {1});
   EXPECT_NEAR(rounds.step({0.8f}, 0.1)[0], 0.8, 1e-6);
   EXPECT_NEAR(rounds.state()[0], 2, 1e-5);
@@ -89,7 +89,7 @@ TEST(SlowMo, WithoutMomentumIsPlainAveraging) {
   }
 }
 
-TEST(SlowMo, TakesTheAverageAndKeepsItsMomentumWhereTheRateIsZero) {
+TEST(SlowMo, UsesAverageAndKeepsMomentumAtZeroLr) {
   const auto outer = outers().make("slowmo");
   Rounds rounds(*outer, {1, 2});
   rounds.step({0.5f, 1.5f}, 0.1);
@@ -98,8 +98,8 @@ TEST(SlowMo, TakesTheAverageAndKeepsItsMomentumWhereTheRateIsZero) {
   EXPECT_EQ(rounds.state(), before);
 }
 
-TEST(Nesterov, MovesAsTheManualSays) {
-  const auto outer = outers().make("nesterov(rate=0.7, momentum=0.9)");
+TEST(Nesterov, MatchesDocumentedExample) {
+  const auto outer = outers().make("nesterov(lr=0.7, momentum=0.9)");
   Rounds rounds(*outer, {1});
   EXPECT_NEAR(rounds.step({0.9f}, 0.1)[0], 0.867, 1e-6);
   EXPECT_NEAR(rounds.state()[0], 0.1, 1e-6);
@@ -107,8 +107,8 @@ TEST(Nesterov, MovesAsTheManualSays) {
   EXPECT_NEAR(rounds.state()[0], 0.207, 1e-6);
 }
 
-TEST(Nesterov, WithoutMomentumAndAtRateOneIsExactlyPlainAveraging) {
-  const auto outer = outers().make("nesterov(rate=1, momentum=0)");
+TEST(Nesterov, IsExactlyAveragingWithoutMomentumAtLrOne) {
+  const auto outer = outers().make("nesterov(lr=1, momentum=0)");
   Rounds rounds(*outer, waves(100, 0));
   for (int round = 1; round < 5; ++round) EXPECT_EQ(rounds.step(waves(100, round), 0.1), waves(100, round));
 }

@@ -19,7 +19,7 @@ class Partitions : public testing::TestWithParam<std::string> {
   std::unique_ptr<Partition> partition = partitions().make(GetParam());
 };
 
-TEST_P(Partitions, GiveEverySampleToOneNodeAndAllNodesAsMany) {
+TEST_P(Partitions, ProduceDisjointBalancedShards) {
   for (const int nodes : {1, 3, 8, 16}) {
     const auto dealt = partition->deal(labels(1003), nodes, Key(1));
     std::vector<std::uint32_t> all;
@@ -37,12 +37,12 @@ TEST_P(Partitions, GiveEverySampleToOneNodeAndAllNodesAsMany) {
   }
 }
 
-TEST_P(Partitions, DealAsTheKeySays) {
+TEST_P(Partitions, AreDeterminedByKey) {
   EXPECT_EQ(partition->deal(labels(100), 4, Key(1)), partition->deal(labels(100), 4, Key(1)));
   EXPECT_NE(partition->deal(labels(100), 4, Key(1)), partition->deal(labels(100), 4, Key(2)));
 }
 
-TEST_P(Partitions, SayWhetherNodesAreAlike) {
+TEST_P(Partitions, ReportWhetherShardsAreIid) {
   const std::vector<std::uint8_t> all = labels(2000);
   std::size_t fewest = 10;
   for (const Places& mine : partition->deal(all, 10, Key(1))) {
@@ -54,7 +54,7 @@ TEST_P(Partitions, SayWhetherNodesAreAlike) {
   EXPECT_EQ(partition->alike(), fewest == 10);
 }
 
-INSTANTIATE_TEST_SUITE_P(Shelf, Partitions, testing::ValuesIn(partitions().names()),
+INSTANTIATE_TEST_SUITE_P(Registry, Partitions, testing::ValuesIn(partitions().names()),
                          [](const auto& given) { return given.param; });
 
 }  // namespace

@@ -1,4 +1,4 @@
-// What worlds of many processes owe every recipe: the bits of the worlds that live in one.
+// For every recipe, multi-process backends must match the single-process backends bitwise.
 #include <fmt/core.h>
 #include <gmock/gmock.h>
 
@@ -31,11 +31,11 @@ std::vector<std::string> played(const std::string& world, int processes) {
   return sorted_lines(said);
 }
 
-// Each file is what `law_node "sim(nodes=N)" | grep rank` says. Where a change is to move these bits, it is a
-// commit of its own that says why.
+// Each file is the output of `law_node "sim(nodes=N)" | grep rank`. Update these files only in a separate
+// commit that explains why the results changed.
 class KnownModels : public testing::TestWithParam<int> {};
 
-TEST_P(KnownModels, AreWhatEveryRecipeEndsWith) {
+TEST_P(KnownModels, MatchForEveryRecipe) {
   std::ifstream file(test::source(fmt::format("/tests/golden/models-{}.txt", GetParam())));
   const std::vector<std::string> known = sorted_lines(file);
   EXPECT_GT(known.size(), 30U);
@@ -50,7 +50,7 @@ INSTANTIATE_TEST_SUITE_P(Sizes, KnownModels, testing::Values(1, 4, 8));
 
 class ManyProcesses : public testing::TestWithParam<int> {};
 
-TEST_P(ManyProcesses, GiveTheSameBitsForEveryRecipeOverTcp) {
+TEST_P(ManyProcesses, AreBitwiseIdenticalOverTcpForEveryRecipe) {
   const int n = GetParam();
   const auto expected = played(fmt::format("threads(nodes={})", n), 1);
   EXPECT_GT(expected.size(), 100U);

@@ -18,34 +18,34 @@ const std::vector<std::string> spellings = {"every(1)",
                                             "warmup(steps=0, then=every(5))",
                                             "warmup(steps=100, then=every(16))",
                                             "warmup(steps=50, then=warmup(steps=50, then=never))",
-                                            "warmup(steps=30, then=growing(first=10, rounds=8))",
-                                            "growing(first=10, growth=1.09, rounds=10)",
-                                            "growing(first=13, rounds=6)",
-                                            "aga(first=3, warmup=1, base=previous, cap=30)",
-                                            "aga(exponent=1, loss=batch, floor=-1)",
-                                            "lupa(first=5)",
-                                            "lupa(first=2000, cap=2000)",
-                                            "adacomm(first=8, cap=40)",
+                                            "warmup(steps=30, then=growing(initial_period=10, rounds=8))",
+                                            "growing(initial_period=10, growth=1.09, rounds=10)",
+                                            "growing(initial_period=13, rounds=6)",
+                                            "aga(initial_period=3, warmup=1, base=previous, max_period=30)",
+                                            "aga(exponent=1, loss=batch, loss_floor=-1)",
+                                            "lupa(initial_period=5)",
+                                            "lupa(initial_period=2000, max_period=2000)",
+                                            "adacomm(initial_period=8, max_period=40)",
                                             "variance(first_epoch=2, sampling=0.1)",
-                                            "variance(first=2, first_epoch=0, cap=5)",
+                                            "variance(initial_period=2, first_epoch=0, max_period=5)",
                                             "warmup(steps=33, then=aga(warmup=10))",
                                             "warmup(steps=90, then=variance)",
                                             "qsr(alpha=0.5)",
-                                            "qsr(alpha=0.05, first=8, cap=50)",
-                                            "fda(first=3)",
-                                            "fda(theta=2, cap=40)",
-                                            "budget(share=0.3, first=8, least=2)",
-                                            "trial(steps=10, share=0.4)",
-                                            "trial(steps=10, share=1)",
-                                            "trial(steps=10, share=0, then=every(5))",
+                                            "qsr(alpha=0.05, initial_period=8, max_period=50)",
+                                            "fda(initial_period=3)",
+                                            "fda(theta=2, max_period=40)",
+                                            "budget(wait_fraction=0.3, initial_period=8, min_period=2)",
+                                            "trial(steps=10, wait_fraction=0.4)",
+                                            "trial(steps=10, wait_fraction=1)",
+                                            "trial(steps=10, wait_fraction=0, then=every(5))",
                                             "stages(steps=[0, 40, 90], periods=[4, 11, 23])"};
 
 Horizon horizon() {
   return {.steps = steps, .steps_per_epoch = 60, .nodes = 4};
 }
 
-// What a run would tell the state: the loss falls, the spread wanders, the rate drops, and at times a number
-// is of no use.
+// Returns synthetic statistics: the loss falls, the consensus distance fluctuates, the learning rate drops,
+// and some values are unusable.
 Agreed news(long step) {
   const double at = static_cast<double>(step);
   Agreed agreed{step, 10 / (1 + at), 1 + 0.5 * static_cast<double>(step % 5), step < 400 ? 0.1 : 0.01};
@@ -69,7 +69,7 @@ void teach(ScheduleState& state, Due due, long step) {
   if (due == Due::everything) state.learn(news(step));
 }
 
-// An average is learnt so many steps late; `answers` holds the steps so far.
+// Runs up to step `to`, reporting each average `late` steps after it was due. Appends to `answers`.
 void play_on(ScheduleState& state, long to, long late, std::vector<Due>& answers) {
   for (long step = static_cast<long>(answers.size()); step < to; ++step) {
     answers.push_back(state.at(step));
@@ -87,7 +87,7 @@ std::vector<Due> play(ScheduleState& state, long from, long to) {
   return answers;
 }
 
-// Steps between global averages, the last one counted to the last average.
+// Returns the number of steps before each global average.
 std::vector<long> periods(const std::string& spelling, long length) {
   const auto state = schedules().make(spelling)->start({.steps = length});
   std::vector<long> result;
@@ -100,7 +100,7 @@ std::vector<long> periods(const std::string& spelling, long length) {
   return result;
 }
 
-TEST(Schedules, AnswerTheSameOnEveryNode) {
+TEST(Schedules, AreDeterministic) {
   for (const auto& [name, schedule] : whole_shelf(schedules(), spellings)) {
     const auto one = schedule->start(horizon());
     const auto other = schedule->start(horizon());
@@ -108,8 +108,8 @@ TEST(Schedules, AnswerTheSameOnEveryNode) {
   }
 }
 
-// A second state takes over at every step, also while an average has not been learnt yet.
-TEST(Schedules, GoOnFromACheckpointAtAnyStepAsIfThereHadBeenNone) {
+// Saves and restores the state after every step, including while an average is in flight.
+TEST(Schedules, ResumeExactlyFromCheckpointAtAnyStep) {
   for (const auto& [name, schedule] : whole_shelf(schedules(), spellings)) {
     for (const long late : {0L, 1L}) {
       const auto whole = schedule->start(horizon());
@@ -126,12 +126,12 @@ TEST(Schedules, GoOnFromACheckpointAtAnyStepAsIfThereHadBeenNone) {
         ASSERT_EQ(resumed->period(), state->period()) << name << " after step " << step;
         state = std::move(resumed);
       }
-      EXPECT_EQ(answers, expected) << name << " learnt late by " << late;
+      EXPECT_EQ(answers, expected) << name << " with delay " << late;
     }
   }
 }
 
-TEST(Schedules, AverageOnTheLastStepWhereTheyAdapt) {
+TEST(Schedules, AdaptiveSchedulesAverageOnLastStep) {
   for (const auto& [name, schedule] : whole_shelf(schedules(), spellings)) {
     if (!schedule->adapts() || name.ends_with("then=every(5))")) continue;
     const Due last = play(*schedule->start(horizon()), 0, steps).back();
@@ -139,7 +139,7 @@ TEST(Schedules, AverageOnTheLastStepWhereTheyAdapt) {
   }
 }
 
-TEST(Schedules, StayWithinTheirShortestPeriodWhenTheyLearnLate) {
+TEST(Schedules, RespectMinPeriodWithDelayedStatistics) {
   for (const auto& [name, schedule] : whole_shelf(schedules(), spellings)) {
     std::vector<Due> answers;
     play_on(*schedule->start(horizon()), steps - 1, schedule->shortest(), answers);
@@ -152,7 +152,7 @@ TEST(Schedules, StayWithinTheirShortestPeriodWhenTheyLearnLate) {
   }
 }
 
-TEST(Schedules, KeepWhatTheyPromise) {
+TEST(Schedules, MatchTheirDeclaredProperties) {
   for (const auto& [name, schedule] : whole_shelf(schedules(), spellings)) {
     const auto state = schedule->start(horizon());
     long last = 0;
@@ -180,7 +180,7 @@ TEST(Every, AveragesWhenTheStepPlusOneIsAMultipleOfThePeriod) {
   }
 }
 
-TEST(Warmup, AveragesGradientsAndThenStartsTheNextScheduleAtItsStepZero) {
+TEST(Warmup, AveragesGradientsThenStartsNextScheduleAtZero) {
   const auto state = schedules().make("warmup(steps=10, then=every(4))")->start(horizon());
   for (long step = 0; step < 10; ++step) EXPECT_EQ(state->at(step), Due::gradients);
   for (long step = 10; step < 30; ++step) {
@@ -188,36 +188,36 @@ TEST(Warmup, AveragesGradientsAndThenStartsTheNextScheduleAtItsStepZero) {
   }
 }
 
-// LUPA's released code: growth 1.0927 gives 5385 of 5469 steps, so the last period takes 84 more.
-TEST(Growing, GivesThePeriodsOfLupa) {
+// In the LUPA reference code, growth 1.0927 covers 5385 of 5469 steps, so the last period is 84 steps longer.
+TEST(Growing, MatchesLupaPeriods) {
   const std::vector<long> plain = {91, 190, 290, 389, 489, 588, 688, 787, 886, 986};
   const auto sum = [](const std::vector<long>& v) { return std::accumulate(v.begin(), v.end(), 0L); };
 
-  // Who trains longer keeps the last period.
-  auto unbounded = periods("growing(first=91, growth=1.0927, rounds=10)", 0);
+  // An unbounded run keeps the last period.
+  auto unbounded = periods("growing(initial_period=91, growth=1.0927, rounds=10)", 0);
   ASSERT_GT(unbounded.size(), plain.size());
   EXPECT_EQ(unbounded.back(), unbounded[plain.size() - 1]);
   unbounded.resize(plain.size());
   for (std::size_t i = 0; i < plain.size(); ++i) EXPECT_NEAR(unbounded[i], plain[i], 1);
   EXPECT_NEAR(sum(unbounded), 5385, 1);
 
-  const auto bounded = periods("growing(first=91, growth=1.0927, rounds=10)", 5469);
+  const auto bounded = periods("growing(initial_period=91, growth=1.0927, rounds=10)", 5469);
   EXPECT_EQ(bounded.size(), 10u);
   EXPECT_EQ(sum(bounded), 5469);
 }
 
-TEST(Growing, FindsTheGrowthThatFillsTheRun) {
-  const auto fitted = periods("growing(first=91, rounds=10)", 5469);
+TEST(Growing, FitsGrowthToRunLength) {
+  const auto fitted = periods("growing(initial_period=91, rounds=10)", 5469);
   ASSERT_EQ(fitted.size(), 10u);
   for (std::size_t i = 0; i < fitted.size(); ++i) {
     EXPECT_NEAR(static_cast<double>(fitted[i]), 91 * (1 + 1.1133 * static_cast<double>(i)), 1.1);
   }
 }
 
-TEST(Growing, PeriodsSumToTheLengthOfTheRun) {
+TEST(Growing, PeriodsSumToRunLength) {
   for (const std::string spelling :
-       {"growing(first=10, growth=1.09, rounds=10)", "growing(first=91, rounds=10)",
-        "growing(first=3, growth=0.3, rounds=7)", "growing(first=50, rounds=1)"}) {
+       {"growing(initial_period=10, growth=1.09, rounds=10)", "growing(initial_period=91, rounds=10)",
+        "growing(initial_period=3, growth=0.3, rounds=7)", "growing(initial_period=50, rounds=1)"}) {
     for (const long length : {1L, 9L, 10L, 91L, 100L, 599L, 5469L, 100000L}) {
       const auto found = periods(spelling, length);
       EXPECT_EQ(std::accumulate(found.begin(), found.end(), 0L), length) << spelling;

@@ -19,8 +19,7 @@ namespace {
 constexpr int nodes = 3;
 const Key run{7};
 
-// A task with its work and memory, small enough for laws. What is not listed here is tested with its
-// defaults.
+// A small instance of each task, with its workspace. Tasks not listed here use their defaults.
 class Tasks : public testing::TestWithParam<std::string> {
  protected:
   static std::string small(const std::string& name) {
@@ -30,26 +29,26 @@ class Tasks : public testing::TestWithParam<std::string> {
         {"logistic", "logistic(dim=19, samples=40, batch=3, trials=4)"},
         {"quadratic", "quadratic(dim=37)"},
         {"unequal", "unequal(mlp(hidden=7, samples=50, batch=9, features=5, classes=3), batches=[1, 2, 3])"},
-        {"fnn3", "fnn3(data=drawn(size=6, samples=60, evaluated=40), width=9, batch=8)"},
-        {"cnn", "cnn(data=drawn(size=8, samples=60, evaluated=40), width=3, batch=8, pieces=2)"},
+        {"fnn3", "fnn3(data=synthetic(size=6, samples=60, evaluated=40), width=9, batch=8)"},
+        {"cnn", "cnn(data=synthetic(size=8, samples=60, evaluated=40), width=3, batch=8, pieces=2)"},
         {"resnet20",
-         "resnet20(data=drawn(size=8, samples=60, evaluated=40), width=2, batch=8, augment=true)"},
-        {"vgg16", "vgg16(data=drawn(size=32, samples=20, evaluated=9), width=2, batch=4)"},
+         "resnet20(data=synthetic(size=8, samples=60, evaluated=40), width=2, batch=8, augment=true)"},
+        {"vgg16", "vgg16(data=synthetic(size=32, samples=20, evaluated=9), width=2, batch=4)"},
         {"lstm",
-         "lstm(data=drawn(words=7, length=900), hidden=5, embedding=4, length=6, batch=4, dropout=0.2)"},
-        {"transformer", "transformer(data=drawn(words=7, length=900), width=8, heads=2, context=6, batch=4)"},
+         "lstm(data=synthetic(words=7, length=900), hidden=5, embedding=4, length=6, batch=4, dropout=0.2)"},
+        {"transformer", "transformer(data=synthetic(words=7, length=900), width=8, heads=2, context=6, batch=4)"},
     };
     const auto found = spellings.find(name);
     return found == spellings.end() ? name : found->second;
   }
 
-  // Networks by a library: PyTorch's gradients are their test (networks_test.cpp), and it allocates.
-  bool by_library() const { return small(GetParam()).find("drawn(") != std::string::npos; }
-  // Where rectifiers bend, slopes measured over a distance are others.
+  // LibTorch models allocate, and their gradients are tested against PyTorch separately.
+  bool by_library() const { return small(GetParam()).find("synthetic(") != std::string::npos; }
+  // Finite differences are unreliable across the kinks of ReLU.
   bool bends() const { return by_library() && task->carried().memory == 0 && GetParam() != "transformer"; }
 
   static std::string file() {
-    const std::string path = testing::TempDir() + "task_laws_" + std::to_string(getpid()) + ".svm";
+    const std::string path = testing::TempDir() + "task_properties_" + std::to_string(getpid()) + ".svm";
     std::ofstream out(path);
     for (int i = 0; i < 20; ++i) {
       out << (i % 3 == 0 ? "+1 " : "-1 ") << 1 + i % 4 << ":0.5 " << 6 + i % 3 << ":" << i * 0.1 << '\n';
@@ -106,7 +105,7 @@ class Tasks : public testing::TestWithParam<std::string> {
   }
 };
 
-TEST_P(Tasks, GiveTheSlopeOfTheirLoss) {
+TEST_P(Tasks, GradientMatchesFiniteDifferences) {
   if (bends()) GTEST_SKIP();
   for (int node = 0; node < nodes; ++node) {
     const Place at = place(node, 3);
@@ -128,7 +127,7 @@ TEST_P(Tasks, GiveTheSlopeOfTheirLoss) {
   }
 }
 
-TEST_P(Tasks, DrawABatchAsAPureFunctionOfItsPlace) {
+TEST_P(Tasks, BatchIsPureFunctionOfNodeAndStep) {
   const std::vector<float> x = model(1);
   std::vector<Slope> first;
   for (long step = 0; step < 12; ++step) first.push_back(slope(place(1, step), x));
@@ -136,10 +135,10 @@ TEST_P(Tasks, DrawABatchAsAPureFunctionOfItsPlace) {
     EXPECT_TRUE(slope(place(1, step), x) == first[static_cast<std::size_t>(step)]) << "step " << step;
   }
   work = task->on(nodes, run);
-  EXPECT_TRUE(slope(place(1, 5), x) == first[5]) << "made a second time";
+  EXPECT_TRUE(slope(place(1, 5), x) == first[5]) << "after rebuilding the task";
 }
 
-TEST_P(Tasks, GiveTheSameBitsToThreadsThatAskAtOnce) {
+TEST_P(Tasks, AreDeterministicUnderConcurrentCalls) {
   const std::vector<float> x = model(1);
   constexpr int steps = 40;
   std::vector<Slope> alone(steps);
@@ -158,7 +157,7 @@ TEST_P(Tasks, GiveTheSameBitsToThreadsThatAskAtOnce) {
   EXPECT_TRUE(same[0] && same[1]);
 }
 
-TEST_P(Tasks, ScoreInPartsWhatTheyScoreAsAWhole) {
+TEST_P(Tasks, ShardedEvaluationMatchesFullEvaluation) {
   const std::vector<float> x = model(1);
   const Score whole = work->score(x, 0, 1, workspace);
   EXPECT_GT(whole.count, 0);
@@ -178,7 +177,7 @@ TEST_P(Tasks, ScoreInPartsWhatTheyScoreAsAWhole) {
   }
 }
 
-TEST_P(Tasks, AllocateNothingInAStep) {
+TEST_P(Tasks, DoNotAllocateInStep) {
   if (by_library()) GTEST_SKIP();
   const std::vector<float> x = model(1);
   std::vector<float> gradient(size);
@@ -189,7 +188,7 @@ TEST_P(Tasks, AllocateNothingInAStep) {
   EXPECT_EQ(test::allocations(), before);
 }
 
-TEST_P(Tasks, HideNothingThatIsNotANumber) {
+TEST_P(Tasks, PropagateNan) {
   std::vector<float> x = model(1);
   x[0] = std::numeric_limits<float>::quiet_NaN();
   bool seen = false;
@@ -203,7 +202,7 @@ TEST_P(Tasks, HideNothingThatIsNotANumber) {
   EXPECT_TRUE(seen);
 }
 
-TEST_P(Tasks, StartEveryNodeAtTheSamePlaceAndKnowTheirShape) {
+TEST_P(Tasks, HaveDeterministicInitializationAndConsistentShapes) {
   std::vector<float> a(size, 1);
   std::vector<float> b(size, 2);
   task->start(run, a);
@@ -214,7 +213,7 @@ TEST_P(Tasks, StartEveryNodeAtTheSamePlaceAndKnowTheirShape) {
   EXPECT_GE(work->steps_per_epoch(), 0);
 }
 
-INSTANTIATE_TEST_SUITE_P(Shelf, Tasks, testing::ValuesIn(tasks().names()),
+INSTANTIATE_TEST_SUITE_P(Registry, Tasks, testing::ValuesIn(tasks().names()),
                          [](const auto& given) { return given.param; });
 
 }  // namespace

@@ -20,7 +20,7 @@ std::vector<int> all_sizes() {
   return sizes;
 }
 
-// A file in which every node sends a third of itself to the next one and a third to the one after.
+// Writes a weights file in which each node sends a third of its model to each of the next two nodes.
 std::string written_file(int nodes) {
   const std::string test = testing::UnitTest::GetInstance()->current_test_info()->name();
   const auto path = std::filesystem::path(testing::TempDir()) / (test + ".txt");
@@ -33,7 +33,7 @@ std::string written_file(int nodes) {
   return path.string();
 }
 
-// Every name on the shelf, and some of them spelled with parameters.
+// Returns every registered topology, plus some with non-default parameters.
 std::vector<std::string> all_spellings(int nodes) {
   std::vector<std::string> spellings;
   for (const std::string& name : topologies().names()) {
@@ -45,7 +45,7 @@ std::vector<std::string> all_spellings(int nodes) {
   return spellings;
 }
 
-// Calls `law` with every graph that some topology makes of some number of nodes.
+// Calls `property` for every topology on every supported number of nodes.
 template <class Law>
 void for_all_graphs(Law law) {
   for (const int nodes : all_sizes()) {
@@ -57,12 +57,12 @@ void for_all_graphs(Law law) {
   }
 }
 
-// Rounds after which everything has been seen, of random ones enough.
+// Returns one full period, or a large sample for a random graph.
 long rounds_of(const Graph& graph) {
   return graph.period() == 0 ? 200 : graph.period();
 }
 
-TEST(EveryTopology, HasColumnsThatSumToOneAndRowsWherePromised) {
+TEST(EveryTopology, HasDeclaredStochasticity) {
   for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
     for (long round = 0; round < std::min(rounds_of(graph), 8L); ++round) {
       std::vector<double> columns(static_cast<std::size_t>(nodes));
@@ -87,12 +87,12 @@ TEST(EveryTopology, HasColumnsThatSumToOneAndRowsWherePromised) {
 
 void expect_sorted_peers(const std::vector<int>& peers, int me, int nodes) {
   EXPECT_TRUE(std::is_sorted(peers.begin(), peers.end()));
-  EXPECT_EQ(std::adjacent_find(peers.begin(), peers.end()), peers.end()) << "a peer comes twice";
-  EXPECT_EQ(std::count(peers.begin(), peers.end(), me), 0) << "a node speaks to itself";
+  EXPECT_EQ(std::adjacent_find(peers.begin(), peers.end()), peers.end()) << "duplicate peer";
+  EXPECT_EQ(std::count(peers.begin(), peers.end(), me), 0) << "a node is its own peer";
   for (const int peer : peers) EXPECT_TRUE(peer >= 0 && peer < nodes);
 }
 
-TEST(EveryTopology, LetsANodeHearExactlyThoseWhoSpeakToIt) {
+TEST(EveryTopology, HasMatchingSendersAndReceivers) {
   for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
     for (long round = 0; round < std::min(rounds_of(graph), 16L); ++round) {
       std::set<std::pair<int, int>> spoken, heard;
@@ -111,7 +111,7 @@ TEST(EveryTopology, LetsANodeHearExactlyThoseWhoSpeakToIt) {
   });
 }
 
-TEST(EveryTopology, ExceptNoneConnectsEveryoneOverItsPeriod) {
+TEST(EveryTopology, IsConnectedOverOnePeriodExceptNone) {
   for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
     std::vector<std::set<int>> hears(static_cast<std::size_t>(nodes));
     for (long round = 0; round < rounds_of(graph); ++round) {
@@ -136,7 +136,7 @@ TEST(EveryTopology, ExceptNoneConnectsEveryoneOverItsPeriod) {
   });
 }
 
-TEST(EveryTopology, OnOneNodeLeavesItAlone) {
+TEST(EveryTopology, IsIdentityOnOneNode) {
   for (const std::string& spelling : all_spellings(5)) {
     SCOPED_TRACE(spelling);
     Neighbours row{{1}, {2}, {3.0F}, 0.5F};
@@ -157,7 +157,7 @@ std::vector<int> numbers_in(const std::string& text) {
   return numbers;
 }
 
-TEST(EveryTopology, RefusesWithAReasonThatNamesANumberThatWorks) {
+TEST(EveryTopology, SuggestsValidNodeCountInErrors) {
   for (const int nodes : all_sizes()) {
     for (const std::string& spelling : all_spellings(6)) {
       const auto topology = topologies().make(spelling);
@@ -172,7 +172,7 @@ TEST(EveryTopology, RefusesWithAReasonThatNamesANumberThatWorks) {
   }
 }
 
-TEST(EveryTopology, RefusesToHaveNoNodes) {
+TEST(EveryTopology, RejectsNonPositiveNodeCount) {
   for (const std::string& spelling : all_spellings(5)) {
     const auto topology = topologies().make(spelling);
     EXPECT_TRUE(topology->refuses(0) && topology->refuses(-1)) << spelling;
@@ -180,7 +180,7 @@ TEST(EveryTopology, RefusesToHaveNoNodes) {
   }
 }
 
-TEST(EveryTopology, IsFixedJustWhenItsPeriodIsOneRound) {
+TEST(EveryTopology, IsStaticExactlyIfPeriodIsOne) {
   for_all_graphs([](const Topology& topology, const Graph& graph, int nodes) {
     if (nodes > 2) {
       EXPECT_EQ(topology.fixed(), graph.period() == 1);
@@ -191,7 +191,7 @@ TEST(EveryTopology, IsFixedJustWhenItsPeriodIsOneRound) {
   });
 }
 
-TEST(EveryTopology, SaysTheSameEachTimeItIsAsked) {
+TEST(EveryTopology, IsDeterministic) {
   for_all_graphs([](const Topology& topology, const Graph& graph, int nodes) {
     const auto again = topology.on(nodes);
     Neighbours first, second;
@@ -206,7 +206,7 @@ TEST(EveryTopology, SaysTheSameEachTimeItIsAsked) {
   });
 }
 
-TEST(EveryTopology, AllocatesNothingOnceTheListsHaveGrown) {
+TEST(EveryTopology, DoesNotAllocateInSteadyState) {
   for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
     Neighbours row;
     row.to.reserve(static_cast<std::size_t>(nodes));
@@ -220,7 +220,7 @@ TEST(EveryTopology, AllocatesNothingOnceTheListsHaveGrown) {
   });
 }
 
-TEST(EveryTopology, HasTheGapOfASingularValueDecomposition) {
+TEST(EveryTopology, SpectralGapMatchesSvd) {
   for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
     if (graph.period() == 0 || nodes > 33) return;
     Eigen::MatrixXd product = Eigen::MatrixXd::Identity(nodes, nodes);

@@ -1,4 +1,4 @@
-// What every world owes every recipe: the same bits.
+// Every recipe must give bitwise identical results on every backend.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -11,13 +11,13 @@
 namespace tacit::test::world_laws {
 namespace {
 
-// For codecs that look at rows and columns.
+// A task with matrices, for codecs that depend on tensor shapes.
 constexpr const char* with_matrices =
     "mlp(hidden=8, features=6, classes=3, samples=40, evaluated=40, batch=4)";
 
 class EveryRecipe : public testing::TestWithParam<std::string> {};
 
-TEST_P(EveryRecipe, GivesTheSameBitsInEveryWorld) {
+TEST_P(EveryRecipe, IsBitwiseIdenticalAcrossBackends) {
   for (const int nodes : {1, 2, 5, 8}) {
     if (nodes % load_recipe(GetParam()).groups != 0) continue;
     Case given{shortened(GetParam()), "quadratic(dim=37, noise=0.3)", "", 40};
@@ -38,14 +38,14 @@ TEST_P(EveryRecipe, GivesTheSameBitsInEveryWorld) {
   }
 }
 
-TEST_P(EveryRecipe, IsPlainTrainingOnOneNode) {
+TEST_P(EveryRecipe, EqualsPlainTrainingOnOneNode) {
   const Recipe recipe = load_recipe(GetParam());
   const Method method = make_method(recipe);
   if (recipe.groups > 1 || method.outer->buffers() > 0)
-    GTEST_SKIP() << "an outer optimizer moves one node too";
+    GTEST_SKIP() << "an outer optimizer also affects a single node";
   for (const Codec* codec : {method.gradients.get(), method.codec.get(), method.global_codec.get()}) {
     if (codec->element_type() != Number::float32)
-      GTEST_SKIP() << "a codec rounds also what one node says to itself";
+      GTEST_SKIP() << "a lossy codec also affects a single node";
   }
   const std::string task = "quadratic(dim=37, noise=0.3)";
   const Recipe plain = [&] {
@@ -68,7 +68,7 @@ INSTANTIATE_TEST_SUITE_P(Library, EveryRecipe, testing::ValuesIn(recipe_names())
   return name;
 });
 
-// A program that does what a test says, phase by phase.
+// A node program that runs a callback for each phase.
 class Puppet final : public NodeProgram {
  public:
   explicit Puppet(std::function<bool(int)> play) : play_(std::move(play)) {}
@@ -79,7 +79,7 @@ class Puppet final : public NodeProgram {
   int phase_ = 0;
 };
 
-TEST(Sim, NamesWhoWaitsForWhomInWhichRoundWhenAMessageIsMissing) {
+TEST(Sim, MissingMessageErrorNamesNodesAndRound) {
   const auto world = worlds().make("sim(nodes=3)");
   const auto make = [](Engine& engine) -> std::unique_ptr<NodeProgram> {
     auto request = std::make_shared<Request>();
@@ -96,15 +96,15 @@ TEST(Sim, NamesWhoWaitsForWhomInWhichRoundWhenAMessageIsMissing) {
   };
   try {
     world->run(make);
-    FAIL() << "the missing message went unnoticed";
+    FAIL() << "expected an error for the missing message";
   } catch (const Error& error) {
     EXPECT_THAT(error.what(), testing::AllOf(testing::HasSubstr("node 0"), testing::HasSubstr("step 17"),
                                              testing::HasSubstr("node 2"), testing::HasSubstr("gossip")));
   }
 }
 
-// Of a matching some nodes are in no pair: they may not run ahead of those whom they meet in the next.
-TEST(Matcha, GivesTheSameBitsInEveryWorldWhereSomeNodesHaveNoPeer) {
+// A node without a peer in one round must not run ahead of its peers in the next.
+TEST(Matcha, IsBitwiseIdenticalAcrossBackendsWithIdleNodes) {
   for (const std::string recipe : {"topology = \"matcha(budget=0.3)\"",
                                    "topology = \"matcha(base=star, budget=0.3)\"\nschedule = \"every(7)\"",
                                    "topology = \"matcha(base=star, budget=0.3)\"\nlag = 2"}) {
@@ -116,8 +116,8 @@ TEST(Matcha, GivesTheSameBitsInEveryWorldWhereSomeNodesHaveNoPeer) {
   }
 }
 
-// A fast pair must not take the letter from which a slow one still reads the mean of everyone.
-TEST(Threads, TellMeansOfAGroupFromMeansOfEveryone) {
+// A fast pair must not reuse the message from which a slow node is still reading the global mean.
+TEST(Threads, KeepGroupAndGlobalMeansSeparate) {
   std::vector<long> wrong(12);
   const auto make = [&](Engine& engine) -> std::unique_ptr<NodeProgram> {
     return std::make_unique<Puppet>([&](int step) {
@@ -135,7 +135,7 @@ TEST(Threads, TellMeansOfAGroupFromMeansOfEveryone) {
   EXPECT_EQ(wrong, std::vector<long>(12));
 }
 
-TEST(Threads, EndTogetherWhenOneFailsAndNameTheCulprit) {
+TEST(Threads, AllStopAndReportFailedNode) {
   const auto world = worlds().make("threads(nodes=3)");
   const auto make = [](Engine& engine) -> std::unique_ptr<NodeProgram> {
     return std::make_unique<Puppet>([&engine](int) -> bool {
@@ -148,13 +148,13 @@ TEST(Threads, EndTogetherWhenOneFailsAndNameTheCulprit) {
   };
   try {
     world->run(make);
-    FAIL() << "the failure was lost";
+    FAIL() << "expected the failure to propagate";
   } catch (const Error& error) {
     EXPECT_THAT(error.what(), testing::HasSubstr("node 1: the disk is full"));
   }
 }
 
-TEST(Threads, GiveUpAfterTheDeadlineAndNameTheMissingNode) {
+TEST(Threads, TimeoutErrorNamesMissingNode) {
   const auto world = worlds().make("threads(nodes=2, timeout_s=0.2)");
   const auto make = [](Engine& engine) -> std::unique_ptr<NodeProgram> {
     return std::make_unique<Puppet>([&engine](int) -> bool {
@@ -167,14 +167,14 @@ TEST(Threads, GiveUpAfterTheDeadlineAndNameTheMissingNode) {
   };
   try {
     world->run(make);
-    FAIL() << "nobody gave up";
+    FAIL() << "expected a timeout";
   } catch (const Error& error) {
     EXPECT_THAT(error.what(), testing::AllOf(testing::HasSubstr("node 0"), testing::HasSubstr("step 5"),
                                              testing::HasSubstr("node 1")));
   }
 }
 
-TEST(Threads, WaitForHowLongTheyAreToldToHoweverLongThatIs) {
+TEST(Threads, AcceptVeryLongTimeouts) {
   const auto make = [](Engine& engine) -> std::unique_ptr<NodeProgram> {
     return std::make_unique<Puppet>([&engine](int) -> bool {
       if (engine.rank() == 1) std::this_thread::sleep_for(std::chrono::milliseconds(20));

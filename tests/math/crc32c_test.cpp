@@ -22,8 +22,8 @@ std::vector<std::byte> drawn(std::size_t count) {
   return bytes;
 }
 
-// RFC 3720, B.4, and the check value of every catalogue of checksums.
-TEST(Crc32c, IsThatOfThePublishedVectors) {
+// The vectors of RFC 3720, B.4, and the standard check value.
+TEST(Crc32c, MatchesPublishedVectors) {
   const auto must_be = [](std::span<const std::byte> bytes, std::uint32_t expected) {
     EXPECT_EQ(crc32c(bytes), expected);
     for (const Checksum way : crc32c_ways()) EXPECT_EQ(way(bytes.data(), bytes.size(), 0), expected);
@@ -42,7 +42,7 @@ TEST(Crc32c, IsThatOfThePublishedVectors) {
   must_be(read, 0xD9963A56);
 }
 
-TEST(Crc32c, IsTheSameInEveryWay) {
+TEST(Crc32c, AllImplementationsAgree) {
   const auto bytes = drawn(60000);
   for (const std::size_t size :
        {0, 1, 7, 8, 9, 255, 767, 768, 769, 1023, 1024, 1279, 1280, 12287, 12288, 50001}) {
@@ -57,7 +57,7 @@ TEST(Crc32c, IsTheSameInEveryWay) {
   }
 }
 
-TEST(Crc32c, GoesOnWhereItHasStopped) {
+TEST(Crc32c, CanBeComputedIncrementally) {
   const auto bytes = drawn(20000);
   for (const Checksum way : crc32c_ways()) {
     const std::uint32_t whole = way(bytes.data(), bytes.size(), 0);
@@ -67,7 +67,7 @@ TEST(Crc32c, GoesOnWhereItHasStopped) {
   }
 }
 
-TEST(Crc32c, ChangesWithEveryBit) {
+TEST(Crc32c, DetectsEverySingleBitFlip) {
   auto bytes = drawn(1000);
   const std::uint32_t whole = crc32c(bytes);
   for (std::size_t bit = 0; bit < 8000; ++bit) {

@@ -36,7 +36,7 @@ std::vector<float> rounded(Number number, std::vector<float> x) {
   return x;
 }
 
-// All 65536 halves, in order.
+// Returns all 65536 bit patterns in order.
 std::vector<std::byte> every_half() {
   std::vector<std::byte> bytes;
   for (unsigned half = 0; half < 0x10000; ++half) {
@@ -46,7 +46,7 @@ std::vector<std::byte> every_half() {
   return bytes;
 }
 
-// What a half means, from its definition.
+// Decodes a 16-bit pattern from the definition of its format.
 float meaning(Number number, unsigned half) {
   if (number == Number::bf16) return std::bit_cast<float>(half << 16);
   const double sign = half >= 0x8000 ? -1 : 1;
@@ -63,7 +63,7 @@ std::vector<float> draw(std::size_t count, double spread) {
   return x;
 }
 
-TEST(Halves, EachOfThemMeansWhatItsFormatSays) {
+TEST(Float16, UnpackMatchesFormatDefinition) {
   for (const Number number : halves) {
     test::on_every_target([&] {
       const std::vector<float> all = unpacked(number, every_half());
@@ -79,7 +79,7 @@ TEST(Halves, EachOfThemMeansWhatItsFormatSays) {
   }
 }
 
-TEST(Halves, WhatHasTwoBytesComesBackBitByBit) {
+TEST(Float16, FiniteValuesRoundTripBitwise) {
   for (const Number number : halves) {
     test::on_every_target([&] {
       const std::vector<float> all = unpacked(number, every_half());
@@ -92,7 +92,7 @@ TEST(Halves, WhatHasTwoBytesComesBackBitByBit) {
   }
 }
 
-TEST(Halves, RoundToTheNearestWithTiesToEven) {
+TEST(Float16, RoundsToNearestEven) {
   for (const Number number : halves) {
     const unsigned last = number == Number::bf16 ? 0x7f7f : 0x7bff;
     std::vector<float> between, want;
@@ -109,7 +109,7 @@ TEST(Halves, RoundToTheNearestWithTiesToEven) {
   }
 }
 
-TEST(Halves, Fp16ClipsAndBf16OverflowsToInfinity) {
+TEST(Float16, Fp16ClipsAndBf16OverflowsToInfinity) {
   const float huge = std::numeric_limits<float>::max();
   const std::vector<float> x{65504, 65519, 65536, 1e9f, -huge, INFINITY};
   const std::vector<float> clipped{65504, 65504, 65504, 65504, -65504, 65504};
@@ -120,7 +120,7 @@ TEST(Halves, Fp16ClipsAndBf16OverflowsToInfinity) {
   });
 }
 
-TEST(Halves, NotANumberStaysOne) {
+TEST(Float16, PreservesNan) {
   for (const Number number : halves) {
     for (const unsigned bits : {0x7fc00000u, 0x7f800001u, 0xffffffffu, 0x7fffffffu}) {
       const std::vector<float> x(20, std::bit_cast<float>(bits));
@@ -131,7 +131,7 @@ TEST(Halves, NotANumberStaysOne) {
   }
 }
 
-TEST(Halves, KeepTheSignOfZero) {
+TEST(Float16, PreservesSignOfZero) {
   for (const Number number : halves) {
     for (const float value : rounded(number, {-0.0f, -1e-45f})) {
       EXPECT_EQ(std::bit_cast<unsigned>(value), 0x80000000u);
@@ -139,7 +139,7 @@ TEST(Halves, KeepTheSignOfZero) {
   }
 }
 
-TEST(Halves, AreTheSameAtEveryWidthSizeAndAddress) {
+TEST(Float16, IsIndependentOfSimdTargetSizeAndAlignment) {
   for (const Number number : halves) {
     for (const std::size_t size : {0, 1, 7, 15, 16, 17, 33, 1000}) {
       const std::vector<float> x = draw(size, 12);
@@ -158,7 +158,7 @@ TEST(Halves, AreTheSameAtEveryWidthSizeAndAddress) {
   }
 }
 
-TEST(Halves, LargeVectorsGoPastTheCachesUnchanged) {
+TEST(Float16, StreamingStoresGiveSameResult) {
   const std::size_t size = (std::size_t{4} << 20) + 33;
   const std::vector<float> x = draw(size, 12);
   std::vector<std::byte> bytes(2 * size + 64);
@@ -173,7 +173,7 @@ TEST(Halves, LargeVectorsGoPastTheCachesUnchanged) {
   }
 }
 
-TEST(Halves, Float32TravelsAsItIs) {
+TEST(Float16, Float32IsUnchanged) {
   const std::vector<float> x = draw(5, 12);
   std::vector<std::byte> bytes(4 * x.size());
   std::vector<float> back(x.size());

@@ -44,7 +44,7 @@ TEST(HostOps, MeanAddsInOrderAndDividesOnceInPlace) {
   }
 }
 
-TEST(HostOps, MeanOfSomeLanesMayBeWrittenToAll) {
+TEST(HostOps, MeanOfSubsetCanBeWrittenToAllBuffers) {
   auto vectors = draw(5, 3000);
   const std::vector<float> want = mean_of({vectors[1], vectors[3]});
   const auto buffers = buffers_of(vectors);
@@ -53,7 +53,7 @@ TEST(HostOps, MeanOfSomeLanesMayBeWrittenToAll) {
   for (const auto& vector : vectors) EXPECT_EQ(vector, want);
 }
 
-TEST(HostOps, MeanLeavesLanesThatAreOnlySummedAlone) {
+TEST(HostOps, MeanDoesNotModifyInputs) {
   auto vectors = draw(3, 100);
   const auto before = vectors;
   std::vector<float> out(100);
@@ -63,7 +63,7 @@ TEST(HostOps, MeanLeavesLanesThatAreOnlySummedAlone) {
   EXPECT_EQ(vectors, before);
 }
 
-TEST(HostOps, MemoryIsZeroAndAligned) {
+TEST(HostOps, AllocatesZeroedAlignedMemory) {
   for (const std::size_t bytes : {std::size_t{0}, std::size_t{4}, std::size_t{5000}, std::size_t{3} << 20}) {
     const auto memory = host_ops().make(bytes);
     EXPECT_EQ(reinterpret_cast<std::uintptr_t>(memory.get()) % 64, 0u);
@@ -71,7 +71,7 @@ TEST(HostOps, MemoryIsZeroAndAligned) {
   }
 }
 
-TEST(HostOps, ReadWriteCopyAndFillMoveNumbersUnchanged) {
+TEST(HostOps, ReadWriteCopyAndFillPreserveValues) {
   const Ops& ops = host_ops();
   std::vector<float> from = draw(1, 100).front(), a(100), b(100), to(100);
   const Buffer first{a.data(), a.size()}, second{b.data(), b.size()};

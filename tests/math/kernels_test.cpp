@@ -16,9 +16,9 @@ namespace tacit::kernels_test {
 namespace {
 
 constexpr std::size_t sizes[] = {0, 1, 7, 15, 16, 17, 31, 100, 1000, 4096, 4097, 17000};
-constexpr std::size_t starts[] = {0, 1, 3};  // floats behind an aligned address
+constexpr std::size_t starts[] = {0, 1, 3};  // offsets in floats from an aligned address
 
-// The first of the numbers that belong to a seed.
+// Returns the first `count` random values for a seed.
 std::vector<float> draw(std::uint64_t seed, std::size_t count) {
   static std::map<std::uint64_t, std::vector<float>> drawn;
   std::vector<float>& all = drawn[seed];
@@ -49,7 +49,7 @@ void everywhere(Body body) {
   });
 }
 
-// What `combine` promises: products and sums rounded one by one, in the order given.
+// A scalar reference for `combine`: each product and sum is rounded separately, in order.
 std::vector<float> combined(std::span<const Term> terms, std::size_t size) {
   std::vector<float> sum(size);
   for (std::size_t i = 0; i < size; ++i) {
@@ -62,7 +62,7 @@ std::vector<float> combined(std::span<const Term> terms, std::size_t size) {
   return sum;
 }
 
-TEST(Kernels, CombineRoundsEveryProductAndSumInTheOrderGiven) {
+TEST(Kernels, CombineRoundsEachOperationInOrder) {
   everywhere([](std::size_t size, std::size_t start) {
     for (std::size_t count = 1; count <= 9; ++count) {
       std::vector<std::vector<float>> buffers;
@@ -77,7 +77,7 @@ TEST(Kernels, CombineRoundsEveryProductAndSumInTheOrderGiven) {
   });
 }
 
-TEST(Kernels, CombineMayWriteOverAnyOfItsTerms) {
+TEST(Kernels, CombineOutputMayAliasAnyTerm) {
   everywhere([](std::size_t size, std::size_t start) {
     for (std::size_t count = 1; count <= 6; ++count) {
       for (std::size_t over = 0; over < count; ++over) {
@@ -107,7 +107,7 @@ TEST(Kernels, AddAndDivideRoundOnce) {
   });
 }
 
-TEST(Kernels, RefreshRoundsTheFadedMemoryAndThenTheSum) {
+TEST(Kernels, AccumulateResidualRoundsProductThenSum) {
   everywhere([](std::size_t size, std::size_t start) {
     std::vector<float> memory = draw(1, start + size), want = memory;
     const std::vector<float> fresh = draw(2, start + size);
@@ -120,7 +120,7 @@ TEST(Kernels, RefreshRoundsTheFadedMemoryAndThenTheSum) {
   });
 }
 
-TEST(Kernels, DotAndDistanceSumDoublesByBlocksInATree) {
+TEST(Kernels, DotAndDistanceMatchTreeSum) {
   everywhere([](std::size_t size, std::size_t start) {
     const std::vector<float> a = draw(1, start + size), b = draw(2, start + size);
     std::vector<double> products, squares;
@@ -161,13 +161,13 @@ TEST(Kernels, SecondMomentAndAdamDirectionRoundEveryOperation) {
   });
 }
 
-TEST(Kernels, FiniteFindsOneBadNumberAtEveryPlace) {
+TEST(Kernels, AllFiniteDetectsNonFiniteValueAtAnyIndex) {
   constexpr float bad[] = {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity(),
                            -std::numeric_limits<float>::infinity()};
   everywhere([&](std::size_t size, std::size_t start) {
     std::vector<float> x = draw(1, start + size);
     ASSERT_TRUE(kernels::finite(x.data() + start, size));
-    const std::size_t next = 1 + 2 * (size / 2000);  // odd, so that it meets each SIMD lane
+    const std::size_t next = 1 + 2 * (size / 2000);  // odd, so that every SIMD lane is covered
     for (std::size_t i = start; i < x.size(); i += next) {
       const float good = std::exchange(x[i], bad[i % 3]);
       ASSERT_FALSE(kernels::finite(x.data() + start, size)) << "at " << i;
@@ -176,15 +176,15 @@ TEST(Kernels, FiniteFindsOneBadNumberAtEveryPlace) {
   });
 }
 
-TEST(Kernels, TheLargestNumbersAreStillFinite) {
+TEST(Kernels, AllFiniteAcceptsLargestFloats) {
   test::on_every_target([] {
     const std::vector<float> x(1000, std::numeric_limits<float>::max());
     EXPECT_TRUE(kernels::finite(x.data(), x.size()));
   });
 }
 
-// Also where the quotient is so small that it loses digits.
-TEST(Kernels, AverageInTheOrderGivenAndDivideOnce) {
+// Includes subnormal quotients.
+TEST(Kernels, MeanAddsInOrderAndDividesOnce) {
   everywhere([](std::size_t size, std::size_t start) {
     for (std::size_t count = 1; count <= 8; ++count) {
       std::vector<std::vector<float>> said;

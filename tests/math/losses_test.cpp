@@ -18,7 +18,7 @@ std::vector<float> spread_out(std::size_t size, double scale) {
   return result;
 }
 
-TEST(LogisticLoss, AgreesWithTheFormulaAndItsSlope) {
+TEST(LogisticLoss, LossAndGradientMatchFormula) {
   test::on_every_target([] {
     for (const double scale : {0.01, 1.0, 30.0}) {
       for (const std::size_t size : sizes) {
@@ -29,7 +29,7 @@ TEST(LogisticLoss, AgreesWithTheFormulaAndItsSlope) {
         EXPECT_NEAR(logistic(slopes.data(), size), expected, 2e-7 * expected);
         for (std::size_t i = 0; i < size; ++i) {
           const double slope = -1 / (1 + std::exp(static_cast<double>(z[i])));
-          const double least = 1.7e-38;  // what is nearer to 0 than this is given as this
+          const double least = 1.7e-38;  // smaller magnitudes are clamped to this
           ASSERT_NEAR(slopes[i], slope, std::max(-4e-7 * slope, least)) << "at margin " << z[i];
         }
       }
@@ -37,7 +37,7 @@ TEST(LogisticLoss, AgreesWithTheFormulaAndItsSlope) {
   });
 }
 
-TEST(LogisticLoss, GivesTheSameBitsForEveryWidth) {
+TEST(LogisticLoss, IsBitwiseIdenticalAcrossSimdTargets) {
   for (const std::size_t size : sizes) {
     test::expect_same_on_every_target([size] {
       std::vector<float> z = spread_out(size, 5);
@@ -49,7 +49,7 @@ TEST(LogisticLoss, GivesTheSameBitsForEveryWidth) {
   }
 }
 
-TEST(LogisticLoss, StaysFiniteForHugeMarginsAndPassesOnWhatIsNotANumber) {
+TEST(LogisticLoss, HandlesHugeMarginsAndPropagatesNan) {
   std::vector<float> z = {1e30F, -1e30F};
   EXPECT_NEAR(logistic(z.data(), 2), 1e30, 1e24);
   EXPECT_NEAR(z[0], 0, 1e-37);
@@ -61,7 +61,7 @@ TEST(LogisticLoss, StaysFiniteForHugeMarginsAndPassesOnWhatIsNotANumber) {
   }
 }
 
-TEST(PullTo, GivesTheGapAndTheSumOfItsSquares) {
+TEST(SquaredError, ReturnsDifferenceAndSquaredNorm) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       const std::vector<float> x = spread_out(size, 1);
@@ -72,14 +72,14 @@ TEST(PullTo, GivesTheGapAndTheSumOfItsSquares) {
         expected += std::pow(static_cast<double>(x[i] - centre[i + 1]), 2);
       EXPECT_NEAR(pull_to(centre.data() + 1, x.data(), gap.data(), size), expected, 1e-12 * expected);
       for (std::size_t i = 0; i < size; ++i) ASSERT_EQ(gap[i], x[i] - centre[i + 1]);
-      EXPECT_EQ(gap[size], 99) << "written behind the end";
+      EXPECT_EQ(gap[size], 99) << "wrote past the end";
       pull_to(0.5F, x.data(), gap.data(), size);
       for (std::size_t i = 0; i < size; ++i) ASSERT_EQ(gap[i], x[i] - 0.5F);
     }
   });
 }
 
-TEST(PullTo, GivesTheSameBitsForEveryWidth) {
+TEST(SquaredError, IsBitwiseIdenticalAcrossSimdTargets) {
   test::expect_same_on_every_target([] {
     const std::vector<float> x = spread_out(333, 1);
     std::vector<float> gap(333);
@@ -90,7 +90,7 @@ TEST(PullTo, GivesTheSameBitsForEveryWidth) {
   });
 }
 
-TEST(Exponential, AgreesWithTheLibraryDownToItsFloor) {
+TEST(Exponential, MatchesStdExpDownToClamp) {
   test::on_every_target([] {
     std::vector<float> x(1000);
     for (std::size_t i = 0; i < x.size(); ++i) x[i] = -0.1F * static_cast<float>(i);
@@ -98,7 +98,7 @@ TEST(Exponential, AgreesWithTheLibraryDownToItsFloor) {
     exponential(e.data(), e.size());
     for (std::size_t i = 0; i < x.size(); ++i) {
       const double expected = std::exp(std::max(-87.0, static_cast<double>(x[i])));
-      ASSERT_NEAR(e[i], expected, 2e-7 * expected) << "of " << x[i];
+      ASSERT_NEAR(e[i], expected, 2e-7 * expected) << "at " << x[i];
     }
     EXPECT_EQ(e[0], 1.0F);
   });

@@ -15,7 +15,7 @@ std::vector<float> drawn(std::uint64_t seed, std::size_t count) {
   return result;
 }
 
-TEST(Product, AgreesWithThePlainSumAlsoTransposed) {
+TEST(Matmul, MatchesNaiveProductWithAndWithoutTranspose) {
   test::on_every_target([] {
     for (const std::size_t cols : {1, 10, 16, 37}) {
       for (const std::size_t rows : {1, 7, 17}) {
@@ -26,7 +26,7 @@ TEST(Product, AgreesWithThePlainSumAlsoTransposed) {
         std::vector<float> transposed(rows * cols);
         kernels::product({rows, inner, cols}, {a.data(), inner, 1}, b.data(), plain.data());
         kernels::product({rows, inner, cols}, {a.data(), 1, rows}, b.data(), transposed.data());
-        EXPECT_EQ(plain.back(), 99) << "written behind the end";
+        EXPECT_EQ(plain.back(), 99) << "wrote past the end";
         for (std::size_t i = 0; i < rows; ++i) {
           for (std::size_t j = 0; j < cols; ++j) {
             float sum = 0;
@@ -44,15 +44,15 @@ TEST(Product, AgreesWithThePlainSumAlsoTransposed) {
   });
 }
 
-// Two numbers in, two hidden, two out; worked out by hand.
-TEST(Network, PassesForwardThroughItsHiddenLayer) {
+// A 2-2-2 model, computed by hand.
+TEST(Mlp, ForwardMatchesHandComputedValues) {
   const auto layers = layers_of({2, 2, 2});
   std::vector<std::byte> memory(Pass::bytes(layers, 1));
   Pass pass(layers, 1, memory);
   const std::vector<float> x = {1, -1, 2, 1, /*biases*/ 0.5F, 0, /*second*/ 1, 2, 3, 4, /*biases*/ 0, 1};
   pass.input(0)[0] = 1;
   pass.input(0)[1] = -1;
-  // Hidden: (1 - 2 + 0.5, -1 - 1) cut off at zero; so only the last biases are left.
+  // Hidden: ReLU(1 - 2 + 0.5, -1 - 1) = 0, so the output is the last layer's biases.
   Vec said = pass.forward(x, 1);
   EXPECT_EQ(said[0], 0);
   EXPECT_EQ(said[1], 1);
@@ -63,7 +63,7 @@ TEST(Network, PassesForwardThroughItsHiddenLayer) {
   EXPECT_EQ(said[1], 8);
 }
 
-TEST(Network, GivesTheSameBitsForEveryWidth) {
+TEST(Mlp, IsBitwiseIdenticalAcrossSimdTargets) {
   const auto layers = layers_of({5, 19, 33, 3});
   const std::vector<float> x = drawn(3, layers.back().biases() + 3);
   std::vector<std::byte> memory(Pass::bytes(layers, 6));
@@ -80,7 +80,7 @@ TEST(Network, GivesTheSameBitsForEveryWidth) {
   });
 }
 
-TEST(Softmax, GivesItsLossAndItsSlope) {
+TEST(Softmax, ComputesLossAndGradient) {
   std::vector<float> said = {1, 3, -2};
   const double sum = std::exp(1.0) + std::exp(3.0) + std::exp(-2.0);
   EXPECT_NEAR(softmax_loss(said, 0), std::log(sum) - 1, 1e-6);

@@ -13,7 +13,7 @@ std::vector<float> drawn(Key key, std::size_t first, std::size_t count) {
   return result;
 }
 
-TEST(Normals, HaveTheMomentsOfANormal) {
+TEST(Normals, HaveStandardNormalMoments) {
   const std::vector<float> x = drawn(Key(1), 0, 1 << 20);
   double moments[5] = {};
   for (const float value : x) {
@@ -27,8 +27,8 @@ TEST(Normals, HaveTheMomentsOfANormal) {
   EXPECT_NEAR(moments[4], 3, 5 * std::sqrt(96) * error);
 }
 
-// Cosines and sines of a block share their radii, and must be uncorrelated all the same.
-TEST(Normals, AreIndependentOfTheirNeighbours) {
+// The cosines and sines of a block share their radii but must still be uncorrelated.
+TEST(Normals, AreUncorrelated) {
   const std::vector<float> x = drawn(Key(2), 0, 1 << 18);
   for (const std::size_t lag : {1, 15, 16, 17, 32}) {
     double sum = 0;
@@ -37,7 +37,7 @@ TEST(Normals, AreIndependentOfTheirNeighbours) {
   }
 }
 
-TEST(Normals, FillEveryTailAsOften) {
+TEST(Normals, HaveExpectedTailProbabilities) {
   const std::vector<float> x = drawn(Key(3), 0, 1 << 20);
   double beyond[4] = {};
   for (const float value : x) {
@@ -49,8 +49,8 @@ TEST(Normals, FillEveryTailAsOften) {
   }
 }
 
-// A block is 16 radii times cosines, then times sines, of the bits of its key.
-TEST(Normals, FollowTheFormulaOfBoxAndMuller) {
+// A block holds 16 radii times cosines, then the same radii times sines.
+TEST(Normals, MatchBoxMullerFormula) {
   const Key key(5);
   const std::vector<float> x = drawn(key, 3, 32);
   for (std::size_t i = 0; i < 16; ++i) {
@@ -63,13 +63,13 @@ TEST(Normals, FollowTheFormulaOfBoxAndMuller) {
   }
 }
 
-TEST(Normals, DependOnlyOnTheirPlace) {
+TEST(Normals, DependOnlyOnKeyAndIndex) {
   const std::vector<float> all = drawn(Key(4), 0, 200);
   const std::vector<float> late = drawn(Key(4), 3, 50);
   for (std::size_t i = 0; i < late.size(); ++i) EXPECT_EQ(late[i], all[96 + i]);
 }
 
-TEST(Normals, GiveTheSameBitsForEveryWidth) {
+TEST(Normals, AreBitwiseIdenticalAcrossSimdTargets) {
   test::expect_same_on_every_target([] { return drawn(Key(6), 0, 5000); });
 }
 

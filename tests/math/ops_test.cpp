@@ -26,7 +26,7 @@ std::vector<float> draw(std::uint64_t seed, std::size_t count) {
   return result;
 }
 
-// Zeroed buffers behind one another in memory that these Ops made.
+// Consecutive zeroed buffers allocated by `ops`.
 struct NodeBuffers {
   NodeBuffers(const Ops& ops, std::size_t count, std::size_t size)
       : memory(ops.make(count * size * sizeof(float))) {
@@ -48,7 +48,7 @@ std::vector<float> values(const Ops& ops, Buffer buffer) {
   return result;
 }
 
-// x after five steps, followed by the state.
+// Returns x after five steps, followed by the optimizer state.
 std::vector<std::vector<float>> after_inner(const Ops& ops, const Inner& inner) {
   const Layout layout = uneven_layout();
   const NodeBuffers buffers(ops, 2 + static_cast<std::size_t>(inner.buffers()), layout.size());
@@ -75,23 +75,23 @@ std::vector<std::vector<float>> after_outer(const Ops& ops, const Outer& outer) 
   return result;
 }
 
-TEST(Ops, EveryInnerOptimizerRunsWhereTheHostMustNotLook) {
+TEST(Ops, InnerOptimizersRunOnDeviceMemory) {
   const ProtectedOps device;
-  const auto all = whole_shelf(inners(), {"sgd(momentum=0.9)", "sgd(momentum=0.9, nesterov=true, decay=0.1)",
-                                          "sgd(decay=0.1)", "adamw(decay=0)", "lamb(decay=0)"});
+  const auto all = whole_shelf(inners(), {"sgd(momentum=0.9)", "sgd(momentum=0.9, nesterov=true, weight_decay=0.1)",
+                                          "sgd(weight_decay=0.1)", "adamw(weight_decay=0)", "lamb(weight_decay=0)"});
   for (const auto& [name, inner] : all) {
     EXPECT_EQ(after_inner(device, *inner), after_inner(host_ops(), *inner)) << name;
   }
 }
 
-TEST(Ops, EveryOuterOptimizerRunsWhereTheHostMustNotLook) {
+TEST(Ops, OuterOptimizersRunOnDeviceMemory) {
   const ProtectedOps device;
   for (const auto& [name, outer] : whole_shelf(outers())) {
     EXPECT_EQ(after_outer(device, *outer), after_outer(host_ops(), *outer)) << name;
   }
 }
 
-TEST(Ops, RoundIsTheSameWhereTheHostMustNotLook) {
+TEST(Ops, RoundMatchesOnDeviceMemory) {
   for (const Number number : {Number::float32, Number::bf16, Number::fp16}) {
     std::vector<std::vector<float>> results;
     const ProtectedOps device;
@@ -106,7 +106,7 @@ TEST(Ops, RoundIsTheSameWhereTheHostMustNotLook) {
   }
 }
 
-TEST(Ops, ProtectedLanesReallyAreOutOfReach) {
+TEST(Ops, ProtectedBuffersAreInaccessibleToHost) {
   const ProtectedOps device;
   const NodeBuffers buffers(device, 1, 100);
   device.fill(buffers.all[0], 1);

@@ -20,7 +20,7 @@ std::vector<float> draw(std::uint64_t seed, std::size_t count) {
   return result;
 }
 
-TEST(Quantise, SquaresAreSummedByBlocksInATree) {
+TEST(Quantize, SquareSumMatchesTreeSum) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       const std::vector<float> x = draw(size, size);
@@ -31,7 +31,7 @@ TEST(Quantise, SquaresAreSummedByBlocksInATree) {
   });
 }
 
-TEST(Quantise, TheLargestOfSomethingNotFiniteIsNot) {
+TEST(Quantize, MaxAbsPropagatesNonFiniteValues) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       std::vector<float> x = draw(1, size);
@@ -50,7 +50,7 @@ TEST(Quantise, TheLargestOfSomethingNotFiniteIsNot) {
   });
 }
 
-TEST(Quantise, RoundsToTheNearestWithTiesToEvenAndLeavesTheRest) {
+TEST(Quantize, RoundsToNearestEvenAndStoresResidual) {
   std::vector<float> x = draw(2, 13000);
   const float ties[] = {0.5F, -0.5F, 1.5F, 2.5F, -2.5F, 0.49999997F, 126.5F, 200.0F, -200.0F, -0.0F, 1e-42F};
   for (std::size_t i = 0; i < std::size(ties); ++i) x[i] = x[20 + i] = 0.5F * ties[i];
@@ -71,7 +71,7 @@ TEST(Quantise, RoundsToTheNearestWithTiesToEvenAndLeavesTheRest) {
   });
 }
 
-TEST(Quantise, RoundsAtRandomByTheSixteenBitsOfTheKey) {
+TEST(Quantize, StochasticRoundingUsesSixteenKeyBits) {
   const Key key = Key{7}.at(3);
   const std::vector<float> x = draw(3, 13000);
   test::on_every_target([&] {
@@ -95,7 +95,7 @@ TEST(Quantise, RoundsAtRandomByTheSixteenBitsOfTheKey) {
   });
 }
 
-TEST(Quantise, AddsWeightTimesWhatCodesStandFor) {
+TEST(Quantize, AddsWeightedDequantizedCodes) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       std::vector<std::int8_t> codes(size);
@@ -108,7 +108,7 @@ TEST(Quantise, AddsWeightTimesWhatCodesStandFor) {
   });
 }
 
-TEST(Quantise, FindsOneLowCodeAtEveryPlace) {
+TEST(Quantize, FindsMinCodeAtAnyIndex) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       std::vector<std::int8_t> codes(size, 127);
@@ -122,7 +122,7 @@ TEST(Quantise, FindsOneLowCodeAtEveryPlace) {
   });
 }
 
-TEST(Quantise, PacksCodesOfTwoToEightBitsLowBitsFirst) {
+TEST(Quantize, PacksTwoToEightBitCodesLsbFirst) {
   test::on_every_target([] {
     for (int bits = 2; bits <= 8; ++bits) {
       const int count = 1 << bits;

@@ -9,7 +9,7 @@
 namespace tacit::kernels::rows_test {
 namespace {
 
-// Twelve rows for three models of `dim` numbers, four rows each.
+// Three models of dimension `dim`, with four rows each.
 struct Scene {
   explicit Scene(std::size_t dim) : table(12, dim), x(3 * dim) {
     for (std::size_t k = 0; k < 12; ++k) {
@@ -25,7 +25,7 @@ struct Scene {
   std::vector<float> x, factors;
 };
 
-TEST(Rows, AreMultipliedWithTheirOwnModel) {
+TEST(Rows, MarginsUseEachRowsModel) {
   test::on_every_target([] {
     for (const std::size_t dim : {1, 3, 10, 16, 17, 31, 32, 50}) {
       const Scene scene(dim);
@@ -42,7 +42,7 @@ TEST(Rows, AreMultipliedWithTheirOwnModel) {
   });
 }
 
-TEST(Rows, AreAddedToTheirOwnModelAndTouchNothingElse) {
+TEST(Rows, AddRowsWritesOnlyToEachRowsModel) {
   test::on_every_target([] {
     for (const std::size_t dim : {1, 3, 10, 16, 17, 31, 32, 50}) {
       const Scene scene(dim);
@@ -54,14 +54,14 @@ TEST(Rows, AreAddedToTheirOwnModelAndTouchNothingElse) {
         for (std::size_t k = i / dim * 4; k < i / dim * 4 + 4; ++k) {
           expected += static_cast<double>(scene.factors[k]) * scene.table.row(k)[i % dim];
         }
-        EXPECT_NEAR(sum[i], expected, 1e-5) << "dim " << dim << ", number " << i;
+        EXPECT_NEAR(sum[i], expected, 1e-5) << "dim " << dim << ", element " << i;
       }
       EXPECT_EQ(sum.back(), 99);
     }
   });
 }
 
-TEST(Rows, GiveTheSameBitsForEveryWidth) {
+TEST(Rows, AreBitwiseIdenticalAcrossSimdTargets) {
   for (const std::size_t dim : {3, 10, 40}) {
     const Scene scene(dim);
     test::expect_same_on_every_target([&] {

@@ -20,7 +20,7 @@ using test::hard_vectors;
 
 constexpr std::size_t sizes[] = {1, 2, 3, 15, 16, 17, 63, 64, 65, 1000, 3001};
 
-// Calls body(v) for every hard vector of every size, on every target.
+// Calls body(v) for every edge-case vector of every size on every SIMD target.
 void everywhere(const std::function<void(const std::vector<float>&)>& body) {
   test::on_every_target([&] {
     for (const std::size_t size : sizes) {
@@ -50,7 +50,7 @@ void expect_picks(const Picks& picks, const std::vector<float>& v, IndexRange ra
   ASSERT_EQ(picks.count, count);
 }
 
-TEST(Select, PicksWhatIsLargerInOrderOfItsPlace) {
+TEST(Select, SelectsAboveThresholdInIndexOrder) {
   everywhere([](const std::vector<float>& v) {
     for (const Magnitude floor : floors_for(v)) {
       const IndexRange range{v.size() / 3, v.size()};
@@ -62,7 +62,7 @@ TEST(Select, PicksWhatIsLargerInOrderOfItsPlace) {
   });
 }
 
-TEST(Select, AppendsToWhatHasBeenPicked) {
+TEST(Select, AppendsToSelection) {
   const std::vector<float> v = test::normals(10000);
   Picks picks;
   picks.make_room(v.size());
@@ -71,7 +71,7 @@ TEST(Select, AppendsToWhatHasBeenPicked) {
   expect_picks(picks, v, {0, v.size()}, [](float x) { return magnitude(x) > magnitude(2); });
 }
 
-TEST(Select, TakesOutOfAMemoryThatItRenews) {
+TEST(Select, ExtractsFromUpdatedResidual) {
   everywhere([](const std::vector<float>& fresh) {
     for (const float fade : {1.0f, 0.3f}) {
       std::vector<float> memory = test::normals(fresh.size(), 4), v = memory;
@@ -92,7 +92,7 @@ TEST(Select, TakesOutOfAMemoryThatItRenews) {
   });
 }
 
-TEST(Select, FindsTheNthLargestAndItsTies) {
+TEST(Select, FindsNthLargestAndTies) {
   for (const std::size_t size : sizes) {
     for (const test::Hard& hard : hard_vectors(size)) {
       std::vector<Magnitude> sorted;
@@ -118,7 +118,7 @@ Moments moments_of(const std::vector<float>& v, std::size_t piece) {
   return moments;
 }
 
-TEST(Select, MomentsHaveTheSameBitsInPiecesAndForEveryWidth) {
+TEST(Select, MomentsAreIndependentOfChunkingAndSimdTarget) {
   const std::vector<float> v = test::normals(13001);
   std::vector<double> gaps, squares;
   for (const float x : v) gaps.push_back(double(x) - double(v[0]));
@@ -132,13 +132,13 @@ TEST(Select, MomentsHaveTheSameBitsInPiecesAndForEveryWidth) {
   });
 }
 
-TEST(Select, MomentsAreThoseOfTheSchoolBook) {
+TEST(Select, MomentsMatchDefinition) {
   const Moments moments = moments_of({1, 2, 3, 6}, 4096);
   EXPECT_DOUBLE_EQ(moments.mean(), 3);
   EXPECT_DOUBLE_EQ(moments.deviation(), std::sqrt(3.5));
 }
 
-TEST(Select, EqualNumbersDeviateByNothing) {
+TEST(Select, ConstantInputHasZeroStddev) {
   for (const std::size_t size : sizes) {
     const Moments moments = moments_of(std::vector<float>(size, 0.1f), 4096);
     EXPECT_EQ(moments.mean(), static_cast<double>(0.1f));
@@ -146,7 +146,7 @@ TEST(Select, EqualNumbersDeviateByNothing) {
   }
 }
 
-TEST(Select, ALargeMeanDoesNotHideTheDeviation) {
+TEST(Select, StddevIsAccurateWithLargeMean) {
   std::vector<float> v(10000);
   for (std::size_t i = 0; i < v.size(); ++i) v[i] = 1e7f + float(i % 2);
   EXPECT_DOUBLE_EQ(moments_of(v, 4096).deviation(), 0.5);

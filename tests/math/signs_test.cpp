@@ -20,7 +20,7 @@ std::vector<float> draw(std::uint64_t seed, std::size_t count) {
   return result;
 }
 
-TEST(Signs, SumsRunByBlocksInATreeWithZerosAmongThePositive) {
+TEST(Signs, SumsMatchTreeSumAndZerosArePositive) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       const std::vector<float> x = draw(size, size);
@@ -40,7 +40,7 @@ TEST(Signs, SumsRunByBlocksInATreeWithZerosAmongThePositive) {
   });
 }
 
-TEST(Signs, NotANumbersShowInTheSumOfTheNegative) {
+TEST(Signs, NanCountsAsNegative) {
   test::on_every_target([] {
     for (std::size_t i = 0; i < 40; ++i) {
       std::vector<float> x = draw(1, 40);
@@ -52,7 +52,7 @@ TEST(Signs, NotANumbersShowInTheSumOfTheNegative) {
   });
 }
 
-TEST(Signs, EachSignHasANumberAddedOfItsOwn) {
+TEST(Signs, AddsSeparateOffsetPerSign) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       const std::vector<float> before = draw(2, size);
@@ -63,7 +63,7 @@ TEST(Signs, EachSignHasANumberAddedOfItsOwn) {
   });
 }
 
-TEST(Signs, BitsMayBeginAnywhereAndLeaveThoseBeforeAlone) {
+TEST(Signs, PacksAtAnyBitOffsetAndPreservesEarlierBits) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       for (const std::size_t first : {0, 1, 7, 8, 13}) {
@@ -91,7 +91,7 @@ TEST(Signs, BitsMayBeginAnywhereAndLeaveThoseBeforeAlone) {
   });
 }
 
-TEST(Signs, PackingAndSummingInOneLoopGivesWhatBothGive) {
+TEST(Signs, FusedPackAndSumMatchesSeparateCalls) {
   test::on_every_target([] {
     for (const std::size_t size : sizes) {
       for (const std::size_t first : {0, 1, 8, 13, 16}) {

@@ -1,9 +1,9 @@
-# Jobs under the mpirun of the MPI that tacit was built with: a machine may have several.
+# Use the mpirun of the MPI implementation that tacit was built with; a machine may have several.
 string(REGEX REPLACE "mpi(cxx|c\\+\\+|CC|icpc|icpx)([^/]*)$" "mpirun\\2" matching "${MPI_CXX_COMPILER}")
 if(matching STREQUAL MPI_CXX_COMPILER OR NOT EXISTS "${matching}")
   set(matching ${MPIEXEC_EXECUTABLE})
 endif()
-set(TACIT_MPIRUN ${matching} CACHE FILEPATH "Starts the jobs of the tests of the world `mpi`")
+set(TACIT_MPIRUN ${matching} CACHE FILEPATH "mpirun for the tests of the mpi backend")
 
 add_executable(rounds_node rounds_node.cpp)
 target_link_libraries(rounds_node PRIVATE tacit)
@@ -16,6 +16,6 @@ function(mpi_test name class seconds)
   set_tests_properties(Mpi.${name} PROPERTIES LABELS mpi TIMEOUT ${seconds} PROCESSORS 2 ENVIRONMENT
     "TACIT_MPIRUN=${TACIT_MPIRUN};TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_LAW_NODE=$<TARGET_FILE:law_node>;TACIT_ROUNDS_NODE=$<TARGET_FILE:rounds_node>;TACIT_OWN_MPI_NODE=$<TARGET_FILE:own_mpi_node>")
 endfunction()
-mpi_test(GivesTheSameBitsAsThreads Laws 600)
-mpi_test(BringsEveryRoundHome Rounds 600)
-mpi_test(NamesTheCulprit Faults 600)
+mpi_test(MatchesThreads Determinism 600)
+mpi_test(CompletesAllRounds Rounds 600)
+mpi_test(ReportsFailedRank Faults 600)

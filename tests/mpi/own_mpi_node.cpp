@@ -1,4 +1,4 @@
-// A program that begins and ends MPI itself, and has a world beyond that.
+// A program that initializes and finalizes MPI itself, and uses the backend after MPI_Finalize.
 #include <fmt/core.h>
 #include <mpi.h>
 
@@ -19,7 +19,7 @@ class Average final : public NodeProgram {
     std::vector<double> scalars = {1};
     Request request = engine_.mean({Channel::agreement, ++step_, {}, scalars, {0, 1, engine_.size()}});
     request.finish();
-    if (scalars[0] != engine_.size()) fail("a wrong sum");
+    if (scalars[0] != engine_.size()) fail("wrong sum");
     return step_ < 10;
   }
 

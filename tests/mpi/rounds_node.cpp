@@ -1,5 +1,5 @@
-// Plays rounds of every kind on the nodes of one process and compares their bits with what must come out:
-// every node can work out what all of them say.
+// Runs every kind of round on a backend and compares the results bitwise with the expected values. Each node
+// can compute the inputs of all nodes.
 #include <fmt/core.h>
 
 #include <algorithm>
@@ -17,7 +17,7 @@ namespace {
 
 constexpr std::size_t longest = 700001;
 
-// What node `rank` says at a step draws from this.
+// Returns the random key for the input of `rank` at `step`.
 Key key_of(int rank, long step) {
   return Key(7).at(static_cast<std::uint64_t>(rank)).at(static_cast<std::uint64_t>(step));
 }
@@ -33,7 +33,7 @@ double scalar_of(int rank, long step, std::size_t i) {
 struct Shape {
   std::size_t size = 0, scalars = 0;
   Number number = Number::float32;
-  int weights = 0;  // 0: all 1; 1: every second 0; 2: all 0; 3: only the last member's 1
+  int weights = 0;  // 0: all 1; 1: alternating 0 and 1; 2: all 0; 3: 1 for the last member only
 };
 
 double weight_of(const Shape& shape, const Group& group, int place) {
@@ -103,7 +103,7 @@ class Rounds final : public NodeProgram {
   }
 
   void mean_in_all(const Shape& shape) {
-    // A channel has the same members throughout.
+    // A channel must always have the same members.
     constexpr Channel channel_of[] = {Channel::average, Channel::group, Channel::gradients,
                                       Channel::momentum};
     const std::vector<Group> all = groups();
@@ -142,7 +142,7 @@ class Rounds final : public NodeProgram {
     mine.request.finish();
     expect(mine);
     require(std::memcmp(expected_.data(), mine.buffer.data(), 4 * mine.shape.size) == 0,
-            fmt::format("rank {}: a mean of {} numbers (format {}, weights {}) over {} from {} is wrong",
+            fmt::format("rank {}: wrong average of {} elements (dtype {}, weights {}) over {} ranks starting at {}",
                         rank_, mine.shape.size, static_cast<int>(mine.shape.number), mine.shape.weights,
                         mine.group.count, mine.group.first));
     for (std::size_t r = 0; r < mine.shape.scalars; ++r) {
@@ -152,7 +152,7 @@ class Rounds final : public NodeProgram {
     }
   }
 
-  // Node by node, as Ops::mean adds and divides.
+  // Accumulates in rank order and then divides, like `Ops::mean`.
   void expect(const Opened& mine) {
     const std::size_t size = mine.shape.size;
     bool all = true;
@@ -169,7 +169,7 @@ class Rounds final : public NodeProgram {
     host_ops().round({expected_.data(), size}, mine.shape.number);
   }
 
-  // Different channels may be under way together.
+  // Rounds on different channels may overlap.
   void two_at_once() {
     for (int k = 0; k < 8; ++k) {
       const Group all{0, 1, size_};
@@ -202,13 +202,13 @@ class Rounds final : public NodeProgram {
   }
 
   void hear(std::span<const Message> messages, std::size_t size, std::size_t scalars, long step) {
-    require(messages.size() == from_.size(), "as many messages as peers");
+    require(messages.size() == from_.size(), "wrong number of messages");
     for (std::size_t k = 0; k < messages.size(); ++k) {
       const Message& message = messages[k];
-      require(message.buffer.size == size && message.scalars.size() == scalars, "a message of another size");
+      require(message.buffer.size == size && message.scalars.size() == scalars, "wrong message size");
       say({size, 0}, from_[k], step, expected_);
       require(std::memcmp(expected_.data(), message.buffer.at, 4 * size) == 0,
-              fmt::format("rank {}: {} numbers from rank {} are wrong", rank_, size, from_[k]));
+              fmt::format("rank {}: the {} elements from rank {} are wrong", rank_, size, from_[k]));
       for (std::size_t r = 0; r < scalars; ++r) {
         require(message.scalars[r] == scalar_of(from_[k], step, r), "a scalar is wrong");
       }
@@ -228,7 +228,7 @@ class Rounds final : public NodeProgram {
     }
   }
 
-  // A round is received while the next one is under way.
+  // Each round is received while the next one is in flight.
   void flights(std::size_t size) {
     ring(1);
     std::vector<double> beside[2];
@@ -246,7 +246,7 @@ class Rounds final : public NodeProgram {
     for (Request& request : requests) request.wait_sent();
   }
 
-  // Encoded ones, each as long as it likes.
+  // Encoded messages of varying length.
   void messages() {
     for (int k = 0; k < 40; ++k) {
       ring(1 + k % 3);
@@ -262,11 +262,11 @@ class Rounds final : public NodeProgram {
       const auto heard = request.wait();
       for (std::size_t m = 0; m < heard.size(); ++m) {
         const auto bytes = heard[m].bytes;
-        require(bytes.size() == length(from_[m]), "a message is as long as it was");
+        require(bytes.size() == length(from_[m]), "wrong encoded message length");
         require(std::all_of(bytes.begin(), bytes.end(),
                             [&](std::byte b) { return b == std::byte(from_[m] + k); }),
-                "bytes");
-        require(heard[m].scalars[0] == from_[m], "scalar beside bytes");
+                "wrong encoded bytes");
+        require(heard[m].scalars[0] == from_[m], "wrong scalar in an encoded message");
       }
       request.release();
       request.wait_sent();
@@ -286,7 +286,7 @@ class Rounds final : public NodeProgram {
 
 int main(int argc, char** argv) {
   try {
-    if (argc != 2) throw std::invalid_argument("usage: rounds_node WORLD");
+    if (argc != 2) throw std::invalid_argument("usage: rounds_node BACKEND");
     const auto world = tacit::worlds().make(argv[1]);
     for (int k = 0; k < 2; ++k) {
       world->run([](tacit::Engine& engine) { return std::make_unique<tacit::test::Rounds>(engine); });

@@ -22,13 +22,13 @@ Chart two_panels() {
       "title & more", "step", "error", true, {{"n = 2", {falling, broken}}, {"n = 4", {falling, broken}}}};
 }
 
-TEST(Chart, DrawsEverySeriesInEveryPanelAndNamesItOnce) {
+TEST(Chart, DrawsSeriesInEveryPanelWithOneLegendEntry) {
   const std::string drawing = svg(two_panels());
-  EXPECT_EQ(count(drawing, "class=\"series "), 4U + 2U);  // two of them are the legend's
+  EXPECT_EQ(count(drawing, "class=\"series "), 4U + 2U);  // two are in the legend
   EXPECT_EQ(count(drawing, ">broken<"), 1U);
 }
 
-TEST(Chart, EscapesTextAndClosesWhatItOpens) {
+TEST(Chart, EscapesTextAndClosesTags) {
   const std::string drawing = svg(two_panels());
   EXPECT_NE(drawing.find("title &amp; more"), std::string::npos);
   EXPECT_NE(drawing.find("a &lt; b"), std::string::npos);
@@ -37,7 +37,7 @@ TEST(Chart, EscapesTextAndClosesWhatItOpens) {
   EXPECT_TRUE(drawing.ends_with("</svg>\n"));
 }
 
-TEST(Chart, LeavesAGapWhereThereIsNoNumber) {
+TEST(Chart, LeavesGapAtNan) {
   const std::string drawing = svg(two_panels());
   EXPECT_EQ(drawing.find("nan"), std::string::npos);
   const auto last = drawing.find("class=\"series s1\"");
@@ -45,7 +45,7 @@ TEST(Chart, LeavesAGapWhereThereIsNoNumber) {
   EXPECT_EQ(count(path, "M"), 2U);
 }
 
-TEST(Chart, MarksOneTwoAndFiveWherePowersOfTenWouldBeFew) {
+TEST(Chart, AddsIntermediateTicksToShortLogAxis) {
   const std::string few = svg({"", "", "", true, {{"p", {{"a", {0, 100}, {4, 0.15}}}}}});
   for (const char* label : {">0.1<", ">0.2<", ">0.5<", ">2<", ">5<"})
     EXPECT_EQ(count(few, label), 1U) << label;
@@ -55,7 +55,7 @@ TEST(Chart, MarksOneTwoAndFiveWherePowersOfTenWouldBeFew) {
   EXPECT_EQ(count(many, "tspan dy"), 5U);
 }
 
-TEST(Chart, PutsNamesIntoRowsNoWiderThanItsPanels) {
+TEST(Chart, WrapsLegendToPanelWidth) {
   Chart chart{"", "", "", false, {Panel{}}};
   for (int k = 0; k < 12; ++k)
     chart.panels.front().series.push_back({"a method of many words", {0, 1}, {0, 1}});
@@ -63,19 +63,19 @@ TEST(Chart, PutsNamesIntoRowsNoWiderThanItsPanels) {
   EXPECT_NE(drawing.find("viewBox=\"0 0 668 "), std::string::npos) << drawing.substr(0, 100);
 }
 
-TEST(Chart, DrawsABandAroundWhatHasADeviation) {
+TEST(Chart, DrawsDeviationBand) {
   Chart chart{"", "", "", true, {{"p", {{"a", {0, 1}, {1, 2}, {0.5, 3}}}}}};
   EXPECT_EQ(count(svg(chart), "class=\"band s0\""), 1U);
 }
 
-TEST(Chart, DrawsWhatDiffersByRoundingAloneAsConstant) {
+TEST(Chart, TreatsRoundingErrorAsConstant) {
   for (const double value : {0.7, 1e300, -3.0, 0.0}) {
     const Chart chart{"", "", "", false, {{"p", {{"a", {0, 1}, {value, std::nextafter(value, 1e308)}}}}}};
     EXPECT_LT(svg(chart).size(), 5000U) << value;
   }
 }
 
-TEST(Chart, SurvivesHavingNothingToDraw) {
+TEST(Chart, HandlesEmptyChart) {
   EXPECT_TRUE(svg({"empty", "x", "y", true, {{"p", {}}}}).ends_with("</svg>\n"));
   EXPECT_TRUE(svg({"empty", "x", "y", false, {}}).ends_with("</svg>\n"));
 }

@@ -16,11 +16,11 @@ namespace tacit::live_test {
 namespace {
 
 constexpr const char* begun =
-    R"({"type":"run","method":"local","task":"mlp","world":"sim","nodes":4,"steps":100})"
+    R"({"type":"run","format_version":2,"method":"local","task":"mlp","backend":"sim","nodes":4,"steps":100})"
     "\n";
 
 std::string sample(int step) {
-  return "{\"type\":\"sample\",\"step\":" + std::to_string(step) + ",\"val/loss\":0.5}\n";
+  return "{\"type\":\"metrics\",\"step\":" + std::to_string(step) + ",\"val/loss\":0.5}\n";
 }
 
 int port_of(const Live& live) {
@@ -50,33 +50,33 @@ class LivePage : public testing::Test {
   std::optional<Live> live_;
 };
 
-TEST_F(LivePage, ShowsTheRunAsItIsNow) {
-  EXPECT_NE(received(asked(*live_, "/")).find("is at step 10 of 100"), std::string::npos);
+TEST_F(LivePage, ShowsLatestRecords) {
+  EXPECT_NE(received(asked(*live_, "/")).find("at step 10 of 100"), std::string::npos);
   append(sample(20));
   std::string page;
-  for (int tries = 0; tries < 50 && page.find("is at step 20 of 100") == std::string::npos; ++tries) {
-    std::this_thread::sleep_for(std::chrono::milliseconds(100));  // pages are not drawn at every request
+  for (int tries = 0; tries < 50 && page.find("at step 20 of 100") == std::string::npos; ++tries) {
+    std::this_thread::sleep_for(std::chrono::milliseconds(100));  // rendering is rate-limited
     page = received(asked(*live_, "/"));
   }
   EXPECT_TRUE(page.starts_with("HTTP/1.1 200 OK\r\n"));
-  EXPECT_NE(page.find("is at step 20 of 100"), std::string::npos);
+  EXPECT_NE(page.find("at step 20 of 100"), std::string::npos);
 }
 
-TEST_F(LivePage, TellsWhoFollowsWhatIsNewAndTheEnd) {
+TEST_F(LivePage, StreamsUpdatesAndEndEvent) {
   const RawSocket follower = asked(*live_, "/events");
   const std::string first = received(follower, 0.3);
   EXPECT_NE(first.find("text/event-stream"), std::string::npos);
   EXPECT_NE(first.find("step 10 of 100"), std::string::npos);
   append(sample(20));
   EXPECT_NE(received(follower, 1.5).find("step 20 of 100"), std::string::npos);
-  append("{\"type\":\"summary\",\"ending\":\"finished\"}\n");
+  append("{\"type\":\"summary\",\"stop_reason\":\"finished\"}\n");
   live_.reset();
   const std::string last = received(follower);
-  EXPECT_NE(last.find("\"runs\":false"), std::string::npos);
+  EXPECT_NE(last.find("\"running\":false"), std::string::npos);
   EXPECT_TRUE(last.ends_with("event: end\ndata: \n\n"));
 }
 
-TEST_F(LivePage, TellsFollowersAlsoWhatSomebodyElseHasSeenFirst) {
+TEST_F(LivePage, StreamsUpdatesRenderedForAnotherClient) {
   const RawSocket follower = asked(*live_, "/events");
   received(follower, 0.3);
   append(sample(20));
@@ -84,14 +84,14 @@ TEST_F(LivePage, TellsFollowersAlsoWhatSomebodyElseHasSeenFirst) {
   EXPECT_NE(received(follower, 1.5).find("step 20 of 100"), std::string::npos);
 }
 
-TEST_F(LivePage, IsForThisMachineAlone) {
+TEST_F(LivePage, RejectsNonLocalHostHeader) {
   for (const char* host : {"evil.example", "127.evil.example", "192.168.0.1:80"})
     EXPECT_NE(received(asked(*live_, "/", host)).find("403"), std::string::npos) << host;
   for (const char* host : {"localhost:8080", "127.0.0.1", "[::1]:80"})
     EXPECT_NE(received(asked(*live_, "/", host)).find("200 OK"), std::string::npos) << host;
 }
 
-TEST_F(LivePage, WantsATokenWhereOthersCanReachIt) {
+TEST_F(LivePage, RequiresTokenOnPublicAddress) {
   const Live open("0.0.0.0:0", {folder_.path().string()});
   const std::string token = open.url().substr(open.url().find('?'));
   const int port = std::stoi(open.url().substr(open.url().rfind(':') + 1));
@@ -106,7 +106,7 @@ TEST_F(LivePage, WantsATokenWhereOthersCanReachIt) {
   EXPECT_NE(answer("/health").find("200 OK"), std::string::npos);
 }
 
-TEST_F(LivePage, IsNotHeldUpByAHundredWhoNeverRead) {
+TEST_F(LivePage, IsNotBlockedByIdleClients) {
   std::vector<RawSocket> idle;
   for (int k = 0; k < 100; ++k) {
     idle.push_back(asked(*live_, "/events"));
@@ -119,7 +119,7 @@ TEST_F(LivePage, IsNotHeldUpByAHundredWhoNeverRead) {
   EXPECT_LT(std::chrono::steady_clock::now() - begin, std::chrono::seconds(5));
 }
 
-TEST_F(LivePage, AnswersNonsenseAndGoesOn) {
+TEST_F(LivePage, SurvivesMalformedRequests) {
   for (const std::string& text :
        {std::string("\r\n\r\n"), std::string("POST / HTTP/1.1\r\n\r\n"), std::string(100000, 'x')}) {
     const RawSocket socket(port_of(*live_));
@@ -129,7 +129,7 @@ TEST_F(LivePage, AnswersNonsenseAndGoesOn) {
   EXPECT_NE(received(asked(*live_, "/health")).find("ok"), std::string::npos);
 }
 
-TEST_F(LivePage, SaysWhyAPortCannotBeHad) {
+TEST_F(LivePage, RejectsUnavailableAddress) {
   const std::string taken = std::to_string(port_of(*live_));
   EXPECT_THROW(Live(taken, {folder_.path().string()}), Error);
   for (const char* wrong : {"99999", "nowhere:80", "localhost", ""})

@@ -12,11 +12,11 @@ namespace tacit::record_test {
 namespace {
 
 constexpr const char* begun =
-    R"({"type":"run","method":"local","task":"mlp","world":"sim","nodes":4,"steps":100,"recipe":{"topology":"ring"}})"
+    R"({"type":"run","format_version":2,"method":"local","task":"mlp","backend":"sim","nodes":4,"steps":100})"
     "\n";
 
 std::string sample(int step, double loss) {
-  return "{\"type\":\"sample\",\"step\":" + std::to_string(step) + ",\"val/loss\":" + std::to_string(loss) +
+  return "{\"type\":\"metrics\",\"step\":" + std::to_string(step) + ",\"val/loss\":" + std::to_string(loss) +
          "}\n";
 }
 
@@ -26,19 +26,19 @@ Record read(const ScratchFolder& folder) {
   return file.record();
 }
 
-TEST(RunFile, FollowsARunThatIsStillWriting) {
+TEST(RunLogReader, ReadsAppendedRecords) {
   const ScratchFolder folder;
   const auto path = folder.write("run.jsonl.partial", begun + sample(10, 0.5));
   RunFile file(folder.path());
   EXPECT_TRUE(file.read_on());
   EXPECT_FALSE(file.read_on());
-  std::ofstream(path, std::ios::app) << sample(20, 0.25) << R"({"type":"sample","st)";
+  std::ofstream(path, std::ios::app) << sample(20, 0.25) << R"({"type":"metrics","st)";
   EXPECT_TRUE(file.read_on());
   EXPECT_EQ(file.record().column("val/loss"), (std::vector<double>{0.5, 0.25}));
-  EXPECT_NE(file.record().caveat().find("has no end yet"), std::string::npos);
+  EXPECT_NE(file.record().caveat().find("is incomplete"), std::string::npos);
   std::ofstream(path, std::ios::app) << R"(ep":30})"
                                      << "\n"
-                                     << R"({"type":"summary","ending":"finished"})"
+                                     << R"({"type":"summary","stop_reason":"finished"})"
                                      << "\n";
   std::filesystem::rename(path, folder.path() / "run.jsonl");
   EXPECT_TRUE(file.read_on());
@@ -46,7 +46,7 @@ TEST(RunFile, FollowsARunThatIsStillWriting) {
   EXPECT_EQ(file.record().caveat(), "");
 }
 
-TEST(RunFile, BeginsAnewWhereAnotherRunHasTakenTheFolder) {
+TEST(RunLogReader, RestartsWhenFileIsRewritten) {
   const ScratchFolder folder;
   folder.write("run.jsonl.partial", begun + sample(10, 0.5) + sample(20, 0.5));
   RunFile file(folder.path());
@@ -55,47 +55,55 @@ TEST(RunFile, BeginsAnewWhereAnotherRunHasTakenTheFolder) {
   file.read_on();
   EXPECT_EQ(file.record().column("step"), std::vector<double>{5});
   folder.write("run.jsonl.partial",
-               begun + sample(6, 0.5) + sample(7, 0.5) + sample(8, 0.5));  // a longer one
+               begun + sample(6, 0.5) + sample(7, 0.5) + sample(8, 0.5));  // longer than before
   file.read_on();
   EXPECT_EQ(file.record().column("step"), (std::vector<double>{6, 7, 8}));
   EXPECT_EQ(file.record().unreadable, 0);
 }
 
-TEST(RunFile, PrefersAWholeRunToOneThatHasWrittenNothing) {
+TEST(RunLogReader, PrefersCompleteFileToEmptyPartialFile) {
   const ScratchFolder folder;
   folder.write("run.jsonl", begun + sample(10, 0.5));
   folder.write("run.jsonl.partial", "");
   EXPECT_EQ(read(folder).last("step"), 10);
 }
 
-TEST(RunFile, SaysThatAKilledRunIsCut) {
+TEST(RunLogReader, WarnsAboutTruncatedLog) {
   const ScratchFolder folder;
-  folder.write("run.jsonl", begun + sample(10, 0.5) + R"({"type":"sample","step":20,"val)");
+  folder.write("run.jsonl", begun + sample(10, 0.5) + R"({"type":"metrics","step":20,"val)");
   const std::string caveat = read(folder).caveat();
-  EXPECT_NE(caveat.find("is at step 10 of 100"), std::string::npos) << caveat;
-  EXPECT_NE(caveat.find("1 line of its file could not be read"), std::string::npos) << caveat;
+  EXPECT_NE(caveat.find("is incomplete at step 10 of 100"), std::string::npos) << caveat;
+  EXPECT_NE(caveat.find("1 malformed line in its log was skipped"), std::string::npos) << caveat;
 }
 
-TEST(RunFile, TakesWhatIsOfAnotherTypeForMissing) {
+TEST(RunLogReader, TreatsWrongTypesAsMissing) {
   const ScratchFolder folder;
   folder.write(
       "run.jsonl",
-      "{\"type\":\"run\",\"method\":[1],\"nodes\":\"many\",\"steps\":1e300,\"recipe\":7,\"host\":[],"
-      "\"warnings\":{}}\nnull\n[]\n7\n{\"type\":{}}\n{\"type\":\"sample\",\"step\":\"x\",\"val/loss\":null}\n"
-      "{\"type\":\"spent\",\"steps\":[1,\"x\"],\"compute_seconds\":{\"a\":1}}\n{\"type\":\"period\"}\n");
+      "{\"type\":\"run\",\"format_version\":2,\"method\":[1],\"nodes\":\"many\",\"steps\":1e300,\"recipe\":7," "\"host\":[],\"warnings\":{}}\nnull\n[]\n7\n{\"type\":{}}\n" "{\"type\":\"metrics\",\"step\":\"x\",\"val/loss\":null}\n" "{\"type\":\"rank_stats\",\"steps\":[1,\"x\"],\"compute_seconds\":{\"a\":1}}\n{\"type\":\"period\"}\n");
   const Record record = read(folder);
   EXPECT_EQ(record.nodes, 1);
   EXPECT_TRUE(std::isnan(record.last("val/loss")));
   EXPECT_EQ(record.unreadable, 4);
 }
 
-TEST(RunFile, ShortensNamesThatNobodyCanRead) {
+TEST(RunLogReader, RejectsOtherFormatVersions) {
+  for (const std::string header : {R"({"type":"run"})", R"({"type":"run","format_version":3})"}) {
+    const ScratchFolder folder;
+    folder.write("run.jsonl", header + "\n" + sample(10, 0.5));
+    RunFile file(folder.path());
+    EXPECT_THROW(file.read_on(), Error) << header;
+    EXPECT_THROW(file.read_on(), Error) << "the error must persist";
+  }
+}
+
+TEST(RunLogReader, TruncatesLongNames) {
   const ScratchFolder folder;
-  folder.write("run.jsonl", "{\"type\":\"run\",\"method\":\"" + std::string(10'000'000, 'x') + "\"}\n");
+  folder.write("run.jsonl", "{\"type\":\"run\",\"format_version\":2,\"method\":\"" + std::string(10'000'000, 'x') + "\"}\n");
   EXPECT_LT(read(folder).method.size(), 300U);
 }
 
-TEST(RunFolders, AreFoundBelowWhatIsGiven) {
+TEST(RunDirectories, AreFoundRecursively) {
   const ScratchFolder folder;
   for (const char* name : {"b", "a"}) {
     std::filesystem::create_directories(folder.path() / name / "seed-0");

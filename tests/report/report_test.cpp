@@ -15,7 +15,7 @@
 namespace tacit::report_test {
 namespace {
 
-// A run whose loss falls like exp(-speed * time), with a sample a second.
+// Returns a run whose loss decays as exp(-speed * time), with one log record per second.
 Record run_of(const std::string& method, double speed, long seed = 0, int samples = 50) {
   Record run;
   run.folder = method + "-" + std::to_string(seed);
@@ -50,7 +50,7 @@ std::size_t count(const std::string& text, const std::string& part) {
   return found;
 }
 
-TEST(Entries, JoinRunsThatDifferInTheirSeedAlone) {
+TEST(RunGroups, MergeRunsThatDifferOnlyInSeed) {
   const std::deque<Record> runs = {run_of("local", 0.1, 0), run_of("gossip", 0.1, 0),
                                    run_of("local", 0.1, 2)};
   const auto entries = entries_of(all(runs));
@@ -62,7 +62,7 @@ TEST(Entries, JoinRunsThatDifferInTheirSeedAlone) {
   EXPECT_NEAR(line.column("val/loss")->deviation[0], 0.02 / std::sqrt(2), 1e-12);
 }
 
-TEST(Entries, OfOneNameSayWhatTheyDifferIn) {
+TEST(RunGroups, DisambiguateEqualNames) {
   std::deque<Record> runs = {run_of("local", 0.1), run_of("local", 0.1)};
   runs[1].nodes = 8;
   const auto entries = entries_of(all(runs));
@@ -70,7 +70,7 @@ TEST(Entries, OfOneNameSayWhatTheyDifferIn) {
   EXPECT_EQ(entries[1].name, "local (8 nodes)");
 }
 
-TEST(Race, ComparesTimesToTheLossThatAllReach) {
+TEST(TimeToLoss, UsesLossThatAllMethodsReach) {
   const std::deque<Record> runs = {run_of("local", 0.2), run_of("parallel", 0.1), run_of("stuck", 0)};
   const auto entries = entries_of(all(runs));
   const Race race = race_of(entries);
@@ -82,20 +82,20 @@ TEST(Race, ComparesTimesToTheLossThatAllReach) {
       << race.finding(entries);
 }
 
-TEST(Race, SaysWhereTalkingLessDoesNotPay) {
+TEST(TimeToLoss, ReportsWhenNoMethodBeatsBaseline) {
   const std::deque<Record> runs = {run_of("parallel", 0.1), run_of("local", 0.101)};
   const auto entries = entries_of(all(runs));
-  EXPECT_NE(race_of(entries).finding(entries).find("does not pay"), std::string::npos);
+  EXPECT_NE(race_of(entries).finding(entries).find("does not help"), std::string::npos);
 }
 
-TEST(Race, DoesNotCompareModelledSecondsWithMeasuredOnes) {
+TEST(TimeToLoss, DoesNotCompareSimulatedWithMeasuredTime) {
   std::deque<Record> runs = {run_of("parallel", 0.1), run_of("local", 0.2)};
   runs[1].modelled_time = true;
   const auto entries = entries_of(all(runs));
   EXPECT_EQ(race_of(entries).finding(entries), "");
 }
 
-TEST(Prometheus, TellsRunsOfOneNameApart) {
+TEST(Prometheus, DistinguishesRunsWithEqualNames) {
   std::deque<Record> runs = {run_of("local", 0.1), run_of("gossip", 0.1)};
   runs[0].folder = "runs/mine/local/seed-0/";
   runs[1].folder = "runs/mine/gossip/seed-0";
@@ -106,7 +106,7 @@ TEST(Prometheus, TellsRunsOfOneNameApart) {
   EXPECT_EQ(count(prometheus_text(all(runs)), "tacit_steps_total{run=\"seed-0\"}"), 1U);
 }
 
-TEST(TellingRows, KeepTheLeastAndTheGreatestOfEveryPiece) {
+TEST(Downsampling, KeepsExtremesOfEveryBucket) {
   std::vector<double> quiet(10000), noisy(10000, 1);
   for (std::size_t k = 0; k < quiet.size(); ++k) quiet[k] = static_cast<double>(k);
   noisy[1234] = 99;
@@ -119,7 +119,32 @@ TEST(TellingRows, KeepTheLeastAndTheGreatestOfEveryPiece) {
   EXPECT_EQ(telling_rows({&quiet}, 10000).size(), 10000U);
 }
 
-TEST(Report, HasACurveALineAndStandsAlone) {
+TEST(MovingAverage, PreservesGapsAndShortSeries) {
+  std::vector<double> values(40, 2.0);
+  values[7] = unknown;
+  apply_moving_average(values);
+  EXPECT_TRUE(std::isnan(values[7]));
+  EXPECT_DOUBLE_EQ(values[8], 2);
+  std::vector<double> short_series = {0, 1, 0, 1};
+  apply_moving_average(short_series);
+  EXPECT_EQ(short_series, (std::vector<double>{0, 1, 0, 1}));
+}
+
+TEST(Report, PlotsSawtoothMetricsAsMovingAverages) {
+  std::deque<Record> runs = {run_of("local", 0.1, 0, 101)};
+  for (std::vector<double>& column : runs[0].columns) {
+    for (std::size_t row = 0; row < column.size(); ++row) column[row] = static_cast<double>(row % 6);
+  }
+  for (std::size_t row = 0; row <= 100; ++row) runs[0].columns[0][row] = static_cast<double>(row);  // step
+  const Line line = curves_of(entries_of(all(runs))).lines.front();
+  for (std::size_t row = 6; row < 95; ++row) {
+    EXPECT_NEAR(line.column("comm/consensus_distance")->mean[row], 2.5, 0.1) << row;
+    EXPECT_NEAR(line.column("perf/samples_per_sec")->mean[row], 2.5, 0.1) << row;
+    EXPECT_EQ(line.column("val/loss")->mean[row], static_cast<double>(row % 6)) << row;
+  }
+}
+
+TEST(Report, IsSelfContainedWithOneCurvePerMethod) {
   const std::deque<Record> runs = {run_of("parallel", 0.1), run_of("local", 0.2)};
   const Report report = report_on(all(runs));
   const std::string page = html_page(report.title, report.body);
@@ -130,14 +155,14 @@ TEST(Report, HasACurveALineAndStandsAlone) {
   EXPECT_EQ(count(page, "<section"), count(page, "</section>"));
 }
 
-// The numbers of the first charts, as the page's script reads them.
+// Returns the data embedded for the first set of charts.
 nlohmann::json sheet_in(const std::string& page) {
-  const std::string open = "class=\"sheet\">";
+  const std::string open = "class=\"chart-data\">";
   const auto from = page.find(open) + open.size();
   return nlohmann::json::parse(page.substr(from, page.find("</script>", from) - from));
 }
 
-TEST(Report, ShowsHostileNamesAsText) {
+TEST(Report, EscapesHostileNames) {
   const std::string name = "</script><img src=x onerror=alert(1)>\"'&\n<!--\xff";
   std::deque<Record> runs = {run_of(name, 0.1), run_of("local", 0.2)};
   runs[0].task = runs[0].recipe = runs[0].topology = name;
@@ -154,7 +179,7 @@ TEST(Report, ShowsHostileNamesAsText) {
             "</script><img src=x onerror=alert(1)>\"'&\n<!--\xef\xbf\xbd");
 }
 
-TEST(Report, OfAHundredRunsWithTenThousandSamplesStaysBelowFiveMegabytes) {
+TEST(Report, StaysBelowFiveMegabytesForHundredLongRuns) {
   std::deque<Record> runs;
   for (int k = 0; k < 100; ++k) {
     runs.push_back(run_of("method-" + std::to_string(k), 1e-4 * (k + 1), 0, 10000));
@@ -170,10 +195,10 @@ TEST(Report, OfAHundredRunsWithTenThousandSamplesStaysBelowFiveMegabytes) {
   EXPECT_EQ(sheet_in(page)["lines"].size(), 100U);
 }
 
-TEST(Report, OfARunThatHasNothingYetIsAPage) {
+TEST(Report, HandlesRunWithoutRecords) {
   Record run = run_of("local", 0.1, 0, 0);
   run.ending = "";
-  EXPECT_NE(report_on(std::vector<const Record*>{&run}).body.find("has no end yet"), std::string::npos);
+  EXPECT_NE(report_on(std::vector<const Record*>{&run}).body.find("is incomplete"), std::string::npos);
 }
 
 }  // namespace

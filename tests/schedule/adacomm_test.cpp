@@ -10,16 +10,16 @@ namespace {
 
 using testing::ElementsAre;
 
-TEST(AdaComm, ChoosesThePeriodsOfAnIndependentProgram) {
+TEST(AdaComm, MatchesReferenceImplementation) {
   expect_golden_periods("adacomm");
 }
 
-TEST(AdaComm, ShrinksWithTheSquareRootOfTheLoss) {
+TEST(AdaComm, ShrinksWithSquareRootOfLoss) {
   EXPECT_THAT(periods_of(play_losses("adacomm", 47, {4, 1, 0.25, 1.0 / 64, 1e-9})),
               ElementsAre(16, 8, 4, 1, 1, 1, 1));
 }
 
-TEST(AdaComm, GrowsByTheSquareRootOfADropOfTheRate) {
+TEST(AdaComm, GrowsWithSquareRootOfLrDrop) {
   const auto averages = play("adacomm", {.steps = 200}, [](long step, long) {
     return Agreed{step, 1, 0, step < 64 ? 0.4 : 0.1};
   });
@@ -27,14 +27,14 @@ TEST(AdaComm, GrowsByTheSquareRootOfADropOfTheRate) {
   EXPECT_EQ(averages[4].period, 32);
 }
 
-TEST(AdaComm, GoesTheOtherWayThanAgaAndLupa) {
+TEST(AdaComm, MovesOppositeToAgaAndLupa) {
   const std::vector<double> falling = {4, 2, 1};
   EXPECT_LT(play_losses("adacomm", 60, falling).back().period, 16);
-  EXPECT_GT(play_losses("aga(first=16, warmup=1)", 60, falling).back().period, 16);
-  EXPECT_GT(play_losses("lupa(first=16)", 60, falling).back().period, 16);
+  EXPECT_GT(play_losses("aga(initial_period=16, warmup=1)", 60, falling).back().period, 16);
+  EXPECT_GT(play_losses("lupa(initial_period=16)", 60, falling).back().period, 16);
 }
 
-TEST(AdaComm, KeepsThePeriodWhereTheQuotientIsNoNumber) {
+TEST(AdaComm, KeepsPeriodIfRatioIsNotFinite) {
   const auto averages = play("adacomm", {.steps = 30}, [](long step, long) {
     return step < 16 ? Agreed{step, 1e-300, 0, 1e-300} : Agreed{step, 1e300, 0, 1e300};
   });

@@ -11,13 +11,13 @@ namespace {
 
 using testing::ElementsAre;
 
-TEST(Aga, ChoosesThePeriodsOfAnIndependentProgram) {
+TEST(Aga, MatchesReferenceImplementation) {
   expect_golden_periods("aga");
 }
 
-// Section 3 of the paper with its defaults: losses that fall sixfold top out at 7, and 11 takes a ratio
-// of 57.
-TEST(Aga, TurnsAFallOfTheLossIntoItsFourthRoot) {
+// Section 3 of the paper, with its defaults: a sixfold drop in loss gives period 7, and period 11 needs a
+// ratio of 57.
+TEST(Aga, GrowsWithFourthRootOfLossRatio) {
   const auto longest = [](const std::string& args, double ratio) {
     return play_losses("aga(warmup=1" + args + ")", 400, {ratio, 1}).back().period;
   };
@@ -30,25 +30,25 @@ TEST(Aga, TurnsAFallOfTheLossIntoItsFourthRoot) {
   EXPECT_EQ(longest(", exponent=1", 1e6), 64);
 }
 
-TEST(Aga, ShrinksBelowTheFirstPeriodWhereTheLossRises) {
+TEST(Aga, ShrinksBelowInitialPeriodIfLossRises) {
   EXPECT_THAT(periods_of(play_losses("aga(warmup=1)", 16, {1, 16, 256, 4096})),
               ElementsAre(4, 2, 1, 1, 1, 1, 1, 1, 1));
 }
 
-TEST(Aga, ReturnsToTheFirstPeriodAfterThreeLossesItCannotUse) {
+TEST(Aga, ResetsPeriodAfterThreeUnusableLosses) {
   const auto averages = play_losses("aga(warmup=1)", 60, {16, 1, NAN, INFINITY, 1, 0, -1, NAN, 1});
   EXPECT_THAT(periods_of(averages), ElementsAre(4, 8, 8, 8, 8, 8, 8, 4, 8));
-  EXPECT_EQ(averages[7].reason.what, "loss not usable");
+  EXPECT_EQ(averages[7].reason.what, "unusable loss");
   EXPECT_EQ(averages[7].reason.value, 3);
 }
 
-TEST(Aga, SaysByWhichRatioItMoved) {
+TEST(Aga, ReportsLossRatio) {
   const auto averages = play_losses("aga(warmup=1)", 30, {4, 1, 1});
   EXPECT_EQ(averages[1].reason.what, "loss ratio");
   EXPECT_EQ(averages[1].reason.value, 0.25);
 }
 
-TEST(Aga, WarmsUpForFiveEpochsButAtMostATwentiethOfTheRun) {
+TEST(Aga, WarmsUpForFiveEpochsOrFivePercentOfRun) {
   const auto steps_before_it_moves = [](long steps, long steps_per_epoch) {
     const auto averages =
         play("aga", {.steps = steps, .steps_per_epoch = steps_per_epoch}, [](long step, long) {
@@ -64,19 +64,19 @@ TEST(Aga, WarmsUpForFiveEpochsButAtMostATwentiethOfTheRun) {
   EXPECT_EQ(steps_before_it_moves(2000, 40), 103);
 }
 
-TEST(Aga, EndsWithAnAverageHoweverLongThePeriod) {
+TEST(Aga, AlwaysAveragesOnLastStep) {
   for (const long steps : {1L, 3L, 4L, 5L, 101L, 1000L}) {
-    EXPECT_EQ(play_losses("aga(warmup=1, cap=1000)", steps, {1e8, 1}).back().step, steps - 1);
+    EXPECT_EQ(play_losses("aga(warmup=1, max_period=1000)", steps, {1e8, 1}).back().step, steps - 1);
   }
 }
 
-TEST(Aga, RefusesAFirstPeriodAboveTheCap) {
-  EXPECT_THROW(static_cast<void>(schedules().make("aga(first=100)")), Error);
-  EXPECT_NO_THROW(static_cast<void>(schedules().make("aga(first=100, cap=100)")));
-  EXPECT_THROW(static_cast<void>(schedules().make("aga(cap=0)")), Error);
+TEST(Aga, RejectsInitialPeriodAboveMaxPeriod) {
+  EXPECT_THROW(static_cast<void>(schedules().make("aga(initial_period=100)")), Error);
+  EXPECT_NO_THROW(static_cast<void>(schedules().make("aga(initial_period=100, max_period=100)")));
+  EXPECT_THROW(static_cast<void>(schedules().make("aga(max_period=0)")), Error);
 }
 
-TEST(Aga, WantsTheLastLossAloneOnlyWhereItIsAskedFor) {
+TEST(Aga, WantsLastLossOnlyIfConfigured) {
   EXPECT_FALSE(schedules().make("aga")->wants_last_loss());
   EXPECT_TRUE(schedules().make("aga(loss=batch)")->wants_last_loss());
 }

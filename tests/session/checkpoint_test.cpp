@@ -19,7 +19,7 @@ namespace fs = std::filesystem;
 
 constexpr const char* task = "quadratic(dim=20, noise=0.2)";
 
-// Stops node 2 in the middle, resumes, and expects the bits of a run that was never stopped.
+// Stops a run midway from node 2, resumes it, and expects the same result bitwise as an uninterrupted run.
 void expect_same_bits_after_stopping(const std::string& recipe, const std::string& world) {
   const ScratchFolder folder;
   const std::string at = folder.path() / "run";
@@ -39,52 +39,53 @@ void expect_same_bits_after_stopping(const std::string& recipe, const std::strin
   EXPECT_EQ(second.summary.last.train_loss, whole.summary.last.train_loss);
 }
 
-TEST(Checkpoint, LetsARunGoOnWithTheSameBits) {
+TEST(Checkpoint, ResumeIsBitwiseIdentical) {
   for (const std::string recipe :
-       {"gradients = \"dense\"\ninner = \"adamw(rate=0.01)\"",
-        "topology = \"ring\"\nagree = 4",
-        "topology = \"one_peer\"\nschedule = \"every(5)\"\ninner = \"sgd(rate=0.1, momentum=0.9)\"",
-        "topology = \"ring\"\nlag = 1\nagree = 4",
-        "topology = \"one_peer\"\nlag = 3\nschedule = \"every(8)\"",
-        "schedule = \"every(6)\"\nlag = 3",
-        "schedule = \"every(20)\"\nlag = 19",
-        "topology = \"push(degree=2)\"\nlag = 1\nagree = 4",
-        "schedule = \"every(6)\"\nouter = \"slowmo\"\nmomentum = \"reset\"\ninner = \"sgd(rate=0.1, "
+       {"gradients = \"dense\"\ninner = \"adamw(lr=0.01)\"",
+        "topology = \"ring\"\nstop_check_every = 4",
+        "topology = \"one_peer\"\nschedule = \"every(5)\"\ninner = \"sgd(lr=0.1, momentum=0.9)\"",
+        "topology = \"ring\"\ndelay = 1\nstop_check_every = 4",
+        "topology = \"one_peer\"\ndelay = 3\nschedule = \"every(8)\"",
+        "schedule = \"every(6)\"\ndelay = 3",
+        "schedule = \"every(20)\"\ndelay = 19",
+        "topology = \"push(degree=2)\"\ndelay = 1\nstop_check_every = 4",
+        "schedule = \"every(6)\"\nouter = \"slowmo\"\noptimizer_state = \"reset\"\ninner = \"sgd(lr=0.1, "
         "momentum=0.9)\"",
-        "schedule = \"growing(first=3, rounds=6)\"",
-        "groups = 2\ntopology = \"ring\"\nagree = 4",
-        "gradients = \"topk(density=0.2)\"\ninner = \"sgd(rate=0.1, schedule=cosine)\"",
+        "schedule = \"growing(initial_period=3, rounds=6)\"",
+        "group_size = 2\ntopology = \"ring\"\nstop_check_every = 4",
+        "gradients = \"topk(density=0.2)\"\ninner = \"sgd(lr=0.1, schedule=cosine)\"",
         "gradients = \"powersgd\"",
         "gradients = \"qsgd\"",
         "gradients = \"two_means\"\nschedule = \"every(7)\"",
-        "topology = \"ring\"\ncodec = \"sign\"\npull = 0.2\nagree = 4",
-        "topology = \"one_peer\"\ncodec = \"bf16\"\nlag = 2\nagree = 4",
-        "schedule = \"every(6)\"\nglobal_codec = \"topk(density=0.2)\"\nlag = 3",
-        "schedule = \"every(8)\"\nfragments = 4\nmerge = 0.5\nlag = 2\nglobal_codec = \"int8\"\nouter = "
+        "topology = \"ring\"\ncodec = \"sign\"\nconsensus_step_size = 0.2\nstop_check_every = 4",
+        "topology = \"one_peer\"\ncodec = \"bf16\"\ndelay = 2\nstop_check_every = 4",
+        "schedule = \"every(6)\"\nglobal_codec = \"topk(density=0.2)\"\ndelay = 3",
+        "schedule = \"every(8)\"\nfragments = 4\nmerge = 0.5\ndelay = 2\nglobal_codec = \"int8\"\nouter = "
         "\"nesterov\"",
-        "topology = \"ring\"\ncorrect = \"d2\"\npull = 0.5\nagree = 4",
-        "topology = \"one_peer\"\ncorrect = \"tracking\"\nschedule = \"every(9)\"",
-        "topology = \"one_peer\"\nschedule = \"aga(first=3, warmup=9)\"",
-        "schedule = \"variance(first=3)\"",
-        "schedule = \"lupa(first=3)\"\nlag = 1",
-        "schedule = \"adacomm(first=9)\"",
-        "schedule = \"fda(first=2)\"",
-        "schedule = \"qsr(alpha=0.2, first=3)\"\ninner = \"sgd(rate=0.1, schedule=cosine(warmup=9))\"",
-        "topology = \"pairs\"\ngossip_every = 4\nouter_on = \"gossip\"\nouter = \"heavy_ball\"\nagree = 4",
+        "topology = \"ring\"\ncorrection = \"d2\"\nconsensus_step_size = 0.5\nstop_check_every = 4",
+        "topology = \"one_peer\"\ncorrection = \"tracking\"\nschedule = \"every(9)\"",
+        "topology = \"one_peer\"\nschedule = \"aga(initial_period=3, warmup=9)\"",
+        "schedule = \"variance(initial_period=3)\"",
+        "schedule = \"lupa(initial_period=3)\"\ndelay = 1",
+        "schedule = \"adacomm(initial_period=9)\"",
+        "schedule = \"fda(initial_period=2)\"",
+        "schedule = \"qsr(alpha=0.2, initial_period=3)\"\ninner = \"sgd(lr=0.1, schedule=cosine(warmup=9))\"",
+        "topology = \"pairs\"\ngossip_every = 4\nouter_on = \"gossip\"\nouter = \"heavy_ball\"\nstop_check_every = 4",
         "topology = \"pairs\"\ngossip_every = 4\nouter_on = \"gossip\"\nouter = \"velocity\"\nschedule = "
-        "\"every(12)\"\nagree = 4"}) {
+        "\"every(12)\"\nstop_check_every = 4"}) {
     expect_same_bits_after_stopping(recipe, "sim(nodes=6)");
     expect_same_bits_after_stopping(recipe, "threads(nodes=6)");
   }
-  expect_same_bits_after_stopping("schedule = \"budget\"", "sim(nodes=6)");  // elsewhere clocks decide
+  // depends on wall time on other backends
+  expect_same_bits_after_stopping("schedule = \"budget\"", "sim(nodes=6)");
 }
 
-// Checkpoints change nothing, and each of them leads to the same end.
-TEST(Checkpoint, MayBeTakenAtAnyStep) {
+// Saving does not change the run, and resuming gives the same result.
+TEST(Checkpoint, CanBeSavedAtAnyStep) {
   for (const std::string recipe :
-       {"topology = \"one_peer\"\nschedule = \"every(5)\"", "topology = \"ring\"\nlag = 1\nagree = 4",
-        "topology = \"one_peer\"\nlag = 3\nschedule = \"every(8)\"",
-        "topology = \"push(degree=2)\"\nagree = 4"}) {
+       {"topology = \"one_peer\"\nschedule = \"every(5)\"", "topology = \"ring\"\ndelay = 1\nstop_check_every = 4",
+        "topology = \"one_peer\"\ndelay = 3\nschedule = \"every(8)\"",
+        "topology = \"push(degree=2)\"\nstop_check_every = 4"}) {
     const Result whole = play({recipe, task, "sim(nodes=6)", 43, 10});
     for (const long every : {1, 7}) {
       const ScratchFolder folder;
@@ -100,24 +101,28 @@ TEST(Checkpoint, MayBeTakenAtAnyStep) {
   }
 }
 
-// Written in December 2026 by `tacit run --save 17 --steps 40`; it must stay readable, whatever names become.
-TEST(Checkpoint, OfAnEarlierProgramIsGoneOnWith) {
-  const fs::path kept = source("/tests/golden/checkpoint");
-  const std::string recipe = ScratchFolder::read(kept / "recipe.toml");
-  const Result whole = play({recipe, task, "sim(nodes=2)", 60, 0});
-  const Result gone_on = play({recipe, task, "sim(nodes=2)", 60, 0, "", kept});
-  for (std::size_t node = 0; node < 2; ++node) {
-    for (std::size_t i = 0; i < whole.parameters[node].size(); ++i)  // other systems round sines otherwise
-      EXPECT_NEAR(gone_on.parameters[node][i], whole.parameters[node][i], 1e-4);
-  }
+// The fixture was written in format version 4 by `tacit run --save 17 --steps 40`.
+TEST(Checkpoint, RejectsOlderFormatVersion) {
+  const fs::path fixture = source("/tests/golden/checkpoint");
+  const auto names_both_versions =
+      testing::AllOf(testing::HasSubstr("format version 4"), testing::HasSubstr("reads version 5"));
+  const Case resuming{"schedule = \"every(4)\"", task, "sim(nodes=2)", 60, 0, "", fixture};
+  EXPECT_THAT(test::refusal_of([&] { return play(resuming); }), names_both_versions);
+  EXPECT_THAT(test::refusal_of([&] { read_state(fixture / "node-0.tacit", [](Archive&) {}); }),
+              names_both_versions);
+
+  const ScratchFolder output;
+  fs::create_directory(output.path() / "checkpoints");
+  fs::copy(fixture, output.path() / "checkpoints/step-34");
+  EXPECT_THAT(test::refusal_of([&] { return newest_checkpoint(output.path()); }), names_both_versions);
 }
 
-// Whoever kills a run that does not stop at once finds what it had saved.
-TEST(Checkpoint, StaysSealedWhereItsRunIsStopped) {
+// If a stopping run is then killed, its last checkpoint must still be valid.
+TEST(Checkpoint, StaysCommittedWhileRunStops) {
   const ScratchFolder folder;
   Case given{"schedule = \"every(4)\"", task, "sim(nodes=2)", 50, 10, folder.path()};
   given.save = 10;
-  const fs::path seal = checkpoint_at(folder.path(), 10, 2).folder / "sealed";
+  const fs::path seal = checkpoint_at(folder.path(), 10, 2).folder / "committed";
   bool was_sealed = false, lost = false;
   StopFlag stop;
   const auto watch = [&](int /*rank*/, Trainer& trainer) {
@@ -148,18 +153,18 @@ class StoppedRun : public testing::Test {
   std::string recipe_ = "schedule = \"every(2)\"", world_ = "sim(nodes=3)";
 };
 
-TEST_F(StoppedRun, GoesOnFromTheAverageWithAnotherNumberOfNodes) {
+TEST_F(StoppedRun, ResumesWithDifferentNodeCount) {
   Case other = resumed();
   other.world = "sim(nodes=4)";
-  EXPECT_EQ(failure(other), "nothing was refused");
+  EXPECT_EQ(failure(other), "no error");
 }
 
-// Where all nodes do the same their number does not matter, so that whatever is forgotten shows.
-TEST(Checkpoint, KeepsOptimizersAndScheduleForAnotherNumberOfNodes) {
-  const std::string alike = "quadratic(dim=20, spread=0)", inner = "\ninner = \"adamw(rate=0.1)\"";
+// With identical nodes the node count does not affect the result, so any lost state shows up as a difference.
+TEST(Checkpoint, KeepsOptimizerAndScheduleStateAcrossNodeCounts) {
+  const std::string alike = "quadratic(dim=20, heterogeneity=0)", inner = "\ninner = \"adamw(lr=0.1)\"";
   for (const std::string recipe :
-       {"gradients = \"dense\"", "schedule = \"every(5)\"\nouter = \"nesterov(rate=0.7, momentum=0.9)\"",
-        "schedule = \"growing(first=3, rounds=6)\"", "schedule = \"every(7)\"\nouter = \"slowmo\""}) {
+       {"gradients = \"dense\"", "schedule = \"every(5)\"\nouter = \"nesterov(lr=0.7, momentum=0.9)\"",
+        "schedule = \"growing(initial_period=3, rounds=6)\"", "schedule = \"every(7)\"\nouter = \"slowmo\""}) {
     const Result whole = play({recipe + inner, alike, "sim(nodes=2)", 50, 0});
     for (const char* before : {"sim(nodes=1)", "sim(nodes=4)"}) {
       const ScratchFolder folder;
@@ -167,12 +172,12 @@ TEST(Checkpoint, KeepsOptimizersAndScheduleForAnotherNumberOfNodes) {
       first.save = 23;
       play(first);
       const Result then = play({recipe + inner, alike, "sim(nodes=2)", 50, 0, "", folder.path()});
-      EXPECT_EQ(bits(then), bits(whole)) << recipe << " begun in " << before;
+      EXPECT_EQ(bits(then), bits(whole)) << recipe << " started on " << before;
     }
   }
 }
 
-TEST_F(StoppedRun, IsRefusedByAnotherTask) {
+TEST_F(StoppedRun, RejectsDifferentTask) {
   Case other = resumed();
   other.task = "quadratic(dim=20, noise=0.3)";
   EXPECT_THAT(failure(other), testing::HasSubstr("another task"));
@@ -180,10 +185,10 @@ TEST_F(StoppedRun, IsRefusedByAnotherTask) {
   EXPECT_THAT(failure(other), testing::HasSubstr("another task"));
 }
 
-// The average model, and the momentum where it means the same.
-TEST(Checkpoint, GivesAnotherRecipeWhatItStillCanUse) {
-  const std::string inner = "\ninner = \"sgd(rate=0.1, momentum=0.9)\"";
-  const std::string before = "schedule = \"every(2)\"", now = "topology = \"ring\"\nagree = 4";
+// A different recipe inherits the averaged model, and the momentum if it has the same meaning.
+TEST(Checkpoint, TransfersCompatibleStateToDifferentRecipe) {
+  const std::string inner = "\ninner = \"sgd(lr=0.1, momentum=0.9)\"";
+  const std::string before = "schedule = \"every(2)\"", now = "topology = \"ring\"\nstop_check_every = 4";
   const auto moved = [&](const std::string& was, const std::string& is) {
     const ScratchFolder folder;
     Case first{was, task, "sim(nodes=3)", 20, 0, folder.path()};
@@ -191,15 +196,15 @@ TEST(Checkpoint, GivesAnotherRecipeWhatItStillCanUse) {
     play(first);
     return bits(play({is, task, "sim(nodes=3)", 11, 0, "", folder.path()}));
   };
-  const std::string plain = "\ninner = \"sgd(rate=0.1)\"";
-  // The first step with an empty momentum is one without.
+  const std::string plain = "\ninner = \"sgd(lr=0.1)\"";
+  // The first step with zero momentum equals a step without momentum.
   EXPECT_NE(moved(before + inner, now + inner), moved(before + inner, now + plain));
   EXPECT_EQ(moved(before + plain, now + inner), moved(before + plain, now + plain));
 }
 
-// Each node of `local` has a momentum of its own.
-TEST(Checkpoint, LeavesModelsEqualWhereTheyAreToBe) {
-  const std::string inner = "\ninner = \"sgd(rate=0.1, momentum=0.9)\"";
+// With `local`, each node has its own momentum.
+TEST(Checkpoint, SwitchToSynchronousRecipeKeepsReplicasEqual) {
+  const std::string inner = "\ninner = \"sgd(lr=0.1, momentum=0.9)\"";
   const ScratchFolder folder;
   Case first{"schedule = \"every(5)\"" + inner, task, "sim(nodes=3)", 20, 0, folder.path()};
   first.save = 12;
@@ -209,7 +214,7 @@ TEST(Checkpoint, LeavesModelsEqualWhereTheyAreToBe) {
   EXPECT_EQ(then.parameters[0], then.parameters[2]);
 }
 
-TEST_F(StoppedRun, IsRefusedWhereEveryBitOfItsFilesIsNotAsWritten) {
+TEST_F(StoppedRun, RejectsCorruptOrTruncatedStateFile) {
   const fs::path path = find_checkpoint(at_).state(1);
   std::ifstream in(path, std::ios::binary);
   const std::string good(std::istreambuf_iterator<char>(in), {});
@@ -223,10 +228,10 @@ TEST_F(StoppedRun, IsRefusedWhereEveryBitOfItsFilesIsNotAsWritten) {
     EXPECT_THAT(with(bad), testing::HasSubstr("node-1.tacit")) << at;
     EXPECT_THAT(with(good.substr(0, at)), testing::HasSubstr("node-1.tacit")) << at;
   }
-  EXPECT_EQ(with(good), "nothing was refused");
+  EXPECT_EQ(with(good), "no error");
 }
 
-TEST_F(StoppedRun, IsRefusedByARunOfNoMoreSteps) {
+TEST_F(StoppedRun, RejectsTotalStepsBelowCheckpointStep) {
   StopFlag stop;
   play(
       {recipe_, task, world_, 50, 0, at_},
@@ -239,8 +244,8 @@ TEST_F(StoppedRun, IsRefusedByARunOfNoMoreSteps) {
   EXPECT_THAT(failure(shorter), testing::HasSubstr("give more steps"));
 }
 
-TEST_F(StoppedRun, IsRefusedUnlessEveryNodeWroteItsFile) {
-  fs::remove(find_checkpoint(at_).folder / "sealed");
+TEST_F(StoppedRun, RejectsUncommittedCheckpoint) {
+  fs::remove(find_checkpoint(at_).folder / "committed");
   EXPECT_THAT(failure(resumed()), testing::HasSubstr("no complete checkpoint"));
 }
 

@@ -1,4 +1,4 @@
-// Gradients that leave while others are computed.
+// Tests sending gradient buckets while the backward pass is still running.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -12,9 +12,9 @@ namespace {
 
 using testing::Each;
 
-constexpr std::size_t part = 50;  // numbers that are told of at once
+constexpr std::size_t part = 50;  // elements reported per callback
 
-// Tells of its gradient from the end on, and has one that is not finite.
+// Reports its gradient from back to front, and injects one non-finite value.
 class Telling final : public Work {
  public:
   explicit Telling(const Work& work) : work_(work) {}
@@ -49,20 +49,20 @@ Played play(World& world, const std::string& gradients) {
   const auto task = tasks().make("quadratic(dim=1000, noise=0.3)");
   const auto work = task->on(world.nodes(), Key(3));
   const Telling telling(*work);
-  const Method method = make_method(recipe_with({{"gradients", gradients}, {"inner", "sgd(rate=0.2)"}}));
+  const Method method = make_method(recipe_with({{"gradients", gradients}, {"inner", "sgd(lr=0.2)"}}));
   tacit::Run run(method, *task, telling, world);
   run.options.steps = 20;
   const Sample last = run.train(std::span<Sink* const>(), StopFlag()).last;
   return {last, telling.told()};
 }
 
-TEST(EarlyGradients, EndInTheSameBitsAsThoseThatLeaveTogether) {
+TEST(OverlappedGradients, MatchNonOverlappedResultBitwise) {
   for (const std::string gradients :
        {"dense(bucket=0.0008)", "bf16(bucket=0.0008)", "dense(bucket=0.0011)"}) {
     const auto together = worlds().make("sim(nodes=3)");
     const Played expected = play(*together, gradients);
     EXPECT_EQ(expected.told, 0);
-    EXPECT_EQ(expected.last.dropped, 3) << "all skip what one of them cannot say";
+    EXPECT_EQ(expected.last.dropped, 3) << "every node skips a step that one node cannot encode";
     const tcp::test::Ranks ranks(3);
     EXPECT_THAT(ranks.run([&](World& world) {
       const Played played = play(world, gradients);

@@ -1,4 +1,4 @@
-// Nodes whose data run out, and numbers that are not finite.
+// Tests nodes that run out of data or produce non-finite values.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -15,7 +15,7 @@
 namespace tacit::test::faults_test {
 namespace {
 
-// Loses its gradient on one node at one step; runs out of data on another.
+// Node 1 has a NaN gradient at one step, and node 2 runs out of data.
 class Faulty final : public Work {
  public:
   explicit Faulty(long drained_after) : drained_after_(drained_after) {}
@@ -57,9 +57,9 @@ Summary play_faulty(const std::string& recipe, long steps) {
   return play_faulty(make_method(parse_recipe(recipe)), steps);
 }
 
-TEST(Faults, DropUpdatesThatAreNotFiniteAndOutliveDrainedNodes) {
+TEST(Faults, DropsNonFiniteUpdatesAndToleratesExhaustedNodes) {
   for (const std::string recipe : {"gradients = \"dense\"", "schedule = \"every(5)\"", "topology = \"ring\"",
-                                   "topology = \"ring\"\nlag = 2"}) {
+                                   "topology = \"ring\"\ndelay = 2"}) {
     const Summary summary = play_faulty(recipe, 40);
     EXPECT_EQ(summary.last.dropped, 1) << recipe;
     EXPECT_TRUE(std::isfinite(summary.last.loss)) << recipe;
@@ -67,21 +67,22 @@ TEST(Faults, DropUpdatesThatAreNotFiniteAndOutliveDrainedNodes) {
   }
 }
 
-// Nodes 0, 1 and 3 want 4/3 on average; node 2 drains, and must not pull the others with what it has left.
-TEST(Faults, LeaveEveryMethodAtTheOptimumOfThoseWhoGoOn) {
-  const std::string slow = "inner = \"sgd(rate=0.2, schedule=cosine)\"\n";
+// The optima of nodes 0, 1 and 3 average 4/3. Node 2 runs out of data, and its stale state must not bias the
+// others.
+TEST(Faults, ConvergesToOptimumOfRemainingNodes) {
+  const std::string slow = "inner = \"sgd(lr=0.2, schedule=cosine)\"\n";
   for (const std::string recipe :
        {"gradients = \"dense\"", "gradients = \"topk(density=0.4)\"", "schedule = \"every(5)\"",
         "schedule = \"every(5)\"\nglobal_codec = \"int8\"",
         "schedule = \"every(4)\"\nfragments = 4\nglobal_codec = \"bf16\"",
-        "topology = \"complete\"\ncorrect = \"tracking\"", "topology = \"ring\"\ncorrect = \"tracking\"",
-        "topology = \"ring\"\ncorrect = \"d2\"\nconsensus_step_size = 0.5"}) {
+        "topology = \"complete\"\ncorrection = \"tracking\"", "topology = \"ring\"\ncorrection = \"tracking\"",
+        "topology = \"ring\"\ncorrection = \"d2\"\nconsensus_step_size = 0.5"}) {
     const Summary summary = play_faulty(slow + recipe, 400);
     EXPECT_NEAR(summary.last.loss, 4.0 / 3, 0.02) << recipe;
   }
 }
 
-// Averages in every step, and keeps the spread that it was told last.
+// Averages at every step and records the last consensus distance reported to it.
 class Listening final : public Schedule {
  public:
   explicit Listening(std::atomic<double>& spread) : spread_(spread) {}
@@ -105,8 +106,9 @@ class Listening final : public Schedule {
   std::atomic<double>& spread_;
 };
 
-// A step of rate 0.1 from one model towards 0, 1 and 3 parts five numbers by 0.1^2 * 5 * 14/9.
-TEST(Faults, LeaveTheSpreadToThoseWhoGoOn) {
+// One step with lr 0.1 from a common model toward 0, 1 and 3 gives a consensus distance of 0.1^2 * 5 * 14/9
+// over five elements.
+TEST(Faults, ConsensusDistanceExcludesExhaustedNodes) {
   std::atomic<double> spread = 0;
   Method method = make_method(parse_recipe("schedule = \"variance\""));
   method.schedule = std::make_unique<Listening>(spread);
@@ -114,28 +116,28 @@ TEST(Faults, LeaveTheSpreadToThoseWhoGoOn) {
   EXPECT_NEAR(spread, 0.01 * 5 * 14 / 9, 1e-6);
 }
 
-// What is said in part cannot be unsaid: the step is skipped by all, and counted by each.
-TEST(Faults, MakeAllNodesSkipTheStepWhereGradientsAreCoded) {
+// A partly encoded gradient cannot be withdrawn, so every node skips the step and counts it.
+TEST(Faults, AllNodesSkipStepWithCompressedGradients) {
   for (const std::string codec :
        {"topk(density=0.4)", "sign", "randk(density=0.4)", "qsgd", "powersgd", "int8"}) {
     const Summary summary = play_faulty("gradients = \"" + codec + "\"", 60);
     EXPECT_EQ(summary.last.dropped, 4) << codec;
     EXPECT_EQ(summary.last.consensus, 0) << codec;
-    EXPECT_NEAR(summary.last.loss, 4.0 / 3, 0.15) << codec << ": the mean of what nodes 0, 1 and 3 want";
+    EXPECT_NEAR(summary.last.loss, 4.0 / 3, 0.15) << codec << ": the mean of the optima of nodes 0, 1 and 3";
   }
 }
 
-TEST(Faults, SayWhichRateMadeTheParametersOverflow) {
+TEST(Faults, OverflowErrorMentionsLearningRate) {
   try {
-    play({"inner = \"sgd(rate=1e9)\"", "quadratic(dim=3)", "sim(nodes=2)", 50, 50});
+    play({"inner = \"sgd(lr=1e9)\"", "quadratic(dim=3)", "sim(nodes=2)", 50, 50});
     FAIL();
   } catch (const Error& error) {
     EXPECT_NE(std::string(error.what()).find("learning rate"), std::string::npos) << error.what();
   }
 }
 
-TEST(Faults, SayThatTheOuterOptimizerMadeTheParametersOverflow) {
-  for (const std::string outer : {"nesterov(rate=100)", "slowmo(rate=100)"}) {
+TEST(Faults, OverflowErrorMentionsOuterOptimizer) {
+  for (const std::string outer : {"nesterov(lr=100)", "slowmo(lr=100)"}) {
     try {
       play({"schedule = \"every(4)\"\nouter = \"" + outer + "\"", "quadratic(dim=24, noise=0.2)",
             "sim(nodes=4)", 400, 400});
@@ -146,7 +148,7 @@ TEST(Faults, SayThatTheOuterOptimizerMadeTheParametersOverflow) {
   }
 }
 
-// Flips a bit of one node's model, or none.
+// Returns the warnings of a run in which one bit of rank `flipped`'s model is flipped (none if negative).
 std::vector<std::string> warnings_of(const std::string& recipe, int nodes, int flipped) {
   bool done = flipped < 0;
   const auto flip = [&](int rank, Trainer& trainer) {
@@ -161,14 +163,14 @@ std::vector<std::string> warnings_of(const std::string& recipe, int nodes, int f
   return result.summary.info.warnings;
 }
 
-TEST(Faults, OfMemoryAreToldOnceWhereAllModelsMustBeEqual) {
+TEST(Faults, WarnsOnceAboutBitFlipInSynchronousRecipes) {
   using testing::ElementsAre, testing::HasSubstr, testing::IsEmpty;
   const std::string parallel = "gradients = \"dense\"";
   EXPECT_THAT(warnings_of(parallel, 2, 1), ElementsAre(HasSubstr("ranks 0 and 1 differ")));
   EXPECT_THAT(warnings_of(parallel, 3, 0), ElementsAre(HasSubstr("rank 0 differs")));
   EXPECT_THAT(warnings_of(parallel, 7, 5), ElementsAre(HasSubstr("rank 5 differs")));
-  EXPECT_THAT(warnings_of("topology = \"ring\"", 7, 5), IsEmpty()) << "where models part anyway";
-  EXPECT_EQ(warning_of_models(std::vector(3, std::nan(""))), "") << "where training has failed on all";
+  EXPECT_THAT(warnings_of("topology = \"ring\"", 7, 5), IsEmpty()) << "gossip replicas are expected to differ";
+  EXPECT_EQ(warning_of_models(std::vector(3, std::nan(""))), "") << "training diverged on all ranks";
   int equal = 0;
   for (const std::string& name : recipe_names()) {
     const std::string recipe = shortened(name);

@@ -17,7 +17,7 @@ std::string said_by(const std::string& program) {
   return job.out();
 }
 
-// What each rank ended with, a line a recipe.
+// Returns the sorted digest lines, one per recipe and rank.
 std::vector<std::string> ends_of(const std::string& said) {
   const std::regex end("[a-z0-9-]+ rank [0-3]: [0-9a-f]{16}");
   std::vector<std::string> lines;
@@ -27,8 +27,8 @@ std::vector<std::string> ends_of(const std::string& said) {
   return lines;
 }
 
-// Where a mass travels, the program moves the model and the node what that is made of: the same but for
-// rounding.
+// With push-sum, the external loop updates the debiased model while the built-in trainer updates its
+// numerator. The results agree up to rounding.
 void expect_the_models_of_push_sum(const std::string& said) {
   const test::Result expected =
       test::play({test::shortened("sgp-push"), test::exact_task, "sim(nodes=4)", 40});
@@ -44,7 +44,7 @@ void expect_the_models_of_push_sum(const std::string& said) {
   }
 }
 
-TEST(Guests, EndWithTheBitsOfTheCommandLine) {
+TEST(ExternalTrainingLoop, MatchesBuiltInTrainerBitwise) {
   const auto is_push = [](const std::string& line) { return line.starts_with("sgp-push"); };
   std::vector<std::string> expected = ends_of(said_by(test::law_node() + " tcp"));
   const std::string said = said_by(test::guest_node());

@@ -1,4 +1,4 @@
-// Runs whose nodes go and come.
+// Tests runs with elastic membership.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -53,15 +53,15 @@ Played played(const std::string& recipe, const std::string& world, const Scratch
   return played(recipe, make_workload("quadratic(dim=37, noise=0.3)", world, {}, 0), folder);
 }
 
-class EveryMember : public testing::TestWithParam<std::string> {};
+class ElasticRecipes : public testing::TestWithParam<std::string> {};
 
-TEST_P(EveryMember, GoOnWithoutOthersAndWithNewOnes) {
+TEST_P(ElasticRecipes, SurvivesFailuresAndJoinsAndReplaysExactly) {
   std::size_t changes = 0;
   for (const int seed : {1, 2, 3}) {
     SCOPED_TRACE(seed);
     const ScratchFolder folder, copy;
     const Played first =
-        played(GetParam(), fmt::format("sim(nodes=8, losses=0.01, joins=0.1, seed={})", seed), folder);
+        played(GetParam(), fmt::format("sim(nodes=8, failure_prob=0.01, rejoin_prob=0.1, seed={})", seed), folder);
     changes += first.changes.size();
     EXPECT_EQ(first.summary.last.step, 60);
     EXPECT_TRUE(std::isfinite(first.summary.last.loss));
@@ -69,26 +69,26 @@ TEST_P(EveryMember, GoOnWithoutOthersAndWithNewOnes) {
       EXPECT_LT(first.summary.last.consensus, 1e-9);
     }
     const Played again =
-        played(GetParam(), fmt::format("sim(as=\"{}\")", (folder.path() / "run.jsonl").string()), copy);
+        played(GetParam(), fmt::format("sim(replay=\"{}\")", (folder.path() / "run.jsonl").string()), copy);
     EXPECT_EQ(again.changes.size(), first.changes.size());
-    EXPECT_TRUE(again.model == first.model) << "the record plays to another model";
+    EXPECT_TRUE(again.model == first.model) << "the replay produced a different model";
   }
   EXPECT_GT(changes, 3U);
 }
 
-INSTANTIATE_TEST_SUITE_P(Library, EveryMember, testing::ValuesIn(recipe_names()), [](const auto& one) {
+INSTANTIATE_TEST_SUITE_P(Library, ElasticRecipes, testing::ValuesIn(recipe_names()), [](const auto& one) {
   std::string name = one.param;
   std::replace(name.begin(), name.end(), '-', '_');
   return name;
 });
 
-// What a seed draws: a recipe, how many nodes, and who of them goes and comes.
+// A random scenario: a recipe, a node count, and a pattern of failures and rejoins.
 struct Story {
   explicit Story(long seed) {
     static const auto recipes = [] {
       std::vector<std::pair<std::string, Recipe>> all;
       for (const std::string& one : recipe_names()) {
-        if (one != "auto") all.emplace_back(one, parse_recipe(shortened(one)));  // it goes by the clock
+        if (one != "auto") all.emplace_back(one, parse_recipe(shortened(one)));  // depends on timing
       }
       return all;
     }();
@@ -96,7 +96,7 @@ struct Story {
     std::tie(name, recipe) = recipes[draw.at(0).below(recipes.size())];
     const double losses = std::array{0.003, 0.01, 0.03}[draw.at(1).below(3)];
     const std::size_t nodes = name == "hierarchical" ? 8 : 2 + draw.at(2).below(8);
-    events = fmt::format("(nodes={}, losses={}, joins=0.1, seed={})", nodes, losses, seed);
+    events = fmt::format("(nodes={}, failure_prob={}, rejoin_prob=0.1, seed={})", nodes, losses, seed);
   }
 
   std::string name, events;
@@ -111,14 +111,14 @@ void tell_stories(long count, const Tell& tell) {
     SCOPED_TRACE(fmt::format("seed {}, {}{}", seed, story.name, story.events));
     try {
       tell(story);
-    } catch (const Error& error) {  // which is the truth
-      EXPECT_THAT(error.what(), HasSubstr("all nodes were lost at once"));
+    } catch (const Error& error) {  // acceptable only if every node failed
+      EXPECT_THAT(error.what(), HasSubstr("all nodes failed at once"));
     }
   }
 }
 
-// 37 numbers, most of them a matrix, and batches that differ from node to node and from step to step. Nothing
-// pulls two models together, so a difference stays. It keeps the last model that was evaluated.
+// A task with 37 parameters, mostly a matrix, and different batches for every node and step. Nothing pulls
+// two models together, so any difference persists. Stores the last evaluated model.
 class Wandering final : public Task, public Work {
  public:
   explicit Wandering(std::vector<float>& last) : last_(last) {}
@@ -147,7 +147,7 @@ class Wandering final : public Task, public Work {
   std::vector<float>& last_;
 };
 
-// Without files: seeds are counted in millions.
+// Writes no files, because chaos tests run millions of seeds.
 Played played(const Method& method, const Task& task, World& world) {
   const auto work = task.on(world.nodes(), Key(0));
   Run run(method, task, *work, world);
@@ -157,9 +157,9 @@ Played played(const Method& method, const Task& task, World& world) {
   return {run.train(sinks, StopFlag()), changes.all, ""};
 }
 
-// The lines of its run.jsonl that it is played again by.
+// Returns the lines of run.jsonl that a replay needs.
 std::string record_of(const Played& run) {
-  std::string text = fmt::format("{{\"type\":\"run\",\"nodes\":{}}}\n", run.summary.info.nodes);
+  std::string text = fmt::format("{{\"type\":\"run\",\"format_version\":2,\"nodes\":{}}}\n", run.summary.info.nodes);
   for (const MemberChange& change : run.changes)
     text += R"({"type":"members",)" + text_of(json_of(change)).substr(1) + '\n';
   return text;
@@ -172,9 +172,9 @@ void play_again_what_happens_in(const std::string& world, long stories) {
     std::vector<float> model, again;
     const Played first = played(method, Wandering(model), *worlds().make(world + story.events));
     const std::string record = folder.write("run.jsonl", record_of(first));
-    played(method, Wandering(again), *worlds().make(fmt::format("sim(as=\"{}\")", record)));
+    played(method, Wandering(again), *worlds().make(fmt::format("sim(replay=\"{}\")", record)));
     EXPECT_EQ(first.summary.last.step, 60);
-    EXPECT_EQ(again, model) << "the record plays to another model";
+    EXPECT_EQ(again, model) << "the replay produced a different model";
     const bool ends_with_average = story.recipe.schedule.name == "every" && story.recipe.lag == 0;
     if (ends_with_average || method.keeps_models_equal()) {
       EXPECT_LT(first.summary.last.consensus, 1e-9) << "the models differ";
@@ -182,29 +182,29 @@ void play_again_what_happens_in(const std::string& world, long stories) {
   });
 }
 
-TEST(Members, PlayAgainToTheSameModelWhateverHappens) {
+TEST(ElasticTraining, SimulatedRunsReplayExactly) {
   play_again_what_happens_in("sim", 200);
 }
 
-TEST(Members, OnThreadsPlayAgainToTheSameModel) {
+TEST(ElasticTraining, ThreadedRunsReplayExactly) {
   play_again_what_happens_in("threads", 40);
 }
 
-// Only member 2 came to the end of generation 2, and it was lost before the others had its model.
-TEST(Members, GoBackInARecordToWhereTheSurvivorsWere) {
+// Only member 2 completed generation 2, and it was lost before the others received its model.
+TEST(ElasticTraining, ReplaySkipsAbortedGenerations) {
   const ScratchFolder folder;
-  const RecordedRun run = read_turns(folder.write("run.jsonl", R"({"type":"run","nodes":5}
-{"type":"members","generation":2,"cut_in":1,"members":[0,1,2,3],"places":[117,134,120,120]}
-{"type":"members","generation":3,"cut_in":2,"members":[0,1,2],"places":[5,5,7]}
-{"type":"members","generation":4,"cut_in":1,"members":[0,1],"places":[0,0]}
+  const RecordedRun run = read_turns(folder.write("run.jsonl", R"({"type":"run","format_version":2,"nodes":5}
+{"type":"members","generation":2,"interrupted_generation":1,"members":[0,1,2,3],"progress":[117,134,120,120]}
+{"type":"members","generation":3,"interrupted_generation":2,"members":[0,1,2],"progress":[5,5,7]}
+{"type":"members","generation":4,"interrupted_generation":1,"members":[0,1],"progress":[0,0]}
 )"));
   ASSERT_EQ(run.turns.size(), 1U);
   EXPECT_THAT(run.turns[0].places, testing::ElementsAre(117, 134));
 }
 
-TEST(Members, AreCountedInTheMetricsAndGoOnWithARecordThatWasFinishedMeanwhile) {
+TEST(ElasticTraining, ExportsMembershipMetricsAndFindsLastLoggedStep) {
   const ScratchFolder folder;
-  const MemberChange last = played("local", "sim(nodes=8, losses=0.01, least=1)", folder).changes.back();
+  const MemberChange last = played("local", "sim(nodes=8, failure_prob=0.01, min_ranks=1)", folder).changes.back();
   RunFile file(folder.path());
   file.read_on();
   const std::string text = prometheus_text(std::array{&file.record()}), run = folder.path().filename();
@@ -215,7 +215,7 @@ TEST(Members, AreCountedInTheMetricsAndGoOnWithARecordThatWasFinishedMeanwhile) 
   EXPECT_EQ(told_before(folder.path(), now + std::chrono::hours(1)), std::nullopt);
 }
 
-// All nodes learn the same: steps of the same length, or towards a point, from wherever they are.
+// All nodes get the same gradient: either a constant one, or one that points at a common optimum.
 class OneForAll final : public Task {
  public:
   explicit OneForAll(bool has_point) : has_point_(has_point) {}
@@ -232,7 +232,7 @@ class OneForAll final : public Task {
         : nodes(all), one(std::move(work)), has_point(point) {}
 
     double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace& workspace) const override {
-      EXPECT_EQ(at.nodes, nodes) << "its data are laid out for others";
+      EXPECT_EQ(at.nodes, nodes) << "the data is sharded for a different node count";
       const std::vector<float> start(x.size());
       return one->gradient({0, 1, at.step, at.key}, has_point ? x : start, gradient, workspace);
     }
@@ -258,7 +258,7 @@ End end_of(const std::string& recipe, const std::string& world) {
   const ScratchFolder folder;
   Workload workload = make_workload("quadratic(dim=37)", world, {}, 0);
   workload.task =
-      std::make_unique<OneForAll>(recipe == "sgp-push");  // a model of small mass makes long steps
+      std::make_unique<OneForAll>(recipe == "sgp-push");  // a node with little mass takes long steps
   draw_again(workload, 0);
   const Played all = played(recipe, workload, folder);
   End end{std::vector<float>(workload.task->layout().size()), all.summary.last.averages};
@@ -267,9 +267,9 @@ End end_of(const std::string& recipe, const std::string& world) {
   return end;
 }
 
-// By how much of its way a model may be elsewhere where members have gone and come: gradients are computed
-// again, but of steps since the last round of models some are lost, and what codecs remember with those who
-// go.
+// Returns how far membership changes may move the final model, relative to the distance traveled. Gradients
+// are recomputed, but some steps since the last parameter round are lost, as are the residuals of departed
+// nodes.
 double most_apart(const Recipe& recipe) {
   const Method method = make_method(recipe);
   const std::string& gradients = recipe.gradients.name;
@@ -280,8 +280,8 @@ double most_apart(const Recipe& recipe) {
   return method.keeps_models_equal() ? 0.005 : 0.3;
 }
 
-// Then it does not matter who goes and who comes.
-TEST(Members, LearnAsIfNothingHadHappenedWhereAllLearnTheSame) {
+// With identical data on all nodes, it does not matter which nodes leave or join.
+TEST(ElasticTraining, ChangesBarelyAffectTrainingOnIdenticalData) {
   std::map<std::string, End> quiet;
   tell_stories(60, [&](const Story& story) {
     if (!quiet.contains(story.name)) quiet[story.name] = end_of(story.name, "sim(nodes=8)");
@@ -295,11 +295,11 @@ TEST(Members, LearnAsIfNothingHadHappenedWhereAllLearnTheSame) {
     EXPECT_LT(std::sqrt(apart / way), most_apart(recipe));
     const bool goes_by_noise = recipe.schedule.name == "variance";
     const double averages = recipe.lag > 0 || goes_by_noise ? found.averages : expected.averages;
-    EXPECT_NEAR(found.averages, averages, 1);  // one that is cut short may come with the next one
+    EXPECT_NEAR(found.averages, averages, 1);  // an interrupted average may merge with the next
   });
 }
 
-// Waits for it for up to a minute.
+// Waits up to a minute for `text` to appear on the rank's standard error.
 bool tells(const Job& job, int rank, const char* words) {
   for (int looks = 0; looks < 1200; ++looks) {
     if (job.err(rank).find(words) != std::string::npos) return true;
@@ -312,9 +312,9 @@ std::string steps(long count) {
   return std::to_string(affordable(count));
 }
 
-TEST(MembersOfAJob, GoOnWhereARankIsKilledAndThenTheFirst) {
+TEST(ElasticJob, SurvivesLossOfWorkerThenCoordinator) {
   const std::vector<std::string> words = {"run",      "--method", "gossip-pga", "--steps", steps(9000),
-                                          "--sample", steps(500), "--out",      "mine"};
+                                          "--sample", steps(500), "--out",      "out"};
   std::vector<std::string> command = {tacit_program()};
   command.insert(command.end(), words.begin(), words.end());
   command.insert(command.end(), {"--least", "1"});
@@ -322,99 +322,99 @@ TEST(MembersOfAJob, GoOnWhereARankIsKilledAndThenTheFirst) {
   job.start();
   job.await_samples();
   job.signal(2, SIGKILL);
-  ASSERT_TRUE(tells(job, 0, "; 3 go on")) << job.err(0);
+  ASSERT_TRUE(tells(job, 0, "; continuing with 3")) << job.err(0);
   job.signal(0, SIGKILL);
   const std::vector<Ran> ended = job.finish(200);
   EXPECT_EQ(ended[1].code, 0) << ended[1].err;
   EXPECT_EQ(ended[3].code, 0) << ended[3].err;
-  EXPECT_THAT(ended[1].err, HasSubstr("; 2 go on"));
+  EXPECT_THAT(ended[1].err, HasSubstr("; continuing with 2"));
   EXPECT_THAT(ended[1].out, HasSubstr("finished"));
 
   const Program tacit;
   std::vector<std::string> replay = words;
   replay.insert(replay.end(),
-                {"--world", "sim(as=\"" + (job.folder().path() / "mine/run.jsonl").string() + "\")"});
+                {"--world", "sim(replay=\"" + (job.folder().path() / "out/run.jsonl").string() + "\")"});
   const Ran again = tacit(replay);
   EXPECT_EQ(again.code, 0) << again.err;
-  const std::string model = ScratchFolder::read(job.folder().path() / "mine/model.safetensors");
+  const std::string model = ScratchFolder::read(job.folder().path() / "out/model.safetensors");
   EXPECT_FALSE(model.empty());
-  EXPECT_TRUE(ScratchFolder::read(tacit.folder().path() / "mine/model.safetensors") == model);
+  EXPECT_TRUE(ScratchFolder::read(tacit.folder().path() / "out/model.safetensors") == model);
 }
 
-TEST(MembersOfAJob, AreStartedAgainAndJoin) {
+TEST(ElasticJob, RespawnedRankRejoins) {
   const std::string run =
-      tacit_program() + " run --method local --sample 3000 --out mine --steps " + steps(30000);
-  // The first time rank 1 is killed on its way.
-  const std::string script = "if test $RANK = 1 && mkdir begun 2>/dev/null; then " + run +
-                             " & until test -e mine/run.jsonl.partial; do sleep 0.05; done; sleep 0.2; "
+      tacit_program() + " run --method local --sample 3000 --out out --steps " + steps(30000);
+  // Rank 1 is killed midway through its first run.
+  const std::string script = "if test $RANK = 1 && mkdir started 2>/dev/null; then " + run +
+                             " & until test -e out/run.jsonl.partial; do sleep 0.05; done; sleep 0.2; "
                              "kill -9 $!; kill -9 $$; fi; exec " +
                              run;
   const Program tacit;
   const Ran ran = tacit({"launch", "-n", "3", "--least", "2", "--respawn", "1", "--", "sh", "-c", script});
   EXPECT_EQ(ran.code, 0) << ran.err;
-  EXPECT_THAT(ran.err, HasSubstr("has joined; 3 go on"));
+  EXPECT_THAT(ran.err, HasSubstr("has joined; continuing with 3"));
   EXPECT_THAT(ran.out, HasSubstr("finished"));
 }
 
-// Each in its turn is the centre when it is stopped. The last finds rank 0 in that place again.
-TEST(MembersOfAJob, JoinAgainByThemselvesWhereTheyWereStoppedForTooLong) {
-  Job job({tacit_program(), "run", "--world", "tcp(silence_s=2)", "--steps", "100000000", "--sample", "500",
-           "--least", "2", "--out", "mine"},
+// Each rank is the coordinator when it is stopped. After the last one, rank 0 is the coordinator again.
+TEST(ElasticJob, EvictedRankRejoins) {
+  Job job({tacit_program(), "run", "--world", "tcp(heartbeat_timeout_s=2)", "--steps", "100000000", "--sample", "500",
+           "--least", "2", "--out", "out"},
           3);
   job.start();
   job.await_samples();
   for (int victim = 0; victim < 3; ++victim) {
     const int next = (victim + 1) % 3;
     job.signal(victim, SIGSTOP);
-    ASSERT_TRUE(tells(job, next, "; 2 go on")) << job.err(next);
+    ASSERT_TRUE(tells(job, next, "; continuing with 2")) << job.err(next);
     job.signal(victim, SIGCONT);
-    ASSERT_TRUE(tells(job, next, "has joined; 3 go on")) << job.err(victim);
-    EXPECT_THAT(job.err(victim), HasSubstr("it joins them again"));
+    ASSERT_TRUE(tells(job, next, "has joined; continuing with 3")) << job.err(victim);
+    EXPECT_THAT(job.err(victim), HasSubstr("; rejoining"));
   }
 }
 
-TEST(MembersOfAJob, EndWellWhereTheyAreStartedAgainAfterItsEnd) {
+TEST(ElasticJob, RestartAfterCompletionSucceeds) {
   const Program tacit;
-  const std::vector<std::string> words = {"run", "--steps", "20", "--out", "mine", "--resume", "auto"};
+  const std::vector<std::string> words = {"run", "--steps", "20", "--out", "out", "--resume", "auto"};
   EXPECT_EQ(tacit(words).code, 0);
   const Ran again = tacit(words);
   EXPECT_EQ(again.code, 0) << again.err;
-  EXPECT_THAT(again.err, HasSubstr("the run in mine has come to its end"));
-  EXPECT_EQ(tacit({"run", "--steps", "40", "--out", "mine", "--resume", "auto"}).code,
-            2);  // it left no checkpoint
+  EXPECT_THAT(again.err, HasSubstr("the run in out has already finished"));
+  EXPECT_EQ(tacit({"run", "--steps", "40", "--out", "out", "--resume", "auto"}).code,
+            2);  // the run saved no checkpoint
 }
 
-TEST(MembersOfAJob, LeaveWhereTheyAloneAreToldToEnd) {
+TEST(ElasticJob, SigtermToOneRankLeavesJobRunning) {
   Job job({tacit_program(), "run", "--method", "gossip-pga", "--steps", steps(12000), "--sample", steps(500),
-           "--trace", "1..3", "--least", "2", "--out", "mine"},
+           "--trace", "1..3", "--least", "2", "--out", "out"},
           4);
   job.start();
   job.await_samples();
   job.signal(2, SIGTERM);
   const std::vector<Ran> ended = job.finish(200);
   EXPECT_EQ(ended[2].code, 128 + SIGTERM);
-  EXPECT_THAT(ended[2].err, HasSubstr("the others go on"));
+  EXPECT_THAT(ended[2].err, HasSubstr("the other ranks continue"));
   for (const std::size_t rank : {0U, 1U, 3U}) EXPECT_EQ(ended[rank].code, 0) << ended[rank].err;
-  EXPECT_THAT(ended[0].err, HasSubstr("has left; 3 go on"));
+  EXPECT_THAT(ended[0].err, HasSubstr("has left; continuing with 3"));
   EXPECT_THAT(ended[0].out, HasSubstr("finished"));
 }
 
-TEST(MembersOfAJob, StopTogetherWhereAllAreToldToEnd) {
+TEST(ElasticJob, SigtermToAllRanksStopsJobWithCheckpoint) {
   Job job({tacit_program(), "run", "--method", "local", "--steps", "1000000", "--sample", "500", "--least",
-           "2", "--out", "mine"},
+           "2", "--out", "out"},
           4);
   job.start();
   job.await_samples();
   for (int rank = 0; rank < 4; ++rank) job.signal(rank, SIGTERM);
   for (const Ran& ended : job.finish(30)) EXPECT_EQ(ended.code, 128 + SIGTERM) << ended.err;
-  const auto left = newest_checkpoint(job.folder().path() / "mine");
+  const auto left = newest_checkpoint(job.folder().path() / "out");
   ASSERT_TRUE(left);
   EXPECT_EQ(left->nodes, 4);
 }
 
-TEST(MembersOfAJob, EndWhereTooFewAreLeft) {
-  Job job({tacit_program(), "run", "--world", "tcp(silence_s=0.5)", "--steps", "1000000", "--sample", "500",
-           "--least", "3", "--out", "mine"},
+TEST(ElasticJob, FailsBelowMinRanks) {
+  Job job({tacit_program(), "run", "--world", "tcp(heartbeat_timeout_s=0.5)", "--steps", "1000000", "--sample", "500",
+           "--least", "3", "--out", "out"},
           3);
   job.start();
   job.await_samples();
@@ -422,7 +422,7 @@ TEST(MembersOfAJob, EndWhereTooFewAreLeft) {
   const std::vector<Ran> ended = job.finish(30);
   for (const std::size_t rank : {0U, 2U}) {
     EXPECT_EQ(ended[rank].code, 2);
-    EXPECT_THAT(ended[rank].err, HasSubstr("2 of 3 ranks are left, and 3 must be there to go on"));
+    EXPECT_THAT(ended[rank].err, HasSubstr("2 of 3 ranks remain, but 3 are required"));
   }
 }
 

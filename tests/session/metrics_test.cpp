@@ -15,7 +15,7 @@
 namespace tacit::metrics_test {
 namespace {
 
-// The rows of that chapter's table.
+// Returns the table rows in a section of docs/metrics.md.
 std::vector<std::string> rows_of(const std::string& chapter) {
   std::ifstream page(test::source("/docs/metrics.md"));
   std::vector<std::string> rows;
@@ -35,7 +35,7 @@ void expect_keys(const std::string& chapter, const nlohmann::ordered_json& objec
   }
 }
 
-TEST(Metrics, ThePageListsEveryFieldWithItsUnitAndMeaning) {
+TEST(Metrics, DocsListEveryMetric) {
   const auto rows = rows_of("Samples");
   ASSERT_EQ(rows.size(), fields().size());
   for (std::size_t k = 0; k < rows.size(); ++k) {
@@ -46,7 +46,7 @@ TEST(Metrics, ThePageListsEveryFieldWithItsUnitAndMeaning) {
   }
 }
 
-TEST(Metrics, ThePageListsEveryKeyOfASummaryAndOfAChangeOfThePeriod) {
+TEST(Metrics, DocsListSummaryAndPeriodChangeKeys) {
   Summary summary;
   summary.last.step = 60;
   summary.last.loss = summary.last.accuracy = summary.reached_s = 0.5;
@@ -55,7 +55,7 @@ TEST(Metrics, ThePageListsEveryKeyOfASummaryAndOfAChangeOfThePeriod) {
   expect_keys("Changes of the period", json_of(PeriodChange{372, 4, 7, "loss ratio", 0.31}));
 }
 
-TEST(Metrics, ThePageListsWhatNodesSpentAndEveryNameForPrometheus) {
+TEST(Metrics, DocsListRankStatsAndPrometheusMetrics) {
   expect_keys("What nodes spent", json_of(Spent{}));
   std::vector<std::string> expected;
   for (const Metric& metric : metrics())
@@ -63,7 +63,7 @@ TEST(Metrics, ThePageListsWhatNodesSpentAndEveryNameForPrometheus) {
   EXPECT_EQ(rows_of("For Prometheus"), expected);
 }
 
-TEST(Metrics, TheAveragedShareIsThatOfTheStepsThatEndedInAGlobalAverage) {
+TEST(Metrics, AveragedFractionIsAveragesPerStep) {
   Sample sample;
   EXPECT_TRUE(std::isnan(averaged_share(sample)));
   sample.step = 60;
@@ -71,7 +71,7 @@ TEST(Metrics, TheAveragedShareIsThatOfTheStepsThatEndedInAGlobalAverage) {
   EXPECT_EQ(averaged_share(sample), 10.0 / 60);
 }
 
-TEST(Metrics, EveryFieldHasANameOfItsOwn) {
+TEST(Metrics, NamesAreUnique) {
   for (const Field& one : fields()) {
     int count = 0;
     for (const Field& other : fields()) count += one.name == other.name ? 1 : 0;

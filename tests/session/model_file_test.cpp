@@ -11,7 +11,7 @@
 namespace tacit::model_file_test {
 namespace {
 
-// A filter, its bias, and a norm with running statistics.
+// A convolution weight, its bias, and a norm layer with running statistics.
 class ModelFile : public testing::Test {
  protected:
   void SetUp() override {
@@ -36,7 +36,7 @@ class ModelFile : public testing::Test {
   std::vector<float> x_ = {1, 2, 3, 4, 5, 6, 7, 8}, running_ = {9, 10, 11, 12};
 };
 
-TEST_F(ModelFile, IsASafetensorsFileWithPyTorchsNames) {
+TEST_F(ModelFile, WritesSafetensorsWithPyTorchNames) {
   const std::string bytes = ScratchFolder::read(file_);
   std::uint64_t size = 0;
   std::memcpy(&size, bytes.data(), sizeof size);
@@ -50,14 +50,14 @@ TEST_F(ModelFile, IsASafetensorsFileWithPyTorchsNames) {
   read(layout_);
 }
 
-TEST_F(ModelFile, IsRefusedByAnotherModel) {
+TEST_F(ModelFile, RejectsDifferentModel) {
   Layout other = layout_;
   other.add("fc.weight", 2, 2);
   EXPECT_THAT([&] { read(other); },
               testing::ThrowsMessage<Error>(testing::HasSubstr("no tensor 'fc.weight'")));
 }
 
-TEST_F(ModelFile, NeverMisleadsItsReaderWhereItIsDamaged) {
+TEST_F(ModelFile, ToleratesCorruptionAndRejectsTruncation) {
   const std::string good = ScratchFolder::read(file_);
   std::vector<float> x(x_.size()), running(running_.size());
   for (std::size_t at = 0; at < good.size(); ++at) {
@@ -66,7 +66,7 @@ TEST_F(ModelFile, NeverMisleadsItsReaderWhereItIsDamaged) {
       bad[at] = static_cast<char>(bad[at] ^ flip);
       folder_.write("model.safetensors", bad);
       try {
-        read_model(file_, {layout_, carried_}, x, running);  // there are no checksums: numbers may differ
+        read_model(file_, {layout_, carried_}, x, running);  // without checksums, values may differ
       } catch (const Error&) {
       }
     }

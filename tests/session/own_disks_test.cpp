@@ -1,4 +1,4 @@
-// Runs of hosts that share no disk, and where they go on.
+// Tests checkpointing and resuming on hosts that share no disk.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -16,7 +16,7 @@ namespace fs = std::filesystem;
 
 constexpr const char* task = "quadratic(dim=20, noise=0.2)";
 
-// A program's model.
+// A one-parameter model for an external training loop.
 class Number final : public ModelStorage {
  public:
   static Layout layout() {
@@ -32,8 +32,8 @@ class Number final : public ModelStorage {
   std::vector<float> x_ = {1};
 };
 
-// Three processes, each with a folder that no other one sees.
-class OwnDisks : public testing::Test {
+// Three processes, each with a private directory.
+class SeparateDisks : public testing::Test {
  protected:
   using Errors = std::vector<std::string>;
 
@@ -42,7 +42,7 @@ class OwnDisks : public testing::Test {
     return checkpoint_at(at(rank), step, ranks_.size()).folder;
   }
 
-  // With checkpoints of steps 10, 20 and 30.
+  // Saves checkpoints at steps 10, 20 and 30.
   Errors train(Result& of_first) const {
     return ranks_.run([&](World& world) {
       Case given{"schedule = \"every(4)\"", task, "", 35, 0, at(world.first())};
@@ -52,7 +52,7 @@ class OwnDisks : public testing::Test {
     });
   }
 
-  // The step from which each goes on; -1: none.
+  // Stores the step from which each rank would resume, or -1.
   Errors agree(std::vector<long>& steps) const {
     steps.assign(static_cast<std::size_t>(ranks_.size()), 0);
     return ranks_.run([&](World& world) {
@@ -61,7 +61,7 @@ class OwnDisks : public testing::Test {
     });
   }
 
-  // Programs that take 25 batches each; the step at which the run of all ends.
+  // Runs external loops of 25 batches each and stores each rank's final step.
   Errors train_programs(std::vector<long>& steps) const {
     steps.assign(static_cast<std::size_t>(ranks_.size()), 0);
     return ranks_.run([&](World& world) {
@@ -80,32 +80,32 @@ class OwnDisks : public testing::Test {
   const tcp::test::Ranks ranks_{3, [](int, tcp::JobSettings& settings) { settings.identity.local_rank = 0; }};
 };
 
-TEST_F(OwnDisks, GoOnFromTheNewestCheckpointThatAllHaveSealed) {
+TEST_F(SeparateDisks, ResumesFromNewestCheckpointCommittedEverywhere) {
   Result whole;
   std::vector<long> steps;
   EXPECT_THAT(agree(steps), testing::Each(""));
-  EXPECT_THAT(steps, testing::Each(-1)) << "nobody has any";
+  EXPECT_THAT(steps, testing::Each(-1)) << "no rank has a checkpoint";
   ASSERT_THAT(train(whole), testing::Each(""));
   EXPECT_THAT(agree(steps), testing::Each(""));
   EXPECT_THAT(steps, testing::Each(30));
-  fs::remove(saved(1, 30) / "sealed");  // as if killed before it came to that
+  fs::remove(saved(1, 30) / "committed");  // as if killed before the commit
   EXPECT_THAT(agree(steps), testing::Each(""));
   EXPECT_THAT(steps, testing::Each(20));
   fs::remove_all(at(2));
   EXPECT_THAT(agree(steps),
-              testing::Each(testing::HasSubstr("rank 0 has a checkpoint of step 30, and rank 2 has none")));
+              testing::Each(testing::HasSubstr("rank 0 has a checkpoint of step 30, and rank 2 has no checkpoint")));
 }
 
-TEST_F(OwnDisks, SayWhereRanksHaveChangedTheirPlaces) {
+TEST_F(SeparateDisks, ReportsRanksMovedToOtherHosts) {
   Result whole;
   std::vector<long> steps;
   ASSERT_THAT(train(whole), testing::Each(""));
   fs::rename(at(0), at(3));
   for (int rank = 0; rank < 3; ++rank) fs::rename(at(rank + 1), at(rank));
-  EXPECT_THAT(agree(steps), testing::Each(testing::HasSubstr("start the ranks where they were")));
+  EXPECT_THAT(agree(steps), testing::Each(testing::HasSubstr("start each rank on its original host")));
 }
 
-TEST_F(OwnDisks, LeaveOutACheckpointThatOneCannotWrite) {
+TEST_F(SeparateDisks, SkipsCheckpointThatOneRankCannotWrite) {
   Result whole, disturbed;
   ASSERT_THAT(train(whole), testing::Each(""));
   EXPECT_THAT(whole.summary.info.warnings, testing::IsEmpty());
@@ -116,16 +116,16 @@ TEST_F(OwnDisks, LeaveOutACheckpointThatOneCannotWrite) {
   EXPECT_THAT(disturbed.summary.info.warnings,
               testing::ElementsAre(testing::HasSubstr("no checkpoint of step 20: rank 1 could not write")));
   for (int rank = 0; rank < 3; ++rank) {
-    EXPECT_TRUE(fs::exists(saved(rank, 10) / "sealed"));
+    EXPECT_TRUE(fs::exists(saved(rank, 10) / "committed"));
     EXPECT_FALSE(fs::exists(saved(rank, 20)));
-    EXPECT_TRUE(fs::exists(saved(rank, 30) / "sealed"));
+    EXPECT_TRUE(fs::exists(saved(rank, 30) / "committed"));
   }
 }
 
-TEST_F(OwnDisks, ServeProgramsAlike) {
+TEST_F(SeparateDisks, ExternalLoopsResumeFromCommonCheckpoint) {
   std::vector<long> first, second;
   ASSERT_THAT(train_programs(first), testing::Each(""));
-  ASSERT_TRUE(fs::remove(saved(1, 20) / "sealed"));
+  ASSERT_TRUE(fs::remove(saved(1, 20) / "committed"));
   ASSERT_THAT(train_programs(second), testing::Each(""));
   EXPECT_EQ(second[0], first[0] + 10);
 }

@@ -1,3 +1,4 @@
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 #include <sys/resource.h>
 
@@ -45,7 +46,7 @@ std::string rewound(std::FILE* file) {
   return {text, std::fread(text, 1, sizeof text, file)};
 }
 
-TEST(Jsonl, HoldsTheRunItsSamplesAndItsSummary) {
+TEST(Jsonl, ContainsRunMetricsAndSummary) {
   const ScratchFolder folder;
   RunFolder sink(folder.path());
   short_run(sink);
@@ -53,26 +54,35 @@ TEST(Jsonl, HoldsTheRunItsSamplesAndItsSummary) {
   ASSERT_EQ(rows.size(), 23U);
   const auto first = nlohmann::json::parse(rows.front());
   EXPECT_EQ(first["type"], "run");
+  EXPECT_EQ(first["format_version"], 2);
   EXPECT_EQ(first["recipe"]["schedule"], "never");
   EXPECT_EQ(print(parse_recipe(first["recipe_toml"].get<std::string>())), print(Recipe{}));
   EXPECT_GE(first["host"]["cores"], 1);
   const auto last = nlohmann::json::parse(rows.back());
   EXPECT_EQ(last["type"], "summary");
-  EXPECT_EQ(last["ending"], "finished");
+  EXPECT_EQ(last["stop_reason"], "finished");
   EXPECT_EQ(last["last"]["step"], 100);
 }
 
-TEST(Jsonl, LeavesOutWhatWasNotMeasured) {
+TEST(Jsonl, ResumeRejectsOlderFormatVersion) {
+  const ScratchFolder directory;
+  directory.write("run.jsonl", "{\"type\":\"run\"}\n");
+  EXPECT_THAT([&] { const RunFolder resumed(directory.path(), 10); },
+              testing::ThrowsMessage<Error>(testing::HasSubstr("format version 1")));
+  EXPECT_TRUE(std::filesystem::exists(directory.path() / "run.jsonl"));
+}
+
+TEST(Jsonl, OmitsUnmeasuredValues) {
   const ScratchFolder folder;
   RunFolder sink(folder.path());
   short_run(sink);
   const auto sample = nlohmann::json::parse(lines(ScratchFolder::read(folder.path() / "run.jsonl"))[1]);
-  EXPECT_EQ(sample["type"], "sample");
+  EXPECT_EQ(sample["type"], "metrics");
   EXPECT_TRUE(sample.contains("val/loss"));
   EXPECT_FALSE(sample.contains("val/accuracy"));
 }
 
-TEST(Jsonl, HasARowForEachChangeOfThePeriod) {
+TEST(Jsonl, RecordsPeriodChanges) {
   const ScratchFolder folder;
   RunFolder sink(folder.path());
   sink.start({});
@@ -82,7 +92,7 @@ TEST(Jsonl, HasARowForEachChangeOfThePeriod) {
   EXPECT_EQ(rows.at(1), R"({"type":"period","step":372,"from":4,"to":7,"reason":"loss ratio","value":0.31})");
 }
 
-TEST(Jsonl, BearsItsNameOnlyOnceItIsFinished) {
+TEST(Jsonl, KeepsPartialSuffixUntilFinished) {
   const ScratchFolder folder;
   {
     RunFolder sink(folder.path());
@@ -92,22 +102,22 @@ TEST(Jsonl, BearsItsNameOnlyOnceItIsFinished) {
   EXPECT_TRUE(std::filesystem::exists(folder.path() / "run.jsonl.partial"));
 }
 
-TEST(Csv, HasARowASampleAndLeavesUnmeasuredCellsEmpty) {
+TEST(Csv, HasOneRowPerRecordWithUnmeasuredCellsEmpty) {
   const ScratchFolder folder;
   RunFolder sink(folder.path());
   short_run(sink);
-  const auto rows = lines(ScratchFolder::read(folder.path() / "samples.csv"));
+  const auto rows = lines(ScratchFolder::read(folder.path() / "metrics.csv"));
   ASSERT_EQ(rows.size(), 22U);
   EXPECT_EQ(rows[0].substr(0, 21), "step,epoch,lr,time_s,");
   EXPECT_EQ(rows[1].substr(0, 9), "0,,,0,,1,");
-  EXPECT_FALSE(std::filesystem::exists(folder.path() / "samples.csv.partial"));
+  EXPECT_FALSE(std::filesystem::exists(folder.path() / "metrics.csv.partial"));
 }
 
-TEST(Sinks, RefuseAFolderThatDoesNotExistBeforeAnythingIsRun) {
+TEST(Sinks, RejectMissingDirectoryBeforeTraining) {
   EXPECT_THROW(RunFolder("/nonexistent/folder"), Error);
 }
 
-// As on a full disk, for its life.
+// Simulates a full disk for its lifetime.
 class SmallFiles {
  public:
   explicit SmallFiles(rlim_t bytes) : handler_(std::signal(SIGXFSZ, SIG_IGN)) {
@@ -127,7 +137,7 @@ class SmallFiles {
   rlimit usual_{};
 };
 
-TEST(Sinks, WriteWhatTheyLackOnceThereIsRoomAgain) {
+TEST(Sinks, CatchUpAfterDiskWasFull) {
   const ScratchFolder folder;
   RunFolder files(folder.path());
   files.start({});
@@ -144,7 +154,7 @@ TEST(Sinks, WriteWhatTheyLackOnceThereIsRoomAgain) {
   }
   EXPECT_GT(refused, 20);
   files.finish({});
-  const auto rows = lines(ScratchFolder::read(folder.path() / "samples.csv"));
+  const auto rows = lines(ScratchFolder::read(folder.path() / "metrics.csv"));
   ASSERT_EQ(rows.size(), 51U);
   for (std::size_t step = 1; step <= 50; ++step)
     EXPECT_TRUE(rows[step].starts_with(fmt::format("{},", step)));
@@ -152,10 +162,10 @@ TEST(Sinks, WriteWhatTheyLackOnceThereIsRoomAgain) {
     EXPECT_TRUE(nlohmann::json::accept(line)) << line;
 }
 
-TEST(Sinks, WithoutRoomForTheirLastWordEndNoRun) {
+TEST(Sinks, WriteErrorOnFinishIsOnlyAWarning) {
   struct Full final : Sink {
     void sample(const Sample& /*sample*/) override {}
-    void finish(const Summary& /*summary*/) override { throw Unwritten("no room"); }
+    void finish(const Summary& /*summary*/) override { throw Unwritten("disk full"); }
   } full;
   const Workload workload = make_workload("quadratic(dim=3)", "sim(nodes=2)", {}, 1);
   Sink* const sinks[] = {&full};
@@ -164,23 +174,23 @@ TEST(Sinks, WithoutRoomForTheirLastWordEndNoRun) {
   const Summary summary =
       tacit::Run(workload, "local", load_recipe("local"), options).train(sinks, StopFlag());
   EXPECT_EQ(summary.last.step, 5);
-  EXPECT_EQ(summary.info.warnings, std::vector<std::string>{"no room"});
+  EXPECT_EQ(summary.info.warnings, std::vector<std::string>{"disk full"});
 }
 
-TEST(Folder, FreshOnesNeverMeet) {
+TEST(OutputDirectory, NumberedNamesAreUnique) {
   const ScratchFolder folder;
   EXPECT_EQ(fresh_folder(folder.path(), "local").filename(), "local-1");
   EXPECT_EQ(fresh_folder(folder.path(), "local").filename(), "local-2");
 }
 
-TEST(Folder, AFinishedRunIsOnlyWrittenOverByForce) {
+TEST(OutputDirectory, OverwritesFinishedRunOnlyWithForce) {
   const ScratchFolder folder;
   folder.write("run.jsonl", "{}\n");
   EXPECT_THROW(given_folder(folder.path(), Earlier::respect), Error);
   EXPECT_EQ(given_folder(folder.path(), Earlier::write_over), folder.path());
 }
 
-// What progress says of four changes, of a run that is over after them.
+// Returns the progress output of a run that has four period changes and then finishes.
 std::vector<std::string> said_of_changes(bool terminal, double pause_s) {
   std::FILE* out = std::tmpfile();
   Progress progress(out, terminal, pause_s);
@@ -189,7 +199,7 @@ std::vector<std::string> said_of_changes(bool terminal, double pause_s) {
   info.steps = 100;
   progress.start(info);
   progress.change({10, 4, 5, "loss ratio", 0.5});
-  progress.change({20, 5, 6, "spread over target", 0.6249});
+  progress.change({20, 5, 6, "drift over target", 0.6249});
   progress.change({30, 6, 4, "loss not usable", 3});
   progress.change({40, 4, 7, "first epoch over", 0});
   progress.finish({});
@@ -198,29 +208,29 @@ std::vector<std::string> said_of_changes(bool terminal, double pause_s) {
   return lines(text);
 }
 
-TEST(Progress, SaysWhyThePeriodChanged) {
+TEST(Progress, PrintsReasonForPeriodChange) {
   const auto said = said_of_changes(false, 0);
   ASSERT_EQ(said.size(), 5U);
   EXPECT_EQ(said[0], "step 10: period 4 -> 5: loss ratio 0.5");
-  EXPECT_EQ(said[1], "step 20: period 5 -> 6: spread over target 0.625");
+  EXPECT_EQ(said[1], "step 20: period 5 -> 6: drift over target 0.625");
   EXPECT_EQ(said[2], "step 30: period 6 -> 4: loss not usable 3");
   EXPECT_EQ(said[3], "step 40: period 4 -> 7: first epoch over");
 }
 
-TEST(Progress, SaysOneLineForAllChangesOfAPause) {
+TEST(Progress, MergesPeriodChangesWithinInterval) {
   const auto said = said_of_changes(false, 1e9);
   ASSERT_EQ(said.size(), 2U);
   EXPECT_EQ(said[0], "step 40: period 4 -> 7 (4 changes): first epoch over");
 }
 
-TEST(Progress, PutsChangesAboveTheLineItRewrites) {
+TEST(Progress, PrintsChangesAboveStatusLine) {
   const auto said = said_of_changes(true, 1e9);
   ASSERT_EQ(said.size(), 2U);
   EXPECT_EQ(said[0], "\r\033[Kstep 40: period 4 -> 7 (4 changes): first epoch over");
   EXPECT_EQ(said[1].substr(0, 7), "\r\033[Kaga");
 }
 
-TEST(Progress, SaysALineEveryTenthWhereThereIsNoTerminal) {
+TEST(Progress, PrintsTenLinesWithoutTerminal) {
   std::FILE* out = std::tmpfile();
   Progress progress(out, false, 0);
   short_run(progress);
@@ -233,7 +243,7 @@ TEST(Progress, SaysALineEveryTenthWhereThereIsNoTerminal) {
   for (const std::string& line : said) EXPECT_EQ(line.find('\r'), std::string::npos);
 }
 
-TEST(Progress, TellsNoSpeedFromStepsOfAnEarlierRun) {
+TEST(Progress, SpeedExcludesStepsBeforeResume) {
   std::FILE* out = std::tmpfile();
   Progress progress(out, true, 0);
   RunInfo info;

@@ -15,7 +15,7 @@ Traffic sent(double waited_s, double gossip) {
   return traffic;
 }
 
-TEST(Ledger, SaysWhatEveryNodeSpentSinceTheLastTime) {
+TEST(RankStatsCollection, ReportsPerNodeStatsSinceLastRecord) {
   Ledger first(0, 2), second(1, 2);
   std::vector<double> scalars(first.scalars()), others(first.scalars());
   second.write(sent(1, 100), others);
@@ -40,7 +40,7 @@ TEST(Ledger, SaysWhatEveryNodeSpentSinceTheLastTime) {
   EXPECT_EQ(spent.nodes[1].bytes[1], 50);
 }
 
-TEST(Ledger, ListsNoNodesWhereTheyAreMany) {
+TEST(RankStatsCollection, OmitsPerNodeStatsForLargeJobs) {
   Ledger ledger(400, 1000);
   std::vector<double> scalars(ledger.scalars());
   ledger.write(sent(1, 1), scalars);
@@ -48,7 +48,7 @@ TEST(Ledger, ListsNoNodesWhereTheyAreMany) {
   EXPECT_LT(scalars.size(), 20U);
 }
 
-TEST(Sparkline, FallsAsTheNumbersDo) {
+TEST(Sparkline, ScalesWithValues) {
   EXPECT_EQ(sparkline(std::vector<double>{100, 10, 1}, 3), "█▄▁");
   EXPECT_EQ(sparkline(std::vector<double>{5, 5}, 4), "▁▁▁▁");
   EXPECT_EQ(sparkline({}, 3), "   ");

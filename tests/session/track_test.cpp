@@ -17,13 +17,13 @@ namespace {
 
 using nlohmann::json;
 
-TEST(Window, IsWrittenWithTwoDots) {
+TEST(Window, ParsesDottedRange) {
   EXPECT_EQ(parse_window("100..120").last, 120);
   for (const char* wrong : {"", "5", "..", "1..", "..5", "7..3", "-1..5", "1..5x"})
     EXPECT_THROW(parse_window(wrong), Error) << wrong;
 }
 
-TEST(Track, KeepsTheStepsAskedForAndNoMoreThanHaveRoom) {
+TEST(Timeline, RecordsRequestedStepsUpToCapacity) {
   Track track({10, 20}, static_cast<int>(Track::most_intervals / 3));
   for (long step = 0; step < 30; ++step) {
     const auto begin = static_cast<double>(step);
@@ -35,7 +35,7 @@ TEST(Track, KeepsTheStepsAskedForAndNoMoreThanHaveRoom) {
   EXPECT_EQ(track.intervals()[1].from_s, 10.25);
 }
 
-TEST(Track, SaysInTheFileWhereThereWasNoRoom) {
+TEST(Timeline, MarksTruncatedTrace) {
   const RankTrack whole{"a", 0, {{0, 1, 3, Activity::mixing, false}}, false};
   RankTrack cut = whole;
   cut.full = true;
@@ -43,7 +43,7 @@ TEST(Track, SaysInTheFileWhereThereWasNoRoom) {
   EXPECT_TRUE(json::parse(chrome_trace(std::vector{whole, cut})).contains("otherData"));
 }
 
-// Checks what holds for every trace, and returns the steps at which each rank did what.
+// Checks the invariants of a trace, and returns each rank's steps by activity.
 std::map<int, std::map<std::string, std::set<int>>> activities(const json& trace) {
   std::map<int, std::map<std::string, std::set<int>>> steps;
   std::map<int, double> ends_us;
@@ -58,7 +58,7 @@ std::map<int, std::map<std::string, std::set<int>>> activities(const json& trace
   return steps;
 }
 
-TEST(Trace, HasATrackARankInEveryWorld) {
+TEST(Trace, HasOneTimelinePerRankOnEveryBackend) {
   const Program tacit;
   const std::vector<std::string> run = {"tacit", "run",    "--method", "gossip-pga", "--steps", "40",
                                         "--out", "traced", "--trace",  "6..17",      "--force", "--world"};
@@ -79,7 +79,7 @@ TEST(Trace, HasATrackARankInEveryWorld) {
   }
 }
 
-// When each rank was done with the gradients' average of a step.
+// Returns the time at which each rank finished the update of `step`.
 std::map<int, double> ends_of(const json& trace, int step) {
   std::map<int, double> ends_us;
   for (const json& event : trace["traceEvents"]) {
@@ -89,11 +89,11 @@ std::map<int, double> ends_of(const json& trace, int step) {
   return ends_us;
 }
 
-TEST(Trace, BringsClocksTogetherThatDiffer) {
+TEST(Trace, AlignsDifferentClocks) {
   const Program tacit;
   const std::string other = "unshare --fork --time --monotonic=5000 --boottime=5000 ";
   if (std::system((other + "true 2>/dev/null").c_str()) != 0)
-    GTEST_SKIP() << "this user cannot have a clock of its own";
+    GTEST_SKIP() << "time namespaces are unavailable to this user";
   const std::string one =
       test::tacit_program() + " run --world tcp --method parallel --steps 60 --trace 10..50 --out traced";
   const Ran ran = tacit({"launch", "-n", "2", "--", "sh", "-c",

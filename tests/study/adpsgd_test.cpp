@@ -13,31 +13,31 @@ Played& small() {
   return played;
 }
 
-TEST(Adpsgd, KeepsTheSpreadOfPeriodFourWithHalfTheAveragesWhereTheRateDrops) {
+TEST(Adpsgd, MatchesConsensusOfPeriodFourWithFewerAveragesAfterLrDrops) {
   const std::vector<study::Claim> claims = claims_of(small().panel());
   EXPECT_EQ(claims.size(), 5U);
   for (const study::Claim& claim : claims) EXPECT_TRUE(claim.holds()) << claim.what << ": " << claim.measured;
 }
 
-TEST(Adpsgd, IsComparedWithTheConstantPeriodOfAsManyAverages) {
+TEST(Adpsgd, IsComparedWithConstantPeriodOfEqualAverageCount) {
   ASSERT_EQ(small().panel().rows.size(), 4U);
-  EXPECT_NEAR(small().number("averages[as many averages] / averages[adaptive]"), 1, 0.1);
-  EXPECT_GT(small().number("spread_before[as many averages] / spread_before[adaptive]"), 1.2);
+  EXPECT_NEAR(small().number("averages[matched period] / averages[adaptive]"), 1, 0.1);
+  EXPECT_GT(small().number("distance_before[matched period] / distance_before[adaptive]"), 1.2);
 }
 
-TEST(Adpsgd, CountsMoreSpreadBeforeAveragesThanAfterThem) {
+TEST(Adpsgd, ConsensusDistanceIsLargerBeforeAveraging) {
   for (const study::Row& row : small().panel().rows) {
-    EXPECT_GT(small().number("spread_before[" + row.name + "]"),
-              small().number("spread_after[" + row.name + "]"));
-    EXPECT_GT(small().number("spread_after[" + row.name + "]"), 0);
+    EXPECT_GT(small().number("distance_before[" + row.name + "]"),
+              small().number("distance_after[" + row.name + "]"));
+    EXPECT_GT(small().number("distance_after[" + row.name + "]"), 0);
   }
 }
 
-TEST(Adpsgd, HasTheSameBitsWhereNobodyListens) {
+TEST(Adpsgd, RecordingConsensusDoesNotChangeResults) {
   const Workload workload = make_workload("logistic(iid=true, batch=4)", "sim", 16, 0);
   Recipe recipe;
   set(recipe, "schedule", "every(4)");
-  set(recipe, "inner", "sgd(rate=0.1, schedule=step(milestones=[800, 1200]))");
+  set(recipe, "inner", "sgd(lr=0.1, schedule=step(milestones=[800, 1200]))");
   RunOptions options;
   options.steps = 1600;
   Curve curve;

@@ -1,4 +1,4 @@
-// Files of rows, and the formulas in them.
+// Tests experiment files and their formulas.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -31,9 +31,9 @@ method = "gossip-ring"
 schedule = "every({steps / 10})"
 
 [[claim]]
-what = "spread over that of the ring"
-number = "consensus_distance[ring, averaged] / consensus_distance[ring]"
-most = 0.5
+description = "consensus distance relative to the ring"
+value = "consensus_distance[ring, averaged] / consensus_distance[ring]"
+max = 0.5
 )toml";
 
 double reckoned(const std::string& formula) {
@@ -41,7 +41,7 @@ double reckoned(const std::string& formula) {
   return played.number(formula);
 }
 
-TEST(Formulas, KnowArithmetic) {
+TEST(Formulas, EvaluateArithmetic) {
   EXPECT_EQ(reckoned("1 + 2 * 3 ^ 2 - 8 / 4 / 2"), 18);
   EXPECT_EQ(reckoned("-(2 - 5) * 1e1"), 30);
   EXPECT_EQ(reckoned("max(floor(steps / 4), round(sqrt(nodes)))"), 7);
@@ -49,14 +49,14 @@ TEST(Formulas, KnowArithmetic) {
   EXPECT_TRUE(std::isinf(reckoned("inf")));
 }
 
-TEST(Formulas, SayWhatTheyCannotRead) {
+TEST(Formulas, ReportSyntaxErrors) {
   for (const auto& [text, part] :
-       std::vector<std::pair<std::string, std::string>>{{"loss +", "to its end"},
-                                                        {"2 loss", "from 'loss' on"},
+       std::vector<std::pair<std::string, std::string>>{{"loss +", "at the end"},
+                                                        {"2 loss", "at 'loss'"},
                                                         {"los", "did you mean 'loss'?"},
-                                                        {"at(1)", "from ')' on"},
-                                                        {"(1", "to its end"},
-                                                        {"loss[ring", "to its end"}}) {
+                                                        {"at(1)", "at ')'"},
+                                                        {"(1", "at the end"},
+                                                        {"loss[ring", "at the end"}}) {
     try {
       study::parse_formula(text);
       ADD_FAILURE() << text;
@@ -66,7 +66,7 @@ TEST(Formulas, SayWhatTheyCannotRead) {
   }
 }
 
-TEST(Formulas, FollowARunAndItsSeeds) {
+TEST(Formulas, AggregateOverStepsAndSeeds) {
   Played played("figure1", {.nodes = {4}});
   study::Row row;
   for (const double of : {1.0, 3.0}) {
@@ -84,14 +84,14 @@ TEST(Formulas, FollowARunAndItsSeeds) {
   EXPECT_EQ(played.number("at(25, loss)"), 40);
   EXPECT_TRUE(std::isnan(played.number("at(50, loss)")));
   EXPECT_EQ(played.number("at(25, previous(loss))"), 20);
-  EXPECT_EQ(played.number("most(loss)"), 120);
-  EXPECT_EQ(played.number("-most(-at(10, loss))"), 10);
-  EXPECT_NEAR(played.number("deviation(loss)"), std::sqrt(3200), 1e-9);
+  EXPECT_EQ(played.number("peak(loss)"), 120);
+  EXPECT_EQ(played.number("-peak(-at(10, loss))"), 10);
+  EXPECT_NEAR(played.number("stddev(loss)"), std::sqrt(3200), 1e-9);
   EXPECT_EQ(played.number("mean(loss / at(10, loss))"), 4);
 }
 
-// As a kill in the third of four runs leaves it.
-TEST(Experiments, GoOnWhereTheyWereStopped) {
+// Simulates a kill while the last of four runs is being saved.
+TEST(Experiments, ResumeAfterInterruption) {
   const Program tacit;
   tacit.folder().write("rings.toml", rings);
   ASSERT_EQ(tacit({"compare", "rings.toml", "--out", "whole"}).code, 0);
@@ -105,17 +105,27 @@ TEST(Experiments, GoOnWhereTheyWereStopped) {
   EXPECT_EQ(ScratchFolder::read(path / "part" / "findings.jsonl"), found);
   EXPECT_EQ(ScratchFolder::read(path / "part" / "rows.csv"),
             ScratchFolder::read(path / "whole" / "rows.csv"));
-  EXPECT_NE(tacit({"compare", "rings.toml", "--out", "part"}).code, 0) << "it has ended";
+  EXPECT_NE(tacit({"compare", "rings.toml", "--out", "part"}).code, 0) << "the experiment has already finished";
 }
 
-TEST(Experiments, ArePlayedFromAFileBesideWhatIsExpected) {
+TEST(Experiments, RejectCachedResultsWithOldFormatVersion) {
   const Program tacit;
   tacit.folder().write("rings.toml", rings);
-  const Ran ran = tacit({"compare", "rings.toml", "--out", "played"});
+  tacit.folder().write("old/findings.jsonl.partial", "{\"key\":\"a\",\"found\":{}}\n");
+  const Ran ran = tacit({"compare", "rings.toml", "--out", "old"});
+  EXPECT_EQ(ran.code, 2);
+  EXPECT_THAT(ran.err, HasSubstr("has format version 1"));
+  EXPECT_EQ(tacit({"compare", "rings.toml", "--out", "old", "--force"}).code, 0);
+}
+
+TEST(Experiments, RunFromFileAndCheckClaims) {
+  const Program tacit;
+  tacit.folder().write("rings.toml", rings);
+  const Ran ran = tacit({"compare", "rings.toml", "--out", "results"});
   ASSERT_EQ(ran.code, 0) << ran.err;
-  EXPECT_THAT(ran.out, HasSubstr("spread over that of the ring"));
+  EXPECT_THAT(ran.out, HasSubstr("consensus distance relative to the ring"));
   EXPECT_THAT(ran.out, HasSubstr("as expected"));
-  const auto folder = tacit.folder().path() / "played";
+  const auto folder = tacit.folder().path() / "results";
   EXPECT_THAT(ScratchFolder::read(folder / "report.html"), HasSubstr("Does a ring need averages?"));
   const json found = json::parse(ScratchFolder::read(folder / "summary.json"))["results"][0];
   EXPECT_EQ(found["rows"].size(), 2U);
@@ -127,19 +137,19 @@ TEST(Experiments, ArePlayedFromAFileBesideWhatIsExpected) {
   EXPECT_EQ(more["results"][0]["steps"], 20);
 }
 
-TEST(Experiments, NameTheLineThatIsWrongBeforeAnythingIsTrained) {
+TEST(Experiments, ReportInvalidLineBeforeTraining) {
   const auto with = [](const std::string& what, const std::string& instead) {
     std::string text = rings;
     return text.replace(text.find(what), what.size(), instead);
   };
   for (const auto& [text, part] : std::vector<std::pair<std::string, std::string>>{
-           {with("steps = 40", "stepps = 40"), "rings.toml, line 4: no key 'stepps', did you mean 'steps'?"},
-           {with("distance[ring]", "distance[rings]"), "line 19: no row 'rings', did you mean 'ring'?"},
+           {with("steps = 40", "stepps = 40"), "rings.toml, line 4: unknown key 'stepps', did you mean 'steps'?"},
+           {with("distance[ring]", "distance[rings]"), "line 19: unknown row 'rings', did you mean 'ring'?"},
            {with("steps / 10", "stops / 10"), "line 15: no number 'stops'"},
            {with("gossip-ring", "gosip-ring"), "line 9: "},
            {with("nodes = 4", "nodes = "), "line 3: "},
            {with("\"quadratic\"", "\"quadratc\""), "did you mean 'quadratic'?"},
-           {"title = \"nothing\"\n[[part]]\nname = \"empty\"\n", "write [[row]]"}}) {
+           {"title = \"nothing\"\n[[part]]\nname = \"empty\"\n", "add [[row]]"}}) {
     const Program tacit;
     tacit.folder().write("rings.toml", text);
     const Ran ran = tacit({"compare", "rings.toml"});
@@ -149,15 +159,15 @@ TEST(Experiments, NameTheLineThatIsWrongBeforeAnythingIsTrained) {
   }
 }
 
-TEST(Experiments, SayThemselvesWhatIsTrained) {
+TEST(Experiments, RejectTaskFlag) {
   const Program tacit;
   tacit.folder().write("rings.toml", rings);
   const Ran ran = tacit({"compare", "rings.toml", "--task", "mlp"});
   EXPECT_EQ(ran.code, 2);
-  EXPECT_THAT(ran.err, HasSubstr("--task belongs into rings.toml"));
+  EXPECT_THAT(ran.err, HasSubstr("--task cannot be used with an experiment file; set it in rings.toml"));
 }
 
-TEST(Experiments, ThatTravelCanBeRead) {
+TEST(Experiments, BuiltinFilesParse) {
   for (const auto& one : study::travelling_experiments()) {
     EXPECT_EQ(Played::named(one.name).title, one.title());
   }

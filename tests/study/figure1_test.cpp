@@ -22,7 +22,7 @@ double reference(double step) {
   return std::exp(-step / 100);
 }
 
-// The transient stage of `run` beside the reference.
+// Returns the transient stage of `run` relative to the reference curve.
 double transient(const study::Run& run, const std::string& tolerance) {
   Played figure("figure1", {.nodes = {4}});
   const std::vector<study::Run> runs = {curve(reference), run};
@@ -32,13 +32,13 @@ double transient(const study::Run& run, const std::string& tolerance) {
   return figure.number("transient(" + tolerance + ")[gossip]");
 }
 
-TEST(TransientStage, EndsWithTheFirstSampleThatStaysNearTheReference) {
+TEST(TransientStage, EndsAtFirstRecordThatStaysNearReference) {
   const auto late = curve([](double step) { return reference(step) * (step < 420 ? 2 : 1.05); });
   EXPECT_EQ(transient(late, "0.1"), 450);
   EXPECT_EQ(transient(curve(reference), "0.1"), 0);
 }
 
-TEST(TransientStage, LooksAtTheLastTimeACurveLeaves) {
+TEST(TransientStage, EndsAfterLastExcursion) {
   const auto bumpy = curve([](double step) { return reference(step) * (step < 100 || step == 700 ? 2 : 1); });
   EXPECT_EQ(transient(bumpy, "0.1"), 750);
 }
@@ -49,18 +49,19 @@ TEST(TransientStage, NeverEndsForACurveThatStaysAbove) {
   EXPECT_EQ(transient(above, "0.25"), 0);
 }
 
-TEST(Figure1, DrawsMeansOverWholePeriods) {
-  // Sampled every 50 steps, a period of 16 is seen in 8 phases; only one of them is right after an average.
+TEST(Figure1, PlotsMeansOverWholePeriods) {
+  // Logging every 50 steps covers 8 phases of a period of 16, and only one of them directly follows an
+  // average.
   Played figure("figure1", {.nodes = {4}});
   const auto saw = curve([](double step) { return std::fmod(step, 400) == 0 ? 0.0 : 8.0; });
   figure.panel().rows.push_back({.name = "", .runs = {saw}});
-  const study::Formula drawn = study::parse_formula("around(8, mse)");
+  const study::Formula drawn = study::parse_formula("moving_average(8, mse)");
   for (std::size_t k = 4; k + 4 <= saw.samples.size(); ++k) {
     EXPECT_DOUBLE_EQ(drawn({&figure.panel(), 0, 0, k}), 7.0);
   }
 }
 
-TEST(Figure1, ChecksAPanelAgainstTheIndependentNumbers) {
+TEST(Figure1, ChecksPanelAgainstReferenceValues) {
   Played figure("figure1", {.nodes = {20}});
   for (const char* method : {"parallel", "gossip", "gossip-pga", "local"}) {
     Sample sample;
@@ -72,11 +73,11 @@ TEST(Figure1, ChecksAPanelAgainstTheIndependentNumbers) {
   for (const study::Claim& claim : claims_of(figure.panel())) {
     if (claim.what.ends_with("error after 8500 steps")) held.push_back(claim.holds());
   }
-  // Gossip-PGA is 1.32 times parallel where the table says 1.06.
+  // The error of Gossip-PGA is 1.32 times that of parallel SGD, but the reference ratio is 1.06.
   EXPECT_EQ(held, (std::vector<bool>{true, true, false, true}));
 }
 
-TEST(Figure1, RunsTheFourMethodsOnOneSetOfData) {
+TEST(Figure1, RunsFourMethodsOnSameData) {
   Played figure("figure1", {.nodes = {4}, .trials = 2, .steps = 100});
   const study::Panel& panel = figure.play().panel();
   ASSERT_EQ(panel.rows.size(), 4U);
@@ -90,12 +91,12 @@ TEST(Figure1, RunsTheFourMethodsOnOneSetOfData) {
   }
 }
 
-TEST(Figure1, NamesTheNearestVariant) {
+TEST(Figure1, RejectsUnknownVariant) {
   EXPECT_THROW(Played("figure1", {.part = "rign"}), Error);
 }
 
-TEST(Table5, FormulaOfTheGridIsThePapersFifthTable) {
-  // n = 100, a scalar a tenth of a latency: n^7 * 2a over n^5 * a + n^5.5 * a.
+TEST(Table5, RatioMatchesPaperFormula) {
+  // With n = 100 and a message that takes one latency a, the ratio is n^7 * 2a / (n^5 * a + n^5.5 * a).
   Played table("table5", {.nodes = {100}, .latency_us = 1000, .gbit_per_s = 3.2e-4});
   const auto ratio = [&](const char* part) {
     return study::Place{&table.panel(part)}.in("gossip-pga").number("paper.ratio");

@@ -27,22 +27,22 @@ TEST(ReproduceA2sgd, WritesEveryMethodOnThreeTasks) {
   EXPECT_EQ(wide, 3);
   const auto folder = tacit.folder().path() / "runs/a2sgd-1";
   EXPECT_THAT(ScratchFolder::read(folder / "rows.csv"),
-              HasSubstr("\n\"alike\",4,\"two_means, every 16\",\"message_bytes\",8\n"));
+              HasSubstr("\n\"iid\",4,\"two_means, every 16\",\"message_bytes\",8\n"));
   EXPECT_EQ(json::parse(ScratchFolder::read(folder / "summary.json")), found);
 }
 
-TEST(ReproduceA2sgd, TwoMeansHoldNothingTogetherAndHarmFewCoordinates) {
+TEST(ReproduceA2sgd, TwoMeansDoesNotLimitDriftAndHurtsSmallModels) {
   Played a2sgd("a2sgd", {.trials = 1, .steps = 300});
   a2sgd.play();
-  for (const char* part : {"alike", "unlike"}) {
-    EXPECT_NEAR(a2sgd.number("consensus_distance[two_means] / consensus_distance[alone]", part), 1, 0.33)
+  for (const char* part : {"iid", "non-iid"}) {
+    EXPECT_NEAR(a2sgd.number("consensus_distance[two_means] / consensus_distance[independent]", part), 1, 0.33)
         << part;
-    EXPECT_LT(a2sgd.number("consensus_distance[two_means, every 16] / consensus_distance[alone]", part), 0.2)
+    EXPECT_LT(a2sgd.number("consensus_distance[two_means, every 16] / consensus_distance[independent]", part), 0.2)
         << part;
     EXPECT_LT(a2sgd.number("consensus_distance[dense]", part), 1e-9);
     EXPECT_EQ(a2sgd.number("message_bytes[two_means]", part), 8);
   }
-  EXPECT_GT(a2sgd.number("(mse - consensus_distance)[two_means] / (mse - consensus_distance)[alone]", "few"),
+  EXPECT_GT(a2sgd.number("(mse - consensus_distance)[two_means] / (mse - consensus_distance)[independent]", "few"),
             3);
 }
 

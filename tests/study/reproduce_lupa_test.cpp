@@ -13,7 +13,7 @@ namespace {
 using nlohmann::json;
 using testing::HasSubstr;
 
-TEST(ReproduceLupa, CountsRoundsAndSecondsOnGeneratedData) {
+TEST(ReproduceLupa, CountsRoundsAndSecondsOnSyntheticData) {
   const Program tacit;
   const Ran ran = tacit({"reproduce", "lupa", "-n", "4,16", "--trials", "1", "--steps", "600", "--json"});
   ASSERT_EQ(ran.code, 0) << ran.err;
@@ -28,8 +28,8 @@ TEST(ReproduceLupa, CountsRoundsAndSecondsOnGeneratedData) {
   EXPECT_EQ(rounds.back(), 1);
   const json &few = found["results"][1]["rows"][0], &many = found["results"][2]["rows"][0];
   EXPECT_LT(many["time_s"], few["time_s"]);
-  EXPECT_EQ(few["speed-up"], 1);
-  EXPECT_DOUBLE_EQ(many["speed-up"], few["time_s"].get<double>() / many["time_s"].get<double>());
+  EXPECT_EQ(few["speedup over fewest nodes"], 1);
+  EXPECT_DOUBLE_EQ(many["speedup over fewest nodes"], few["time_s"].get<double>() / many["time_s"].get<double>());
   const auto folder = tacit.folder().path() / "runs/lupa-1";
   EXPECT_THAT(ScratchFolder::read(folder / "rows.csv"),
               HasSubstr("\n\"rounds\",16,\"one shot\",\"rounds\",1\n"));
@@ -38,10 +38,10 @@ TEST(ReproduceLupa, CountsRoundsAndSecondsOnGeneratedData) {
   EXPECT_EQ(json::parse(ScratchFolder::read(folder / "summary.json")), found);
 }
 
-TEST(ReproduceLupa, LearnsFromAGivenFile) {
+TEST(ReproduceLupa, TrainsOnUserFile) {
   const Program tacit;
   const auto& folder = tacit.folder().path();
-  const auto data = study::data_named("rows", {.seed = 3, .folder = [&] { return folder; }});
+  const auto data = study::data_named("libsvm", {.seed = 3, .folder = [&] { return folder; }});
   std::filesystem::rename(data, folder / "given.svm");
   const Ran ran =
       tacit({"reproduce", "lupa", "-n", "2", "--trials", "1", "--steps", "120", "--data", "given.svm"});
@@ -52,11 +52,11 @@ TEST(ReproduceLupa, LearnsFromAGivenFile) {
   EXPECT_EQ(tacit({"reproduce", "lupa", "--data", "nowhere.svm"}).code, 2);
 }
 
-// What the paper shows of rounds holds on real data.
-TEST(ReproduceLupa, RareRoundsReachTheSynchronousLevelOfA9a) {
+// Checks the paper's result on communication rounds with real data.
+TEST(ReproduceLupa, RareAveragingMatchesSynchronousLossOnA9a) {
   const char* folder = std::getenv("TACIT_DATA");
   const std::string data = folder == nullptr ? "" : std::string(folder) + "/libsvm/a9a";
-  if (!std::filesystem::exists(data)) GTEST_SKIP() << "TACIT_DATA holds no libsvm/a9a";
+  if (!std::filesystem::exists(data)) GTEST_SKIP() << "TACIT_DATA does not contain libsvm/a9a";
   Played lupa("lupa", {.nodes = {16}, .trials = 1, .part = "rounds", .data = data});
   lupa.play();
   EXPECT_EQ(lupa.number("rounds[rare]"), 60);

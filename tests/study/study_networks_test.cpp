@@ -14,8 +14,8 @@ namespace {
 using nlohmann::json;
 using testing::HasSubstr;
 
-// Hours of table 7 by the shares of averages that its recipes have there.
-TEST(PaperMachine, HasTheHoursOfThePaper) {
+// Predicts the hours in Table 7 from each recipe's fraction of averaged steps.
+TEST(PaperMachine, MatchesPublishedHours) {
   Played table("table7", {});
   study::Panel& panel = table.panel();
   for (const study::Entries& keys : panel.part.rows) add_row(panel, keys);
@@ -24,14 +24,14 @@ TEST(PaperMachine, HasTheHoursOfThePaper) {
     const study::Place place = study::Place{&panel}.in(row.name);
     const double hours = study::parse_formula("hours / paper.hours")(place);
     if (std::isnan(hours) || row.name == "AGA" || row.recipe.lag > 0) continue;
-    EXPECT_NEAR(hours, 1, row.length > 1 ? 0.06 : 0.03) << row.name;  // longer runs are given in whole hours
+    EXPECT_NEAR(hours, 1, row.length > 1 ? 0.06 : 0.03) << row.name;  // the paper rounds longer runs to hours
     ++compared;
   }
   EXPECT_EQ(compared, 6);
 }
 
-// Small enough for a laptop; with the sizes of the papers where it is asked for.
-TEST(StudiesOfNetworks, AreSmallUnlessAskedOtherwise) {
+// Models are laptop-sized by default, and as large as in the papers with --full.
+TEST(NeuralExperiments, AreSmallUnlessFullSizeIsRequested) {
   if (!has_networks()) GTEST_SKIP() << network_library();
   int networks = 0;
   for (const auto& one : study::travelling_experiments()) {
@@ -47,12 +47,12 @@ TEST(StudiesOfNetworks, AreSmallUnlessAskedOtherwise) {
   EXPECT_EQ(networks, 15);
 }
 
-TEST(StudiesOfNetworks, SayWhatIsMissingInAFolderOfData) {
+TEST(NeuralExperiments, RejectEmptyDataDirectory) {
   const ScratchFolder folder;
   EXPECT_THROW(study::data_named("images", {.data = folder.path().string()}), Error);
 }
 
-TEST(StudiesOfNetworks, PrintATableBesideThePaperAndKeepAllCurves) {
+TEST(NeuralExperiments, PrintPaperValuesAndWriteAllCurves) {
   if (!has_networks()) GTEST_SKIP() << network_library();
   const Program tacit;
   const Ran ran = tacit({"reproduce", "table9", "--trials", "2", "--steps", "4", "--nodes", "4"});

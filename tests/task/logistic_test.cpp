@@ -10,13 +10,13 @@ namespace {
 
 constexpr std::size_t dim = 10;
 
-// What section 5.1 of the method notes lists, from all samples of all nodes.
+// Statistics of the problem in section 5.1 of the Gossip-PGA paper, over all nodes' samples.
 struct Facts {
   double start = 0;    // f(0)
   double least = 0;    // f at the minimum
-  double square = 0;   // |x|^2 there
-  double slope = 0;    // |grad f| there
-  double scatter = 0;  // b^2: mean |grad f_i|^2 there
+  double square = 0;   // |x|^2 at the minimum
+  double slope = 0;    // |grad f| at the minimum
+  double scatter = 0;  // b^2: mean |grad f_i|^2 at the minimum
   double noise = 0;    // sigma^2: mean squared distance of a batch's gradient from its node's
 };
 
@@ -42,7 +42,7 @@ std::vector<double> mean_gradient(const Work& work, int nodes, int node, Facts& 
   }
   const double noise = squares - squared(mean);
   facts.noise += noise / nodes;
-  // The mean of drawn gradients is itself off by noise / steps.
+  // The sample mean of the gradients has a squared error of noise / steps.
   facts.scatter += (squared(mean) - noise / steps) / nodes;
   return mean;
 }
@@ -65,7 +65,7 @@ Facts facts_of(const std::string& spelling, int nodes) {
   return facts;
 }
 
-TEST(Logistic, HasTheListedPropertiesWhereNodesDiffer) {
+TEST(Logistic, HasExpectedStatisticsForNonIidData) {
   const Facts facts = facts_of("logistic", 20);
   EXPECT_NEAR(facts.start, 0.69315, 1e-5);
   EXPECT_NEAR(facts.least, 0.6904, 0.012);
@@ -75,7 +75,7 @@ TEST(Logistic, HasTheListedPropertiesWhereNodesDiffer) {
   EXPECT_NEAR(facts.noise, 23.6, 0.7);
 }
 
-TEST(Logistic, HasTheListedPropertiesWhereNodesShareATruth) {
+TEST(Logistic, HasExpectedStatisticsForIidData) {
   const Facts facts = facts_of("logistic(iid=true)", 20);
   EXPECT_NEAR(facts.start, 0.69315, 1e-5);
   EXPECT_NEAR(facts.least, 0.348, 0.004);
@@ -84,8 +84,7 @@ TEST(Logistic, HasTheListedPropertiesWhereNodesShareATruth) {
   EXPECT_NEAR(facts.noise, 10.2, 0.4);
 }
 
-// A batch that holds every sample many times over has nearly no noise left, so its slope is that of the
-// whole.
+// Perturbs each coordinate of the reported optimum in both directions and evaluates the full loss.
 TEST(Logistic, FindsTheMinimumOfEveryTrial) {
   for (const char* spelling : {"logistic(samples=300, trials=3, dim=4)", "logistic(samples=40000, dim=4)"}) {
     const auto task = tasks().make(spelling);
@@ -103,14 +102,14 @@ TEST(Logistic, FindsTheMinimumOfEveryTrial) {
       const double fall = work->score(down, 0, 1, {}).loss - least;
       EXPECT_GT(rise, 0);
       EXPECT_GT(fall, 0);
-      // The parabola through the three points has its lowest point at the middle one.
+      // The parabola through the three points has its minimum at the middle one.
       EXPECT_NEAR(0.01 * (fall - rise) / (2 * (fall + rise)), 0, 2e-4) << spelling << " at " << j;
       EXPECT_LT(rise / count, 1e-3);
     }
   }
 }
 
-TEST(Logistic, StacksTrialsThatAreIndependentAndSeenAlone) {
+TEST(Logistic, TrialsAreIndependent) {
   const auto task = tasks().make("logistic(trials=3, samples=50)");
   EXPECT_EQ(task->copies(), 3);
   ASSERT_EQ(task->layout().parts.size(), 3U);
@@ -126,16 +125,16 @@ TEST(Logistic, StacksTrialsThatAreIndependentAndSeenAlone) {
   work->gradient({0, 2, 0, Key(4)}, x, after, {memory});
   for (std::size_t j = 0; j < 3 * dim; ++j) {
     if (j / dim == 1) continue;
-    EXPECT_EQ(before[j], after[j]) << "trial " << j / dim << " must not feel trial 1";
+    EXPECT_EQ(before[j], after[j]) << "trial " << j / dim << " must not depend on trial 1";
   }
   EXPECT_NE(before[0], before[dim]);
 }
 
-TEST(Logistic, KnowsNoMinimumOfSamplesThatAPlaneSeparates) {
+TEST(Logistic, HasNoOptimumForSeparableData) {
   EXPECT_TRUE(tasks().make("logistic(samples=3)")->on(1, Key(0))->optimum().empty());
 }
 
-TEST(Logistic, RefusesMoreThanTheMachineHolds) {
+TEST(Logistic, RejectsDatasetLargerThanMemory) {
   const auto task = tasks().make("logistic(samples=1000000000, trials=1000)");
   try {
     (void)task->on(100, Key(0));

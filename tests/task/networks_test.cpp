@@ -18,7 +18,7 @@ namespace {
 
 constexpr std::size_t batch = 4;
 
-// The numbers of tests/golden/networks.py.
+// The same pseudorandom sequence as in tests/golden/networks.py.
 std::vector<double> drawn(std::size_t first, std::size_t count) {
   std::vector<double> values(count);
   for (std::size_t i = 0; i < count; ++i) {
@@ -28,7 +28,7 @@ std::vector<double> drawn(std::size_t first, std::size_t count) {
   return values;
 }
 
-// What PyTorch made of each network, by its name.
+// Returns PyTorch's reference results by model name.
 const std::map<std::string, nlohmann::json>& golden() {
   static const auto read = [] {
     std::ifstream file(test::source("/tests/golden/networks.json"));
@@ -62,8 +62,8 @@ Architecture architecture_of(const nlohmann::json& given) {
   return one;
 }
 
-// What PyTorch was given, and a node's memory.
-class Networks : public testing::TestWithParam<std::string> {
+// Holds a node's memory, initialized with the same inputs as the PyTorch reference.
+class TorchModels : public testing::TestWithParam<std::string> {
  protected:
   void SetUp() override {
     if (!has_networks()) GTEST_SKIP() << network_library();
@@ -113,7 +113,7 @@ class Networks : public testing::TestWithParam<std::string> {
   std::vector<std::int64_t> tokens, labels;
 };
 
-TEST_P(Networks, HaveTheGradientsOfPyTorch) {
+TEST_P(TorchModels, GradientsMatchPyTorch) {
   draw(0);
   learn();
   const auto& parts = network->layout().parts;
@@ -130,7 +130,7 @@ TEST_P(Networks, HaveTheGradientsOfPyTorch) {
   }
 }
 
-TEST_P(Networks, LearnStepByStepWhatPyTorchLearns) {
+TEST_P(TorchModels, LossCurveMatchesPyTorch) {
   std::size_t step = 0;
   for (const double expected : given.at("losses")) {
     draw(step++);
@@ -139,7 +139,7 @@ TEST_P(Networks, LearnStepByStepWhatPyTorchLearns) {
   }
 }
 
-TEST_P(Networks, AddTheirGradientToWhatIsThere) {
+TEST_P(TorchModels, AccumulateIntoGradient) {
   draw(1);
   const std::vector<float> before = carried;
   learn();
@@ -154,18 +154,19 @@ TEST_P(Networks, AddTheirGradientToWhatIsThere) {
   EXPECT_LT(off, 1e-5 * size);
 }
 
-INSTANTIATE_TEST_SUITE_P(Golden, Networks, testing::ValuesIn(kinds()),
+INSTANTIATE_TEST_SUITE_P(Golden, TorchModels, testing::ValuesIn(kinds()),
                          [](const auto& one) { return one.param; });
 
-// What a network remembers and what runs along belongs to nodes, whoever plays them; also after a stop.
-TEST(NetworkTasks, GiveTheSameBitsInEveryWorldAndAfterACheckpoint) {
+// Recurrent state and running statistics belong to the node, whichever thread runs it, and survive a
+// checkpoint.
+TEST(ModelTasks, AreDeterministicAcrossBackendsAndResume) {
   if (!has_networks()) GTEST_SKIP() << network_library();
   for (const std::string task :
-       {"resnet20(data=drawn(size=8, samples=90, evaluated=20), width=2, batch=4, augment=true)",
-        "lstm(data=drawn(words=9, length=2000), hidden=6, embedding=5, length=5, batch=4, dropout=0.2)"}) {
+       {"resnet20(data=synthetic(size=8, samples=90, eval_samples=20), width=2, batch=4, augment=true)",
+        "lstm(data=synthetic(vocab_size=9, length=2000), hidden=6, embedding=5, length=5, batch=4, dropout=0.2)"}) {
     const std::string recipe = "topology = \"one_peer\"\nschedule = \"every(5)\"";
     const test::Result whole = test::play({recipe, task, "sim(nodes=3)", 17, 5});
-    EXPECT_EQ(test::bits(test::play({recipe, task, "sim(nodes=3, workers=2)", 17, 5})), test::bits(whole));
+    EXPECT_EQ(test::bits(test::play({recipe, task, "sim(nodes=3, threads=2)", 17, 5})), test::bits(whole));
     const ScratchFolder folder;
     test::Case saving{recipe, task, "threads(nodes=3)", 17, 5, folder.path()};
     saving.save = 7;
@@ -176,7 +177,7 @@ TEST(NetworkTasks, GiveTheSameBitsInEveryWorldAndAfterACheckpoint) {
   }
 }
 
-// What the clock of the world sim charges for a step.
+// Tests the step time that the sim backend charges.
 class StepTimes : public testing::Test {
  protected:
   void SetUp() override {
@@ -190,11 +191,11 @@ class StepTimes : public testing::Test {
   }
 
   static constexpr const char* network =
-      "fnn3(data=drawn(size=6, samples=60, evaluated=40), width=9, batch=8)";
+      "fnn3(data=synthetic(size=6, samples=60, eval_samples=40), width=9, batch=8)";
   const Program tacit{};
 };
 
-TEST_F(StepTimes, OfNetworksAreMeasuredOnceForAllMethods) {
+TEST_F(StepTimes, AreMeasuredOnceForAllMethods) {
   const Ran ran = tacit({"run", "--task", network, "-n", "2", "--steps", "6", "--out", "one"});
   EXPECT_THAT(ran.out, testing::ContainsRegex("step .* ms, measured; the same again: --world .*step_ms="));
   std::ifstream file(tacit.folder().path() / "one/run.jsonl");
@@ -202,14 +203,14 @@ TEST_F(StepTimes, OfNetworksAreMeasuredOnceForAllMethods) {
   std::getline(file, line);
   const auto one = nlohmann::json::parse(line);
   EXPECT_GT(one["step_ms"], 0);
-  EXPECT_THAT(one["world"], testing::HasSubstr("step_ms="));
+  EXPECT_THAT(one["backend"], testing::HasSubstr("step_ms="));
   const auto both = played({"compare", "local", "gossip", "-n", "2", "--steps", "6"})["methods"];
   EXPECT_GT(both[0]["step_ms"], 0);
   EXPECT_EQ(both[0]["step_ms"], both[1]["step_ms"]);
   EXPECT_FALSE(played({"run", "--dry-run"}).contains("step_ms"));
 }
 
-TEST_F(StepTimes, AreThoseOfTheRunThatIsGoneOnWith) {
+TEST_F(StepTimes, AreRestoredOnResume) {
   const auto first =
       played({"run", "--world", "sim(nodes=2, step_ms=77)", "--steps", "6", "--save", "3", "--out", "one"});
   EXPECT_EQ(first["step_ms"], 77);
@@ -220,13 +221,13 @@ TEST_F(StepTimes, AreThoseOfTheRunThatIsGoneOnWith) {
   EXPECT_EQ(other["step_ms"], 5);
 }
 
-TEST_F(StepTimes, OfGeneratedTasksStayAsTheyAre) {
+TEST_F(StepTimes, KeepDefaultForSyntheticTasks) {
   EXPECT_EQ(played({"run", "-n", "2", "--steps", "6"}, "quadratic")["step_ms"], 1);
   EXPECT_FALSE(
       played({"run", "--world", "threads(nodes=2)", "--steps", "6"}, "quadratic").contains("step_ms"));
 }
 
-TEST(NetworkSizes, AreThoseOfTheirPapers) {
+TEST(ModelSizes, MatchPublishedParameterCounts) {
   if (!has_networks()) GTEST_SKIP() << network_library();
   const auto size = [](const Architecture& one) { return make_network(one)->layout().size(); };
   EXPECT_EQ(size({.kind = "fnn3", .height = 28, .width = 28, .classes = 10, .hidden = 200}), 199210U);

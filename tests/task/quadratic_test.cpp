@@ -15,7 +15,7 @@ Place place(int node, int nodes, long step) {
           Key(5).at(static_cast<std::uint64_t>(node)).at(static_cast<std::uint64_t>(step))};
 }
 
-// At x = 0 the gradient is minus the centre.
+// At x = 0 the gradient is the negated center.
 std::vector<float> centre(const Work& work, int node, int nodes) {
   const std::vector<float> zero(dim);
   std::vector<float> g(dim);
@@ -24,8 +24,8 @@ std::vector<float> centre(const Work& work, int node, int nodes) {
   return g;
 }
 
-TEST(Quadratic, PutsTheCentresWhereTheKeySays) {
-  const auto work = tasks().make("quadratic(dim=33, spread=2)")->on(3, Key(5));
+TEST(Quadratic, DerivesCentersFromKey) {
+  const auto work = tasks().make("quadratic(dim=33, heterogeneity=2)")->on(3, Key(5));
   for (std::uint64_t node = 0; node < 3; ++node) {
     const std::vector<float> c = centre(*work, static_cast<int>(node), 3);
     for (std::size_t j = 0; j < dim; ++j) {
@@ -34,13 +34,13 @@ TEST(Quadratic, PutsTheCentresWhereTheKeySays) {
   }
 }
 
-TEST(Quadratic, HasOneNumberForACentreWhereItIsFlat) {
+TEST(Quadratic, FlatCenterIsConstant) {
   const auto work = tasks().make("quadratic(dim=33, flat=true)")->on(3, Key(5));
   const std::vector<float> c = centre(*work, 2, 3);
   for (const float value : c) EXPECT_EQ(value, static_cast<float>(Key(5).at(Purpose::data).at(2).normal(0)));
 }
 
-TEST(Quadratic, HasItsOptimumAtTheMeanOfTheCentres) {
+TEST(Quadratic, OptimumIsMeanOfCenters) {
   for (const char* spelling : {"quadratic(dim=33)", "quadratic(dim=33, flat=true)"}) {
     const auto work = tasks().make(spelling)->on(4, Key(5));
     for (std::size_t j = 0; j < dim; ++j) {
@@ -51,7 +51,7 @@ TEST(Quadratic, HasItsOptimumAtTheMeanOfTheCentres) {
   }
 }
 
-TEST(Quadratic, AddsNoiseOfTheGivenStrengthToTheGradientOnly) {
+TEST(Quadratic, AddsNoiseToGradientOnly) {
   const auto quiet = tasks().make("quadratic(dim=33)")->on(2, Key(5));
   const auto loud = tasks().make("quadratic(dim=33, noise=0.5)")->on(2, Key(5));
   const std::vector<float> zero(dim);
@@ -66,8 +66,8 @@ TEST(Quadratic, AddsNoiseOfTheGivenStrengthToTheGradientOnly) {
   EXPECT_NEAR(square / (200 * dim), 0.25, 0.02);
 }
 
-// Adapt then combine on a ring of five ends at x = rate (I - (1 - rate) W)^-1 W c.
-TEST(Quadratic, LeadsGossipToTheFixedPointOfTheFormula) {
+// Adapt-then-combine on a ring of five converges to x = lr (I - (1 - lr) W)^-1 W c.
+TEST(Quadratic, GossipConvergesToAnalyticFixedPoint) {
   constexpr int n = 5;
   constexpr double rate = 0.3;
   const auto work = tasks().make("quadratic(dim=33)")->on(n, Key(5));

@@ -1,4 +1,4 @@
-// Nodes that learn from unequal numbers of batches.
+// Tests nodes that process different numbers of batches per step.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -13,9 +13,9 @@ using testing::HasSubstr;
 using testing::Pointwise;
 using testing::ThrowsMessage;
 
-TEST(Unequal, NodesLearnWhatAsManyEqualOnesLearnAsTheyTakeBatches) {
+TEST(Unequal, MatchesOneEqualNodePerBatch) {
   const std::string task = "quadratic(dim=40, noise=0.3)", often = "schedule = \"every(4)\"\n";
-  const std::string all_of_it = "\"topk(density=1)\"";  // is gathered, or averaged in slices
+  const std::string all_of_it = "\"topk(density=1)\"";  // all-gathered, or averaged in slices
   for (const std::string& recipe : {std::string("gradients = \"dense\""), "gradients = " + all_of_it, often,
                                     often + "global_codec = " + all_of_it}) {
     const Result equal = play({recipe, task, "sim(nodes=6)"});
@@ -28,9 +28,9 @@ TEST(Unequal, NodesLearnWhatAsManyEqualOnesLearnAsTheyTakeBatches) {
   }
 }
 
-TEST(Unequal, GradientsOfANetworkLeaveEarlyWithTheSameBits) {
+TEST(Unequal, OverlappedGradientsAreBitwiseIdentical) {
   if (!has_networks()) GTEST_SKIP() << network_library();
-  const std::string task = "fnn3(data=drawn(size=6, samples=200, evaluated=40), width=20, batch=8)";
+  const std::string task = "fnn3(data=synthetic(size=6, samples=200, eval_samples=40), width=20, batch=8)";
   const Case given{"gradients = \"dense(bucket=0.001)\"", "unequal(" + task + ", [3, 1])", "sim(nodes=2)", 8};
   const Result expected = play(given), equal = play({given.recipe, task, "sim(nodes=4)", 8});
   EXPECT_THAT(expected.parameters[0], Pointwise(FloatNear(1e-5F), equal.parameters[0]));
@@ -42,16 +42,16 @@ TEST(Unequal, GradientsOfANetworkLeaveEarlyWithTheSameBits) {
               testing::Each(""));
 }
 
-TEST(Unequal, MembersKeepTheirBatchesWhereOthersGoAndCome) {
+TEST(Unequal, BatchCountsFollowMembersAcrossChanges) {
   const auto work = tasks().make("unequal(quadratic, [4, 3, 2])")->on_members(std::array{2, 3, 0}, Key(0));
   EXPECT_EQ((std::array{work->batches(0), work->batches(1), work->batches(2)}), (std::array{2, 1, 4}));
 }
 
-TEST(Unequal, RefusesPartsOfBatchesAndNetworksThatRemember) {
+TEST(Unequal, RejectsFractionalBatchesAndRecurrentModels) {
   EXPECT_THAT([] { return tasks().make("unequal(mlp, [1.5])"); }, ThrowsMessage<Error>(HasSubstr("[3, 2]")));
   if (!has_networks()) return;
   EXPECT_THAT([] { return tasks().make("unequal(lstm)")->on(2, Key(0)); },
-              ThrowsMessage<Error>(HasSubstr("remembers")));
+              ThrowsMessage<Error>(HasSubstr("recurrent model")));
 }
 
 }  // namespace

@@ -14,7 +14,7 @@ Analysis analysis_of(const std::string& topology, int nodes) {
   return analyse(*topologies().make(topology)->on(nodes), nodes);
 }
 
-TEST(Analysis, OfTheRingIsItsClosedFormToNineDigits) {
+TEST(Analysis, RingMatchesClosedForm) {
   for (const int nodes : {3, 4, 5, 8, 10, 16, 20, 33, 50, 100}) {
     const double beta = std::abs(1 + 2 * std::cos(2 * std::numbers::pi / nodes)) / 3;
     EXPECT_NEAR(analysis_of("ring", nodes).beta, beta, 1e-9) << nodes;
@@ -22,7 +22,7 @@ TEST(Analysis, OfTheRingIsItsClosedFormToNineDigits) {
   EXPECT_NEAR(analysis_of("ring", 100).beta, 0.998684, 5e-7);
 }
 
-TEST(Analysis, MeetsTheTableOfTheManual) {
+TEST(Analysis, MatchesDocumentedTable) {
   struct Line {
     int nodes;
     double ring, grid, torus, exponential, star;
@@ -44,7 +44,7 @@ TEST(Analysis, MeetsTheTableOfTheManual) {
   }
 }
 
-TEST(Analysis, KnowsTheClosedFormsOfOtherTopologies) {
+TEST(Analysis, OtherTopologiesMatchClosedForms) {
   for (const int nodes : {1, 2, 3, 10, 33}) {
     EXPECT_NEAR(analysis_of("complete", nodes).beta, 0, 1e-14);
     EXPECT_NEAR(analysis_of("none", nodes).beta, nodes == 1 ? 0 : 1, 1e-14);
@@ -53,7 +53,7 @@ TEST(Analysis, KnowsTheClosedFormsOfOtherTopologies) {
     EXPECT_NEAR(analysis_of("hypercube", 1 << bits).beta, 1 - 2.0 / (bits + 1), 1e-12);
 }
 
-TEST(Analysis, OfOnePeerIsThatOfAWholePeriodBesideOneStep) {
+TEST(Analysis, OnePeerReportsPeriodAndSingleStep) {
   for (const auto& line : golden("topology.json", "one_peer")) {
     const int nodes = line.at("n");
     SCOPED_TRACE(nodes);
@@ -65,7 +65,7 @@ TEST(Analysis, OfOnePeerIsThatOfAWholePeriodBesideOneStep) {
   }
 }
 
-TEST(Analysis, OfPushIsTheRootOfAMeanOverAllChoices) {
+TEST(Analysis, PushMatchesExpectationOverAllChoices) {
   for (const auto& line : golden("topology.json", "push")) {
     const int degree = line.at("degree");
     const Analysis analysis = analysis_of(fmt::format("push(degree={})", degree), line.at("n"));
@@ -76,7 +76,7 @@ TEST(Analysis, OfPushIsTheRootOfAMeanOverAllChoices) {
   }
 }
 
-TEST(Analysis, OfRandomRegularGraphsLiesWhereManyDrawsLie) {
+TEST(Analysis, RandomRegularGraphsMatchReferenceDistribution) {
   for (const auto& line : golden("topology.json", "random")) {
     const int nodes = line.at("n");
     const int degree = line.at("degree");
@@ -105,7 +105,7 @@ TEST(Analysis, CountsMessagesAndWeights) {
   EXPECT_EQ(analysis_of("push", 8).stochasticity, Stochasticity::columns);
 }
 
-TEST(Analysis, RefusesWhatItCannotSolve) {
+TEST(Analysis, RejectsTooManyNodes) {
   EXPECT_THROW((void)analysis_of("ring", 4096), Error);
 }
 

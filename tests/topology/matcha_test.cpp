@@ -31,7 +31,7 @@ std::vector<Edge> edges_of(const char* name, int nodes) {
   return edges;
 }
 
-TEST(Matchings, HoldEveryEdgeOnceAndNoNodeTwice) {
+TEST(Matchings, PartitionEdgesWithoutSharedNodes) {
   for (const char* name :
        {"ring", "grid", "torus", "star", "complete", "random", "random(degree=7, seed=1)"}) {
     for (const int nodes : {8, 9, 10, 25, 40}) {
@@ -52,7 +52,7 @@ TEST(Matchings, HoldEveryEdgeOnceAndNoNodeTwice) {
   }
 }
 
-TEST(Matchings, AreAsFewAsTheDegreeOrOneMore) {
+TEST(Matchings, CountIsAtMostMaxDegreePlusOne) {
   EXPECT_EQ(matchings(100, edges_of("ring", 100)).size(), 2U);
   EXPECT_EQ(matchings(9, edges_of("ring", 9)).size(), 3U);
   EXPECT_EQ(matchings(100, edges_of("grid", 100)).size(), 4U);
@@ -64,7 +64,7 @@ TEST(Matchings, AreAsFewAsTheDegreeOrOneMore) {
   }
 }
 
-TEST(Plan, AgreesWithASearchByBruteForce) {
+TEST(Plan, MatchesBruteForceSearch) {
   for (const auto& line : golden("topology.json", "matcha")) {
     const int nodes = line.at("n");
     const double budget = line.at("budget");
@@ -92,7 +92,7 @@ TEST(Plan, AgreesWithASearchByBruteForce) {
   }
 }
 
-TEST(Matcha, WithTheWholeBudgetIsPlainGossipWithTheBestPull) {
+TEST(Matcha, FullBudgetIsPlainGossipWithOptimalWeight) {
   const int nodes = 10;
   const auto graph = topologies().make("matcha(budget=1)")->on(nodes);
   // The Laplacian of a ring has the eigenvalues 2 - 2 cos(2 pi k / n): the largest is 4.
@@ -107,7 +107,7 @@ TEST(Matcha, WithTheWholeBudgetIsPlainGossipWithTheBestPull) {
   }
 }
 
-TEST(Matcha, SpeaksAsOftenAsItsBudgetAllows) {
+TEST(Matcha, MessageRateMatchesBudget) {
   const Analysis half = analyse(*topologies().make("matcha(budget=0.5)")->on(20), 20);
   // Ring of 20: both matchings are active half of the time; four standard errors over 1000 rounds are 0.09.
   EXPECT_NEAR(half.messages_per_step, 1, 0.09);
@@ -125,7 +125,7 @@ TEST(Matcha, MixesFasterWithALargerBudget) {
   }
 }
 
-TEST(Matcha, RefusesABaseThatIsDirectedOrApartOrChanging) {
+TEST(Matcha, RejectsDirectedDisconnectedOrDynamicBase) {
   using testing::HasSubstr;
   EXPECT_THAT(topologies().make("matcha(base=exponential)")->refuses(8).value_or(""),
               HasSubstr("undirected"));

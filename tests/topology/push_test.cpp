@@ -9,7 +9,7 @@
 namespace tacit::push_test {
 namespace {
 
-TEST(Push, SendsToAsManyOthersAsItsDegreeInEveryRound) {
+TEST(Push, SendsToDegreePeersInEveryRound) {
   for (const int degree : {1, 3, 6}) {
     const auto graph = topologies().make(fmt::format("push(degree={}, seed=5)", degree))->on(7);
     EXPECT_EQ(graph->stochasticity(), Stochasticity::columns);
@@ -20,7 +20,7 @@ TEST(Push, SendsToAsManyOthersAsItsDegreeInEveryRound) {
   }
 }
 
-TEST(Push, ConservesTheSumsOfParametersAndMasses) {
+TEST(Push, ConservesSumsOfParametersAndWeights) {
   const auto graph = topologies().make("push(degree=2)")->on(9);
   std::vector<float> x{9, 1, 2, 3, 4, 5, 6, 7, 8};
   std::vector<float> mass(9, 1.0F);
@@ -33,26 +33,26 @@ TEST(Push, ConservesTheSumsOfParametersAndMasses) {
   for (std::size_t i = 0; i < x.size(); ++i) EXPECT_NEAR(x[i] / mass[i], 5, 1e-5);
 }
 
-TEST(Push, ReachesEveryOtherNodeEquallyOften) {
+TEST(Push, SamplesPeersUniformly) {
   const int nodes = 6;
   const auto graph = topologies().make("push(degree=2)")->on(nodes);
   Eigen::MatrixXd mean = Eigen::MatrixXd::Zero(nodes, nodes);
   const int rounds = 6000;
   for (long round = 0; round < rounds; ++round) mean += dense(*graph, round, nodes) / rounds;
-  // A link is there with probability 2/5; four standard errors of its weight 1/3 are 0.0084.
+  // A link is present with probability 2/5 and weight 1/3; four standard errors are 0.0084.
   for (int i = 0; i < nodes; ++i) {
     for (int j = 0; j < nodes; ++j) EXPECT_NEAR(mean(i, j), i == j ? 1.0 / 3 : 2.0 / 15, 0.0084);
   }
 }
 
-TEST(Push, DrawsAfreshInEveryRoundAndFromEverySeed) {
+TEST(Push, DependsOnRoundAndSeed) {
   const auto graph = topologies().make("push")->on(8);
   const auto other = topologies().make("push(seed=1)")->on(8);
   EXPECT_NE(dense(*graph, 0, 8), dense(*graph, 1, 8));
   EXPECT_NE(dense(*graph, 0, 8), dense(*other, 0, 8));
 }
 
-TEST(Push, AnswersThreadsInDifferentRoundsAsItAnswersOne) {
+TEST(Push, IsThreadSafeAcrossRounds) {
   const int nodes = 5;
   const auto graph = topologies().make("push")->on(nodes);
   const auto alone = topologies().make("push")->on(nodes);
@@ -75,7 +75,7 @@ TEST(Push, AnswersThreadsInDifferentRoundsAsItAnswersOne) {
   EXPECT_EQ(wrong, std::vector<int>(static_cast<std::size_t>(nodes)));
 }
 
-TEST(Push, RefusesMoreReceiversThanThereAreOthers) {
+TEST(Push, RejectsDegreeAboveNumberOfPeers) {
   EXPECT_EQ(topologies().make("push(degree=3)")->refuses(3), "push: degree=3 needs at least 4 nodes, got 3");
 }
 

@@ -29,7 +29,7 @@ std::string written(const std::string& name, const std::string& text) {
   return folder.write(name, text).string();
 }
 
-TEST(WeightsFile, HoldsTheRowsOfAMatrix) {
+TEST(WeightsFile, ParsesDenseFormat) {
   const Weights weights = parse_weights("# a pair\n0.5 0.5\n\n\t0.5   5e-1 # second row\r\n", "w.txt");
   EXPECT_EQ(weights.nodes, 2);
   EXPECT_EQ(weights.stochasticity, Stochasticity::doubly);
@@ -39,55 +39,55 @@ TEST(WeightsFile, HoldsTheRowsOfAMatrix) {
   EXPECT_EQ(weights.links[0].weight, 0.5);
 }
 
-TEST(WeightsFile, HoldsEntriesInAnyOrder) {
+TEST(WeightsFile, ParsesSparseFormatInAnyOrder) {
   const Weights weights = parse_weights("1 1 0.5\n0 0 0.5\n0 1 0.5\n1 0 0.5\n", "w.txt");
   EXPECT_EQ(weights.nodes, 2);
   EXPECT_EQ(weights.links.size(), 2U);
 }
 
-TEST(WeightsFile, OfThreeLinesOfThreeNumbersIsAMatrix) {
+TEST(WeightsFile, TreatsThreeByThreeAsDense) {
   const Weights weights = parse_weights("0 1 0\n0 0 1\n1 0 0", "w.txt");
   EXPECT_EQ(weights.nodes, 3);
   EXPECT_EQ(weights.stochasticity, Stochasticity::doubly);
   EXPECT_EQ(weights.links.size(), 3U);
 }
 
-TEST(WeightsFile, IsForPushSumWhereOnlyColumnsSumToOne) {
+TEST(WeightsFile, UsesPushSumIfOnlyColumnsSumToOne) {
   EXPECT_EQ(parse_weights("0.5 1\n0.5 0", "w.txt").stochasticity, Stochasticity::columns);
 }
 
-TEST(WeightsFile, NeedsNoMoreThanSixDigits) {
+TEST(WeightsFile, AcceptsSixDigitPrecision) {
   EXPECT_EQ(parse_weights(".333333 .333333 .333333\n.333333 .333333 .333333\n.333333 .333333 .333333", "w")
                 .stochasticity,
             Stochasticity::doubly);
 }
 
-TEST(WeightsFile, NamesTheRowOrColumnThatDoesNotSumToOne) {
+TEST(WeightsFile, ReportsRowOrColumnWithWrongSum) {
   EXPECT_THAT(error_of("0.5 0.5\n0.25 0.5"), HasSubstr("row 1 sums to 0.75 and column 0 to 0.75"));
   EXPECT_THAT(error_of("0.5 0.5\n1 0"),
               HasSubstr("column 0 sums to 1.5; the rows do: is the matrix transposed?"));
   EXPECT_THAT(error_of("0 0 1\n2 2 1\n0 2 0\n2 0 0\n"), HasSubstr("row 1 sums to 0 and column 1 to 0"));
 }
 
-TEST(WeightsFile, NamesTheLineThatCannotBeRead) {
+TEST(WeightsFile, ReportsInvalidLine) {
   EXPECT_EQ(error_of("0.5 0.5\n0.5 half"), "w.txt: line 2: expected a number, got 'half'");
   EXPECT_EQ(error_of("0.5 nan\n0.5 0.5"), "w.txt: line 1: expected a number, got 'nan'");
   EXPECT_EQ(error_of("0.5 1e999\n0.5 0.5"), "w.txt: line 1: expected a number, got '1e999'");
   EXPECT_EQ(error_of("0.5,0.5\n0.5,0.5"), "w.txt: line 1: expected a number, got '0.5,0.5'");
   EXPECT_EQ(error_of("# two\n0.5 0.5\n0.5"), "w.txt: line 3: 2 rows need 2 weights each, got 1");
   EXPECT_EQ(error_of("-0.5 1.5\n1.5 -0.5"), "w.txt: line 1: a weight must be in [0, 1], got -0.5");
-  EXPECT_EQ(error_of("0 0 1\n1 1 1\n2 2 1\n3 3\n"), "w.txt: line 4: expected 'i j weight', got 2 numbers");
+  EXPECT_EQ(error_of("0 0 1\n1 1 1\n2 2 1\n3 3\n"), "w.txt: line 4: expected 'i j weight', got 2 values");
   EXPECT_EQ(error_of("0 0 1\n1.5 1 1\n2 2 1\n3 3 1\n"),
-            "w.txt: line 2: a node must be a whole number in 0..65535, got 1.5");
+            "w.txt: line 2: a node must be an integer in 0..65535, got 1.5");
   EXPECT_EQ(error_of("0 0 1\n-1 1 1\n2 2 1\n3 3 1\n"),
-            "w.txt: line 2: a node must be a whole number in 0..65535, got -1");
+            "w.txt: line 2: a node must be an integer in 0..65535, got -1");
   EXPECT_THAT(error_of("0 0 1\n1e9 1 1\n2 2 1\n3 3 1\n"), HasSubstr("line 2: a node must be"));
   EXPECT_EQ(error_of("0 0 1\n1 1 1\n1 1 1\n3 3 1\n"), "w.txt: the weight of '1 1' is given twice");
   EXPECT_THAT(error_of(""), HasSubstr("no weights"));
   EXPECT_THAT(error_of("# nothing\n"), HasSubstr("no weights"));
 }
 
-TEST(File, MixesAsItIsWritten) {
+TEST(File, MixesWithGivenWeights) {
   const auto path = written("file_mixes.txt", "0 0 0.5\n0 1 0.5\n1 1 0.5\n1 2 0.5\n2 2 0.5\n2 0 0.5\n");
   const auto graph = topologies().make(fmt::format("file(path=\"{}\")", path))->on(3);
   EXPECT_THAT(mixed(*graph, 0, {2, 4, 6}), ElementsAre(3, 5, 4));
@@ -97,7 +97,7 @@ TEST(File, MixesAsItIsWritten) {
   EXPECT_THAT(row.to, ElementsAre(2));
 }
 
-TEST(File, RefusesAnotherNumberOfNodesAndNamesItsOwn) {
+TEST(File, RejectsMismatchedNodeCount) {
   const auto file =
       topologies().make(fmt::format("file(\"{}\")", written("file_two.txt", "0.5 0.5\n0.5 0.5\n")));
   EXPECT_THAT(file->refuses(3).value_or(""), HasSubstr("has 2 nodes, got 3; try 2"));
@@ -106,18 +106,18 @@ TEST(File, RefusesAnotherNumberOfNodesAndNamesItsOwn) {
   EXPECT_THAT(file->warns(1).value_or(""), HasSubstr("is not used"));
 }
 
-TEST(File, WarnsThatAGraphIsNotConnected) {
+TEST(File, WarnsAboutDisconnectedGraph) {
   const auto file = topologies().make(fmt::format("file(\"{}\")", written("file_apart.txt", "1 0\n0 1\n")));
   EXPECT_THAT(file->warns(2).value_or(""), HasSubstr("not connected"));
 }
 
-TEST(File, SaysThatItCannotBeRead) {
+TEST(File, RejectsUnreadablePath) {
   EXPECT_THROW((void)topologies().make("file(path=\"/no/such/weights.txt\")"), Error);
   EXPECT_THROW((void)topologies().make("file(path=\"/\")"), Error);
   EXPECT_THROW((void)topologies().make("file"), Error);
 }
 
-TEST(File, OfThePushSumExampleKeepsItsMass) {
+TEST(File, PushSumExampleConservesTotalWeight) {
   const auto file = topologies().make("file(path=\"" + test::source("/tests/golden/push.txt") + "\")");
   const auto graph = file->on(5);
   EXPECT_EQ(graph->stochasticity(), Stochasticity::columns);

@@ -7,7 +7,7 @@
 namespace tacit::torch::watch_test {
 namespace {
 
-TEST(Watch, TellsOfGradientsFromTheLastOnWhichAreFinalThen) {
+TEST(GradientTracker, ReportsFinalGradientsBackToFront) {
   Weights weights;
   const at::Tensor &first = weights.matrix("first", {2, 2}), &second = weights.matrix("second", {2, 2});
   std::vector<float> x(8, 0.5F), gradient(8), seen;
@@ -28,7 +28,7 @@ TEST(Watch, TellsOfGradientsFromTheLastOnWhichAreFinalThen) {
   }
   weights.bind({x, gradient, {}});
   at::linear(at::ones({1, 2}), first).sum().backward();
-  EXPECT_EQ(told.size(), 2U) << "nobody asked";
+  EXPECT_EQ(told.size(), 2U) << "no callback was registered";
 }
 
 }  // namespace

@@ -8,7 +8,7 @@
 namespace tacit::torch::weights_test {
 namespace {
 
-TEST(Weights, AreViewsOfANodesMemoryBeforeAndAfterAStep) {
+TEST(Weights, AliasNodeMemory) {
   Weights weights;
   const at::Tensor& matrix = weights.matrix("matrix", {3, 2});
   const at::Tensor& bias = weights.vector("bias", 3, 0);
@@ -27,8 +27,8 @@ TEST(Weights, AreViewsOfANodesMemoryBeforeAndAfterAStep) {
   EXPECT_EQ(gradient, std::vector<float>(9, 1));
 }
 
-// As oneDNN of Debian 13 on some processors.
-TEST(Convolutions, AreDoneWithoutOnednnWhereItsGradientsAreWrong) {
+// Simulates the oneDNN bug that Debian 13 has on some processors.
+TEST(Convolutions, DisableOnednnIfItsGradientsAreWrong) {
   const auto is_on = [] { return at::globalContext().userEnabledMkldnn(); };
   EXPECT_STREQ(check_convolutions([] { return at::ones({3}); }), "");
   EXPECT_TRUE(is_on());

@@ -1,4 +1,4 @@
-// What becomes of a job when one of its processes dies or hangs, and how soon the others know.
+// Tests failure detection when a process dies or hangs.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 #include <spawn.h>
@@ -17,14 +17,14 @@ using testing::HasSubstr;
 using testing::StartsWith;
 
 constexpr double silence_s = 1;
-// Busy machines take their time.
+// Generous, to allow for loaded machines.
 constexpr double bound_s = 15;
 
 Ranks three() {
   return Ranks(3, [](int, JobSettings& settings) { settings.silence_s = silence_s; });
 }
 
-// Averages over all until something ends it.
+// Runs all-reduces until the job fails.
 Ranks::Body endless(const Ranks& ranks) {
   return [&ranks](World& world) {
     world.run(steps([&ranks](Engine& engine, long step) {
@@ -38,7 +38,7 @@ Ranks::Body endless(const Ranks& ranks) {
   };
 }
 
-// Rank 1 is busy with itself for ever; the others wait for it.
+// Rank 1 computes forever while the others wait for it.
 Ranks::Body busy(const Ranks& ranks) {
   return [&ranks](World& world) {
     world.run(steps([&ranks](Engine& engine, long step) {
@@ -56,34 +56,34 @@ Ranks::Body busy(const Ranks& ranks) {
 void expect_named(const Ranks& ranks, const Ranks::Body& body, int signal, int victim) {
   Forked job(ranks, body);
   for (int rank = 0; rank < ranks.size(); ++rank) job.await_mark(rank);
-  std::this_thread::sleep_for(std::chrono::milliseconds(600));  // so that each has said what it does
+  std::this_thread::sleep_for(std::chrono::milliseconds(600));  // let every rank report its status
   job.signal(victim, signal);
   const std::string name = fmt::format("rank {} (host ", victim);
   const std::string pid = fmt::format(", pid {})", job.pid(victim));
   for (int rank = 0; rank < ranks.size(); ++rank) {
     if (rank == victim) continue;
     const std::string error = job.ended(rank, bound_s);
-    EXPECT_THAT(error, AllOf(StartsWith(name), HasSubstr(pid), HasSubstr("step"), HasSubstr("least=N")))
+    EXPECT_THAT(error, AllOf(StartsWith(name), HasSubstr(pid), HasSubstr("step"), HasSubstr("min_ranks=N")))
         << "rank " << rank;
     if (::testing::Test::HasFailure()) return;
   }
 }
 
-TEST(Control, NamesAProcessThatWasKilled) {
+TEST(Control, ReportsAKilledProcess) {
   for (int victim = 0; victim < 3; ++victim) {
     const Ranks ranks = three();
     expect_named(ranks, endless(ranks), SIGKILL, victim);
   }
 }
 
-TEST(Control, NamesAProcessThatWasStopped) {
+TEST(Control, ReportsAStoppedProcess) {
   for (const int victim : {0, 2}) {
     const Ranks ranks = three();
     expect_named(ranks, endless(ranks), SIGSTOP, victim);
   }
 }
 
-TEST(Control, NamesAProcessThatIsLostWhileItComputes) {
+TEST(Control, ReportsAProcessLostDuringCompute) {
   for (const int signal : {SIGKILL, SIGSTOP}) {
     const Ranks ranks = three();
     expect_named(ranks, busy(ranks), signal, 1);
@@ -116,10 +116,10 @@ std::string outcome_for_lone_coordinator(int least) {
 
 TEST(Control, CoordinatorOutlivesAllPeersOnlyIfOneRankIsAQuorum) {
   EXPECT_EQ(outcome_for_lone_coordinator(1), "");
-  EXPECT_THAT(outcome_for_lone_coordinator(2), HasSubstr("cut off from the network"));
+  EXPECT_THAT(outcome_for_lone_coordinator(2), HasSubstr("disconnected from the network"));
 }
 
-// As PyTorch's loaders of data do, which are forked, and programs that a program starts.
+// Starts a long-lived child, either by fork (like a PyTorch data loader) or by spawning a program.
 pid_t leave_behind(bool forked) {
   const char* words[] = {"sleep", "60", nullptr};
   pid_t child = 0;
@@ -131,8 +131,8 @@ pid_t leave_behind(bool forked) {
   _exit(0);
 }
 
-// Long before its silence would tell.
-TEST(Control, NamesAProcessThatWasKilledWhileAChildOfItLives) {
+// The failure must be detected long before the heartbeat timeout.
+TEST(Control, ReportsAKilledProcessWhoseChildSurvives) {
   for (const bool forked : {true, false}) {
     const Ranks ranks(3, [](int, JobSettings& settings) { settings.silence_s = 300; });
     Forked job(ranks, [&](World& world) {
@@ -148,26 +148,26 @@ TEST(Control, NamesAProcessThatWasKilledWhileAChildOfItLives) {
     });
     for (int rank = 0; rank < 3; ++rank) job.await_mark(rank);
     job.signal(2, SIGKILL);
-    EXPECT_THAT(job.ended(0, bound_s), StartsWith("rank 2 (host ")) << (forked ? "forked" : "started");
+    EXPECT_THAT(job.ended(0, bound_s), StartsWith("rank 2 (host ")) << (forked ? "forked" : "spawned");
     EXPECT_THAT(job.ended(1, bound_s), StartsWith("rank 2 (host "));
     EXPECT_EQ(kill(std::stoi(ScratchFolder::read(ranks.folder().path() / "child")), SIGKILL), 0);
   }
 }
 
-TEST(Control, TellsAStoppedProcessThatTheOthersHaveGivenItUp) {
+TEST(Control, ResumedProcessReceivesTheJobsError) {
   const Ranks ranks = three();
   Forked job(ranks, endless(ranks));
   for (int rank = 0; rank < 3; ++rank) job.await_mark(rank);
   job.signal(2, SIGSTOP);
   const std::string error = job.ended(0, bound_s);
-  EXPECT_THAT(error, HasSubstr("nothing was heard for 1 s"));
+  EXPECT_THAT(error, HasSubstr("no heartbeat for 1 s"));
   EXPECT_EQ(job.ended(1, bound_s), error);
   job.signal(2, SIGCONT);
   EXPECT_EQ(job.ended(2, bound_s), error);
 }
 
-// It comes back to what the others have said meanwhile, and takes none of them for dead.
-TEST(Control, LetsAStoppedRankZeroBlameItself) {
+// After resuming, it reads the pending reports and does not consider the other ranks dead.
+TEST(Control, ResumedRankZeroReportsItselfAsFailed) {
   const Ranks ranks = three();
   Forked job(ranks, endless(ranks));
   for (int rank = 0; rank < 3; ++rank) job.await_mark(rank);
@@ -177,7 +177,7 @@ TEST(Control, LetsAStoppedRankZeroBlameItself) {
   EXPECT_THAT(job.ended(0, bound_s), StartsWith("rank 0 (host "));
 }
 
-TEST(Control, OutlivesAPauseThatIsShorterThanTheSilenceAllowed) {
+TEST(Control, SurvivesAPauseShorterThanTheHeartbeatTimeout) {
   const Ranks ranks(3);
   Forked job(ranks, [&](World& world) {
     world.run(steps([&ranks](Engine& engine, long step) {
@@ -195,7 +195,7 @@ TEST(Control, OutlivesAPauseThatIsShorterThanTheSilenceAllowed) {
   for (int rank = 0; rank < 3; ++rank) EXPECT_EQ(job.ended(rank, 60), "");
 }
 
-TEST(Control, KeepsAJobAliveWhoseNodesAreBusyForLongerThanTheSilenceAllowed) {
+TEST(Control, SurvivesComputeLongerThanTheHeartbeatTimeout) {
   const Ranks ranks(2, [](int, JobSettings& settings) { settings.silence_s = 0.3; });
   EXPECT_THAT(ranks.run([](World& world) {
     world.run(steps([](Engine& engine, long step) {
@@ -209,7 +209,7 @@ TEST(Control, KeepsAJobAliveWhoseNodesAreBusyForLongerThanTheSilenceAllowed) {
               testing::Each(""));
 }
 
-TEST(Control, LeavesOnlyOnceItHasBeenHeardHoweverLongTheWay) {
+TEST(Control, LeaveWaitsForADelayedAcknowledgment) {
   House house;
   Called called = house.call(house.number(), hello_of(2));
   Membership members(2, 4);
@@ -229,7 +229,7 @@ TEST(Control, LeavesOnlyOnceItHasBeenHeardHoweverLongTheWay) {
   house.loop().stop();
 }
 
-// Says one thing, and takes what is written only once it is let.
+// A stream that delivers one message and blocks writes until unblock() is called.
 class HeldUp final : public Stream {
  public:
   HeldUp(Loop& loop, std::string says) : loop_(loop), says_(std::move(says)) {}
@@ -258,8 +258,8 @@ class HeldUp final : public Stream {
   bool let_ = false;
 };
 
-// Its program may end with it at once, as children of Python's `multiprocessing` do.
-TEST(Control, HandsRankZeroNothingThatHasNotLeftForTheOthers) {
+// Rank 0 may exit as soon as it has the result, as children of Python's `multiprocessing` do.
+TEST(Control, RankZeroGetsTheResultOnlyAfterSendingIt) {
   Loop loop([](const std::string& what) { ADD_FAILURE() << what; });
   Membership members(0, 2);
   std::unique_ptr<Coordinator> coordinator;
@@ -281,14 +281,14 @@ TEST(Control, HandsRankZeroNothingThatHasNotLeftForTheOthers) {
   loop.stop();
 }
 
-TEST(Control, WaitsForHowLongItIsToldToHoweverLongThatIs) {
+TEST(Control, HandlesVeryLargeTimeouts) {
   const Ranks ranks(2, [](int, JobSettings& settings) {
     settings.start_s = settings.timeout_s = settings.silence_s = 1e10;
   });
   EXPECT_THAT(ranks.run([](World& world) {
     if (world.first() == 1) std::this_thread::sleep_for(std::chrono::milliseconds(50));
     world.meet({});
-    std::this_thread::sleep_for(std::chrono::milliseconds(600));  // some beats
+    std::this_thread::sleep_for(std::chrono::milliseconds(600));  // several heartbeats
     world.run(averaging(5));
   }),
               testing::Each(""));

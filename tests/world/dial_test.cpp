@@ -1,4 +1,4 @@
-// Calls to those who are not there, or are somebody else.
+// Tests connections to servers that are missing or are not the expected peer.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -14,7 +14,7 @@ namespace {
 using testing::AllOf;
 using testing::HasSubstr;
 
-TEST(Dialer, SaysThatVersionsDiffer) {
+TEST(Dialer, ReportsAVersionMismatch) {
   House house;
   const RawPort other;
   const std::jthread answering([&] {
@@ -27,19 +27,19 @@ TEST(Dialer, SaysThatVersionsDiffer) {
     (void)caller.closes_in(10);
   });
   const Called called = house.call(other.number(), hello_of(2));
-  EXPECT_THAT(called.why, AllOf(HasSubstr("version 9"), HasSubstr("version 4")));
+  EXPECT_THAT(called.why, AllOf(HasSubstr("version 9"), HasSubstr("version 5")));
   EXPECT_TRUE(called.final);
 }
 
-TEST(Dialer, GivesUpOnWhoNeverAnswers) {
+TEST(Dialer, TimesOutOnAnUnresponsiveServer) {
   House house;
   const RawPort silent;
   const Called called = house.call(silent.number(), hello_of(2), 0.2);
-  EXPECT_THAT(called.why, HasSubstr("no answer"));
+  EXPECT_THAT(called.why, HasSubstr("no response"));
   EXPECT_FALSE(called.final);
 }
 
-TEST(Dialer, SaysThatNobodyListens) {
+TEST(Dialer, ReportsARefusedConnection) {
   House house;
   int number = 0;
   {
@@ -51,7 +51,7 @@ TEST(Dialer, SaysThatNobodyListens) {
               AllOf(HasSubstr("127.0.0.1"), HasSubstr(fmt::format("{}", number)), HasSubstr("refused")));
 }
 
-TEST(Dialer, TakesNobodyForRankZeroWhoProvesToBeAnother) {
+TEST(Dialer, RejectsAServerWithTheWrongRank) {
   House house;
   std::promise<Called> called;
   Dialer dialer(house.loop(), house.secret(), nullptr);
@@ -60,7 +60,7 @@ TEST(Dialer, TakesNobodyForRankZeroWhoProvesToBeAnother) {
     dialer.call({"127.0.0.1", number, 1, 10}, hello_of(2),
                 [&](Called result) { called.set_value(std::move(result)); });
   });
-  EXPECT_THAT(called.get_future().get().why, HasSubstr("who answers is rank 0 (host here, pid 41)"));
+  EXPECT_THAT(called.get_future().get().why, HasSubstr("the peer is rank 0 (host here, pid 41)"));
   house.loop().stop();
 }
 

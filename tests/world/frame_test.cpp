@@ -38,14 +38,14 @@ std::string in_hexadecimal(std::span<const std::byte> bytes) {
   return text;
 }
 
-TEST(Frame, IsWrittenToTheByteAsThePageShows) {
+TEST(Frame, MatchesTheDocumentedWireFormat) {
   EXPECT_EQ(in_hexadecimal(written(example())),
             "c17a0101030100000300000010000000f4010000000000000000040000000000"
             "1000040000000000aabbccdd"
             "8b5ee1f5");
 }
 
-TEST(Frame, IsReadAsItWasWritten) {
+TEST(Frame, RoundTrips) {
   Frame frame = example();
   frame.head = 65535;
   frame.step = -1;
@@ -61,7 +61,7 @@ TEST(Frame, IsReadAsItWasWritten) {
   EXPECT_EQ(read.checksum, frame.checksum);
 }
 
-TEST(Frame, IsRefusedWithAnyBitFlipped) {
+TEST(Frame, RejectsAnyFlippedBit) {
   Header header = written(example());
   for (std::size_t bit = 0; bit < 8 * header_bytes; ++bit) {
     header[bit / 8] ^= std::byte(1U << (bit % 8));
@@ -70,7 +70,7 @@ TEST(Frame, IsRefusedWithAnyBitFlipped) {
   }
 }
 
-// Takes everything that is expected, and counts.
+// Forwards frames to a receive queue and counts them.
 class Counting final : public Receiver {
  public:
   explicit Counting(Inbox& inbox) : inbox_(inbox) {}
@@ -87,7 +87,7 @@ class Counting final : public Receiver {
 
 constexpr std::size_t piece = 32768;
 
-// Messages of many sizes, and the bytes in which they travel.
+// Messages of the given sizes and their serialized bytes.
 struct Talk {
   explicit Talk(const std::vector<std::size_t>& sizes) {
     Outbox outbox(piece, 1);
@@ -115,7 +115,7 @@ struct Talk {
   int frames = 0;
 };
 
-// Feeds a reader at most so many bytes at a time, as a socket would.
+// Feeds the reader at most `max_bytes` bytes at a time, like a socket.
 Wants feed(FrameReader& reader, Receiver& receiver, std::span<const std::byte> bytes, std::size_t most) {
   Wants wants = Wants::bytes;
   while (!bytes.empty() && wants == Wants::bytes) {
@@ -129,7 +129,7 @@ Wants feed(FrameReader& reader, Receiver& receiver, std::span<const std::byte> b
   return wants;
 }
 
-TEST(FrameReader, TakesOutTheSameHoweverTheBytesAreCut) {
+TEST(FrameReader, IsIndependentOfReadBoundaries) {
   const Talk talk({0, 1, 100, 20000, piece, 5, piece + 1, 3 * piece + 77, 0, 8});
   for (const std::size_t most : {1UL, 7UL, 47UL, 48UL, 1000UL, 16384UL, 100000UL, talk.bytes.size()}) {
     Inbox inbox(piece);
@@ -149,7 +149,7 @@ TEST(FrameReader, TakesOutTheSameHoweverTheBytesAreCut) {
   }
 }
 
-TEST(FrameReader, WaitsWhereAReceiveIsMissingAndGoesOn) {
+TEST(FrameReader, WaitsForAMissingReceiveAndResumes) {
   const Talk talk({10, 20});
   Inbox inbox(piece);
   Bytes first(10), second(20);
@@ -165,7 +165,7 @@ TEST(FrameReader, WaitsWhereAReceiveIsMissingAndGoesOn) {
   EXPECT_EQ(second, talk.bodies[1]);
 }
 
-TEST(Outbox, GivesEachStreamItsPieces) {
+TEST(SendQueue, StripesChunksAcrossStreams) {
   const Bytes body(5 * piece);
   Outbox outbox(piece, 1);
   outbox.post({0, {Channel::gossip, 0, 1}, {}, body, 0, body.size()}, piece, 2 * piece);
@@ -177,7 +177,7 @@ TEST(Outbox, GivesEachStreamItsPieces) {
   EXPECT_THAT(offsets, testing::ElementsAre(piece, 3 * piece));
 }
 
-TEST(Outbox, PutsWhatWaitsTogetherIntoOneBatch) {
+TEST(SendQueue, BatchesQueuedMessages) {
   const Bytes body(100);
   Outbox outbox(piece, 1);
   for (long step = 0; step < 10; ++step)

@@ -33,14 +33,14 @@ Bytes bytes(Piece piece) {
   return {piece.begin(), piece.end()};
 }
 
-// What is said between a caller and who answers; `change` may alter each message on its way.
+// Runs a handshake between a client and a server. `tamper` may modify each message in transit.
 struct Talk {
   using Change = std::function<void(int message, Bytes& bytes)>;
 
   Talk(const Secret& his, const Secret& mine, Change altered = {})
       : caller(his, hello_of(3)), answerer(mine), change(std::move(altered)) {}
 
-  // How it ends for both.
+  // Returns the results of the client and the server.
   std::pair<Refusal, Refusal> run(const Hello& mine) {
     const Bytes hello = sent(0, caller.hello());
     Refusal there = answerer.head(hello);
@@ -75,7 +75,7 @@ struct Talk {
 using Ends = std::pair<Refusal, Refusal>;
 constexpr Ends both_agree = {Refusal::none, Refusal::none};
 
-TEST(Handshake, ProvesBothSidesToEachOther) {
+TEST(Handshake, AuthenticatesBothSides) {
   const Secret secret = secret_of(some_secret);
   Talk talk(secret, secret);
   EXPECT_EQ(talk.run(hello_of(1)), both_agree);
@@ -89,12 +89,12 @@ TEST(Handshake, ProvesBothSidesToEachOther) {
   EXPECT_EQ(talk.caller.other().rank, 1U);
 }
 
-TEST(Handshake, WorksWithoutASecretWhereNeitherHasOne) {
+TEST(Handshake, SucceedsIfNeitherSideHasASecret) {
   const Secret none;
   EXPECT_EQ(Talk(none, none).run(hello_of(1)), both_agree);
 }
 
-TEST(Handshake, SaysMessagesOfFixedSizes) {
+TEST(Handshake, UsesFixedSizeMessages) {
   const Secret secret = secret_of(some_secret);
   Talk talk(secret, secret);
   talk.run(hello_of(1));
@@ -105,21 +105,21 @@ TEST(Handshake, SaysMessagesOfFixedSizes) {
   EXPECT_EQ(talk.said[3].size(), verdict_bytes);
 }
 
-TEST(Handshake, RefusesAnotherSecretOnBothSides) {
+TEST(Handshake, BothSidesRejectADifferentSecret) {
   const Secret one = secret_of(some_secret), other = secret_of(other_secret), none;
   EXPECT_EQ(Talk(one, other).run(hello_of(1)), Ends(Refusal::secret, Refusal::secret));
   EXPECT_EQ(Talk(one, none).run(hello_of(1)), Ends(Refusal::secret, Refusal::secret));
   EXPECT_EQ(Talk(none, one).run(hello_of(1)), Ends(Refusal::secret, Refusal::secret));
 }
 
-TEST(Handshake, RefusesAnotherJobBeforeAnythingIsProved) {
+TEST(Handshake, RejectsADifferentJobBeforeAuthentication) {
   const Secret secret = secret_of(some_secret);
   Talk talk(secret, secret);
   EXPECT_EQ(talk.run(hello_of(1, "another job")), Ends(Refusal::job, Refusal::job));
   EXPECT_FALSE(talk.answerer.proved());
 }
 
-TEST(Handshake, RefusesAnotherVersionAndTellsWhich) {
+TEST(Handshake, RejectsAndReportsADifferentVersion) {
   const Secret secret = secret_of(some_secret);
   Talk talk(secret, secret, [](int message, Bytes& said) {
     if (message == 0) said[8] = std::byte{9};
@@ -129,7 +129,7 @@ TEST(Handshake, RefusesAnotherVersionAndTellsWhich) {
   EXPECT_EQ(talk.caller.version(), protocol);
 }
 
-TEST(Handshake, TakesEveryOtherProtocolForGarbage) {
+TEST(Handshake, RejectsOtherProtocols) {
   const Secret secret;
   for (const char* start : {"GET / HTTP/1.1\r\n", "SSH-2.0-OpenSSH_9.2p1", "tacit\r\n?????????"}) {
     Answerer answerer(secret);
@@ -140,8 +140,8 @@ TEST(Handshake, TakesEveryOtherProtocolForGarbage) {
   }
 }
 
-// Every byte of every message is in what is proved, or is the proof.
-TEST(Handshake, NoticesAnyChangedByte) {
+// Every byte of every message is either covered by an HMAC or part of one.
+TEST(Handshake, DetectsAnyModifiedByte) {
   const Secret secret = secret_of(some_secret);
   const std::size_t sizes[] = {hello_bytes, answer_bytes, proof_bytes, verdict_bytes};
   for (int message = 0; message < 4; ++message) {
@@ -154,7 +154,7 @@ TEST(Handshake, NoticesAnyChangedByte) {
   }
 }
 
-TEST(Handshake, GivesNothingToWhoReplaysACaller) {
+TEST(Handshake, RejectsAReplayedClient) {
   const Secret secret = secret_of(some_secret);
   Talk first(secret, secret);
   ASSERT_EQ(first.run(hello_of(1)), both_agree);
@@ -164,7 +164,7 @@ TEST(Handshake, GivesNothingToWhoReplaysACaller) {
   EXPECT_EQ(again.run(hello_of(1)).second, Refusal::secret);
 }
 
-TEST(Handshake, GivesNothingToWhoReplaysAnAnswer) {
+TEST(Handshake, RejectsAReplayedServer) {
   const Secret secret = secret_of(some_secret);
   Talk first(secret, secret);
   ASSERT_EQ(first.run(hello_of(1)), both_agree);
@@ -174,8 +174,8 @@ TEST(Handshake, GivesNothingToWhoReplaysAnAnswer) {
   EXPECT_EQ(again.run(hello_of(1)).first, Refusal::secret);
 }
 
-// Who knows no secret hands a caller's own hello back to it, or uses one who answers to learn a proof.
-TEST(Handshake, GivesNothingToWhoReflectsIt) {
+// An attacker without the secret echoes the client's hello, or replays the server's own proof to it.
+TEST(Handshake, RejectsReflectionAttack) {
   const Secret secret = secret_of(some_secret);
   Caller caller(secret, hello_of(3));
   Bytes echo = bytes(caller.hello());
@@ -189,7 +189,7 @@ TEST(Handshake, GivesNothingToWhoReflectsIt) {
   EXPECT_EQ(answerer.proof(own), Refusal::secret);
 }
 
-TEST(Handshake, TakesNoVerdictForAnother) {
+TEST(Handshake, RejectsAForgedVerdict) {
   const Secret secret = secret_of(some_secret);
   Talk talk(secret, secret);
   ASSERT_EQ(talk.answerer.hello(talk.caller.hello(), hello_of(1)), Refusal::none);
@@ -201,7 +201,7 @@ TEST(Handshake, TakesNoVerdictForAnother) {
   EXPECT_EQ(talk.caller.verdict(no), Refusal::secret);
 }
 
-TEST(Handshake, TellsItsNameOnlyToWhoHasProvedItself) {
+TEST(Handshake, RevealsItsIdentityOnlyToAuthenticatedPeers) {
   const std::string name = "b" + std::string(47, '\0');
   const auto told = [&](const Secret& his, const Secret& mine) {
     Talk talk(his, mine);
@@ -218,7 +218,7 @@ TEST(Handshake, TellsItsNameOnlyToWhoHasProvedItself) {
   EXPECT_EQ(told(secret, secret_of(other_secret)), (std::vector{false, false, false}));
 }
 
-TEST(Handshake, ShowsOfAHostNameOnlyWhatNamesAreMadeOf) {
+TEST(Handshake, SanitizesHostNames) {
   const Secret secret;
   Hello odd = hello_of(3);
   odd.host = "a\x1b[31m b/" + std::string(100, 'x');

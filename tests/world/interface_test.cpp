@@ -35,23 +35,23 @@ Interface chosen(const std::string& wanted, const std::string& master,
   return choose_interface(wanted, master, test::environment_of(variables));
 }
 
-TEST(Interface, IsWishedForByTheBeginningsOfNamesInTheirOrder) {
+TEST(Interface, FilterMatchesPrefixesInOrder) {
   EXPECT_THAT(allowed("eth"), ElementsAre("eth0", "eth10"));
   EXPECT_THAT(allowed("ib,eth1"), ElementsAre("ib0", "eth10"));
   EXPECT_THAT(allowed("wlan"), IsEmpty());
 }
 
-TEST(Interface, IsWishedForByItsWholeName) {
+TEST(Interface, FilterMatchesExactNames) {
   EXPECT_THAT(allowed("=eth10"), ElementsAre("eth10"));
   EXPECT_THAT(allowed("=eth"), IsEmpty());
 }
 
-TEST(Interface, CanBeRuledOut) {
+TEST(Interface, FilterExcludesNames) {
   EXPECT_THAT(allowed("^docker,lo"), ElementsAre("eth0", "eth10", "ib0"));
   EXPECT_THAT(allowed("^=eth,lo"), ElementsAre("eth0", "eth10", "ib0", "docker0"));
 }
 
-TEST(Interface, IsTheLoopbackWhereThereIsOneHost) {
+TEST(Interface, UsesLoopbackOnASingleHost) {
   for (const char* master : {"", "127.0.0.1", "localhost", "::1", "127.0.1.1"}) {
     const Interface found = chosen("", master);
     EXPECT_TRUE(found.loopback) << master;
@@ -59,13 +59,13 @@ TEST(Interface, IsTheLoopbackWhereThereIsOneHost) {
   }
 }
 
-TEST(Interface, StaysTheLoopbackOfALoopbackMasterWhateverTheSiteWishes) {
+TEST(Interface, LoopbackMasterOverridesTheFilter) {
   for (const Interface& one : interfaces()) {
     EXPECT_TRUE(chosen("", "127.0.0.1", {{"NCCL_SOCKET_IFNAME", one.name}}).loopback) << one.name;
   }
 }
 
-TEST(Interface, OfAnAddressOfThisMachineIsItsOwn) {
+TEST(Interface, LocalMasterAddressSelectsItsInterface) {
   for (const Interface& one : interfaces()) {
     if (one.loopback) continue;
     const Interface found = chosen("", one.address);
@@ -74,7 +74,7 @@ TEST(Interface, OfAnAddressOfThisMachineIsItsOwn) {
   }
 }
 
-TEST(Interface, IsTheOneThatTheUserNames) {
+TEST(Interface, UsesTheRequestedInterface) {
   const Interface lo = chosen("", "");
   EXPECT_EQ(chosen("=" + lo.name, "").name, lo.name);
   EXPECT_EQ(chosen("", "", {{"TACIT_SOCKET_IFNAME", lo.name}, {"GLOO_SOCKET_IFNAME", "nosuch"}}).name,
@@ -82,21 +82,21 @@ TEST(Interface, IsTheOneThatTheUserNames) {
   EXPECT_EQ(chosen(lo.name, "", {{"TACIT_SOCKET_IFNAME", "nosuch"}}).name, lo.name);
 }
 
-TEST(Interface, ThatDoesNotExistIsRefusedNamingThoseThatDo) {
+TEST(Interface, UnknownInterfaceErrorListsTheAvailableOnes) {
   EXPECT_THAT(
       refusal("nosuch7", "127.0.0.1"),
-      testing::AllOf(HasSubstr("interface=nosuch7"), HasSubstr("there are"), HasSubstr("(127.0.0.1)")));
+      testing::AllOf(HasSubstr("interface=nosuch7"), HasSubstr("available interfaces"), HasSubstr("(127.0.0.1)")));
   for (const char* name : {"TACIT_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"}) {
     EXPECT_THAT(refusal("", "", {{name, "nosuch7"}}), HasSubstr(std::string(name) + "=nosuch7"));
   }
 }
 
-TEST(Interface, IsNotChosenTowardsAMasterThatDoesNotResolve) {
+TEST(Interface, RejectsAnUnresolvableMaster) {
   EXPECT_THAT(refusal("", "no-such-host.invalid"),
-              HasSubstr("the master 'no-such-host.invalid' does not resolve"));
+              HasSubstr("cannot resolve the master 'no-such-host.invalid'"));
 }
 
-TEST(Interface, MasterIsLookedForWhereItBindsAlsoOnItsOwnHost) {
+TEST(Interface, ReplacesALoopbackMasterWithTheChosenAddress) {
   const Interface outer{"eth0", "10.0.0.1", false};
   EXPECT_THAT(ways_to("127.0.1.1", outer), ElementsAre("10.0.0.1"));
   EXPECT_THAT(ways_to("10.0.0.9", outer), ElementsAre("10.0.0.9"));

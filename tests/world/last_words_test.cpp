@@ -24,13 +24,13 @@ Status waiting() {
   return status;
 }
 
-TEST(LastWords, SayForWhomOneWaitsAndInWhichRound) {
+TEST(LastStatus, ReportsTheAwaitedPeerAndRound) {
   remember(3, waiting());
   EXPECT_THAT(words(), testing::MatchesRegex("rank 3 was waiting for 0\\.[0-9] s for rank 12 at step 1234567 "
                                              "\\(gossip, phase 1\\)"));
 }
 
-TEST(LastWords, SayWhatIsComputed) {
+TEST(LastStatus, ReportsTheComputeStep) {
   Status status;
   status.doing = Doing::computing;
   status.step = 17;
@@ -38,7 +38,7 @@ TEST(LastWords, SayWhatIsComputed) {
   EXPECT_THAT(words(), testing::MatchesRegex("rank 0 was computing for 0\\.[0-9] s at step 17"));
 }
 
-TEST(LastWords, EndWhereThereIsNoMoreRoom) {
+TEST(LastStatus, TruncatesToTheBuffer) {
   remember(3, waiting());
   EXPECT_EQ(words(10), "rank 3 was");
   EXPECT_EQ(words(0), "");

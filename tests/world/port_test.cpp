@@ -1,4 +1,4 @@
-// Callers at a port: those who belong to the job, and all others.
+// Tests how a listener handles legitimate and foreign clients.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -15,7 +15,7 @@ namespace {
 using testing::AllOf;
 using testing::HasSubstr;
 
-TEST(Port, LetsInWhoBelongsToTheJob) {
+TEST(Listener, AcceptsAClientOfTheSameJob) {
   House house;
   Called called = house.call(house.number(), hello_of(2));
   ASSERT_TRUE(called.stream) << called.why;
@@ -38,26 +38,26 @@ TEST(Port, LetsInWhoBelongsToTheJob) {
   house.loop().run([&] { called.stream.reset(); });
 }
 
-TEST(Port, SendsAwayWhoHoldsAnotherSecretAndTellsBoth) {
+TEST(Listener, RejectsADifferentSecretAndReportsItOnBothSides) {
   House house, stranger(other_secret);
   const Called called = stranger.call(house.number(), hello_of(2));
   EXPECT_FALSE(called.stream);
   EXPECT_TRUE(called.final);
-  EXPECT_THAT(called.why, AllOf(HasSubstr("another secret"), HasSubstr("TACIT_SECRET")));
-  EXPECT_TRUE(house.remarks_on("1 held another secret (the last it calls itself rank 2, from 127.0.0.1)"));
+  EXPECT_THAT(called.why, AllOf(HasSubstr("different secret"), HasSubstr("TACIT_SECRET")));
+  EXPECT_TRUE(house.remarks_on("1 had a different secret (most recent: claiming rank 2, from 127.0.0.1)"));
   EXPECT_TRUE(house.peers().empty());
 }
 
-TEST(Port, SendsAwayWhoBelongsToAnotherJobAndTellsBoth) {
+TEST(Listener, RejectsADifferentJobAndReportsItOnBothSides) {
   House house;
   const Called called = house.call(house.number(), hello_of(2, "another job"));
   EXPECT_FALSE(called.stream);
   EXPECT_FALSE(called.final);
-  EXPECT_THAT(called.why, HasSubstr("another job"));
-  EXPECT_TRUE(house.remarks_on("1 belonged to another job"));
+  EXPECT_THAT(called.why, HasSubstr("different job"));
+  EXPECT_TRUE(house.remarks_on("1 belonged to a different job"));
 }
 
-TEST(Port, SendsAwayWhoIsNotExpected) {
+TEST(Listener, RejectsAnUnexpectedClient) {
   House house;
   house.stay_shut();
   const Called called = house.call(house.number(), hello_of(2));
@@ -65,7 +65,7 @@ TEST(Port, SendsAwayWhoIsNotExpected) {
   EXPECT_THAT(called.why, HasSubstr("does not expect"));
 }
 
-TEST(Port, TellsWhoSpeaksAnotherVersionWhichItSpeaksItself) {
+TEST(Listener, SendsItsVersionOnAVersionMismatch) {
   House house;
   std::vector<std::byte> hello;
   {
@@ -78,10 +78,10 @@ TEST(Port, TellsWhoSpeaksAnotherVersionWhichItSpeaksItself) {
   Caller caller(house.secret(), hello_of(2));
   EXPECT_EQ(caller.head(other.receive(head_bytes)), Refusal::version);
   EXPECT_EQ(caller.version(), protocol);
-  EXPECT_TRUE(house.remarks_on("1 spoke another version (the last version 9, from 127.0.0.1)"));
+  EXPECT_TRUE(house.remarks_on("1 used a different protocol version (most recent: version 9, from 127.0.0.1)"));
 }
 
-TEST(Port, ClosesQuietlyOnGarbage) {
+TEST(Listener, ClosesQuietlyOnGarbage) {
   House house;
   std::string greeting(1008, '\xff');
   greeting.replace(0, 8, "tacit\r\n\0", 8);
@@ -93,21 +93,21 @@ TEST(Port, ClosesQuietlyOnGarbage) {
     if (text.size() < head_bytes) caller.end();
     EXPECT_TRUE(caller.closes_in(10)) << text.substr(0, 20);
   }
-  EXPECT_TRUE(house.remarks_on("spoke no or another protocol"));
+  EXPECT_TRUE(house.remarks_on("sent no valid handshake"));
   EXPECT_TRUE(house.lets_in(hello_of(2)));
 }
 
-TEST(Port, ClosesOnWhoSaysTooLittleInTime) {
+TEST(Listener, ClosesStalledHandshakes) {
   House house(some_secret, 64, 0.2);
   const RawSocket idle(house.number()), slow(house.number());
   slow.send(std::string("tacit\r\n\0", 8));
   EXPECT_TRUE(idle.closes_in(10));
   EXPECT_TRUE(slow.closes_in(10));
-  EXPECT_TRUE(house.remarks_on("2 said nothing in time"));
+  EXPECT_TRUE(house.remarks_on("2 timed out in the handshake"));
   EXPECT_EQ(house.half_open(), 0U);
 }
 
-TEST(Port, LetsHonestCallersInWhileAThousandOthersSitThere) {
+TEST(Listener, AcceptsClientsDespiteAThousandIdleConnections) {
   allow_many_descriptors();
   House house(some_secret, 64, 60);
   std::vector<RawSocket> idle;
@@ -118,25 +118,25 @@ TEST(Port, LetsHonestCallersInWhileAThousandOthersSitThere) {
     EXPECT_LE(house.half_open(), 64U);
     house.loop().run([&] { house.peers().clear(); });
   }
-  EXPECT_TRUE(house.remarks_on("had to give way to newer ones"));
+  EXPECT_TRUE(house.remarks_on("were evicted by newer connections"));
 }
 
-TEST(Port, LetsNoAddressCrowdOutTheCallersOfAnother) {
+TEST(Listener, OneAddressCannotCrowdOutAnother) {
   allow_many_descriptors();
   House house(some_secret, 8, 60);
   Caller honest(house.secret(), hello_of(2));
   const RawSocket slow(house.number(), 2);
   std::vector<RawSocket> idle;
   for (int k = 0; k < 50; ++k) idle.emplace_back(house.number());
-  EXPECT_TRUE(house.remarks_on("43 had to give way"));
+  EXPECT_TRUE(house.remarks_on("43 were evicted"));
   slow.send(honest.hello());
   ASSERT_EQ(honest.answer(slow.receive(answer_bytes)), Refusal::none);
   slow.send(honest.proof());
   EXPECT_EQ(honest.verdict(slow.receive(verdict_bytes)), Refusal::none);
 }
 
-// What somebody has overheard, he may send again: each port draws a number of its own for each call.
-TEST(Port, GivesNothingToWhoReplaysAHandshake) {
+// The listener uses a fresh nonce for each connection, so a recorded handshake is useless.
+TEST(Listener, RejectsAReplayedHandshake) {
   House house;
   Caller honest(house.secret(), hello_of(2));
   const RawSocket first(house.number());
@@ -150,7 +150,7 @@ TEST(Port, GivesNothingToWhoReplaysAHandshake) {
   (void)second.receive(answer_bytes);
   second.send(honest.proof());
   EXPECT_TRUE(second.receive(verdict_bytes).empty());
-  EXPECT_TRUE(house.remarks_on("held another secret"));
+  EXPECT_TRUE(house.remarks_on("had a different secret"));
   house.loop().run([&] { EXPECT_EQ(house.peers().size(), 1U); });
 }
 
@@ -172,22 +172,22 @@ std::string refusal(House& house, const std::string& address, int first, int cou
   return text;
 }
 
-TEST(Port, NamesThePortThatIsTaken) {
+TEST(Listener, ReportsAPortInUse) {
   House house;
   const int number = house.number();
   EXPECT_THAT(refusal(house, "127.0.0.1", number, 1),
-              AllOf(HasSubstr(fmt::format("port {} is taken", number)), HasSubstr("127.0.0.1"),
+              AllOf(HasSubstr(fmt::format("port {} is in use", number)), HasSubstr("127.0.0.1"),
                     HasSubstr("MASTER_PORT")));
 }
 
-TEST(Port, TakesTheNextOneWhereTheFirstIsTaken) {
+TEST(Listener, FallsBackToTheNextPort) {
   House house;
   EXPECT_EQ(refusal(house, "127.0.0.1", house.number(), 8), "");
 }
 
-TEST(Port, SaysWhyItCannotListen) {
+TEST(Listener, ReportsABindError) {
   House house;
-  EXPECT_THAT(refusal(house, "192.0.2.1", 0, 1), HasSubstr("cannot listen at 192.0.2.1"));
+  EXPECT_THAT(refusal(house, "192.0.2.1", 0, 1), HasSubstr("cannot listen on 192.0.2.1"));
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// Rounds over a wire, wherever its bytes go.
+// Tests rounds over a transport, independently of the network.
 #include "world/process_engine.h"
 
 #include <gmock/gmock.h>
@@ -19,9 +19,9 @@
 namespace tacit::test::process_engine_test {
 namespace {
 
-class OverAWire : public testing::TestWithParam<std::string> {};
+class OverTransport : public testing::TestWithParam<std::string> {};
 
-TEST_P(OverAWire, GivesTheSameBits) {
+TEST_P(OverTransport, MatchesTheSimulatorBitwise) {
   for (const int nodes : {1, 2, 3, 5, 8}) {
     if (nodes % load_recipe(GetParam()).groups != 0) continue;
     Case given{shortened(GetParam()), "quadratic(dim=37, noise=0.3)", fmt::format("sim(nodes={})", nodes),
@@ -34,13 +34,13 @@ TEST_P(OverAWire, GivesTheSameBits) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Library, OverAWire, testing::ValuesIn(recipe_names()), [](const auto& recipe) {
+INSTANTIATE_TEST_SUITE_P(Library, OverTransport, testing::ValuesIn(recipe_names()), [](const auto& recipe) {
   std::string name = recipe.param;
   std::replace(name.begin(), name.end(), '-', '_');
   return name;
 });
 
-// One phase in which a node waits for a mean, or for a message from its left neighbour.
+// A single phase in which a node waits for an all-reduce or for a message from its left neighbor.
 class Once final : public NodeProgram {
  public:
   Once(Engine& engine, bool averages) : engine_(engine), averages_(averages), x_(1000) {}
@@ -64,7 +64,7 @@ class Once final : public NodeProgram {
   std::vector<float> x_;
 };
 
-TEST(ProcessEngine, SaysWhomItWaitedForAndHowMuchHadCome) {
+TEST(ProcessEngine, TimeoutReportsThePeerAndBytesReceived) {
   for (const bool averages : {false, true}) {
     LoopWorld world(3, 64, 1);
     world.timeout_s = 0.2;
@@ -73,30 +73,30 @@ TEST(ProcessEngine, SaysWhomItWaitedForAndHowMuchHadCome) {
       world.run([&](Engine& engine) { return std::make_unique<Once>(engine, averages); });
     };
     EXPECT_THROW(play(), Error);
-    EXPECT_THAT(world.said[2], testing::HasSubstr("at step 17 for rank 1"));
+    EXPECT_THAT(world.said[2], testing::HasSubstr("at step 17 waiting for rank 1"));
     EXPECT_THAT(world.said[2], testing::HasSubstr(averages ? "(average, phase 0" : "(gossip, phase 0"));
-    EXPECT_THAT(world.said[2], testing::HasSubstr(" bytes came"));
-    EXPECT_THAT(world.said[2], testing::HasSubstr("nobody asks"));
+    EXPECT_THAT(world.said[2], testing::HasSubstr(" bytes received"));
+    EXPECT_THAT(world.said[2], testing::HasSubstr("no status available"));
   }
 }
 
-TEST(ProcessEngine, WaitsForWhatMovesHoweverLongThatTakes) {
+TEST(ProcessEngine, DoesNotTimeOutWhileDataArrives) {
   for (const bool averages : {false, true}) {
     LoopWorld world(3, 64, 1, 1);
     world.run([&](Engine& engine) { return std::make_unique<Once>(engine, averages); });
-    double told = 0;  // on the way: those who wait for this rank see that it gets on
+    double told = 0;  // published during the wait, so that peers can see the progress
     for (int rank = 0; rank < 3; ++rank) told += world.hub().wire(rank).status().moved;
     EXPECT_GT(told, 0);
   }
 }
 
-TEST(ProcessEngine, WaitsForARankThatWaitsForWhatMoves) {
+TEST(ProcessEngine, DoesNotTimeOutWhileAPeerMakesProgress) {
   LoopWorld world(3, 64, 1, 1);
   std::vector<float> x(1000);
   const Message message{{x.data(), x.size()}, {}, {}};
   const std::array<int, 3> ranks{0, 1, 2};
   const auto one = [&](int rank) { return std::span(ranks).subspan(static_cast<std::size_t>(rank), 1); };
-  // From the last to the first, by way of the second.
+  // Rank 2 sends to rank 1, which then sends to rank 0.
   world.run(tcp::test::steps([&](Engine& engine, long step) {
     const int from = 2 - static_cast<int>(step), to = from - 1;
     if (engine.rank() == from || engine.rank() == to) {
@@ -110,7 +110,7 @@ TEST(ProcessEngine, WaitsForARankThatWaitsForWhatMoves) {
   }));
 }
 
-TEST(ProcessEngine, TellsThatItGetsOnWhereWhatItWaitsForStandsBehindAnotherRound) {
+TEST(ProcessEngine, PublishesProgressWhileQueuedBehindAnotherRound) {
   LoopWorld world(2, 64, 1, 1);
   std::vector<float> x(1000);
   std::array<double, 2> told{};
@@ -126,11 +126,11 @@ TEST(ProcessEngine, TellsThatItGetsOnWhereWhatItWaitsForStandsBehindAnotherRound
   EXPECT_GE(told[0] + told[1], 64);
 }
 
-// What every rank does, in this order: it opens a mean on a channel, or waits for the one that is open there.
+// One action of a rank: open an all-reduce on a channel, or wait for the open one.
 struct Deed {
   Channel channel;
   bool waits;
-  std::size_t pieces;  // of each member's slice
+  std::size_t pieces;  // per slice
 };
 using Program = std::vector<Deed>;
 
@@ -141,7 +141,7 @@ class Rank {
   Rank(LoopHub& hub, int rank, int ranks)
       : engine_(hub.wire(rank), {rank, ranks, 1, std::chrono::steady_clock::now()}) {}
 
-  // False if it has done all or has to wait.
+  // Performs the next action. Returns false if the rank is done or blocked.
   bool go_on(const Program& program) {
     if (done(program)) return false;
     const auto [channel, waits, pieces] = program[done_];
@@ -168,7 +168,7 @@ class Rank {
   std::size_t done_ = 0;
 };
 
-// Whether all ranks come to the end if the seed decides who and what moves next.
+// Returns true if all ranks finish under the interleaving chosen by `seed`.
 bool all_end(const Program& program, int ranks, std::size_t streams, std::uint64_t seed) {
   LoopHub hub(ranks, small_piece, seed, streams);
   std::deque<Rank> all;
@@ -185,7 +185,7 @@ bool all_end(const Program& program, int ranks, std::size_t streams, std::uint64
   return std::all_of(all.begin(), all.end(), [&](const Rank& one) { return one.done(program); });
 }
 
-// An average in flight, and meanwhile what is but a few numbers.
+// One large all-reduce in flight, overlapped with several small ones.
 Program with_a_flight(std::size_t pieces) {
   Program program = {{Channel::average, false, pieces}};
   for (int k = 0; k < 4; ++k) {
@@ -195,7 +195,7 @@ Program with_a_flight(std::size_t pieces) {
   return program;
 }
 
-// Parts of gradients, two of which are open.
+// Gradient buckets, two of which are in flight at a time.
 Program in_parts(std::size_t pieces) {
   Program program = {{Channel::gradients, false, pieces}, {Channel::early, false, pieces}};
   for (int k = 0; k < 4; ++k) {
@@ -207,8 +207,8 @@ Program in_parts(std::size_t pieces) {
   return program;
 }
 
-TEST(ProcessEngine, EndsMeansThatAreOpenAtOnceInWhateverOrderTheirBytesMove) {
-  int flights = 0, parts = 0;  // that wait for ever
+TEST(ProcessEngine, ConcurrentAllReducesCompleteUnderAnyInterleaving) {
+  int flights = 0, parts = 0;  // deadlock counts
   const Window range = seeds(600);
   for (auto seed = static_cast<std::uint64_t>(range.first); std::cmp_less_equal(seed, range.last); ++seed) {
     const int ranks = 3 + static_cast<int>(seed % 5);

@@ -1,4 +1,4 @@
-// How the ranks of a job find each other, and what they say where they do not.
+// Tests how the ranks of a job find each other, and the errors if they do not.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -27,7 +27,7 @@ int free_port() {
   return RawPort().number();
 }
 
-// At a port that all know.
+// Configures the ranks to rendezvous at a fixed port.
 Change at_port(int port, Change more = {}) {
   return [port, more](int rank, JobSettings& settings) {
     settings.rendezvous.clear();
@@ -38,12 +38,12 @@ Change at_port(int port, Change more = {}) {
   };
 }
 
-TEST(Rendezvous, NeedsNothingButThePortOfRankZero) {
+TEST(Rendezvous, NeedsOnlyThePortOfRankZero) {
   const Ranks ranks(3, at_port(free_port()));
   EXPECT_THAT(ranks.run([](World& world) { world.run(averaging(3)); }), Each(""));
 }
 
-TEST(Rendezvous, WaitsForARankZeroThatComesLater) {
+TEST(Rendezvous, WaitsForALateRankZero) {
   for (const bool by_file : {true, false}) {
     const Ranks ranks(2, by_file ? Change() : at_port(free_port()));
     EXPECT_THAT(ranks.run([](World& world) {
@@ -54,21 +54,21 @@ TEST(Rendezvous, WaitsForARankZeroThatComesLater) {
   }
 }
 
-TEST(Rendezvous, TriesTheNextPortsWhereTheLauncherSitsOnTheFirst) {
+TEST(Rendezvous, TriesTheNextPortsIfTheLauncherUsesTheFirst) {
   const RawPort launcher;
   const Ranks ranks(
       3, at_port(launcher.number(), [](int, JobSettings& settings) { settings.identity.port_taken = true; }));
   EXPECT_THAT(ranks.run([](World& world) { world.run(averaging(3)); }), Each(""));
 }
 
-TEST(Rendezvous, NamesThePortThatIsTaken) {
+TEST(Rendezvous, ReportsAPortInUse) {
   const RawPort other;
   const Ranks ranks(2, at_port(other.number()));
   EXPECT_THAT(ranks.run_one(0, meet),
-              AllOf(HasSubstr(fmt::format("port {} is taken", other.number())), HasSubstr("ss -ltnp")));
+              AllOf(HasSubstr(fmt::format("port {} is in use", other.number())), HasSubstr("ss -ltnp")));
 }
 
-TEST(Rendezvous, SaysWhereItLookedForAMasterThatNeverAppears) {
+TEST(Rendezvous, ReportsTheAddressOfAMissingMaster) {
   const int port = free_port();
   const Ranks ranks(2, at_port(port, [](int, JobSettings& settings) { settings.start_s = 0.4; }));
   EXPECT_THAT(ranks.run_one(1, meet), AllOf(HasSubstr("rank 1"), HasSubstr("rank 0"), HasSubstr("127.0.0.1"),
@@ -77,7 +77,7 @@ TEST(Rendezvous, SaysWhereItLookedForAMasterThatNeverAppears) {
   EXPECT_THAT(filed.run_one(1, meet), AllOf(HasSubstr("rank 0"), HasSubstr("rendezvous")));
 }
 
-TEST(Rendezvous, NamesTheRanksThatNeverCameAndThoseThatDid) {
+TEST(Rendezvous, ReportsMissingAndConnectedRanks) {
   const Ranks ranks(5, [](int, JobSettings& settings) { settings.start_s = 1; });
   const auto errors = ranks.run([](World& world) {
     if (world.first() == 1 || world.first() == 3) return;
@@ -85,13 +85,13 @@ TEST(Rendezvous, NamesTheRanksThatNeverCameAndThoseThatDid) {
   });
   for (const int rank : {0, 2, 4}) {
     EXPECT_THAT(errors[static_cast<std::size_t>(rank)],
-                AllOf(HasSubstr("for ranks 1 and 3 of 5"), HasSubstr("there came rank 2 (host "),
+                AllOf(HasSubstr("for ranks 1 and 3 of 5"), HasSubstr("connected: rank 2 (host "),
                       HasSubstr(", rank 4 (host "), HasSubstr("127.0.0.1")));
   }
 }
 
-// A file of an earlier job may name a port where nobody sits, somebody else, or another job.
-TEST(Rendezvous, IsNotMisledByAFileOfAnEarlierJob) {
+// A stale file may name a closed port, an unrelated server or another job.
+TEST(Rendezvous, IgnoresAStaleFile) {
   const RawPort stranger;
   for (const int port : {free_port(), stranger.number()}) {
     const Ranks ranks(2);
@@ -104,7 +104,7 @@ TEST(Rendezvous, IsNotMisledByAFileOfAnEarlierJob) {
   }
 }
 
-TEST(Rendezvous, IsNotMisledByAnotherJob) {
+TEST(Rendezvous, IgnoresADifferentJob) {
   const auto named = [](const std::string& job) {
     return [job](int, JobSettings& settings) { settings.identity.job = job; };
   };
@@ -124,7 +124,7 @@ TEST(Rendezvous, IsNotMisledByAnotherJob) {
   EXPECT_EQ(error, "");
 }
 
-TEST(Rendezvous, ReadsOnlyWholeFiles) {
+TEST(Rendezvous, IgnoresIncompleteFiles) {
   const ScratchFolder folder;
   const std::string path = (folder.path() / "place").string();
   EXPECT_FALSE(read_place(path));
@@ -141,48 +141,48 @@ TEST(Rendezvous, ReadsOnlyWholeFiles) {
   EXPECT_FALSE(read_place(path));
 }
 
-TEST(Rendezvous, LeavesNoFileBehind) {
+TEST(Rendezvous, RemovesItsFile) {
   const Ranks ranks(2);
   EXPECT_THAT(ranks.run(meet), Each(""));
   EXPECT_TRUE(std::filesystem::is_empty(ranks.folder().path()));
 }
 
-TEST(Rendezvous, RefusesARankWithAnotherSecretAndTellsItAndTheOthers) {
+TEST(Rendezvous, RejectsADifferentSecretAndReportsItOnAllRanks) {
   const Ranks ranks(3, at_port(free_port(), [](int rank, JobSettings& settings) {
                       settings.start_s = 1;
                       settings.environment = only({{"TACIT_SECRET", rank == 2 ? other_secret : some_secret}});
                     }));
   const auto errors = ranks.run(meet);
-  EXPECT_THAT(errors[2], AllOf(HasSubstr("rank 2"), HasSubstr("another secret"), HasSubstr("TACIT_SECRET")));
+  EXPECT_THAT(errors[2], AllOf(HasSubstr("rank 2"), HasSubstr("different secret"), HasSubstr("TACIT_SECRET")));
   for (const int rank : {0, 1}) {
     EXPECT_THAT(
         errors[static_cast<std::size_t>(rank)],
-        AllOf(HasSubstr("for rank 2 of 3"), HasSubstr("another secret"), HasSubstr("calls itself rank 2")));
+        AllOf(HasSubstr("for rank 2 of 3"), HasSubstr("different secret"), HasSubstr("claiming rank 2")));
   }
 }
 
-TEST(Rendezvous, RefusesARankOfAnotherJob) {
+TEST(Rendezvous, RejectsARankOfADifferentJob) {
   const Ranks ranks(2, at_port(free_port(), [](int rank, JobSettings& settings) {
                       settings.start_s = 1;
                       settings.identity.job = rank == 1 ? "mine" : "yours";
                     }));
   const auto errors = ranks.run(meet);
-  EXPECT_THAT(errors[1], HasSubstr("another job"));
-  EXPECT_THAT(errors[0], AllOf(HasSubstr("for rank 1 of 2"), HasSubstr("another job")));
+  EXPECT_THAT(errors[1], HasSubstr("different job"));
+  EXPECT_THAT(errors[0], AllOf(HasSubstr("for rank 1 of 2"), HasSubstr("different job")));
 }
 
-TEST(Rendezvous, NamesARankThatIsThereTwice) {
+TEST(Rendezvous, ReportsADuplicateRank) {
   const Ranks ranks(4, [](int rank, JobSettings& settings) {
     if (rank == 3) settings.identity.rank = 1;
   });
   const auto errors = ranks.run(meet);
   for (const int rank : {0, 1, 3}) {
     EXPECT_THAT(errors[static_cast<std::size_t>(rank)],
-                HasSubstr("two processes call themselves rank 1: rank 1 (host "));
+                HasSubstr("two processes claim rank 1: rank 1 (host "));
   }
 }
 
-TEST(Rendezvous, RefusesALatecomerWhenAllRanksAreThere) {
+TEST(Rendezvous, RejectsADuplicateRankAfterTheRendezvous) {
   const Ranks ranks(3, [](int rank, JobSettings& settings) {
     settings.identity.size = 2;
     settings.identity.rank = rank % 2;
@@ -206,7 +206,7 @@ TEST(Rendezvous, RefusesALatecomerWhenAllRanksAreThere) {
     });
   }
   EXPECT_THAT(errors, Each(""));
-  EXPECT_THAT(late, HasSubstr("two processes call themselves rank 1"));
+  EXPECT_THAT(late, HasSubstr("two processes claim rank 1"));
 }
 
 // These ranks are threads, so they share a process ID, as ranks in containers often do.
@@ -224,22 +224,22 @@ TEST(Rendezvous, DoesNotMistakeADuplicateRankWithTheSamePidForAReconnection) {
     world.run(averaging(3));
   });
   EXPECT_THAT(errors, Each(""));
-  EXPECT_THAT(duplicate, HasSubstr("two processes call themselves rank 1"));
+  EXPECT_THAT(duplicate, HasSubstr("two processes claim rank 1"));
 }
 
-TEST(Rendezvous, NamesTheRankThatWasToldAnotherNumberOfProcesses) {
+TEST(Rendezvous, ReportsAJobSizeMismatch) {
   const Ranks ranks(3, [](int rank, JobSettings& settings) {
     if (rank == 2) settings.identity.size = 4;
   });
-  EXPECT_THAT(ranks.run(meet), Each(AllOf(HasSubstr("3 processes by what rank 0 was told"),
-                                          HasSubstr("4 by what rank 2 was told"))));
+  EXPECT_THAT(ranks.run(meet), Each(AllOf(HasSubstr("rank 0 expects 3 processes"),
+                                          HasSubstr("4 are expected by rank 2"))));
 }
 
-TEST(Rendezvous, RefusesToListenToOtherMachinesWithoutASecret) {
+TEST(Rendezvous, RequiresASecretOnExternalInterfaces) {
   const auto all = interfaces();
   const auto outer = std::ranges::find_if(
       all, [](const Interface& one) { return !one.loopback && one.address.find(':') == std::string::npos; });
-  if (outer == all.end()) GTEST_SKIP() << "this machine has only the loopback";
+  if (outer == all.end()) GTEST_SKIP() << "this machine has only a loopback interface";
   const auto with = [&](const Environment& environment) {
     return Ranks(2, [&, environment](int, JobSettings& settings) {
       settings.interface = "=" + outer->name;
@@ -259,7 +259,7 @@ TEST(Rendezvous, RefusesToListenToOtherMachinesWithoutASecret) {
               Each(""));
 }
 
-TEST(Rendezvous, NamesAnInterfaceThatIsNotThere) {
+TEST(Rendezvous, ReportsAnUnknownInterface) {
   const Ranks ranks(2, [](int, JobSettings& settings) {
     settings.environment = only({{"TACIT_SOCKET_IFNAME", "nosuch7"}});
   });

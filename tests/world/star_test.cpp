@@ -1,5 +1,4 @@
-// The processes of a job that meet, lose each other and meet again, on a clock of their own: what they say is
-// the real thing, but neither threads nor sockets are.
+// Simulates failures and rejoins in virtual time, with the real control plane but without threads or sockets.
 #include "world/tcp/star.h"
 
 #include <fmt/ranges.h>
@@ -25,7 +24,7 @@ constexpr double silence_s = 2;
 
 class Process;
 
-// Which hosts are cut off, and how long bytes take.
+// A simulated network with partitions and random delays.
 struct Network {
   [[nodiscard]] bool reaches(int from, int to) const { return !cut.contains(from) && !cut.contains(to); }
   double delay() { return 0.0001 + 0.01 * draw.at(drawn++).uniform(); }
@@ -34,11 +33,11 @@ struct Network {
   Key draw;
   std::uint64_t drawn = 0;
   std::set<int> cut = {};
-  bool loses_what_is_under_way = false;  // of whoever goes
-  std::map<int, Process*> ports = {};    // who listens where
+  bool loses_what_is_under_way = false;  // drop the in-flight data of a closing endpoint
+  std::map<int, Process*> ports = {};    // listeners by port
 };
 
-// One end of a connection. Bytes and its end come in order, and late where a way was cut.
+// One end of a connection. Data and the close arrive in order and are delayed during a partition.
 class End final : public Stream {
  public:
   End(Network& network, VirtualLoop& loop, int host) : network_(network), loop_(loop), host_(host) {}
@@ -73,18 +72,18 @@ class End final : public Stream {
     bool is_lost = false;
   };
 
-  // Nothing: this end is closed.
+  // Sends bytes, or closes the connection if given nullopt.
   void say(std::optional<std::string> bytes) {
     last_s_ = std::max(last_s_, network_.clock.now() + network_.delay());
     way_->under_way.push_back(std::move(bytes));
     bring(network_, host_, way_, last_s_);
   }
-  // Once for each that was said.
+  // Schedules the delivery of one sent item.
   static void bring(Network& network, int from, const std::shared_ptr<Way>& way, double when) {
     network.clock.at(when, [&network, from, way] {
       const auto there = way->to.lock();
       if (!there || way->is_lost) return;
-      constexpr double again_s = 0.2;  // is it sent
+      constexpr double again_s = 0.2;  // retransmission interval
       End& end = **there;
       if (!network.reaches(from, end.host_)) return bring(network, from, way, network.clock.now() + again_s);
       end.came_.push_back(std::move(way->under_way.front()));
@@ -114,14 +113,14 @@ class End final : public Stream {
   VirtualLoop& loop_;
   const int host_;
   const Self self_ = std::make_shared<End*>(this);
-  const std::shared_ptr<Way> way_ = std::make_shared<Way>();  // to the other end
+  const std::shared_ptr<Way> way_ = std::make_shared<Way>();  // outgoing direction
   double last_s_ = 0;
   std::vector<std::optional<std::string>> came_;
   std::span<std::byte> into_;
   Done done_;
 };
 
-// What a process does as a member of a job, as `Tcp` has it do.
+// Mirrors the membership logic of the TCP backend for one process.
 class Process {
  public:
   enum class Doing { meeting, beginning, training, finishing, leaving, over };
@@ -152,12 +151,12 @@ class Process {
       call_until_heard(port_of_first, Purpose::control);
     }
   }
-  // `anybody`: who is at work, and knows where the centre is.
+  // Joins the job by asking a running `member` for the coordinator.
   void join(const Process& anybody) {
     joins_ = true;
     loop_.post([this, port = anybody.port_] {
       const auto there = network_.ports.find(port);
-      if (there == network_.ports.end()) return end("the one that was asked has gone");
+      if (there == network_.ports.end()) return end("the contacted member is gone");
       const int centre = there->second->star_.centre();
       const bool own = centre == there->second->rank_;
       call_until_heard(own ? port : there->second->members_.port(centre), Purpose::join);
@@ -171,20 +170,20 @@ class Process {
   [[nodiscard]] const std::string& ended() const { return ended_; }
   [[nodiscard]] int rank() const { return rank_; }
   [[nodiscard]] int port() const { return port_; }
-  // One of those who have what all have learnt.
+  // Returns true if this process is a member and has the current model.
   [[nodiscard]] bool is_at_work() const {
     return knows_ && (doing_ == Doing::beginning || doing_ == Doing::training);
   }
-  // It goes on with the others.
+  // Returns true if this process is training with no membership change pending.
   [[nodiscard]] bool is_sound() const { return doing_ == Doing::training && knows_ && !members_.regroups(); }
   [[nodiscard]] const std::vector<int>& members() const { return there_; }
   [[nodiscard]] long generation() const { return generation_; }
   VirtualLoop& loop() { return loop_; }
   void complain(int culprit) {
-    star_.control()->fail(culprit, "it cannot be reached", plays_before(generation_) + 1);
+    star_.control()->fail(culprit, "cannot connect to it", plays_before(generation_) + 1);
   }
 
-  // Called at each generation: when it has heard of it, and when all have begun it.
+  // Called when this process learns of a generation, and when all members have started it.
   std::function<void(Process&self)> heard, begun;
 
  private:
@@ -200,13 +199,13 @@ class Process {
   }
 
   void call(int port, Purpose purpose, const std::function<void(Called)>& done) {
-    EXPECT_GT(port, 0) << "rank " << rank_ << " calls one of whom it has not heard";
-    // Either the answer comes or the deadline: whoever is called may have rested meanwhile.
+    EXPECT_GT(port, 0) << "rank " << rank_ << " dials a rank whose address it does not know";
+    // The response races with the deadline, since the server may be stopped.
     const auto waits = std::make_shared<std::function<void(Called)>>(done);
     const auto tell = [waits](Called called) {
       if (const auto then = std::exchange(*waits, nullptr)) then(std::move(called));
     };
-    loop_.at(loop_.now() + silence_s, [tell] { tell({nullptr, {}, "", "no answer", false}); });
+    loop_.at(loop_.now() + silence_s, [tell] { tell({nullptr, {}, "", "no response", false}); });
     reach(port, purpose, waits, tell);
   }
 
@@ -242,7 +241,7 @@ class Process {
         if (joins_ && port_ % 2 == 0) held_up_ = loop_.after(0.1, [this] { held_up_ = nullptr; });
         return meet();
       }
-      if (joins_) return end("the centre cannot be reached");
+      if (joins_) return end("cannot reach the coordinator");
       pause_ = loop_.after(0.05, [this, port, purpose] { call_until_heard(port, purpose); });
     });
   }
@@ -312,7 +311,7 @@ class Process {
   void train() {
     doing_ = Doing::training;
     begun(*this);
-    // Until all have gathered.
+    // Simulates the time needed to resynchronize.
     gathering_ = loop_.after(0.02, [this, generation = generation_] {
       if (doing_ == Doing::training && generation_ == generation && !members_.regroups()) knows_ = true;
     });
@@ -337,7 +336,7 @@ class Process {
   Membership members_;
   Star star_;
   Alarm pause_, gathering_;
-  Alarm held_up_;  // the node's thread gets no processor, while the loop's goes on
+  Alarm held_up_;  // stalls the node's thread while the event loop continues
   Doing doing_ = Doing::meeting;
   Control* asked_ = nullptr;
   bool joins_ = false, knows_ = false, finishes_ = false;
@@ -346,8 +345,9 @@ class Process {
   std::string ended_;
 };
 
-// A job whose processes are killed, stopped, cut off and started again for a while, and then left in peace. A
-// harsh one may lose most of those who have the model at once, and then end, or go on from an older one.
+// A job whose processes are killed, stopped, partitioned and restarted for a while and then left undisturbed.
+// A harsh job may lose most holders of the model at once, and then either fails or resumes from an older
+// model.
 class Job {
  public:
   explicit Job(long seed)
@@ -358,7 +358,7 @@ class Job {
     for (int rank = 0; rank < size_; ++rank) place(rank).start(1);
   }
 
-  // What has gone wrong, if anything.
+  // Runs the scenario. Returns the first violation, or "".
   std::string play() {
     const double peace_s = is_harsh_ ? 24 : 12, end_s = 8;
     run_until(2);
@@ -369,10 +369,10 @@ class Job {
     }
     run_until(clock_.now() + peace_s);
     const auto is_gone = [](const auto& one) { return one.second == nullptr; };
-    if (is_harsh_ && std::all_of(there_.begin(), there_.end(), is_gone)) return wrong_;  // with an error
+    if (is_harsh_ && std::all_of(there_.begin(), there_.end(), is_gone)) return wrong_;  // the job has failed
     for (const auto& [rank, one] : there_) {
       if (wrong_.empty() && (!one || !one->is_sound() || std::ssize(one->members()) != size_))
-        wrong_ = fmt::format("rank {} is not among all in peace: {}", rank, state());
+        wrong_ = fmt::format("rank {} did not recover after the faults ended: {}", rank, state());
     }
     ending_ = true;
     for (const auto& [rank, one] : there_) {
@@ -381,7 +381,7 @@ class Job {
     run_until(clock_.now() + end_s);
     for (const auto& [rank, one] : there_) {
       if (wrong_.empty() && (!one || one->doing() != Process::Doing::over || !one->ended().empty()))
-        wrong_ = fmt::format("rank {} does not end: {}", rank, state());
+        wrong_ = fmt::format("rank {} did not finish: {}", rank, state());
     }
     return wrong_;
   }
@@ -393,14 +393,14 @@ class Job {
   [[nodiscard]] double pace() const { return key_.at(4).below(2) == 0 ? 0.3 : 1.5; }
 
   Process& place(int rank) {
-    auto& one = there_[rank] = nullptr;  // whoever was there goes first
+    auto& one = there_[rank] = nullptr;  // destroy the previous process first
     one = std::make_unique<Process>(network_, rank, size_, ++ports_);
     one->heard = [this](Process& self) { may_go_at_once(self); };
     one->begun = [this](Process& self) { note(self); };
     return *one;
   }
 
-  // Has what all have learnt, and can be reached.
+  // Returns true if the rank has the current model and is reachable.
   bool is_at_work(int rank) {
     Process* const one = there_[rank].get();
     return one != nullptr && one->is_at_work() && !one->loop().stopped() && !network_.cut.contains(rank);
@@ -411,7 +411,7 @@ class Job {
     network_.loses_what_is_under_way = false;
   }
 
-  // Some have heard of the generation then, and others have not.
+  // Randomly kills the process when only some members have learned of the new generation.
   void may_go_at_once(const Process& self) {
     const Key draw = key_.at(5).at(static_cast<std::uint64_t>(size_ * self.generation() + self.rank()));
     const auto is_well = [this](int rank) { return is_at_work(rank) && !goes_.contains(rank); };
@@ -423,26 +423,26 @@ class Job {
       goes_.erase(rank);
       if (there_[rank].get() != one) return;
       const bool with_machine = draw.at(2).below(3) > 0;
-      tell(fmt::format("{} {}, at once", rank, with_machine ? "goes with its machine" : "is killed"));
+      tell(fmt::format("{} {} immediately", rank, with_machine ? "loses its host" : "is killed"));
       lose(rank, with_machine);
     });
   }
 
-  // Of a generation there is but one.
+  // Checks that all processes agree on the members of a generation.
   void note(const Process& self) {
-    tell(fmt::format("{} begins {} of {}", self.rank(), self.generation(), fmt::join(self.members(), " ")));
+    tell(fmt::format("{} starts generation {} with {}", self.rank(), self.generation(), fmt::join(self.members(), " ")));
     const auto known = generations_.emplace(self.generation(), self.members()).first;
     std::set<int>& all = have_begun_[self.generation()];
-    // What one has begun and taken with it nobody knows of.
+    // A generation that only one process started before it died is unobservable.
     if (known->second != self.members() && all.size() == 1 && !network_.ports.contains(*all.begin())) {
       known->second = self.members();
       all.clear();
     }
     all.insert(self.port());
     if (known->second != self.members() && !is_harsh_ && wrong_.empty())
-      wrong_ = fmt::format("two generations {} have begun: {}", self.generation(), state());
+      wrong_ = fmt::format("conflicting versions of generation {} have started: {}", self.generation(), state());
     if (std::ssize(self.members()) < size_ / 2 + 1 && wrong_.empty())
-      wrong_ = fmt::format("too few go on: {}", state());
+      wrong_ = fmt::format("continued without a quorum: {}", state());
   }
 
   void run_until(double when) {
@@ -452,13 +452,13 @@ class Job {
     }
   }
 
-  // Who has ended is started anew, by the same words.
+  // Restarts the processes that have exited.
   void start_again() {
     for (auto& [rank, one] : there_) {
       if (one && one->doing() == Process::Doing::over && !one->loop().stopped()) {
         tell(fmt::format("{} ended: {}", rank, one->ended()));
-        for (const char* const untrue : {"at its end", "a control message"}) {
-          if (one->ended().find(untrue) != std::string::npos) wrong_ = "which is not true: " + state();
+        for (const char* const untrue : {"the job is finishing", "at the end of the run", "control message"}) {
+          if (one->ended().find(untrue) != std::string::npos) wrong_ = "incorrect error message: " + state();
         }
         one = nullptr;
       }
@@ -468,7 +468,7 @@ class Job {
     }
   }
 
-  // Leaves so many in peace as the job needs.
+  // Injects one fault, keeping a quorum healthy.
   void disturb(const Key& draw) {
     std::vector<int> sound;
     for (const auto& [rank, one] : there_) {
@@ -481,7 +481,7 @@ class Job {
     const int victim = sound[draw.at(0).below(sound.size())];
     const double lasts_s = 5 * draw.at(1).uniform();
     const auto what = draw.at(2).below(5);
-    constexpr std::array names = {"is killed", "goes with its machine", "stops", "is cut off", "is blamed"};
+    constexpr std::array names = {"is killed", "loses its host", "is stopped", "is partitioned", "reports a peer"};
     tell(fmt::format("{} {}, {:.2f} s", victim, names[what], lasts_s));
     switch (what) {
       case 0:
@@ -519,8 +519,8 @@ class Job {
   const int size_;
   const bool is_harsh_;
   std::string story_;
-  std::map<int, double> blamed_;  // when
-  std::set<int> goes_;            // in a moment
+  std::map<int, double> blamed_;  // time of each rank's last failure report
+  std::set<int> goes_;            // ranks about to be killed
   int ports_ = 0, faults_ = 0;
   bool ending_ = false;
   std::map<int, std::unique_ptr<Process>> there_;
@@ -529,7 +529,7 @@ class Job {
   std::string wrong_;
 };
 
-TEST(Membership, GoesOnWithWhoeverIsLeftAndTakesInWhoComesBack) {
+TEST(Membership, SurvivesRandomFaultsAndReadmitsRestartedRanks) {
   const Window range = tacit::test::seeds(tacit::test::affordable(300));
   int faults = 0;
   for (long seed = range.first; seed <= range.last; ++seed) {
@@ -541,8 +541,9 @@ TEST(Membership, GoesOnWithWhoeverIsLeftAndTakesInWhoComesBack) {
   EXPECT_GT(faults, 3 * (range.last - range.first + 1));
 }
 
-// One story in some 100,000: two centres are lost before a generation begins, and the first is started again.
-TEST(Membership, DoesNotTakeANewcomerForTheCentreThatHadItsRank) {
+// Occurs in about 1 of 100,000 seeds: two coordinators fail before a generation starts, and the first is
+// restarted.
+TEST(Membership, DoesNotMistakeARestartedRankForTheOldCoordinator) {
   EXPECT_EQ(Job(157473).play(), "");
 }
 

@@ -16,7 +16,7 @@ Status status_of(Doing doing) {
   return status;
 }
 
-TEST(Status, SaysWhoWaitsForWhomAndHowMuchHasCome) {
+TEST(Status, DescribesTheAwaitedPeerAndProgress) {
   Status status = status_of(Doing::waiting);
   status.channel = Channel::gossip;
   status.peer = 1;
@@ -24,33 +24,33 @@ TEST(Status, SaysWhoWaitsForWhomAndHowMuchHasCome) {
   status.expected = 4096;
   EXPECT_EQ(
       describe(3, member, status, 0.5),
-      "rank 3 (host b, pid 41): waits 2.1 s for rank 1 at step 17 (gossip, phase 0, 512 of 4096 bytes)");
+      "rank 3 (host b, pid 41): waiting 2.1 s for rank 1 at step 17 (gossip, phase 0, 512 of 4096 bytes)");
 }
 
-TEST(Status, LeavesOutWhatIsNotKnown) {
+TEST(Status, OmitsUnknownFields) {
   Status status = status_of(Doing::waiting);
   status.channel = Channel::average;
   status.phase = 1;
   status.step = -1;
-  EXPECT_EQ(describe(0, member, status, 0), "rank 0 (host b, pid 41): waits 2.1 s (average, phase 1)");
+  EXPECT_EQ(describe(0, member, status, 0), "rank 0 (host b, pid 41): waiting 2.1 s (average, phase 1)");
 }
 
-TEST(Status, SaysWhatAProcessDoesThatDoesNotWait) {
+TEST(Status, DescribesOtherActivities) {
   EXPECT_EQ(describe(0, member, status_of(Doing::starting), 0),
-            "rank 0 (host b, pid 41): starts since 2.1 s");
+            "rank 0 (host b, pid 41): starting for 2.1 s");
   EXPECT_EQ(describe(0, member, status_of(Doing::computing), 0),
-            "rank 0 (host b, pid 41): computes 2.1 s at step 17");
+            "rank 0 (host b, pid 41): computing for 2.1 s at step 17");
   EXPECT_EQ(describe(0, member, status_of(Doing::finishing), 0),
-            "rank 0 (host b, pid 41): finishes since 2.1 s");
+            "rank 0 (host b, pid 41): finishing for 2.1 s");
 }
 
-TEST(Status, SaysSinceWhenAProcessIsSilentUnlessItHasEnded) {
+TEST(Status, ReportsMissingHeartbeatsUnlessExited) {
   EXPECT_EQ(describe(0, member, status_of(Doing::computing), 12.34),
-            "rank 0 (host b, pid 41): computes 2.1 s at step 17; silent for 12.3 s");
-  EXPECT_EQ(describe(0, member, status_of(Doing::ended), 12), "rank 0 (host b, pid 41): has ended");
+            "rank 0 (host b, pid 41): computing for 2.1 s at step 17; no heartbeat for 12.3 s");
+  EXPECT_EQ(describe(0, member, status_of(Doing::ended), 12), "rank 0 (host b, pid 41): exited");
 }
 
-TEST(Status, NamesWhatIsBeingDone) {
+TEST(Status, NamesActivities) {
   EXPECT_EQ(name_of(Doing::starting), "starting");
   EXPECT_EQ(name_of(Doing::ended), "ended");
 }
@@ -62,7 +62,7 @@ TEST(Status, ListsTheMembersInColumns) {
             "1     longer  7     10.0.0.22  lo\n");
 }
 
-TEST(Status, ListsNoColumnThatNobodyFills) {
+TEST(Status, OmitsEmptyColumns) {
   EXPECT_EQ(table({{"a", "", "", 12345}}),
             "rank  host  pid\n"
             "0     a     12345\n");

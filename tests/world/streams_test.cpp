@@ -11,7 +11,7 @@ namespace {
 
 using Bytes = std::vector<std::byte>;
 
-// Both ends of a connection, without a thread: a test turns the loop itself.
+// Both ends of a connection. The test runs the event loop itself.
 class PlainStream : public testing::Test {
  protected:
   PlainStream() {
@@ -20,7 +20,7 @@ class PlainStream : public testing::Test {
     other_ = plain(std::move(both.second));
   }
 
-  // Until nothing happens any more.
+  // Runs all pending handlers.
   void turn() { io_.run_for(std::chrono::milliseconds(50)), io_.restart(); }
   static std::span<const std::byte> text(std::string_view letters) {
     return std::as_bytes(std::span(letters));
@@ -31,7 +31,7 @@ class PlainStream : public testing::Test {
   std::array<std::byte, 100> came_{};
 };
 
-TEST_F(PlainStream, ReadsAndWritesAtOnceWhatGoes) {
+TEST_F(PlainStream, NonblockingReadAndWriteTransferAvailableData) {
   EXPECT_EQ(other_->read_now(came_), 0U);
   const std::array pieces = {text("one"), text(""), text("two")};
   EXPECT_EQ(one_->write_now(pieces), 6U);
@@ -40,7 +40,7 @@ TEST_F(PlainStream, ReadsAndWritesAtOnceWhatGoes) {
   EXPECT_EQ(other_->read_now(came_), 0U);
 }
 
-TEST_F(PlainStream, WritesAtOnceOnlyWhatFits) {
+TEST_F(PlainStream, NonblockingWriteMayBePartial) {
   const Bytes much(std::size_t{64} << 20);
   const std::span<const std::byte> all = much;
   const std::size_t sent = one_->write_now(std::span(&all, 1));
@@ -48,7 +48,7 @@ TEST_F(PlainStream, WritesAtOnceOnlyWhatFits) {
   EXPECT_LT(sent, much.size());
 }
 
-TEST_F(PlainStream, ReadsAndWritesWhenItCan) {
+TEST_F(PlainStream, ReadsAndWritesAsynchronously) {
   std::size_t read = 0, wrote = 0;
   other_->read_some(came_, [&](const std::error_code& error, std::size_t bytes) {
     EXPECT_FALSE(error);
@@ -66,7 +66,7 @@ TEST_F(PlainStream, ReadsAndWritesWhenItCan) {
   EXPECT_EQ(read, 3U);
 }
 
-TEST_F(PlainStream, SaysThatTheOtherEndHasGone) {
+TEST_F(PlainStream, ReportsAClosedPeer) {
   std::error_code end;
   other_->read_some(came_, [&](const std::error_code& error, std::size_t) { end = error; });
   one_.reset();
@@ -75,7 +75,7 @@ TEST_F(PlainStream, SaysThatTheOtherEndHasGone) {
   EXPECT_EQ(other_->read_now(came_), 0U);
 }
 
-TEST_F(PlainStream, TellsNobodyOnceItHasBeenStoppedButStaysOpen) {
+TEST_F(PlainStream, StopCancelsCallbacksButKeepsTheConnection) {
   bool told = false, ended = false;
   other_->read_some(came_, [&](const std::error_code&, std::size_t) { told = true; });
   other_->stop();
@@ -88,7 +88,7 @@ TEST_F(PlainStream, TellsNobodyOnceItHasBeenStoppedButStaysOpen) {
   EXPECT_EQ(came_[0], std::byte{0});
 }
 
-TEST_F(PlainStream, TellsNobodyOnceItHasGone) {
+TEST_F(PlainStream, DestructionCancelsCallbacks) {
   bool told = false;
   other_->read_some(came_, [&](const std::error_code&, std::size_t) { told = true; });
   other_.reset();

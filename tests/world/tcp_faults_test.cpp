@@ -1,4 +1,4 @@
-// What goes wrong between processes over TCP: nobody hangs, everybody names the culprit.
+// Tests that after a failure over TCP no rank hangs and every rank names the failed one.
 #include <fmt/core.h>
 #include <gmock/gmock.h>
 
@@ -12,11 +12,12 @@ namespace {
 
 using testing::HasSubstr;
 
-// Generous, for busy machines: a death is noticed within milliseconds, silence after `silence_s`.
+// Generous, to allow for loaded machines. A death is detected within milliseconds, and a hang after
+// `heartbeat_timeout_s`.
 constexpr double bound_s = 10;
 
 struct Words {
-  std::string method = "gossip", world = "tcp(silence_s=1.5, timeout_s=20)", task = "quadratic(dim=20000)";
+  std::string method = "gossip", world = "tcp(heartbeat_timeout_s=1.5, timeout_s=20)", task = "quadratic(dim=20000)";
   std::vector<std::string> more = {};
 };
 
@@ -40,7 +41,7 @@ void PrintTo(const Fault& fault, std::ostream* out) {
 
 class LostRank : public testing::TestWithParam<Fault> {};
 
-TEST_P(LostRank, IsNamedByEverySurvivorInTime) {
+TEST_P(LostRank, IsReportedByEverySurvivorInTime) {
   const Fault& fault = GetParam();
   Job job(endless({fault.method}), 3);
   job.start();
@@ -56,7 +57,7 @@ TEST_P(LostRank, IsNamedByEverySurvivorInTime) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(InEveryKindOfRound, LostRank,
+INSTANTIATE_TEST_SUITE_P(AllRoundKinds, LostRank,
                          testing::Values(Fault{"parallel", SIGKILL, 1}, Fault{"local", SIGKILL, 2},
                                          Fault{"gossip", SIGKILL, 1}, Fault{"gossip", SIGKILL, 0},
                                          Fault{"osgp", SIGKILL, 2}, Fault{"topk", SIGKILL, 1},
@@ -64,7 +65,7 @@ INSTANTIATE_TEST_SUITE_P(InEveryKindOfRound, LostRank,
                                          Fault{"gossip", SIGSTOP, 1}, Fault{"gossip", SIGSTOP, 0},
                                          Fault{"osgp", SIGSTOP, 2}, Fault{"topk", SIGSTOP, 1}));
 
-// All end with an error that says this.
+// Expects every rank to fail with an error that contains all of `texts`.
 void expect_all_to_say(const std::vector<Ran>& all, const std::vector<std::string>& texts) {
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
     EXPECT_GT(all[rank].code, 0) << "rank " << rank << ": " << all[rank].err;
@@ -72,7 +73,7 @@ void expect_all_to_say(const std::vector<Ran>& all, const std::vector<std::strin
   }
 }
 
-TEST(TcpFaults, AnotherRecipeOnOneRankIsNamedByKeyOnAll) {
+TEST(TcpFaults, RecipeMismatchIsReportedByKeyOnAllRanks) {
   Job job(endless({}), 3);
   Words other;
   other.more = {"--schedule", "every(7)"};

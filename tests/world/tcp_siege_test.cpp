@@ -1,4 +1,4 @@
-// A job goes on undisturbed whatever others send to its ports.
+// Tests that a job is unaffected by hostile traffic on its ports.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -20,7 +20,7 @@ namespace {
 
 using testing::Each;
 
-// The ports at which this process listens.
+// Returns the ports on which this process listens.
 std::vector<int> listening() {
   std::set<std::string> own;
   for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd")) {
@@ -45,7 +45,7 @@ std::vector<std::byte> noise(std::mt19937& draw) {
   return bytes;
 }
 
-// A hello that is right but for the secret, with whatever behind it.
+// Returns a well-formed hello with the wrong secret, followed by random bytes.
 std::vector<std::byte> lie(std::mt19937& draw) {
   static const Secret none;
   Hello hello;
@@ -61,7 +61,7 @@ std::vector<std::byte> lie(std::mt19937& draw) {
   return bytes;
 }
 
-// Sums over all ranks, in an order that their bits show.
+// Returns the bits of all-reduced sums that are sensitive to the summation order.
 std::vector<std::uint64_t> sums(const Ranks& ranks, const std::function<void()>& meanwhile) {
   std::vector<std::uint64_t> bits;
   std::atomic<bool> begun = false, enough = false;
@@ -82,7 +82,7 @@ std::vector<std::uint64_t> sums(const Ranks& ranks, const std::function<void()>&
               bits.push_back(std::bit_cast<std::uint64_t>(scalars[k]));
           }
           begun = true;
-          // All end at the same step: rank 0 says when.
+          // Rank 0 decides when all ranks stop.
           std::vector<double> stop = {engine.rank() == 0 && enough ? 1.0 : 0.0};
           Request vote = engine.mean({Channel::measure, step, {}, stop, {0, 1, engine.size()}});
           vote.finish();
@@ -98,7 +98,7 @@ std::vector<std::uint64_t> sums(const Ranks& ranks, const std::function<void()>&
   return bits;
 }
 
-TEST(TcpUnderSiege, GivesTheSameBitsAsInPeace) {
+TEST(TcpHostileTraffic, ResultsAreBitwiseUnchanged) {
   allow_many_descriptors();
   const Ranks ranks(3, [](int, JobSettings& settings) {
     settings.environment = only({{"TACIT_SECRET", some_secret}});

@@ -28,22 +28,22 @@ Settings settings() {
   return result;
 }
 
-// What waiting throws.
+// Returns the error message that wait() throws.
 std::string thrown(test::Rank& rank) {
   const auto begin = std::chrono::steady_clock::now();
   try {
-    if (rank.wait()) return "nothing";
-    return "the deadline";
+    if (rank.wait()) return "no error";
+    return "timeout";
   } catch (const Error& error) {
     EXPECT_LT(std::chrono::steady_clock::now() - begin, std::chrono::seconds(10));
     return error.what();
   }
 }
 
-// Rank 0 with its wire, and a rank 1 that says whatever a test wants it to.
-class Stranger : public testing::Test {
+// A real transport on rank 0 and a rank 1 whose bytes the test controls.
+class RawPeer : public testing::Test {
  protected:
-  Stranger() {
+  RawPeer() {
     auto both = test::connected(job_[0].loop().context(), io_);
     socket_ = std::move(both.second);
     job_[0].adopt(1, 0, plain(std::move(both.first)));
@@ -62,7 +62,7 @@ class Stranger : public testing::Test {
     result.length = static_cast<std::uint32_t>(std::min(piece, total - offset));
     return result;
   }
-  // With a payload of zeros and its checksum.
+  // Serializes the frame with a zero payload and a matching checksum.
   static Bytes packed(Frame frame) {
     Bytes all(header_bytes + frame.head * sizeof(double) + frame.length);
     if (frame.checksum == 0) frame.checksum = crc32c(std::span(all).subspan(header_bytes));
@@ -82,7 +82,7 @@ class Stranger : public testing::Test {
   Doubles head_;
 };
 
-TEST_F(Stranger, IsUnderstoodWhenItSpeaksAsItShould) {
+TEST_F(RawPeer, AcceptsAValidFrame) {
   expect(100, 2);
   Frame good = frame(100);
   good.head = 2;
@@ -99,9 +99,9 @@ void PrintTo(const Wrong& wrong, std::ostream* out) {
   *out << wrong.name;
 }
 
-class WrongFrame : public Stranger, public testing::WithParamInterface<Wrong> {};
+class InvalidFrame : public RawPeer, public testing::WithParamInterface<Wrong> {};
 
-TEST_P(WrongFrame, FailsTheJobWithTheNameOfThePeer) {
+TEST_P(InvalidFrame, FailsTheJobAndNamesThePeer) {
   expect(100, 2);
   Frame wrong = frame(100);
   wrong.head = 2;
@@ -112,67 +112,67 @@ TEST_P(WrongFrame, FailsTheJobWithTheNameOfThePeer) {
 }
 
 INSTANTIATE_TEST_SUITE_P(
-    OfEveryKind, WrongFrame,
+    AllFields, InvalidFrame,
     testing::Values(
-        Wrong{"Play", [](Frame& f) { f.epoch = 6; }, "gossip at step 5 of play 6, but this is play 7"},
+        Wrong{"Epoch", [](Frame& f) { f.epoch = 6; }, "gossip at step 5 from epoch 6, but the current epoch is 7"},
         Wrong{"Kind", [](Frame& f) { f.kind = Kind{3}; }, "a frame of kind 3"},
         Wrong{"Channel", [](Frame& f) { f.channel = Channel{13}; },
               "a frame for channel 13, but there are only 13"},
         Wrong{"Phase", [](Frame& f) { f.phase = 2; }, "a frame of phase 2"},
-        Wrong{"EarlierStep", [](Frame& f) { f.step = 4; }, "gossip at step 4, where gossip at step 5 is due"},
-        Wrong{"LaterStep", [](Frame& f) { f.step = 6; }, "gossip at step 6, where gossip at step 5 is due"},
+        Wrong{"EarlierStep", [](Frame& f) { f.step = 4; }, "gossip at step 4, expected gossip at step 5"},
+        Wrong{"LaterStep", [](Frame& f) { f.step = 6; }, "gossip at step 6, expected gossip at step 5"},
         Wrong{"Longer", [](Frame& f) { f.total = f.length = 101; },
-              "gossip at step 5 of 101 bytes, but 100 are expected"},
-        Wrong{"Shorter", [](Frame& f) { f.total = f.length = 99; }, "of 99 bytes, but 100 are expected"},
-        Wrong{"Enormous", [](Frame& f) { f.total = std::uint64_t{1} << 63; }, "of 9223372036854775808 bytes"},
-        Wrong{"LengthLie", [](Frame& f) { f.length = 40; },
+              "gossip at step 5 with 101 bytes, expected 100"},
+        Wrong{"Shorter", [](Frame& f) { f.total = f.length = 99; }, "with 99 bytes, expected 100"},
+        Wrong{"Enormous", [](Frame& f) { f.total = std::uint64_t{1} << 63; }, "with 9223372036854775808 bytes"},
+        Wrong{"WrongChunkLength", [](Frame& f) { f.length = 40; },
               "40 bytes at byte 0 of gossip at step 5, which has 100"},
-        Wrong{"Beyond", [](Frame& f) { f.offset = piece, f.head = 0; }, "100 bytes at byte 262144 of"},
-        Wrong{"Between", [](Frame& f) { f.offset = 64, f.head = 0, f.length = 36; },
+        Wrong{"OffsetOutOfRange", [](Frame& f) { f.offset = piece, f.head = 0; }, "100 bytes at byte 262144 of"},
+        Wrong{"UnalignedOffset", [](Frame& f) { f.offset = 64, f.head = 0, f.length = 36; },
               "36 bytes at byte 64 of"},
-        Wrong{"Head", [](Frame& f) { f.head = 3; },
-              "with 3 numbers before the piece at byte 0, but 2 are expected"},
-        Wrong{"Checksum", [](Frame& f) { f.checksum = 1; }, "gossip at step 5, damaged: the checksum"}),
+        Wrong{"ScalarCount", [](Frame& f) { f.head = 3; },
+              "with 3 scalars before the chunk at byte 0, expected 2"},
+        Wrong{"Checksum", [](Frame& f) { f.checksum = 1; }, "gossip at step 5, corrupted: the checksum"}),
     [](const auto& one) { return one.param.name; });
 
-TEST_F(Stranger, IsRefusedWhenItRepeatsAPiece) {
+TEST_F(RawPeer, RejectsADuplicateChunk) {
   expect(3 * piece);
   say(packed(frame(3 * piece)));
   say(packed(frame(3 * piece)));
-  EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: it sent the piece at byte 0 of gossip at step 5 twice"));
+  EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: it sent the chunk at byte 0 of gossip at step 5 twice"));
 }
 
-TEST_F(Stranger, IsRefusedWhenItChangesItsMindAboutASize) {
+TEST_F(RawPeer, RejectsInconsistentMessageSize) {
   body_.resize(3 * piece);
   job_[0].receive({1, due, {}, body_, false});
   say(packed(frame(3 * piece)));
   say(packed(frame(2 * piece, piece)));
-  EXPECT_THAT(thrown(job_[0]), HasSubstr("of 524288 bytes, after a piece of it had said 786432"));
+  EXPECT_THAT(thrown(job_[0]), HasSubstr("with 524288 bytes, but an earlier chunk declared 786432"));
 }
 
-TEST_F(Stranger, IsRefusedWhenItRepeatsAMessage) {
+TEST_F(RawPeer, RejectsADuplicateMessage) {
   expect(10);
   say(packed(frame(10)));
   EXPECT_TRUE(job_[0].wait());
   job_[0].receive({1, {Channel::average, 0, 1}, {}, body_});
   say(packed(frame(10)));
-  EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: it sent gossip at step 5, which has come already"));
+  EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: it sent gossip at step 5, which was already received"));
 }
 
-TEST_F(Stranger, IsRefusedWhenItSpeaksAnotherLanguage) {
+TEST_F(RawPeer, RejectsAWrongMagicNumber) {
   expect(100);
   say(Bytes(header_bytes, std::byte{'x'}));
-  EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: it sent no frame"));
+  EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: it sent an invalid frame"));
 }
 
-TEST_F(Stranger, IsRefusedWhenItSpeaksAnotherVersion) {
+TEST_F(RawPeer, RejectsADifferentVersion) {
   Bytes other = packed(frame(100));
   other[2] = std::byte{9};
   expect(100), say(other);
-  EXPECT_THAT(thrown(job_[0]), HasSubstr("a frame of format 9, but this program knows format 1"));
+  EXPECT_THAT(thrown(job_[0]), HasSubstr("a frame of version 9, expected version 1"));
 }
 
-TEST_F(Stranger, WhoBreaksItsConnectionIsNamedWithWhatHadCome) {
+TEST_F(RawPeer, ReportsAResetWithTheBytesReceived) {
   expect(2 * piece);
   say(packed(frame(2 * piece)));
   Bytes cut = packed(frame(2 * piece, piece));
@@ -181,17 +181,17 @@ TEST_F(Stranger, WhoBreaksItsConnectionIsNamedWithWhatHadCome) {
   std::this_thread::sleep_for(std::chrono::milliseconds(50));
   hang_up(true);
   EXPECT_THAT(thrown(job_[0]),
-              testing::AllOf(HasSubstr("rank 1: it broke its connection (Connection reset by peer)"),
-                             HasSubstr("of gossip at step 5, 263144 of 524288 bytes had come")));
+              testing::AllOf(HasSubstr("rank 1: its connection was lost (Connection reset by peer)"),
+                             HasSubstr("gossip at step 5: received 263144 of 524288 bytes")));
 }
 
-TEST_F(Stranger, WhoEndsWithoutAWordIsNamed) {
+TEST_F(RawPeer, ReportsACloseWithoutBye) {
   expect(100);
   hang_up(false);
-  EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: it broke its connection (End of file)"));
+  EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: its connection was lost (End of file)"));
 }
 
-TEST_F(Stranger, MayEndAfterABye) {
+TEST_F(RawPeer, AllowsACloseAfterBye) {
   Frame bye;
   bye.kind = Kind::bye;
   bye.epoch = play;
@@ -206,14 +206,14 @@ TEST_F(Stranger, MayEndAfterABye) {
   EXPECT_EQ(job_.failure(), std::nullopt);
 }
 
-TEST_F(Stranger, MayEndAnyhowOnceThisRankHasFinished) {
+TEST_F(RawPeer, IgnoresAResetAfterThisRankHasFinished) {
   job_[0].wire().close();
   hang_up(true);
   std::this_thread::sleep_for(std::chrono::milliseconds(50));
   EXPECT_EQ(job_.failure(), std::nullopt);
 }
 
-TEST_F(Stranger, WritesNothingOnceNobodyIsTold) {
+TEST_F(RawPeer, DoesNotWriteToBuffersAfterDetaching) {
   for (const std::size_t cut : {std::size_t{10}, piece / 2}) {
     WireJob job(2, settings());
     auto both = test::connected(job[0].loop().context(), io_);
@@ -232,14 +232,14 @@ TEST_F(Stranger, WritesNothingOnceNobodyIsTold) {
   }
 }
 
-TEST_F(Stranger, MayOpenAStreamOnlyOnce) {
+TEST_F(RawPeer, RejectsADuplicateStream) {
   auto both = test::connected(job_[0].loop().context(), io_);
   job_[0].adopt(1, 0, plain(std::move(both.first)));
   expect(1);
   EXPECT_THAT(thrown(job_[0]), HasSubstr("rank 1: it opened stream 0"));
 }
 
-// Flips one bit of what is written through it.
+// A stream that flips one bit of the data written to it.
 class Flipping final : public Stream {
  public:
   Flipping(std::unique_ptr<Stream> inner, std::size_t bit) : inner_(std::move(inner)), bit_(bit) {}
@@ -263,7 +263,7 @@ class Flipping final : public Stream {
   Bytes copy_;
 };
 
-TEST(TcpWireFaults, AFlippedBitIsFoundWhereverItIsAndNamesTheSender) {
+TEST(TcpTransportFaults, DetectsAFlippedBitAnywhereAndNamesTheSender) {
   const Bytes given = drawn(2 * piece, 1);
   const Doubles head = {1, 2};
   for (const std::size_t byte : {0UL, 3UL, 5UL, 8UL, 12UL, 20UL, 30UL, 42UL, 47UL, 50UL, 63UL, 64UL, 1000UL,
@@ -280,7 +280,7 @@ TEST(TcpWireFaults, AFlippedBitIsFoundWhereverItIsAndNamesTheSender) {
   }
 }
 
-TEST(TcpWireFaults, AFailureWakesWhoWaits) {
+TEST(TcpTransportFaults, FailureWakesWaiters) {
   WireJob job(2);
   Bytes body(10);
   job[0].receive({1, due, {}, body});

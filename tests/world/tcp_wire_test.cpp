@@ -36,7 +36,7 @@ class Streams : public testing::TestWithParam<int> {
 };
 INSTANTIATE_TEST_SUITE_P(OneAndThree, Streams, testing::Values(1, 3), testing::PrintToStringParamName());
 
-TEST_P(Streams, CarryBodiesOfEverySizeAndTheirHeads) {
+TEST_P(Streams, TransferPayloadsOfAnySizeWithScalars) {
   WireJob job(2, settings());
   long step = 0;
   for (const std::size_t size : {std::size_t{0}, std::size_t{1}, std::size_t{63}, piece - 1, piece, piece + 1,
@@ -62,7 +62,7 @@ TEST_P(Streams, CarryBodiesOfEverySizeAndTheirHeads) {
   }
 }
 
-TEST_P(Streams, CarryHeadsOfAnyLength) {
+TEST_P(Streams, TransferAnyNumberOfScalars) {
   WireJob job(2, settings());
   for (const std::size_t numbers : {65535, 65536, 200000}) {
     const Tag tag = gossip(static_cast<long>(numbers));
@@ -78,7 +78,7 @@ TEST_P(Streams, CarryHeadsOfAnyLength) {
   }
 }
 
-TEST_P(Streams, TellOfEachPieceOnce) {
+TEST_P(Streams, ReportEachChunkOnce) {
   WireJob job(2, settings());
   const Bytes given = drawn(5 * piece + 3, 1);
   Bytes taken(given.size());
@@ -90,7 +90,7 @@ TEST_P(Streams, TellOfEachPieceOnce) {
   EXPECT_THAT(offsets, testing::ElementsAre(0, piece, 2 * piece, 3 * piece, 4 * piece, 5 * piece));
 }
 
-TEST_P(Streams, CarryAMessageInPartsOfAnyOrder) {
+TEST_P(Streams, TransferPartsOfAMessageInAnyOrder) {
   WireJob job(2, settings());
   const Bytes given = drawn(5 * piece + 3, 1);
   const Doubles head = {7};
@@ -105,7 +105,7 @@ TEST_P(Streams, CarryAMessageInPartsOfAnyOrder) {
   EXPECT_EQ(heard, head);
 }
 
-TEST_P(Streams, CarryThousandsOfSmallMessagesBetweenThree) {
+TEST_P(Streams, TransferThousandsOfSmallMessagesAmongThreeRanks) {
   WireJob job(3, settings());
   constexpr long count = 2000;
   const Bytes given = drawn(300, 1);
@@ -135,7 +135,7 @@ TEST_P(Streams, CarryThousandsOfSmallMessagesBetweenThree) {
   }
 }
 
-TEST(TcpWire, KeepsChannelsAndTurnsApart) {
+TEST(TcpTransport, SeparatesChannelsAndPhases) {
   WireJob job(2);
   const Tag tags[] = {{Channel::average, 0, 5}, {Channel::average, 1, 5}, {Channel::gradients, 0, 5}};
   Bytes given[3], taken[3];
@@ -149,7 +149,7 @@ TEST(TcpWire, KeepsChannelsAndTurnsApart) {
   for (std::size_t k = 0; k < 3; ++k) EXPECT_EQ(taken[k], given[k]);
 }
 
-TEST(TcpWire, TakesShorterBodiesWhereTheyMayBe) {
+TEST(TcpTransport, AcceptsShorterVariableSizePayloads) {
   WireJob job(2);
   for (const std::size_t size : {std::size_t{0}, std::size_t{5}, piece, piece + 9, 2 * piece}) {
     const Tag tag = gossip(static_cast<long>(size));
@@ -163,9 +163,9 @@ TEST(TcpWire, TakesShorterBodiesWhereTheyMayBe) {
   }
 }
 
-TEST(TcpWire, HoldsUpWhoeverSendsWhatIsNotAwaitedYet) {
+TEST(TcpTransport, AppliesBackpressureUntilTheReceiveIsPosted) {
   WireJob job(2);
-  const Bytes given(std::size_t{64} << 20, std::byte{7});  // more than fits into sockets
+  const Bytes given(std::size_t{64} << 20, std::byte{7});  // larger than the socket buffers
   Bytes taken(given.size());
   job[1].send(0, gossip(1), given);
   EXPECT_FALSE(job[1].wait(0.3));
@@ -174,7 +174,7 @@ TEST(TcpWire, HoldsUpWhoeverSendsWhatIsNotAwaitedYet) {
   EXPECT_EQ(std::memcmp(taken.data(), given.data(), given.size()), 0);
 }
 
-TEST(TcpWire, ConnectsWhenItIsFirstNeededAndOnlyWithPeers) {
+TEST(TcpTransport, ConnectsLazilyAndOnlyToPeers) {
   WireJob job(4);
   const Bytes given(1);
   Bytes taken(1);
@@ -185,7 +185,7 @@ TEST(TcpWire, ConnectsWhenItIsFirstNeededAndOnlyWithPeers) {
   EXPECT_EQ(job.dialled, 1);
 }
 
-TEST(TcpWire, AllocatesNothingOnceItHasWarmedUp) {
+TEST(TcpTransport, DoesNotAllocateAfterWarmup) {
   Settings settings;
   settings.streams = 2;
   WireJob job(2, settings);
@@ -212,7 +212,7 @@ TEST(TcpWire, AllocatesNothingOnceItHasWarmedUp) {
   EXPECT_LT(tacit::test::allocations() - before, 20U);
 }
 
-// Its other end answers as a test says.
+// A stream whose unacknowledged time the test controls.
 class Answered final : public Stream {
  public:
   Answered(std::unique_ptr<Stream> inner, const double& unanswered_s)
@@ -229,7 +229,7 @@ class Answered final : public Stream {
   const double& unanswered_s_;
 };
 
-TEST(TcpWire, TakesAPeerForLostAfterLooksInARowWithoutAnAnswerWhateverRestWasBefore) {
+TEST(TcpTransport, FailsAPeerAfterConsecutiveStalledChecksRegardlessOfIdleTime) {
   WireJob job(2);
   double unanswered_s = 0;
   job.wrap = [&](std::unique_ptr<Stream> stream) {
@@ -249,10 +249,10 @@ TEST(TcpWire, TakesAPeerForLostAfterLooksInARowWithoutAnAnswerWhateverRestWasBef
   EXPECT_EQ(lost_after({3600, 3601, 3602, 3603}), "");
   EXPECT_EQ(lost_after({0.5, 1.5, 2.5, 3.5, 0.7, 1.7}), "");
   EXPECT_EQ(lost_after({0, 1, 2, 3, 4}), "");
-  EXPECT_THAT(lost_after({5}), testing::HasSubstr("rank 0: it lives, but has acknowledged nothing"));
+  EXPECT_THAT(lost_after({5}), testing::HasSubstr("rank 0: it is alive but has acknowledged no data"));
 }
 
-TEST(TcpWire, ReturnsAtTheDeadlineAndGoesOn) {
+TEST(TcpTransport, WaitTimesOutAndCanBeRetried) {
   WireJob job(2);
   Bytes taken(8);
   const Bytes given = drawn(8, 1);

@@ -1,4 +1,4 @@
-// A job over TCP from its first meeting to its end.
+// Tests a TCP job from the rendezvous to the shutdown.
 #include <fcntl.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -23,25 +23,25 @@ using testing::AllOf;
 using testing::Each;
 using testing::HasSubstr;
 
-TEST(Tcp, PlaysAndEndsWithoutAnErrorAtEverySize) {
+TEST(Tcp, RunsAndShutsDownCleanlyAtEverySize) {
   for (const int size : {1, 2, 3, 5, 8}) {
     const Ranks ranks(size);
     EXPECT_THAT(ranks.run([](World& world) { world.run(averaging(20)); }), Each("")) << size << " ranks";
   }
 }
 
-TEST(Tcp, PlaysSeveralTimesInARow) {
+TEST(Tcp, RunsSeveralTimesInARow) {
   const Ranks ranks(3);
   EXPECT_THAT(ranks.run([](World& world) {
     for (int k = 0; k < 4; ++k) {
-      if (k % 2 == 0) world.meet({{"play", fmt::format("{}", k)}});
+      if (k % 2 == 0) world.meet({{"run", fmt::format("{}", k)}});
       world.run(averaging(5));
     }
   }),
               Each(""));
 }
 
-TEST(Tcp, KnowsAllItsMembersOnceTheyHaveMet) {
+TEST(Tcp, ListsAllMembersAfterTheRendezvous) {
   const Ranks ranks(3);
   EXPECT_THAT(ranks.run([](World& world) {
     EXPECT_EQ(world.table(), "");
@@ -58,8 +58,8 @@ int option(int socket, int level, int name) {
   return getsockopt(socket, level, name, &value, &size) == 0 ? value : -1;
 }
 
-// Those to rank 0, those between peers, and those that listen.
-TEST(Tcp, KeepsAllItsConnectionsAliveAndNoneForItsChildren) {
+// Covers control connections, data connections and listeners.
+TEST(Tcp, SetsKeepaliveAndCloseOnExecOnAllSockets) {
   const Ranks ranks(3);
   std::atomic<int> connections = 0;
   EXPECT_THAT(ranks.run([&](World& world) {
@@ -82,7 +82,7 @@ TEST(Tcp, KeepsAllItsConnectionsAliveAndNoneForItsChildren) {
   EXPECT_EQ(connections, 2 * (2 + 3));
 }
 
-TEST(Tcp, LetsOneProcessOfAHostKeepItsFiles) {
+TEST(Tcp, OneProcessPerHostWritesFiles) {
   const Ranks launched(3, [](int rank, JobSettings& settings) { settings.identity.local_rank = rank % 2; });
   EXPECT_THAT(launched.run([](World& world) { EXPECT_EQ(world.keeps_files(), world.first() % 2 == 0); }),
               Each(""));
@@ -97,7 +97,7 @@ TEST(Tcp, LetsOneProcessOfAHostKeepItsFiles) {
               Each(""));
 }
 
-TEST(Tcp, SharesWhatRankZeroSays) {
+TEST(Tcp, BroadcastsFromRankZero) {
   const Ranks ranks(3);
   EXPECT_THAT(ranks.run([](World& world) {
     world.meet({});
@@ -107,7 +107,7 @@ TEST(Tcp, SharesWhatRankZeroSays) {
               Each(""));
 }
 
-TEST(Tcp, NamesTheFactThatDiffersAndTheRanks) {
+TEST(Tcp, ReportsTheMismatchedConfigEntryAndRanks) {
   const Ranks ranks(4);
   const auto errors = ranks.run([](World& world) {
     world.meet({{"dim", "12"}, {"schedule", world.first() == 2 ? "every(8)" : "every(6)"}});
@@ -118,7 +118,7 @@ TEST(Tcp, NamesTheFactThatDiffersAndTheRanks) {
                  Not(HasSubstr("dim")))));
 }
 
-TEST(Tcp, NamesTheFactThatChangesBetweenPlays) {
+TEST(Tcp, ReportsAConfigMismatchBetweenRuns) {
   const Ranks ranks(2);
   const auto errors = ranks.run([](World& world) {
     world.meet({{"method", "local"}});
@@ -128,7 +128,7 @@ TEST(Tcp, NamesTheFactThatChangesBetweenPlays) {
   EXPECT_THAT(errors, Each(HasSubstr("`method` is gossip on rank 0")));
 }
 
-TEST(Tcp, EndsAllWithTheNameOfTheRankThatFailed) {
+TEST(Tcp, AllRanksReportTheFailedRank) {
   for (int culprit = 0; culprit < 3; ++culprit) {
     const Ranks ranks(3);
     const auto errors = ranks.run([&](World& world) {
@@ -152,7 +152,7 @@ TEST(Tcp, EndsAllWithTheNameOfTheRankThatFailed) {
   }
 }
 
-TEST(Tcp, WaitsForThoseWhoFinishLater) {
+TEST(Tcp, WaitsForRanksThatFinishLater) {
   const Ranks ranks(3);
   std::mutex mutex;
   std::vector<int> order;
@@ -171,7 +171,7 @@ TEST(Tcp, WaitsForThoseWhoFinishLater) {
   EXPECT_EQ(order[2], 1);
 }
 
-TEST(Tcp, SaysWhoLeftWhileOthersWait) {
+TEST(Tcp, ReportsARankThatLeftWhileOthersWait) {
   const Ranks ranks(3);
   const auto errors = ranks.run([](World& world) {
     world.meet({});
@@ -179,11 +179,11 @@ TEST(Tcp, SaysWhoLeftWhileOthersWait) {
     world.run(averaging(3));
   });
   EXPECT_EQ(errors[1], "no such file");
-  EXPECT_THAT(errors[0], AllOf(HasSubstr("rank 1 (host "), HasSubstr("has left the job")));
+  EXPECT_THAT(errors[0], AllOf(HasSubstr("rank 1 (host "), HasSubstr("left the job")));
   EXPECT_EQ(errors[0], errors[2]);
 }
 
-TEST(Tcp, SaysThatRankZeroLeftWhileOthersWait) {
+TEST(Tcp, ReportsThatRankZeroLeftWhileOthersWait) {
   const Ranks ranks(3);
   const auto errors = ranks.run([](World& world) {
     world.meet({});
@@ -191,12 +191,12 @@ TEST(Tcp, SaysThatRankZeroLeftWhileOthersWait) {
     world.run(averaging(3));
   });
   EXPECT_EQ(errors[0], "no such file");
-  EXPECT_THAT(errors[1], AllOf(HasSubstr("rank 0 (host "), HasSubstr("has left the job")));
+  EXPECT_THAT(errors[1], AllOf(HasSubstr("rank 0 (host "), HasSubstr("left the job")));
   EXPECT_EQ(errors[1], errors[2]);
 }
 
-// Says a long message to the other rank. Rank 0 fails at once, and when it goes lets rank 1 ask for the
-// message.
+// Sends a large message to the other rank. Rank 0 fails immediately, and rank 1 posts its receive only while
+// rank 0's program is being destroyed.
 class Speaker final : public NodeProgram {
  public:
   struct Seen {
@@ -224,7 +224,7 @@ class Speaker final : public NodeProgram {
   std::vector<std::byte> said_;
 };
 
-TEST(Tcp, LooksAtNothingThatWasLentByAPlayerThatHasGone) {
+TEST(Tcp, DoesNotReadTheBuffersOfADestroyedProgram) {
   Speaker::Seen seen;
   const auto errors = Ranks(2).run([&](World& world) {
     world.run([&](Engine& engine) { return std::make_unique<Speaker>(engine, seen); });
@@ -233,27 +233,27 @@ TEST(Tcp, LooksAtNothingThatWasLentByAPlayerThatHasGone) {
   EXPECT_THAT(errors[1], AllOf(HasSubstr("rank 0"), HasSubstr("the disk is full")));
 }
 
-TEST(Tcp, GivesUpOnARankThatGetsNoFurtherWhileOthersWaitForIt) {
+TEST(Tcp, TimesOutOnARankThatMakesNoProgress) {
   const Ranks ranks(3, [](int, JobSettings& settings) { settings.timeout_s = 0.5; });
   const auto errors = ranks.run([](World& world) {
     world.meet({});
     if (world.first() == 2) std::this_thread::sleep_for(std::chrono::seconds(2));
     world.run(averaging(3));
   });
-  EXPECT_THAT(errors, Each(AllOf(HasSubstr("rank 2"), HasSubstr("to begin"), HasSubstr("timeout_s"))));
+  EXPECT_THAT(errors, Each(AllOf(HasSubstr("rank 2"), HasSubstr("to start"), HasSubstr("timeout_s"))));
 }
 
-TEST(Tcp, TellsRanksApartThatDoNotRunTheSameProgram) {
+TEST(Tcp, DetectsRanksThatRunDifferentPrograms) {
   const Ranks ranks(2);
   const auto errors = ranks.run([](World& world) {
     world.meet({});
     if (world.first() == 1) world.broadcast("");
     world.run(averaging(1));
   });
-  EXPECT_THAT(errors, Each(HasSubstr("do not run the same program")));
+  EXPECT_THAT(errors, Each(HasSubstr("must run the same program")));
 }
 
-TEST(Tcp, RefusesToTakePartAfterAFailure) {
+TEST(Tcp, RejectsFurtherUseAfterAFailure) {
   const Ranks ranks(2);
   EXPECT_THAT(ranks.run([](World& world) {
     EXPECT_THROW(world.meet({{"rank", fmt::format("{}", world.first())}}), Error);

@@ -1,4 +1,4 @@
-// Jobs whose connections are encrypted.
+// Tests jobs with TLS connections.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -15,7 +15,7 @@ using testing::AllOf;
 using testing::Each;
 using testing::HasSubstr;
 
-// A folder with an authority of its own and a certificate from it; nothing where there is no openssl.
+// Creates a directory with its own CA and a certificate signed by it. Returns "" if openssl is unavailable.
 std::string certified(const ScratchFolder& folder, const std::string& name) {
   const std::string path = (folder.path() / name).string();
   std::filesystem::create_directory(path);
@@ -45,13 +45,13 @@ class TcpWithTls : public testing::Test {
  protected:
   void SetUp() override {
     one_ = certified(folder_, "one");
-    if (one_.empty()) GTEST_SKIP() << "no openssl to make certificates with";
+    if (one_.empty()) GTEST_SKIP() << "openssl is needed to create certificates";
   }
   ScratchFolder folder_;
   std::string one_;
 };
 
-TEST_F(TcpWithTls, PlaysAsWithout) {
+TEST_F(TcpWithTls, RunsAJob) {
   const Ranks ranks(3, encrypted({one_, one_, one_}));
   EXPECT_THAT(ranks.run([](World& world) {
     world.run(averaging(20));
@@ -60,7 +60,7 @@ TEST_F(TcpWithTls, PlaysAsWithout) {
               Each(""));
 }
 
-TEST_F(TcpWithTls, TouchesNoMemoryOnceAStreamHasBeenStopped) {
+TEST_F(TcpWithTls, DoesNotTouchBuffersAfterStop) {
   asio::io_context io;
   const auto stays = asio::make_work_guard(io);
   const Tls tls(one_);
@@ -78,29 +78,29 @@ TEST_F(TcpWithTls, TouchesNoMemoryOnceAStreamHasBeenStopped) {
   called->write_some(std::span(&piece, 1), [&](const std::error_code&, std::size_t) { wrote = true; });
   while (!wrote) ASSERT_EQ(io.run_one(), 1U);
   std::array<std::byte, 9> came{};
-  calling->read_some(came, [](const std::error_code&, std::size_t) { ADD_FAILURE() << "nobody is told"; });
+  calling->read_some(came, [](const std::error_code&, std::size_t) { ADD_FAILURE() << "unexpected callback"; });
   calling->stop();
   io.run_for(std::chrono::milliseconds(50));
   EXPECT_EQ(came[0], std::byte{0});
 }
 
-TEST_F(TcpWithTls, RefusesACertificateOfAnotherAuthority) {
+TEST_F(TcpWithTls, RejectsACertificateFromADifferentAuthority) {
   const std::string other = certified(folder_, "other");
   const Ranks ranks(2, encrypted({one_, other}));
   const auto errors = ranks.run(meet);
-  EXPECT_THAT(errors[1], AllOf(HasSubstr("cannot encrypt"), HasSubstr("verify failed"), HasSubstr("`tls`")));
-  EXPECT_THAT(errors[0], AllOf(HasSubstr("for rank 1 of 2"), HasSubstr("could not encrypt")));
+  EXPECT_THAT(errors[1], AllOf(HasSubstr("TLS handshake failed"), HasSubstr("verify failed"), HasSubstr("`tls`")));
+  EXPECT_THAT(errors[0], AllOf(HasSubstr("for rank 1 of 2"), HasSubstr("failed the TLS handshake")));
 }
 
-TEST_F(TcpWithTls, NamesItWhereOnlySomeRanksEncrypt) {
+TEST_F(TcpWithTls, ReportsATlsMismatchBetweenRanks) {
   for (const auto& folders : {std::vector<std::string>{one_, ""}, {"", one_}}) {
     const auto errors = Ranks(2, encrypted(folders)).run(meet);
-    EXPECT_THAT(errors[1], AllOf(HasSubstr("`tls`"), HasSubstr("the same for all")));
+    EXPECT_THAT(errors[1], AllOf(HasSubstr("`tls`"), HasSubstr("the same on all ranks")));
     EXPECT_THAT(errors[0], HasSubstr("for rank 1 of 2"));
   }
 }
 
-TEST_F(TcpWithTls, NamesTheFileThatIsMissingOrDoesNotFit) {
+TEST_F(TcpWithTls, ReportsAMissingOrInvalidFile) {
   const auto error = [&](const std::string& folder) {
     return Ranks(2, encrypted({folder, folder})).run_one(0, meet);
   };
@@ -110,7 +110,7 @@ TEST_F(TcpWithTls, NamesTheFileThatIsMissingOrDoesNotFit) {
   EXPECT_THAT(error(one_), AllOf(HasSubstr("key.pem"), HasSubstr("chmod 600")));
   folder_.write("one/cert.pem", "no certificate");
   std::filesystem::permissions(one_ + "/key.pem", std::filesystem::perms::owner_read);
-  EXPECT_THAT(error(one_), HasSubstr("cert.pem' does not fit"));
+  EXPECT_THAT(error(one_), HasSubstr("cert.pem': "));
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// Loops of several processes in one thread, on a clock that jumps to whatever is due next.
+// Runs the event loops of several processes on one thread, in virtual time.
 #pragma once
 
 #include <algorithm>
@@ -30,7 +30,7 @@ class VirtualClock {
   std::multimap<double, std::function<void()>> due_;
 };
 
-// The loop of a process: it rests while that is stopped, and does nothing once it is gone.
+// The event loop of one process. It defers tasks while stopped and drops them once destroyed.
 class VirtualLoop final : public Scheduler {
  public:
   VirtualLoop(VirtualClock& clock, std::function<void()> after_each)

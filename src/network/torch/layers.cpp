@@ -3,7 +3,7 @@
 namespace tacit::torch {
 namespace {
 
-// Through two convolutions whose channels do not fill a vector.
+// Returns the input gradient of two convolutions whose channel count does not fill a SIMD vector.
 at::Tensor gradient_of_images() {
   const auto waves = [](at::IntArrayRef shape) {
     const at::Tensor places = at::arange(c10::multiply_integers(shape), at::kFloat);
@@ -18,7 +18,7 @@ at::Tensor gradient_of_images() {
 }  // namespace
 
 const char* check_convolutions(const std::function<at::Tensor()>& gradient) {
-  constexpr double most = 1e-3;  // of what rounding may come to
+  constexpr double most = 1e-3;  // relative error attributable to rounding
   at::Context& context = at::globalContext();
   if (!context.userEnabledMkldnn()) return "";
   const at::Tensor by_onednn = gradient();
@@ -28,9 +28,7 @@ const char* check_convolutions(const std::function<at::Tensor()>& gradient) {
     context.setUserEnabledMkldnn(true);
     return "";
   }
-  return "oneDNN computes wrong gradients of convolutions on this processor, for all that use PyTorch. It is "
-         "left off here, so convolutions take longer; another release of it may be right, or "
-         "ONEDNN_MAX_CPU_ISA=AVX";
+  return "oneDNN computes wrong convolution gradients on this processor, which affects all PyTorch programs. tacit has disabled it, so convolutions are slower; try another oneDNN release or set ONEDNN_MAX_CPU_ISA=AVX";
 }
 
 const char* convolution_fault() {

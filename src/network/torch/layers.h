@@ -1,4 +1,4 @@
-// Pieces that networks are put together from. Each names its tensors as PyTorch's own layers do.
+// Layers for building models. Tensor names follow the corresponding PyTorch modules.
 #pragma once
 
 #include <functional>
@@ -7,18 +7,18 @@
 
 namespace tacit::torch {
 
-// A batch on its way through a network.
+// The state of one forward pass.
 struct Pass {
   bool learns = true;
   double dropout = 0;
-  Key key{0};  // each layer that drops takes the next draw
+  Key key{0};  // each dropout layer derives its own key from this
   std::uint64_t drops = 0;
 };
 
-// Some releases of oneDNN hand wrong gradients through a convolution on some processors. Computes one with
-// oneDNN and with libtorch's own loops; where they differ it leaves oneDNN off and says so.
+// Some oneDNN releases compute wrong convolution gradients on some processors. Evaluates `gradient` with and
+// without oneDNN. If the results differ, leaves oneDNN disabled and returns a warning; otherwise returns "".
 const char* check_convolutions(const std::function<at::Tensor()>& gradient);
-// The same for a small convolution, once a program.
+// Runs check_convolutions on a small convolution, once per process.
 const char* convolution_fault();
 
 inline const at::Tensor no_bias;
@@ -34,7 +34,7 @@ class Linear {
   const at::Tensor &matrix_, &bias_;
 };
 
-// 3 x 3, padded.
+// A 3 x 3 convolution with padding 1.
 class Convolution {
  public:
   struct Shape {
@@ -54,7 +54,7 @@ class Convolution {
   std::int64_t stride_;
 };
 
-// Each channel to mean 0 and variance 1 over the batch; what is judged is scaled by what ran.
+// Normalizes each channel with batch statistics in training and with running statistics in evaluation.
 class BatchNorm {
  public:
   BatchNorm(Weights& weights, const std::string& name, std::int64_t size)
@@ -85,7 +85,7 @@ class LayerNorm {
   std::int64_t size_;
 };
 
-// Sets a share of the numbers to zero while learning, and scales up the rest.
+// Applies inverted dropout during training.
 at::Tensor dropout(const at::Tensor& x, Pass& pass);
 
 }  // namespace tacit::torch

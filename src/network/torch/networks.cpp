@@ -17,7 +17,7 @@
 namespace tacit::torch {
 namespace {
 
-// Of the thread that computes here, and of the library of matrix products beside libtorch's own loops.
+// Sets the intra-op thread count of libtorch and OpenBLAS for the calling thread.
 void set_threads(int threads) {
   thread_local int now = 0;
   if (now == threads) return;
@@ -27,8 +27,8 @@ void set_threads(int threads) {
   if (auto* const set = reinterpret_cast<Set*>(dlsym(RTLD_DEFAULT, "openblas_set_num_threads"))) set(threads);
 }
 
-// A step takes and frees the same large tensors as the one before: giving them back to the system each time
-// costs more than a copy of them.
+// Stops malloc from returning large blocks to the system. Every step allocates the same large tensors, and
+// remapping them costs more than copying them.
 void keep_memory() {
 #ifdef __GLIBC__
   constexpr int kept = 1 << 30;
@@ -42,12 +42,11 @@ at::Tensor labels_of(const Examples& examples) {
                        static_cast<std::int64_t>(examples.labels.size()), at::kLong);
 }
 
-// Sizes as libtorch has them.
 std::int64_t sized(std::size_t size) {
   return static_cast<std::int64_t>(size);
 }
 
-// What all networks have in common: a forward pass of their own, everything else here.
+// The base class of all libtorch models. Subclasses implement only the forward pass.
 class Graph : public Network {
  public:
   explicit Graph(const Architecture& architecture) : architecture_(architecture) { keep_memory(); }
@@ -73,7 +72,7 @@ class Graph : public Network {
   }
 
  protected:
-  // A row of scores for each label. `memory` is what the network remembers, to be read and written.
+  // Returns one row of logits per label. Reads and updates the recurrent `state`.
   virtual at::Tensor scores(const Examples& examples, Vec memory, Pass& pass) = 0;
   [[nodiscard]] virtual std::size_t memory() const { return 0; }
 
@@ -100,7 +99,7 @@ class Graph : public Network {
   }
 };
 
-// Three affine maps.
+// A three-layer fully connected network.
 class Fnn3 final : public Graph {
   using Graph::Graph;
 
@@ -115,7 +114,7 @@ class Fnn3 final : public Graph {
   Linear last_{weights_, "fc3", hidden(), classes()};
 };
 
-// Two filters, each halving the image.
+// Two convolutions, each followed by 2 x 2 max pooling.
 class Cnn final : public Graph {
   using Graph::Graph;
 
@@ -130,8 +129,8 @@ class Cnn final : public Graph {
                classes()};
 };
 
-// Two filters with a way around them, which halves the image where the first filter does, and pads what
-// channels it lacks with zeros.
+// Two convolutions with a shortcut. If the block downsamples, the shortcut subsamples its input and pads the
+// extra channels with zeros.
 class ResidualBlock {
  public:
   ResidualBlock(Weights& weights, const std::string& name, Convolution::Shape shape)
@@ -161,7 +160,7 @@ class ResidualBlock {
   BatchNorm second_norm_;
 };
 
-// He, Zhang, Ren and Sun 2015, for small images.
+// He, Zhang, Ren and Sun 2015, CIFAR variant.
 class Resnet20 final : public Graph {
  public:
   explicit Resnet20(const Architecture& architecture) : Graph(architecture) {
@@ -190,12 +189,13 @@ class Resnet20 final : public Graph {
   std::optional<Linear> last_;
 };
 
-// Simonyan and Zisserman 2014, with batch norms and one affine map at the end, as is usual for small images.
+// Simonyan and Zisserman 2014, in the usual CIFAR variant with batch normalization and a single linear
+// classifier.
 class Vgg16 final : public Graph {
  public:
   explicit Vgg16(const Architecture& architecture) : Graph(architecture) {
     std::int64_t in = sized(architecture.channels);
-    int place = 0;  // among PyTorch's layers: a filter, its norm and what cuts at zero; or what halves
+    int place = 0;  // in PyTorch's nn.Sequential: conv, norm and ReLU take three slots, pooling one
     for (const int width : {1, 1, 0, 2, 2, 0, 4, 4, 4, 0, 8, 8, 8, 0, 8, 8, 8, 0}) {
       Step& step = steps_.emplace_back();
       if (width == 0) {
@@ -220,7 +220,7 @@ class Vgg16 final : public Graph {
     return (*last_)(x.flatten(1));
   }
 
-  // Without a filter: halves the image.
+  // A step without a convolution is max pooling.
   struct Step {
     std::optional<Convolution> filter;
     std::optional<BatchNorm> norm;
@@ -229,8 +229,8 @@ class Vgg16 final : public Graph {
   std::optional<Linear> last_;
 };
 
-// A language model that goes on where the last batch ended: what it remembers is carried, what led there is
-// not differentiated. Dropout as Zaremba, Sutskever and Vinyals (2014) have it, between layers only.
+// A language model trained with truncated backpropagation through time: the hidden state carries over between
+// batches. Dropout is applied only between layers (Zaremba, Sutskever and Vinyals 2014).
 class Lstm final : public Graph {
  public:
   explicit Lstm(const Architecture& architecture) : Graph(architecture) {
@@ -281,7 +281,7 @@ class Lstm final : public Graph {
   std::optional<Linear> last_;
 };
 
-// Attention to what came before, then two affine maps, each added to what goes past them.
+// Causal self-attention followed by a two-layer MLP, each with a residual connection.
 class TransformerLayer {
  public:
   TransformerLayer(Weights& weights, const std::string& name, std::int64_t width, std::int64_t heads)
@@ -344,7 +344,7 @@ class Transformer final : public Graph {
   std::optional<Linear> last_;
 };
 
-// A new network is a class above and one line here; its task says how it is spelled.
+// To add a model, define its class above, list it in `kinds`, and register a task for it.
 template <class Made>
 std::unique_ptr<Network> make(const Architecture& architecture) {
   return std::make_unique<Made>(architecture);
@@ -360,14 +360,14 @@ std::unique_ptr<Network> make_kind(const Architecture& architecture) {
   for (const Kind& kind : kinds) {
     if (kind.name == architecture.kind) return kind.make(architecture);
   }
-  fail("no network '{}'", architecture.kind);
+  fail("unknown model '{}'", architecture.kind);
 }
 
 }  // namespace
 }  // namespace tacit::torch
 
 extern "C" {
-extern const tacit::NetworkModule tacit_networks;
-const tacit::NetworkModule tacit_networks = {TACIT_VERSION, "libtorch " TORCH_VERSION,
+extern const tacit::NetworkModule tacit_models;
+const tacit::NetworkModule tacit_models = {TACIT_VERSION, "libtorch " TORCH_VERSION,
                                              tacit::torch::make_kind, tacit::torch::convolution_fault};
 }

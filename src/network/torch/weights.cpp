@@ -11,13 +11,13 @@ namespace {
 
 using ::torch::autograd::variable_list;
 
-// Tells how far a gradient has come while it is computed.
+// Reports during the backward pass which suffix of the gradient is final.
 class Watch : public std::enable_shared_from_this<Watch> {
  public:
   Watch(const Layout& layout, const Complete& complete)
       : layout_(layout), complete_(complete), done_(layout.parts.size()), open_(layout.parts.size()) {}
 
-  // Before anything is computed with the tensor, which is that part of the layout.
+  // Hooks `tensor`, which has index `part` in the layout. Call before the forward pass.
   void add(const at::Tensor& tensor, std::size_t part) {
     sinks_.push_back(::torch::autograd::impl::grad_accumulator(tensor));
     sinks_.back()->add_post_hook(std::make_unique<Hook>(weak_from_this(), part));
@@ -34,7 +34,7 @@ class Watch : public std::enable_shared_from_this<Watch> {
     std::size_t part;
   };
 
-  // The gradient of that part is in place. Networks compute the last parts first.
+  // Marks one tensor's gradient as final. The backward pass finishes the last tensors first.
   void came(std::size_t part) {
     done_[part] = true;
     const std::size_t before = open_;
@@ -45,7 +45,7 @@ class Watch : public std::enable_shared_from_this<Watch> {
   const Layout& layout_;
   const Complete& complete_;
   std::vector<bool> done_;
-  std::size_t open_;  // parts from here on are complete
+  std::size_t open_;  // tensors from this index onward are final
   std::vector<std::shared_ptr<::torch::autograd::Node>> sinks_;
 };
 

@@ -1,4 +1,4 @@
-// The tensors of a network as views of its node's memory: neither parameters nor gradients are copied.
+// A model's tensors as views of a node's memory. Neither parameters nor gradients are copied.
 #pragma once
 
 #include <ATen/ATen.h>
@@ -13,9 +13,9 @@ namespace tacit::torch {
 
 class Weights {
  public:
-  // Parameters, in the order of the layout, which stay where they are as long as these weights. A matrix or
-  // filter begins uniform up to 1 / sqrt(inputs of an output), a table normal with this deviation, a vector
-  // with one value.
+  // Register parameters in layout order. The references stay valid for the lifetime of this object. Matrices
+  // are initialized uniformly in ±1 / sqrt(fan_in), embeddings from a normal distribution with `stddev`, and
+  // vectors with `value`.
   const at::Tensor& matrix(const std::string& name, std::vector<std::int64_t> shape) {
     return add(name, {std::move(shape), -1, 0});
   }
@@ -34,13 +34,13 @@ class Weights {
   [[nodiscard]] const Layout& statistics() const { return running_layout_; }
   void start(Key key, Vec x) const;
 
-  // Views of this node's memory from here on. Without a gradient nothing is differentiated.
+  // Points all tensors at a node's memory. Autograd is enabled only if there is a gradient buffer.
   void bind(const Model& model);
 
  private:
   struct Parameter {
     std::vector<std::int64_t> shape;
-    double deviation;  // below 0: uniform
+    double deviation;  // negative: uniform
     float value;
     at::Tensor tensor = {};
   };
@@ -49,10 +49,10 @@ class Weights {
   Layout layout_, running_layout_;
   std::deque<Parameter> parameters_;
   std::deque<Running> running_;
-  std::shared_ptr<void> watch_;  // of the gradients of this pass
+  std::shared_ptr<void> watch_;  // tracks the gradients of the current pass
 };
 
-// Memory that a tensor only looks at.
+// Returns a tensor that aliases `values`.
 at::Tensor view(ConstVec values, at::IntArrayRef shape);
 
 }  // namespace tacit::torch

@@ -1,19 +1,19 @@
-function made(name, properties = {}, ...children) {
+function htmlElement(name, properties = {}, ...children) {
   const element = Object.assign(document.createElement(name), properties);
   element.append(...children);
   return element;
 }
 
-// A section with curves that share a legend, and what its reader has chosen.
+// A section of charts that share a legend, and the user's view settings.
 class Charts {
-  constructor(section, view = {across: '', smooth: 0, hidden: new Set(), log: new Map()}) {
+  constructor(section, view = {xColumn: '', smooth: 0, hidden: new Set(), log: new Map()}) {
     this.section = section;
     this.view = view;
-    this.sheet = JSON.parse(section.querySelector('.sheet').textContent);
-    if (!this.sheet.across.some(one => one.column === view.across)) view.across = this.sheet.across[0]?.column;
+    this.data = JSON.parse(section.querySelector('.chart-data').textContent);
+    if (!this.data.xAxes.some(axis => axis.column === view.xColumn)) view.xColumn = this.data.xAxes[0]?.column;
     this.addControls();
     this.plots = [...section.querySelectorAll('[data-plot]')].map(figure => {
-      const plot = this.sheet.plots[figure.dataset.plot];
+      const plot = this.data.plots[figure.dataset.plot];
       this.addLogButton(figure, plot);
       return new Plot(figure, plot);
     });
@@ -21,26 +21,26 @@ class Charts {
   }
 
   draw() {
-    for (const plot of this.plots) plot.draw(this.sheet, this.view);
+    for (const plot of this.plots) plot.draw(this.data, this.view);
   }
 
-  // New numbers for the same curves.
-  renew(sheet) {
-    this.sheet = sheet;
-    this.plots.forEach((plot, k) => { plot.plot = sheet.plots[k]; });
+  // Replaces the data of the existing charts.
+  setData(data) {
+    this.data = data;
+    this.plots.forEach((plot, k) => { plot.plot = data.plots[k]; });
     this.draw();
   }
 
   addControls() {
-    const {view, sheet} = this;
-    const ways = sheet.across.map(one => made('label', {}, made('input', {type: 'radio', name: 'across',
-        checked: one.column === view.across, onchange: () => { view.across = one.column; this.draw(); }}), ' ' + one.label));
-    const smooth = made('input', {type: 'range', min: 0, max: .98, step: .02, value: view.smooth,
+    const {view, data} = this;
+    const axisOptions = data.xAxes.map(axis => htmlElement('label', {}, htmlElement('input', {type: 'radio', name: 'x-axis',
+        checked: axis.column === view.xColumn, onchange: () => { view.xColumn = axis.column; this.draw(); }}), ' ' + axis.label));
+    const smooth = htmlElement('input', {type: 'range', min: 0, max: .98, step: .02, value: view.smooth,
         oninput: event => { view.smooth = +event.target.value; this.draw(); }});
     this.section.querySelector('.controls').replaceChildren(
-        ...(ways.length > 1 ? [made('fieldset', {}, 'against ', ...ways)] : []), made('label', {}, 'smoothing ', smooth));
+        ...(axisOptions.length > 1 ? [htmlElement('fieldset', {}, 'x axis: ', ...axisOptions)] : []), htmlElement('label', {}, 'smoothing ', smooth));
     for (const box of this.section.querySelectorAll('[data-line]')) {
-      const {name} = sheet.lines[box.dataset.line];
+      const {name} = data.lines[box.dataset.line];
       box.checked = !view.hidden.has(name);
       box.onchange = () => { view.hidden[box.checked ? 'delete' : 'add'](name); this.draw(); };
     }
@@ -48,8 +48,8 @@ class Charts {
 
   addLogButton(figure, plot) {
     const {log} = this.view, name = () => log.get(plot.title) ?? plot.log ? 'log' : 'linear';
-    const button = made('button', {type: 'button', textContent: name(), title: 'switch the axis',
-      ariaLabel: `${plot.title}: kind of axis`, onclick: () => {
+    const button = htmlElement('button', {type: 'button', textContent: name(), title: 'Toggle the y axis scale',
+      ariaLabel: `${plot.title}: y axis scale`, onclick: () => {
       log.set(plot.title, !(log.get(plot.title) ?? plot.log));
       button.textContent = name();
       this.draw();
@@ -60,14 +60,14 @@ class Charts {
 
 let charts = [], drawnWidth = 0;
 
-function startCharts() {
+function initCharts() {
   drawnWidth = document.querySelector('main').clientWidth;
   const sections = [...document.querySelectorAll('.charts')];
   charts = sections.map((section, k) => new Charts(section, charts[k]?.view));
 }
 
-// By the first number in a cell; what has none comes last.
-function sortBy(table, column, way) {
+// Sorts by the leading number in each cell; non-numeric cells come last.
+function sortBy(table, column, direction) {
   const key = row => {
     const text = row.cells[column].textContent, number = parseFloat(text);
     return Number.isNaN(number) ? text : number;
@@ -75,80 +75,80 @@ function sortBy(table, column, way) {
   const rows = [...table.tBodies[0].rows].sort((a, b) => {
     const [x, y] = [key(a), key(b)];
     if (typeof x !== typeof y) return typeof x === 'number' ? -1 : 1;
-    return way * (typeof x === 'number' ? x - y : x.localeCompare(y));
+    return direction * (typeof x === 'number' ? x - y : x.localeCompare(y));
   });
   table.tBodies[0].append(...rows);
 }
 
-// By the caption of a table: a page that follows a run replaces the table itself.
+// Sort orders, keyed by caption because a live page replaces the table elements.
 const orders = new Map();
 
-function startTables() {
+function initTables() {
   for (const table of document.querySelectorAll('table.sortable')) {
-    const heads = [...table.tHead.rows[0].cells], name = table.caption.textContent;
-    if (heads[0].querySelector('button')) continue;
-    const order = (column, way) => {
-      for (const head of heads) head.removeAttribute('aria-sort');
-      heads[column].setAttribute('aria-sort', way > 0 ? 'ascending' : 'descending');
-      orders.set(name, [column, way]);
-      sortBy(table, column, way);
+    const headers = [...table.tHead.rows[0].cells], name = table.caption.textContent;
+    if (headers[0].querySelector('button')) continue;
+    const order = (column, direction) => {
+      for (const header of headers) header.removeAttribute('aria-sort');
+      headers[column].setAttribute('aria-sort', direction > 0 ? 'ascending' : 'descending');
+      orders.set(name, [column, direction]);
+      sortBy(table, column, direction);
     };
-    heads.forEach((head, column) => {
-      head.replaceChildren(made('button', {type: 'button', textContent: head.textContent,
-          onclick: () => order(column, head.getAttribute('aria-sort') === 'ascending' ? -1 : 1)}));
+    headers.forEach((header, column) => {
+      header.replaceChildren(htmlElement('button', {type: 'button', textContent: header.textContent,
+          onclick: () => order(column, header.getAttribute('aria-sort') === 'ascending' ? -1 : 1)}));
     });
     if (name && orders.has(name)) order(...orders.get(name));
   }
 }
 
-// Takes over what has changed and leaves alone what a reader may be using.
-function renew(html) {
+// Replaces only the sections that changed, preserving the state of interactive elements.
+function updatePage(html) {
   const main = document.querySelector('main');
   const next = new DOMParser().parseFromString(html, 'text/html').body;
   const parts = [...next.children], texts = parts.map(part => part.outerHTML);
-  const shape = section => [...section.querySelectorAll('.legend, figcaption h3')].map(one => one.textContent).join();
-  const fresh = next.querySelector('.charts'), old = charts[0];
-  const drawn = old && fresh && shape(old.section) === shape(fresh);
+  const shape = section => [...section.querySelectorAll('.legend, figcaption h3')].map(element => element.textContent).join();
+  const incoming = next.querySelector('.charts'), old = charts[0];
+  const sameCharts = old && incoming && shape(old.section) === shape(incoming);
   if (parts.length !== main.children.length) {
-    main.replaceChildren(...parts.map(part => drawn && part === fresh ? old.section : part));
+    main.replaceChildren(...parts.map(part => sameCharts && part === incoming ? old.section : part));
   } else {
     parts.forEach((part, k) => {
-      if (texts[k] !== renew.texts?.[k] && !(drawn && part === fresh)) main.children[k].replaceWith(part);
+      if (texts[k] !== updatePage.texts?.[k] && !(sameCharts && part === incoming)) main.children[k].replaceWith(part);
     });
   }
-  renew.texts = texts;
-  startTables();
-  if (drawn) old.renew(JSON.parse(fresh.querySelector('.sheet').textContent));
-  else startCharts();
+  updatePage.texts = texts;
+  initTables();
+  if (sameCharts) old.setData(JSON.parse(incoming.querySelector('.chart-data').textContent));
+  else initCharts();
 }
 
-function follow() {
-  const state = made('p', {className: 'state', role: 'status', textContent: 'following the run'});
+function subscribe() {
+  const state = htmlElement('p', {className: 'state', role: 'status', textContent: 'Live: the run is in progress'});
   document.querySelector('main').before(state);
-  const news = new EventSource('events' + location.search);
-  const say = text => { if (state.textContent !== text) state.textContent = text; };
-  const over = 'the run has ended; this is all of it';
-  let goesOn = true;
-  news.addEventListener('page', event => {
-    const {runs, body} = JSON.parse(event.data);
-    goesOn = runs;
-    renew(body);
-    say(runs ? 'following the run' : over);
+  const events = new EventSource('events' + location.search);
+  const setStatus = text => { if (state.textContent !== text) state.textContent = text; };
+  const endedMessage = 'The run has ended';
+  let stillRunning = true;
+  events.addEventListener('page', event => {
+    const {running, body} = JSON.parse(event.data);
+    stillRunning = running;
+    updatePage(body);
+    setStatus(running ? 'Live: the run is in progress' : endedMessage);
   });
-  news.addEventListener('end', () => {
-    news.close();
-    say(goesOn ? 'this page is no longer served; the run may go on' : over);
+  events.addEventListener('end', () => {
+    events.close();
+    setStatus(stillRunning ? 'The server has stopped; the run may still be in progress' : endedMessage);
   });
-  news.onerror = () => say('no word from the run; trying again');
+  events.onerror = () => setStatus('Connection lost; retrying');
 }
 
 document.documentElement.classList.add('js');
-startTables();
-startCharts();
+initTables();
+initCharts();
 new ResizeObserver(() => {
   const {clientWidth} = document.querySelector('main');
   if (clientWidth === drawnWidth) return;
   drawnWidth = clientWidth;
-  for (const one of charts) one.draw();
+  for (const section of charts) section.draw();
 }).observe(document.querySelector('main'));
-if ('live' in document.documentElement.dataset) follow();
+if ('live' in document.documentElement.dataset) subscribe();

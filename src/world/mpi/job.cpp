@@ -15,7 +15,7 @@ namespace tacit::mpi {
 namespace {
 
 constexpr int exit_code = 2;
-constexpr std::chrono::seconds patience{2};  // with others who fail, too, and with MPI_Abort
+constexpr std::chrono::seconds patience{2};  // for other failing ranks, and again for MPI_Abort
 
 Job* present = nullptr;
 bool program_ends = false;
@@ -27,13 +27,13 @@ Job& Job::here(const std::vector<double>& hosts) {
     present = new Job(hosts);
     [[maybe_unused]] static const int once = std::atexit(end_with_program);
   }
-  if (present->hosts_ != hosts) fail("mpi: `hosts` must be the same for all worlds of a process");
+  if (present->hosts_ != hosts) fail("mpi: `hosts` must be the same for all backends in a process");
   return *present;
 }
 
 Job::Job(const std::vector<double>& hosts)
     : hosts_(hosts), processes_(hosts), ranks_(processes_), wire_(processes_, ranks_) {
-  // What hangs on this communicator goes first when MPI ends.
+  // MPI_Finalize deletes the attributes of MPI_COMM_SELF first.
   const std::lock_guard lock(processes_.calls);
   int key = MPI_KEYVAL_INVALID;
   check(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, end_before_mpi, &key, nullptr),
@@ -41,11 +41,11 @@ Job::Job(const std::vector<double>& hosts)
   check(MPI_Comm_set_attr(MPI_COMM_SELF, key, nullptr), "MPI_Comm_set_attr");
 }
 
-// Afterwards nobody may speak MPI any more.
+// No MPI call is allowed after this callback returns.
 int Job::end_before_mpi(MPI_Comm /*self*/, int /*key*/, void* /*value*/, void* /*more*/) {
   Job* const job = std::exchange(present, nullptr);
   if (job != nullptr && job->runs_ && !program_ends) {
-    const std::string what = "the program called MPI_Finalize before its session had ended: end that first";
+    const std::string what = "MPI_Finalize was called during a session; end the session first";
     fmt::print(stderr, "tacit: mpi: {}\n", what);
     job->fail_all(what);
   }
@@ -56,23 +56,23 @@ int Job::end_before_mpi(MPI_Comm /*self*/, int /*key*/, void* /*value*/, void* /
 void Job::end_with_program() {
   if (present == nullptr) return;
   const Processes& processes = present->processes_;
-  // A process that was forked from this one has no part in the job.
+  // A forked child is not part of the job.
   if (processes.members[static_cast<std::size_t>(processes.rank)].pid != getpid()) return;
   program_ends = true;
   if (processes.began_mpi) {
-    MPI_Finalize();  // which ends the job first
+    MPI_Finalize();  // calls on_finalize() first
   } else {
     end_before_mpi(MPI_COMM_NULL, 0, nullptr, nullptr);
   }
 }
 
 void Job::limit(double timeout_s, double silence_s) {
-  if (failed_) fail("mpi: this job has failed before; start it again");
+  if (failed_) fail("mpi: the job has already failed; restart it");
   timeout_s_ = timeout_s;
   wire_.allow_silence(silence_s);
 }
 
-// Starts an operation of all processes, and returns when it has ended.
+// Starts a nonblocking collective and waits for it to complete.
 template <class Start>
 void Job::together(const char* where, const Start& start) {
   MPI_Request request = MPI_REQUEST_NULL;
@@ -88,7 +88,7 @@ void Job::together(const char* where, const Start& start) {
       check(start(&request), where);
     }
     if (wire_.wait_while_moving(over, timeout_s_)) return;
-    fail("{}: waited {:.0f} s for the others to come to {}; see `timeout_s`. When last heard of:\n{}",
+    fail("{}: timed out after {:.0f} s waiting for the other ranks to reach {}; see `timeout_s`. Last known status:\n{}",
          processes_.name(), timeout_s_, where, ranks_.others());
   } catch (const std::exception& error) {
     fail_all(error.what());
@@ -122,9 +122,9 @@ std::vector<std::string> Job::gather(MPI_Comm all, const std::string& text, Doin
   return result;
 }
 
-// Who makes a window waits for the others without end, so they come together first.
+// Creating a window blocks without a timeout, so the ranks synchronize first.
 std::unique_ptr<Window> Job::allocate_shared(std::size_t bytes) {
-  gather("", "the making of shared memory");
+  gather("", "a shared memory allocation");
   return std::make_unique<Window>(processes_, bytes);
 }
 
@@ -141,7 +141,7 @@ void Job::end_run() {
 
 void Job::finish_messages() {
   if (wire_.wait_while_moving([&] { return !wire_.busy(); }, timeout_s_)) return;
-  fail("{}: no message has left for {} s at the end; see `timeout_s`", processes_.name(), timeout_s_);
+  fail("{}: timed out after {} s flushing messages at the end of the run; see `timeout_s`", processes_.name(), timeout_s_);
 }
 
 void Job::fail_all(const std::string& why) {
@@ -149,7 +149,7 @@ void Job::fail_all(const std::string& why) {
   ranks_.abort(why.starts_with("rank ") ? why : fmt::format("{} failed: {}", processes_.name(), why));
 }
 
-// Where all processes are about to end in good order they do so together; else the job has failed.
+// Shuts down collectively if all ranks exit cleanly, and aborts the job otherwise.
 Job::~Job() {
   try {
     if (!failed_) part();
@@ -160,18 +160,18 @@ Job::~Job() {
 }
 
 void Job::part() {
-  gather(processes_.ending, "", Doing::ended, "the end");
-  // What others have been told arrives while they still listen.
+  gather(processes_.ending, "", Doing::ended, "shutdown");
+  // Flush pending status messages while the other ranks still receive.
   wire_.end_news();
   finish_messages();
-  gather(processes_.ending, "", Doing::ended, "the end");
+  gather(processes_.ending, "", Doing::ended, "shutdown");
 }
 
-// All others first hear why, and say what they have to say.
+// Sleeps first so that the other ranks can receive the reason and print their errors.
 void Job::abort() const {
   std::fflush(nullptr);
   std::this_thread::sleep_for(patience);
-  // MPICH may wait for a rank that was stopped. The launcher ends all where one ends without goodbye.
+  // MPICH may block on a stopped rank. The launcher kills the job when a process exits without finalizing.
   std::thread([] {
     std::this_thread::sleep_for(patience);
     std::_Exit(exit_code);

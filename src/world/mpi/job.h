@@ -1,4 +1,4 @@
-// A job that mpirun or srun has started: how its processes meet, share memory, fail and end.
+// Rendezvous, shared memory, failure handling and shutdown of a job started by mpirun or srun.
 #pragma once
 
 #include <memory>
@@ -11,8 +11,8 @@ namespace tacit::mpi {
 
 class Job {
  public:
-  // The job of this process. It begins at the first call, and ends with the program or when that calls
-  // MPI_Finalize: then this throws Error. `hosts` as for Processes, the same at each call.
+  // Returns the job of this process, creating it on first use. The job ends at exit or at MPI_Finalize, after
+  // which this throws Error. `hosts` is passed to Processes and must be the same in every call.
   static Job& here(const std::vector<double>& hosts);
   ~Job();
   Job(const Job&) = delete;
@@ -20,19 +20,19 @@ class Job {
 
   [[nodiscard]] const Processes& processes() const { return processes_; }
   [[nodiscard]] MpiWire& wire() { return wire_; }
-  // Waits end after so long without a byte, or without a sign of life. Throws Error where the job has failed.
+  // Sets how long a wait may last without data and without a heartbeat. Throws Error if the job has failed.
   void limit(double timeout_s, double silence_s);
 
-  // What each process says, by rank, once all have come.
+  // Returns the `text` of every rank, in rank order. Collective.
   std::vector<std::string> gather(const std::string& text, const char* where) {
     return gather(processes_.all, text, Doing::starting, where);
   }
-  // Memory for this rank's host, of which this rank gives so much. All processes ask together.
+  // Allocates memory shared within a host, to which this rank contributes `bytes` bytes. Collective.
   std::unique_ptr<Window> allocate_shared(std::size_t bytes);
-  // A run has begun, and may be over: then all processes have all that was sent to them.
+  // Mark the start and end of a run. After end_run(), all sent messages have been delivered.
   void begin_run();
   void end_run();
-  // This process has failed: the others are told, and the job ends when the program does.
+  // Reports a failure of this process to the other ranks. The job aborts when the process exits.
   void fail_all(const std::string& why);
 
  private:
@@ -52,7 +52,7 @@ class Job {
   MpiWire wire_;
   double timeout_s_ = 300;
   bool runs_ = false, failed_ = false;
-  // Of `gather`. They stay where that fails: MPI may still write there.
+  // Buffers of all_gather(). They are members because MPI may still write to them after a failure.
   std::vector<int> sizes_, begins_;
   std::string texts_;
 };

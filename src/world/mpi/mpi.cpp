@@ -1,4 +1,4 @@
-// One process a node, started together by mpirun or srun.
+// The MPI backend: one process per node, started by mpirun or srun.
 #include <exception>
 
 #include "base/error.h"
@@ -33,7 +33,7 @@ class Mpi final : public World {
     Job& job = prepared();
     const tcp::Introduction mine{job.wire().member(rank_), 0, facts};
     std::vector<tcp::Introduction> ranks;
-    for (const std::string& one : job.gather(tcp::pack(mine), "the start")) {
+    for (const std::string& one : job.gather(tcp::pack(mine), "the rendezvous")) {
       ranks.push_back(tcp::unpack<tcp::Introduction>(one));
     }
     if (const auto what = tcp::difference(ranks)) throw Error(*what);
@@ -51,7 +51,7 @@ class Mpi final : public World {
       }
       job.end_run();
     } catch (const std::exception& error) {
-      // Never freed: MPI may still write into their buffers until the process ends.
+      // Leaked on purpose: MPI may write to their buffers until the process exits.
       static_cast<void>(program.release());
       static_cast<void>(engine.release());
       job.fail_all(error.what());
@@ -75,22 +75,19 @@ class Mpi final : public World {
 
 std::unique_ptr<World> make_mpi(Args& args) {
   const auto nodes = static_cast<int>(
-      args.whole("nodes", 0, "processes that must have been started; 0: as many as have been", at_least(0)));
-  // It has no effect any more; old settings are still read.
-  args.choice("mean", {"ordered", "native"},
-              "averages are in rank order, with the same bits as in every world");
+      args.whole("nodes", 0, "Expected number of processes; 0 accepts any number", at_least(0)));
+  // Accepted for compatibility and ignored.
   const double timeout_s =
-      args.number("timeout_s", 300, "longest wait for another rank in which no byte comes", above(0));
-  const double silence_s = args.number("silence_s", 10, "longest without a sign of life of a rank", above(0));
+      args.number("timeout_s", 300, "Seconds to wait for another rank while no data arrives", above(0));
+  const double silence_s = args.number("heartbeat_timeout_s", 10, "Seconds without a heartbeat before a rank is considered failed", above(0));
   const std::vector<double> hosts = args.numbers(
       "hosts", std::vector<double>{},
-      "for tests: a number for each rank; those with different ones act as if on different hosts");
+      "For tests: a host ID per rank; ranks with different IDs do not share memory");
   if (args.describes()) return nullptr;
   const int started = Job::here(hosts).processes().size;
   if (nodes != 0 && nodes != started) {
     fail(
-        "mpi: nodes must be the number of processes, which is {}, got {}; start it with mpirun -n {}, or "
-        "leave `nodes` out",
+        "mpi: nodes must equal the number of processes ({}), got {}; start with mpirun -n {}, or omit `nodes`",
         started, nodes, nodes);
   }
   return std::make_unique<Mpi>(hosts, timeout_s, silence_s);

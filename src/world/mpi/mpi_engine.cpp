@@ -10,19 +10,19 @@
 namespace tacit::mpi {
 namespace {
 
-// Whoever is about to come anyway is not worth a look at the clock.
+// Spins this many times before reading the clock.
 constexpr int few_looks = 16;
-// Together so few that each member may read them all.
+// Maximum total number of elements for which every member reads all buffers.
 constexpr std::size_t few_numbers = 8192;
 
-// A short buffer lies in each member's mailbox, and every member averages for itself. Of a longer one every
-// member averages its slice and writes it into every member's buffer.
+// A short buffer is copied into the member's slot, and each member computes the full average. For a longer
+// one, each member averages its slice and writes it into all buffers.
 bool is_short(const Mean& mean) {
   return mean.buffer.size <= Posted::most_numbers &&
          mean.buffer.size * static_cast<std::size_t>(mean.group.count) <= few_numbers;
 }
 
-// Where the slice of a place begins: at a cache line.
+// Returns the start of a member's slice, aligned to a cache line.
 std::size_t slice(const Mean& mean, int place) {
   constexpr std::size_t line = 16;
   if (place == mean.group.count) return mean.buffer.size;
@@ -59,7 +59,7 @@ std::optional<Place> MpiEngine::find(Buffer buffer) const {
   for (std::size_t k = 0; k < windows_.size(); ++k) {
     const auto begin = reinterpret_cast<std::uintptr_t>(windows_[k]->segment(rank()));
     const std::size_t offset =
-        reinterpret_cast<std::uintptr_t>(buffer.at) - begin;  // huge where it lies before
+        reinterpret_cast<std::uintptr_t>(buffer.at) - begin;  // wraps around if the buffer precedes the window
     if (offset < windows_[k]->bytes()) return Place{k, offset, buffer.size};
   }
   return std::nullopt;
@@ -80,7 +80,7 @@ MpiEngine::Local& MpiEngine::begin(int id, Kind kind, Channel channel, long step
   return round;
 }
 
-// All messages of an exchange are alike, so that both ends of a pair choose the same way.
+// All messages of an exchange have the same form, so both ends choose the same path.
 Request MpiEngine::exchange(const Exchange& exchange) {
   const Message& message = exchange.message;
   const auto buffer = find(message.buffer);
@@ -99,7 +99,7 @@ Request MpiEngine::exchange(const Exchange& exchange) {
   choose_away(exchange.from, round.from_away);
   if (is_shared) {
     Posted& mine = posted(rank(), id);
-    assert(mine.readers == 0 && "what was posted is still being read");
+    assert(mine.readers == 0 && "the slot is still being read");
     mine.readers = static_cast<int>(exchange.to.size() - round.to_away.size());
     post(mine, exchange.step, *buffer, message.scalars);
   }
@@ -127,7 +127,7 @@ std::span<const Message> MpiEngine::collect(int id) {
   return round.messages;
 }
 
-// The same on all members: it depends on what they have in common.
+// Depends only on values that all members share, so they all agree.
 bool MpiEngine::in_place(const Mean& mean, bool is_shared) const {
   if (mean.scalars.size() > Posted::most_scalars || !(is_shared || is_short(mean))) return false;
   for (int k = 0; k < mean.group.count; ++k) {
@@ -170,7 +170,7 @@ void MpiEngine::gather(Local& round) {
   for (int k = 0; k < mean.group.count; ++k) {
     Posted& theirs = await_posted(round, mean.group.member(k));
     if (theirs.buffer.size != mean.buffer.size || theirs.scalars != mean.scalars.size()) {
-      fail("mpi: rank {} averages {} numbers and {} scalars at step {} ({}) where rank {} averages {} and {}",
+      fail("mpi: size mismatch: rank {} reduces {} elements and {} scalars at step {} ({}), but rank {} reduces {} and {}",
            mean.group.member(k), theirs.buffer.size, theirs.scalars, mean.step, name_of(mean.channel), rank(),
            mean.buffer.size, mean.scalars.size());
     }
@@ -238,7 +238,7 @@ void MpiEngine::await(const Local& round, int peer, int phase, const Over& over)
 }
 
 Posted& MpiEngine::await_posted(const Local& round, int peer) {
-  // In either of the channel's two places.
+  // Check both slots of the channel.
   Posted* const first = &posted(peer, 2 * static_cast<int>(round.channel));
   Posted* found = nullptr;
   await(round, peer, 0, [&] {
@@ -254,7 +254,7 @@ void MpiEngine::await_long(const Local& round, int peer, int phase, const std::f
   MpiWire& wire = job_.wire();
   const double begin_s = now();
   bool came = wire.wait(over, 0);
-  if (!came) {  // so long a wait that others may want to know of it
+  if (!came) {  // the wait is long enough to publish
     Status status;
     status.doing = Doing::waiting;
     status.since = status.now = begin_s;
@@ -269,9 +269,8 @@ void MpiEngine::await_long(const Local& round, int peer, int phase, const std::f
   traffic_.waited_s += waited_s;
   if (came) return;
   fail(
-      "{}: waited {:.0f} s at step {} for {} ({}, phase {}); it is stuck or far slower: see `timeout_s`. The "
-      "others, when last heard of:\n{}",
-      processes_.name(), waited_s, round.step, peer < 0 ? "the others" : processes_.name(peer),
+      "{}: timed out after {:.0f} s at step {} waiting for {} ({}, phase {}); the peer is stuck or very slow (see `timeout_s`). Last known status of the other ranks:\n{}",
+      processes_.name(), waited_s, round.step, peer < 0 ? "the other ranks" : processes_.name(peer),
       name_of(round.channel), phase, wire.others());
 }
 

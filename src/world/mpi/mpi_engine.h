@@ -1,5 +1,5 @@
-// The engine of a node in a job under MPI: ranks of one host read and average each other's buffers in place,
-// and all else goes over the wire.
+// The engine of an MPI rank. Ranks on the same host read and average each other's buffers in shared memory.
+// All other traffic uses the transport.
 #pragma once
 
 #include <array>
@@ -13,30 +13,30 @@
 
 namespace tacit::mpi {
 
-// Where a buffer lies in the windows of its rank: every rank of the host finds it in its own map.
+// The location of a buffer in its rank's shared windows, valid in every process on the host.
 struct Place {
   std::size_t window = 0, offset = 0;  // in bytes
-  std::size_t size = 0;                // in numbers
+  std::size_t size = 0;                // in elements
 };
 
-// What a rank has posted for one round of a channel. All is zero at first.
+// The data that a rank has posted for one round of a channel. Initially all zero.
 struct alignas(64) Posted {
   static constexpr std::size_t most_scalars = 512, most_numbers = 256;
 
-  std::atomic<long> round;  // the step that it is for, and one
+  std::atomic<long> round;  // step + 1
   Place buffer;
   double weight;
   double posted_s;  // by the sender's clock
   std::size_t scalars;
-  alignas(64) std::atomic<long> averaged;  // a mean: the slice of this rank is done for that round
-  alignas(64) std::atomic<int> readers;    // who still look at it
+  alignas(64) std::atomic<long> averaged;  // all-reduce: step + 1 once this rank's slice is reduced
+  alignas(64) std::atomic<int> readers;    // receivers that have not released it
   alignas(64) std::array<double, most_scalars> scalar;
-  std::array<float, most_numbers> numbers;  // of a mean: a short buffer itself
+  std::array<float, most_numbers> numbers;  // all-reduce: copy of a short buffer
 };
 
 class MpiEngine final : public ProcessEngine {
  public:
-  // All ranks together; so is the end.
+  // Construction and destruction are collective.
   MpiEngine(Job& job, const Seat& seat);
 
   std::span<std::byte> memory(std::size_t bytes) override;
@@ -46,13 +46,13 @@ class MpiEngine final : public ProcessEngine {
 
  private:
   enum class Kind : unsigned char { exchange, mean, mean_in_place };
-  // What a round has beside ProcessEngine's.
+  // Per-round state in addition to that of ProcessEngine.
   struct Local {
     Kind kind{};
     Channel channel{};
     long step = 0;
-    std::vector<int> from, to_away, from_away;  // of an exchange; away: over the wire
-    std::vector<Posted*> heard;                 // what ranks of this host have posted
+    std::vector<int> from, to_away, from_away;  // exchange peers; remote ones use the transport
+    std::vector<Posted*> heard;                 // slots posted by ranks on this host
     std::vector<Message> messages;
     Mean mean{};
     double last_came_s = 0;
@@ -72,7 +72,7 @@ class MpiEngine final : public ProcessEngine {
   void gather(Local& round);
   void average(Local& round, Posted& mine);
 
-  // Waits until `peer` has done its part of that phase; -1: all others.
+  // Waits until `peer` has completed the phase. A peer of -1 stands for all other ranks.
   template <class Over>
   void await(const Local& round, int peer, int phase, const Over& over);
   void await_long(const Local& round, int peer, int phase, const std::function<bool()>& over);

@@ -13,16 +13,15 @@ namespace tacit::mpi {
 namespace {
 
 constexpr std::size_t short_piece = 16 * 1024;
-// MPI's tags, which may be as large as this everywhere; what is no long piece has none of its own.
+// MPI guarantees tags up to 32767. Only long chunks have their own tags.
 constexpr int header_tag = 0, last_number = 32767;
 constexpr int within = 0, is_news = -1;
 
-constexpr int first_looks = 200;  // some microseconds
-// Then who waits lets go of the core again and again, and sleeps at last, never so long that it would be
-// felt.
+constexpr int first_looks = 200;  // a few microseconds
+// After spinning, a waiter yields repeatedly and finally sleeps for negligibly short intervals.
 constexpr double yields_s = 0.0004, longest_nap_s = 0.0001;
 
-// Of the thread. Rounds follow each other: it goes on looking for a while, which is cheaper than being woken.
+// Rounds come in bursts, so the background thread keeps polling for a while, which is cheaper than a wakeup.
 constexpr std::chrono::microseconds between_looks{100}, longest_sleep{50'000};
 constexpr double stays_awake_s = 0.005;
 constexpr double between_news_s = 0.1;
@@ -34,7 +33,7 @@ void append(std::vector<std::byte>& text, std::span<const std::byte> more) {
 }  // namespace
 
 MpiWire::MpiWire(const Processes& processes, StatusTable& ranks) : processes_(processes), ranks_(ranks) {
-  // Signals are for the program's own threads.
+  // Leave signal handling to the application's threads.
   sigset_t all, before;
   sigfillset(&all);
   pthread_sigmask(SIG_SETMASK, &all, &before);
@@ -88,7 +87,7 @@ bool MpiWire::wait_while_moving(const std::function<bool()>& over, double timeou
                                   [this] { return ranks_.moved(); }, timeout_s);
 }
 
-// Whatever goes wrong here ends the job: who waits hears of it.
+// Any exception aborts the job and is reported to the waiting threads.
 template <class Work>
 void MpiWire::work(const Work& work) {
   try {
@@ -98,7 +97,7 @@ void MpiWire::work(const Work& work) {
   }
   const bool busy = !requests_.empty() || !awaited_.empty();
   if (busy_.exchange(busy) || !busy) return;
-  { const std::lock_guard lock(sleep_); }  // the thread is either before its look or already asleep
+  { const std::lock_guard lock(sleep_); }  // the thread has not checked yet or is already waiting
   wake_.notify_one();
 }
 
@@ -163,7 +162,7 @@ std::vector<std::byte> MpiWire::text_of(const Header& header) {
 }
 
 void MpiWire::post(int peer, const Header& header, std::vector<std::byte> text) {
-  const std::span<std::byte> memory = text;  // which moves on with the text
+  const std::span<std::byte> memory = text;  // stays valid when `packet` is moved
   post({peer, false, header, std::move(text)}, memory, header_tag);
 }
 
@@ -214,7 +213,7 @@ void MpiWire::finish_requests() {
   }
 }
 
-// False where nobody awaits the message yet.
+// Returns false if no matching receive has been posted yet.
 bool MpiWire::match(Transfer& announced) {
   const Header header = announced.header;
   const int peer = announced.peer;
@@ -232,7 +231,7 @@ bool MpiWire::match(Transfer& announced) {
   const std::size_t head_came = behind.size() - (header.number == within ? header.last - header.first : 0);
   const bool fits = to.exact ? header.total == to.body.size() : header.total <= to.body.size();
   if (!fits || head_came != head.size()) {
-    fail("a message from {} at step {} ({}, phase {}): {} bytes come where {} were expected",
+    fail("message from {} at step {} ({}, phase {}): received {} bytes, expected {}",
          processes_.name(peer), header.tag.step, name_of(header.tag.channel), header.tag.phase,
          header.total + head_came, to.body.size() + head.size());
   }
@@ -250,7 +249,7 @@ bool MpiWire::match(Transfer& announced) {
   return true;
 }
 
-// The listener may send and receive.
+// The observer may call send() and receive().
 void MpiWire::tell(int peer, bool incoming, const Header& piece) {
   moved_ = moved_ + static_cast<double>(piece.last - piece.first);
   if (listener_ == nullptr) return;
@@ -261,8 +260,8 @@ void MpiWire::tell(int peer, bool incoming, const Header& piece) {
   }
 }
 
-// To the next rank, the second next, the fourth, and so on: after as many times as the number of ranks has
-// doublings all know it.
+// Sends the status table to the rank at offset 1, 2, 4, ... in turn, so an update reaches all ranks in
+// log2(size) heartbeats.
 void MpiWire::tell_news() {
   const int size = processes_.size, self = processes_.rank;
   if (!tells_news_ || size == 1 || seconds_now() < next_news_s_) return;

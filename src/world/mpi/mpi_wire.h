@@ -1,4 +1,4 @@
-// The wire of a job under MPI, and how its processes wait.
+// The MPI transport and its wait loop.
 #pragma once
 
 #include <condition_variable>
@@ -11,16 +11,17 @@
 
 namespace tacit::mpi {
 
-// Between two looks at what another core is about to write: leaves more of this one to its other thread.
+// Hints to the CPU that this thread is spinning, which frees resources for its sibling hyperthread.
 inline void pause() {
 #if defined(__x86_64__) || defined(__i386__)
   __builtin_ia32_pause();
 #endif
 }
 
-// Each piece of a body is announced by a header. A short one is part of the same message; a long one is
-// received right where it belongs, once its receive is known. Messages move while somebody waits, and by a
-// thread that looks every 100 us while any are under way; the same thread shows that this process lives.
+// Sends a header for each chunk of a payload. A short chunk is inlined in the header message. A long chunk is
+// received directly into its destination once the matching receive is posted. Progress is made by waiting
+// threads and by a background thread that polls every 100 us while messages are in flight and also sends
+// heartbeats.
 class MpiWire final : public Wire {
  public:
   MpiWire(const Processes& processes, StatusTable& ranks);
@@ -40,33 +41,33 @@ class MpiWire final : public Wire {
     return processes_.members[static_cast<std::size_t>(rank)];
   }
 
-  // The same for anything else that others bring about.
+  // Waits for an arbitrary condition that depends on other ranks.
   bool wait(const std::function<bool()>& over, double seconds);
-  // False only once no rank has moved a byte for so long.
+  // Returns false only if no rank has transferred any data for `timeout_s`.
   bool wait_while_moving(const std::function<bool()>& over, double timeout_s);
-  // Whether messages are under way or awaited.
+  // Returns true if any send or receive is outstanding.
   [[nodiscard]] bool busy() const { return busy_; }
-  // How long a rank that is waited for may show no sign of life.
+  // Sets how long a wait tolerates missing heartbeats from a rank.
   void allow_silence(double seconds) { silence_s_ = seconds; }
-  // Others hear no more of this rank.
+  // Stops sending this rank's heartbeats.
   void end_news() { tells_news_ = false; }
 
  private:
   struct Header {
     Tag tag;
-    std::size_t first, last, total;  // bytes [first, last) of a body of `total`
-    int number;                      // MPI's tag of a long piece
+    std::size_t first, last, total;  // bytes [first, last) of a payload of `total` bytes
+    int number;                      // MPI tag of a long chunk
   };
-  // What a request of MPI's is for.
+  // The state associated with an MPI request.
   struct Transfer {
     int peer;
     bool incoming;
     Header header;
-    std::vector<std::byte> text;  // header, the head with its first piece, a short piece; empty: a long one
+    std::vector<std::byte> text;  // header, scalars (first chunk only), inline chunk; empty for a long chunk
   };
   struct Awaited {
     Receiving what;
-    std::size_t announced;  // bytes of it
+    std::size_t announced;  // bytes whose headers have arrived
   };
 
   void run();
@@ -86,12 +87,12 @@ class MpiWire final : public Wire {
   StatusTable& ranks_;
   Listener* listener_ = nullptr;
   std::vector<MPI_Request> requests_;
-  std::vector<Transfer> transfers_;            // of each request
-  std::vector<Transfer> announced_;            // headers whose message nobody awaits yet
-  std::vector<Awaited> awaited_;               // of which not every piece has been announced
-  std::vector<std::vector<std::byte>> texts_;  // to be used again
-  int number_ = 0;                             // of the last long piece
-  int hop_ = 1;                                // to whom news went last
+  std::vector<Transfer> transfers_;            // parallel to `requests_`
+  std::vector<Transfer> announced_;            // headers without a matching receive
+  std::vector<Awaited> awaited_;               // receives with outstanding headers
+  std::vector<std::vector<std::byte>> texts_;  // reusable packet buffers
+  int number_ = 0;                             // tag of the last long chunk
+  int hop_ = 1;                                // offset of the last heartbeat's destination
   double next_news_s_ = 0;
   std::atomic<double> moved_{0};
   std::atomic<bool> busy_{false}, tells_news_{true}, over_{false};

@@ -15,27 +15,26 @@
 namespace tacit::mpi {
 namespace {
 
-// What each process tells all others of itself.
+// The information that each process sends to all others at startup.
 struct Introduction {
   std::array<char, 256> host;
   long pid;
-  int first;  // the lowest rank that can share memory with it
+  int first;  // the lowest rank that can share memory with this one
 };
 
-// What speaks against being alone, by the launcher's variables: MPI sets some of its own when it begins. A
-// program built with one MPI and started by another's mpirun finds itself alone, many times over.
+// Returns the error to raise if MPI reports a single process, or "". A program built with one MPI and started
+// by another's mpirun runs as many independent singletons. Call before MPI_Init, which sets variables of its
+// own.
 std::string against_being_alone() try {
   const Identity said = identify({}, process_environment(), false);
   if (said.room > 1) {
     return fmt::format(
-        "mpi: Slurm has set aside room for {} processes, but this one was started alone; put srun or mpirun "
-        "before it",
+        "mpi: Slurm allocated {} tasks, but this process was started alone; start it with srun or mpirun",
         said.room);
   }
   if (said.size == 1) return "";
   return fmt::format(
-      "mpi: {} says that there are {} processes, but MPI finds this one alone: it was started by another MPI "
-      "than tacit was built with; use that one's mpirun (mpirun.openmpi, mpirun.mpich, srun --mpi=...)",
+      "mpi: {} reports {} processes, but MPI sees only one; use the launcher of the MPI implementation that tacit was built with (mpirun.openmpi, mpirun.mpich, srun --mpi=...)",
       said.family, said.size);
 } catch (const Error& error) {
   return error.what();
@@ -43,7 +42,7 @@ std::string against_being_alone() try {
 
 constexpr std::uintptr_t cache_line = 64;
 
-// MPI would die of it only when the memory is touched. Both Open MPI and MPICH take it from there.
+// Open MPI and MPICH allocate from /dev/shm and would crash only when the memory is first touched.
 void check_room(std::size_t bytes) {
   struct statvfs shared {};
   if (statvfs("/dev/shm", &shared) != 0) return;
@@ -51,8 +50,7 @@ void check_room(std::size_t bytes) {
   if (bytes <= room) return;
   constexpr double mega = 1e6;
   fail(
-      "mpi: the ranks of this host need {:.0f} MB of shared memory, and /dev/shm has {:.0f} MB left; make it "
-      "larger (docker: --shm-size)",
+      "mpi: the ranks on this host need {:.0f} MB of shared memory, but /dev/shm has only {:.0f} MB free; increase its size (docker: --shm-size)",
       static_cast<double>(bytes) / mega, static_cast<double>(room) / mega);
 }
 
@@ -71,7 +69,7 @@ Processes::Processes(const std::vector<double>& said) {
   begin();
   if (size == 1 && !launched.empty()) throw Error(launched);
   if (!said.empty() && said.size() != static_cast<std::size_t>(size)) {
-    fail("mpi: `hosts` must name a host for each of the {} processes, got {}", size, said.size());
+    fail("mpi: `hosts` must have one entry for each of the {} processes, got {}", size, said.size());
   }
   introduce(said);
 }
@@ -81,18 +79,18 @@ void Processes::begin() {
   MPI_Initialized(&running);
   MPI_Finalized(&over);
   if (over != 0) {
-    fail("mpi: the program has called MPI_Finalize, after which MPI cannot be used: train before");
+    fail("mpi: MPI_Finalize has already been called; call it only after training");
   }
   began_mpi = running == 0;
-  // Calls of a program that has begun MPI itself are not held back by our lock.
+  // If the application initialized MPI, its own calls are not serialized by our mutex.
   const int needed = began_mpi ? MPI_THREAD_SERIALIZED : MPI_THREAD_MULTIPLE;
   int provided = MPI_THREAD_SINGLE;
   check(began_mpi ? MPI_Init_thread(nullptr, nullptr, needed, &provided) : MPI_Query_thread(&provided),
         "MPI_Init_thread");
   if (provided < needed) {
-    fail("mpi: this MPI gives threads too little; it must be built with support for them");
+    fail("mpi: the MPI library provides insufficient thread support; use a build with threads enabled");
   }
-  MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN);  // which copies take over
+  MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN);  // inherited by duplicates
   check(MPI_Comm_dup(MPI_COMM_WORLD, &all), "MPI_Comm_dup");
   check(MPI_Comm_dup(MPI_COMM_WORLD, &ending), "MPI_Comm_dup");
   MPI_Comm_rank(all, &rank);
@@ -126,7 +124,7 @@ Window::Window(const Processes& processes, std::size_t bytes) : processes_(proce
   check_room(bytes * static_cast<std::size_t>(ranks));
   MPI_Info info = MPI_INFO_NULL;
   MPI_Info_create(&info);
-  // Each segment on pages of its own, near the rank that gives it.
+  // Place each segment on its own pages, close to its rank.
   MPI_Info_set(info, "alloc_shared_noncontig", "true");
   void* memory = nullptr;
   const int result = MPI_Win_allocate_shared(static_cast<MPI_Aint>(bytes + cache_line), 1, info,
@@ -138,11 +136,11 @@ Window::Window(const Processes& processes, std::size_t bytes) : processes_(proce
     int unit = 0;
     check(MPI_Win_shared_query(window_, rank, &size, &unit, static_cast<void*>(&memory)),
           "MPI_Win_shared_query");
-    // Every process maps it at the same distance from a page.
+    // The offset within a page is the same in every process.
     const auto beyond = reinterpret_cast<std::uintptr_t>(memory) % cache_line;
     segments_.push_back(static_cast<std::byte*>(memory) + (cache_line - beyond) % cache_line);
   }
-  std::memset(segment(processes.rank), 0, bytes);  // where a rank is alone it may have been used before
+  std::memset(segment(processes.rank), 0, bytes);  // a single-rank window may reuse memory
 }
 
 Window::~Window() {

@@ -1,4 +1,4 @@
-// The processes that MPI has started together, and the memory that those of a host share.
+// The processes of an MPI job and the memory that they share within a host.
 #pragma once
 
 #include <mpi.h>
@@ -12,18 +12,18 @@
 
 namespace tacit::mpi {
 
-// Throws Error where a call of MPI did not succeed.
+// Throws Error if an MPI call failed.
 void check(int result, const char* call);
 
 struct Processes {
-  // Begins MPI where the program has not, on all processes together. `said`, for tests: ranks that differ
-  // there behave as if they were on different hosts.
+  // Initializes MPI unless the application has done so. Collective. For tests, ranks with different
+  // `host_ids` behave as if they were on different hosts.
   explicit Processes(const std::vector<double>& said);
   ~Processes();
   Processes(const Processes&) = delete;
   Processes& operator=(const Processes&) = delete;
 
-  // "rank 3 (host b, pid 41)".
+  // Returns, for example, "rank 3 (host b, pid 41)".
   [[nodiscard]] std::string name(int of) const { return describe(of, members[static_cast<std::size_t>(of)]); }
   [[nodiscard]] std::string name() const { return name(rank); }
   [[nodiscard]] int local_rank(int of) const { return local_ranks[static_cast<std::size_t>(of)]; }
@@ -34,11 +34,12 @@ struct Processes {
   bool began_mpi = false;
   int rank = 0, size = 1;
   std::vector<Member> members;
-  std::vector<std::pair<int, double>> hosts;  // of each rank: the lowest one there, and what was said
-  std::vector<int> local_ranks;               // in `host`
-  // All; the same for those who end, while others may be about anything; those that can share memory.
+  std::vector<std::pair<int, double>> hosts;  // per rank: the lowest rank on its host, and its host ID
+  std::vector<int> local_ranks;               // within `host`
+  // Communicators of all ranks, of all ranks for shutdown (which may overlap other collectives), and of the
+  // ranks that can share memory.
   MPI_Comm all = MPI_COMM_NULL, ending = MPI_COMM_NULL, host = MPI_COMM_NULL;
-  // Held around every call of MPI, which is told that calls come one at a time.
+  // Held around every MPI call, as MPI_THREAD_SERIALIZED requires.
   mutable std::recursive_mutex calls;
 
  private:
@@ -46,17 +47,18 @@ struct Processes {
   void introduce(const std::vector<double>& said);
 };
 
-// Every rank gives a segment of so many bytes, zero at first, that all of them may read and write in place.
+// Shared memory with one zero-initialized segment per rank. All ranks on a host can read and write every
+// segment.
 class Window {
  public:
-  // All ranks of a host together; so is the end.
+  // Construction and destruction are collective over the ranks of a host.
   Window(const Processes& processes, std::size_t bytes);
   ~Window();
   Window(const Window&) = delete;
   Window& operator=(const Window&) = delete;
 
   [[nodiscard]] std::size_t bytes() const { return bytes_; }
-  // That of a rank; begins on a cache line.
+  // Returns the segment of `rank`, aligned to a cache line.
   [[nodiscard]] std::byte* segment(int rank) const {
     return segments_[static_cast<std::size_t>(processes_.local_rank(rank))];
   }

@@ -11,10 +11,9 @@ namespace tacit::mpi {
 namespace {
 
 constexpr double between_looks_s = 0.05;
-// No look counts more than this: after a pause of this very process others have paused, too, for all it
-// knows.
+// Caps the time counted per check: if this process was paused, the others may have been paused too.
 constexpr double longest_look_s = 0.5;
-// Who has ended may have taken part before in what is waited for.
+// A rank that has exited may already have sent the awaited data.
 constexpr double grace_s = 1;
 
 }  // namespace
@@ -35,7 +34,7 @@ void StatusTable::publish(const Status& status) {
   mine_ = status;
   mine_.beat = beat;
   mine_.moved = moved;
-  // By the process's own clock, which goes on while the status stays, and not by that of a run.
+  // Use the process clock, which keeps running while the status is unchanged, rather than the run's clock.
   mine_.now = seconds_now();
   mine_.since = mine_.now - (status.now - status.since);
 }
@@ -61,10 +60,9 @@ void StatusTable::check(double silence_s) {
     if (&one == &mine_ || (ended && mine_.doing == Doing::ended)) continue;
     if (silent_s_[rank] < (ended ? grace_s : silence_s)) continue;
     const std::string self = processes_.name(), culprit = processes_.name(static_cast<int>(rank));
-    if (ended) fail("{}: {} has ended: see what it said. When last heard of:\n{}", self, culprit, others());
+    if (ended) fail("{}: {} has exited; see its output. Last known status:\n{}", self, culprit, others());
     fail(
-        "{}: nothing has been heard of {} for {:.0f} s: it was stopped, or its host is cut off or overloaded "
-        "(see `silence_s`). When last heard of:\n{}",
+        "{}: no heartbeat from {} for {:.0f} s; it was stopped, or its host is unreachable or overloaded (see `heartbeat_timeout_s`). Last known status:\n{}",
         self, culprit, silent_s_[rank], others());
   }
 }

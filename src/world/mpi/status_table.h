@@ -1,5 +1,5 @@
-// What every rank of a job is doing, and why the job ends. Ranks tell each other all that they know, all the
-// time, so that nobody needs to be asked.
+// Tracks the status of every rank and the reason for an abort. Ranks gossip their whole table continuously,
+// so a lookup never needs to communicate.
 #pragma once
 
 #include <mutex>
@@ -11,37 +11,37 @@
 
 namespace tacit::mpi {
 
-// Every method may be called from any thread.
+// Thread-safe.
 class StatusTable {
  public:
   explicit StatusTable(const Processes& processes);
 
-  // What this rank does; nothing more once it has ended.
+  // Sets this rank's status. Ignored once the rank has ended.
   void publish(const Status& status);
-  // The job ends; the first reason counts.
+  // Marks the job as aborted. Only the first reason is kept.
   void abort(const std::string& reason);
 
-  // Throws Error where the job ends, where a rank has ended, and where one has shown no sign of life for so
-  // long while no bytes moved, which hold up news. To be called again and again by who waits for others.
+  // Throws Error if the job was aborted, a rank has exited, or a rank's heartbeat has timed out. Time during
+  // which data moves does not count, because transfers delay heartbeats. Call repeatedly while waiting.
   void check(double silence_s);
-  // What each other rank was last known to do, a line each.
+  // Returns the last known status of the other ranks, one per line.
   [[nodiscard]] std::string others() const;
-  // Bytes that all ranks are known to have moved.
+  // Returns the total bytes that all ranks are known to have transferred.
   [[nodiscard]] double moved() const;
 
-  // Adds to `news` what is known, and that this process lives and has moved so many bytes; another rank will
-  // `hear` it.
+  // Appends the table to `message`, with a new heartbeat and byte count for this rank. The receiver passes
+  // the message to merge().
   void tell(double moved, std::vector<std::byte>& news);
   void hear(std::span<const std::byte> news);
 
  private:
   const Processes& processes_;
   mutable std::recursive_mutex mutex_;
-  std::vector<Status> ranks_;  // the one with more beats is the newer one
+  std::vector<Status> ranks_;  // the entry with the higher heartbeat count is newer
   Status& mine_;
   std::string reason_;
-  std::vector<long> beats_;       // of each rank, when last looked at
-  std::vector<double> silent_s_;  // for how long they have been the same, or the rank has ended
+  std::vector<long> beats_;       // per rank, at the last check
+  std::vector<double> silent_s_;  // time since the rank's last heartbeat or its exit
   double looked_s_ = 0, moved_before_ = 0;
 };
 

@@ -1,3 +1,3 @@
-// Asio itself, compiled once for the whole library.
+// Compiles Asio once for the whole library.
 #include <asio/impl/src.hpp>
 #include <asio/ssl/impl/src.hpp>

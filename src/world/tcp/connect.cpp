@@ -12,33 +12,31 @@ namespace {
 
 using asio::ip::tcp;
 
-// Who has proved itself has said more of itself.
+// The host and pid are known only for an authenticated peer.
 std::string whom(const Hello& hello) {
   const std::string more = hello.host.empty() ? "" : fmt::format(", host {}, pid {}", hello.host, hello.pid);
-  return fmt::format("it calls itself rank {}{}, ", hello.rank, more);
+  return fmt::format("claiming rank {}{}, ", hello.rank, more);
 }
 
 std::string text_of(Refusal why, const Caller& caller) {
   switch (why) {
     case Refusal::version:
       return fmt::format(
-          "who answers speaks version {} of the protocol, this process version {}: run the same tacit "
-          "everywhere",
+          "the peer uses protocol version {}, but this process uses version {}; run the same version of tacit on all hosts",
           caller.version(), protocol);
-    case Refusal::job: return "who answers belongs to another job";
+    case Refusal::job: return "the peer belongs to a different job";
     case Refusal::secret:
-      return "who answers holds another secret than this process: TACIT_SECRET, or the file that "
-             "TACIT_SECRET_FILE names, must be the same for all";
-    case Refusal::unexpected: return "who answers does not expect this process";
+      return "the peer has a different secret; TACIT_SECRET, or the contents of TACIT_SECRET_FILE, must be the same on all ranks";
+    case Refusal::unexpected: return "the peer does not expect a connection from this process";
     case Refusal::garbage:
     case Refusal::none: break;
   }
-  return "who answers there is not tacit, or encrypts: `tls` must be the same for all";
+  return "the peer is not a tacit process, or uses TLS; `tls` must be the same on all ranks";
 }
 
 }  // namespace
 
-// Its messages have fixed sizes and come one after the other, until it is over or a deadline passes.
+// Base class of a handshake in progress: a sequence of fixed-size messages with a deadline.
 class Handshaking {
  public:
   Handshaking() = default;
@@ -46,7 +44,7 @@ class Handshaking {
   Handshaking(const Handshaking&) = delete;
   Handshaking& operator=(const Handshaking&) = delete;
 
-  // Its owner drops it then, later than from within its calls.
+  // Once this is true, the owner destroys the object, but never from within one of its callbacks.
   [[nodiscard]] bool over() const { return over_; }
 
  protected:
@@ -54,7 +52,7 @@ class Handshaking {
 
   virtual void broke_off(const std::error_code& error) = 0;
 
-  // Bytes [first, last) of a message.
+  // Reads bytes [first, last) of a message.
   void read(std::size_t first, std::size_t last, Then then) {
     read_whole(*stream_, std::span(buffer_).subspan(first, last - first),
                [this, then = std::move(then)](const auto& error) { error ? broke_off(error) : then(); });
@@ -72,16 +70,16 @@ class Handshaking {
   bool over_ = false;
 };
 
-// One caller on the way from a connection to an authenticated peer.
+// An accepted connection that has not been authenticated yet.
 class Port::Pending final : public Handshaking {
  public:
   Pending(Port& port, std::string address)
       : port_(port), address_(std::move(address)), answerer_(port.rules_.secret) {}
 
   void start(tcp::socket socket) {
-    deadline_ = port_.loop_.after(port_.rules_.deadline_s, [this] { leave("said nothing in time"); });
+    deadline_ = port_.loop_.after(port_.rules_.deadline_s, [this] { leave("timed out in the handshake"); });
     opening_ = open_stream(port_.rules_.tls, std::move(socket), true, [this](auto stream, const auto& error) {
-      if (error) return leave("could not encrypt", error.message() + ", ");
+      if (error) return leave("failed the TLS handshake", error.message() + ", ");
       stream_ = std::move(stream);
       read(0, head_bytes, [this] { head(); });
     });
@@ -89,7 +87,7 @@ class Port::Pending final : public Handshaking {
 
   [[nodiscard]] const std::string& address() const { return address_; }
 
-  // One of each caller.
+  // Records at most one reason per connection.
   void remark(const std::string& what, const std::string& who = "") {
     if (std::exchange(remarked_, true)) return;
     Remark& remark = port_.remarks_[what];
@@ -113,14 +111,14 @@ class Port::Pending final : public Handshaking {
   void proof() {
     const Hello& caller = answerer_.other();
     if (answerer_.proof(came(proof_bytes)) != Refusal::none)
-      return leave("held another secret", whom(caller));
+      return leave("had a different secret", whom(caller));
     const bool expected = port_.policy_.expects(caller);
     verdict_ = answerer_.verdict(expected ? Refusal::none : Refusal::unexpected);
     write(verdict_,
-          [this, expected, &caller] { expected ? enter() : leave("were not expected", whom(caller)); });
+          [this, expected, &caller] { expected ? enter() : leave("were unexpected", whom(caller)); });
   }
 
-  // What comes in from here on belongs to whoever takes the stream.
+  // Any further bytes belong to the stream's new owner.
   void enter() {
     AuthenticatedPeer peer{std::move(stream_), answerer_.other(), address_};
     AcceptPolicy& policy = port_.policy_;
@@ -128,19 +126,19 @@ class Port::Pending final : public Handshaking {
     policy.enter(std::move(peer));
   }
 
-  // He reads why, and goes; the deadline ends it otherwise.
+  // Sends the reason and waits until the client disconnects or the deadline passes.
   void refuse(Refusal why) {
     const Piece reason = answerer_.refusal(why);
     if (reason.empty()) return broke_off({});
     if (why == Refusal::version) {
-      remark("spoke another version", fmt::format("version {}, ", answerer_.version()));
+      remark("used a different protocol version", fmt::format("version {}, ", answerer_.version()));
     } else {
-      remark("belonged to another job", whom(answerer_.other()));
+      remark("belonged to a different job", whom(answerer_.other()));
     }
     write(reason, [this] { stream_->read_some(buffer_, [this](const auto&, std::size_t) { leave(); }); });
   }
 
-  void broke_off(const std::error_code& /*error*/) override { leave("spoke no or another protocol"); }
+  void broke_off(const std::error_code& /*error*/) override { leave("sent no valid handshake"); }
 
   void leave(const std::string& what, const std::string& who = "") {
     remark(what, who);
@@ -178,7 +176,7 @@ bool Port::listen(const tcp::endpoint& at) {
   if (!error) return true;
   acceptor_.close();
   if (error == asio::error::address_in_use) return false;
-  fail("cannot listen at {}, port {}: {}", at.address().to_string(), at.port(), error.message());
+  fail("cannot listen on {}, port {}: {}", at.address().to_string(), at.port(), error.message());
 }
 
 void Port::open(const std::string& address, int first, int count) {
@@ -189,8 +187,7 @@ void Port::open(const std::string& address, int first, int count) {
   const std::string which = count == 1 ? fmt::format("port {} is", first)
                                        : fmt::format("ports {} to {} are", first, first + count - 1);
   fail(
-      "cannot listen at {}: {} taken by another process, which `ss -ltnp` shows: end it, or choose another "
-      "with `port` or MASTER_PORT",
+      "cannot listen on {}: {} in use by another process (see `ss -ltnp`); stop that process, or choose another port with `port` or MASTER_PORT",
       address, which);
 }
 
@@ -206,7 +203,7 @@ void Port::accept() {
       come(std::move(socket));
       return accept();
     }
-    // Out of descriptors, or the caller has gone already.
+    // Out of file descriptors, or the client has already disconnected.
     if (!pending_.empty()) make_room();
     pause_ = loop_.after(0.05, [this] { accept(); });
   });
@@ -222,7 +219,8 @@ void Port::come(tcp::socket socket) {
   pending_.back()->start(std::move(socket));
 }
 
-// The longest one goes of the address that has most, so that nobody crowds out the callers of others.
+// Evicts the oldest connection of the address that has the most, so that one address cannot crowd out the
+// others.
 void Port::make_room() {
   std::map<std::string_view, int> callers;
   for (const auto& one : pending_) ++callers[one->address()];
@@ -230,14 +228,14 @@ void Port::make_room() {
   const int most = std::max_element(callers.begin(), callers.end(), fewer)->second;
   const auto longest = std::find_if(pending_.begin(), pending_.end(),
                                     [&](const auto& one) { return callers[one->address()] == most; });
-  (*longest)->remark("had to give way to newer ones");
+  (*longest)->remark("were evicted by newer connections");
   pending_.erase(longest);
 }
 
 std::string Port::remarks() const {
   std::string text;
   for (const auto& [what, remark] : remarks_) {
-    text += fmt::format("{}{} {} (the last {})", text.empty() ? "" : "; ", remark.count, what, remark.last);
+    text += fmt::format("{}{} {} (most recent: {})", text.empty() ? "" : "; ", remark.count, what, remark.last);
   }
   return text;
 }
@@ -257,11 +255,11 @@ class Dialer::Call final : public Handshaking {
 
   void start() {
     deadline_ = dialer_.loop_.after(target_.deadline_s, [this] {
-      give_up(fmt::format("no {} in {:.0f} s", stream_ ? "answer" : "connection", target_.deadline_s));
+      give_up(fmt::format("no {} within {:.0f} s", stream_ ? "response" : "connection", target_.deadline_s));
     });
     const tcp::endpoint there(asio::ip::make_address(target_.address),
                               static_cast<unsigned short>(target_.port));
-    std::error_code ignored;  // connecting says what is wrong
+    std::error_code ignored;  // async_connect() reports the error
     socket_->open(there.protocol(), ignored);
     keep_from_children(socket_->native_handle());
     socket_->async_connect(there, [this, socket = socket_](const std::error_code& error) {
@@ -273,7 +271,7 @@ class Dialer::Call final : public Handshaking {
  private:
   void connected() {
     opening_ = open_stream(dialer_.tls_, std::move(*socket_), false, [this](auto stream, const auto& error) {
-      if (error) return give_up("cannot encrypt (" + error.message() + "): `tls` must be the same for all");
+      if (error) return give_up("TLS handshake failed (" + error.message() + "); `tls` must be the same on all ranks");
       stream_ = std::move(stream);
       write(caller_.hello(), [this] { read(0, head_bytes, [this] { head(); }); });
     });
@@ -300,19 +298,19 @@ class Dialer::Call final : public Handshaking {
     const Hello& other = caller_.other();
     if (target_.rank >= 0 && static_cast<int>(other.rank) != target_.rank) {
       return give_up(
-          fmt::format("who answers is rank {} (host {}, pid {})", other.rank, other.host, other.pid));
+          fmt::format("the peer is rank {} (host {}, pid {})", other.rank, other.host, other.pid));
     }
     end({std::move(stream_), other, target_.address, "", false});
   }
 
   void broke_off(const std::error_code& error) override {
     const bool spoke = caller_.version() != 0;
-    give_up(spoke ? "who answers broke off: " + error.message()
-                  : "who answers broke off without a word (" + error.message() +
-                        "): is it tacit, and `tls` the same for all?");
+    give_up(spoke ? "the peer closed the connection: " + error.message()
+                  : "the peer closed the connection without responding (" + error.message() +
+                        "); check that it is a tacit process and that `tls` is the same on all ranks");
   }
 
-  // Another job may hold the port for a while. Who belongs to this one and does not fit never will.
+  // Another job may hold the port temporarily, but a version or secret mismatch is permanent.
   void refuse(Refusal why) {
     give_up(text_of(why, caller_), why == Refusal::version || why == Refusal::secret);
   }

@@ -1,5 +1,4 @@
-// How the processes of a job are connected: one calls, another listens, and both prove that they belong to
-// it. For the loop's thread.
+// Establishes authenticated connections between the processes of a job. Use only on the event loop thread.
 #pragma once
 
 #include <list>
@@ -11,20 +10,20 @@
 
 namespace tacit::tcp {
 
-// Someone who has proved to belong to the job.
+// A connection whose peer has completed the handshake.
 struct AuthenticatedPeer {
   std::unique_ptr<Stream> stream;
   Hello hello;
   std::string address;
 };
 
-// What a port asks of its owner.
+// The callbacks through which a Listener consults its owner.
 class AcceptPolicy {
  public:
   virtual ~AcceptPolicy() = default;
-  // What this process says of itself.
+  // Returns this process's handshake message.
   [[nodiscard]] virtual Hello hello() const = 0;
-  // Whether a caller who has proved himself may come in now.
+  // Returns true if an authenticated client may connect now.
   [[nodiscard]] virtual bool expects(const Hello& caller) = 0;
   virtual void enter(AuthenticatedPeer peer) = 0;
 };
@@ -32,12 +31,12 @@ class AcceptPolicy {
 struct PortRules {
   const Secret& secret;
   const Tls* tls = nullptr;
-  std::size_t half_open = 64;  // who has not proved himself
-  double deadline_s = 5;       // to do so
+  std::size_t half_open = 64;  // maximum number of unauthenticated connections
+  double deadline_s = 5;       // time allowed for the handshake
 };
 
-// Where the other processes of a job call this one. Callers who do not belong here are sent away without a
-// trace but a remark.
+// Accepts connections from the other processes of a job. Other connections are closed and only counted for
+// diagnostics.
 class Port {
  public:
   Port(Loop& loop, const PortRules& rules, AcceptPolicy& policy);
@@ -45,12 +44,12 @@ class Port {
   Port(const Port&) = delete;
   Port& operator=(const Port&) = delete;
 
-  // Listens at the first free one of `count` ports from `first` on; 0: at any. Throws Error that names the
-  // port where none is free.
+  // Listens on the first free port in [first, first + count), or on any port if `first` is 0. Throws Error if
+  // none is free.
   void open(const std::string& address, int first, int count = 1);
   [[nodiscard]] int number() const;
   [[nodiscard]] std::size_t half_open() const { return pending_.size(); }
-  // Who was sent away, and how many, in words; nothing if nobody was.
+  // Returns a summary of the rejected connections, or "" if there were none.
   [[nodiscard]] std::string remarks() const;
 
  private:
@@ -72,27 +71,27 @@ class Port {
   Alarm pause_;
   std::list<std::unique_ptr<Pending>> pending_;
   std::map<std::string, Remark> remarks_;
-  std::shared_ptr<const bool> here_ = std::make_shared<bool>(true);  // while it is
+  std::shared_ptr<const bool> here_ = std::make_shared<bool>(true);  // lets callbacks detect destruction
 };
 
 struct Target {
-  std::string address;  // as numbers
+  std::string address;  // numeric address
   int port = 0;
-  int rank = 0;  // who must answer; -1: anyone
+  int rank = 0;  // expected rank of the server, or -1 for any
   double deadline_s = 5;
 };
 
-// What came of a call: a stream, or why there is none.
+// The result of a connection attempt: a stream or an error.
 struct Called {
   std::unique_ptr<Stream> stream;
-  Hello hello;  // of who answered
+  Hello hello;  // from the server
   std::string address;
-  std::string why;  // "10.0.0.1:29500: connection refused"
-  // To call again later is no use: who answered belongs to this job, or seems to, and does not fit.
+  std::string why;  // for example "10.0.0.1, port 29500: connection refused"
+  // Retrying is pointless: the server appears to belong to this job but is incompatible.
   bool final = false;
 };
 
-// Calls other processes of the job at their ports. It must outlive what the loop does.
+// Connects to the other processes of the job. Must outlive the event loop's pending handlers.
 class Dialer {
  public:
   Dialer(Loop& loop, const Secret& secret, const Tls* tls);

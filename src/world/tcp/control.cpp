@@ -38,7 +38,7 @@ void ControlChannel::listen() {
 
 void ControlChannel::take(const MessageHeader& header) {
   if (!open_) return;
-  if (checksum(header_, text_) != header.checksum) return end("a control message came in damaged");
+  if (checksum(header_, text_) != header.checksum) return end("received a corrupted control message");
   try {
     callbacks_.heard(header.type, text_);
   } catch (const Error& refused) {
@@ -57,7 +57,7 @@ void ControlChannel::write() {
   leaving_.swap(waiting_);
   write_whole(*stream_, std::as_bytes(std::span(leaving_)), [this](const std::error_code& error) {
     leaving_.clear();
-    // Reading tells what is wrong, after what the other side has said before.
+    // The read side reports the error, after delivering any messages that the peer has already sent.
     if (error) {
       mute_ = true;
       waiting_.clear();
@@ -85,7 +85,7 @@ void Control::keep_ticking() {
   });
 }
 
-// Its end is that of the round, a failure, or the silence of the centre: each of them comes in time.
+// Needs no timeout: the round completes, the job fails, or the coordinator's heartbeat times out.
 std::string Control::gather(Cause cause, const std::string& text, const Answer& answer) {
   say(cause, text, answer);
   return *hear(for_ever_s);
@@ -94,7 +94,7 @@ std::string Control::gather(Cause cause, const std::string& text, const Answer& 
 void Control::say(Cause cause, const std::string& text, const Answer& answer) {
   if (const auto failure = members_.failure()) throw_failed(*failure);
   const Part part{++round_, cause, text};
-  (void)message(MessageType::part, pack(part));  // too long for the others is too long for all
+  (void)message(MessageType::part, pack(part));  // apply the size limit on the coordinator too
   loop_.post([this, part, answer] { contribute(part, answer); });
 }
 
@@ -107,7 +107,7 @@ std::optional<std::string> Control::hear(double seconds) {
 
 void Control::hand_out(const Part& whole) {
   if (whole.cause == Cause::begin) members_.begin(whole.round);
-  if (whole.cause == Cause::finish) may_change_ = false;  // whoever goes now has done all there was to do
+  if (whole.cause == Cause::finish) may_change_ = false;  // a rank that exits now has finished its work
   members_.change([&] {
     heard_round_ = whole.round;
     heard_ = whole.text;
@@ -130,7 +130,7 @@ void Control::say_goodbye(std::function<void()> parted) {
 void Control::leave() {
   const auto parted = std::make_shared<std::promise<void>>();
   say_goodbye([parted] { parted->set_value(); });
-  // What has been said may still be under way behind seconds of other data: who went now would take it back.
+  // Earlier messages may be queued behind seconds of other traffic, and closing now would discard them.
   const double longest_s = members_.failure() ? goodbye_s : std::max(goodbye_s, patience_.silence_s);
   parted->get_future().wait_for(duration_of(longest_s));
 }
@@ -160,26 +160,25 @@ std::string Control::beat() {
 
 void Control::must_exist(int rank) const {
   if (rank < 0 || rank >= members_.size())
-    tacit::fail("a control message names rank {} of {}", rank, members_.size());
+    tacit::fail("a control message refers to rank {}, but the job has {} ranks", rank, members_.size());
 }
 
 std::string Control::silence() const {
-  return fmt::format("nothing was heard for {:.3g} s: stopped, hanging, or cut off from the network",
+  return fmt::format("no heartbeat for {:.3g} s: the process is stopped, hung or unreachable",
                      patience_.silence_s);
 }
 
 std::string Control::death(int rank, const std::string& why) const {
-  return fmt::format("{} has died, or the network to it: {}", members_.who(rank), why);
+  return fmt::format("{} has died or is unreachable: {}", members_.who(rank), why);
 }
 
 std::string Control::last(int rank) const {
-  return ". When last heard of:\n" + members_.last(rank) + elastic_hint();
+  return ". Last known status:\n" + members_.last(rank) + elastic_hint();
 }
 
 std::string Control::elastic_hint() const {
   if (patience_.least > 0) return "";
-  return "\nTo let the remaining ranks continue while at least N are left, set least=N (command line: "
-         "--least N)";
+  return "\nTo let the remaining ranks continue while at least N are left, set min_ranks=N (command line: --min-ranks N)";
 }
 
 namespace {
@@ -205,14 +204,14 @@ class Client final : public Control {
 
  private:
   void contribute(const Part& part, const Answer& /*answer*/) override {
-    if (parted_ways_) return outlives_centre() ? void() : left();  // the next centre will tell
+    if (parted_ways_) return outlives_centre() ? void() : left();  // the next coordinator resolves the round
     in_round_ = true;
     channel_->say(MessageType::beat, beat());
     channel_->say(MessageType::part, pack(part));
   }
 
-  // Whether it is so is for the centre to say: it hears all sides. If that is dead, its silence or its end
-  // tells.
+  // The coordinator decides, since it receives all reports. Its own failure is detected by a timeout or a
+  // closed connection.
   void report(const Complaint& complaint) override {
     if (channel_) channel_->say(MessageType::failed, pack(complaint));
   }
@@ -228,11 +227,11 @@ class Client final : public Control {
     if (channel_->unsaid() == 0) channel_->say(MessageType::beat, beat());
     if (++silent_ticks_ <= most_ticks()) return;
     report({centre_, silence(), true});
-    parted_ways_ = true;  // nobody waits for its goodbye
+    parted_ways_ = true;  // do not wait for its goodbye
     miss_centre(members_.who(centre_) + ": " + silence());
   }
 
-  // Who is still joining has not finished, even if it has heard others do so.
+  // A rank that is still joining has not finished, even if it has seen the others finish.
   [[nodiscard]] bool outlives_centre() const { return goes_on() || (joins_ && members_.begun().number <= 1); }
 
   void miss_centre(const std::string& why, int next = -1) {
@@ -241,7 +240,7 @@ class Client final : public Control {
   }
 
   void hear(MessageType type, std::string_view text) {
-    if (parted_ways_) return;  // the next centre is being looked for
+    if (parted_ways_) return;  // failover is in progress
     silent_ticks_ = 0;
     centre_lives_();
     switch (type) {
@@ -278,10 +277,10 @@ class Client final : public Control {
         return tell_if_alone();
       case MessageType::part: break;
     }
-    tacit::fail("rank 0 said what only others say");
+    tacit::fail("the coordinator sent a message type reserved for other ranks");
   }
 
-  // Where the others are must be known at once: the centre may be lost before the node's thread has woken.
+  // Record the members' addresses immediately, since the coordinator may fail before the node's thread wakes.
   void end_round(const Part& whole) {
     in_round_ = false;
     if (joins_ && whole.cause == Cause::meet && !std::exchange(welcomed_, true)) {
@@ -292,7 +291,7 @@ class Client final : public Control {
     hand_out(whole);
   }
 
-  void left() { members_.fail(members_.who(centre_) + " has left the job: what it says itself tells why"); }
+  void left() { members_.fail(members_.who(centre_) + " has left the job; see its output for the reason"); }
 
   void lose(const std::string& why) {
     if (!parted_ways_ && !said_goodbye_) miss_centre(death(centre_, why));
@@ -305,7 +304,7 @@ class Client final : public Control {
   const bool joins_;
   const std::function<void(const std::string& why, int next)> centre_lost_;
   const std::function<void()> centre_lives_;
-  std::unique_ptr<ControlChannel> channel_;  // until it has parted ways
+  std::unique_ptr<ControlChannel> channel_;  // null after retire()
 };
 
 }  // namespace

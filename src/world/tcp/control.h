@@ -1,7 +1,7 @@
-// The star of connections between one rank, the centre, and all others, on which a job meets, lives and ends.
-// It carries small messages and a beat of every process several times a second, whatever its node does, and
-// nothing else: a busy network does not make a process look dead. The centre is rank 0; where others may go
-// on without it, the one that came first of them takes its place.
+// The control plane: a connection from every rank to the coordinator, used for rendezvous, failure detection
+// and shutdown. It carries only small messages and heartbeats, sent several times per second regardless of
+// what the node is doing, so a busy data connection does not make a process look dead. Rank 0 is the initial
+// coordinator. In an elastic job, the oldest remaining member succeeds it.
 #pragma once
 
 #include <functional>
@@ -16,22 +16,23 @@
 namespace tacit::tcp {
 
 struct Patience {
-  double silence_s = 10;   // of a process: then it counts as dead
-  double timeout_s = 300;  // of ranks that get no further while others wait for them in a round
-  int least = 0;           // ranks that go on without the others; 0: none do
+  double silence_s = 10;   // a process is considered dead after this long without a heartbeat
+  double timeout_s = 300;  // maximum wait in a round for ranks that make no progress
+  int least = 0;           // quorum needed to continue after a failure; 0 disables fault tolerance
 };
 
-// What the centre makes of what all have said, in rank order. May throw Error: the job fails with it.
+// Computes a round's result on the coordinator from the contributions in rank order. Throwing Error fails the
+// job.
 using Answer = std::function<std::string(const std::vector<std::string>& parts)>;
 
-// One connection, whose messages are checked before they are believed. For the loop's thread. Its owner drops
-// it later than from within its calls.
+// A control connection with checksummed messages. Use only on the event loop thread, and do not destroy it
+// from within its callbacks.
 class ControlChannel {
  public:
   struct Callbacks {
-    std::function<void(MessageType type, std::string_view text)> heard;  // may throw Error: that ends it
-    std::function<void(const std::string& why)> ended;                   // once
-    std::function<void()> said = [] {};                                  // all that was to be said has left
+    std::function<void(MessageType type, std::string_view text)> heard;  // throwing Error closes the channel
+    std::function<void(const std::string& why)> ended;                   // called once
+    std::function<void()> said = [] {};                                  // all queued messages have been written
   };
 
   ControlChannel(std::unique_ptr<Stream> stream, Callbacks callbacks);
@@ -39,7 +40,7 @@ class ControlChannel {
   ControlChannel& operator=(const ControlChannel&) = delete;
 
   void say(MessageType type, std::string_view text);
-  // Bytes that have not left yet.
+  // Returns the number of bytes that have not been written yet.
   [[nodiscard]] std::size_t unsaid() const { return waiting_.size() + leaving_.size(); }
   [[nodiscard]] bool open() const { return open_; }
 
@@ -56,7 +57,8 @@ class ControlChannel {
   bool open_ = true, mute_ = false;
 };
 
-// One rank's end of the star. Made on the loop's thread; it must outlive what the loop does, after `leave`.
+// One rank's endpoint of the control plane. Construct it on the event loop thread. It must outlive the loop's
+// pending handlers, even after leave().
 class Control {
  public:
   Control(Scheduler& loop, Membership& members, const Patience& patience);
@@ -64,40 +66,40 @@ class Control {
   Control(const Control&) = delete;
   Control& operator=(const Control&) = delete;
 
-  // A round: every rank says its part and is handed what comes of it. All ranks come to the same rounds in
-  // the same order. Throws Error if the job fails. From the node's thread.
+  // Runs a control round: each rank contributes `text` and receives the combined result. All ranks must enter
+  // the same rounds in the same order. Throws Error if the job fails. Call on the node's thread.
   std::string gather(Cause cause, const std::string& text, const Answer& answer);
-  // Its two halves: says the part, and what came of it if it did within so many seconds.
+  // The two halves of run_round(). wait_result() returns nullopt on timeout.
   void say(Cause cause, const std::string& text, const Answer& answer);
   [[nodiscard]] std::optional<std::string> hear(double seconds);
-  // Tells all that the job has failed and at whom; the first to say so counts. `play`: in which it was found.
-  // From any thread.
+  // Reports a failure of `failed_rank`, detected in `epoch`, to all ranks. The first report wins.
+  // Thread-safe.
   void fail(int culprit, const std::string& what, std::uint32_t play);
-  // From here on rounds are those of another generation. From the node's thread.
+  // Switches the round numbering to a new generation. Call on the node's thread.
   void begin(std::uint32_t generation) { round_ = rounds_before(generation); }
-  // Says goodbye, and waits until the others have heard it, and what was said before: as long as silence is
-  // allowed to last, or a moment once the job has failed. From the node's thread.
+  // Sends a goodbye and waits until it and all earlier messages have been received. Waits for at most the
+  // heartbeat timeout, or briefly if the job has failed. Call on the node's thread.
   void leave();
-  // Its first half: `parted` is called, on the loop's thread, once they have.
+  // The nonblocking form of leave(). Calls `on_done` on the event loop thread.
   void say_goodbye(std::function<void()> parted);
-  // Whether ranks may go on without others by now. On the loop's thread.
+  // Enables or disables membership changes. Call on the event loop thread.
   void let_members_change(bool may) { may_change_ = may; }
-  // Another one has taken its place, connected with that centre: it says nothing any more, but to those who
-  // took this process for the centre, and hears nothing. On the loop's thread, but not from within its own
-  // calls.
+  // Deactivates this endpoint after its replacement has connected to `coordinator`. It then ignores incoming
+  // messages and only redirects its own clients. Call on the event loop thread, outside this object's
+  // callbacks.
   virtual void retire(int /*centre*/) { ticking_ = nullptr; }
-  // Somebody who has called is told why not here, and who is the centre instead, as far as there is such;
-  // what it says no longer matters. On the loop's thread.
+  // Rejects a client, sending it the reason and the actual coordinator if given, and ignores its messages.
+  // Call on the event loop thread.
   void turn_away(AuthenticatedPeer peer, const std::string& why, int centre = -1);
 
  protected:
-  // All on the loop's thread.
+  // These run on the event loop thread.
   virtual void contribute(const Part& part, const Answer& answer) = 0;
   virtual void report(const Complaint& complaint) = 0;
   virtual void say_goodbye() = 0;
-  // Whether nobody is left to whom something must still be said.
+  // Returns true if no peer still has to receive a message.
   [[nodiscard]] virtual bool alone() const = 0;
-  // Several times a second.
+  // Called several times per second.
   virtual void tick() = 0;
   [[nodiscard]] bool goes_on() const { return may_change_ && patience_.least > 0; }
 
@@ -105,14 +107,14 @@ class Control {
   void hand_out(const Part& whole);
   void tell_if_alone();
   [[nodiscard]] std::string beat();
-  // What others say of one of whom nothing is heard, whose connection ended; and what it did before.
+  // Format a heartbeat timeout, a lost connection and a rank's last status for error messages.
   [[nodiscard]] std::string silence() const;
   [[nodiscard]] std::string death(int rank, const std::string& why) const;
   [[nodiscard]] std::string last(int rank) const;
-  // Returns a line that suggests `least` if the job does not use it, else "".
+  // Returns a line that suggests `min_ranks` if the job does not use it, else "".
   [[nodiscard]] std::string elastic_hint() const;
-  // How many ticks of silence make a death. Ticks, not time: a process that was itself stopped does not take
-  // the others for dead.
+  // Returns the heartbeat timeout in ticks. Counting ticks rather than time keeps a process that was itself
+  // suspended from declaring the others dead.
   [[nodiscard]] double most_ticks() const { return 1 + patience_.silence_s / tick_s_; }
 
   Scheduler& loop_;
@@ -127,7 +129,7 @@ class Control {
   Alarm ticking_;
   bool may_change_ = false;
   long beats_ = 0;
-  std::uint64_t round_ = 0;  // of the node's thread
+  std::uint64_t round_ = 0;  // accessed only by the node's thread
   std::uint64_t heard_round_ = 0;
   std::string heard_;
   std::function<void()> parted_;
@@ -136,12 +138,12 @@ class Control {
 struct Centre {
   int rank;
   std::unique_ptr<Stream> stream;
-  // It is lost, and why, in words: where others may go on without it. `next`: whom it follows itself, or -1.
+  // Called in an elastic job when the coordinator is lost. `next` is the rank that it redirected to, or -1.
   std::function<void(const std::string& why, int next)> lost;
-  std::function<void()> lives = [] {};  // something has been heard of it
-  bool takes_in = false;                // this process, which joins a job that is under way
+  std::function<void()> lives = [] {};  // called for each message from the coordinator
+  bool takes_in = false;                // this process is joining a running job
 };
-// Every other rank's end: it is connected with the centre.
+// Returns the endpoint of a rank other than the coordinator.
 std::unique_ptr<Control> make_client(Scheduler& loop, Membership& members, const Patience& patience,
                                      Centre centre);
 

@@ -10,7 +10,7 @@ namespace tacit::tcp {
 namespace {
 
 constexpr std::size_t longest_failure = 60000;
-// What the centre says about everybody to everybody may cost so many bytes a tick.
+// Budget for status digests, in bytes per tick.
 constexpr std::size_t digest_bytes = 250000;
 
 bool same_deed(const Status& a, const Status& b) {
@@ -20,21 +20,21 @@ bool same_deed(const Status& a, const Status& b) {
 
 }  // namespace
 
-// A rank as the centre sees it.
+// The coordinator's view of one rank.
 struct Coordinator::RankState {
   [[nodiscard]] bool listens() const { return channel && !left && !lost; }
 
-  std::unique_ptr<ControlChannel> channel;  // nothing: has not come, or it is the centre itself
+  std::unique_ptr<ControlChannel> channel;  // null if not connected, and for the coordinator itself
   int silent_ticks = 0;
-  bool left = false;  // has said goodbye
-  bool lost = false;  // the others have gone on without it
-  // Has come anew, and is no member yet; what it said, if it has, is its `entry`.
+  bool left = false;  // has sent a goodbye
+  bool lost = false;  // has been evicted
+  // Has restarted and is not a member yet. `join_request` holds its request once received.
   bool comes = false;
   std::optional<Part> entry;
   double blamed_at_s = -1e9;
-  std::optional<Part> part;  // of the present round
-  Status status;             // as heard last,
-  int unmoved_ticks = 0;     // and since when it says the same
+  std::optional<Part> part;  // for the current round
+  Status status;             // last reported status
+  int unmoved_ticks = 0;     // ticks since the status last changed
 };
 
 Coordinator::Coordinator(Scheduler& loop, Membership& members, const Patience& patience,
@@ -57,31 +57,30 @@ std::vector<int> Coordinator::missing() const {
   return ranks;
 }
 
-// Why a caller cannot come in; empty where it can.
+// Returns the reason for rejecting a client, or "" to accept it.
 std::string Coordinator::refusal_of(const AuthenticatedPeer& peer) const {
   const Hello& hello = peer.hello;
   const std::string who = fmt::format("host {}, pid {}, at {}", hello.host, hello.pid, peer.address);
   if (hello.size != ranks_.size() || hello.rank >= ranks_.size()) {
     return fmt::format(
-        "the job has {} processes by what rank 0 was told, and {} by what rank {} was told ({}): all "
-        "must be given the same number",
+        "rank 0 expects {} processes, but {} are expected by rank {} ({}); all ranks must be given the same number",
         ranks_.size(), hello.size, hello.rank, who);
   }
   const auto rank = static_cast<int>(hello.rank);
   const bool joins = hello.purpose == Purpose::join;
   if (joins && !assembled_)
-    return fmt::format("rank {} ({}) was started again before all had come together", rank, who);
+    return fmt::format("rank {} ({}) was restarted before the rendezvous completed", rank, who);
   if (joins && !goes_on()) {
     return fmt::format(
-        "rank {} ({}) comes too late: the job is at its end, or was not told to go on without others", rank,
+        "rank {} ({}) cannot join: the job is finishing or does not allow membership changes", rank,
         who);
   }
   const bool is_back = assembled_ && !joins && hello.incarnation == members_.member(rank).incarnation;
-  if (is_back && patience_.least > 0 && !state(rank).lost) return goes_on() ? "" : "the job is at its end";
+  if (is_back && patience_.least > 0 && !state(rank).lost) return goes_on() ? "" : "the job is finishing";
   if (!joins && (state(rank).lost || awaits()))
-    return fmt::format("{}, says {}", left_behind, members_.who(members_.rank()));
+    return fmt::format("{}, according to {}", left_behind, members_.who(members_.rank()));
   if (rank == members_.rank() || (state(rank).channel && (!joins || lives(rank)))) {
-    return fmt::format("two processes call themselves rank {}: {}, and {}: each needs a rank of its own",
+    return fmt::format("two processes claim rank {}: {} and {}; each process needs a unique rank",
                        rank, members_.who(rank), who);
   }
   return "";
@@ -90,7 +89,7 @@ std::string Coordinator::refusal_of(const AuthenticatedPeer& peer) const {
 void Coordinator::enter(AuthenticatedPeer peer) {
   const Hello& hello = peer.hello;
   const bool joins = hello.purpose == Purpose::join;
-  if (said_goodbye_ && goes_on()) return turn_away(std::move(peer), "");  // it is to find the next one
+  if (said_goodbye_ && goes_on()) return turn_away(std::move(peer), "");  // it will find the next coordinator
   if (const std::string why = refusal_of(peer); !why.empty()) {
     turn_away(std::move(peer), why);
     if (!assembled_ && !awaits()) declare(why);
@@ -98,7 +97,7 @@ void Coordinator::enter(AuthenticatedPeer peer) {
   }
   const auto rank = static_cast<int>(hello.rank);
   if (joins) {
-    if (!state(rank).lost) go_on_without({rank}, members_.who(rank) + " has been started anew");
+    if (!state(rank).lost) go_on_without({rank}, members_.who(rank) + " was restarted");
     connect(rank, std::move(peer.stream));
     state(rank).lost = state(rank).comes = true;
     return;
@@ -111,7 +110,7 @@ void Coordinator::enter(AuthenticatedPeer peer) {
   members_.change([this] { ++present_; });
   if (assembled_ && !awaits()) {
     tells_all_ = true;
-    return go_on_without({}, members_.who(rank) + " had lost its connection");
+    return go_on_without({}, members_.who(rank) + " reconnected after losing its connection");
   }
   if (awaits()) return await_members();
   assembled_ = missing().empty();
@@ -120,7 +119,7 @@ void Coordinator::enter(AuthenticatedPeer peer) {
 void Coordinator::succeed(const std::string& why, double since_s) {
   const std::vector<int> newest = std::exchange(line_, members_.begun().members);
   line_.erase(line_.begin(), std::find(line_.begin(), line_.end(), members_.rank()));
-  for (const int rank : newest) {  // who has come since then is there, too
+  for (const int rank : newest) {  // include ranks that have joined since
     if (state(rank).listens() && std::find(line_.begin(), line_.end(), rank) == line_.end())
       line_.push_back(rank);
   }
@@ -138,9 +137,9 @@ void Coordinator::succeed(const std::string& why, double since_s) {
   awaiting_ = loop_.after(0, [this] { await_members(); });
 }
 
-// Who has not come after a while is left behind. Where the others are too few without it, or without those
-// who have just been started, it may not have noticed yet that the one before is silent, or have gone to
-// another that takes itself for the centre.
+// Evicts ranks that do not reconnect in time. Waits longer if the quorum depends on them or on newly started
+// ranks, since a missing rank may not have detected the old coordinator's failure yet, or may have connected
+// to a competing coordinator.
 void Coordinator::await_members() {
   constexpr double grace_s = 1.5;
   constexpr int most_silences = 4;
@@ -148,7 +147,7 @@ void Coordinator::await_members() {
   const std::vector<int> missed = missing(), last = members_.generation().members;
   const Generation next = next_without(missed, "");
   const auto here = std::ssize(next.members);
-  // Others may have been given up before a generation without them could begin.
+  // Some ranks may have been evicted before a generation without them could start.
   const bool all = std::find_first_of(missed.begin(), missed.end(), last.begin(), last.end()) == missed.end();
   const bool enough = here >= patience_.least;
   const bool without_new_ones = here - std::ssize(next.joined) >= patience_.least;
@@ -157,7 +156,7 @@ void Coordinator::await_members() {
       without_new_ones ? std::min(grace_s, patience_.silence_s) : 1.5 * patience_.silence_s;
   if (enough && (all || waited_s >= others_need_s)) return go_on_without(missed, awaited_why_);
   if (!enough && waited_s > most_silences * patience_.silence_s) {
-    return declare(fmt::format("{}\n{} of {} ranks are left, and {} must be there to go on: see `least`",
+    return declare(fmt::format("{}\nonly {} of {} ranks remain, but {} are required to continue; see `min_ranks`",
                                awaited_why_, here, members_.size(), patience_.least));
   }
   awaiting_ = loop_.after(tick_s_, [this] { await_members(); });
@@ -167,7 +166,7 @@ void Coordinator::await_members() {
   look_(away);
 }
 
-// Who has heard it ends the connection.
+// Each client closes its connection when it receives the redirect.
 void Coordinator::retire(int centre) {
   Control::retire(centre);
   story_ = awaiting_ = nullptr;
@@ -175,7 +174,7 @@ void Coordinator::retire(int centre) {
   say_to_all(MessageType::bye, pack(centre));
 }
 
-// Its connection is over; it may come back by another one.
+// Discards the rank's connection. The rank may reconnect.
 void Coordinator::drop(int rank) {
   state(rank).part.reset();
   state(rank).entry.reset();
@@ -183,7 +182,7 @@ void Coordinator::drop(int rank) {
   loop_.post([channel = std::shared_ptr<ControlChannel>(std::move(state(rank).channel))] {});
 }
 
-// Of who was killed the end has been heard before another process can have come in its place.
+// A killed rank's connection closes before its replacement can connect.
 bool Coordinator::lives(int rank) const {
   constexpr double lately_s = 1;
   return !state(rank).lost && state(rank).silent_ticks * tick_s_ < lately_s;
@@ -199,10 +198,10 @@ void Coordinator::connect(int rank, std::unique_ptr<Stream> stream) {
   state(rank).silent_ticks = 0;
 }
 
-// Takes in who comes while the job is under way, if it holds the same as the others.
+// Admits a rank to a running job if its configuration matches.
 void Coordinator::admit(int rank, const Part& part) {
   std::optional<std::string> refusal = members_.failure();
-  if (!goes_on() || is_done()) refusal = "the job is at its end";
+  if (!goes_on() || is_done()) refusal = "the job is finishing";
   const Welcome welcome = members_.welcome();
   std::vector<Introduction> all = welcome.all;
   for (Introduction& one : all) one.facts = welcome.facts;
@@ -246,10 +245,10 @@ void Coordinator::hear(int rank, MessageType type, std::string_view text) {
     case MessageType::members:
     case MessageType::whole: break;
   }
-  tacit::fail("it said what only rank 0 says");
+  tacit::fail("it sent a message type reserved for the coordinator");
 }
 
-// Before it has said anything, a caller may have given up and will call again.
+// A client that has not contributed yet may have timed out and will reconnect.
 void Coordinator::lose(int rank, const std::string& why) {
   if (retired_) return drop(rank);
   RankState& lost = state(rank);
@@ -264,14 +263,14 @@ void Coordinator::lose(int rank, const std::string& why) {
   tell_if_alone();
 }
 
-// A rank's own story is the best there is. Where another complains of it, it gets a moment to tell its own.
-// If it lives, the connection between the two may have been reset: all are made anew, and only if that does
-// not help the others go on without it.
+// A rank's own error is the most informative, so a rank reported by a peer gets a moment to send it. If the
+// rank is alive, the connection between the two may have been reset: a new generation reopens all
+// connections, and the rank is evicted only if it is reported again.
 void Coordinator::report(const Complaint& complaint, int reporter) {
   RankState& culprit = state(complaint.culprit);
   if (reporter == complaint.culprit)
     return go_on_without({reporter}, members_.who(reporter) + " failed: " + complaint.what);
-  // Others were members then, or are about to be.
+  // Ignore reports from an earlier generation or during a membership change.
   const bool earlier = complaint.play < plays_before(generation_) || culprit.lost || awaits();
   if (earlier || (std::exchange(complained_, true) && !complaint.certain)) return;
   constexpr double story_s = 0.5;
@@ -280,13 +279,13 @@ void Coordinator::report(const Complaint& complaint, int reporter) {
     const bool again = loop_.now() - std::exchange(culprit.blamed_at_s, loop_.now()) < soon_s;
     const std::vector<int> lost(again || !goes_on() ? 1 : 0, complaint.culprit);
     go_on_without(lost,
-                  fmt::format("{}: {}, as {} found", members_.who(complaint.culprit), complaint.what,
+                  fmt::format("{}: {}, as reported by {}", members_.who(complaint.culprit), complaint.what,
                               members_.who(reporter)),
                   last(complaint.culprit));
   });
 }
 
-// Those who are left, and those who join them.
+// Returns the next generation: the surviving ranks followed by the joining ranks.
 Generation Coordinator::next_without(const std::vector<int>& lost, const std::string& why) const {
   Generation next{generation_ + 1, {}, why};
   for (const int rank : line_) {
@@ -304,11 +303,12 @@ Generation Coordinator::next_without(const std::vector<int>& lost, const std::st
   return next;
 }
 
-// Begins another generation with those who are left, if they are enough. `story`: what to tell where the job
+// Starts a new generation without `lost` if a quorum remains. `details` is appended to the error if the job
 // fails.
 void Coordinator::go_on_without(const std::vector<int>& lost, const std::string& why,
                                 const std::string& story) {
-  if (members_.failure() || (said_goodbye_ && goes_on())) return;  // then they go on without this one, too
+  // the others will replace this coordinator too
+  if (members_.failure() || (said_goodbye_ && goes_on())) return;
   if (!goes_on()) return declare(why + story);
   if (awaits()) {
     for (const int rank : lost) drop(rank);
@@ -320,7 +320,7 @@ void Coordinator::go_on_without(const std::vector<int>& lost, const std::string&
   }
   const Generation next = next_without(lost, why);
   if (next.members.empty() || next.members.front() != members_.rank()) {
-    return members_.fail(why + story);  // the others go on without this one, as soon as it says goodbye
+    return members_.fail(why + story);  // the others continue once this rank sends its goodbye
   }
   if (std::ssize(next.members) < patience_.least) {
     for (const int rank : lost) drop(rank);
@@ -335,7 +335,7 @@ void Coordinator::go_on_without(const std::vector<int>& lost, const std::string&
 }
 
 void Coordinator::begin(const Generation& next) {
-  if (whole_) hand_out(*std::exchange(whole_, {}));  // all others are about to hear it
+  if (whole_) hand_out(*std::exchange(whole_, {}));  // the other ranks are about to receive it
   generation_ = next.number;
   line_ = next.members;
   const std::string welcome = pack(members_.welcome());
@@ -374,12 +374,12 @@ void Coordinator::contribute(const Part& part, const Answer& answer) {
 }
 
 void Coordinator::take(int rank, Part part) {
-  // Others were members then, or are about to be.
+  // Ignore contributions from an earlier generation or during a membership change.
   if (awaits() || part.round <= std::max(rounds_before(generation_), completed_)) return;
   for (int other = 0; other < members_.size(); ++other) {
     const auto& there = state(other).part;
     if (!there || (there->round == part.round && there->cause == part.cause)) continue;
-    return declare(fmt::format("{} waits {} while {} waits {}: they do not run the same program",
+    return declare(fmt::format("{} is waiting {} while {} is waiting {}; all ranks must run the same program",
                                members_.who(rank), name_of(part.cause), members_.who(other),
                                name_of(there->cause)));
   }
@@ -394,7 +394,7 @@ void Coordinator::complete() {
   completed_ = whole.round;
   std::vector<std::string> parts;
   for (const int rank : members_.generation().members) {
-    if (!state(rank).part) return declare(members_.who(rank) + " was lost when the run was at its end");
+    if (!state(rank).part) return declare(members_.who(rank) + " was lost at the end of the run");
     parts.push_back(std::move(state(rank).part->text));
     state(rank).part.reset();
   }
@@ -409,7 +409,7 @@ void Coordinator::complete() {
   hand_out_once_said();
 }
 
-// The centre's program may end with what it is handed, at once and without a goodbye.
+// Sends first, because the coordinator's process may exit without a goodbye as soon as it has the result.
 void Coordinator::hand_out_once_said() {
   const auto said = [](const auto& one) { return !one->listens() || one->channel->unsaid() == 0; };
   if (whole_ && std::all_of(ranks_.begin(), ranks_.end(), said)) hand_out(*std::exchange(whole_, {}));
@@ -422,7 +422,7 @@ void Coordinator::say_goodbye() {
   }
 }
 
-// Who comes late to a job that has failed is to hear of it, too.
+// Stays available after a failed rendezvous, so that late ranks receive the error too.
 bool Coordinator::alone() const {
   if (!assembled_ && members_.failure()) return false;
   return std::none_of(ranks_.begin(), ranks_.end(),
@@ -445,7 +445,7 @@ void Coordinator::tick() {
   watch_round();
 }
 
-// If all peers fall silent at once, the coordinator assumes that it is the one that was cut off and exits,
+// If all peers time out at once, the coordinator assumes that it is the one that was partitioned and exits,
 // unless a single rank is a quorum.
 void Coordinator::watch() {
   std::vector<int> silent, gone;
@@ -460,18 +460,18 @@ void Coordinator::watch() {
   if (gone.empty()) return;
   const bool may_run_alone = goes_on() && patience_.least == 1;
   const bool all = !may_run_alone && others > 1 && std::ssize(silent) == others;
-  if (goes_on() && !all) silent = gone;  // the rest may still be heard of
-  std::string lines = ". When last heard of:";
+  if (goes_on() && !all) silent = gone;  // the others may still respond
+  std::string lines = ". Last known status:";
   for (const int rank : silent) lines += "\n" + members_.last(rank);
   const std::string whom = silent.size() == 1 ? members_.who(silent.front()) : name_of(silent);
   const int own = members_.rank();
-  const std::string cut_off = " hears nothing of any other rank any more: it is cut off from the network";
+  const std::string cut_off = " receives no heartbeats from any other rank: it is disconnected from the network";
   go_on_without(all ? std::vector{own} : silent, all ? members_.who(own) + cut_off : whom + ": " + silence(),
                 lines + elastic_hint());
-  for (const int rank : silent) state(rank).left = true;  // nobody waits for its goodbye
+  for (const int rank : silent) state(rank).left = true;  // do not wait for its goodbye
 }
 
-// Those who are waited for have time as long as they get on with something.
+// Late ranks do not time out as long as one of them makes progress.
 void Coordinator::watch_round() {
   const auto there =
       std::find_if(ranks_.begin(), ranks_.end(), [](const auto& one) { return one->part.has_value(); });
@@ -484,7 +484,7 @@ void Coordinator::watch_round() {
     if (one.part || one.lost) continue;
     if (one.left) {
       return go_on_without(
-          {rank}, fmt::format("{} has left the job while others wait {}: what it says itself tells why",
+          {rank}, fmt::format("{} left the job while other ranks were waiting {}; see its output for the reason",
                               members_.who(rank), cause));
     }
     late.push_back(rank);
@@ -494,12 +494,12 @@ void Coordinator::watch_round() {
     moving = moving || ++one.unmoved_ticks <= patience_.timeout_s / tick_s_;
   }
   if (moving || late.empty()) return;
-  std::string lines = ". When last heard of:";
+  std::string lines = ". Last known status:";
   for (const int rank : late)
     lines += "\n" + (rank == members_.rank() ? members_.who(rank) : members_.last(rank));
   go_on_without(
       late,
-      fmt::format("waited {:.0f} s for {} {}; see `timeout_s`", patience_.timeout_s, name_of(late), cause),
+      fmt::format("timed out after {:.0f} s waiting for {} {}; see `timeout_s`", patience_.timeout_s, name_of(late), cause),
       lines);
 }
 

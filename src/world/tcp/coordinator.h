@@ -1,4 +1,4 @@
-// The centre's end of the star.
+// The coordinator's endpoint of the control plane.
 #pragma once
 
 #include <functional>
@@ -11,27 +11,28 @@
 
 namespace tacit::tcp {
 
-// It decides what the job has failed of, and who goes on.
+// Decides the cause of a failure and the members of each generation.
 class Coordinator final : public Control {
  public:
-  // `look` is called again and again where too few are left, with those who may be somewhere else.
+  // While there is no quorum, `probe` is called repeatedly with the ranks that may follow another
+  // coordinator.
   Coordinator(Scheduler& loop, Membership& members, const Patience& patience,
               std::function<void(std::vector<int> away)> look = {});
   ~Coordinator() override;
 
   void retire(int centre) override;
-  // A rank that has proved itself. On the loop's thread.
+  // Accepts an authenticated rank. Call on the event loop thread.
   void enter(AuthenticatedPeer peer);
-  // Takes the place of the one before, who has been lost for so long, and begins a generation as soon as all
-  // others are here who had come later than this one, or without them.
+  // Takes over from a coordinator that was lost at time `since_s`. Starts a new generation once all younger
+  // members have reconnected or timed out.
   void succeed(const std::string& why, double since_s);
-  // Whether the members are to come together again.
+  // Returns true while waiting for the members to reconnect.
   [[nodiscard]] bool awaits() const { return awaiting_ != nullptr; }
-  // Waits until all have come. False if they have not in so many seconds. From the node's thread.
+  // Blocks until all ranks have connected. Returns false on timeout. Call on the node's thread.
   bool assemble(double seconds);
-  // Who has not come. On the loop's thread.
+  // Returns the ranks that have not connected. Call on the event loop thread.
   [[nodiscard]] std::vector<int> missing() const;
-  // The job has failed, in the very words. On the loop's thread.
+  // Fails the job on all ranks with exactly this message. Call on the event loop thread.
   void declare(const std::string& what);
 
  private:
@@ -66,17 +67,17 @@ class Coordinator final : public Control {
   [[nodiscard]] RankState& state(int rank) const { return *ranks_[static_cast<std::size_t>(rank)]; }
 
   std::vector<std::unique_ptr<RankState>> ranks_;
-  std::vector<int> line_;  // the members, those who came first before others
-  int present_ = 1;        // under the members' lock
+  std::vector<int> line_;  // the members, oldest first
+  int present_ = 1;        // guarded by the Membership mutex
   bool assembled_ = false, said_goodbye_ = false, complained_ = false, tells_all_ = false, retired_ = false;
   std::uint32_t generation_ = 1;
-  std::uint64_t completed_ = 0;  // the last round that has been
+  std::uint64_t completed_ = 0;  // the last completed round
   std::string awaited_why_;
   double awaited_since_s_ = 0;
   const std::function<void(std::vector<int> away)> look_;
   std::size_t ticks_ = 0;
   Answer answer_;
-  std::optional<Part> whole_;  // of a round that is complete, until it has left for all
+  std::optional<Part> whole_;  // result of a completed round, until it has been sent to all ranks
   Alarm story_, awaiting_;
 };
 

@@ -14,12 +14,12 @@
 namespace tacit::tcp {
 namespace {
 
-// Headers, heads and bodies travel as they lie in memory.
+// Headers, scalars and payloads are sent in their in-memory representation.
 static_assert(std::endian::native == std::endian::little);
 
 constexpr std::size_t checked = offsetof(Frame, own_checksum);
-constexpr std::size_t most_frames = 32;       // two spans each, and no more than 64 spans are written at once
-constexpr std::size_t worth_placing = 16384;  // a system call of its own costs more than copying less
+constexpr std::size_t most_frames = 32;       // two spans each, and one write takes at most 64 spans
+constexpr std::size_t worth_placing = 16384;  // below this, a copy is cheaper than an extra system call
 constexpr std::size_t read_ahead = std::size_t{64} << 10, little = 2048;
 
 }  // namespace
@@ -33,25 +33,25 @@ Frame read_frame(std::span<const std::byte, header_bytes> from) {
   Frame frame;
   const auto [mark, version] = std::pair(frame.mark, frame.version);
   std::memcpy(&frame, from.data(), header_bytes);
-  if (frame.mark != mark) fail("no frame: it begins with {:04x}, not with {:04x}", frame.mark, mark);
+  if (frame.mark != mark) fail("an invalid frame: the magic number is {:04x}, expected {:04x}", frame.mark, mark);
   if (frame.version != version)
-    fail("a frame of format {}, but this program knows format {}", frame.version, version);
+    fail("a frame of version {}, expected version {}", frame.version, version);
   const std::uint32_t must = crc32c(from.first<checked>());
   if (frame.own_checksum != must) {
-    fail("a damaged frame: its header's checksum is {:08x}, not {:08x}", must, frame.own_checksum);
+    fail("a corrupted frame: the header checksum is {:08x}, expected {:08x}", must, frame.own_checksum);
   }
   if (frame.kind != Kind::piece && frame.kind != Kind::bye) {
-    fail("a frame of kind {}, but there are only 1 and 2", static_cast<int>(frame.kind));
+    fail("a frame of kind {}, expected 1 or 2", static_cast<int>(frame.kind));
   }
   const auto channel = static_cast<std::size_t>(frame.channel);
-  if (channel >= channels) fail("a frame for channel {}, but there are only {}", channel, channels);
-  if (frame.phase > 1) fail("a frame of phase {}, but there are only 0 and 1", frame.phase);
+  if (channel >= channels) fail("a frame for channel {}, but there are only {} channels", channel, channels);
+  if (frame.phase > 1) fail("a frame of phase {}, expected 0 or 1", frame.phase);
   return frame;
 }
 
 std::string describe(const Tag& tag) {
   return fmt::format("{} at step {}{}", name_of(tag.channel), tag.step,
-                     tag.phase == 1 ? ", handed back" : "");
+                     tag.phase == 1 ? " (all-gather)" : "");
 }
 
 Outbox::Outbox(std::size_t piece, std::uint32_t epoch) : piece_(piece), epoch_(epoch) {}
@@ -93,7 +93,7 @@ void Outbox::draw() {
   if (add(frame, {}, {})) bye_ = false;
 }
 
-// False where the prefixes would have to move, to which spans point already: it is the next to be drawn.
+// Returns false if growing `prefixes_` would invalidate existing spans. The frame then starts the next batch.
 bool Outbox::add(Frame frame, std::span<const double> head, std::span<const std::byte> piece) {
   const std::size_t begin = prefixes_.size(), size = header_bytes + head.size_bytes();
   if (begin + size > prefixes_.capacity()) {
@@ -138,7 +138,7 @@ Inbox::Place Inbox::find(const Tag& tag) {
 }
 
 void Inbox::expect(const Receiving& receiving) {
-  assert(!expects(receiving.tag) && "a name is of one message at a time");
+  assert(!expects(receiving.tag) && "a receive with this tag is already posted");
   if (free_.empty()) free_.emplace_back();
   Expected& one = free_.front();
   one.what = receiving;
@@ -156,7 +156,8 @@ std::optional<Landing> Inbox::land(const Frame& frame) {
   const std::size_t place = frame.offset / piece_;
   if (!std::exchange(one.known, true)) {
     one.total = frame.total;
-    one.pieces = std::max<std::size_t>(1, (frame.total + piece_ - 1) / piece_);  // an empty one has the head
+    // an empty payload still carries the scalars
+    one.pieces = std::max<std::size_t>(1, (frame.total + piece_ - 1) / piece_);
     one.begun.assign((one.pieces + 63) / 64, 0);
   }
   one.begun[place / 64] |= std::uint64_t{1} << (place % 64);
@@ -168,12 +169,12 @@ std::optional<Landing> Inbox::land(const Frame& frame) {
 
 void Inbox::must_be_due(const Frame& frame, Place found) {
   const auto& over = over_[static_cast<std::size_t>(frame.channel)][frame.phase];
-  if (found == due_.end() && over == frame.step) fail("{}, which has come already", describe(frame.tag()));
+  if (found == due_.end() && over == frame.step) fail("{}, which was already received", describe(frame.tag()));
   if (frame.offset != 0) return;
   for (Place one = due_.begin(); one != found; ++one) {
     const Tag& due = one->what.tag;
     if (one->headed || due.channel != frame.channel || due.phase != frame.phase) continue;
-    fail("{}, where {} is due", describe(frame.tag()), describe(due));
+    fail("{}, expected {}", describe(frame.tag()), describe(due));
   }
 }
 
@@ -181,24 +182,24 @@ void Inbox::must_fit(const Frame& frame, const Expected& expected) const {
   const auto& [peer, tag, head, body, exact] = expected.what;
   const std::uint64_t total = frame.total;
   if (exact ? total != body.size() : total > body.size()) {
-    fail("{} of {} bytes, but {}{} are expected", describe(tag), total, exact ? "" : "at most ", body.size());
+    fail("{} with {} bytes, expected {}{}", describe(tag), total, exact ? "" : "at most ", body.size());
   }
   if (expected.known && total != expected.total) {
-    fail("{} of {} bytes, after a piece of it had said {}", describe(tag), total, expected.total);
+    fail("{} with {} bytes, but an earlier chunk declared {}", describe(tag), total, expected.total);
   }
   const std::size_t numbers = frame.offset == 0 ? head.size() : 0;
   if (frame.head != static_cast<std::uint16_t>(numbers)) {
-    fail("{} with {} numbers before the piece at byte {}, but {} are expected", describe(tag), frame.head,
+    fail("{} with {} scalars before the chunk at byte {}, expected {}", describe(tag), frame.head,
          frame.offset, numbers);
   }
   const bool within = frame.offset < total || (frame.offset == 0 && total == 0);
   if (!within || frame.offset % piece_ != 0 || frame.length != std::min(piece_, total - frame.offset)) {
-    fail("{} bytes at byte {} of {}, which has {} bytes in pieces of {}", frame.length, frame.offset,
+    fail("{} bytes at byte {} of {}, which has {} bytes in chunks of {}", frame.length, frame.offset,
          describe(tag), total, piece_);
   }
   const std::size_t place = frame.offset / piece_;
   if (expected.known && (expected.begun[place / 64] >> (place % 64) & 1) != 0) {
-    fail("the piece at byte {} of {} twice", frame.offset, describe(tag));
+    fail("the chunk at byte {} of {} twice", frame.offset, describe(tag));
   }
 }
 
@@ -211,9 +212,9 @@ void Inbox::landed(const Frame& frame) {
 }
 
 std::string Inbox::due(std::size_t partly) const {
-  if (due_.empty()) return "nothing was due from it";
+  if (due_.empty()) return "no message was pending";
   const Expected& one = due_.front();
-  return fmt::format("of {}, {} of {}{} bytes had come", describe(one.what.tag), one.landed + partly,
+  return fmt::format("{}: received {} of {}{} bytes", describe(one.what.tag), one.landed + partly,
                      one.known || one.what.exact ? "" : "at most ",
                      one.known ? one.total : one.what.body.size());
 }
@@ -225,7 +226,7 @@ std::span<std::byte> FrameReader::next() {
   const auto missing = in_piece ? landing_.piece.subspan(piece_taken_) : std::span<std::byte>();
   placing_ = missing.size() >= worth_placing;
   if (placing_) return missing;
-  std::memmove(buffer_.get(), buffer_.get() + begin_, end_ - begin_);  // a part of a header, or nothing
+  std::memmove(buffer_.get(), buffer_.get() + begin_, end_ - begin_);  // at most a partial header
   end_ -= std::exchange(begin_, 0);
   return {buffer_.get() + end_, large_ ? little : read_ahead - end_};
 }
@@ -259,7 +260,7 @@ Wants FrameReader::advance(Receiver& receiver) {
     take(landing_.piece, piece_taken_);
     if (head_taken_ < landing_.head.size() || piece_taken_ < landing_.piece.size()) return Wants::bytes;
     if (checksum_ != frame_.checksum) {
-      fail("{}, damaged: the checksum of the {} bytes at byte {} is {:08x}, not {:08x}",
+      fail("{}, corrupted: the checksum of the {} bytes at byte {} is {:08x}, expected {:08x}",
            describe(frame_.tag()), frame_.length, frame_.offset, checksum_, frame_.checksum);
     }
     large_ = frame_.length >= worth_placing;

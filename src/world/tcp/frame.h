@@ -1,5 +1,5 @@
-// What travels between two processes of a job: pieces of messages, each with a header of its own. To the byte
-// in docs/wire-format.md. Here they are queued and written, read and checked; no socket is touched.
+// Framing for data connections: each chunk of a message has its own header (see docs/wire-format.md). This
+// file queues, serializes, parses and validates frames, and does no I/O.
 #pragma once
 
 #include <cstddef>
@@ -15,9 +15,9 @@
 
 namespace tacit::tcp {
 
-enum class Kind : std::uint8_t { piece = 1, bye = 2 };  // bye: this end has finished; nothing follows
+enum class Kind : std::uint8_t { piece = 1, bye = 2 };  // bye: the sender has finished, and nothing follows
 
-// The header, as it lies in memory and travels.
+// The frame header. Its memory layout is the wire format.
 struct Frame {
   Frame() = default;
   explicit Frame(const Tag& tag)
@@ -29,46 +29,47 @@ struct Frame {
   Kind kind = Kind::piece;
   Channel channel{};
   std::uint8_t phase = 0;
-  std::uint16_t head = 0;          // doubles before the piece, modulo 65536
-  std::uint32_t epoch = 0;         // of the play that it belongs to
-  std::uint32_t length = 0;        // bytes of the piece
-  std::int64_t step = 0;           // of the tag
-  std::uint64_t offset = 0;        // of the piece in the body
-  std::uint64_t total = 0;         // bytes of the whole body
-  std::uint32_t checksum = 0;      // of head and piece
-  std::uint32_t own_checksum = 0;  // of all before it
+  std::uint16_t head = 0;          // doubles preceding the chunk, modulo 65536
+  std::uint32_t epoch = 0;         // identifies the run
+  std::uint32_t length = 0;        // chunk size in bytes
+  std::int64_t step = 0;           // from the tag
+  std::uint64_t offset = 0;        // offset of the chunk in the payload
+  std::uint64_t total = 0;         // payload size in bytes
+  std::uint32_t checksum = 0;      // covers the scalars and the chunk
+  std::uint32_t own_checksum = 0;  // covers the preceding header fields
 };
 
 inline constexpr std::size_t header_bytes = 48;
 static_assert(sizeof(Frame) == header_bytes && offsetof(Frame, own_checksum) == 44);
 
-// With its own checksum.
+// Serializes the header, including its checksum.
 void write(Frame frame, std::span<std::byte, header_bytes> to);
-// Throws Error where these are not the bytes of a header.
+// Parses a header. Throws Error if it is invalid.
 Frame read_frame(std::span<const std::byte, header_bytes> from);
 
-// "gossip at step 17", "average at step 3, handed back".
+// Returns, for example, "gossip at step 17" or "average at step 3 (all-gather)".
 std::string describe(const Tag& tag);
 
-// What waits to be written to one stream, and the frames that are being written.
+// The send queue of one stream and the batch of frames being written.
 class Outbox {
  public:
   Outbox(std::size_t piece, std::uint32_t epoch);
 
-  // Takes the pieces of a sending from that at `first` on, each `stride` bytes behind the last.
+  // Queues the chunks of `op` at byte offsets first, first + stride, ...
   void post(const Sending& sending, std::size_t first, std::size_t stride);
   void say_bye() { bye_ = true; }
   [[nodiscard]] bool empty() const { return waiting_.empty() && !bye_; }
-  // Whether all that waits is small enough to be written by who posts it.
+  // Returns true if the queued data is small enough for the posting thread to write it.
   [[nodiscard]] bool small() const { return bytes_waiting_ <= few; }
 
-  // Makes the first of what waits into frames that are written together, in place of those before.
+  // Replaces the current batch with frames from the front of the queue.
   void draw();
   [[nodiscard]] const std::vector<Frame>& frames() const { return frames_; }
   [[nodiscard]] std::size_t bytes() const { return bytes_; }
-  // Computes their checksums and writes their headers. This and the next two need no lock against `post`.
+  // Computes the batch's checksums and headers. This and the next two functions may run concurrently with
+  // post().
   void seal();
-  // What is still to be written of them; empty once all has been.
+  // Returns the unwritten part of the batch.
   [[nodiscard]] std::span<const std::span<const std::byte>> left() const {
     return std::span(spans_).subspan(done_);
   }
@@ -79,7 +80,7 @@ class Outbox {
   struct Queued {
     Sending what;
     std::vector<double> head;
-    std::size_t at = 0;  // of the next piece
+    std::size_t at = 0;  // offset of the next chunk
     std::size_t stride = 0;
   };
   bool add(Frame frame, std::span<const double> head, std::span<const std::byte> piece);
@@ -90,43 +91,44 @@ class Outbox {
   std::size_t bytes_waiting_ = 0;
   bool bye_ = false;
   std::vector<Frame> frames_;
-  std::vector<std::byte> prefixes_;                // of each frame: its header and head
-  std::vector<std::span<const std::byte>> spans_;  // of each frame: its prefix, then its piece
-  std::size_t done_ = 0;                           // of the spans
+  std::vector<std::byte> prefixes_;                // header and scalars of each frame
+  std::vector<std::span<const std::byte>> spans_;  // prefix and chunk of each frame
+  std::size_t done_ = 0;                           // number of fully written spans
   std::size_t bytes_ = 0;
 };
 
-// Where the head and the piece of a frame go.
+// The destination of a frame's scalars and chunk.
 struct Landing {
   std::span<std::byte> head, piece;
 };
 
-// What is expected from one peer, and whether what comes is that.
+// The receives posted for one peer. Matches and validates incoming frames.
 class Inbox {
  public:
   explicit Inbox(std::size_t piece) : piece_(piece) {}
 
-  // Of a channel and phase, messages come in the order in which they are expected.
+  // Posts a receive. Within a channel and phase, messages must arrive in the order of posting.
   void expect(const Receiving& receiving);
-  // Nothing if it is not expected yet. Throws Error if it never can be: another message is due, it has come
-  // before, or a size differs.
+  // Returns the frame's destination, or nullopt if its receive has not been posted yet. Throws Error if the
+  // frame is out of order, a duplicate or of the wrong size.
   std::optional<Landing> land(const Frame& frame);
-  // The frame lies where it belongs, and undamaged.
+  // Records that the frame has been stored and its checksum verified.
   void landed(const Frame& frame);
 
   [[nodiscard]] bool expects(const Tag& tag) { return find(tag) != due_.end(); }
   [[nodiscard]] bool empty() const { return due_.empty(); }
-  // "of gossip at step 17, 131072 of 262144 bytes had come", `partly` of them in a piece that is not whole.
+  // Describes the oldest pending receive: "gossip at step 17: received 131072 of 262144 bytes".
+  // `partial_bytes` counts the bytes of an incomplete chunk.
   [[nodiscard]] std::string due(std::size_t partly) const;
 
  private:
   struct Expected {
     Receiving what;
-    std::uint64_t total = 0;             // as the first frame said
-    std::uint64_t landed = 0;            // bytes
-    std::size_t pieces = 0;              // that are still to land
-    std::vector<std::uint64_t> begun;    // a bit a piece
-    bool known = false, headed = false;  // a piece, and the first one, has begun
+    std::uint64_t total = 0;             // from the first frame
+    std::uint64_t landed = 0;            // bytes received
+    std::size_t pieces = 0;              // chunks outstanding
+    std::vector<std::uint64_t> begun;    // one bit per chunk
+    bool known = false, headed = false;  // any chunk has started; the first chunk has started
   };
   using Place = std::list<Expected>::iterator;
 
@@ -135,34 +137,36 @@ class Inbox {
   void must_fit(const Frame& frame, const Expected& expected) const;
 
   const std::size_t piece_;
-  std::list<Expected> due_, free_;         // in the order of `expect`
-  std::optional<long> over_[channels][2];  // the step of the last message that came whole
+  std::list<Expected> due_, free_;         // in the order of expect()
+  std::optional<long> over_[channels][2];  // step of the last complete message
 };
 
-// Where a reader's frames go.
+// Receives the frames of a FrameReader.
 class Receiver {
  public:
   virtual ~Receiver() = default;
-  // Nothing if the frame must wait. Throws Error if it cannot be right.
+  // Returns the frame's destination, or nullopt if the frame must wait. Throws Error if it is invalid.
   virtual std::optional<Landing> land(const Frame& frame) = 0;
   virtual void landed(const Frame& frame) = 0;
 };
 
-enum class Wants { bytes, receive, nothing };  // nothing: the other end has said bye
+enum class Wants { bytes, receive, nothing };  // nothing: the peer has sent bye
 
-// Takes the bytes of one stream apart: small frames by way of a buffer, large pieces straight to their place.
+// Splits a byte stream into frames. Small frames pass through a buffer, and large chunks are read directly
+// into their destination.
 class FrameReader {
  public:
   FrameReader();
 
-  // Where the next bytes go, once no frame waits for a receive any more; and how many have come there.
+  // next() returns the memory for the next read and must not be called while a frame waits for its receive.
+  // filled() reports how many bytes were read into it.
   std::span<std::byte> next();
   void filled(std::size_t bytes);
-  // Takes out all that has come. Throws Error if it is damaged or not what is expected.
+  // Processes all buffered bytes. Throws Error if a frame is corrupted or unexpected.
   Wants advance(Receiver& receiver);
-  // The one that is on its way or waits for a receive.
+  // Returns the frame that is being read or is waiting for its receive.
   [[nodiscard]] const Frame& frame() const { return frame_; }
-  // Bytes that have come of its piece.
+  // Returns the number of bytes received of the current chunk.
   [[nodiscard]] std::size_t partly() const { return stage_ == Stage::payload ? piece_taken_ : 0; }
 
  private:
@@ -171,9 +175,9 @@ class FrameReader {
   void take(std::span<std::byte> into, std::size_t& taken);
 
   const std::unique_ptr<std::byte[]> buffer_;
-  std::size_t begin_ = 0, end_ = 0;  // of what has come and was not taken out
-  bool placing_ = false;             // the next bytes go straight to their place
-  bool large_ = false;  // the last piece was: read little beyond a header, for it would be copied
+  std::size_t begin_ = 0, end_ = 0;  // unprocessed bytes in the buffer
+  bool placing_ = false;             // the next read goes directly to the destination
+  bool large_ = false;  // the last chunk was large, so read little past a header to avoid copying
   Stage stage_ = Stage::header;
   Frame frame_;
   Landing landing_;

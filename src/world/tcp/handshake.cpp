@@ -15,19 +15,19 @@
 namespace tacit::tcp {
 namespace {
 
-static_assert(std::endian::native == std::endian::little, "messages travel as they lie in memory");
+static_assert(std::endian::native == std::endian::little, "the wire format is little-endian");
 
 using Letters = std::array<char, 48>;
 
 struct Name {
   std::uint64_t pid = 0, incarnation = 0;
   Letters host{}, centre{};
-  std::uint64_t port = 0;  // of the centre
+  std::uint64_t port = 0;  // the coordinator's port
 };
 static_assert(sizeof(Name) + sizeof(Hash) == proof_bytes);
 static_assert(sizeof(Refusal) + sizeof(Name) + sizeof(Hash) == verdict_bytes);
 
-// Of a message of which only the head has come, the rest stays as it is by default.
+// If only the preamble has arrived, the remaining fields keep their defaults.
 template <class Message>
 Message load(Piece came) {
   Message message;
@@ -43,7 +43,7 @@ void store(const Message& message, std::span<std::byte> into) {
 void store_with_nonce(const Greeting& said, std::span<std::byte> into) {
   Greeting greeting = said;
   if (RAND_bytes(reinterpret_cast<unsigned char*>(greeting.nonce.data()), sizeof greeting.nonce) != 1) {
-    fail("OpenSSL has no random numbers here");
+    fail("OpenSSL cannot generate random bytes");
   }
   store(greeting, into);
 }
@@ -58,7 +58,7 @@ Name name_in(const Hello& hello) {
           static_cast<std::uint64_t>(hello.centre.port)};
 }
 
-// A name or an address.
+// Replaces characters that cannot occur in a host name or address.
 char printable(char c) {
   const bool letter = (c >= '0' && c <= '9') || (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z');
   return letter || std::string_view(".-_:%").find(c) != std::string_view::npos ? c : '?';
@@ -76,7 +76,7 @@ Hash hash_of(std::string_view text) {
   Hash hash;
   if (EVP_Digest(text.data(), text.size(), reinterpret_cast<unsigned char*>(hash.data()), nullptr,
                  EVP_sha256(), nullptr) != 1) {
-    fail("OpenSSL has no SHA-256 here");
+    fail("OpenSSL does not provide SHA-256");
   }
   return hash;
 }
@@ -108,7 +108,7 @@ void Side::prove(std::string_view role, std::span<std::byte> message) const {
   if (HMAC(EVP_sha256(), secret_.bytes.data(), static_cast<int>(secret_.bytes.size()),
            reinterpret_cast<const unsigned char*>(said.data()), said.size(),
            reinterpret_cast<unsigned char*>(message.last(sizeof(Hash)).data()), nullptr) == nullptr) {
-    fail("OpenSSL has no HMAC with SHA-256 here");
+    fail("OpenSSL does not provide HMAC-SHA-256");
   }
 }
 
@@ -130,7 +130,7 @@ Refusal Caller::answer(Piece came) {
   std::copy(came.begin(), came.end(), answer_.begin());
   static_cast<Greeting&>(other_) = load<Greeting>(came);
   if (other_.job != mine_.job) return Refusal::job;
-  // Who hands back the own nonce has only an echo to offer.
+  // A response that contains our own nonce is a reflection.
   const bool echo = other_.nonce == load<Greeting>(hello_).nonce;
   proved_ = !echo && proves("answerer", came.subspan(hello_bytes));
   store(name_in(proved_ ? mine_ : Hello{}), proof_);

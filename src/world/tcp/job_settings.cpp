@@ -17,8 +17,8 @@ namespace {
 
 constexpr std::string_view kind_of_file = "tacit-rendezvous-1";
 
-// Worlds of a process that are there at once, as for two optimizers of a program, meet as jobs of their own.
-// The lowest number that none of them has, for as long as it is kept.
+// Backends that coexist in a process, such as those of two optimizers, form separate jobs. Reserves the
+// lowest unused instance index for the lifetime of the returned pointer.
 std::shared_ptr<const std::ptrdiff_t> take_turn(const Identity& identity) {
   static std::mutex taking;
   static std::map<std::string, std::vector<std::weak_ptr<const std::ptrdiff_t>>> all;
@@ -36,30 +36,30 @@ JobSettings job_settings(Args& args) {
   JobSettings settings;
   Given given;
   const auto nodes = static_cast<int>(
-      args.whole("nodes", 0, "processes, one a node; 0: as many as the launcher says", between(0, 1 << 16)));
+      args.whole("nodes", 0, "Number of processes, one per node; 0 takes it from the launcher", between(0, 1 << 16)));
   const auto rank = static_cast<int>(
-      args.whole("rank", -1, "of this process; -1: what the launcher says", between(-1, (1 << 16) - 1)));
-  given.master = args.text("master", "", "host or address of rank 0; empty: what the launcher says");
+      args.whole("rank", -1, "Rank of this process; -1 takes it from the launcher", between(-1, (1 << 16) - 1)));
+  given.master = args.text("master", "", "Host name or address of rank 0; empty takes it from the launcher");
   const auto port = static_cast<int>(
-      args.whole("port", 0, "where rank 0 listens; 0: MASTER_PORT, or 29500", between(0, 65535)));
-  settings.rendezvous = args.text("rendezvous", "", "a file that all see, which tells where rank 0 listens");
-  settings.interface = args.text("interface", "", "to use; empty: that of the route to the master");
-  settings.start_s = args.number("start_s", 60, "longest wait for all processes to come", above(0));
+      args.whole("port", 0, "Port of rank 0; 0 means MASTER_PORT, or else 29500", between(0, 65535)));
+  settings.rendezvous = args.text("rendezvous", "", "Shared file in which rank 0 publishes its address");
+  settings.interface = args.text("interface", "", "Network interface; empty selects the one that routes to the master");
+  settings.start_s = args.number("start_timeout_s", 60, "Seconds to wait for all processes to connect", above(0));
   settings.timeout_s =
-      args.number("timeout_s", 300, "longest wait for another process in which no byte comes", above(0));
+      args.number("timeout_s", 300, "Seconds to wait for another process while no data arrives", above(0));
   settings.silence_s =
-      args.number("silence_s", 10, "without a sign of a process until it counts as dead", above(0));
-  settings.streams = static_cast<int>(args.whole("streams", 1, "connections to each peer", between(1, 64)));
+      args.number("heartbeat_timeout_s", 10, "Seconds without a heartbeat before a process is considered dead", above(0));
+  settings.streams = static_cast<int>(args.whole("streams", 1, "Number of connections to each peer", between(1, 64)));
   const auto& variables = settings.environment;
-  const auto least = number_in<std::int64_t>(variables("TACIT_LEAST").value_or("0")).value_or(0);
+  const auto least = number_in<std::int64_t>(variables("TACIT_MIN_RANKS").value_or("0")).value_or(0);
   settings.least = static_cast<int>(args.whole(
-      "least", least,
-      "processes that go on when others are lost; 0: none do; -1: more than half of three and more",
+      "min_ranks", least,
+      "Minimum number of processes needed to continue after a failure; 0 disables fault tolerance; -1 means a majority if there are at least three",
       between(-1, 1 << 16)));
   settings.joins = variables("TACIT_JOINS").value_or("") == "1";
-  constexpr double again_s = 10;  // all others have been started again, too, or have come to their end
+  constexpr double again_s = 10;  // after this, the others have restarted too or have finished
   if (settings.joins) settings.start_s = std::min(settings.start_s, again_s);
-  settings.tls = args.text("tls", "", "a folder with ca.pem, cert.pem and key.pem; empty: not encrypted");
+  settings.tls = args.text("tls", "", "Directory with ca.pem, cert.pem and key.pem; empty disables encryption");
   if (args.describes()) return settings;
   if (nodes > 0) given.size = nodes;
   if (rank >= 0) given.rank = rank;
@@ -85,7 +85,7 @@ void write_place(const std::string& path, const Place& place) {
 }
 
 std::optional<Place> read_place(const std::string& path) {
-  std::string text(256, '\0');  // whatever else lies there may be long
+  std::string text(256, '\0');  // bound the read in case this is an unrelated file
   std::ifstream file(path);
   file.read(text.data(), static_cast<std::streamsize>(text.size()));
   text.resize(static_cast<std::size_t>(file.gcount()));

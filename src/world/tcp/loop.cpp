@@ -16,7 +16,7 @@ namespace tacit::tcp {
 
 Loop::Loop(std::function<void(const std::string&)> broke)
     : broke_(std::move(broke)), work_(asio::make_work_guard(context_)) {
-  // Signals are for the program's own threads: this one is never interrupted by them.
+  // Block all signals on this thread, leaving them to the application's threads.
   sigset_t all;
   sigset_t before;
   sigfillset(&all);
@@ -72,7 +72,7 @@ Alarm Loop::after(double seconds, std::function<void()> call) {
   waiting->timer.expires_after(duration_of(seconds));
   waiting->timer.async_wait([there = std::weak_ptr(waiting)](const std::error_code& error) {
     if (const auto due = there.lock(); due && !error)
-      std::exchange(due->call, nullptr)();  // it may hold the alarm
+      std::exchange(due->call, nullptr)();  // the callback may own the timer
   });
   return waiting;
 }
@@ -81,11 +81,11 @@ double Loop::now() const {
   return seconds_now();
 }
 
-// Outlives its owner where asio still holds a call.
+// Outlives the Wakeup while Asio holds a handler.
 struct Wakeup::Core {
-  std::function<void()> task;  // of the loop's thread alone
+  std::function<void()> task;  // accessed only on the loop thread
   std::atomic<bool> sent{false};
-  std::pmr::unsynchronized_pool_resource memory;  // for one call at a time
+  std::pmr::unsynchronized_pool_resource memory;  // serves one handler at a time
 };
 
 struct Wakeup::Sent {

@@ -1,4 +1,4 @@
-// The thread on which a world does all that it does with connections, timers on it, and ways to call it.
+// The event loop thread that performs all of a backend's network I/O, with timers and wakeups.
 #pragma once
 
 #include <asio/executor_work_guard.hpp>
@@ -10,37 +10,37 @@
 
 namespace tacit::tcp {
 
-// Something that a scheduler will do; it does not once this has gone.
+// A handle to a scheduled callback. Destroying it cancels the callback.
 using Alarm = std::shared_ptr<void>;
 
-// Does one thing after the other on a thread of its own, or wherever a test moves time.
+// Runs tasks sequentially, on its own thread or in a test's virtual time.
 class Scheduler {
  public:
   virtual ~Scheduler() = default;
-  // From any thread.
+  // Thread-safe.
   virtual void post(std::function<void()> task) = 0;
-  // On its thread alone, as are all alarms.
+  // Call only on the scheduler's thread, which must also own the returned timer.
   [[nodiscard]] virtual Alarm after(double seconds, std::function<void()> call) = 0;
   [[nodiscard]] virtual double now() const = 0;
 };
 
 class Loop final : public Scheduler {
  public:
-  // `broke` hears, there, what a task threw that was posted.
+  // `on_error` is called on the loop thread when a posted task throws.
   explicit Loop(std::function<void(const std::string& what)> broke);
   ~Loop() override { stop(); }
   Loop(const Loop&) = delete;
   Loop& operator=(const Loop&) = delete;
 
   [[nodiscard]] asio::io_context& context() { return context_; }
-  [[nodiscard]] bool here() const;  // whether this is its thread
+  [[nodiscard]] bool here() const;  // true on the loop thread
   void post(std::function<void()> task) override;
   Alarm after(double seconds, std::function<void()> call) override;
   double now() const override;
-  // Waits until it has been done there, and throws what it throws. On the thread itself, or once that has
-  // ended, it is done at once.
+  // Runs `task` on the loop thread, waits for it and rethrows its exception. Runs it directly if called on
+  // that thread or after stop().
   void run(const std::function<void()>& task);
-  // Ends the thread; what has not been done by then never is. After it others may touch what the thread did.
+  // Joins the thread and discards pending tasks. Other threads may then access the loop's state.
   void stop();
 
  private:
@@ -52,17 +52,17 @@ class Loop final : public Scheduler {
   std::thread thread_;
 };
 
-// Has the loop's thread do one and the same thing, without allocating.
+// Schedules a fixed task on the loop thread without allocating.
 class Wakeup {
  public:
-  // `task` is done on that thread, until this goes.
+  // `task` runs on the loop thread, and never after this object is destroyed.
   Wakeup(Loop& loop, std::function<void()> task);
-  // On that thread, or once it has ended.
+  // Destroy on the loop thread or after it has stopped.
   ~Wakeup();
   Wakeup(const Wakeup&) = delete;
   Wakeup& operator=(const Wakeup&) = delete;
 
-  // From any thread; several before the task begins are one.
+  // Thread-safe. Calls made before the task starts are coalesced.
   void send();
 
  private:

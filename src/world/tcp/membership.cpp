@@ -118,7 +118,7 @@ Heard Membership::last_heard(int rank) const {
 
 std::string Membership::line(int rank) const {
   const Entry& one = entry(rank);
-  if (!one.spoke) return who_is(rank, member(rank)) + ": has said nothing yet";
+  if (!one.spoke) return who_is(rank, member(rank)) + ": no status reported yet";
   return describe(rank, member(rank), one.status, seconds_now() - one.heard_at_s);
 }
 
@@ -159,7 +159,7 @@ void Membership::regroup(const Generation& next) {
     const Generation before = std::exchange(newest_, next);
     if (!next_is_there_.exchange(true)) return;
     newest_.joined.insert(newest_.joined.begin(), before.joined.begin(), before.joined.end());
-    newest_.why = before.why + "; " + next.why;  // the node has not heard of the one before
+    newest_.why = before.why + "; " + next.why;  // the node has not seen the previous change
   });
   const std::lock_guard lock(calling_);
   if (on_failure_) on_failure_();
@@ -217,7 +217,7 @@ bool Membership::wait(const std::function<bool()>& ready, double seconds) {
   std::unique_lock lock(mutex_);
   const auto over = [&] { return failure_.has_value() || next_is_there_ || ready(); };
   if (seconds > 0) changed_.wait_for(lock, duration_of(seconds), over);
-  if (ready()) return true;  // a run that all have finished is not undone by who dies a moment later
+  if (ready()) return true;  // a later failure does not invalidate a completed run
   if (failure_) throw_failed(*failure_);
   if (next_is_there_) throw Regroup();
   return false;

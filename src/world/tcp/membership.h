@@ -1,5 +1,4 @@
-// What a process knows of those of its job: who they are, what they do, and whether the job has failed or its
-// members have changed. For any thread.
+// A process's view of its job: the members, their status, and any failure or membership change. Thread-safe.
 #pragma once
 
 #include <atomic>
@@ -16,15 +15,15 @@
 
 namespace tacit::tcp {
 
-// The job goes on without this process, which has not failed: it was stopped or cut off for too long, or the
-// member that was taking it in is lost. It may join again, in a new world.
+// Thrown when the job continues without this otherwise healthy process: it was suspended or unreachable for
+// too long, or the member that was admitting it failed. The process may rejoin with a new backend.
 class LeftBehind final : public Error {
  public:
   using Error::Error;
 };
-// Failures travel as words: with these such a one begins.
-inline const std::string left_behind = "the others have gone on without this rank";
-// As a LeftBehind where it is one, else as an Error.
+// Failures are sent as text, and this prefix identifies an eviction.
+inline const std::string left_behind = "this rank was evicted from the job";
+// Throws Evicted if `failure` describes an eviction, and Error otherwise.
 [[noreturn]] void throw_failed(const std::string& failure);
 
 class Membership {
@@ -35,63 +34,63 @@ class Membership {
 
   void introduce(int rank, const Member& member, int port = 0);
   void introduce(const Introduction& one) { introduce(one.rank, one.member, one.port); }
-  // The reference stays good, also where another process has come in that one's place.
+  // The reference stays valid even if another process takes over the rank.
   [[nodiscard]] const Member& member(int rank) const { return *entry(rank).member.load(); }
   [[nodiscard]] int port(int rank) const;
   [[nodiscard]] std::vector<Member> members() const;
-  // What they hold alike, and what rank 0 has said to all last: for those who come later.
+  // Store the job's configuration and rank 0's last broadcast, for ranks that join later.
   void hold(const std::vector<Fact>& facts);
   void share(const std::string& text);
   [[nodiscard]] Welcome welcome() const;
-  // That of others whom this process joins.
+  // Adopts the state of the job that this process is joining.
   void take(const Welcome& welcome);
-  // "rank 3 (host b, pid 41)", or as much of it as is known.
+  // Returns "rank 3 (host b, pid 41)", or as much of it as is known.
   [[nodiscard]] std::string who(int rank) const;
 
-  // What this rank does, and for how long by now.
+  // Set and return this rank's status. local_status() includes the time since it was set.
   void publish(const Status& status);
   void publish(const Position& position);
   [[nodiscard]] Status mine() const;
-  // What another rank said that it does, `age_s` ago.
+  // Records a status that another rank reported `age_s` seconds ago.
   void heard(int rank, const Status& status, double age_s);
   [[nodiscard]] Heard last_heard(int rank) const;
-  // A line about what it was last known to do; `others` is one for each other rank.
+  // Return the last known status of one rank, or of all other ranks, one per line.
   [[nodiscard]] std::string last(int rank) const;
   [[nodiscard]] std::string others() const;
-  // As Wire::moved_elsewhere.
+  // See Transport::peer_bytes_transferred().
   [[nodiscard]] double moved_elsewhere() const;
 
-  // The first failure counts: it wakes whoever waits.
+  // Records the first failure and wakes all waiters.
   void fail(const std::string& what);
   [[nodiscard]] std::optional<std::string> failure() const;
-  // There are other members now: whoever waits throws Regroup until this process has taken it in.
+  // Records a membership change. Waiters throw MembershipChanged until take_change() is called.
   void regroup(const Generation& next);
   [[nodiscard]] bool regroups() const { return next_is_there_; }
   Generation take_regroup();
-  // The newest, and the newest one that has begun: all its members had heard of it.
+  // Return the latest generation and the latest one that all of its members have started.
   [[nodiscard]] Generation generation() const;
   [[nodiscard]] Generation begun() const;
-  // All have come to that round of it.
+  // Records that all members have entered the given start round.
   void begin(std::uint64_t round);
-  // Is called once the job has failed or has other members, at once if it has failed; nothing: nobody is, and
-  // no call is under way any more.
+  // Sets a callback for failures and membership changes, which runs immediately if the job has already
+  // failed. Passing nullptr removes it and waits for any running call.
   void on_failure(std::function<void()> call);
-  // Whether it has failed before so many seconds have passed.
+  // Returns true if the job fails within `seconds`.
   bool fails_within(double seconds);
 
-  // Changes something that `wait` waits for.
+  // Runs `edit` under the mutex and wakes the threads in wait().
   void change(const std::function<void()>& edit);
-  // True once `ready`, false after so many seconds. Throws Error as soon as the job has failed, Regroup as
-  // soon as its members have changed.
+  // Returns true once `ready` holds, or false on timeout. Throws Error if the job fails, and
+  // MembershipChanged if its membership changes.
   bool wait(const std::function<bool()>& ready, double seconds);
 
  private:
   struct Entry {
     std::atomic<const Member*> member;
-    int port = 0;  // where it is called
+    int port = 0;  // listening port
     Status status;
-    bool spoke = false;     // has said what it does
-    double heard_at_s = 0;  // by this process's clock; of its own: when it said so
+    bool spoke = false;     // has reported a status
+    double heard_at_s = 0;  // local time of the last report
   };
   [[nodiscard]] const Entry& entry(int rank) const { return entries_[static_cast<std::size_t>(rank)]; }
   [[nodiscard]] std::string line(int rank) const;
@@ -100,10 +99,10 @@ class Membership {
   mutable std::mutex mutex_;
   std::condition_variable changed_;
   std::vector<Entry> entries_;
-  std::list<Member> known_{1};  // all who have ever been there, behind nobody
+  std::list<Member> known_{1};  // all past and present members, after an empty placeholder
   std::vector<Fact> facts_;
   std::string shared_;
-  Position position_;  // of this rank
+  Position position_;  // this rank's position
   std::optional<std::string> failure_;
   Generation newest_, begun_;
   std::atomic<bool> next_is_there_{false};

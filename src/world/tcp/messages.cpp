@@ -11,11 +11,11 @@
 namespace tacit::tcp {
 namespace {
 
-static_assert(std::endian::native == std::endian::little, "numbers travel little-endian");
+static_assert(std::endian::native == std::endian::little, "the wire format is little-endian");
 
 constexpr std::size_t longest_fact = 160, most_facts = 4;
 
-// How many values an enumeration has.
+// Return the number of values of an enumeration.
 constexpr std::size_t count_of(Doing) {
   return static_cast<std::size_t>(Doing::ended) + 1;
 }
@@ -29,7 +29,7 @@ constexpr std::size_t count_of(bool) {
   return 2;
 }
 
-// What each type consists of, for writing as for reading.
+// List the fields of each type, for both writing and reading.
 template <class Way>
 void carry(Way& way, Status& s) {
   way(s.beat, s.since, s.now, s.doing, s.channel, s.phase, s.peer, s.step, s.bytes, s.expected, s.moved);
@@ -68,7 +68,7 @@ void carry(Way& way, Welcome& welcome) {
 template <class T>
 constexpr bool is_number = std::is_arithmetic_v<T> || std::is_enum_v<T>;
 
-// Numbers as they lie in memory; texts and lists after their length.
+// Writes numbers in their in-memory representation, and strings and vectors with a length prefix.
 class Writer {
  public:
   template <class... T>
@@ -101,7 +101,7 @@ class Writer {
   }
 };
 
-// Throws Error rather than read past the end.
+// Throws Error instead of reading past the end.
 class Reader {
  public:
   explicit Reader(std::string_view text) : left_(text) {}
@@ -115,7 +115,7 @@ class Reader {
 
  private:
   std::string_view bytes(std::size_t count) {
-    if (count > left_.size()) fail("a control message ends {} bytes early", count - left_.size());
+    if (count > left_.size()) fail("a control message is {} bytes too short", count - left_.size());
     const std::string_view result = left_.substr(0, count);
     left_.remove_prefix(count);
     return result;
@@ -127,7 +127,7 @@ class Reader {
       static_assert(sizeof(T) == sizeof number);
       take(number);
       if (number >= count_of(T{}))
-        fail("a control message says {} where there are only {} choices", number, count_of(T{}));
+        fail("a control message has the enum value {}, which must be less than {}", number, count_of(T{}));
       value = static_cast<T>(number);
     } else if constexpr (std::is_arithmetic_v<T>) {
       std::memcpy(&value, bytes(sizeof value).data(), sizeof value);
@@ -149,7 +149,7 @@ class Reader {
   std::string_view left_;
 };
 
-// What a rank holds under that name; nothing if it holds none.
+// Returns a rank's value of a config entry, or nullptr if it has none.
 const std::string* text_of(const Introduction& rank, const std::string& name) {
   const auto at =
       std::find_if(rank.facts.begin(), rank.facts.end(), [&](const Fact& one) { return one.name == name; });
@@ -157,12 +157,12 @@ const std::string* text_of(const Introduction& rank, const std::string& name) {
 }
 
 std::string shown(const std::string* text) {
-  if (text == nullptr) return "not given";
+  if (text == nullptr) return "not set";
   if (text->size() > longest_fact) return text->substr(0, longest_fact) + "...";
   return text->empty() ? "empty" : *text;
 }
 
-// "`schedule` is every(6) on rank 0 (host a) and every(8) on ranks 1-3"; nothing where all hold the same.
+// Returns "`schedule` is every(6) on rank 0 (host a) and every(8) on ranks 1-3", or "" if all ranks agree.
 std::string difference_in(const std::string& name, const std::vector<Introduction>& ranks) {
   std::vector<std::pair<const std::string*, std::vector<int>>> camps;
   for (std::size_t r = 0; r < ranks.size(); ++r) {
@@ -210,10 +210,10 @@ MessageHeader read_message_header(std::span<const std::byte> from) {
   const auto [length, type, sum] = numbers;
   if (type < static_cast<std::uint32_t>(MessageType::beat) ||
       type > static_cast<std::uint32_t>(MessageType::members))
-    fail("no control message is of kind {}", type);
+    fail("unknown control message type {}", type);
   const MessageHeader header{static_cast<MessageType>(type), length, sum};
   if (length > longest(header.type)) {
-    fail("a control message of kind {} is at most {} bytes long, this one {}", type, longest(header.type),
+    fail("a control message of type {} is limited to {} bytes, got {}", type, longest(header.type),
          length);
   }
   return header;
@@ -221,7 +221,7 @@ MessageHeader read_message_header(std::span<const std::byte> from) {
 
 std::string message(MessageType type, std::string_view text) {
   if (text.size() > longest(type)) {
-    fail("what is to be said between processes at once may be {} bytes long, this is {}", longest(type),
+    fail("a control message is limited to {} bytes, got {}", longest(type),
          text.size());
   }
   std::uint32_t header[] = {static_cast<std::uint32_t>(text.size()), static_cast<std::uint32_t>(type), 0};
@@ -231,9 +231,9 @@ std::string message(MessageType type, std::string_view text) {
 
 std::string_view name_of(Cause cause) {
   switch (cause) {
-    case Cause::meet: return "to meet";
-    case Cause::share: return "to hear what rank 0 says";
-    case Cause::begin: return "to begin";
+    case Cause::meet: return "to rendezvous";
+    case Cause::share: return "to broadcast";
+    case Cause::begin: return "to start";
     case Cause::finish: break;
   }
   return "to finish";
@@ -290,7 +290,7 @@ std::optional<std::string> difference(const std::vector<Introduction>& ranks) {
   }
   if (differing == 0) return std::nullopt;
   if (differing > most_facts) text += fmt::format("; and {} more", differing - most_facts);
-  return "the processes of this job must hold the same, but " + text;
+  return "all ranks must have the same configuration, but " + text;
 }
 
 std::string introduce_all(const std::vector<std::string>& parts) {
@@ -306,7 +306,7 @@ std::string name_of(const std::vector<int>& ranks) {
   for (std::size_t k = 0; k < ranks.size();) {
     std::size_t last = k;
     while (last + 1 < ranks.size() && ranks[last + 1] == ranks[last] + 1) ++last;
-    if (last - k == 1) last = k;  // two in a row are no run
+    if (last - k == 1) last = k;  // list two consecutive ranks individually
     runs.push_back(k == last ? fmt::format("{}", ranks[k]) : fmt::format("{}-{}", ranks[k], ranks[last]));
     k = last + 1;
   }

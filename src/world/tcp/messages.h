@@ -1,5 +1,4 @@
-// What processes say on the connection between a rank and the centre of the star, and how it is
-// written down: docs/wire-format.md shows it byte by byte.
+// Control plane messages and their serialization. See docs/wire-format.md.
 #pragma once
 
 #include <cstdint>
@@ -15,47 +14,47 @@
 namespace tacit::tcp {
 
 enum class MessageType : std::uint32_t {
-  beat = 1,  // a Status: this process lives
-  digest,    // from the centre: everybody's, as Heard
-  part,      // what a rank says in a round
-  whole,     // from the centre: what comes of it, a Part too
-  failed,    // the job has failed, a Complaint; to the centre: in the eyes of this rank
-  bye,       // nothing follows; who is followed instead, if anybody
-  members,   // from the centre: some have gone or come, a Generation
+  beat = 1,  // a Status
+  digest,    // from the coordinator: a StatusReport for every rank
+  part,      // a RoundMessage with a rank's contribution
+  whole,     // from the coordinator: a RoundMessage with the result
+  failed,    // a FailureReport: a suspicion from a rank, or the decision of the coordinator
+  bye,       // the last message; may name the next coordinator
+  members,   // from the coordinator: a new Generation
 };
 
 struct MessageHeader {
   MessageType type;
-  std::uint32_t length, checksum;  // of header and text
+  std::uint32_t length, checksum;  // the checksum covers the header and the body
 };
 inline constexpr std::size_t message_header_bytes = 12;
 
-// The longest text of that type, in bytes; to be asked before memory is taken for it.
+// Returns the maximum body size of a message type in bytes. Check it before allocating.
 std::size_t longest(MessageType type);
-// Throws Error where these are not the bytes of a header, or it is longer than such a message may be.
+// Parses a header. Throws Error if it is invalid or the length exceeds the limit for its type.
 MessageHeader read_message_header(std::span<const std::byte> from);
-// Of the header as it came, and the text.
+// Returns the checksum of a serialized header and its body.
 std::uint32_t checksum(std::span<const std::byte> header, std::string_view text);
-// A message with its header, to be sent.
+// Returns a serialized message, including its header.
 std::string message(MessageType type, std::string_view text);
 
-// What a round is for.
+// The purpose of a control round.
 enum class Cause : std::uint8_t { meet, share, begin, finish };
-std::string_view name_of(Cause cause);  // "to meet"
+std::string_view name_of(Cause cause);  // for example "to rendezvous"
 
-// What a rank says in a round, and in the same form what comes of it.
+// A contribution to a control round, or its result.
 struct Part {
   std::uint64_t round = 0;
   Cause cause = Cause::meet;
   std::string text;
 };
 
-// That a process thinks the job has failed.
+// A report that a rank has failed.
 struct Complaint {
   int culprit = 0;
   std::string what;
-  bool certain = false;    // there is nothing to hear from the culprit any more
-  std::uint32_t play = 0;  // in which it was found
+  bool certain = false;    // no report from the failed rank itself is expected
+  std::uint32_t play = 0;  // in which the failure was detected
 };
 
 struct Heard {
@@ -64,24 +63,24 @@ struct Heard {
   Status status;
 };
 
-// A process as it introduces itself.
+// The information that a process contributes to the rendezvous.
 struct Introduction {
   Member member;
-  std::uint16_t port = 0;  // where it is called
+  std::uint16_t port = 0;  // listening port
   std::vector<Fact> facts;
   int rank = 0;
 };
 
-// Who are members from now on.
+// The members of the job after a membership change.
 struct Generation {
   std::uint32_t number = 1;
   std::vector<int>
-      members;      // as the launcher numbers them, those who came first before others; one is the centre
-  std::string why;  // it is not the one before
+      members;      // global ranks, oldest first; includes the coordinator
+  std::string why;  // cause of the change
   std::vector<Introduction> joined = {};
-  std::vector<Introduction> all = {};  // where some may have missed who had joined before; else nothing
+  std::vector<Introduction> all = {};  // set only if some ranks may have missed earlier joins
 };
-// Plays, and rounds of all members, are numbered anew in each.
+// Epochs and control rounds are numbered separately in each generation.
 constexpr std::uint32_t plays_before(std::uint32_t generation) {
   return (generation - 1) << 16;
 }
@@ -89,25 +88,25 @@ constexpr std::uint64_t rounds_before(std::uint32_t generation) {
   return static_cast<std::uint64_t>(generation - 1) << 32;
 }
 
-// What a process is told of the job that it joins.
+// The job state sent to a joining rank.
 struct Welcome {
-  std::vector<Introduction> all;  // as the launcher numbers them
-  std::vector<Fact> facts;        // that they hold alike
-  std::string shared;             // what rank 0 said to all last
+  std::vector<Introduction> all;  // by global rank
+  std::vector<Fact> facts;        // identical on all ranks
+  std::string shared;             // rank 0's last broadcast
 };
 
-// Of int, Status, Part, Complaint, Generation, Welcome, Introduction and vectors of Heard and Introduction.
-// They are inverse to each other; `unpack` throws Error where the text is none of that type.
+// Serialize and parse int, Status, RoundMessage, FailureReport, Generation, JoinResponse, RankInfo, and
+// vectors of StatusReport and RankInfo. unpack() throws Error on malformed input.
 template <class T>
 std::string pack(T value);
 template <class T>
 T unpack(std::string_view text);
 
-// In what facts the ranks differ, in words that name the fact and the ranks; nothing if in none.
+// Describes which config entries differ between which ranks. Returns nullopt if all match.
 std::optional<std::string> difference(const std::vector<Introduction>& ranks);
-// What the centre makes of all introductions: all members. Throws Error where they hold different facts.
+// Combines the rendezvous contributions into the member list. Throws Error if the configurations differ.
 std::string introduce_all(const std::vector<std::string>& parts);
-// "ranks 0, 2-5 and 7".
+// Returns, for example, "ranks 0, 2-5 and 7".
 std::string name_of(const std::vector<int>& ranks);
 
 }  // namespace tacit::tcp

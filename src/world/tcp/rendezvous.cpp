@@ -17,7 +17,7 @@
 namespace tacit::tcp {
 namespace {
 
-constexpr int next_ports = 8;  // to try where a launcher sits on the first
+constexpr int next_ports = 8;  // ports to try if a launcher occupies the first
 constexpr std::size_t most_half_open = 4096;
 constexpr double look_s = 1, least_call_s = 0.2, every_s = 1;
 
@@ -42,7 +42,7 @@ Rendezvous::Rendezvous(const JobSettings& settings, const Secret& secret, Loop& 
 Rendezvous::~Rendezvous() {
   keeper_ = {};
   if (!by_file() || place_.port == 0) return;
-  const auto there = read_place(settings_.rendezvous);  // it may be a later job's by now
+  const auto there = read_place(settings_.rendezvous);  // a later job may have overwritten it
   if (there && *there == place_) std::remove(settings_.rendezvous.c_str());
 }
 
@@ -56,18 +56,13 @@ std::unique_ptr<Port> Rendezvous::port_at(const std::string& address, int first,
 }
 
 void Rendezvous::listen(const std::string& master, int first, int count) {
-  // Without a master it is a file that tells where: to other hosts too, if only those with the secret can
-  // join.
+  // Without a master, the rendezvous file publishes the address. Accept other hosts only if a secret is set.
   const Interface interface = master.empty() && secret_.given
                                   ? choose_outward(settings_.interface, settings_.environment)
                                   : choose_interface(settings_.interface, master, settings_.environment);
   if (!interface.loopback && !secret_.given) {
     fail(
-        "rank {} would listen at {} ({}), which other machines can reach, and no secret is set that tells "
-        "who may join: start with `tacit launch -H`, which makes one, or make one: {}. "
-        "With torchrun, export that variable on every host before starting it. With Ray, pass a secret to "
-        "the "
-        "workers: ray.init(runtime_env={{\"env_vars\": {{\"TACIT_SECRET\": secrets.token_hex(32)}}}})",
+        "rank {} would listen on {} ({}), which other machines can reach, but no secret is set to authenticate peers; start with `tacit launch -H`, which generates one, or create one: {}. With torchrun, export that variable on every host before starting it. With Ray, pass a secret to the workers: ray.init(runtime_env={{\"env_vars\": {{\"TACIT_SECRET\": secrets.token_hex(32)}}}})",
         identity_.rank, interface.address, interface.name, how_to_make_a_secret);
   }
   me_.address = interface.address;
@@ -112,10 +107,11 @@ Called Rendezvous::call_once(const Target& target, Purpose purpose) {
 
 Called Rendezvous::call_master() {
   if (!by_file()) listen(identity_.master, 0, 1);
-  const bool certain = !by_file() && !identity_.port_taken;  // nobody else can be there: a refusal stays one
+  // the peer must be rank 0, so a rejection is final
+  const bool certain = !by_file() && !identity_.port_taken;
   const double until_s = seconds_now() + settings_.start_s;
-  std::string last = "nothing was there";
-  bool refused = false;  // by who may be rank 0: that tells more than ports where nobody is
+  std::string last = "no address was available";
+  bool refused = false;  // a rejection is more informative than a closed port
   for (int round = 0;; ++round) {
     for (const Place& place : places()) {
       const double left_s = until_s - seconds_now();
@@ -129,21 +125,20 @@ Called Rendezvous::call_master() {
       }
       if (called.final || !refused) last = called.why;
       refused = refused || called.final;
-      if (called.final && certain) fail("rank {}: cannot join rank 0 at {}", identity_.rank, last);
+      if (called.final && certain) fail("rank {}: cannot connect to rank 0 at {}", identity_.rank, last);
     }
     const double pause = pause_s(round, identity_.rank);
     if (until_s - seconds_now() <= pause) break;
     look_again();
     std::this_thread::sleep_for(duration_of(pause));
   }
-  const std::string where = by_file() ? fmt::format("where the file '{}' says", settings_.rendezvous)
+  const std::string where = by_file() ? fmt::format("at the address in '{}'", settings_.rendezvous)
                             : identity_.port_taken
-                                ? fmt::format("at {}, on one of the {} ports behind {}", identity_.master,
+                                ? fmt::format("at {}, on any of the {} ports after {}", identity_.master,
                                               next_ports, identity_.port)
                                 : fmt::format("at {}, port {}", identity_.master, identity_.port);
   fail(
-      "rank {} (host {}) did not find rank 0 in {:.3g} s {}; the last call: {}. Is it running, is this where "
-      "it listens, and does a firewall let this host through?",
+      "rank {} (host {}) could not reach rank 0 within {:.3g} s {}; last attempt: {}. Check that rank 0 is running, that the address is correct, and that no firewall blocks this host",
       identity_.rank, me_.host, settings_.start_s, where, last);
 }
 
@@ -154,10 +149,10 @@ bool Rendezvous::finds_others(double seconds) {
 
 void Rendezvous::look_again() {
   if (settings_.least > 0 && look(0).port > 0)
-    throw LeftBehind(left_behind + ": they were at work when it began");
+    throw LeftBehind(left_behind + ": the job was already running when it started");
 }
 
-// Where their centre is; no port where nobody has been found, or all are about to meet.
+// Returns the coordinator's address. The port is 0 if no job was found or the job is still starting.
 Place Rendezvous::look(double seconds) {
   const double until_s = seconds_now() + seconds;
   const bool is_called = identity_.rank == 0 && !by_file();
@@ -165,13 +160,13 @@ Place Rendezvous::look(double seconds) {
     try {
       if (!port_) listen(identity_.master, identity_.port, 1);
       return await_callers(seconds);
-    } catch (const Error&) {  // who listens there will say more
+    } catch (const Error&) {  // the port is in use, so probe its owner
     }
   }
   try {
     if (!identity_.master.empty())
       me_.address = choose_interface(settings_.interface, identity_.master, settings_.environment).address;
-  } catch (const Error&) {  // as it will be told where they are to meet
+  } catch (const Error&) {  // the rendezvous reports this error later
     return {};
   }
   for (int round = 0;; ++round) {
@@ -186,16 +181,16 @@ Place Rendezvous::look(double seconds) {
     const double pause = pause_s(round, identity_.rank);
     const bool is_late = seconds_now() + pause > until_s;
     if (is_called && identity_.port_taken && (is_late || identity_.local_size == 1)) {
-      open();  // nobody keeps the door on this host
+      open();  // no other rank on this host listens at the master address
       return await_callers(2 * every_s);
     }
-    // The file may be missing for a moment: who took itself for the centre has taken it away.
+    // The file may be missing briefly after a deposed coordinator has removed it.
     if ((all.empty() && !settings_.joins) || is_late) return {};
     std::this_thread::sleep_for(duration_of(pause));
   }
 }
 
-// Rank 0 is called by others who are at work, and by those who start with it.
+// On rank 0, waits for connections from a running job or from the ranks that start with it.
 Place Rendezvous::await_callers(double seconds) {
   master_ = place_;
   loop_.run([this] { looks_ = true; });
@@ -203,7 +198,7 @@ Place Rendezvous::await_callers(double seconds) {
   Place found;
   members_.change([&] { found = std::exchange(told_, {}); });
   loop_.run(
-      [&] { looks_ = found.port > 0; });  // until it has joined, callers must not think that all begin here
+      [&] { looks_ = found.port > 0; });  // until it has joined, clients must not assume that the job is starting
   return found;
 }
 
@@ -214,10 +209,10 @@ void Rendezvous::heard(const Hello& caller) {
   });
 }
 
-// It may be another one by now than who tells it knows.
+// Retries the lookup, since the reported coordinator may be out of date.
 Called Rendezvous::call_centre() {
   const double patience_s = std::min(5.0, settings_.start_s), until_s = seconds_now() + patience_s;
-  std::string last = "nobody said where they are";
+  std::string last = "no rank reported the coordinator's address";
   for (int round = 0; round == 0 || seconds_now() < until_s; ++round) {
     if (centre_.port == 0 && !finds_others(until_s - seconds_now())) continue;
     Called called = call_once({centre_.address, centre_.port, -1, 2}, Purpose::join);
@@ -229,23 +224,24 @@ Called Rendezvous::call_centre() {
     centre_.port = 0;
     std::this_thread::sleep_for(duration_of(pause_s(round, identity_.rank)));
   }
-  fail("rank {} (host {}) did not find the others, who are at work, in {:.3g} s; the last call: {}",
+  fail("rank {} (host {}) could not reach the running job within {:.3g} s; last attempt: {}",
        identity_.rank, me_.host, patience_s, last);
 }
 
-// They are looked for where rank 0 was at first. So one of them listens there, if that is this host, or the
-// file says where. Rank 0 itself, which listens there again, is called.
+// Restarted ranks probe the original address of rank 0, so a member on that host listens there, or the
+// rendezvous file is kept current. If a restarted rank 0 listens there itself, the coordinator connects to
+// it.
 void Rendezvous::keep_door(const std::function<int()>& centre) {
   leads_ = centre() == identity_.rank;
   if (by_file() && !keeper_.joinable())
     keeper_ = std::jthread([this](const std::stop_token& stop) { keep_file(stop); });
   const bool centre_is_there =
-      centre() == 0 && members_.port(0) == master_.port;  // rank 0 may be back elsewhere
+      centre() == 0 && members_.port(0) == master_.port;  // rank 0 may have rejoined on another port
   const bool is_lost = !by_file() && !centre_is_there && place_ != master_;
   try {
     if (is_lost && !door_ && place_.address == master_.address)
       door_ = port_at(master_.address, master_.port, 1);
-  } catch (const Error&) {  // somebody is there
+  } catch (const Error&) {  // the port is in use
   }
   if (is_lost && !door_ && leads_) {
     Hello mine = policy_.hello();
@@ -255,7 +251,7 @@ void Rendezvous::keep_door(const std::function<int()>& centre) {
   keeping_ = loop_.after(every_s, [this, centre] { keep_door(centre); });
 }
 
-// One who was away may have written there that it is the centre.
+// Rewrites the file if a partitioned rank has published itself as the coordinator.
 void Rendezvous::keep_file(const std::stop_token& stop) {
   std::mutex mutex;
   std::condition_variable_any pause;
@@ -263,7 +259,7 @@ void Rendezvous::keep_file(const std::stop_token& stop) {
   while (!stop.stop_requested()) {
     try {
       if (leads_ && read_place(settings_.rendezvous) != place_) write_place(settings_.rendezvous, place_);
-    } catch (const Error&) {  // the disk may be full, for a while
+    } catch (const Error&) {  // the disk may be temporarily full
     }
     pause.wait_for(lock, stop, duration_of(every_s), [] { return false; });
   }

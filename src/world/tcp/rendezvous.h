@@ -1,5 +1,5 @@
-// How a process finds the others of its job: those who start with it, or those who are at work already. All
-// look first where rank 0 listens, at the master's port or where a file says.
+// Finds the other processes of a job, whether they are starting too or already running. Every process first
+// tries the address of rank 0, given by the master's port or a rendezvous file.
 #pragma once
 
 #include <atomic>
@@ -16,7 +16,7 @@
 
 namespace tacit::tcp {
 
-// Before the next call: processes that started together do not call together for ever.
+// Returns the delay before the next connection attempt, with a per-rank jitter.
 double pause_s(int calls, int rank);
 
 class Rendezvous {
@@ -27,33 +27,33 @@ class Rendezvous {
   Rendezvous(const Rendezvous&) = delete;
   Rendezvous& operator=(const Rendezvous&) = delete;
 
-  // Who this is, and where it listens.
+  // Return this process's identity and listening address.
   [[nodiscard]] const Member& me() const { return me_; }
   [[nodiscard]] const Place& place() const { return place_; }
   [[nodiscard]] std::string remarks() const { return port_->remarks(); }
 
-  // Whether others are at work who have lost whoever had this rank; false also where they are about to meet.
+  // Returns true if the job is already running without this rank, and false if it is starting or was not
+  // found.
   bool finds_others(double seconds);
-  // Their centre, for who joins them.
+  // Connects a joining rank to the coordinator of the running job.
   Called call_centre();
-  // Rank 0: listens where the others come.
+  // On rank 0, starts listening for the other ranks.
   void open();
-  // Every other rank: calls until rank 0 has answered.
+  // On the other ranks, connects to rank 0 with retries.
   Called call_master();
 
-  // All on the loop's thread.
+  // Call the remaining public functions on the event loop thread.
   void call(const Target& target, const Hello& mine, std::function<void(Called)> done) {
     dialer_.call(target, mine, std::move(done));
   }
-  // Whether this process does not know yet what `finds_others` is to find out.
+  // Returns true while the result of find_running_job() is still unknown.
   [[nodiscard]] bool looks() const { return looks_; }
-  // Somebody has called who does not want to send data.
+  // Records an incoming connection other than a data connection.
   void heard(const Hello& caller);
-  // While all are to come together: throws LeftBehind where the others turn out to be at work. This host may
-  // have been cut off when it looked for them.
+  // Throws Evicted if the job turns out to be running, since this host may have been unreachable during the
+  // first probe. Called during the rendezvous.
   void look_again();
-  // From now on who is started again is to find those who are at work, of whom this is one. `centre`: its
-  // rank.
+  // Keeps the running job discoverable by restarted ranks. `coordinator` returns the coordinator's rank.
   void keep_door(const std::function<int()>& centre);
   void leave_door() { keeping_ = nullptr, door_ = nullptr; }
 
@@ -76,18 +76,19 @@ class Rendezvous {
   AcceptPolicy& policy_;
   Member me_;
   Place place_;
-  Place master_;  // where rank 0 listened at first
-  Place centre_;  // of others who are at work
-  // On the loop's thread.
+  Place master_;  // the original address of rank 0
+  Place centre_;  // the coordinator of the running job
+  // Accessed on the event loop thread.
   Dialer dialer_;
-  std::unique_ptr<Port> port_, door_;  // `door_`: at `master_`, where rank 0 is no more
+  std::unique_ptr<Port> port_, door_;  // the latter takes over `master_` after rank 0 is lost
   Alarm keeping_;
   std::atomic<bool> leads_{false};
   bool looks_ = false;
-  // Under the members' lock: who has called, and where one of them says that the centre is.
+  // Guarded by the Membership mutex: the ranks that have connected, and the coordinator that one of them
+  // reported.
   std::set<std::uint32_t> callers_;
   Place told_;
-  std::jthread keeper_;  // of the file: its disk may stand still, and the loop may not
+  std::jthread keeper_;  // maintains the rendezvous file, so that a stalled disk cannot block the loop
 };
 
 }  // namespace tacit::tcp

@@ -17,7 +17,7 @@ namespace {
 
 constexpr std::size_t most_bytes = 1 << 16;
 
-// What is wrong is never shown: it may be most of a secret.
+// Errors never include the text, which may be most of a secret.
 Secret parse(const std::string& where, const std::string& text) {
   Secret secret;
   secret.given = true;
@@ -29,29 +29,29 @@ Secret parse(const std::string& where, const std::string& text) {
     secret.bytes[k] = std::byte{byte};
   }
   if (!right) {
-    fail("{} must hold 64 hexadecimal digits, got {} characters; to make one: {}", where, text.size(),
+    fail("{} must contain 64 hexadecimal digits, got {} characters; to create a secret, {}", where, text.size(),
          how_to_make_a_secret);
   }
-  if (secret.bytes == decltype(secret.bytes){}) fail("{} holds nothing but zeros: make another one", where);
+  if (secret.bytes == decltype(secret.bytes){}) fail("{} is all zeros; generate a new secret", where);
   return secret;
 }
 
-// The descriptor is judged, not the path: that may be another file a moment later.
+// Checks the descriptor rather than the path, which could be replaced after the check.
 void judge(int descriptor, const std::string& what, const std::string& path) {
   struct stat about {};
-  if (fstat(descriptor, &about) != 0) fail("{}: cannot look at '{}': {}", what, path, std::strerror(errno));
-  if (!S_ISREG(about.st_mode)) fail("{}: '{}' is not a file", what, path);
+  if (fstat(descriptor, &about) != 0) fail("{}: cannot stat '{}': {}", what, path, std::strerror(errno));
+  if (!S_ISREG(about.st_mode)) fail("{}: '{}' is not a regular file", what, path);
   if (about.st_uid != geteuid()) {
-    fail("{}: '{}' must belong to the user who runs this (id {}), it belongs to id {}: copy it, `chmod 600`",
+    fail("{}: '{}' must be owned by the current user (uid {}), but is owned by uid {}; copy it and run `chmod 600`",
          what, path, geteuid(), about.st_uid);
   }
   if ((about.st_mode & 077) != 0) {
-    fail("{}: '{}' must be for its owner alone, its mode is {:o}: `chmod 600 {}`", what, path,
+    fail("{}: '{}' must be accessible only to its owner, but has mode {:o}; run `chmod 600 {}`", what, path,
          about.st_mode & 0777, path);
   }
 }
 
-// Several processes may come here at once: the first to link its file has made the one.
+// Safe against concurrent processes: the first to link its file wins.
 void make_once(const std::string& path) {
   if (access(path.c_str(), F_OK) == 0) return;
   const std::string text = random_hex(sizeof Secret::bytes);
@@ -63,10 +63,10 @@ void make_once(const std::string& path) {
   if (written) [[maybe_unused]]
     const int linked = link(draft.c_str(), path.c_str());
   unlink(draft.c_str());
-  if (!written) fail("{} cannot be written: {}", draft, std::strerror(errno));
+  if (!written) fail("cannot write {}: {}", draft, std::strerror(errno));
 }
 
-// The one that processes of this user on this machine share: made when it is first needed.
+// Returns the secret shared by this user's processes on this machine, creating it on first use.
 Secret local_secret() {
   const std::string folder = "/tmp/tacit-" + std::to_string(geteuid()), path = folder + "/secret";
   mkdir(folder.c_str(), 0700);
@@ -74,8 +74,7 @@ Secret local_secret() {
   if (lstat(folder.c_str(), &about) != 0 || !S_ISDIR(about.st_mode) || about.st_uid != geteuid() ||
       (about.st_mode & 077) != 0) {
     fail(
-        "{} must be a folder of this user alone, since it holds what its processes know each other by: "
-        "remove it, or {}",
+        "{} must be a directory that only the current user can access, because it holds the local secret; remove it, or {}",
         folder, how_to_make_a_secret);
   }
   make_once(path);

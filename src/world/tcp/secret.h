@@ -1,4 +1,4 @@
-// What the processes of a job know and nobody else does: by it they know each other.
+// The shared secret with which the processes of a job authenticate each other.
 #pragma once
 
 #include <array>
@@ -11,23 +11,23 @@ namespace tacit::tcp {
 
 struct Secret {
   std::array<std::byte, 32> bytes{};
-  bool given = false;  // by the user or the launcher, so that other hosts may know it, too
+  bool given = false;  // provided by the user or launcher, so other hosts may have it too
 };
 
-// From TACIT_SECRET, 64 hexadecimal digits, or else from the file that TACIT_SECRET_FILE names, which holds
-// these. Throws Error where it is neither, or where others than the file's owner may read it.
+// Reads 64 hexadecimal digits from TACIT_SECRET, or else from the file named by TACIT_SECRET_FILE. Throws
+// Error if the value is malformed or the file is accessible to other users.
 Secret find_secret(const Environment& environment);
 
-// The same, or where none is given one that processes of this user on this machine share. Throws Error where
-// its folder is not this user's alone.
+// Like find_secret(), but falls back to a secret shared by this user's processes on this machine. Throws
+// Error if its directory is not private to the user.
 Secret secret_of(const Environment& environment);
 
-// A file that belongs to this user alone, of at most 64 KiB; `what` names it in the Error that it is not.
+// Reads up to 64 KiB from a file that is private to this user. Otherwise throws an Error that starts with
+// `label`.
 std::string read_private(const std::string& what, const std::string& path);
 
-// What to say to those who lack one.
+// Instructions for error messages.
 inline constexpr const char* how_to_make_a_secret =
-    "`openssl rand -hex 32 > FILE && chmod 600 FILE`, the same file on every host, and "
-    "TACIT_SECRET_FILE=FILE";
+    "run `openssl rand -hex 32 > FILE && chmod 600 FILE`, copy the file to every host, and set TACIT_SECRET_FILE=FILE";
 
 }  // namespace tacit::tcp

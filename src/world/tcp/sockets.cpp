@@ -1,7 +1,7 @@
 #include "world/tcp/sockets.h"
 
 #include <fcntl.h>
-#include <linux/tcp.h>  // not beside the C library's own, whose tcp_info is shorter
+#include <linux/tcp.h>  // conflicts with <netinet/tcp.h>, whose tcp_info is shorter
 #include <netinet/in.h>
 #include <pthread.h>
 #include <sys/socket.h>
@@ -19,26 +19,26 @@
 namespace tacit::tcp {
 namespace {
 
-// 0: it is no socket.
+// Returns 0 if the descriptor is not a socket.
 ino_t inode_of(int descriptor) {
   struct stat about {};
   return fstat(descriptor, &about) == 0 && S_ISSOCK(about.st_mode) ? about.st_ino : 0;
 }
 
-// Their inodes tell them from whatever has got the same number since they were closed.
+// The sockets to close in children. The inode detects a descriptor that has been closed and reused.
 struct Kept {
   std::mutex mutex;
   std::map<int, ino_t> sockets;
 };
 
-// Never destroyed: processes are forked to the very end.
+// Never destroyed, because the process may fork during exit.
 Kept& kept() {
   static Kept& all = *new Kept;
   return all;
 }
 
-// In a child that has just been forked, where nothing may be allocated. The numbers stay taken, for copies of
-// what owns them may close them once more. Nothing is said to the other ends: the connections go on.
+// Runs in a newly forked child and must not allocate. Redirects the descriptors to /dev/null, because the
+// child's copies of their owners may close them again. The parent's connections are unaffected.
 void close_in_child() {
   const int nothing = open("/dev/null", O_RDWR | O_CLOEXEC);
   for (const auto& [socket, inode] : kept().sockets) {
@@ -52,8 +52,8 @@ void set(int socket, int level, int option, int value) {
   setsockopt(socket, level, option, &value, sizeof value);
 }
 
-// Firewalls forget a connection after some minutes. Whether the other end lives is judged by `silence_s`: the
-// kernel gives it up on its own only after an hour.
+// Firewalls drop idle connections after a few minutes. Liveness is decided by heartbeats, so the kernel gives
+// up only after an hour.
 void keep_alive(int socket) {
   constexpr int every_s = 60, times = 60;
   set(socket, SOL_SOCKET, SO_KEEPALIVE, 1);
@@ -62,7 +62,7 @@ void keep_alive(int socket) {
   set(socket, IPPROTO_TCP, TCP_KEEPCNT, times);
 }
 
-// Nothing where the kernel is too old to tell all that is asked here.
+// Returns nullopt if the kernel is too old to provide all required fields.
 std::optional<tcp_info> state_of(int socket) {
   tcp_info info{};
   socklen_t size = sizeof info;
@@ -82,7 +82,7 @@ bool may_tune(int socket) {
 }
 
 void suit_short_way(int socket) {
-  constexpr double fastest = 5e9;  // bytes a second that one connection carries
+  constexpr double fastest = 5e9;  // maximum bytes per second of one connection
   constexpr double least = 128 << 10, most = 1 << 20;
   const auto state = state_of(socket);
   if (!state) return;
@@ -108,8 +108,8 @@ void suit(int socket) {
   if (may_tune(socket)) suit_short_way(socket);
 }
 
-// Whoever does not read for long answers probes, only now and then, but each of them. Where nothing is to be
-// sent, a probe that is lost says little: the next one comes after a minute.
+// A live peer that stops reading still answers every window probe. With nothing to send, a lost probe means
+// little, since the next one follows only after a minute.
 double unanswered_s(int socket) {
   const auto state = state_of(socket);
   const bool unanswered =

@@ -1,29 +1,28 @@
-// What sockets of a job need beyond what asio does for them.
+// Socket options and queries that Asio does not provide.
 #pragma once
 
 namespace tacit::tcp {
 
-// Closes it in programs that this process starts and in processes that it forks, such as those that load data
-// for PyTorch: whoever else held it would keep the others from learning that this process has died, and its
-// port taken. For any socket.
+// Closes the socket in child processes after exec or fork, such as PyTorch data loader workers. An inherited
+// socket would hide this process's death from its peers and keep its port in use.
 void keep_from_children(int socket);
 
-// For a TCP socket that is connected. Small messages leave at once, and in long periods without any the other
-// end is asked now and then whether it is there, so that no firewall on the way forgets the connection.
+// Configures a connected TCP socket. Enables TCP_NODELAY, and keepalives so that firewalls do not drop an
+// idle connection.
 //
-// On a short way, what the kernel keeps for a socket grows far beyond what the way needs, and falls out of
-// the caches before it is received: kept to an eighth of a megabyte, a transfer costs a quarter less. That
-// also keeps short the queues behind which acknowledgements wait, for data goes both ways in every round.
-// CUBIC takes their delay for a full link and keeps its window too small for long: Reno goes on until it
-// loses something. Long ways are left alone.
+// On a low-latency path, the kernel grows the send buffer far beyond the bandwidth-delay product, and data
+// leaves the CPU cache before it is received. Limiting the buffer to 128 KiB makes transfers about 25%
+// cheaper. It also shortens the queues that delay ACKs, since every round sends data both ways. CUBIC
+// mistakes that delay for congestion and keeps its window too small, so the socket uses Reno, which reacts
+// only to loss. High-latency paths are not tuned.
 //
 // The send buffer and the algorithm are changed only if the socket uses CUBIC and TACIT_SOCKET_TUNING is not
 // 0.
 void suit(int socket);
 
-// As Stream::unanswered_s.
+// See Stream::unacknowledged_s().
 double unanswered_s(int socket);
-// As Stream::has_arrived.
+// See Stream::all_acknowledged().
 bool has_arrived(int socket);
 
 }  // namespace tacit::tcp

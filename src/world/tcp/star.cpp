@@ -40,17 +40,17 @@ void Star::enter(AuthenticatedPeer peer) {
 }
 
 void Star::follow(Called centre, bool joins) {
-  if (joins) may_change_ = true;  // several centres may be lost before its program says so
+  if (joins) may_change_ = true;  // several coordinators may fail before the caller enables this
   const auto number = static_cast<int>(centre.hello.rank);
   const auto lost = [this, number, joins](const std::string& why, int next) {
     const Generation last = members_.generation();
-    // Who has not been with the others yet has no model with which to go on.
+    // A rank that has not been a member yet has no model to continue with.
     if (joins && last.number == 1) return members_.fail(left_behind + ": " + why);
     std::vector<int> line = last.members;
     const auto there = std::find(line.begin(), line.end(), number);
     if (there != line.end()) line.erase(line.begin(), there + 1);
     if (next >= 0) {
-      // Who sent it there may not have known yet that nobody is there any more.
+      // The redirect may point to a rank that has already failed, so keep its sender as a fallback.
       if (std::exchange(sent_by_, number) != number) line.insert(line.begin(), number);
       line.insert(line.begin(), next);
     }
@@ -82,8 +82,8 @@ void Star::find_centre(std::vector<int> line, const std::string& why) {
   });
 }
 
-// Too few have come to this centre. The others may have gone on without it, or to one that came before it and
-// was only away for a while.
+// Probes the missing ranks when this coordinator has no quorum. They may have evicted this rank, or may
+// follow an older coordinator that was only briefly unreachable.
 void Star::look_for(std::vector<int> others) {
   if (others.empty() || std::exchange(looks_, true)) return;
   const int next = others.front();
@@ -95,9 +95,10 @@ void Star::look_for(std::vector<int> others) {
         [this, others = std::move(others), is_earlier, centre = coordinator_](Called called) mutable {
           looks_ = false;
           if (centre == nullptr || centre != coordinator_ || !centre->awaits()) return;
-          const std::uint32_t begun = members_.begun().number;  // 0: it has only just come
+          const std::uint32_t begun = members_.begun().number;  // 0 if this rank has only just joined
           if (called.stream && begun > 0 && called.hello.epoch > begun) return centre->declare(left_behind);
-          const bool is_new = begun > 0 && called.hello.epoch == 0;  // in the rank of one that came before
+          // a restarted process with an older member's rank
+          const bool is_new = begun > 0 && called.hello.epoch == 0;
           if (called.stream && is_earlier && !is_new) return follow(std::move(called), false);
           look_for(std::move(others));
         });

@@ -1,5 +1,5 @@
-// This process's end of the star of its job, whoever is the centre: where that is lost, the member that came
-// first after it takes its place. For the loop's thread, but for what says otherwise.
+// This process's view of the control plane across coordinator failovers. If the coordinator is lost, the next
+// oldest member takes over. Use only on the event loop thread unless noted otherwise.
 #pragma once
 
 #include <atomic>
@@ -15,21 +15,21 @@ namespace tacit::tcp {
 
 class Star {
  public:
-  // Calls a member, to speak with the centre or only to look.
+  // Connects to a member, either to use it as the coordinator or to probe it.
   using Call = std::function<void(int rank, Purpose purpose, std::function<void(Called)> done)>;
 
   Star(Scheduler& loop, Membership& members, const Patience& patience, Call call);
 
-  // The end that is in use; from any thread. Nothing before `lead` or `follow`.
+  // Returns the active endpoint, or nullptr before lead() or follow(). Thread-safe.
   [[nodiscard]] Control* control() const { return control_; }
-  // Is the centre from now on.
+  // Makes this process the coordinator.
   Coordinator& lead() { return lead(new_centre()); }
   [[nodiscard]] bool leads() const { return coordinator_ != nullptr; }
-  // Its rank.
+  // Returns the coordinator's rank.
   [[nodiscard]] int centre() const { return centre_; }
-  // Has reached the centre. `joins`: it has not been with the others yet.
+  // Follows a newly connected coordinator. `joining` is true if this process has not been a member yet.
   void follow(Called centre, bool joins);
-  // Somebody takes this process for the centre; it may be about to become that.
+  // Accepts a peer that considers this process the coordinator, which it may be about to become.
   void enter(AuthenticatedPeer peer);
   void let_members_change(bool may);
 
@@ -45,15 +45,15 @@ class Star {
   const Patience patience_;
   const Call call_;
   bool may_change_ = false, looks_ = false;
-  // Since when no centre has begun another generation than this one.
+  // The generation in which the current failover began, and its start time.
   std::optional<std::uint32_t> scattered_in_;
   double scattered_at_s_ = 0;
-  std::vector<AuthenticatedPeer> early_;            // until it is known who is the centre
-  int sent_by_ = -1;                                // who last sent this process on to another
-  std::vector<std::unique_ptr<Control>> controls_;  // the node may still ask one that is not in use any more
+  std::vector<AuthenticatedPeer> early_;            // held until the coordinator is known
+  int sent_by_ = -1;                                // the rank that last redirected this process
+  std::vector<std::unique_ptr<Control>> controls_;  // the node may still use a retired endpoint
   std::atomic<Control*> control_{nullptr};
   int centre_ = 0;
-  Coordinator* coordinator_ = nullptr;  // it, on the centre
+  Coordinator* coordinator_ = nullptr;  // the active endpoint, if this rank is the coordinator
 };
 
 }  // namespace tacit::tcp

@@ -21,15 +21,15 @@ namespace {
 
 using Encrypted = asio::ssl::stream<asio::ip::tcp::socket>;
 
-constexpr std::size_t most_pieces = 64;  // that asio hands on at once
+constexpr std::size_t most_pieces = 64;  // Asio's limit per write
 
-// What asio has taken in or has still to encrypt would go on to touch the buffers that it was given.
+// Prevents Asio from touching the caller's buffers with data that it still has to decrypt or encrypt.
 void silence(asio::ip::tcp::socket& /*socket*/) {}
 void silence(Encrypted& stream) {
   SSL_set_shutdown(stream.native_handle(), SSL_SENT_SHUTDOWN | SSL_RECEIVED_SHUTDOWN);
 }
 
-// A socket and what is under way on it. Lives until asio has forgotten both operations.
+// A socket and its outstanding operations. Lives until Asio has released both handlers.
 template <class Next>
 struct Core {
   explicit Core(Next next) : socket(std::move(next)) {}
@@ -38,10 +38,10 @@ struct Core {
   Stream::Done read, written;
   std::array<asio::const_buffer, most_pieces> pieces;
   bool stopped = false;
-  std::pmr::unsynchronized_pool_resource memory;  // so that no step allocates
+  std::pmr::unsynchronized_pool_resource memory;  // handler storage, so that steps do not allocate
 };
 
-// What asio calls when an operation is over.
+// The completion handler of an operation.
 template <class Next>
 struct Over {
   using allocator_type = std::pmr::polymorphic_allocator<std::byte>;  // NOLINT(readability-identifier-naming)
@@ -51,7 +51,7 @@ struct Over {
   }
 
   std::shared_ptr<Core<Next>> core;
-  Stream::Done* done;  // of the core
+  Stream::Done* done;  // points into `state`
 };
 
 template <class Next>
@@ -129,7 +129,7 @@ class PlainStream final : public SocketStream<asio::ip::tcp::socket> {
   const int handle_;
 };
 
-// An encrypted connection that is being made.
+// A TLS handshake in progress.
 struct Encrypting {
   std::unique_ptr<Encrypted> stream;
   Opened done;
@@ -190,7 +190,7 @@ Tls::Tls(const std::string& folder) : context_(std::make_unique<Context>()) {
     ssl.use_private_key(asio::buffer(key), asio::ssl::context::pem);
     ssl.set_verify_mode(asio::ssl::verify_peer | asio::ssl::verify_fail_if_no_peer_cert);
   } catch (const std::system_error& error) {
-    fail("tls: '{}/{}' does not fit: {}", folder, part, error.what());
+    fail("tls: cannot load '{}/{}': {}", folder, part, error.what());
   }
 }
 
@@ -210,7 +210,7 @@ std::shared_ptr<void> open_stream(const Tls* tls, asio::ip::tcp::socket socket, 
       tell(error ? nullptr : std::make_unique<SocketStream<Encrypted>>(std::move(*opening->stream)), error);
     }
   });
-  // The handshake's own end then finds nobody to tell; until it comes the connection must stay.
+  // Clears the callback. The stream must stay alive until the handshake's handler runs.
   return {nullptr, [opening](void*) {
             opening->done = nullptr;
             std::error_code ignored;

@@ -1,5 +1,4 @@
-// Connections that have been made and proved, plain or encrypted. For the loop's thread alone, but for what
-// says otherwise.
+// Byte streams over plain or TLS connections. Use only on the event loop thread unless noted otherwise.
 #pragma once
 
 #include <asio/ip/tcp.hpp>
@@ -12,44 +11,45 @@
 
 namespace tacit::tcp {
 
-// At most one read and one write are under way at a time. Closed when it goes: what is under way then is told
-// to nobody.
+// Allows at most one outstanding read and one outstanding write. Destruction closes the stream without
+// calling their callbacks.
 class Stream {
  public:
-  // What fits into a small function object, so that no step allocates.
+  // Callbacks should fit in std::function's inline storage, so that steps do not allocate.
   using Done = std::function<void(const std::error_code& error, std::size_t bytes)>;
 
   virtual ~Stream() = default;
-  // At least one byte, or an error; the end of the stream is one.
+  // Reads at least one byte. The end of the stream is reported as an error.
   virtual void read_some(std::span<std::byte> into, Done done) = 0;
-  // At least one byte of these, which must stay until then.
+  // Writes at least one byte. The buffers must stay valid until the callback runs.
   virtual void write_some(std::span<const std::span<const std::byte>> pieces, Done done) = 0;
-  // Read or write what goes at once, perhaps nothing; what is wrong, the others say. While nothing of that
-  // kind is under way; writing from any thread.
+  // Nonblocking variants that may transfer nothing and leave errors to the asynchronous functions. No
+  // operation in the same direction may be outstanding. write_now() may be called from any thread.
   virtual std::size_t read_now(std::span<std::byte> /*into*/) { return 0; }
   virtual std::size_t write_now(std::span<const std::span<const std::byte>> /*pieces*/) { return 0; }
-  // How long ago the other end has acknowledged anything, where bytes are sent again and again now: a rest
-  // before them counts, too. 0: it leaves nothing unanswered.
+  // Returns the time since the peer's last ACK, including any idle time, if data is being retransmitted.
+  // Otherwise returns 0.
   [[nodiscard]] virtual double unanswered_s() const { return 0; }
-  // Whether the other host has all that was written.
+  // Returns true if the peer's host has acknowledged all written data.
   [[nodiscard]] virtual bool has_arrived() const { return true; }
-  // Touches no memory any more and tells nobody, but stays open.
+  // Cancels all operations without calling their callbacks or touching their buffers. The stream stays open.
   virtual void stop() = 0;
 };
 
-// The socket is connected. Small messages leave at once.
+// Wraps a connected socket and enables TCP_NODELAY.
 std::unique_ptr<Stream> plain(asio::ip::tcp::socket socket);
 
-// Until `into` is full, or all of `from` has been written, which must stay until then. As the stream itself,
-// they tell nobody once it has gone.
+// Fill all of `into` or write all of `from`, which must stay valid until completion. The callback is not
+// called if the stream is destroyed.
 using Whole = std::function<void(const std::error_code& error)>;
 void read_whole(Stream& stream, std::span<std::byte> into, Whole done);
 void write_whole(Stream& stream, std::span<const std::byte> from, Whole done);
 
-// What encrypted streams need: certificates on both sides.
+// The TLS configuration, with mutual certificate authentication.
 class Tls {
  public:
-  // Reads ca.pem, cert.pem and key.pem, which must be this user's alone. Throws Error if they do not fit.
+  // Loads ca.pem, cert.pem and key.pem. The key must be private to this user. Throws Error if a file is
+  // invalid.
   explicit Tls(const std::string& folder);
   ~Tls();
   Tls(const Tls&) = delete;
@@ -62,9 +62,9 @@ class Tls {
   std::unique_ptr<Context> context_;
 };
 
-// Makes a connection into a stream: plain where `tls` is nothing, and then at once. `called`: the other side
-// made the connection. Whoever drops what this hands back is told nothing any more, and an unfinished one
-// closes.
+// Creates a stream from a connected socket, synchronously if `tls` is null. `is_server` is true for an
+// accepted connection. Destroying the returned handle cancels the callback and closes an unfinished
+// connection.
 using Opened = std::function<void(std::unique_ptr<Stream> stream, const std::error_code& error)>;
 std::shared_ptr<void> open_stream(const Tls* tls, asio::ip::tcp::socket socket, bool called, Opened done);
 

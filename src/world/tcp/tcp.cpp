@@ -20,8 +20,8 @@ std::string nothing(const std::vector<std::string>& /*parts*/) {
   return "";
 }
 
-// A process among those of its job: how it finds them, its connections to them, and its end. The node's
-// thread calls it; nothing is connected before all meet.
+// Manages a process's rendezvous, connections and shutdown. Called from the node's thread. Nothing is
+// connected before the rendezvous.
 class Tcp final : public World, public PositionBoard, private Links, private AcceptPolicy {
  public:
   explicit Tcp(const JobSettings& settings);
@@ -54,7 +54,7 @@ class Tcp final : public World, public PositionBoard, private Links, private Acc
   [[noreturn]] void miss_ranks(Coordinator& centre);
   void join();
 
-  // This process among those who are there.
+  // Returns this process's rank among the current members.
   [[nodiscard]] int here() const {
     return static_cast<int>(std::find(there_.begin(), there_.end(), rank_) - there_.begin());
   }
@@ -72,7 +72,7 @@ class Tcp final : public World, public PositionBoard, private Links, private Acc
   void drop_wire();
   void give_up(const std::string& what);
 
-  // As a wire's Links and a port's AcceptPolicy; but for `fail` on the loop's thread.
+  // ConnectionProvider and AcceptPolicy. All but fail() run on the event loop thread.
   void dial(int peer, int index) override;
   void call(const std::shared_ptr<Dialing>& dialing);
   void fail(int culprit, const std::string& what) override;
@@ -86,11 +86,11 @@ class Tcp final : public World, public PositionBoard, private Links, private Acc
   Membership members_;
   Loop loop_;
   bool met_ = false, joins_ = false, leaves_ = false;
-  std::vector<int> there_;  // the members, as the launcher numbers them
+  std::vector<int> there_;  // global ranks of the current members
   std::vector<int> newcomers_;
   std::uint32_t play_ = 0, generation_ = 1;
   bool may_change_ = false;
-  // On the loop's thread, as is all below.
+  // The members below are accessed on the event loop thread.
   Hello hello_;
   std::unique_ptr<TcpWire> wire_;
   Alarm looking_;
@@ -102,7 +102,7 @@ Tcp::Tcp(const JobSettings& settings)
     : settings_(settings),
       secret_(secret_of(settings.environment)),
       members_(settings.identity.rank, settings.identity.size),
-      loop_([this](const std::string& what) { fail(rank_, "its I/O thread: " + what); }),
+      loop_([this](const std::string& what) { fail(rank_, "I/O thread: " + what); }),
       rendezvous_(settings_, secret_, loop_, members_, *this),
       star_(loop_, members_, patience(), [this](int number, Purpose purpose, auto done) {
         call_member(number, purpose, std::move(done));
@@ -115,11 +115,13 @@ Tcp::Tcp(const JobSettings& settings)
   hello_.incarnation = rendezvous_.me().incarnation;
   hello_.host = rendezvous_.me().host;
   hello_.job = hash_of(settings.identity.job);
-  // Who has been killed may still be thought to live; a launcher says so. If none is left all begin anew.
+  // A killed predecessor may still be considered alive, so probe longer if the launcher reports a restart. If
+  // no job is found, all ranks start from scratch.
   constexpr double missed_s = 2, told_missed_s = 5;
   const bool looks = settings.least > 0 && (settings.joins || !settings.environment("TACIT_LAUNCH"));
   joins_ = looks && rendezvous_.finds_others(settings.joins ? told_missed_s : missed_s);
-  if (joins_) std::rotate(there_.begin() + rank_, there_.begin() + rank_ + 1, there_.end());  // the last
+  // a joining rank comes last
+  if (joins_) std::rotate(there_.begin() + rank_, there_.begin() + rank_ + 1, there_.end());
 }
 
 Tcp::~Tcp() {
@@ -131,7 +133,7 @@ void Tcp::meet(const std::vector<Fact>& given) {
   if (joins_ && met_) return;
   std::vector<Fact> facts = given;
   facts.push_back({"streams", fmt::format("{}", settings_.streams)});
-  facts.push_back({"least", fmt::format("{}", settings_.least)});
+  facts.push_back({"min_ranks", fmt::format("{}", settings_.least)});
   loop_.run([&] { hello_.facts = hash_of(pack(Introduction{{}, 0, facts})); });
   if (star_.control() == nullptr) {
     members_.introduce(rank_, rendezvous_.me(), rendezvous_.place().port);
@@ -151,7 +153,7 @@ void Tcp::meet(const std::vector<Fact>& given) {
   met_ = true;
 }
 
-// Rank 0: the others come.
+// On rank 0, waits for all other ranks to connect.
 void Tcp::gather_all() {
   Coordinator* centre = nullptr;
   loop_.run([&] { centre = &star_.lead(); });
@@ -172,16 +174,15 @@ void Tcp::miss_ranks(Coordinator& centre) {
     }
     const std::string remarks = rendezvous_.remarks();
     centre.declare(fmt::format(
-        "{} waited {:.3g} s at {}, port {}, for {} of {}{}{}{}. Are they running, and were they given the "
-        "same master, port and number of processes?",
+        "{} timed out after {:.3g} s at {}, port {}, waiting for {} of {}{}{}{}. Check that they are running and use the same master, port and number of processes",
         members_.who(0), settings_.start_s, rendezvous_.place().address, rendezvous_.place().port,
-        name_of(missing), size_, came.empty() ? "; nobody came" : "; there came " + came.substr(2),
-        remarks.empty() ? "" : "; of other callers ", remarks));
+        name_of(missing), size_, came.empty() ? "; no rank connected" : "; connected: " + came.substr(2),
+        remarks.empty() ? "" : "; rejected connections: ", remarks));
   });
   throw Error(*members_.failure());
 }
 
-// Every other rank is called by those above it.
+// Connects to the coordinator. Every rank also listens for connections from higher ranks.
 void Tcp::join() {
   Called called = joins_ ? rendezvous_.call_centre() : rendezvous_.call_master();
   loop_.run([&] {
@@ -192,7 +193,7 @@ void Tcp::join() {
   });
 }
 
-// These are for the loop's thread.
+// This function and hello() run on the event loop thread.
 
 void Tcp::call_member(int number, Purpose purpose, std::function<void(Called)> done) {
   Hello mine = hello_;
@@ -215,8 +216,7 @@ Hello Tcp::hello() const {
   return mine;
 }
 
-// Who is started by hand does not say which of its host's processes it is; the names of hosts do, once all
-// have met.
+// A process started by hand has no local rank, so host names decide after the rendezvous.
 bool Tcp::keeps_files() const {
   const bool all_are_there = std::ssize(there_) == size_;
   if ((settings_.identity.family != "flags" && all_are_there) || !met_)
@@ -234,7 +234,7 @@ std::string Tcp::broadcast(const std::string& text) {
   return whole;
 }
 
-// A wire for one play, once all have come here.
+// Creates the transport for one epoch and waits for all ranks to do the same.
 TcpWire& Tcp::begin() {
   loop_.run([&] {
     Settings settings;
@@ -251,7 +251,7 @@ TcpWire& Tcp::begin() {
   return *wire_;
 }
 
-// Beats go by way of rank 0: they do not tell that two others cannot reach each other any more.
+// Heartbeats pass through the coordinator, so they cannot detect a broken link between two other ranks.
 void Tcp::look() {
   if (!wire_) return;
   const double every_s = settings_.silence_s / TcpWire::looks;
@@ -259,7 +259,7 @@ void Tcp::look() {
   looking_ = loop_.after(every_s, [this] { look(); });
 }
 
-// Engine and program stay until all have finished: somebody may still read what they lent.
+// The engine and program live until all ranks have finished, since their send buffers may still be in use.
 void Tcp::run(const NodeFactory& make) {
   if (!met_) meet({});
   const auto drop = [](Tcp* world) { world->drop_wire(); };
@@ -275,7 +275,7 @@ void Tcp::run(const NodeFactory& make) {
       wire.publish(status);
       wire.close();
       if (!leaves_) return void(star_.control()->gather(Cause::finish, "", nothing));
-      // The goodbye goes another way, and must not come before the last average.
+      // The goodbye uses the control connection and must not overtake the last all-reduce.
       const double until_s = seconds_now() + settings_.silence_s;
       while (!wire.has_arrived() && seconds_now() < until_s)
         std::this_thread::sleep_for(std::chrono::milliseconds(5));
@@ -289,7 +289,7 @@ void Tcp::run(const NodeFactory& make) {
 }
 
 void Tcp::let_members_change(bool may) {
-  joins_ = joins_ && may;  // by now it is one of them
+  joins_ = joins_ && may;  // this rank is now a regular member
   loop_.run([&] {
     may_change_ = may;
     star_.let_members_change(may);
@@ -298,7 +298,7 @@ void Tcp::let_members_change(bool may) {
   });
 }
 
-// Takes in who is there now; returns why.
+// Adopts the new membership and returns the reason for the change.
 std::string Tcp::regroup() {
   const Generation next = members_.take_regroup();
   there_ = next.members;
@@ -307,17 +307,17 @@ std::string Tcp::regroup() {
   generation_ = next.number;
   play_ = plays_before(next.number);
   star_.control()->begin(next.number);
-  loop_.run([this] { keep_door(); });  // who kept it may be lost, and started again at once
+  loop_.run([this] { keep_door(); });  // the rank that was listening may have failed and be restarting
   return next.why;
 }
 
-// No stream of the wire is made any more, and it hears of nothing.
+// Destroys the transport, which stops its connection attempts and callbacks.
 void Tcp::drop_wire() {
   members_.on_failure(nullptr);
   loop_.run([&] { wire_ = nullptr; });
 }
 
-// This rank has failed by itself; returns when all have been told, or will not be.
+// Reports this rank's own failure and waits briefly for it to be broadcast.
 void Tcp::give_up(const std::string& what) {
   if (members_.failure()) return;
   star_.control()->fail(rank_, what, play_);
@@ -346,7 +346,7 @@ void Tcp::enter(AuthenticatedPeer peer) {
   if (wire_) wire_->adopt(static_cast<int>(peer.hello.rank), peer.hello.index, std::move(peer.stream));
 }
 
-// A stream of a wire on its way.
+// A data connection that is being established.
 struct Tcp::Dialing {
   Hello mine;
   int peer;
@@ -362,7 +362,7 @@ void Tcp::dial(int peer, int index) {
   call(std::make_shared<Dialing>(Dialing{mine, peer}));
 }
 
-// The peer lives, or its silence would tell: what goes wrong may be its crowded port, for a while.
+// Retries for a while: heartbeats would reveal a dead peer, so its listener may just be overloaded.
 void Tcp::call(const std::shared_ptr<Dialing>& dialing) {
   const auto over = [this, dialing] { return !wire_ || dialing->mine.epoch != hello_.epoch; };
   if (over()) return;
@@ -372,7 +372,7 @@ void Tcp::call(const std::shared_ptr<Dialing>& dialing) {
     if (over()) return;
     if (called.stream) return wire_->adopt(dialing->peer, dialing->mine.index, std::move(called.stream));
     if (called.final || seconds_now() > dialing->until_s) {
-      return fail(dialing->peer, "it cannot be reached: " + called.why);
+      return fail(dialing->peer, "cannot connect to it: " + called.why);
     }
     dialing->pause = loop_.after(pause_s(++dialing->calls, rank_), [this, dialing] { call(dialing); });
   });

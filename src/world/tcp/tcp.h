@@ -1,4 +1,4 @@
-// A process a node, on as many hosts as one likes.
+// The TCP backend: one process per node, on any number of hosts.
 #pragma once
 
 #include <memory>
@@ -14,24 +14,24 @@ namespace tacit::tcp {
 
 struct JobSettings {
   Identity identity;
-  std::string rendezvous;  // a file; empty: rank 0 listens at the master's port
-  bool any_port = false;   // rank 0 takes any port, which only a file can tell
+  std::string rendezvous;  // path of the rendezvous file; if empty, rank 0 listens on the master's port
+  bool any_port = false;   // rank 0 picks a free port and publishes it in the file
   std::string interface, tls;
   double timeout_s = 300, silence_s = 10;
-  double start_s = 60;  // for all to come
+  double start_s = 60;  // time allowed for all ranks to connect
   int streams = 1;
-  int least = 0;       // processes that go on without the others; 0: none do
-  bool joins = false;  // has been started again: the others are probably at work
+  int least = 0;       // quorum needed to continue after a failure; 0 disables fault tolerance
+  bool joins = false;  // this process was restarted, so the job is probably running
   Environment environment = process_environment();
-  std::shared_ptr<const std::ptrdiff_t> turn = {};  // among the worlds of this process
+  std::shared_ptr<const std::ptrdiff_t> turn = {};  // index among the backends of this process
 };
 
-// What is written in the brackets of `tcp(...)`, and what launchers say.
+// Parses the arguments of `tcp(...)` and the launcher's environment.
 JobSettings job_settings(Args& args);
 std::unique_ptr<World> make_world(const JobSettings& settings);
 
-// Where rank 0 listens. All processes may learn it from a file: it is there whole or not at all, and it may
-// be an earlier job's.
+// Write and read the address of rank 0 in a rendezvous file. Writes are atomic, but the file may be left over
+// from an earlier job.
 void write_place(const std::string& path, const Place& place);
 std::optional<Place> read_place(const std::string& path);
 

@@ -13,7 +13,7 @@
 namespace tacit::tcp {
 namespace {
 
-constexpr std::size_t in_a_row = std::size_t{1} << 20;  // then others have their turn
+constexpr std::size_t in_a_row = std::size_t{1} << 20;  // bytes per turn before yielding to other connections
 constexpr auto bye_time = std::chrono::seconds(1);
 
 Settings with_members(Settings settings, const Membership& members) {
@@ -63,7 +63,7 @@ void Reports::told(Lock& lock) {
   telling_ = false;
   const bool over = std::any_of(awaited_.begin(), awaited_.end(), [](const auto* one) { return *one == 0; });
   if (!over && watching_ == 0) return;
-  lock.unlock();  // or who wakes up would have to wait for it
+  lock.unlock();  // otherwise the woken thread would block on the mutex
   wake();
   lock.lock();
 }
@@ -80,43 +80,43 @@ void Reports::until(Lock& lock, const std::function<bool()>& holds, std::chrono:
   --watching_;
 }
 
-// One stream to a peer: what is written to it, and what is read from it.
+// One stream to a peer, with its read and write state.
 class TcpWire::Connection final : private Receiver {
  public:
   Connection(TcpWire& wire, int peer, Inbox& inbox)
       : outbox(wire.settings_.piece, wire.settings_.epoch), wire_(wire), peer_(peer), inbox_(inbox) {}
 
-  // On the loop's thread, without the mutex.
+  // Call this and the following functions on the event loop thread, without the mutex.
   void open(std::unique_ptr<Stream> stream);
   [[nodiscard]] bool open() const { return stream_ != nullptr; }
   [[nodiscard]] int peer() const { return peer_; }
-  // To be asked every so many seconds: how many times in a row the other end had left something unanswered
-  // and acknowledged nothing since the last time.
+  // Returns the number of consecutive checks in which outstanding data went unacknowledged. Call every
+  // `interval_s` seconds.
   int silent_looks(double every_s);
   [[nodiscard]] bool has_arrived() const { return !open() || stream_->has_arrived(); }
-  // Goes on with what others have left to this thread.
+  // Continues the work that other threads have left to the loop thread.
   void attend();
-  // Touches nothing any more that was lent; the stream stays open.
+  // Stops accessing borrowed memory. The stream stays open.
   void stop();
 
-  // From any thread, with the mutex held.
+  // Call this and the following functions from any thread, with the mutex held.
   [[nodiscard]] bool silent() const { return writing_ == Writing::idle && outbox.empty(); }
-  // Writes what has just been posted: at once if it is little and nothing is under way, else by the loop's
+  // Writes newly posted data: directly if it is small and the stream is idle, and otherwise on the loop
   // thread.
   void write(Lock& lock);
-  // A message is expected now; perhaps its first frame waits here for that.
+  // Signals a newly posted receive, for which a frame may be parked.
   void expected(const Tag& tag);
-  // Takes out what waited for a receive; false if nothing does any more.
+  // Processes a parked frame whose receive has been posted. Returns false if there is none.
   bool resume(Lock& lock);
 
   Outbox outbox;
 
  private:
-  // under_way: the loop's thread reads or waits for bytes. parked: a frame waits for its receive, which is
-  // there once it is ready; then some thread takes out what has come. over: no more frames come, or none is
-  // looked at.
+  // in_progress: the loop thread is reading. parked: a frame is waiting for its receive. ready: the receive
+  // has been posted. parsing: a thread is processing the buffered bytes. closed: no more frames are
+  // processed.
   enum class Reading : unsigned char { idle, under_way, parked, ready, taken_out, over };
-  // here: at once, by some thread; stalled: the rest waits until the stream takes more.
+  // direct: a thread is in a nonblocking write. stalled: the rest must wait until the stream is writable.
   enum class Writing : unsigned char { idle, here, stalled, under_way };
 
   std::optional<Landing> land(const Frame& frame) override;
@@ -134,10 +134,10 @@ class TcpWire::Connection final : private Receiver {
   const int peer_;
   Inbox& inbox_;
   std::unique_ptr<Stream> stream_;
-  bool stopped_ = false, gone_ = false;  // by us, by the other end
+  bool stopped_ = false, gone_ = false;  // stopped locally; closed by the peer
   int silent_looks_ = 0;
   FrameReader reader_;
-  std::span<std::byte> place_;  // of the bytes that are being read
+  std::span<std::byte> place_;  // destination of the current read
   Reading reading_ = Reading::idle;
   Writing writing_ = Writing::idle;
 };
@@ -182,7 +182,7 @@ void TcpWire::Connection::stop() {
 
 std::optional<Landing> TcpWire::Connection::land(const Frame& frame) {
   if (const std::uint32_t play = wire_.settings_.epoch; frame.epoch != play)
-    fail("{} of play {}, but this is play {}", describe(frame.tag()), frame.epoch, play);
+    fail("{} from epoch {}, but the current epoch is {}", describe(frame.tag()), frame.epoch, play);
   const Lock lock(wire_.mutex_);
   return inbox_.land(frame);
 }
@@ -204,7 +204,7 @@ void TcpWire::Connection::read_on() {
       place_, [this](const std::error_code& error, std::size_t bytes) { error ? lost(error) : came(bytes); });
 }
 
-// Where as much has come as was asked for, there is probably more.
+// A read that fills its buffer suggests that more data is available.
 void TcpWire::Connection::came(std::size_t bytes) {
   for (std::size_t all = bytes; bytes > 0; all += bytes) {
     reader_.filled(bytes);
@@ -220,10 +220,10 @@ void TcpWire::Connection::came(std::size_t bytes) {
   read_on();
 }
 
-// A frame whose receive has not been posted yet holds up its stream: nothing is kept but what was read with
-// it. Processes do not wait for each other for ever that way as long as all open their rounds in the same
-// order, and a round posts its receives when it opens, or when what it sent before them has left: then
-// whoever is furthest behind has a receive for all that lies before what it waits for.
+// A frame without a posted receive blocks its stream, and only the bytes read with it are buffered. This
+// cannot deadlock as long as all ranks open rounds in the same order and each round posts its receives when
+// it opens or once its preceding sends complete: the rank furthest behind then has a receive for everything
+// ahead of the data that it awaits.
 void TcpWire::Connection::take_out(Lock& lock) {
   Wants wants = Wants::nothing;
   reading_ = Reading::taken_out;
@@ -265,12 +265,12 @@ bool TcpWire::Connection::resume(Lock& lock) {
 }
 
 void TcpWire::Connection::write(Lock& lock) {
-  if (!stream_ || stopped_ || writing_ != Writing::idle) return;  // comes to it by itself
+  if (!stream_ || stopped_ || writing_ != Writing::idle) return;  // the data is picked up later
   if (outbox.small()) push(lock);
   if (!silent() || wire_.reports_.unheard()) wire_.call(*this);
 }
 
-// Writes as much of the next frames as goes at once.
+// Writes as much of the next batch as possible without blocking.
 void TcpWire::Connection::push(Lock& lock) {
   outbox.draw();
   writing_ = Writing::here;
@@ -314,7 +314,7 @@ void TcpWire::Connection::write_rest() {
   });
 }
 
-// With the mutex held.
+// Requires the mutex.
 void TcpWire::Connection::all_left() {
   for (const Frame& frame : outbox.frames()) {
     if (frame.kind != Kind::piece) continue;
@@ -324,13 +324,13 @@ void TcpWire::Connection::all_left() {
   wire_.reports_.done();
 }
 
-// Reading and writing both find out; one of them tells.
+// Both the read and the write may fail, but only the first is reported.
 void TcpWire::Connection::lost(const std::error_code& error) {
   Lock lock(wire_.mutex_);
   const bool known = std::exchange(gone_, true) || wire_.closing_ || reading_ == Reading::over;
   const std::string due = inbox_.due(reading_ == Reading::taken_out ? 0 : reader_.partly());
   lock.unlock();
-  if (!known) wire_.failed(peer_, fmt::format("it broke its connection ({}): {}", error.message(), due));
+  if (!known) wire_.failed(peer_, fmt::format("its connection was lost ({}): {}", error.message(), due));
 }
 
 TcpWire::TcpWire(Loop& loop, Membership& members, Links& links, const Settings& settings)
@@ -349,7 +349,7 @@ TcpWire::~TcpWire() {
   });
 }
 
-// With the mutex held.
+// Requires the mutex.
 TcpWire::Peer& TcpWire::peer(int rank) {
   auto& peer = peers_[rank];
   if (peer) return *peer;
@@ -366,7 +366,7 @@ TcpWire::Peer& TcpWire::peer(int rank) {
   return *peer;
 }
 
-// With the mutex held: the loop's thread is to attend to that connection.
+// Schedules the connection for service on the loop thread. Requires the mutex.
 void TcpWire::call(Connection& connection) {
   if (std::find(called_.begin(), called_.end(), &connection) == called_.end()) called_.push_back(&connection);
   attending_->send();
@@ -397,12 +397,12 @@ void TcpWire::adopt(int number, int index, std::unique_ptr<Stream> stream) {
   }
   if (connection == nullptr || connection->open()) {
     return failed(rank,
-                  fmt::format("it opened stream {}, but there are {}, once each", index, settings_.streams));
+                  fmt::format("it opened stream {}, which is a duplicate or exceeds the stream count of {}", index, settings_.streams));
   }
   connection->open(std::move(stream));
 }
 
-// Without the mutex. `what` follows the peer's name.
+// Call without the mutex. `message` follows the peer's name in the error.
 void TcpWire::failed(int peer, const std::string& what) {
   links_.fail(number(peer), what);
   wake();
@@ -417,7 +417,7 @@ void TcpWire::wake() {
 void TcpWire::close() {
   Lock lock(mutex_);
   if (std::exchange(closing_, true) || over_) return;
-  const std::vector<Connection*> all = connections_;  // more may come while the mutex is given away
+  const std::vector<Connection*> all = connections_;  // copied, since it may grow while the mutex is released
   for (Connection* one : all) {
     if (!one->open()) continue;
     one->outbox.say_bye();
@@ -445,8 +445,7 @@ void TcpWire::look(double every_s) {
     }
   }
   if (lost < 0) return;
-  failed(lost, fmt::format("it lives, but has acknowledged nothing that was sent to it for {:.3g} s: the way "
-                           "between these two is cut",
+  failed(lost, fmt::format("it is alive but has acknowledged no data for {:.3g} s: the link between the two ranks is down",
                            looks * every_s));
 }
 
@@ -494,7 +493,7 @@ void TcpWire::throw_failure(Lock& lock) {
   lock.unlock();
   const auto what = members_.failure();
   lock.lock();
-  if (!what && !members_.regroups()) return;  // it will be told again
+  if (!what && !members_.regroups()) return;  // wake() will be called again
   failed_ = true;
   if (!what) throw Regroup();
   throw_failed(*what);

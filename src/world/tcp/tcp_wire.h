@@ -1,4 +1,4 @@
-// The wire of a job over TCP: connections that are made when they are first needed, and only to peers.
+// The TCP transport. It connects lazily, and only to the peers that it communicates with.
 #pragma once
 
 #include <algorithm>
@@ -19,25 +19,25 @@
 namespace tacit::tcp {
 
 struct Settings {
-  std::size_t piece = std::size_t{256} << 10;  // a multiple of 64; the same on every rank, as are the others
-  int streams = 1;                             // to each peer; pieces take turns
-  std::uint32_t epoch = 0;                     // of the play: frames of another are refused
-  int rank = 0;                                // in this play, whose members have these numbers in their
-  std::vector<int> members = {};               // job; empty: all are there
+  std::size_t piece = std::size_t{256} << 10;  // a multiple of 64; equal on all ranks, like the next two
+  int streams = 1;                             // per peer; chunks are striped across them
+  std::uint32_t epoch = 0;                     // frames from other epochs are rejected
+  int rank = 0;                                // index into `members`
+  std::vector<int> members = {};               // global ranks; empty means all
 };
 
-// What a wire asks of its job, where peers have the numbers of that.
+// The services that a TcpTransport needs from its backend. Peers are identified by global rank.
 class Links {
  public:
   virtual ~Links() = default;
-  // Makes the `index`-th stream to a lower rank and proves both ends to each other, which then adopt it. What
-  // goes wrong fails the job. On the loop's thread.
+  // Opens and authenticates stream `index` to a lower rank, which both ends then pass to adopt(). An error
+  // fails the job. Called on the event loop thread.
   virtual void dial(int peer, int index) = 0;
-  // Tells all processes that the job has failed and at whom. From any thread.
+  // Reports the failure of a rank to all processes. Thread-safe.
   virtual void fail(int culprit, const std::string& what) = 0;
 };
 
-// Bytes [first, last) of a message's body that have come or left.
+// A completed send or receive of bytes [first, last) of a payload.
 struct Report {
   bool came;
   int peer;
@@ -45,24 +45,25 @@ struct Report {
   std::size_t first, last, total;
 };
 
-// What a wire's listener has not been told yet, and who waits until it has been. One thread tells at a time;
-// another that comes meanwhile leaves its reports to it. With the wire's mutex held, but while it is told.
+// Queues completions for the transport's observer and wakes waiting threads. One thread dispatches at a time
+// and also delivers the completions that others add meanwhile. Requires the transport's mutex, which it
+// releases during callbacks.
 class Reports {
  public:
   using Lock = std::unique_lock<std::mutex>;
 
-  // Returns when nobody is being told. Not from within the listener.
+  // Waits until no callback is running and sets the observer. Must not be called from the observer.
   void attach(Lock& lock, Listener* listener);
   void add(const Report& report) { waiting_.push_back(report); }
-  // False if there was nothing to tell, or somebody is telling it. Gives the mutex away meanwhile.
+  // Delivers the queued completions. Returns false if there are none or another thread is dispatching.
   bool tell(Lock& lock);
-  // Whether somebody sleeps who might be woken by a report that nobody is telling.
+  // Returns true if a thread is sleeping while completions are queued and no thread is dispatching.
   [[nodiscard]] bool unheard() const { return !waiting_.empty() && !telling_ && !awaited_.empty(); }
 
-  // Sleeps until `pending` is zero, `wake` is called or the time has come.
+  // Sleeps until `pending` is zero, wake() is called or the deadline passes.
   void sleep(Lock& lock, const std::atomic<int>& pending, std::chrono::steady_clock::time_point time);
   void wake() { changed_.notify_all(); }
-  // Sleeps until this holds, which is looked at when somebody has told or calls `done`, or for so long.
+  // Sleeps until `predicate` holds or the timeout expires. It is rechecked after each dispatch and notify().
   void until(Lock& lock, const std::function<bool()>& holds,
              std::chrono::seconds longest = std::chrono::hours(24));
   void done() {
@@ -81,7 +82,7 @@ class Reports {
   int watching_ = 0;
 };
 
-// One mutex guards all that threads share; it is never held while bytes are copied, added up or told of.
+// One mutex guards all shared state. It is never held while copying, checksumming or calling the observer.
 class TcpWire final : public Wire {
  public:
   TcpWire(Loop& loop, Membership& members, Links& links, const Settings& settings);
@@ -89,28 +90,27 @@ class TcpWire final : public Wire {
   TcpWire(const TcpWire&) = delete;
   TcpWire& operator=(const TcpWire&) = delete;
 
-  // Whether that member opens the streams between the two.
+  // Returns true if that member initiates the connections to this rank.
   [[nodiscard]] bool is_called_by(int number) const {
     const auto own = settings_.members.begin() + settings_.rank;
     return std::find(own + 1, settings_.members.end(), number) != settings_.members.end();
   }
-  // The `index`-th stream to or from a member, made and proved. On the loop's thread.
+  // Takes ownership of authenticated stream `index` of a member. Call on the event loop thread.
   void adopt(int number, int index, std::unique_ptr<Stream> stream);
-  // The job has failed or has other members, as the members know: whoever waits, throws. From any thread.
+  // Wakes all waiters after a failure or membership change, so that they throw. Thread-safe.
   void wake();
-  // This rank has finished regularly, and tells its peers: the end of a stream is no failure any more. From
-  // any thread.
+  // Notifies the peers that this rank has finished. A closed stream is then no longer a failure. Thread-safe.
   void close();
-  // Whether all peers' hosts have what was sent.
+  // Returns true if the peers' hosts have acknowledged all sent data.
   [[nodiscard]] bool has_arrived();
-  // Fails the job where a peer has left something unanswered for `looks` times as long: others may still
-  // reach it. On the loop's thread, every so many seconds.
+  // Fails the job if a peer has acknowledged nothing for `max_stalled_checks` intervals, even if other ranks
+  // can still reach it. Call on the event loop thread every `interval_s` seconds.
   void look(double every_s);
   static constexpr int looks = 4;
 
   [[nodiscard]] std::size_t piece() const override { return settings_.piece; }
   [[nodiscard]] bool works_alone() const override { return true; }
-  // Once nobody is told any more, no memory that was lent is touched either.
+  // After attach(nullptr) returns, no borrowed memory is accessed.
   void attach(Listener* listener) override;
   void send(const Sending& sending) override;
   void receive(const Receiving& receiving) override;
@@ -148,8 +148,8 @@ class TcpWire final : public Wire {
   std::unique_ptr<Wakeup> attending_;
   std::map<int, std::unique_ptr<Peer>> peers_;
   std::vector<Connection*> connections_;   // of all peers
-  std::vector<int> wanted_;                // peers that are still to be dialled
-  std::vector<Connection*> called_, now_;  // that the loop's thread is to attend to
+  std::vector<int> wanted_;                // peers not yet dialed
+  std::vector<Connection*> called_, now_;  // connections for the loop thread to service
   bool failed_ = false, closing_ = false, over_ = false;
 };
 

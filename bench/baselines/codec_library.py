@@ -1,21 +1,21 @@
-"""The library calls that one writes first, on whole vectors and into buffers that exist."""
+"""Untuned codec baselines: standard library calls on whole vectors, with preallocated outputs."""
 import numpy as np
 import torch
 
 from codec_numpy import BUCKET, LEVELS
-from codec_torch import moved, room
+from codec_torch import shifted, empty
 
 
-class Peer:
+class Baseline:
     tunable = False
 
-    def __init__(self, x, _piece):
+    def __init__(self, x, _chunk):
         self.x = torch.from_numpy(x)
-        self.buffer = room(x.size)
-        self.mask = room(x.size, bool)
+        self.buffer = empty(x.size)
+        self.mask = empty(x.size, bool)
 
 
-class TwoMeans(Peer):
+class TwoMeans(Baseline):
     def run(self):
         torch.ge(self.x, 0, out=self.mask)
         above = torch.masked_select(self.x, self.mask, out=self.buffer.resize_(0))
@@ -23,29 +23,28 @@ class TwoMeans(Peer):
         self.minus = (self.x.sum() - above.sum()) / (self.x.numel() - above.numel())
 
     def message(self):
-        self.run()
         return [np.array([float(self.plus), float(self.minus)], dtype=np.float32)]
 
 
 class Residual(TwoMeans):
-    heard = None
+    received_means = None
 
     def run(self):
         super().run()
-        plus, minus = self.heard or (self.plus, self.minus)
+        plus, minus = self.received_means or (self.plus, self.minus)
         self.x.add_(torch.where(self.mask, plus - self.plus, minus - self.minus))
 
     def message(self):
-        return moved(self)
+        return shifted(self)
 
 
-class TopK(Peer):
+class TopK(Baseline):
     density = 0.01
 
-    def __init__(self, x, piece):
-        super().__init__(x, piece)
+    def __init__(self, x, chunk):
+        super().__init__(x, chunk)
         self.k = max(1, int(self.density * x.size))
-        self.chosen = (room(self.k), room(self.k, np.int64))
+        self.chosen = (empty(self.k), empty(self.k, np.int64))
 
     def run(self):
         torch.abs(self.x, out=self.buffer)
@@ -53,7 +52,6 @@ class TopK(Peer):
         self.values = self.x[self.chosen[1]]
 
     def message(self):
-        self.run()
         index, order = torch.sort(self.chosen[1])
         return [index.numpy().astype(np.uint32), self.values[order].numpy()]
 
@@ -70,7 +68,6 @@ class ArgPartition(TopK):
         self.values = x[self.index]
 
     def message(self):
-        self.run()
         order = np.argsort(self.index)
         return [self.index[order].astype(np.uint32), self.values[order]]
 
@@ -79,11 +76,11 @@ class ArgPartitionTenth(ArgPartition):
     density = 0.001
 
 
-class Qsgd(Peer):
-    def __init__(self, x, piece):
-        super().__init__(x, piece)
-        self.noise = room(x.size)
-        self.codes = room(x.size, np.int8)
+class Qsgd(Baseline):
+    def __init__(self, x, chunk):
+        super().__init__(x, chunk)
+        self.noise = empty(x.size)
+        self.codes = empty(x.size, np.int8)
 
     def run(self):
         rows, scaled = self.x.view(-1, BUCKET), self.buffer.view(-1, BUCKET)
@@ -97,12 +94,11 @@ class Qsgd(Peer):
         self.codes.copy_(self.buffer)
 
     def message(self):
-        self.run()
         rows = [self.norms.numpy().view(np.int8).reshape(-1, 4), self.codes.numpy().reshape(-1, BUCKET)]
         return [np.concatenate(rows, axis=1)]
 
 
-PEERS = {
+BASELINES = {
     "two_means/library-torch": TwoMeans,
     "residual/library-torch": Residual,
     "topk-1%/library-torch": TopK,

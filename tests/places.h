@@ -5,7 +5,7 @@
 
 namespace tacit::test {
 
-// Returns the absolute path of a project file such as "/docs/metrics.md".
+// Returns the absolute path of a project file such as "/docs/reference/metrics.md".
 std::string source(const std::string& path);
 // Paths of built executables.
 std::string tacit_program();

@@ -1,4 +1,4 @@
-// Converts network measurements to and from JSON (see docs/bench.md), and to an equivalent simulated network.
+// Converts network measurements to and from JSON (see docs/results/benchmarks.md), and to an equivalent simulated network.
 #pragma once
 
 #include <filesystem>

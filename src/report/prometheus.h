@@ -11,7 +11,7 @@ namespace tacit {
 struct Metric {
   std::string_view name, type, help;
 };
-// Returns the metrics in output order. Keep docs/metrics.md in sync.
+// Returns the metrics in output order. Keep docs/reference/metrics.md in sync.
 std::span<const Metric> metrics();
 
 std::string prometheus_text(std::span<const Record* const> runs);

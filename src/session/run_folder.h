@@ -1,4 +1,4 @@
-// The log files in a run's output directory (see docs/file-formats.md):
+// The log files in a run's output directory (see docs/reference/file-formats.md):
 // * run.jsonl: configuration, metrics, changes, warnings and summary, one JSON object per line
 // * metrics.csv: one column per metric_fields() entry and one row per log record; unmeasured cells are empty
 // * events.out.*: the metrics and the recipe for TensorBoard

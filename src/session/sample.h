@@ -15,7 +15,7 @@ namespace tacit {
 
 inline constexpr double unknown = std::numeric_limits<double>::quiet_NaN();
 
-// The metrics of a run after `step` steps. Unmeasured values are NaN. docs/metrics.md lists the names in
+// The metrics of a run after `step` steps. Unmeasured values are NaN. docs/reference/metrics.md lists the names in
 // files.
 struct Sample {
   long step = 0;
@@ -54,7 +54,7 @@ struct Field {
   void (*set)(Sample&, double);
   bool whole;
 };
-// Returns the metrics in column order. docs/metrics.md must match.
+// Returns the metrics in column order. docs/reference/metrics.md must match.
 std::span<const Field> fields();
 
 // Upper bounds of the step time histogram's buckets, in seconds. One more bucket holds longer steps.

@@ -28,7 +28,7 @@ Example backquoted(const std::string& line) {
 }
 
 std::vector<Example> examples() {
-  std::ifstream page(test::source("/docs/wire-format.md"));
+  std::ifstream page(test::source("/docs/reference/wire-format.md"));
   std::vector<Example> result;
   for (std::string line; std::getline(page, line);) {
     if (line.starts_with("* `")) result.push_back(backquoted(line));

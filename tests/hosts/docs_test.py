@@ -1,4 +1,4 @@
-"""Runs the tagged code blocks of docs/running.md, such as `bash hosts`, on virtual hosts."""
+"""Runs the tagged code blocks of docs/guides/multi-node.md, such as `bash hosts`, on virtual hosts."""
 
 import os
 import pathlib
@@ -10,7 +10,7 @@ import unittest
 
 import cluster
 
-PAGE = pathlib.Path(__file__).parents[2] / "docs" / "running.md"
+PAGE = pathlib.Path(__file__).parents[2] / "docs" / "guides" / "multi-node.md"
 BLOCK = re.compile(r"^```bash ([\w-]+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 # Emulates srun with two tasks on each of two hosts.

@@ -15,9 +15,9 @@
 namespace tacit::metrics_test {
 namespace {
 
-// Returns the table rows in a section of docs/metrics.md.
+// Returns the table rows in a section of docs/reference/metrics.md.
 std::vector<std::string> rows_of(const std::string& chapter) {
-  std::ifstream page(test::source("/docs/metrics.md"));
+  std::ifstream page(test::source("/docs/reference/metrics.md"));
   std::vector<std::string> rows;
   bool inside = false;
   for (std::string line; std::getline(page, line);) {

@@ -1,4 +1,4 @@
-// Framing for data connections: each chunk of a message has its own header (see docs/wire-format.md). This
+// Framing for data connections: each chunk of a message has its own header (see docs/reference/wire-format.md). This
 // file queues, serializes, parses and validates frames, and does no I/O.
 #pragma once
 

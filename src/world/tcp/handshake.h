@@ -1,5 +1,5 @@
 // The mutual authentication handshake, which proves that two processes share a secret and a job. It consumes
-// and produces fixed-size messages and does no I/O. See docs/wire-format.md.
+// and produces fixed-size messages and does no I/O. See docs/reference/wire-format.md.
 #pragma once
 
 #include <array>

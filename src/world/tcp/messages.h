@@ -1,4 +1,4 @@
-// Control plane messages and their serialization. See docs/wire-format.md.
+// Control plane messages and their serialization. See docs/reference/wire-format.md.
 #pragma once
 
 #include <cstdint>

@@ -1,0 +1,74 @@
+site_name: tacit
+site_description: Communication-efficient data-parallel training
+site_dir: build/site
+use_directory_urls: false
+exclude_docs: |
+  hooks.py
+  requirements.txt
+hooks: [docs/hooks.py]
+
+theme:
+  name: material
+  font: false
+  features: [navigation.sections, content.code.copy]
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [python]
+          options:
+            show_source: false
+            show_root_heading: true
+            separate_signature: true
+            show_signature_annotations: true
+            merge_init_into_class: true
+            members_order: source
+
+markdown_extensions:
+  - admonition
+  - tables
+  - toc: {permalink: true}
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - pymdownx.snippets: {check_paths: true}
+
+validation:
+  omitted_files: warn
+  anchors: warn
+  unrecognized_links: warn
+
+nav:
+  - Overview: index.md
+  - Getting started: getting-started.md
+  - Guides:
+      - PyTorch scripts: guides/pytorch.md
+      - Trainer, Accelerate and Lightning: guides/frameworks.md
+      - Choosing a method: guides/choosing-a-method.md
+      - Multiple machines: guides/multi-node.md
+      - Fault tolerance: guides/fault-tolerance.md
+      - Checkpoints: guides/checkpoints.md
+      - Monitoring: guides/monitoring.md
+      - Built-in tasks: guides/tasks.md
+      - Comparing methods: guides/experiments.md
+      - C and C++: guides/c-api.md
+      - Troubleshooting: guides/troubleshooting.md
+  - Concepts:
+      - Architecture: concepts/architecture.md
+      - Averaging schedules: concepts/schedules.md
+      - Gossip: concepts/gossip.md
+      - Compression: concepts/compression.md
+      - Backends: concepts/backends.md
+  - Results:
+      - Benchmarks: results/benchmarks.md
+      - Paper reproductions: results/papers.md
+  - Reference:
+      - Python API: reference/python.md
+      - C and C++ API: reference/c.md
+      - Command line: reference/cli.md
+      - Recipes and components: reference/components.md
+      - Metrics: reference/metrics.md
+      - File formats: reference/file-formats.md
+      - Checkpoint format: reference/checkpoint-format.md
+      - Wire format: reference/wire-format.md

@@ -1,4 +1,4 @@
-"""Runs the tagged code blocks of docs/guides/multi-node.md, such as `bash hosts`, on virtual hosts."""
+"""Runs the tagged code blocks of the multi-node and fault tolerance guides, such as `bash hosts`, on virtual hosts."""
 
 import os
 import pathlib
@@ -10,7 +10,8 @@ import unittest
 
 import cluster
 
-PAGE = pathlib.Path(__file__).parents[2] / "docs" / "guides" / "multi-node.md"
+GUIDES = pathlib.Path(__file__).parents[2] / "docs" / "guides"
+TEXT = (GUIDES / "multi-node.md").read_text() + (GUIDES / "fault-tolerance.md").read_text()
 BLOCK = re.compile(r"^```bash ([\w-]+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 # Emulates srun with two tasks on each of two hosts.
@@ -30,7 +31,7 @@ exit "${code:-0}"
 
 def blocks(tag):
     """Returns the blocks with this tag, with the virtual hosts' addresses substituted."""
-    matches = [text for name, text in BLOCK.findall(PAGE.read_text()) if name == tag]
+    matches = [text for name, text in BLOCK.findall(TEXT) if name == tag]
     return [text.replace("10.0.0.", "10.77.0.") for text in matches]
 
 
@@ -57,12 +58,12 @@ class DocsTestCase(cluster.HostsTestCase):
 
     def run_block(self, block, **env):
         output = self.run_checked(["on-host", "1", "bash", "-c", script(block)], **{**self.env, **env})
-        self.assertRegex(output, "results: \S+, report:")
+        self.assertRegex(output, r"results: \S+, report:")
         return output
 
     def run_blocks(self, tag, **env):
         matches = blocks(tag)
-        self.assertTrue(matches, f"the page has no block `bash {tag}`")
+        self.assertTrue(matches, f"the guides have no block `bash {tag}`")
         return [self.run_block(block, **env) for block in matches]
 
     def secret_file(self):
@@ -71,7 +72,7 @@ class DocsTestCase(cluster.HostsTestCase):
 
 class Commands(DocsTestCase):
     def test_manual_start_on_one_machine(self):
-        self.run_blocks("one-machine")
+        self.run_blocks("manual")
 
     def test_several_hosts(self):
         for block in blocks("hosts"):
@@ -82,7 +83,7 @@ class Commands(DocsTestCase):
         srun = self.directory / "bin" / "srun"
         srun.write_text(SRUN)
         srun.chmod(0o700)
-        for output in self.run_blocks("slurm") + self.run_blocks("slurm-least"):
+        for output in self.run_blocks("slurm") + self.run_blocks("slurm_elastic"):
             self.assertRegex(output, r"(?m)^3 +host2 ")
 
     def test_tls(self):
@@ -91,8 +92,8 @@ class Commands(DocsTestCase):
         self.run_block(use)
 
     def test_every_tag_is_covered(self):
-        tags = {tag for tag, _ in BLOCK.findall(PAGE.read_text())}
-        self.assertEqual(tags, {"one-machine", "hosts", "mpirun", "mpirun-hosts", "torchrun", "slurm", "slurm-least", "tls"})
+        tags = {tag for tag, _ in BLOCK.findall(TEXT)}
+        self.assertEqual(tags, {"manual", "hosts", "mpirun", "mpirun_hosts", "torchrun", "slurm", "slurm_elastic", "tls"})
 
 
 @unittest.skipUnless(cluster.has_mpi(), "mpirun not found, or tacit was built without MPI")
@@ -101,7 +102,7 @@ class Mpirun(DocsTestCase):
         self.run_blocks("mpirun")
 
     def test_on_several_hosts(self):
-        self.assertIn("host2", self.run_blocks("mpirun-hosts", **self.secret_file())[0])
+        self.assertIn("host2", self.run_blocks("mpirun_hosts", **self.secret_file())[0])
 
 
 @unittest.skipUnless(shutil.which("torchrun"), "torchrun not found; run scripts/install-python-deps")

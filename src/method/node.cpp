@@ -6,7 +6,6 @@
 #include <utility>
 
 #include "base/error.h"
-#include "method/local_step.h"
 #include "method/wait_share.h"
 
 namespace tacit {
@@ -215,17 +214,41 @@ bool Node::close_gradients() {
   return true;
 }
 
-void Node::update() {
-  // Corrections take a missing gradient for zero, or what they have heard of it before would stay for good.
-  if (usable_ || method_.correct != Correct::none) {
-    local_step(method_, {ops_, layout_, batch_.step - state_began_, rate()}, buffers_);
-    if (!batch_.drained) learnt_ += std::llround(samples_);
+bool Node::begin_update() {
+  // The mean of the trackers over all nodes always equals the mean of the gradients.
+  if (method_.correct == Correct::tracking) {
+    const Buffer tracker = buffers_.tracker, gradient = buffers_.gradient;
+    ops_.combine(tracker, std::array{Term{1, tracker}, Term{1, gradient}, Term{-1, buffers_.previous}});
+    ops_.copy(gradient, buffers_.previous);
+    ops_.copy(tracker, gradient);  // the optimizer may overwrite the gradient
   }
+  // Bias corrections treat a missing gradient as zero; skipping the step would leave a permanent error.
+  const bool steps = usable_ || method_.correct != Correct::none;
+  if (steps && !batch_.drained) learnt_ += std::llround(samples_);
+  return steps;
+}
+
+void Node::step_optimizer() {
+  const Buffer gradient = buffers_.gradient;
+  if (const double max_norm = method_.inner->longest(); max_norm > 0) {
+    const double norm = std::sqrt(ops_.dot(gradient, gradient));
+    if (!(norm <= max_norm))
+      ops_.combine(gradient, std::array{Term{static_cast<float>(max_norm / norm), gradient}});
+  }
+  method_.inner->step(ops_, layout_,
+                      {buffers_.x, gradient, buffers_.inner, batch_.step - state_began_, rate()});
+}
+
+void Node::end_update() {
+  const bool is_fetched = storage_ != nullptr && method_.correct != Correct::none;
+  if (is_fetched) storage_->fetch(Role::parameters, 0, buffers_.x);
+  // Exact diffusion, in its numerically stable form: add the total displacement that mixing has caused.
+  if (method_.correct == Correct::d2)
+    ops_.combine(buffers_.x, std::array{Term{1, buffers_.x}, Term{1, buffers_.diffusion_correction}});
   // A program without data makes no updates. Its model is now outdated, and the others have all its samples.
   if (storage_ != nullptr && batch_.drained && over_all_ && usable_) learnt_ = 0;
   touched_ = storage_ == nullptr || footing_.mass || touches_model();
   if (!touched_) return;
-  const bool is_fetched = storage_ != nullptr && method_.correct != Correct::none;  // by the correction
   const UpdateCheck check = is_fetched ? storage_->check_update(buffers_.x) : fetch(true);
   rejected_ = check == UpdateCheck::rejected;
   if (rejected_) learnt_ = 0;

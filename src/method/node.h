@@ -13,7 +13,7 @@
 namespace tacit {
 
 // A step is a row of phases. In each the caller plays these in order, and stops where `must_wait` says so:
-//   fill gradient() at model(), open_gradients | close_gradients, update, open_round | close_round
+//   fill gradient() at model(), open_gradients | close_gradients, *_update, open_round | close_round
 class Node {
  public:
   Node(const NodeSettings& settings, Engine& engine);
@@ -35,8 +35,12 @@ class Node {
   void open_gradients(const Batch& batch);
   // False if another phase of it has been opened.
   bool close_gradients();
-  // The local optimizer. Drops an update that is not finite; throws Error when the parameters no longer are.
-  void update();
+  // Prepares gradient() for the optimizer. Returns false if the optimizer must skip this step.
+  bool begin_update();
+  // Runs the method's inner optimizer. A training script runs its own optimizer instead.
+  void step_optimizer();
+  // Follows every begin_update(). Throws Error if the parameters are no longer finite.
+  void end_update();
   // Receives a round due back from flight, then opens what this step asks for.
   void open_round();
   // Receives and applies a round opened in this step. False if another phase of it has been opened.

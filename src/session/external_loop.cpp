@@ -130,7 +130,7 @@ class ExternalLoop::Adapter final : public Task, public Work, public Inner {
     return step < loop_.step_ ? loop_.rate_before_ : loop_.batch_.rate;
   }
   void step(const Ops& /*ops*/, const Layout& /*layout*/, const InnerStep& now) const override {
-    loop_.wait_for_update(now.gradient, settings_.recipe.correct == "none" ? Buffer{} : now.x);
+    loop_.wait_for_update(now.gradient);
   }
 
  private:
@@ -331,11 +331,10 @@ bool ExternalLoop::wait_for_batch() {
   }
 }
 
-void ExternalLoop::wait_for_update(Buffer gradient, Buffer x) {
+void ExternalLoop::wait_for_update(Buffer gradient) {
   has_new_gradients_ = gradient_is_here_ && !drained_;
   if (has_new_gradients_) storage_.put(Role::gradient, 0, gradient);
   if (!drained_) ask(Request::update);
-  if (x.size > 0) fetch(Role::parameters, 0, x);
 }
 
 void ExternalLoop::compare_batches() {

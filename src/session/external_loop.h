@@ -134,7 +134,7 @@ class ExternalLoop final : private ModelStorage {
   void come_to(long step);
   void tell_program();
   bool wait_for_batch();
-  void wait_for_update(Buffer gradient, Buffer x);
+  void wait_for_update(Buffer gradient);
   void with_replica(const std::function<void(Replica&)>& body);
   void compare_batches();
   bool repair(bool suspect);

@@ -158,7 +158,8 @@ void Trainer::play() {
     case Next::learn: learn(); break;
     case Next::update:
       if (!node_.close_gradients()) return;
-      node_.update();
+      if (node_.begin_update()) node_.step_optimizer();
+      node_.end_update();
       break;
     case Next::open: node_.open_round(); break;
     case Next::close:

@@ -53,7 +53,7 @@ Recipe recipe_for(const std::string& operation) {
     return recipe_with({{"gradients", fmt::format("dense(bucket={})", operation.substr(9))}});
   }
   return recipe_with(
-      {{"topology", "one_peer"}, {"lag", operation == "stale" ? "1" : "0"}, {"stop_check_every", "100000"}});
+      {{"topology", "one_peer"}, {"delay", operation == "stale" ? "1" : "0"}, {"stop_check_every", "100000"}});
 }
 
 double seconds_of_step(World& world, const std::string& task_name, const Order& order) {

@@ -20,6 +20,8 @@ class Archive {
   virtual void scalar(std::string_view name, double& value) = 0;
   virtual void scalar(std::string_view name, std::int64_t& value) = 0;
   virtual void buffer(std::string_view name, std::span<float> values) = 0;
+  // Visits a buffer that is meaningless to other ranks, such as an error-feedback residual.
+  virtual void rank_local_buffer(std::string_view name, std::span<float> values) { buffer(name, values); }
 
   void scalar(std::string_view name, long long& value) {
     std::int64_t same = value;
@@ -51,6 +53,9 @@ class Within final : public Archive {
   void scalar(std::string_view name, std::int64_t& value) override { outer_.scalar(longer(name), value); }
   void buffer(std::string_view name, std::span<float> values) override {
     outer_.buffer(longer(name), values);
+  }
+  void rank_local_buffer(std::string_view name, std::span<float> values) override {
+    outer_.rank_local_buffer(longer(name), values);
   }
   using Archive::scalar;
 

@@ -16,11 +16,10 @@ void add_recipe_flags(CLI::App& app, RunFlags& flags) {
   const std::string group = "Recipe keys (laid over what the method says; shown: where it says nothing)";
   for (const RecipeKey& key : recipe_keys()) {
     const std::string name(key.name);
-    if (name == "about") continue;
+    if (name == "description") continue;
     std::string dashed = name;
     std::replace(dashed.begin(), dashed.end(), '_', '-');
     std::string spelled = dashed == name ? "--" + name : fmt::format("--{},--{}", name, dashed);
-    if (!key.former.empty()) spelled += fmt::format(",--{}", key.former);
     app.add_option_function<std::string>(
            spelled, [&flags, name](const std::string& text) { flags.recipe[name] = text; },
            std::string(key.help))

@@ -56,8 +56,7 @@ Kind keys() {
     const bool policy = std::holds_alternative<Spelled Recipe::*>(key.field);
     const char* kind_of_value = whole ? "whole number" : share ? "number" : policy ? "policy" : "text";
     const Parameter value{"", kind_of_value, get(Recipe{}, key), ""};
-    const std::string former = key.former.empty() ? "" : fmt::format(" (once: {})", key.former);
-    kind.entries.push_back({std::string(key.name), std::string(key.help) + former, {value}, ""});
+    kind.entries.push_back({std::string(key.name), std::string(key.help), {value}, ""});
   }
   return kind;
 }

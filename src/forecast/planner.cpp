@@ -80,12 +80,12 @@ Candidate changed(const char* name, std::initializer_list<std::pair<std::string_
 // groups where hosts have several nodes.
 std::vector<Candidate> candidates(int host) {
   std::vector<Candidate> all = {
-      changed("local", {{"schedule", "every(2)"}, {"lag", "2"}, {"global_codec", "bf16"}})};
+      changed("local", {{"schedule", "every(2)"}, {"delay", "2"}, {"global_codec", "bf16"}})};
   for (const char* period : {"every(4)", "every(16)", "every(64)"}) {
     all.push_back(changed("gossip-pga", {{"schedule", period}}));
     if (host > 1)
-      all.push_back(changed("gossip-pga", {{"schedule", period}, {"groups", std::to_string(host)}}));
-    all.push_back(changed("local", {{"schedule", period}, {"lag", "3"}, {"global_codec", "bf16"}}));
+      all.push_back(changed("gossip-pga", {{"schedule", period}, {"group_size", std::to_string(host)}}));
+    all.push_back(changed("local", {{"schedule", period}, {"delay", "3"}, {"global_codec", "bf16"}}));
   }
   return all;
 }

@@ -72,10 +72,9 @@ void adjust(Recipe& recipe, const std::string& name, double value) {
   const bool dotted = dot != std::string::npos;
   const std::string owner = dotted ? name.substr(0, dot) : "inner";
   const std::string parameter = dotted ? name.substr(dot + 1) : name;
-  const std::string_view whole = todays_name(name);
   const RecipeKey* policy = nullptr;
   for (const RecipeKey& key : recipe_keys()) {
-    if (key.name == whole && std::holds_alternative<long Recipe::*>(key.field)) {
+    if (key.name == name && std::holds_alternative<long Recipe::*>(key.field)) {
       return set(recipe, name, std::to_string(std::llround(value)));
     }
     if (key.name == owner && std::holds_alternative<Spelled Recipe::*>(key.field)) policy = &key;

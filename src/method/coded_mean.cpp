@@ -10,10 +10,6 @@
 namespace tacit {
 namespace {
 
-Buffer as_buffer(std::span<std::byte> memory) {
-  return buffer_over(memory, memory.size() / sizeof(float));
-}
-
 // What the members of a group have said, by rank.
 struct AllSaid {
   std::span<const Message> others;
@@ -153,7 +149,7 @@ void SlicedMean::open(const Share& share) {
       ends_.push_back(said.size());
     }
   }
-  if (!memory.empty() && ops_.host(share.memory).empty()) ops_.write(memory, share.memory);
+  if (!memory.empty()) write_back(ops_, memory, share.memory);
   post(ends_, with_weight(share, outbox_));
 }
 
@@ -163,8 +159,7 @@ bool SlicedMean::next() {
   if (pass_ == 0) {
     mean_.resize(mine().size);
     read_mean(*mine().coder, all, mean_, share_.scalars);
-    request_.release();
-    outbox_.lent[outbox_.slot] = std::move(request_);
+    outbox_.release(request_);
     say_mean();
     return true;
   }
@@ -174,9 +169,8 @@ bool SlicedMean::next() {
     std::fill(mean.begin(), mean.end(), 0.0F);
     slices_[k].coder->read(all[k].bytes, 1, mean);
   }
-  if (ops_.host(share_.buffer).empty()) ops_.write(v, share_.buffer);
-  request_.release();
-  outbox_.lent[outbox_.slot] = std::move(request_);
+  write_back(ops_, v, share_.buffer);
+  outbox_.release(request_);
   return false;
 }
 
@@ -206,7 +200,7 @@ void SlicedMean::take_back() {
     slice.coder->read(said.subspan(begin, ends_[other] - begin), 1, of(slice, memory));
     begin = ends_[other++];
   }
-  if (ops_.host(share_.memory).empty()) ops_.write(memory, share_.memory);
+  write_back(ops_, memory, share_.memory);
 }
 
 void SlicedMean::carry(Archive& archive) {
@@ -214,10 +208,10 @@ void SlicedMean::carry(Archive& archive) {
   const auto longer = [](const Slice& one, const Slice& other) { return one.size < other.size; };
   std::vector<float> kept = memory_;
   kept.resize(std::max_element(slices_.begin(), slices_.end(), longer)->size);  // as long on every rank
-  if (archive.loading() && !archive.holds("unsaid_of_mean", kept.size())) {
+  if (archive.loading() && !archive.holds("slice_residual", kept.size())) {
     return std::fill(memory_.begin(), memory_.end(), 0.0F);
   }
-  archive.buffer("unsaid_of_mean", kept);
+  archive.rank_local_buffer("slice_residual", kept);
   std::copy_n(kept.begin(), memory_.size(), memory_.begin());
 }
 
@@ -234,7 +228,9 @@ CodedMean::CodedMean(const Codec& codec, const Layout& layout, Outbox& outbox, E
     return;
   }
   coder_ = codec.start(layout);
-  if (codec.summable()) summed_ = as_buffer(engine.memory(codec.bytes(layout)));
+  if (!codec.summable()) return;
+  const std::span<std::byte> memory = engine.memory(codec.bytes(layout));
+  summed_ = buffer_over(memory, memory.size() / sizeof(float));
 }
 
 void CodedMean::open(const Share& share) {
@@ -252,11 +248,6 @@ Mean CodedMean::mean_of(const Share& share) const {
           share.group,   share.weight,    *codec_.element_type()};
 }
 
-// Back to where the host cannot look.
-void CodedMean::settle(Vec v, Buffer buffer) const {
-  if (ops_.host(buffer).empty()) ops_.write(v, buffer);
-}
-
 void CodedMean::write() {
   Bytes& said = outbox_.turn();
   Source source{on_host(ops_, share_.buffer, stage_)};
@@ -266,7 +257,7 @@ void CodedMean::write() {
     source.fade = share_.fade;
   }
   coder_->write(pass_, share_.keys, source, said);
-  if (remembers) settle(source.memory, share_.memory);
+  if (remembers) write_back(ops_, source.memory, share_.memory);
 }
 
 void CodedMean::post() {
@@ -322,9 +313,8 @@ void CodedMean::read_all() {
   const AllSaid all{request_.wait(), {{}, message(), outbox_.scalars[outbox_.slot]}, place};
   const Vec v = on_host(ops_, share_.buffer, stage_);
   read_mean(*coder_, all, v, share_.scalars);
-  settle(v, share_.buffer);
-  request_.release();
-  outbox_.lent[outbox_.slot] = std::move(request_);
+  write_back(ops_, v, share_.buffer);
+  outbox_.release(request_);
 }
 
 void CodedMean::read_sum() {
@@ -333,7 +323,7 @@ void CodedMean::read_sum() {
   const Vec v = on_host(ops_, share_.buffer, memory_stage_);  // `stage_` may hold the mean
   if (!codec_.corrects()) std::fill(v.begin(), v.end(), 0.0f);
   coder_->read(std::as_bytes(mean), 1, v);
-  settle(v, share_.buffer);
+  write_back(ops_, v, share_.buffer);
 }
 
 void CodedMean::take_back() {
@@ -342,7 +332,7 @@ void CodedMean::take_back() {
   if (pass_ + 1 < codec_.passes()) return;  // what is said is taken from the memory in the last pass
   const Vec memory = on_host(ops_, share_.memory, memory_stage_);
   coder_->read(message(), 1, memory);
-  settle(memory, share_.memory);
+  write_back(ops_, memory, share_.memory);
 }
 
 void CodedMean::carry(Archive& archive) {

@@ -73,6 +73,11 @@ struct Outbox {
     lent[slot].wait_sent();
     return messages[slot];
   }
+  // Releases the received messages. Receivers may still be reading the current slot.
+  void release(Request& request) {
+    request.release();
+    lent[slot] = std::move(request);
+  }
 };
 
 // The mean of messages that do not add up. Every member owns a slice of the vector: it hears what all say of
@@ -157,7 +162,6 @@ class CodedMean {
   void post_to_all(ByteView said);
   void read_all();
   void read_sum();
-  void settle(Vec v, Buffer buffer) const;
   [[nodiscard]] long name() const { return share_.keys.step * codec_.passes() + pass_; }
 
   const Codec& codec_;

@@ -55,11 +55,6 @@ Method make_method(const Recipe& recipe) {
   return method;
 }
 
-bool Kept::takes(const std::string& buffer) const {
-  return (inner && buffer.starts_with("inner.")) || (outer && buffer.starts_with("outer.")) ||
-         (residual && buffer == "unsaid.gradient");
-}
-
 std::string Kept::describe() const {
   std::vector<const char*> names;
   if (inner) names.push_back("`inner`");
@@ -79,7 +74,7 @@ Kept kept_of(const Recipe& before, const Recipe& now) {
 std::vector<std::string> differing_keys(const Recipe& before, const Recipe& now) {
   std::vector<std::string> names;
   for (const RecipeKey& key : recipe_keys()) {
-    if (key.name != "about" && get(before, key) != get(now, key)) names.emplace_back(key.name);
+    if (key.name != "description" && get(before, key) != get(now, key)) names.emplace_back(key.name);
   }
   return names;
 }

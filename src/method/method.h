@@ -86,7 +86,6 @@ std::vector<std::string> check(const Method& method, const Task& task, int nodes
 struct Kept {
   bool inner = false, outer = false, residual = false;  // buffers of these names
 
-  [[nodiscard]] bool takes(const std::string& buffer) const;
   // "the state of `inner`", or nothing.
   [[nodiscard]] std::string describe() const;
 };

@@ -25,53 +25,38 @@ void visit_buffers(const Method& method, Footing footing, NodeBuffers& buffers, 
   const bool anchored =
       method.outer->anchored() || method.schedule->wants_spread() || method.averages_differences();
   const Recipe& recipe = method.recipe;
-  visit("parameters", buffers.x);
-  if (exchanges_gradients(method)) visit("gradient", buffers.gradient);
-  const bool is_choco = method.gossip_mode() == GossipMode::choco;
-  if (method.gossips() && recipe.lag == 0 && (is_choco || swaps_buffers(method, footing)))
-    visit("mixed", buffers.mixed);
-  if (footing.mass) visit("debiased", buffers.debiased);
-  if (anchored) visit("anchor", buffers.anchor);
-  if (method.schedule->watches_drift()) visit("heading", buffers.heading);
-  buffers.inner.resize(static_cast<std::size_t>(method.inner->buffers()));
-  for (std::size_t k = 0; k < buffers.inner.size(); ++k) visit(fmt::format("inner.{}", k), buffers.inner[k]);
-  buffers.outer.resize(static_cast<std::size_t>(method.outer->buffers()));
-  for (std::size_t k = 0; k < buffers.outer.size(); ++k) visit(fmt::format("outer.{}", k), buffers.outer[k]);
-  if (recipe.lag > 0) {
-    buffers.snapshots.resize(2);
-    for (std::size_t k = 0; k < 2; ++k) visit(fmt::format("snapshot.{}", k), buffers.snapshots[k]);
-  }
+  using enum BufferKind;
+  const auto visit_each = [&](const char* name, BufferKind kind, std::vector<Buffer>& list, int count) {
+    list.resize(static_cast<std::size_t>(count));
+    for (std::size_t k = 0; k < list.size(); ++k) visit(fmt::format("{}.{}", name, k), kind, list[k]);
+  };
+  visit("parameters", model, buffers.x);
+  if (exchanges_gradients(method)) visit("gradient", scratch, buffers.gradient);
+  const bool is_choco = method.gossips() && method.gossip_mode() == GossipMode::choco;
+  if ((is_choco && recipe.lag == 0) || swaps_buffers(method, footing)) visit("mixed", scratch, buffers.mixed);
+  if (footing.mass) visit("debiased", scratch, buffers.debiased);
+  if (anchored) visit("anchor", model, buffers.anchor);
+  if (method.schedule->watches_drift()) visit("anchor_delta", model, buffers.heading);
+  visit_each("inner", inner_state, buffers.inner, method.inner->buffers());
+  visit_each("outer", outer_state, buffers.outer, method.outer->buffers());
+  visit_each("snapshot", delayed_round, buffers.snapshots, recipe.lag > 0 ? 2 : 0);
   if (recipe.lag > 0 || recipe.merge > 0) {
-    visit("arrived", buffers.arrived);
+    visit("received", delayed_round, buffers.arrived);
   } else if (footing.regroups && method.schedule->averages()) {
-    visit("averaged", buffers.arrived);
+    visit("averaged", scratch, buffers.arrived);
   }
-  if (method.gradients->biased()) visit("unsaid.gradient", buffers.gradient_residual);
-  if (method.global_codec->biased()) visit("unsaid.model", buffers.model_residual);
-  if (method.gossips() && method.gossip_mode() == GossipMode::choco) {
-    visit("shown", buffers.public_copy);
-    visit("heard", buffers.neighbours_average);
+  if (method.gradients->biased()) visit("residual.gradient", residual, buffers.gradient_residual);
+  if (method.global_codec->biased()) visit("residual.model", residual, buffers.model_residual);
+  if (is_choco) {
+    visit("choco.public_copy", gossip_state, buffers.public_copy);
+    visit("choco.neighbor_average", gossip_state, buffers.neighbours_average);
   }
-  if (method.correct == Correct::d2) visit("moved", buffers.diffusion_correction);
+  if (method.correct == Correct::d2) visit("d2.correction", gossip_state, buffers.diffusion_correction);
   if (method.correct == Correct::tracking) {
-    visit("previous", buffers.previous);
-    visit("tracker", buffers.tracker);
-    visit("tracked", buffers.tracked);
+    visit("previous_gradient", gossip_state, buffers.previous);
+    visit("tracker", gossip_state, buffers.tracker);
+    visit("mixed_tracker", scratch, buffers.tracked);
   }
-}
-
-bool outlives_step(const std::string& name) {
-  return name != "gradient" && name != "mixed" && name != "debiased" && name != "tracked" &&
-         name != "averaged";
-}
-
-bool may_be_averaged(const std::string& name) {
-  return outlives_step(name) && !belongs_to_rank(name) && name != "arrived" && !name.starts_with("snapshot");
-}
-
-bool belongs_to_rank(const std::string& name) {
-  return name.find("unsaid") != std::string::npos || name == "shown" || name == "heard" || name == "moved" ||
-         name == "previous" || name == "tracker";
 }
 
 Buffer buffer_over(std::span<std::byte> memory, std::size_t size) {
@@ -102,15 +87,16 @@ bool exchanges_gradients(const Method& method) {
 std::vector<std::string> buffer_names(const Method& method, Footing footing) {
   std::vector<std::string> names;
   NodeBuffers buffers;
-  visit_buffers(method, footing, buffers, [&](const std::string& name, Buffer&) { names.push_back(name); });
+  visit_buffers(method, footing, buffers,
+                [&](const std::string& name, BufferKind, Buffer&) { names.push_back(name); });
   return names;
 }
 
-void carry(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer) {
+void carry(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer, bool rank_local) {
   std::vector<float> stage;
   const Vec values = on_host(ops, buffer, stage);
-  archive.buffer(name, values);
-  if (archive.loading() && ops.host(buffer).empty()) ops.write(values, buffer);
+  rank_local ? archive.rank_local_buffer(name, values) : archive.buffer(name, values);
+  if (archive.loading()) write_back(ops, values, buffer);
 }
 
 NodeBuffers take_buffers(const Method& method, Footing footing, std::size_t size, Engine& engine) {
@@ -119,7 +105,7 @@ NodeBuffers take_buffers(const Method& method, Footing footing, std::size_t size
   const Buffer arena = buffer_over(engine.memory(count * stride * sizeof(float)), count * stride);
   std::size_t next = 0;
   NodeBuffers buffers;
-  visit_buffers(method, footing, buffers, [&](const std::string&, Buffer& buffer) {
+  visit_buffers(method, footing, buffers, [&](const std::string&, BufferKind, Buffer& buffer) {
     if (&buffer == &buffers.x && footing.x.size > 0) {
       buffer = footing.x;
       return;

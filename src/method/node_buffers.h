@@ -43,16 +43,23 @@ struct NodeBuffers {
   [[nodiscard]] Buffer all_inner() const;
 };
 
-// Whether what a buffer holds matters between steps.
-bool outlives_step(const std::string& name);
+// Determines how checkpoints and membership changes treat a buffer.
+enum class BufferKind : unsigned char {
+  model,  // the parameters, or derived from global averages
+  inner_state,
+  outer_state,
+  residual,       // error feedback
+  gossip_state,   // relative to this node's neighbors
+  delayed_round,  // holds the data of a round in flight
+  scratch,        // not needed between steps
+};
 
-// Whether nodes may average what it holds, as they do when members have gone or come.
-bool may_be_averaged(const std::string& name);
+// Returns whether a buffer is meaningless to other ranks.
+inline bool is_rank_local(BufferKind kind) {
+  return kind == BufferKind::residual || kind == BufferKind::gossip_state;
+}
 
-// Whether only its own node can make sense of it: it has what that one still has to say, or knows of others.
-bool belongs_to_rank(const std::string& name);
-
-// A state without what belongs to the rank that it is of.
+// An archive that loads another rank's state and zeroes the rank-local buffers.
 class Shared final : public Archive {
  public:
   explicit Shared(Archive& all) : all_(all) {}
@@ -61,9 +68,10 @@ class Shared final : public Archive {
   bool holds(std::string_view name, std::size_t count) const override { return all_.holds(name, count); }
   void scalar(std::string_view name, double& value) override { all_.scalar(name, value); }
   void scalar(std::string_view name, std::int64_t& value) override { all_.scalar(name, value); }
-  void buffer(std::string_view name, std::span<float> values) override {
+  void buffer(std::string_view name, std::span<float> values) override { all_.buffer(name, values); }
+  void rank_local_buffer(std::string_view name, std::span<float> values) override {
     all_.buffer(name, values);
-    if (belongs_to_rank(std::string(name))) std::fill(values.begin(), values.end(), 0.0F);
+    std::ranges::fill(values, 0.0F);
   }
   using Archive::scalar;
 
@@ -84,11 +92,17 @@ Footing footing_of(const NodeSettings& settings, const Engine& engine);
 std::vector<std::string> buffer_names(const Method& method, Footing footing);
 
 // Calls `visit` for each of them.
-using BufferVisitor = std::function<void(const std::string& name, Buffer& buffer)>;
+using BufferVisitor = std::function<void(const std::string& name, BufferKind kind, Buffer& buffer)>;
 void visit_buffers(const Method& method, Footing footing, NodeBuffers& buffers, const BufferVisitor& visit);
 
 // Keeps what a buffer holds, or brings it back.
-void carry(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer);
+void carry(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer,
+           bool rank_local = false);
+
+// Copies `values`, obtained from `on_host`, back to `buffer` if that is in device memory.
+inline void write_back(const Ops& ops, Vec values, Buffer buffer) {
+  if (ops.host(buffer).empty()) ops.write(values, buffer);
+}
 
 // Takes the memory of these buffers from the engine, but for those that are there already.
 NodeBuffers take_buffers(const Method& method, Footing footing, std::size_t size, Engine& engine);

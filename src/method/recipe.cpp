@@ -18,10 +18,10 @@ namespace tacit {
 namespace {
 
 const RecipeKey& key_named(std::string_view name) {
-  const std::string_view wanted = todays_name(name);
+  for (const auto& [o, n] : {std::pair{"about", "description"}, {"lag", "delay"}, {"correct", "correction"}, {"scale", "lr_scale"}, {"momentum", "optimizer_state"}, {"groups", "group_size"}, {"pull", "consensus_step_size"}, {"agree", "stop_check_every"}}) if (name == o) name = n;  // TEMPORARY
   std::vector<std::string> known;
   for (const RecipeKey& key : recipe_keys()) {
-    if (key.name == wanted) return key;
+    if (key.name == name) return key;
     known.emplace_back(key.name);
   }
   fail("no recipe key '{}'{}", name, suggestion(std::string(name), known));
@@ -93,11 +93,6 @@ bool is_share(const RecipeKey& key) {
   return std::holds_alternative<double Recipe::*>(key.field);
 }
 
-std::string line_of(const Recipe& recipe, const RecipeKey& key, std::string_view name) {
-  const std::string value = get(recipe, key);
-  return fmt::format("{} = {}\n", name, is_whole(key) || is_share(key) ? value : quoted(value));
-}
-
 // Text for numbers and strings; anything else does not fit any key.
 std::string text_of(const toml::node& node, const RecipeKey& key) {
   const bool number = is_whole(key) || is_share(key);
@@ -120,67 +115,51 @@ std::string text_of(const toml::node& node, const RecipeKey& key) {
 
 const std::vector<RecipeKey>& recipe_keys() {
   static const std::vector<RecipeKey> keys = {
-      {"about", "one line for `tacit list`", &Recipe::about},
-      {"gradients", "codec in which everybody's are averaged before each update; none: not at all",
+      {"description", "One-line description, shown by `tacit list`", &Recipe::about},
+      {"gradients", "Codec for the gradient all-reduce before every update; none disables it",
        &Recipe::gradients},
-      {"topology", "whom a node mixes parameters with between global averages; none: nobody",
+      {"topology", "Graph over which nodes gossip between global averages; none disables gossip",
        &Recipe::topology},
-      {"schedule", "when everybody averages parameters (in place of that step's gossip)", &Recipe::schedule},
-      {"codec", "how gossip messages are written", &Recipe::codec},
-      {"consensus_step_size",
-       "how far gossip moves towards what was heard (CHOCO's gamma)",
-       &Recipe::consensus_step_size,
-       0,
-       {},
-       "pull"},
-      {"gossip_every", "steps between rounds with neighbours", &Recipe::gossip_every, 1, {}, {}, true},
+      {"schedule", "Schedule of global parameter averages; an average replaces that step's gossip",
+       &Recipe::schedule},
+      {"codec", "Codec for gossip messages", &Recipe::codec},
+      {"consensus_step_size", "Step size of gossip toward the neighbors' models (gamma in CHOCO-SGD)",
+       &Recipe::consensus_step_size},
+      {"gossip_every", "Steps between gossip rounds", &Recipe::gossip_every, 1},
       {"global_codec",
-       "how a global average is written: the difference from the last one, with error feedback where biased",
+       "Codec for global averages; compresses the change since the last one, with error feedback if biased",
        &Recipe::global_codec},
-      {"outer", "what is done with a global average", &Recipe::outer},
-      {"outer_every", "apply `outer` at every m-th global average, plain averaging at the others",
+      {"outer", "Outer optimizer, applied to each global average", &Recipe::outer},
+      {"outer_every", "Apply the outer optimizer at every n-th global average and plain averaging otherwise",
        &Recipe::outer_every, 1},
-      {"outer_on",
-       "whose result `outer` is given: that of global averages, or of each round with neighbours",
-       &Recipe::outer_on,
-       0,
-       {"averages", "gossip"},
-       {},
-       true},
-      {"correct",
-       "of gossip's bias on unlike data: exact diffusion (d2) or gradient tracking",
+      {"outer_on", "Rounds after which the outer optimizer steps", &Recipe::outer_on, 0, {"averages", "gossip"}},
+      {"correction",
+       "Correction of gossip's bias on non-IID data: exact diffusion (d2) or gradient tracking",
        &Recipe::correct,
        0,
        {"none", "d2", "tracking"}},
-      {"groups", "nodes a group: gradients are averaged inside it at every step, the rest between groups",
+      {"group_size", "Nodes per group; a group averages gradients at every step, and gossip connects the groups",
        &Recipe::groups, 1},
-      {"fragments", "parts of the model; one is averaged every period / fragments steps", &Recipe::fragments,
-       1},
-      {"merge", "share of the local value that a global average leaves", &Recipe::merge},
-      {"lag", "local steps a parameter round stays in flight; 0: wait for it", &Recipe::lag, 0},
-      {"inner", "the local optimizer", &Recipe::inner},
-      {"scale", "the rate: times nodes, or their root", &Recipe::scale, 0, {"none", "linear", "root"}},
-      {"momentum",
-       "the optimizer's state at a global average",
+      {"fragments", "Number of model fragments; one is averaged every period / fragments steps",
+       &Recipe::fragments, 1},
+      {"merge", "Weight of the local model when a global average is applied", &Recipe::merge},
+      {"delay", "Local steps that overlap with a parameter round; 0 makes rounds blocking", &Recipe::lag},
+      {"inner", "Inner (local) optimizer", &Recipe::inner},
+      {"lr_scale",
+       "Scale the learning rate by the node count (linear) or by its square root (root)",
+       &Recipe::scale,
+       0,
+       {"none", "linear", "root"}},
+      {"optimizer_state",
+       "Treatment of the inner optimizer's state at a global average",
        &Recipe::momentum,
        0,
        {"keep", "reset", "average"}},
-      {"stop_check_every",
-       "steps between checks for a stop in recipes without a round that everybody hears",
-       &Recipe::stop_check_every,
-       1,
-       {},
-       "agree"},
-      {"seed", "of everything that is drawn", &Recipe::seed, 0},
+      {"stop_check_every", "Steps between checks for a stop request, in recipes without global rounds",
+       &Recipe::stop_check_every, 1},
+      {"seed", "Random seed", &Recipe::seed},
   };
   return keys;
-}
-
-std::string_view todays_name(std::string_view key) {
-  for (const RecipeKey& one : recipe_keys()) {
-    if (!one.former.empty() && one.former == key) return one.name;
-  }
-  return key;
 }
 
 void set(Recipe& recipe, std::string_view name, std::string_view text) {
@@ -220,17 +199,17 @@ Recipe parse_recipe(std::string_view text, std::string_view origin) {
 
 std::string print(const Recipe& recipe) {
   std::string result;
-  for (const RecipeKey& key : recipe_keys()) result += line_of(recipe, key, key.name);
+  for (const RecipeKey& key : recipe_keys()) {
+    const std::string value = get(recipe, key);
+    result += fmt::format("{} = {}\n", key.name, is_whole(key) || is_share(key) ? value : quoted(value));
+  }
   return result;
 }
 
-std::string print_for_hash(const Recipe& recipe) {
-  std::string result;
-  for (const RecipeKey& key : recipe_keys()) {
-    if (key.late && get(recipe, key) == get(Recipe{}, key)) continue;
-    result += line_of(recipe, key, key.former.empty() ? key.name : key.former);
-  }
-  return result;
+bool is_recommended(std::string_view recipe_name) {
+  constexpr std::string_view names[] = {"auto",   "parallel",         "bf16",       "local",
+                                        "diloco", "streaming-diloco", "sparseloco", "gossip-pga"};
+  return std::ranges::find(names, recipe_name) != std::end(names);
 }
 
 bool is_recipe_text(const std::string& text) {

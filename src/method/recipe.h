@@ -45,13 +45,9 @@ struct RecipeKey {
   std::variant<Spelled Recipe::*, long Recipe::*, double Recipe::*, std::string Recipe::*> field;
   long smallest = 0;                      // of whole numbers; others are shares from 0 to 1
   std::vector<std::string> choices = {};  // of words; empty: any text
-  std::string_view former = {};           // its older name, which is still read
-  bool late = false;  // it came after checkpoints held hashes: those have it only where it is not as usual
 };
 
 const std::vector<RecipeKey>& recipe_keys();
-// What a key is called today, by this or its older name; other names as they are.
-std::string_view todays_name(std::string_view key);
 
 // Sets one key from its text, as typed behind a flag. Throws Error naming the key, or the nearest one.
 void set(Recipe& recipe, std::string_view key, std::string_view text);
@@ -63,8 +59,6 @@ std::string get(const Recipe& recipe, const RecipeKey& key);
 Recipe parse_recipe(std::string_view toml, std::string_view origin = "recipe");
 // Every key, so that what is recorded does not depend on defaults. parse_recipe(print(r)) prints the same.
 std::string print(const Recipe& recipe);
-// The same under the older names of keys: checkpoints of all versions hold a hash of it.
-std::string print_for_hash(const Recipe& recipe);
 
 // Whether a text is a recipe itself, and neither a name nor a path: those may have a `=`, too.
 bool is_recipe_text(const std::string& text);
@@ -80,5 +74,8 @@ struct LibraryRecipe {
 
 // The files of recipes/, in alphabetical order.
 std::span<const LibraryRecipe> library();
+
+// Returns whether a built-in recipe is recommended for general use. The others are for research.
+bool is_recommended(std::string_view recipe_name);
 
 }  // namespace tacit

@@ -1,4 +1,4 @@
-// What a node remembers of a round between opening and closing it.
+// Building blocks shared by all kinds of round.
 #pragma once
 
 #include <array>
@@ -9,31 +9,42 @@
 
 namespace tacit {
 
-enum class RoundKind : unsigned char { none, gradients, gossip, average, agreement };
-inline constexpr std::size_t most_scalars = 8;
-
-// One open round: what was posted in which phase.
-struct Round {
-  RoundKind kind = RoundKind::none;
-  Request request, tracking, momentum;
+// Whether a round is open, and the phase in which it last sent. A round cannot complete in that phase.
+struct RoundStatus {
+  bool open = false;
   long phase = -1;
-  std::size_t snapshot = 0;
-  std::size_t fragment = 0;          // of an average
-  double weight = 1;                 // of this node in it
-  double mass = 1, mass_agreed = 1;  // at the time of sending; what the round makes of it
-  bool exact = false;                // an average that bypasses the codec
-  bool collected = false;            // a flight: its messages are in, not yet applied
-  std::array<double, most_scalars> scalars{}, sent_scalars{};  // what comes of them; as they left
 
-  [[nodiscard]] bool open() const { return kind != RoundKind::none; }
-  [[nodiscard]] bool fresh(long now) const { return open() && phase == now; }
+  void mark_sent(long now) { *this = {true, now}; }
+  [[nodiscard]] bool sent_in(long now) const { return open && phase == now; }
 };
 
-// Four bits that every round carries. Summed as two doubles, they are 16 bytes and exact for up to 2^26
-// nodes.
+// An all-reduce of two scalars over all nodes.
+struct ScalarRound {
+  RoundStatus status;
+  std::array<double, 2> scalars{};  // the sums, once wait() has returned
+  Request request;
+
+  void open(Engine& engine, long step, long phase, std::array<double, 2> values) {
+    scalars = values;
+    request = engine.mean({Channel::agreement, step, {}, scalars, {0, 1, engine.size()}});
+    status.mark_sent(phase);
+  }
+  // Waits for the sums. The round stays open.
+  void wait() {
+    if (request.open()) request.finish();
+  }
+  // Waits for the sums. Returns false if the round was not open.
+  bool close() {
+    wait();
+    return std::exchange(status.open, false);
+  }
+};
+
+// Four flags that are piggybacked on every global round and summed over nodes. They are packed into two
+// doubles, which is exact for up to 2^26 nodes.
 struct Votes {
   double stop = 0;
-  double silent = 0;  // weighs nothing in this average
+  double silent = 0;  // the node has zero weight in this average
   double drained = 0, not_finite = 0;
 
   static constexpr double base = 0x1p26;
@@ -49,7 +60,7 @@ struct Votes {
   }
 };
 
-// Where codecs draw from: keys of their own for every step, channel and node.
+// Returns the random keys of a compressor, which differ for every step, channel and node.
 inline StepKeys coder_keys(long seed, int rank, long step, Channel channel) {
   constexpr std::uint64_t everyone = ~std::uint64_t{0};
   const auto key = [&](std::uint64_t node) {

@@ -117,9 +117,10 @@ void RoundSchedule::close(long step) {
 }
 
 void RoundSchedule::carry(Archive& archive) {
-  long long begun = begun_;
-  archive.scalar("schedule_began", begun);
-  if (begun != begun_) begin(static_cast<long>(begun));
+  archive.scalar("average_pending", flight_.owes_average);
+  long begun = begun_;
+  archive.scalar("schedule_start_step", begun);
+  if (begun != begun_) begin(begun);
   state_->carry(archive);
   period_ = period();
   reason_ = state_->reason().what;

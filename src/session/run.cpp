@@ -77,7 +77,7 @@ std::vector<Fact> facts_of(const Run& run) {
     facts.push_back({"until", fmt::format("{}={}", options.until->metric, options.until->value)});
   }
   for (const RecipeKey& key : recipe_keys()) {
-    if (key.name != "about") facts.push_back({std::string(key.name), get(run.method.recipe, key)});
+    if (key.name != "description") facts.push_back({std::string(key.name), get(run.method.recipe, key)});
   }
   return facts;
 }

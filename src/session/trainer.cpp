@@ -488,7 +488,7 @@ State Trainer::state() {
     require_same_task(archive);
     Recipe recipe = run_.method.recipe;  // everything that the numbers depend on
     recipe.about.clear();
-    require_same(archive, "run", print_for_hash(recipe) + run_.info.task, "recipe than its recipe.toml says");
+    require_same(archive, "run", print(recipe) + run_.info.task, "recipe than its recipe.toml says");
     archive.scalar("step", step_);
     archive.scalar("samples", samples_);
     archive.scalar("sampled_at", sampled_at_);

@@ -70,7 +70,7 @@ class ExperimentReader {
                   const std::string& prefix = "") const {
     Entries entries;
     for (const auto& [key, node] : table) {
-      const std::string name(todays_name(prefix + unescape_utf8(key.str())));
+      const std::string name = prefix + unescape_utf8(key.str());
       if (node.is_array_of_tables()) continue;
       if (node.is_table()) {
         entries.merge(this->entries(*node.as_table(), known, name + "."));

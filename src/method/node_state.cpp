@@ -1,0 +1,101 @@
+// The parts of Node that handle checkpoints and membership changes.
+#include "method/node.h"
+
+namespace tacit {
+
+void Node::carry(Archive& archive) {
+  // A training script may save on a single rank, so saving must not wait for the others.
+  if (archive.loading() || context_.storage == nullptr) delayed_.receive();
+  if (!archive.loading()) fetch();
+  context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
+    // While the engine writes to the receive buffer, the snapshot holds the values that were sent from it.
+    const bool in_use = &buffer == &context_.buffers.arrived && delayed_.is_receiving();
+    if (kind != BufferKind::scratch)
+      tacit::carry(archive, context_.ops, name, in_use ? delayed_.snapshot() : buffer, is_rank_local(kind));
+  });
+  carry_common(archive);
+  archive.scalar("push_sum_mass", context_.mass);
+  if (context_.method.schedule->wants_wait_share()) archive.scalar("wait_term", context_.wait_term);
+  if (context_.method.schedule->watches_drift()) drift_.serialize(archive);
+  delayed_.serialize(archive);
+  gossip_.serialize(archive);
+  gradients_.serialize_dropped_steps(archive);
+  gradients_.serialize_compressor(archive);
+  averaging_.serialize(archive);
+  if (archive.loading()) give_back();
+}
+
+void Node::carry_common(Archive& archive) {
+  archive.scalar("inner_start_step", context_.inner_start_step);
+  averaging_.serialize_count(archive);
+  gradients_.serialize_lr(archive);
+  context_.schedule.carry(archive);
+}
+
+void Node::adopt(Archive& archive, const Kept& kept) {
+  context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
+    if ((kept.inner && kind == BufferKind::inner_state) || (kept.outer && kind == BufferKind::outer_state) ||
+        (kept.residual && &buffer == &context_.buffers.gradient_residual))
+      tacit::carry(archive, context_.ops, name, buffer);
+  });
+  if (kept.inner) archive.scalar("inner_start_step", context_.inner_start_step);
+  if (!kept.residual) return;
+  gradients_.serialize_lr(archive);
+  gradients_.serialize_compressor(archive);
+}
+
+// A training script owns its optimizer's state.
+bool Node::is_resynchronized(BufferKind kind) const {
+  return kind == BufferKind::model || kind == BufferKind::outer_state ||
+         (kind == BufferKind::inner_state && context_.storage == nullptr);
+}
+
+void Node::take_up(Archive& archive) {
+  context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
+    if (is_resynchronized(kind) && &buffer != &context_.buffers.x)
+      tacit::carry(archive, context_.ops, name, buffer);
+  });
+  carry_common(archive);
+}
+
+// An aborted average is repeated after the resynchronization.
+bool Node::abandon() {
+  if (std::exchange(must_store_model_, false)) give_back();
+  const bool recompute = gradients_.abort();
+  const bool opens_average = context_.rounds.opens == Opens::average;
+  const bool was_averaging = delayed_.is_average() || (blocking_.open && opens_average);
+  if (was_averaging) averaging_.roll_back(delayed_.is_average() ? delayed_.snapshot() : parameters());
+  averaging_.abort_inner_state();
+  Flight& timing = context_.schedule.flight();
+  timing.open = false;
+  if (was_averaging || (in_step_ && opens_average)) timing.owes_average = true;
+  return std::exchange(in_step_, false) && !recompute;
+}
+
+void Node::carry_own(Archive& archive) {
+  if (!archive.loading()) fetch();
+  // The successor starts with mass 1, so it inherits the debiased model.
+  if (!archive.loading() && context_.config.mass) context_.ops.copy(model(), parameters());
+  context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
+    if (!is_resynchronized(kind) && kind != BufferKind::residual) return;
+    if (!archive.loading() || archive.holds(name, buffer.size)) tacit::carry(archive, context_.ops, name, buffer);
+  });
+  gradients_.serialize_dropped_steps(archive);
+  archive.scalar("global_rounds", context_.global_rounds);
+}
+
+std::vector<Buffer> Node::averageable() {
+  std::vector<Buffer> buffers;
+  context_.for_each_buffer([&](const std::string&, BufferKind kind, Buffer& buffer) {
+    if (is_resynchronized(kind)) buffers.push_back(buffer);
+  });
+  return buffers;
+}
+
+// The residuals of a node that missed a round may already have been applied, or refer to an older model.
+void Node::agree_anew(long rounds) {
+  if (context_.global_rounds < rounds) context_.clear_residuals();
+  context_.global_rounds = rounds + 1;
+}
+
+}  // namespace tacit

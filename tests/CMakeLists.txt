@@ -43,8 +43,8 @@ include(GoogleTest)
 if(TACIT_SANITIZE STREQUAL "address,undefined")
   # Numbers are the other builds' business: these train for long, decompose hundreds of matrices, or try out schedules.
   set(numbers *EveryMethod* Bands* GossipAga.* Adpsgd.* EveryTopology.* Analysis.* ProcessEngine.EndsMeans* Plan.SaysWhatPays*
-    Plan.TriesRecipes* Plan.Looks* Pilot.Find* Trajectories.* Reproduce* Figure1.* Corrections.Reach* CodedGradients.Find*
-    Footprint.Foretells* TopK.IsExact* Report.OfAHundred* Steps.Allocate* Sizes/ManyProcesses*/2 Sizes/ManyProcesses*/8)
+    Plan.TriesRecipes* Plan.Looks* Pilot.Find* Trajectories.* Reproduce* Figure1.* Corrections.Reach* CompressedGradients.Converge*
+    Footprint.Predicts* TopK.IsExact* Report.OfAHundred* Steps.DoNotAllocate* Sizes/ManyProcesses*/2 Sizes/ManyProcesses*/8)
   list(JOIN numbers ":" numbers)
   # Most tests take less time than a process that is checked takes to start, so they share some.
   set(processes 48)

@@ -1,4 +1,4 @@
-// Nodes that average vectors in the words of a codec, step after step, as an exchange between them would.
+// Simulates a compressed all-reduce among several nodes, without an engine.
 #pragma once
 
 #include <cstring>
@@ -19,7 +19,7 @@ class CodedNodes {
     if (codec.biased()) memories.assign(count, std::vector<float>(layout.size()));
   }
 
-  // What each node has in place of its vector after all passes.
+  // Runs all passes and returns each node's result.
   Vectors average(long step, const Vectors& vectors, float fade = 1) {
     bytes = 0;
     for (int pass = 0; pass < codec_.passes(); ++pass) {
@@ -43,9 +43,9 @@ class CodedNodes {
 
   std::vector<std::unique_ptr<Coder>> coders;
   std::vector<Bytes> messages;  // of the last pass
-  Bytes mean;                   // of those, where they may be averaged
-  Vectors memories;             // none, where none are kept
-  std::size_t bytes = 0;        // that the first node sent, in all passes
+  Bytes mean;                   // of the messages, if they are summable
+  Vectors memories;             // empty for an unbiased codec
+  std::size_t bytes = 0;        // sent by the first node, over all passes
 
  private:
   [[nodiscard]] Bytes mean_message() const {

@@ -41,7 +41,7 @@ class Archive {
 };
 
 // Another archive, with a prefix before every name.
-class Within final : public Archive {
+class Within : public Archive {
  public:
   Within(Archive& outer, std::string prefix) : outer_(outer), prefix_(std::move(prefix)) {}
 

@@ -17,8 +17,8 @@ std::vector<Parameter> parameters_of(const Shelf<T>& shelf, const Spelled& polic
   return {};
 }
 
-// Its place among the arguments; behind the last one where it is not given. `known` are the policy's
-// parameters in the order of their places.
+// Returns the index of an argument, or the argument count if it is absent. `known` lists the policy's
+// parameters in positional order.
 std::size_t place_of(const Spelled& policy, const std::vector<Parameter>& known, const std::string& name) {
   const std::vector<Argument>& args = policy.args;
   for (std::size_t place = 0; place < args.size(); ++place) {
@@ -54,7 +54,7 @@ void adjust_policy(Spelled& policy, std::string_view key, const std::string& nam
     const Value given = whole ? Value(static_cast<std::int64_t>(std::llround(value))) : Value(value);
     return set_parameter(policy, known, name, given);
   }
-  fail("{} {} has no number '{}'{}", key, policy.name, name, suggestion(name, numbers));
+  fail("{} {} has no numeric argument '{}'{}", key, policy.name, name, suggestion(name, numbers));
 }
 
 }  // namespace
@@ -79,8 +79,7 @@ void adjust(Recipe& recipe, const std::string& name, double value) {
     }
     if (key.name == owner && std::holds_alternative<Spelled Recipe::*>(key.field)) policy = &key;
   }
-  if (policy == nullptr)
-    fail("no policy '{}' in a recipe; write POLICY.PARAMETER, as in outer.momentum", owner);
+  if (policy == nullptr) fail("unknown recipe policy '{}'; use POLICY.ARGUMENT, as in outer.momentum", owner);
   adjust_policy(recipe.*std::get<Spelled Recipe::*>(policy->field), owner, parameter, value);
 }
 

@@ -1,4 +1,4 @@
-// Changes single parameters of what has been spelled already.
+// Changes individual arguments of parsed specs.
 #pragma once
 
 #include <string>
@@ -8,14 +8,13 @@
 
 namespace tacit {
 
-// Gives parameter `name` of a world a value, whether it stood there by name, by place or not at all.
+// Sets argument `name` of a backend spec, replacing a named or positional value if there is one.
 void set_in_world(Spelled& world, const std::string& name, Value value);
-// Whether it stands there, by name or by place.
+// Returns whether the spec gives that argument, by name or by position.
 bool given_in_world(const Spelled& world, const std::string& name);
 
-// Sets a number of a recipe: a whole-number key ("lag"), a parameter of a policy ("outer.momentum"), or,
-// without a dot, one of the inner optimizer ("rate"). Whole numbers are rounded. Throws Error for what does
-// not exist.
+// Sets a numeric recipe value: an integer key ("delay"), a policy argument ("outer.momentum") or, without a
+// dot, an argument of the inner optimizer ("lr"). Integers are rounded. Throws Error for an unknown name.
 void adjust(Recipe& recipe, const std::string& name, double value);
 
 }  // namespace tacit

@@ -110,12 +110,8 @@ void AveragingRound::send_inner_state() {
       node_.engine.mean({Channel::momentum, node_.batch.step, state, {}, node_.all_nodes(), weight_});
 }
 
-void AveragingRound::wait_for_inner_state() {
-  if (inner_state_.open()) inner_state_.finish();
-}
-
 void AveragingRound::apply_inner_state() {
-  wait_for_inner_state();
+  if (inner_state_.open()) inner_state_.finish();
   if (node_.method.momentum == Momentum::reset) node_.reset_inner_state();
   if (node_.storage == nullptr || node_.method.momentum == Momentum::keep) return;
   for (std::size_t k = 0; k < node_.buffers.inner.size(); ++k)
@@ -233,7 +229,7 @@ void AveragingRound::serialize_round(Archive& archive, bool in_flight, bool rece
 }
 
 void AveragingRound::serialize_message(Archive& archive, long step) {
-  if (!archive.loading()) return all_reduce().keep_said(archive);
+  if (!archive.loading()) return all_reduce().carry_message(archive);
   all_reduce().say_again(archive, prepare_input(node_.buffers.arrived, step));
 }
 

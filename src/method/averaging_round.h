@@ -35,8 +35,6 @@ class AveragingRound {
   void apply(Buffer average);
   // Blends the global model in the receive buffer into the local model, as the recipe's `merge` specifies.
   void merge();
-  // Waits for the all-reduce of the inner optimizer's state, if one is open.
-  void wait_for_inner_state();
 
   // Restores the residual after a membership change has aborted the round that sent `model`.
   void roll_back(Buffer model);
@@ -81,7 +79,7 @@ class AveragingRound {
   bool is_exact_ = false;  // bypasses the codec
   double weight_ = 1;
   Scalars sums_{}, sent_scalars_{};
-  Request inner_state_;
+  Request inner_state_;  // never open in a delayed round; see check()
 };
 
 }  // namespace tacit

@@ -10,17 +10,17 @@
 namespace tacit {
 namespace {
 
-// What the members of a group have said, by rank.
+// The messages of all members of a group, in rank order.
 struct AllSaid {
   std::span<const Message> others;
   Message own;
-  std::size_t place;  // of this member
+  std::size_t place;
 
   [[nodiscard]] std::size_t size() const { return others.size() + 1; }
   const Message& operator[](std::size_t k) const { return k == place ? own : others[k < place ? k : k - 1]; }
 };
 
-// The scalars of a share as they travel with a message: its weight comes last.
+// Returns the scalars to send with a message: those of the input, followed by its weight.
 std::span<const double> with_weight(const Share& share, Outbox& outbox) {
   std::vector<double>& scalars = outbox.scalars[outbox.slot];
   scalars.assign(share.scalars.begin(), share.scalars.end());
@@ -28,7 +28,8 @@ std::span<const double> with_weight(const Share& share, Outbox& outbox) {
   return scalars;
 }
 
-// Adds up in rank order and divides once. The heaviest counts as 1, so equal weights round nothing.
+// Sums in rank order and divides once. Weights are relative to the largest, so equal weights add no rounding
+// error.
 void read_mean(const Coder& coder, const AllSaid& all, Vec mean, std::span<double> sums) {
   std::fill(mean.begin(), mean.end(), 0.0F);
   std::fill(sums.begin(), sums.end(), 0.0);
@@ -96,7 +97,7 @@ void LentMean::post(const Mean& whole, Buffer buffer) {
 
 void LentMean::close() {
   if (flights_[1].open()) flights_[1].finish_part();
-  flights_[0].finish();  // the last one
+  flights_[0].finish();  // the last bucket
   sent_ = left_ = 0;
   finite_ = true;
 }
@@ -111,7 +112,7 @@ SlicedMean::SlicedMean(const Codec& codec, const Layout& layout, Outbox& outbox,
   if (codec.biased()) memory_.resize(mine().size);
 }
 
-// Numbers are drawn for each slice, and once more for its mean.
+// Returns separate random keys for each slice and for the second pass.
 StepKeys SlicedMean::keys(std::size_t draw) const {
   return {share_.keys.step, share_.keys.own.at(draw), share_.keys.shared.at(draw)};
 }
@@ -186,7 +187,7 @@ void SlicedMean::say_mean() {
 }
 
 void SlicedMean::take_back() {
-  const bool passed_on = pass_ == 1;  // the mean of what others said, too
+  const bool passed_on = pass_ == 1;  // this rank has also encoded the mean of its slice
   if (passed_on) std::swap(memory_, last_memory_);
   if (share_.memory.size == 0 || share_.weight == 0) return;
   const Vec memory = on_host(ops_, share_.memory, memory_stage_);
@@ -207,7 +208,7 @@ void SlicedMean::carry(Archive& archive) {
   if (!codec_.biased()) return;
   const auto longer = [](const Slice& one, const Slice& other) { return one.size < other.size; };
   std::vector<float> kept = memory_;
-  kept.resize(std::max_element(slices_.begin(), slices_.end(), longer)->size);  // as long on every rank
+  kept.resize(std::max_element(slices_.begin(), slices_.end(), longer)->size);  // the same size on every rank
   if (archive.loading() && !archive.holds("slice_residual", kept.size())) {
     return std::fill(memory_.begin(), memory_.end(), 0.0F);
   }
@@ -282,7 +283,7 @@ void CodedMean::post_to_all(ByteView said) {
   request_ = engine_.exchange({share_.channel, name(), {{}, said, scalars}, others_, others_, most});
 }
 
-// The mean of the messages of this pass.
+// Returns the mean of the messages of the current pass.
 Vec CodedMean::sum() {
   return on_host(ops_, summed_.part(0, message().size() / sizeof(float)), stage_);
 }
@@ -329,7 +330,7 @@ void CodedMean::read_sum() {
 void CodedMean::take_back() {
   if (sliced_) return sliced_->take_back();
   if (share_.memory.size == 0 || share_.weight == 0) return;
-  if (pass_ + 1 < codec_.passes()) return;  // what is said is taken from the memory in the last pass
+  if (pass_ + 1 < codec_.passes()) return;  // only the last pass subtracts from the residual
   const Vec memory = on_host(ops_, share_.memory, memory_stage_);
   coder_->read(message(), 1, memory);
   write_back(ops_, memory, share_.memory);
@@ -341,6 +342,7 @@ void CodedMean::carry(Archive& archive) {
 }
 
 void CodedMean::carry_message(Archive& archive) {
+  if (!coder_) return;
   auto size = static_cast<std::int64_t>(message().size());
   archive.scalar("message_bytes", size);
   message().resize(static_cast<std::size_t>(size));
@@ -350,16 +352,12 @@ void CodedMean::carry_message(Archive& archive) {
   std::memcpy(message().data(), words.data(), message().size());
 }
 
-void CodedMean::keep_said(Archive& archive) {
-  if (coder_) carry_message(archive);
-}
-
 void CodedMean::say_again(Archive& archive, const Share& share) {
   share_ = share;
   pass_ = 0;
   if (codec_.element_type()) return lent_.open(mean_of(share));
-  share_.memory = {};  // it knows already what this message leaves out
-  write();             // what is read goes by what the coder has written last
+  share_.memory = {};  // the saved residual already accounts for this message
+  write();             // decoding depends on state that encoding sets
   share_.memory = share.memory;
   carry_message(archive);
   post();

@@ -1,4 +1,4 @@
-// An average over nodes in the words of a codec.
+// Weighted averaging of a vector over nodes, with optional compression.
 #pragma once
 
 #include <array>
@@ -11,28 +11,28 @@
 
 namespace tacit {
 
-// The mean of a buffer that travels as it is. A gradient may leave in parts, the last numbers first, while
-// what lies before them is still computed.
+// All-reduces a buffer without encoding it. A gradient can be sent in buckets, starting from its end, while
+// the backward pass is still computing the rest.
 class LentMean {
  public:
-  // Numbers of a part, at most; 0: all of them.
+  // `max_bucket_size` is in elements; 0 means a single bucket.
   LentMean(Engine& engine, std::size_t part) : engine_(engine), part_(part) {}
 
-  // Those that may leave next, once all from `first` on are final; empty: none yet.
+  // Returns the next bucket that can be sent if the elements from `first` on are final, or an empty buffer.
   [[nodiscard]] Buffer ready(const Mean& whole, std::size_t first);
-  // Sends these ahead. What is not finite is noted.
+  // Sends a bucket returned by ready_bucket() and records whether it is finite.
   void send_early(const Mean& whole, Buffer next);
-  // All are. The scalars go with the first numbers.
+  // Sends all remaining buckets. The scalars are sent with the last one.
   void open(const Mean& whole);
   void close();
 
-  // The numbers that have not left yet, and whether the others were finite.
+  // Return the elements that have not been sent yet, and whether those already sent were finite.
   [[nodiscard]] Buffer rest(Buffer buffer) const { return buffer.part(0, buffer.size - left_); }
   [[nodiscard]] bool finite() const { return finite_; }
 
  private:
   [[nodiscard]] std::size_t parts(const Mean& whole) const;
-  // Parts are alike, so that a later one does not overtake: it would wait for what waits for it.
+  // Buckets have equal sizes so that a later one cannot overtake an earlier one, which would deadlock.
   [[nodiscard]] std::size_t size_of_part(const Mean& whole) const {
     return (whole.buffer.size + parts(whole) - 1) / parts(whole);
   }
@@ -42,32 +42,32 @@ class LentMean {
 
   Engine& engine_;
   const std::size_t part_;
-  std::size_t sent_ = 0, left_ = 0;  // parts, numbers
+  std::size_t sent_ = 0, left_ = 0;  // buckets, elements
   bool finite_ = true;
-  std::array<Request, 2> flights_;  // each on a channel of its own, where a round follows the end of the last
+  std::array<Request, 2> flights_;  // on separate channels, each of which runs one round at a time
 };
 
-// What one node brings to one average.
+// One node's contribution to an all-reduce.
 struct Share {
   Channel channel;
-  Buffer buffer;              // becomes the average
-  Buffer memory = {};         // of what a biased codec has not said yet
-  float fade = 1;             // of the memory
-  std::span<double> scalars;  // become sums, already after the first pass
+  Buffer buffer;              // replaced by the average
+  Buffer memory = {};         // error feedback of a biased codec
+  float fade = 1;             // scales the residual before it is added
+  std::span<double> scalars;  // replaced by their sums after the first pass
   Group group = {};
-  double weight = 1;  // 0: listens only
+  double weight = 1;  // 0: receive only
   StepKeys keys = {};
 };
 
-// What a channel has sent and others may still be reading: two messages, used in turn.
+// The two alternating send buffers of a channel. Receivers may still be reading the previous one.
 struct Outbox {
   std::array<Bytes, 2> messages;
   std::array<std::vector<double>, 2> scalars;
   std::array<Request, 2> lent;
   std::size_t slot = 0;
-  bool flies = false;  // steps go on before what is said has been heard
+  bool flies = false;  // rounds complete in a later step
 
-  // Where the next message is written.
+  // Switches to the other buffer, waits until it is free, and returns it.
   Bytes& turn() {
     slot = 1 - slot;
     lent[slot].wait_sent();
@@ -80,17 +80,17 @@ struct Outbox {
   }
 };
 
-// The mean of messages that do not add up. Every member owns a slice of the vector: it hears what all say of
-// that, and says their mean anew, with a memory of its own for what that leaves out. So nobody hears more
-// than two messages' worth, however many members there are.
+// Averages messages that cannot be summed, by reduce-scatter and all-gather. Each rank decodes and averages
+// one slice and encodes the result again, with a separate residual. A rank thus receives about two messages'
+// worth of data, regardless of the number of ranks.
 class SlicedMean {
  public:
   SlicedMean(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
 
   void open(const Share& share);
-  // Ends the present pass. True if the second one has been posted.
+  // Completes the current pass. Returns true if it has sent the second pass.
   bool next();
-  // As of CodedMean.
+  // See CompressedAllReduce::roll_back().
   void take_back();
   void carry(Archive& archive);
 
@@ -113,43 +113,42 @@ class SlicedMean {
   const Ops& ops_;
   Outbox& outbox_;
   std::vector<Slice> slices_;       // by rank
-  std::vector<float> memory_;       // of what the means that this node has said leave out
-  std::vector<float> last_memory_;  // the same before this round
-  std::vector<float> mean_;         // of what all have said of its slice
+  std::vector<float> memory_;       // error feedback for the second pass
+  std::vector<float> last_memory_;  // its value before this round
+  std::vector<float> mean_;         // of this rank's slice
   Share share_{};
   int pass_ = 0;
-  Bytes part_, own_, own_said_;    // what this node says to itself: in this pass, and in the first
-  std::vector<std::size_t> ends_;  // of the others' parts
+  Bytes part_, own_, own_said_;    // scratch; own slice in this pass and in the first
+  std::vector<std::size_t> ends_;  // end offsets of the other ranks' slices in the message
   std::vector<int> others_;
-  std::vector<float> stage_, memory_stage_;  // where the host cannot look into buffers
+  std::vector<float> stage_, memory_stage_;  // host copies of device buffers
   Request request_;
 };
 
-// Settings and state of one vector on a channel, whose outbox all its vectors share. Buffers and scalars
-// of a share must stay until its last pass has ended.
+// All-reduces one vector with a codec and holds the codec's state. All vectors on a channel share one outbox.
+// The buffers and scalars of an input must stay valid until the last pass has completed.
 class CodedMean {
  public:
   CodedMean(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
 
-  // Where the buffer itself travels, as LentMean has them.
+  // For codecs that send the buffer itself; see DenseAllReduce.
   [[nodiscard]] Buffer ready(const Share& share, std::size_t first) {
     return lent_.ready(mean_of(share), first);
   }
   void send_early(const Share& share, Buffer next) { lent_.send_early(mean_of(share), next); }
   [[nodiscard]] const LentMean& lent() const { return lent_; }
-  // Whether it is a mean of the others where one node turns out to have nothing to say.
+  // Returns whether a node with an invalid vector can be excluded, leaving the average of the others.
   [[nodiscard]] bool leaves_out() const { return leaves_out_; }
-  // Posts the first pass.
+  // Sends the first pass.
   void open(const Share& share);
-  // Ends the present pass. True if there is another one, which has been posted; else the buffer is the
-  // average.
+  // Completes the current pass. Returns true if it has sent another; otherwise the buffer holds the average.
   bool next();
-  // Says once more, some other time, what this node said last: nobody has made use of it. Also in a round
-  // that is cut before its end, which leaves the buffer as it was unless it travels itself.
+  // Adds the last message back to the residual, because no node has applied it. Also valid for an aborted
+  // round, which leaves the buffer unchanged unless the codec sends the buffer itself.
   void take_back();
   void carry(Archive& archive);
-  // What was said in the round that is open, for whoever opens it anew.
-  void keep_said(Archive& archive);
+  // Serialize the message of the open round; load that message and send it again.
+  void carry_message(Archive& archive);
   void say_again(Archive& archive, const Share& share);
 
  private:
@@ -157,7 +156,6 @@ class CodedMean {
   [[nodiscard]] Vec sum();
   [[nodiscard]] Mean mean_of(const Share& share) const;
   void write();
-  void carry_message(Archive& archive);
   void post();
   void post_to_all(ByteView said);
   void read_all();
@@ -174,10 +172,10 @@ class CodedMean {
   std::unique_ptr<Coder> coder_;
   Share share_{};
   int pass_ = 0;
-  std::vector<float> stage_, memory_stage_;  // where the host cannot look into buffers
+  std::vector<float> stage_, memory_stage_;  // host copies of device buffers
   Request request_;
   std::vector<int> others_;
-  Buffer summed_;  // messages that are averaged, as a buffer
+  Buffer summed_;  // reduction buffer for summable messages
 };
 
 }  // namespace tacit

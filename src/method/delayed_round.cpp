@@ -48,7 +48,6 @@ void DelayedRound::apply() {
 
 void DelayedRound::discard() {
   receive();
-  averaging_.wait_for_inner_state();
   status_.open = node_.schedule.flight().open = false;
 }
 

@@ -9,7 +9,8 @@ GossipRound::GossipRound(NodeContext& node, const Graph& graph)
       ops_(node.ops),
       mode_(node.method.gossip_mode()),
       step_size_(static_cast<float>(node.method.recipe.consensus_step_size)) {
-  if (node.method.gossips() && mode_ != GossipMode::exact) compressor_ = node.method.codec->start(node.layout);
+  if (node.method.gossips() && mode_ != GossipMode::exact)
+    compressor_ = node.method.codec->start(node.layout);
 }
 
 // Encoded messages alternate between the slots. Exact gossip sends the model buffer itself.
@@ -31,7 +32,8 @@ void GossipRound::close() {
     request_.release();
   }
   if (tracker_request_.open()) mix_trackers();
-  if (node_.method.outer_on == OuterOn::gossip) node_.step_outer(node_.fragments[0], buffers_.x, buffers_.mixed);
+  if (node_.method.outer_on == OuterOn::gossip)
+    node_.step_outer(node_.fragments[0], buffers_.x, buffers_.mixed);
 }
 
 // The graph connects groups. A node exchanges with the nodes at the same position in the neighboring groups.
@@ -52,7 +54,8 @@ void GossipRound::send(long step, Buffer model, double mass, std::size_t slot) {
   mass_ = mass;
   find_peers(step);
   Engine& engine = node_.engine;
-  request_ = engine.exchange({Channel::gossip, step, encode(step, model), to_, from_, most_bytes(model.size)});
+  request_ =
+      engine.exchange({Channel::gossip, step, encode(step, model), to_, from_, most_bytes(model.size)});
   if (node_.method.correct == Correct::tracking)
     tracker_request_ = engine.exchange({Channel::tracking, step, {buffers_.tracker, {}, {}}, to_, from_});
 }
@@ -90,7 +93,8 @@ double GossipRound::receive(Buffer own, Buffer out) {
 template <class Body>
 void GossipRound::in_rank_order(Body body) const {
   std::size_t k = 0;
-  for (; k < from_.size() && from_[k] < node_.engine.rank(); ++k) body(static_cast<int>(k), peers_.weights[k]);
+  for (; k < from_.size() && from_[k] < node_.engine.rank(); ++k)
+    body(static_cast<int>(k), peers_.weights[k]);
   body(-1, peers_.self);
   for (; k < from_.size(); ++k) body(static_cast<int>(k), peers_.weights[k]);
 }
@@ -136,11 +140,7 @@ void GossipRound::mix_quantized(Messages messages, Buffer own, Buffer out) {
   if (out.at != own.at) ops_.copy(own, out);
   const Vec values = on_host(ops_, out, stage_);
   in_rank_order([&](int k, float weight) {
-    if (k < 0) {
-      compressor_->read(messages_[slot_], -step_size_ * (1 - weight), values);
-    } else {
-      compressor_->read(messages[static_cast<std::size_t>(k)].bytes, step_size_ * weight, values);
-    }
+    compressor_->read(payload(messages, k), step_size_ * (k < 0 ? -(1 - weight) : weight), values);
   });
   write_back(ops_, values, out);
 }
@@ -150,10 +150,7 @@ void GossipRound::mix_choco(Messages messages, Buffer x) {
   const Vec public_copy = on_host(ops_, buffers_.public_copy, stage_);
   compressor_->read(messages_[slot_], 1, public_copy);
   const Vec average = on_host(ops_, buffers_.neighbours_average, other_stage_);
-  in_rank_order([&](int k, float weight) {
-    const ByteView message = k < 0 ? messages_[slot_] : messages[static_cast<std::size_t>(k)].bytes;
-    compressor_->read(message, weight, average);
-  });
+  in_rank_order([&](int k, float weight) { compressor_->read(payload(messages, k), weight, average); });
   write_back(ops_, public_copy, buffers_.public_copy);
   write_back(ops_, average, buffers_.neighbours_average);
   ops_.combine(x, std::array{Term{1, x}, Term{step_size_, buffers_.neighbours_average},

@@ -31,6 +31,9 @@ class GossipRound {
   // Calls body(message index, weight) for each neighbor and for this node (index -1), in rank order.
   template <class Body>
   void in_rank_order(Body body) const;
+  [[nodiscard]] ByteView payload(Messages messages, int k) const {
+    return k < 0 ? messages_[slot_] : messages[static_cast<std::size_t>(k)].bytes;
+  }
   [[nodiscard]] double mixed_mass(Messages messages) const;
   void mix_exact(Messages messages, Buffer own, Buffer out);
   void mix_d2(Messages messages, Buffer own, Buffer out);

@@ -7,7 +7,7 @@
 namespace tacit {
 namespace {
 
-// A policy with as many buffers, whose parameters may have changed.
+// Returns whether two specs name the same stateful policy with the same number of buffers.
 template <class T>
 bool same(const Spelled& before, const Spelled& now, const std::unique_ptr<T>& was,
           const std::unique_ptr<T>& is) {
@@ -65,7 +65,8 @@ std::string Kept::describe() const {
 
 Kept kept_of(const Recipe& before, const Recipe& now) {
   const Method was = make_method(before), is = make_method(now);
-  const bool alike = was.keeps_models_equal() || !is.keeps_models_equal();  // else it would part the models
+  // otherwise the models would diverge
+  const bool alike = was.keeps_models_equal() || !is.keeps_models_equal();
   return {alike && same(before.inner, now.inner, was.inner, is.inner),
           same(before.outer, now.outer, was.outer, is.outer),
           is.gradients->biased() && print(before.gradients) == print(now.gradients)};

@@ -1,4 +1,4 @@
-// A recipe with its policies constructed: their settings, shared by all nodes.
+// A recipe with its policies constructed. It is immutable and shared by all nodes.
 #pragma once
 
 #include <memory>
@@ -16,14 +16,14 @@ namespace tacit {
 
 class Task;
 
-// How neighbours hear of each other's models.
+// What gossip messages contain.
 enum class GossipMode : unsigned char {
   exact,      // the model itself
-  quantised,  // every number for itself: what is lost is lost, but the mean is kept
-  choco,      // differences from public copies that everybody keeps up (CHOCO-SGD)
+  quantised,  // the model in a narrower type; precision is lost, but the mean is preserved
+  choco,      // compressed differences from public copies of the models (CHOCO-SGD)
 };
 
-// What a recipe says with a word each.
+// The parsed values of a recipe's enumerated keys.
 enum class Correct : unsigned char { none, d2, tracking };
 enum class Momentum : unsigned char { keep, average, reset };
 enum class Scale : unsigned char { none, linear, root };
@@ -31,11 +31,11 @@ enum class OuterOn : unsigned char { averages, gossip };
 
 struct Method {
   Recipe recipe;
-  std::unique_ptr<Codec> gradients;  // as averages or dense where the schedule alone asks for them
+  std::unique_ptr<Codec> gradients;  // if the recipe has none: global_codec if it only rounds, else dense
   std::unique_ptr<Topology> topology;
   std::unique_ptr<Schedule> schedule;
   std::unique_ptr<Codec> codec, global_codec;
-  std::unique_ptr<Codec> exact;  // inside groups
+  std::unique_ptr<Codec> exact;  // dense fp32, used within groups and for exact averages
   std::unique_ptr<Outer> outer;
   std::unique_ptr<Inner> inner;
   Correct correct = Correct::none;
@@ -43,26 +43,26 @@ struct Method {
   Scale scale = Scale::none;
   OuterOn outer_on = OuterOn::averages;
 
-  // The rate of `inner` on so many nodes.
+  // Returns the inner learning rate, scaled for the number of nodes.
   [[nodiscard]] double rate(long step, const Horizon& horizon) const;
-  // Whether parameters are mixed with neighbours between global averages.
+  // Returns whether nodes mix parameters with neighbors between global averages.
   [[nodiscard]] bool gossips() const { return recipe.topology.name != "none"; }
-  // Whether some round is heard by everybody, so that decisions need no message of their own.
+  // Returns whether the method has rounds that involve all nodes, on which votes can be piggybacked.
   [[nodiscard]] bool heard_by_all() const { return shares_gradients() || schedule->averages(); }
-  // Whether gradients are averaged over everyone in every step.
+  // Returns whether gradients are averaged over all nodes in every step.
   [[nodiscard]] bool shares_gradients() const { return recipe.gradients.name != "none"; }
-  // Whether all nodes hold the same bits after each step: the same gradient moves the same model, and no
-  // mixing rounds it in an order of its own.
+  // Returns whether the models are bitwise identical after every step. Gossip rules this out, because each
+  // node rounds its sum differently.
   [[nodiscard]] bool keeps_models_equal() const {
     return shares_gradients() && !gradients->corrects() && !gossips();
   }
-  // The codec of a gradient average that is due: a warm-up that is to keep models equal says the whole where
-  // the codec holds nothing together.
+  // Returns the codec for a gradient average. A warm-up must keep the models equal, so it bypasses a codec
+  // that only corrects local gradients.
   [[nodiscard]] const Codec& gradient_codec(Due due) const;
   [[nodiscard]] GossipMode gossip_mode() const;
-  // Whether a global average is one of differences from the last.
+  // Returns whether a global average sends the difference from the anchor instead of the model.
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type() != Number::float32; }
-  // Numbers that travel beside a global average.
+  // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
     return schedule->wants_wait_share() ? 8 : schedule->wants_times() ? 7 : 5;
   }
@@ -70,29 +70,29 @@ struct Method {
   [[nodiscard]] std::size_t gradient_scalars() const { return schedule->wants_wait_share() ? 4 : 3; }
 };
 
-// Whether an average of that many nodes is made slice by slice (SlicedMean). Of two nodes, or where steps
-// go on meanwhile (`flies`), each hears the others' whole messages.
+// Returns whether an all-reduce uses SlicedAllReduce. With two nodes, or in a delayed round, each node
+// gathers the whole messages of the others instead.
 inline bool in_slices(const Codec& codec, int nodes, bool flies) {
   return !codec.element_type() && !codec.summable() && nodes > 2 && !flies;
 }
 
-// Throws Error for a name or parameter that does not exist.
+// Throws Error for an unknown policy or argument.
 Method make_method(const Recipe& recipe);
-// The one place that refuses combinations that cannot work, with an Error that says what to use instead, and
-// returns warnings of those that seldom do.
+// Validates a method. Throws Error, with a suggested fix, for combinations that cannot work, and returns
+// warnings for those that rarely work well.
 std::vector<std::string> check(const Method& method, const Task& task, int nodes);
 
-// What of the state that one recipe has left still means the same to another.
+// The parts of a checkpoint that remain valid when a run resumes with a different recipe.
 struct Kept {
-  bool inner = false, outer = false, residual = false;  // buffers of these names
+  bool inner = false, outer = false, residual = false;  // optimizer states; gradient residual
 
-  // "the state of `inner`", or nothing.
+  // Returns a phrase such as "the state of `inner`", or an empty string.
   [[nodiscard]] std::string describe() const;
 };
 
 Kept kept_of(const Recipe& before, const Recipe& now);
 
-// The keys in which they differ, but for `about`.
+// Returns the keys in which two recipes differ, ignoring `description`.
 std::vector<std::string> differing_keys(const Recipe& before, const Recipe& now);
 
 }  // namespace tacit

@@ -15,15 +15,12 @@ Node::Node(const NodeSettings& settings, Engine& engine)
 Buffer Node::model() {
   const NodeBuffers& buffers = context_.buffers;
   if (!context_.config.mass) return buffers.x;
-  context_.ops.combine(buffers.debiased, std::array{Term{static_cast<float>(1.0 / context_.mass), buffers.x}});
+  context_.ops.combine(buffers.debiased,
+                       std::array{Term{static_cast<float>(1.0 / context_.mass), buffers.x}});
   return buffers.debiased;
 }
 
-void Node::fetch() {
-  fetch_and_check(false);
-}
-
-UpdateCheck Node::fetch_and_check(bool check) {
+UpdateCheck Node::fetch(bool check) {
   ModelStorage* const storage = context_.storage;
   if (storage == nullptr) return UpdateCheck::not_checked;
   const NodeBuffers& buffers = context_.buffers;
@@ -32,7 +29,8 @@ UpdateCheck Node::fetch_and_check(bool check) {
   const UpdateCheck result = check ? storage->check_update(fetched) : UpdateCheck::not_checked;
   if (!context_.config.mass) return result;
   // The training script updates the debiased model, so its update is added to the numerator.
-  context_.ops.combine(buffers.x, std::array{Term{1, buffers.x}, Term{1, fetched}, Term{-1, buffers.debiased}});
+  context_.ops.combine(buffers.x,
+                       std::array{Term{1, buffers.x}, Term{1, fetched}, Term{-1, buffers.debiased}});
   context_.ops.copy(fetched, buffers.debiased);
   return result;
 }
@@ -80,8 +78,8 @@ bool Node::begin_update() {
   const Correct correction = context_.method.correct;
   // The mean of the trackers over all nodes always equals the mean of the gradients.
   if (correction == Correct::tracking) {
-    context_.ops.combine(buffers.tracker,
-                         std::array{Term{1, buffers.tracker}, Term{1, gradient()}, Term{-1, buffers.previous}});
+    context_.ops.combine(buffers.tracker, std::array{Term{1, buffers.tracker}, Term{1, gradient()},
+                                                     Term{-1, buffers.previous}});
     context_.ops.copy(gradient(), buffers.previous);
     context_.ops.copy(buffers.tracker, gradient());  // the optimizer may overwrite the gradient
   }
@@ -116,7 +114,7 @@ void Node::end_update() {
     averaging_.forget_samples();
   must_store_model_ = storage == nullptr || context_.config.mass || touches_model();
   if (!must_store_model_) return;
-  const UpdateCheck check = is_fetched ? storage->check_update(x) : fetch_and_check(true);
+  const UpdateCheck check = is_fetched ? storage->check_update(x) : fetch(true);
   context_.update_rejected = check == UpdateCheck::rejected;
   if (context_.update_rejected) averaging_.forget_samples();
   if (check != UpdateCheck::not_checked) return;

@@ -22,8 +22,8 @@ class Node {
   Buffer model();
   [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   [[nodiscard]] Buffer gradient() const { return context_.buffers.gradient; }
-  // Copy the model from and to its ModelStorage, if it has one.
-  void fetch();
+  // Copy the model from and to its ModelStorage, if it has one. `check` validates the local update.
+  UpdateCheck fetch(bool check = false);
   void give_back();
   // Starts training at `step` with fresh state. The parameters must be initialized.
   void begin(long step = 0);
@@ -97,7 +97,6 @@ class Node {
   void optimizers_diverged() { context_.schedule.optimizers_diverged(); }
 
  private:
-  UpdateCheck fetch_and_check(bool check);
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
   void open_blocking_round();

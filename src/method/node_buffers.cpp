@@ -5,15 +5,15 @@
 namespace tacit {
 namespace {
 
-// Buffers start on cache lines; an odd number of lines apart, so that loops over several buffers do not
-// evict each other.
+// Buffers start on cache lines and are an odd number of lines apart, which avoids cache conflicts in loops
+// over several buffers.
 std::size_t stride_of(std::size_t size) {
   constexpr std::size_t line = 64 / sizeof(float);
   const std::size_t lines = (size + line - 1) / line;
   return (lines | 1) * line;
 }
 
-// Whether x and another buffer change places when neighbours mix.
+// Returns whether gossip mixes into a second buffer and swaps it with x.
 bool swaps_buffers(const Method& method, Footing footing) {
   if (!method.gossips() || method.recipe.lag > 0 || method.gossip_mode() != GossipMode::exact) return false;
   return !footing.in_place || method.correct != Correct::none || method.outer_on == OuterOn::gossip;
@@ -73,8 +73,7 @@ Buffer NodeBuffers::all_inner() const {
 Footing footing_of(const NodeSettings& settings, const Engine& engine) {
   Footing footing{settings.graph.stochasticity() == Stochasticity::columns,
                   settings.storage != nullptr && engine.sends_copies(), engine.may_regroup()};
-  // With a mass the program sees other numbers than those that travel, and what changes places cannot be
-  // lent.
+  // The script's memory cannot serve as x if x is swapped, or under push-sum, where the script sees x / mass.
   if (settings.storage != nullptr && !footing.mass && !swaps_buffers(settings.method, footing))
     footing.x = settings.storage->place(settings.layout.size());
   return footing;

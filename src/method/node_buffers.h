@@ -1,4 +1,4 @@
-// Which buffers a method needs: the node takes its memory from this list, and --dry-run prints it.
+// The model-sized buffers that a method needs. Nodes allocate from this list, and --dry-run prints it.
 #pragma once
 
 #include <algorithm>
@@ -12,34 +12,34 @@
 
 namespace tacit {
 
-// What decides on that beside the method.
+// The facts, other than the method, that determine which buffers a node needs.
 struct Footing {
-  bool mass = false;      // push-sum is at work
-  bool in_place = false;  // neighbours have copies of what was sent, so that mixing may write over it
-  bool regroups = false;  // an average may come to nothing, and must leave the model as it was
-  Buffer x{};             // where a program has its parameters, if rounds work on them there
+  bool mass = false;      // the topology needs push-sum
+  bool in_place = false;  // neighbors receive copies, so mixing may overwrite the sent buffer
+  bool regroups = false;  // a membership change can abort an average, which must leave the model intact
+  Buffer x{};             // the training script's own parameter memory, if rounds operate on it directly
 };
 
 struct NodeBuffers {
   Buffer x;
-  Buffer gradient;  // borrowed from the thread where no round parts it from the update
-  Buffer mixed;     // of gossip without lag: changes places with x, or holds what is said of it
-  Buffer debiased;  // x / mass, where mass travels
-  Buffer anchor;    // the last global average, or the model after the last outer step
-  Buffer heading;   // from the anchor before to this one, where a schedule watches the drift from it
-  std::vector<Buffer> inner;  // one behind the other
+  Buffer gradient;            // thread scratch memory, unless gradients are exchanged
+  Buffer mixed;               // blocking gossip: swapped with x, or the difference that CHOCO-SGD encodes
+  Buffer debiased;            // push-sum: x / mass
+  Buffer anchor;              // the last global average, or the model after the last outer step
+  Buffer heading;             // the anchor's last move, for schedules that monitor drift
+  std::vector<Buffer> inner;  // contiguous
   std::vector<Buffer> outer;
-  std::vector<Buffer> snapshots;             // two, used in turn by rounds in flight
-  Buffer arrived;                            // what a round in flight brings
-  Buffer gradient_residual, model_residual;  // what biased codecs have left out so far
-  // CHOCO-SGD: what the others know of this node, and the weighted sum of that over its neighbours and
-  // itself.
+  std::vector<Buffer> snapshots;             // two, used alternately by delayed rounds
+  Buffer arrived;                            // the result of a round that does not operate on x
+  Buffer gradient_residual, model_residual;  // error feedback of biased codecs
+  // CHOCO-SGD: this node's model as its neighbors know it, and the weighted average of the public copies of
+  // this node and its neighbors.
   Buffer public_copy, neighbours_average;
-  Buffer diffusion_correction;  // d2: by what mixing has moved this node so far
-  Buffer previous;              // tracking: the last gradient
-  Buffer tracker, tracked;      // the tracked gradient; changes places like x and mixed
+  Buffer diffusion_correction;  // D2: the total displacement that mixing has caused
+  Buffer previous;              // gradient tracking: the previous gradient
+  Buffer tracker, tracked;      // gradient tracking: swapped like x and mixed
 
-  // The optimizer's buffers as one.
+  // Returns one buffer that spans the inner optimizer's state.
   [[nodiscard]] Buffer all_inner() const;
 };
 
@@ -60,42 +60,32 @@ inline bool is_rank_local(BufferKind kind) {
 }
 
 // An archive that loads another rank's state and zeroes the rank-local buffers.
-class Shared final : public Archive {
+class Shared final : public Within {
  public:
-  explicit Shared(Archive& all) : all_(all) {}
+  explicit Shared(Archive& all) : Within(all, "") {}
 
-  bool loading() const override { return all_.loading(); }
-  bool holds(std::string_view name, std::size_t count) const override { return all_.holds(name, count); }
-  void scalar(std::string_view name, double& value) override { all_.scalar(name, value); }
-  void scalar(std::string_view name, std::int64_t& value) override { all_.scalar(name, value); }
-  void buffer(std::string_view name, std::span<float> values) override { all_.buffer(name, values); }
   void rank_local_buffer(std::string_view name, std::span<float> values) override {
-    all_.buffer(name, values);
+    buffer(name, values);
     std::ranges::fill(values, 0.0F);
   }
-  using Archive::scalar;
-
- private:
-  Archive& all_;
 };
 
-// True if gradients travel between the batch and the update, so that each node needs a buffer of its own for
-// them.
+// Returns whether gradients are exchanged before the update, so that each node needs its own gradient buffer.
 bool exchanges_gradients(const Method& method);
 
-// Memory as a buffer of that many numbers.
+// Returns a view of `memory` as a buffer of `size` floats.
 Buffer buffer_over(std::span<std::byte> memory, std::size_t size);
 
 Footing footing_of(const NodeSettings& settings, const Engine& engine);
 
-// Names of the buffers that a node owns, in the order in which they lie.
+// Returns the names of a node's buffers, in memory order.
 std::vector<std::string> buffer_names(const Method& method, Footing footing);
 
-// Calls `visit` for each of them.
+// Called for each buffer that a node needs, with its name in checkpoints.
 using BufferVisitor = std::function<void(const std::string& name, BufferKind kind, Buffer& buffer)>;
 void visit_buffers(const Method& method, Footing footing, NodeBuffers& buffers, const BufferVisitor& visit);
 
-// Keeps what a buffer holds, or brings it back.
+// Saves or loads a host or device buffer.
 void carry(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer,
            bool rank_local = false);
 
@@ -104,7 +94,7 @@ inline void write_back(const Ops& ops, Vec values, Buffer buffer) {
   if (ops.host(buffer).empty()) ops.write(values, buffer);
 }
 
-// Takes the memory of these buffers from the engine, but for those that are there already.
+// Allocates the buffers from the engine, except for parameters that the training script provides.
 NodeBuffers take_buffers(const Method& method, Footing footing, std::size_t size, Engine& engine);
 
 }  // namespace tacit

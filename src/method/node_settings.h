@@ -1,4 +1,5 @@
-// What a node is given: once, at every step, and where another program keeps the model.
+// The inputs of a node: its settings, the result of each batch, and the storage of an externally trained
+// model.
 #pragma once
 
 #include <functional>
@@ -10,75 +11,74 @@
 
 namespace tacit {
 
-// What one local batch gave.
+// The result of one local forward and backward pass.
 struct Batch {
   long step = 0;
   double loss = 0;
-  bool drained = false;   // no data left: there was no batch
-  double computed_s = 0;  // the time it took
+  bool drained = false;  // no batch was computed
+  double computed_s = 0;
 };
 
 enum class Role : unsigned char {
   parameters,
   gradient,
-  state,       // of the program's optimizer: momentum and the like, a vector each
-  statistics,  // running means, then as many running variances
+  state,       // of the training script's optimizer, such as momentum; one vector each
+  statistics,  // running means, followed by the running variances
 };
 
 enum class UpdateCheck : unsigned char { not_checked, accepted, rejected };
 
-// Where a model lives that another program trains. It comes into its node's memory for a round and goes back
-// after it; between rounds it is the program's alone.
+// Gives a node access to a model that a training script owns. The node fetches the model for a round and
+// stores it afterward; between rounds only the script uses it.
 class ModelStorage {
  public:
   using State = std::function<void(Archive&)>;
   using Complete = std::function<void(std::size_t first)>;
   virtual ~ModelStorage() = default;
-  // Before all else, and again in every run: the network as the node sees it, and what saves and loads the
-  // node's state between two steps.
+  // Called first in every run, with the node's engine and a function that saves or loads the node's state
+  // between steps.
   virtual void connect(Engine& engine, State state) = 0;
-  // Gives a method that was made anew what of it is the program's.
+  // Replaces the parts of a newly constructed method that the training script provides.
   virtual void adapt(Method& /*method*/) {}
-  // So many parameters, where they lie behind each other in memory of the engine's kind, so that rounds work
-  // on them in place; else nothing.
+  // Returns the parameters if they are contiguous in the engine's kind of memory, so that rounds can operate
+  // on them in place. Otherwise returns an empty buffer.
   virtual Buffer place(std::size_t /*size*/) { return {}; }
   virtual void fetch(Role role, std::size_t number, Buffer to) = 0;
-  // Of the gradient only the numbers from `first` on; all of it, where none leave early.
+  // Fetches the gradient from element `first` on, which is 0 unless buckets are sent early.
   virtual void fetch_gradient(std::size_t /*first*/, Buffer to) { fetch(Role::gradient, 0, to); }
-  // What the storage may call while a batch's gradients are computed: those from `first` on are final.
+  // Receives a callback for the backward pass, which reports that the gradient from `first` on is final.
   virtual void set_complete(const Complete& /*complete*/) {}
   virtual void put(Role role, std::size_t number, Buffer from) = 0;
-  // Where only a shard of the model lives here, and the others have nodes of their own: numbers become the
-  // sums over all shards, which then decide alike.
+  // Sums values over all shards of a sharded model, so that the shards' nodes make the same decisions.
   virtual void add_over_shards(std::span<double> /*numbers*/) {}
-  // Whether all nodes' gradients were finite, in a step in which they were sent to everybody.
+  // Reports whether the gradients of all nodes were finite, after a gradient all-reduce over all nodes.
   virtual void hear(bool /*finite*/) {}
 
-  // Returns the format in which the program stores a parameter tensor.
+  // Returns the format in which the training script stores a parameter tensor.
   [[nodiscard]] virtual Number format(std::size_t /*tensor*/) const { return Number::float32; }
-  // Reports the model that the program trains on from here, after a round or a load.
+  // Reports the model that the training script continues with, after a round or a load.
   virtual void synchronized(Buffer /*model*/) {}
   // Checks the model before a round sends it, on all ranks in the same steps. A rejected model has been reset
   // to the one last passed to `synchronized`.
   virtual UpdateCheck check_update(Buffer /*model*/) { return UpdateCheck::not_checked; }
-  // Returns whether the program averages gradients before its steps, so that a step exchanges only votes.
+  // Returns whether the training script averages gradients itself, so that a step exchanges only votes.
   [[nodiscard]] virtual bool averages_gradients() const { return false; }
   // Ends those averages for the current step. Returns false if the step must be skipped.
   virtual bool commit_gradients() { return true; }
-  // Receives the function that makes the program's current model the shared one; see Node::rebase.
+  // Receives the function that makes the training script's current model the shared one; see Node::rebase.
   virtual void set_rebase(const std::function<void()>& /*rebase*/) {}
   // Reports the end of the run, with this rank's weight in an average of the final models.
   virtual void finish(double /*weight*/) {}
 };
 
-// What all nodes of a run have in common; it outlives them.
+// The settings of a node. The referenced objects must outlive it.
 struct NodeSettings {
   const Method& method;
-  const Graph& graph;  // spans the groups
+  const Graph& graph;  // connects the groups
   const Layout& layout;
   Horizon horizon;
-  ModelStorage* storage = nullptr;  // where another program trains the model
-  long samples = 1;                 // of a batch here: machines may differ
+  ModelStorage* storage = nullptr;  // set if a training script owns the model
+  long samples = 1;                 // may differ between nodes
 };
 
 }  // namespace tacit

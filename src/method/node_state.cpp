@@ -78,7 +78,8 @@ void Node::carry_own(Archive& archive) {
   if (!archive.loading() && context_.config.mass) context_.ops.copy(model(), parameters());
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
     if (!is_resynchronized(kind) && kind != BufferKind::residual) return;
-    if (!archive.loading() || archive.holds(name, buffer.size)) tacit::carry(archive, context_.ops, name, buffer);
+    if (!archive.loading() || archive.holds(name, buffer.size))
+      tacit::carry(archive, context_.ops, name, buffer);
   });
   gradients_.serialize_dropped_steps(archive);
   archive.scalar("global_rounds", context_.global_rounds);

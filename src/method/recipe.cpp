@@ -5,7 +5,7 @@
 #include <system_error>
 
 #define TOML_EXCEPTIONS 0
-// toml++ 3.3 asserts that a key does not begin with "{", and refuses it properly where it goes on.
+// toml++ 3.3 asserts that a key does not begin with "{". Without the assertion it reports a proper error.
 #define TOML_ASSERT(condition) static_assert(true)
 #include <toml++/toml.h>
 
@@ -18,16 +18,24 @@ namespace tacit {
 namespace {
 
 const RecipeKey& key_named(std::string_view name) {
-  for (const auto& [o, n] : {std::pair{"about", "description"}, {"lag", "delay"}, {"correct", "correction"}, {"scale", "lr_scale"}, {"momentum", "optimizer_state"}, {"groups", "group_size"}, {"pull", "consensus_step_size"}, {"agree", "stop_check_every"}}) if (name == o) name = n;  // TEMPORARY
+  for (const auto& [o, n] : {std::pair{"about", "description"},
+                             {"lag", "delay"},
+                             {"correct", "correction"},
+                             {"scale", "lr_scale"},
+                             {"momentum", "optimizer_state"},
+                             {"groups", "group_size"},
+                             {"pull", "consensus_step_size"},
+                             {"agree", "stop_check_every"}})
+    if (name == o) name = n;  // TEMPORARY
   std::vector<std::string> known;
   for (const RecipeKey& key : recipe_keys()) {
     if (key.name == name) return key;
     known.emplace_back(key.name);
   }
-  fail("no recipe key '{}'{}", name, suggestion(std::string(name), known));
+  fail("unknown recipe key '{}'{}", name, suggestion(std::string(name), known));
 }
 
-// Assigns text to one field; what is wrong is said with the key's name.
+// Parses text into one field. Errors name the key.
 struct Setter {
   Recipe& recipe;
   const RecipeKey& key;
@@ -37,13 +45,14 @@ struct Setter {
     try {
       recipe.*field = parse_spelled(text);
     } catch (const Error& error) {
-      fail("{}: {}; write a policy like {} = \"{}\"", key.name, error.what(), key.name, get(Recipe{}, key));
+      fail("{}: {}; expected a spec string such as {} = \"{}\"", key.name, error.what(), key.name,
+           get(Recipe{}, key));
     }
   }
   void operator()(long Recipe::*field) const {
     const auto value = number_in<long>(text);
     if (!value || *value < key.smallest)
-      fail("{} must be a whole number of at least {}, got {}", key.name, key.smallest, text);
+      fail("{} must be an integer of at least {}, got {}", key.name, key.smallest, text);
     recipe.*field = *value;
   }
   void operator()(double Recipe::*field) const {
@@ -56,7 +65,7 @@ struct Setter {
     std::string word(text);
     if (!key.choices.empty() &&
         std::find(key.choices.begin(), key.choices.end(), word) == key.choices.end()) {
-      fail("{}: no choice '{}'{}", key.name, text, suggestion(word, key.choices));
+      fail("{}: invalid choice '{}'{}", key.name, text, suggestion(word, key.choices));
     }
     recipe.*field = std::move(word);
   }
@@ -93,7 +102,7 @@ bool is_share(const RecipeKey& key) {
   return std::holds_alternative<double Recipe::*>(key.field);
 }
 
-// Text for numbers and strings; anything else does not fit any key.
+// Returns a TOML value as text. Throws Error if its type does not match the key.
 std::string text_of(const toml::node& node, const RecipeKey& key) {
   const bool number = is_whole(key) || is_share(key);
   if (const auto* whole = node.as_integer(); whole != nullptr && number) return std::to_string(whole->get());
@@ -106,9 +115,9 @@ std::string text_of(const toml::node& node, const RecipeKey& key) {
     return plain;
   }
   fail("{} must be {}", key.name,
-       is_whole(key)   ? "a whole number"
+       is_whole(key)   ? "an integer"
        : is_share(key) ? "a number from 0 to 1"
-                       : "text in quotes");
+                       : "a quoted string");
 }
 
 }  // namespace
@@ -132,13 +141,18 @@ const std::vector<RecipeKey>& recipe_keys() {
       {"outer", "Outer optimizer, applied to each global average", &Recipe::outer},
       {"outer_every", "Apply the outer optimizer at every n-th global average and plain averaging otherwise",
        &Recipe::outer_every, 1},
-      {"outer_on", "Rounds after which the outer optimizer steps", &Recipe::outer_on, 0, {"averages", "gossip"}},
+      {"outer_on",
+       "Rounds after which the outer optimizer steps",
+       &Recipe::outer_on,
+       0,
+       {"averages", "gossip"}},
       {"correction",
        "Correction of gossip's bias on non-IID data: exact diffusion (d2) or gradient tracking",
        &Recipe::correct,
        0,
        {"none", "d2", "tracking"}},
-      {"group_size", "Nodes per group; a group averages gradients at every step, and gossip connects the groups",
+      {"group_size",
+       "Nodes per group; a group averages gradients at every step, and gossip connects the groups",
        &Recipe::groups, 1},
       {"fragments", "Number of model fragments; one is averaged every period / fragments steps",
        &Recipe::fragments, 1},
@@ -183,7 +197,7 @@ Recipe parse_recipe(std::string_view text, std::string_view origin) {
     const auto& error = parsed.error();
     const bool stray = unescape_utf8(error.description()) != error.description();
     fail("{}, line {}: {}", origin, error.source().begin.line,
-         stray ? "letters beyond ASCII need quotes around them" : error.description());
+         stray ? "non-ASCII characters must be quoted" : error.description());
   }
   Recipe recipe;
   for (const auto& [name, node] : parsed.table()) {
@@ -226,11 +240,11 @@ Recipe load_recipe(const std::string& name_or_path) {
     known.emplace_back(recipe.name);
   }
   if (!name_or_path.ends_with(".toml")) {
-    fail("a recipe file ends in .toml, and no recipe of the library is called '{}'{}", name_or_path,
+    fail("unknown recipe '{}' (a recipe file must end in .toml){}", name_or_path,
          suggestion(name_or_path, known));
   }
   const auto text = whole_file(name_or_path);
-  if (!text) fail("{}: cannot be opened; see `tacit list recipes` for those that need no file", name_or_path);
+  if (!text) fail("{}: cannot be opened; see `tacit list recipes` for the built-in recipes", name_or_path);
   return parse_recipe(*text, name_or_path);
 }
 

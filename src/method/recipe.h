@@ -1,4 +1,5 @@
-// A recipe: constant choices of who talks, when and in which words. Text in, text out; it builds nothing.
+// A recipe defines a method: which nodes communicate, when, and with which compression. This file parses and
+// prints recipes; method.h constructs their policies.
 #pragma once
 
 #include <cstdint>
@@ -38,41 +39,41 @@ struct Recipe {
   long seed = 0;
 };
 
-// A key of a recipe: also a flag of the command line and a line of the manual.
+// Describes a recipe key, which is also a command-line flag.
 struct RecipeKey {
   std::string_view name;
   std::string_view help;
   std::variant<Spelled Recipe::*, long Recipe::*, double Recipe::*, std::string Recipe::*> field;
-  long smallest = 0;                      // of whole numbers; others are shares from 0 to 1
-  std::vector<std::string> choices = {};  // of words; empty: any text
+  long smallest = 0;                      // for integer keys; real-valued keys range from 0 to 1
+  std::vector<std::string> choices = {};  // for string keys; empty allows any text
 };
 
 const std::vector<RecipeKey>& recipe_keys();
 
-// Sets one key from its text, as typed behind a flag. Throws Error naming the key, or the nearest one.
+// Sets a key from its command-line text. Throws Error for an invalid value or an unknown key.
 void set(Recipe& recipe, std::string_view key, std::string_view text);
-// A recipe with these keys set, the others as they come.
+// Returns the default recipe with the given keys set.
 Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string>> keys);
 std::string get(const Recipe& recipe, const RecipeKey& key);
 
-// TOML, one key a line. `origin` is what errors call it.
+// Parses a TOML recipe. `origin` names the source in error messages.
 Recipe parse_recipe(std::string_view toml, std::string_view origin = "recipe");
-// Every key, so that what is recorded does not depend on defaults. parse_recipe(print(r)) prints the same.
+// Prints all keys as TOML, so that the output does not depend on defaults. parse_recipe() reverses it.
 std::string print(const Recipe& recipe);
 
-// Whether a text is a recipe itself, and neither a name nor a path: those may have a `=`, too.
+// Returns whether `text` is inline TOML rather than a name or a path, which may also contain `=`.
 bool is_recipe_text(const std::string& text);
 
-// A name from the library, or the path of a .toml file.
+// Loads a built-in recipe by name, or a .toml file by path.
 Recipe load_recipe(const std::string& name_or_path);
 
-// The recipes that travel with the program, by name.
+// A recipe that is compiled into the library.
 struct LibraryRecipe {
   std::string_view name;
   std::string_view text;
 };
 
-// The files of recipes/, in alphabetical order.
+// Returns the files of recipes/, in alphabetical order.
 std::span<const LibraryRecipe> library();
 
 // Returns whether a built-in recipe is recommended for general use. The others are for research.

@@ -6,16 +6,11 @@
 namespace tacit {
 namespace {
 
-// The row boundary of `part` nearest before `end`, or any place in a single row.
-std::size_t cut_before(const Part& part, std::size_t end) {
-  const std::size_t inside = end - part.offset;
-  return part.offset + (part.rows == 1 ? inside : inside / part.cols * part.cols);
-}
-
-// Where a piece that should end at `end` may.
+// Returns the last valid fragment boundary at or before `end`. A single row can be split anywhere.
 std::size_t boundary(const Layout& layout, std::size_t end) {
   for (const Part& part : layout.parts) {
-    if (end < part.offset + part.size()) return cut_before(part, end);
+    if (end >= part.offset + part.size()) continue;
+    return part.rows == 1 ? end : end - (end - part.offset) % part.cols;
   }
   return layout.size();
 }
@@ -61,7 +56,7 @@ void RoundSchedule::begin(long step) {
   period_ = period();
 }
 
-// Of fragments one after the other, a period for a round of all.
+// Fragments take turns, so that each is averaged once per period.
 Due RoundSchedule::due(long step) {
   step -= begun_;
   if (fragments_ == 1) return state_->at(step);
@@ -70,7 +65,7 @@ Due RoundSchedule::due(long step) {
   return Due::everything;
 }
 
-// Others hold up gossip, or would replace what all have learnt meanwhile.
+// A longer delay would hold up gossip or, with streaming, discard more local progress.
 bool RoundSchedule::stays_in_flight() const {
   return !method_.gossips() && !streams(method_.recipe);
 }

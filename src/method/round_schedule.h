@@ -1,5 +1,5 @@
-// Which rounds a step has: a schedule at work on a model that may be averaged in fragments, and what its
-// rounds in flight hold up. A node plays what is said here, a timetable foretells it.
+// Determines the rounds of each step from the schedule, the fragments and the round in flight. Node executes
+// these rounds, and CommunicationPlan predicts their cost.
 #pragma once
 
 #include <algorithm>
@@ -12,18 +12,18 @@ namespace tacit {
 
 struct Fragment {
   std::size_t offset = 0;
-  Layout layout;  // of its own numbers, from 0
+  Layout layout;  // with offsets relative to the fragment
 
   [[nodiscard]] Buffer of(Buffer buffer) const {
     return buffer.size == 0 ? buffer : buffer.part(offset, layout.size());
   }
 };
 
-// `count` pieces of about the same size, cut between rows of matrices and anywhere in single rows.
+// Splits a layout into `count` fragments of similar size. Matrices are split only between rows.
 std::vector<Fragment> cut(const Layout& layout, long count);
 
-// Whether what arrives replaces the local value but for the share `merge`; else local steps made meanwhile
-// are kept.
+// Returns whether a delayed average replaces the local model, except for the fraction `merge`. Otherwise the
+// local steps taken in the meantime are added to the average.
 inline bool streams(const Recipe& recipe) {
   return recipe.fragments > 1 || recipe.merge > 0;
 }
@@ -31,8 +31,8 @@ inline double merged(const Recipe& recipe, double agreed, double own) {
   return (1 - recipe.merge) * agreed + recipe.merge * own;
 }
 
-// With which of a graph's rounds neighbours mix in a step: where gossip is seldom or in flight, the hops of a
-// graph that changes follow its rounds, not the steps.
+// Returns the index of the graph to use in a step. A time-varying graph advances once per gossip round, which
+// with gossip_every or a delay is less than once per step.
 inline long graph_round(const Recipe& recipe, long step) {
   return step / std::max(recipe.gossip_every, recipe.lag);
 }
@@ -40,26 +40,26 @@ inline long graph_round(const Recipe& recipe, long step) {
 enum class Opens : unsigned char { nothing, gossip, average };
 
 struct StepRounds {
-  Due due = Due::nothing;        // by the schedule
-  bool lands = false;            // a round of parameters is back from flight, and heard before another opens
-  Opens opens = Opens::nothing;  // of parameters
-  std::size_t fragment = 0;      // that is averaged
+  Due due = Due::nothing;        // as requested by the schedule
+  bool lands = false;            // the round in flight is applied, before another one opens
+  Opens opens = Opens::nothing;  // the parameter round that opens
+  std::size_t fragment = 0;      // the fragment to average
   bool flies = false;            // the round that opens completes in a later step
 
   // Returns whether the time that this step waits measures the network.
   [[nodiscard]] bool timed() const { return due == Due::gradients || due == Due::blocking; }
 };
 
-// With lag at most one round of parameters is in flight. An average that falls due meanwhile is owed, and
-// goes next.
+// The timing of the delayed round. At most one is in flight; an average that falls due in the meantime is
+// pending and opens next.
 struct Flight {
   bool open = false, owes_average = false;
-  long left = 0, due = 0;  // the steps in which it leaves and lands
+  long left = 0, due = 0;
 };
 
-// The period has changed, or there is a reason why it stays.
+// A change of the period, or of the reason for it.
 struct PeriodStep {
-  long step = -1;  // steps completed; -1: it never has
+  long step = -1;  // completed steps; -1 if there has been no change
   long from = 0, to = 0;
   Reason reason;
 };
@@ -67,14 +67,14 @@ struct PeriodStep {
 class RoundSchedule {
  public:
   RoundSchedule(const Method& method, const Horizon& horizon);
-  // Anew, for the steps from this one on.
+  // Restarts the schedule at `step`.
   void begin(long step);
 
-  // Called once a step, in order.
+  // Returns the rounds of a step. Must be called once per step, in order.
   StepRounds at(long step);
-  // What is left to hear and to say at the end of a run.
+  // Returns the rounds that remain at the end of a run.
   StepRounds end();
-  // Between steps; whoever keeps the rounds saves it with them.
+  // DelayedRound serializes the timing together with the round.
   [[nodiscard]] Flight& flight() { return flight_; }
   void learn(Agreed agreed) {
     agreed.step -= begun_;
@@ -87,7 +87,7 @@ class RoundSchedule {
     if (wait_share > 0) state_->observe(step - begun_, wait_share);
   }
   void optimizers_diverged() { state_->optimizers_diverged(); }
-  // Notes what this step has decided about the period.
+  // Records any change of the period in this step.
   void close(long step);
 
   [[nodiscard]] long period() const { return state_->period(); }
@@ -96,20 +96,20 @@ class RoundSchedule {
 
  private:
   [[nodiscard]] Due due(long step);
-  // Whether the schedule says for how long an average is in flight.
+  // Returns whether the schedule chooses the delay of an average.
   [[nodiscard]] bool stays_in_flight() const;
 
   const Method& method_;
   const Horizon horizon_;
   const long fragments_;
-  const long spacing_;  // between fragments
+  const long spacing_;  // steps between fragments
   std::unique_ptr<ScheduleState> state_;
-  long begun_ = 0;            // the step that the schedule takes for its first
+  long begun_ = 0;            // the schedule counts steps from here
   long period_;               // after the last step
   std::size_t fragment_ = 0;  // to be averaged next
   Flight flight_;
-  long flown_ = 0;  // steps that the last one was in flight, if the schedule had said so
-  std::string_view reason_ = "schedule";  // of the present period
+  long flown_ = 0;                        // of the last delayed round, if the schedule chose it
+  std::string_view reason_ = "schedule";  // for the current period
   PeriodStep change_;
 };
 

@@ -10,7 +10,7 @@ namespace tacit {
 namespace {
 
 constexpr double votes = 2 * sizeof(double);
-constexpr double backwards = 2.0 / 3;  // the share of a gradient's arithmetic in which its parts come about
+constexpr double backwards = 2.0 / 3;  // fraction of a step's computation spent in the backward pass
 
 }  // namespace
 
@@ -23,7 +23,7 @@ Timetable::Timetable(const Method& method, const Layout& layout, const Timetable
       gradient_scalars_(static_cast<double>(method.gradient_scalars() * sizeof(double))),
       round_schedule_(method, settings.horizon) {}
 
-// In the words of a codec. Where messages do not add up, slices of them are gathered, and then their means.
+// Adds an all-reduce with a codec. Messages that cannot be summed are gathered, in two passes if sliced.
 void Timetable::add_mean(std::vector<Meeting>& meetings, const Codec& codec, const Layout& layout,
                          Meeting like) const {
   const bool gathers = !codec.element_type() && !codec.summable();
@@ -47,7 +47,7 @@ void Timetable::add_mean(std::vector<Meeting>& meetings, const Codec& codec, con
   }
 }
 
-// In parts, from the last numbers to the first.
+// Adds one all-reduce per gradient bucket, in the order of the backward pass.
 void Timetable::add_early(const Codec& codec) {
   const std::size_t parts = (layout_.size() + codec.part() - 1) / codec.part();
   const double whole = static_cast<double>(codec.bytes(layout_)), count = static_cast<double>(parts);
@@ -92,7 +92,7 @@ void Timetable::add_gossip(long step) {
   now_.models.push_back(meeting);
 }
 
-// As a node does when it opens an average.
+// Computes the times that AveragingRound::send() would report.
 void Timetable::read(const Clocks& clocks, long step) {
   const double computed_s = clocks.computed_s - then_.computed_s;
   told_ = {computed_s / static_cast<double>(step - std::exchange(read_, step)),
@@ -100,7 +100,7 @@ void Timetable::read(const Clocks& clocks, long step) {
   then_ = clocks;
 }
 
-// Schedules that go by the learning rate or by clocks hear of them here, too.
+// Updates schedules that depend on the learning rate or on timing.
 void Timetable::learn(long step) {
   if (method_.schedule->adapts() && !method_.schedule->wants_times()) return;
   const Horizon& horizon = settings_.horizon;
@@ -146,9 +146,9 @@ const Meetings& Timetable::end() {
 
 namespace {
 
-constexpr long most_steps = 2000;  // enough to see every period; adaptive schedules are not foreseen anyway
+constexpr long most_steps = 2000;  // covers every fixed period; adaptive ones cannot be predicted anyway
 
-// To how many a node speaks in a round, mean over nodes.
+// Returns the mean number of messages that a node sends in a gossip round.
 double speaks_to(const Graph& graph, int nodes, long round) {
   Neighbours peers;
   double sent = 0;
@@ -162,7 +162,7 @@ double speaks_to(const Graph& graph, int nodes, long round) {
 void add(Footprint& cost, const Meeting& meeting, const Graph& graph, int seats) {
   const double others = meeting.members - 1;
   double messages = others, bytes = others * meeting.bytes;
-  if (meeting.way == Meeting::Way::mean) {  // in two halves: scatter what is summed, gather the sums
+  if (meeting.way == Meeting::Way::mean) {  // reduce-scatter, then all-gather
     messages = 2 * others;
     bytes = 2 * others / meeting.members * meeting.bytes;
   } else if (meeting.way == Meeting::Way::gossip) {

@@ -1,4 +1,4 @@
-// What a node says in which step, and what a method costs: foreseen from a schedule, without any vector.
+// Predicts the communication and memory cost of a method from its schedule, without allocating a model.
 #pragma once
 
 #include <cstddef>
@@ -11,50 +11,51 @@
 
 namespace tacit {
 
-// One round on the network.
+// One predicted communication operation.
 struct Meeting {
   enum class Way : unsigned char {
-    mean,    // successive ranks average a vector
-    gather,  // successive ranks hear a message from each other
-    gossip,  // neighbours of a graph hear a message
+    mean,    // among consecutive ranks
+    gather,  // among consecutive ranks
+    gossip,  // between neighbors in the graph
   };
   Way way = Way::mean;
   double bytes = 0;        // of the vector, or of one message
-  double beside = 0;       // bytes of the doubles that travel with it
-  int members = 1;         // of a mean or a gather
-  long round = 0;          // of the graph
-  double ahead = 0;        // share of the step's arithmetic that is still to come when it leaves
-  bool in_flight = false;  // heard in a later step
-  bool follows = false;    // begins once those before it have been heard
+  double beside = 0;       // bytes of piggybacked scalars
+  int members = 1;         // of an all-reduce or all-gather
+  long round = 0;          // index of the graph
+  double ahead = 0;        // fraction of the step's computation that remains when it is sent
+  bool in_flight = false;  // completes in a later step
+  bool follows = false;    // starts after the preceding operations have completed
 };
 
-// Of one step, in the order in which it happens.
+// The operations of one step, in order.
 struct Meetings {
-  std::vector<Meeting> gradients;  // one after the other, before the update
-  bool lands = false;              // what is in flight is heard now, before anything else is said
-  std::vector<Meeting> models;     // said together, then heard
+  std::vector<Meeting> gradients;  // sequential, before the update
+  bool lands = false;              // the round in flight completes before the next ones start
+  std::vector<Meeting> models;     // concurrent, after the update
 };
 
 struct TimetableSettings {
   Horizon horizon;
-  bool mass = false;   // whether push-sum's mass travels
-  bool early = false;  // whether gradients leave while others are computed
+  bool mass = false;   // whether messages include a push-sum mass
+  bool early = false;  // whether gradients are sent during the backward pass
 };
 
-// Of a node since the run began, mean over nodes: schedules may go by it.
+// Cumulative times since the start of the run, averaged over nodes, for schedules that depend on them.
 struct Clocks {
   double computed_s = 0, waited_s = 0;
-  double wait_share = 0;  // of the previous step alone: see wait_share.h
+  double wait_share = 0;  // of the previous step only; see wait_fraction.h
 };
 
 class Timetable {
  public:
-  // `method` must outlive it.
+  // `method` must outlive this object.
   Timetable(const Method& method, const Layout& layout, const TimetableSettings& settings);
 
-  // Of every step once, in order, when it has been computed; valid until the next call.
+  // Returns the operations of a step, valid until the next call. Must be called once per step, in order,
+  // after the step's computation.
   const Meetings& at(long step, const Clocks& clocks = {});
-  // What is left to hear and to say at the end of a run.
+  // Returns the operations that remain at the end of a run.
   const Meetings& end();
 
  private:
@@ -73,25 +74,25 @@ class Timetable {
   const double dense_, gradient_scalars_;  // bytes
   RoundSchedule round_schedule_;
   bool average_flies_ = false;
-  long read_ = -1;         // the step of the last average
-  Clocks then_;            // and what clocks said
-  Clocks told_;            // beside it: of a step, and in all since the one before
-  bool timed_ = false;     // whether the previous step measured the network
+  long read_ = -1;
+  Clocks then_;
+  Clocks told_;         // sent with that average: compute time per step, and wait time since the previous one
+  bool timed_ = false;  // whether the previous step measured the network
   double wait_share_ = 0;  // the last measurement, until a round sends it
   Meetings now_;
 };
 
-// Of one node, mean over nodes and over the first steps of the run, without the doubles beside messages.
+// The cost per node, averaged over nodes and over the first steps of a run. Excludes piggybacked scalars.
 struct Footprint {
   std::vector<std::pair<std::string, std::size_t>> buffers;  // name, bytes
   std::size_t bytes = 0;                                     // of all buffers
   double messages_per_step = 0;
   double bytes_per_step = 0;
-  double averaged = 0;  // share of the steps that end in a global average of models
+  double averaged = 0;  // fraction of the steps that end in a global model average
   long period = 0;      // steps between global averages at the start; 0: none
 };
 
-// Follows the schedule and the graph as a run would, without any vector.
+// Computes the footprint by stepping through the schedule and the graph.
 Footprint footprint(const Method& method, const Layout& layout, int nodes, const Horizon& horizon);
 
 }  // namespace tacit

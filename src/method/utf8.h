@@ -1,5 +1,4 @@
-// Takes letters beyond ASCII past toml++ 3.3, which runs into undefined behaviour on some where it expects a
-// blank.
+// Works around undefined behavior in toml++ 3.3 on some non-ASCII characters where it expects whitespace.
 #pragma once
 
 #include <string>
@@ -7,9 +6,9 @@
 
 namespace tacit {
 
-// Every byte b beyond ASCII as the private letter U+E000 + b, which toml++ handles.
+// Maps each non-ASCII byte b to the private-use character U+E000 + b, which toml++ handles correctly.
 std::string escape_utf8(std::string_view text);
-// The bytes as they were.
+// Reverses escape_utf8().
 std::string unescape_utf8(std::string_view escaped);
 
 bool is_utf8(std::string_view text);

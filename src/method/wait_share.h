@@ -1,9 +1,9 @@
-// Estimates the share of a synchronous step that the network costs, without comparing clocks across ranks.
+// Estimates the fraction of a synchronous step spent on the network, without comparing clocks across ranks.
 //
-// Ranks that arrive early at a blocking round also wait for the slowest rank. The slowest rank waits only
-// for the network, so the estimate is the minimum over ranks of wait / (wait + compute). Rounds can only sum
-// scalars, so the minimum is approximated by the power mean with exponent -32, which exceeds it by at most
-// a factor of ranks^(1/32): 1.24 for 1,024 ranks.
+// Ranks that arrive early at a blocking round also wait for the slowest rank. The slowest rank waits only for
+// the network, so the estimate is the minimum over ranks of wait / (wait + compute). Rounds can only sum
+// scalars, so the minimum is approximated by the power mean with exponent -32, which exceeds it by at most a
+// factor of ranks^(1/32): 1.24 for 1,024 ranks.
 #pragma once
 
 #include <algorithm>

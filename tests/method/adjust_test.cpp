@@ -14,14 +14,14 @@ std::string inner_after(const std::string& inner, const std::string& name, doubl
   return print(recipe.inner);
 }
 
-TEST(Adjust, ReplacesAParameterOfTheInnerOptimizerByNameOrPlace) {
+TEST(Adjust, ReplacesInnerOptimizerArgumentByNameOrPosition) {
   EXPECT_EQ(inner_after("sgd(rate=0.1)", "rate", 0.5), "sgd(rate=0.5)");
   EXPECT_EQ(inner_after("sgd(0.1)", "rate", 0.5), "sgd(0.5)");
   EXPECT_EQ(inner_after("sgd", "rate", 0.5), "sgd(rate=0.5)");
   EXPECT_EQ(inner_after("sgd(0.1)", "momentum", 0.5), "sgd(0.1, momentum=0.5)");
 }
 
-TEST(Adjust, ReachesOtherPoliciesByADot) {
+TEST(Adjust, SetsOtherPoliciesByDottedName) {
   Recipe recipe;
   set(recipe, "outer", "slowmo(momentum=0.5)");
   set(recipe, "schedule", "every(6)");
@@ -31,13 +31,13 @@ TEST(Adjust, ReachesOtherPoliciesByADot) {
   EXPECT_EQ(print(recipe.schedule), "every(8)");
 }
 
-TEST(Adjust, RoundsWholeNumberKeys) {
+TEST(Adjust, RoundsIntegerKeys) {
   Recipe recipe;
-  adjust(recipe, "lag", 2.7);
+  adjust(recipe, "delay", 2.7);
   EXPECT_EQ(recipe.lag, 3);
 }
 
-TEST(Adjust, RefusesWhatDoesNotExist) {
+TEST(Adjust, RejectsUnknownNames) {
   Recipe recipe;
   EXPECT_THROW(adjust(recipe, "rat", 1), Error);
   EXPECT_THROW(adjust(recipe, "nothing.rate", 1), Error);

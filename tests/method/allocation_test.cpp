@@ -8,13 +8,13 @@
 namespace tacit::test::allocation_test {
 namespace {
 
-// Plays long and short runs that sample equally often; what the long one allocates more is per step.
-TEST(Steps, AllocateNothingAfterTheFirstOnes) {
+// Compares a long and a short run with the same number of log records. Any extra allocations are per step.
+TEST(Steps, DoNotAllocateAfterWarmup) {
   for (const std::string recipe :
        {"gradients = \"dense\"", "topology = \"ring\"", "topology = \"one_peer\"\nschedule = \"every(4)\"",
         "topology = \"push(degree=2)\"", "topology = \"one_peer\"\nlag = 2\nschedule = \"every(4)\"",
         "schedule = \"every(6)\"\nouter = \"slowmo\"\ninner = \"sgd(rate=0.1, momentum=0.9)\"",
-        "groups = 2\ntopology = \"ring\"\ninner = \"adamw(rate=0.01)\"", "gradients = \"topk(density=0.1)\"",
+        "group_size = 2\ntopology = \"ring\"\ninner = \"adamw(rate=0.01)\"", "gradients = \"topk(density=0.1)\"",
         "gradients = \"powersgd\"", "gradients = \"two_means\"\nschedule = \"every(4)\"",
         "topology = \"ring\"\ncodec = \"qsgd\"\npull = 0.3",
         "topology = \"one_peer\"\ncodec = \"bf16\"\nlag = 1",

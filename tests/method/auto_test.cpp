@@ -1,4 +1,4 @@
-// The recipe `auto` and its schedule `trial`: when training is synchronous, and when it takes local steps.
+// Tests when the `auto` recipe and its `trial` schedule switch between synchronous and local steps.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -88,7 +88,7 @@ TEST(Auto, ReturnsToIdenticalReplicasWhenTheNetworkBecomesFast) {
   ASSERT_GT(play(before).samples.back().consensus, 0);
   const Result result = play(after);
   const std::vector<long> steps = switches(result);
-  ASSERT_EQ(steps.size(), 2);  // the first sample, and the return
+  ASSERT_EQ(steps.size(), 2);  // the first log record, and the switch back
   EXPECT_LT(steps[1], 300);
   for (const Sample& sample : result.samples) {
     ASSERT_TRUE(sample.step <= steps[1] || sample.consensus == 0) << "step " << sample.step;
@@ -121,15 +121,15 @@ TEST(Auto, TakesThePredictedTime) {
   }
 }
 
-TEST(WaitShare, IsCloseToThatOfTheLastRankToArrive) {
+TEST(WaitFraction, ApproximatesTheSlowestRank) {
   EXPECT_NEAR(wait_share(4 * wait_share_term(1, 3), 4), 0.25, 1e-12);
   EXPECT_NEAR(wait_share(wait_share_term(1, 99) + 1023 * wait_share_term(99, 1), 1024), 0.0124, 1e-4);
   EXPECT_NEAR(wait_share(1e6 * wait_share_term(0, 1), 1e6), 1e-6, 1e-12);
   EXPECT_EQ(wait_share(wait_share_term(1, 0), 1), 0) << "not measured";
 }
 
-// Runs `trial` on given wait shares, each reported a step late. Returns the first step of every run of equal
-// decisions; an average in flight counts as `nothing`.
+// Runs `trial` on the given wait fractions, each reported one step late. Returns the first step of every run
+// of equal decisions; a delayed average counts as `nothing`.
 std::vector<std::pair<long, Due>> phases(long steps, const std::function<double(long)>& share,
                                          long diverges_at = -1) {
   const auto schedule = schedules().make("trial(steps=10, share=0.1, then=every(2))");

@@ -1,4 +1,5 @@
-// Where methods end on the task mlp at 16 nodes, against an independent program (tests/golden/bands.py).
+// Compares final results on the mlp task with 16 nodes against the reference implementation
+// (tests/golden/bands.py).
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -25,7 +26,7 @@ Json found(const std::string& section, const std::string& name) {
   for (Json& entry : golden("bands.json", section)) {
     if (entry.at("name") == name) return entry;
   }
-  throw std::runtime_error("bands.json tells nothing of " + name);
+  throw std::runtime_error("bands.json has no entry for " + name);
 }
 
 std::string recipe_of(const Json& method, long seed) {
@@ -37,7 +38,7 @@ std::string recipe_of(const Json& method, long seed) {
   return print(recipe);
 }
 
-// What a method ends with, mean over seeds.
+// The final metrics of a method, averaged over seeds.
 struct End {
   double loss = 0, accuracy = 0, consensus = 0, averages = 0;
 };
@@ -66,14 +67,14 @@ void expect_inside(const Json& band, double value, const char* what) {
 
 class EveryMethod : public testing::TestWithParam<std::string> {};
 
-TEST_P(EveryMethod, EndsInsideTheBandOfTheIndependentProgram) {
+TEST_P(EveryMethod, EndsInsideTheReferenceBand) {
   const Json method = found("methods", GetParam());
   const End end = end_of(method);
   expect_inside(method.at("loss"), end.loss, "loss");
   expect_inside(method.at("accuracy"), end.accuracy, "accuracy");
   expect_inside(method.at("gap"), end.loss - method.at("parallel").get<double>(),
-                "loss beyond parallel SGD's");
-  expect_inside(method.at("consensus"), end.consensus, "spread of the replicas");
+                "loss relative to parallel SGD");
+  expect_inside(method.at("consensus"), end.consensus, "consensus distance");
   expect_inside(method.at("averages"), end.averages, "global averages");
 }
 
@@ -97,20 +98,20 @@ TEST(Bands, SignWithoutFeedbackEndsFarOutsideTheBandOfSign) {
   EXPECT_LT(mean(without, "accuracy"), with.at("accuracy").at("low").get<double>() - 0.05);
 }
 
-TEST(Bands, GossipOfGradientsLetsReplicasDriftFurtherThanNoMessagesAtAll) {
+TEST(Bands, GradientGossipDriftsMoreThanNoCommunication) {
   const Json drifts = found("failures", "gossip of gradients");
   EXPECT_GT(mean(drifts, "consensus"), mean(found("failures", "alone"), "consensus"));
   EXPECT_GT(mean(drifts, "consensus"), 100 * mean(found("methods", "gossip on ring"), "consensus"));
 }
 
-TEST(Bands, TwoMeansWithoutAveragesAreNoBetterThanNoMessagesAtAll) {
+TEST(Bands, TwoMeansWithoutAveragingIsNoBetterThanNoCommunication) {
   const Json two_means = found("failures", "two_means without averages");
   const Json alone = found("failures", "alone");
   EXPECT_GE(mean(two_means, "consensus"), mean(alone, "consensus"));
   EXPECT_GT(mean(two_means, "loss"), alone.at("loss").at("low").get<double>());
 }
 
-TEST(Bands, UnlikeDataKeepGossipFromWhereBothCorrectionsEnd) {
+TEST(Bands, BothCorrectionsBeatGossipOnNonIidData) {
   const double gossip = mean(found("methods", "gossip on unlike data"), "loss");
   for (const char* correction : {"d2", "tracking"}) {
     EXPECT_LT(found("methods", correction).at("loss").at("high").get<double>(), gossip) << correction;

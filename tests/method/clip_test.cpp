@@ -7,7 +7,7 @@
 namespace tacit::test::clip_test {
 namespace {
 
-// How far one node moves in its first step.
+// Returns the distance that a single node moves in its first step.
 double moved(const std::string& inner) {
   const auto end = [](const std::string& optimizer) {
     return play({"inner = \"" + optimizer + "\"", "quadratic(dim=9)", "sim(nodes=1)", 1, 1}).parameters[0];
@@ -18,7 +18,7 @@ double moved(const std::string& inner) {
   return std::sqrt(squares);
 }
 
-TEST(Clip, ScalesLongGradientsDownAndLeavesShortOnes) {
+TEST(Clip, ScalesDownOnlyGradientsAboveTheMaximumNorm) {
   EXPECT_GT(moved("sgd(rate=1)"), 0.5);
   EXPECT_NEAR(moved("sgd(rate=1, clip=0.25)"), 0.25, 1e-6);
   EXPECT_EQ(moved("sgd(rate=1, clip=100)"), moved("sgd(rate=1)"));

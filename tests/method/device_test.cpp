@@ -1,4 +1,4 @@
-// Nodes on buffers that the host must not look into: what runs here runs on a device.
+// Runs nodes on buffers that the host cannot access, as on a device.
 #include <gtest/gtest.h>
 
 #include "harness.h"
@@ -31,7 +31,7 @@ std::vector<double> losses(const std::string& recipe, const Ops& ops) {
   return result;
 }
 
-TEST_P(OnDevices, EveryRecipeGivesTheBitsOfTheHost) {
+TEST_P(OnDevices, EveryRecipeMatchesTheHostBitwise) {
   const ProtectedOps device;
   const std::string recipe = shortened(GetParam());
   EXPECT_EQ(losses(recipe, device), losses(recipe, host_ops()));

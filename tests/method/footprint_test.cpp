@@ -6,8 +6,8 @@
 namespace tacit::test::footprint_test {
 namespace {
 
-// But for the doubles beside them, messages and bytes are those of a run.
-TEST(Footprint, ForetellsWhatARunSends) {
+// The predicted messages and bytes match those of a run, except for piggybacked scalars.
+TEST(Footprint, PredictsTheTrafficOfARun) {
   constexpr int nodes = 8;
   const auto expect_foretold = [](const std::string& recipe, long dim, long steps) {
     const std::string spelled = fmt::format("quadratic(dim={})", dim);
@@ -26,7 +26,7 @@ TEST(Footprint, ForetellsWhatARunSends) {
        {"topology = \"ring\"\nschedule = \"every(4)\"",
         "topology = \"ring\"\nschedule = \"every(4)\"\nlag = 3",
         "topology = \"matcha(base=star)\"\nagree = 10000",
-        "groups = 2\ntopology = \"one_peer\"\nschedule = \"every(6)\"",
+        "group_size = 2\ntopology = \"one_peer\"\nschedule = \"every(6)\"",
         "schedule = \"every(4)\"\nmomentum = \"average\"\ninner = \"adamw(rate=0.01)\"",
         "gradients = \"topk(density=0.1)\"", "gradients = \"powersgd\"", "gradients = \"bf16\"",
         "topology = \"ring\"\ncodec = \"sign\"\npull = 0.1\nagree = 10000",

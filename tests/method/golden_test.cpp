@@ -1,4 +1,4 @@
-// Trajectories against an independent program (tests/golden/trajectories.py).
+// Compares trajectories against the reference implementation (tests/golden/trajectories.py).
 #include <gtest/gtest.h>
 
 #include <fstream>
@@ -28,8 +28,8 @@ std::string recipe_of(const Json& golden) {
   return print(recipe);
 }
 
-// The model of every node as it stands when a step has just been completed: sampling each step ends the phase
-// there. The last one is taken once everything in flight has arrived.
+// Returns every node's model after each step. Logging every step ends a phase at each step boundary. The
+// final models are read after all delayed rounds have been applied.
 Models trajectory(const Json& golden) {
   Models models;
   const auto nodes = golden.at("nodes").get<std::size_t>();
@@ -48,7 +48,7 @@ Models trajectory(const Json& golden) {
   return models;
 }
 
-TEST(Trajectories, FollowTheIndependentProgram) {
+TEST(Trajectories, MatchTheReference) {
   std::ifstream file(golden_folder() + "/trajectories.json");
   const Json cases = Json::parse(file);
   ASSERT_GT(cases.size(), 100U);
@@ -66,7 +66,7 @@ TEST(Trajectories, FollowTheIndependentProgram) {
   }
 }
 
-TEST(Trajectories, TakeAsManyAveragesAndMessagesAsTheIndependentProgram) {
+TEST(Trajectories, MatchTheReferenceInAveragesAndTraffic) {
   std::ifstream file(golden_folder() + "/trajectories.json");
   for (const Json& golden : Json::parse(file)) {
     const int nodes = golden.at("nodes");

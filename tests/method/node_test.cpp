@@ -18,21 +18,21 @@ Result play_recipe(const std::string& recipe, int nodes, long steps = 50, const 
   return play({recipe, task, fmt::format("sim(nodes={})", nodes), steps});
 }
 
-TEST(GossipPga, WithoutNeighboursIsLocalSgdBitForBit) {
+TEST(GossipPga, EqualsLocalSgdBitwiseWithoutNeighbors) {
   for (const int nodes : {1, 2, 5, 8}) {
     EXPECT_EQ(bits(play_recipe("topology = \"none\"\nschedule = \"every(6)\"", nodes)),
               bits(play_recipe("schedule = \"every(6)\"", nodes)));
   }
 }
 
-TEST(GossipPga, WithoutAveragesIsGossipBitForBit) {
+TEST(GossipPga, EqualsGossipBitwiseWithoutAverages) {
   for (const int nodes : {1, 2, 5, 8}) {
     EXPECT_EQ(bits(play_recipe("topology = \"ring\"\nschedule = \"every(1000)\"", nodes)),
               bits(play_recipe("topology = \"ring\"", nodes)));
   }
 }
 
-TEST(GossipPga, OnTheCompleteGraphOrAveragingAlwaysIsParallelSgd) {
+TEST(GossipPga, EqualsParallelSgdOnTheCompleteGraphOrWithPeriodOne) {
   for (const int nodes : {1, 2, 5, 8, 20}) {
     const Result parallel = play_recipe("gradients = \"dense\"", nodes);
     EXPECT_LT(relative_gap(play_recipe("topology = \"complete\"", nodes), parallel), 1e-5);
@@ -42,7 +42,7 @@ TEST(GossipPga, OnTheCompleteGraphOrAveragingAlwaysIsParallelSgd) {
   }
 }
 
-TEST(SlowMo, WithoutMomentumIsGossipPga) {
+TEST(SlowMo, EqualsGossipPgaWithoutMomentum) {
   for (const int nodes : {1, 2, 5, 8}) {
     const std::string pga = "topology = \"one_peer\"\nschedule = \"every(8)\"\n";
     EXPECT_LT(relative_gap(play_recipe(pga + "outer = \"slowmo(momentum=0, rate=1)\"", nodes),
@@ -51,12 +51,12 @@ TEST(SlowMo, WithoutMomentumIsGossipPga) {
   }
 }
 
-TEST(Parallel, KeepsReplicasEqualBitForBit) {
+TEST(Parallel, KeepsReplicasBitwiseIdentical) {
   const Result result = play_recipe("gradients = \"dense\"\ninner = \"sgd(rate=0.1, momentum=0.9)\"", 5);
   for (const auto& x : result.parameters) EXPECT_EQ(x, result.parameters.front());
 }
 
-TEST(Warmup, AveragesGradientsSoThatMomentaAgree) {
+TEST(Warmup, KeepsReplicasIdenticalWithMomentum) {
   const Result result = play_recipe(
       "schedule = \"warmup(steps=50, then=every(5))\"\n"
       "inner = \"sgd(rate=0.1, momentum=0.9)\"",
@@ -64,8 +64,8 @@ TEST(Warmup, AveragesGradientsSoThatMomentaAgree) {
   for (const auto& x : result.parameters) EXPECT_EQ(x, result.parameters.front());
 }
 
-TEST(Groups, AreReplicasOfEachOther) {
-  const Result result = play_recipe("groups = 4\ntopology = \"one_peer\"", 12);
+TEST(Groups, KeepTheirMembersIdentical) {
+  const Result result = play_recipe("group_size = 4\ntopology = \"one_peer\"", 12);
   for (std::size_t k = 0; k < 12; ++k) EXPECT_EQ(result.parameters[k], result.parameters[k / 4 * 4]);
   EXPECT_NE(result.parameters[0], result.parameters[4]);
 }
@@ -87,7 +87,7 @@ Models mixed(const Graph& graph, const Models& x) {
   return result;
 }
 
-// to -= rate * gradient at x
+// to -= lr * gradient(x)
 void descend(const Work& work, const Models& x, double rate, Models& to) {
   for (std::size_t i = 0; i < x.size(); ++i) {
     const std::vector<float> at(x[i].begin(), x[i].end());
@@ -97,9 +97,9 @@ void descend(const Work& work, const Models& x, double rate, Models& to) {
   }
 }
 
-// Combine-while-adapting: x_i = sum of w_ij x_j(old) - rate * gradient, the gradient at the old x. Nothing
-// has been sent before the first step, and what the last one sent arrives at the end.
-TEST(Lag, OfOneIsDPsgdToRounding) {
+// Combine-while-adapting: x_i = sum of w_ij x_j(old) - lr * gradient(old x_i). The first step has nothing to
+// mix, and the last step's message is applied at the end of the run.
+TEST(Delay, OfOneStepMatchesDPsgd) {
   constexpr std::size_t nodes = 6;
   constexpr long steps = 40;
   const auto task = tasks().make("quadratic(dim=8)");
@@ -119,8 +119,8 @@ TEST(Lag, OfOneIsDPsgdToRounding) {
   }
 }
 
-// Once the learning rate is zero, only mixing is left.
-TEST(Lag, LetsConsensusContractOnEveryTopology) {
+// Once the learning rate is zero, only mixing changes the models.
+TEST(Delay, ReachesConsensusOnEveryTopology) {
   for (const std::string topology : {"complete", "ring", "grid", "torus", "exponential", "one_peer",
                                      "hypercube", "star", "random(degree=3)", "push(degree=1)", "matcha"}) {
     for (const int lag : {0, 1, 2, 3, 4}) {
@@ -130,12 +130,12 @@ TEST(Lag, LetsConsensusContractOnEveryTopology) {
       const Result early = play({recipe, "quadratic(dim=24)", "sim(nodes=8)", 6, 6});
       const Result late = play({recipe, "quadratic(dim=24)", "sim(nodes=8)", 300, 300});
       EXPECT_LT(late.samples.back().consensus, 1e-3 * early.samples.back().consensus + 1e-9)
-          << topology << " lag " << lag;
+          << topology << " delay " << lag;
     }
   }
 }
 
-TEST(PushSum, ConservesTheMassAlsoInFlight) {
+TEST(PushSum, ConservesMassWithAndWithoutDelay) {
   for (const int lag : {0, 1, 3}) {
     const Result result = play_recipe(fmt::format("topology = \"push(degree=2)\"\nlag = {}", lag), 7, 60);
     const double sum = std::accumulate(result.mass.begin(), result.mass.end(), 0.0);
@@ -144,16 +144,16 @@ TEST(PushSum, ConservesTheMassAlsoInFlight) {
   }
 }
 
-TEST(PushSum, ReachesTheOptimumThatGossipReaches) {
+TEST(PushSum, ConvergesToTheOptimum) {
   const std::string slow = "inner = \"sgd(rate=0.2, schedule=step(milestones=[100, 200], factor=0.1))\"\n";
   const Result pushed = play_recipe(slow + "topology = \"push(degree=1)\"", 8, 300, "quadratic(dim=24)");
   EXPECT_LT(pushed.samples.back().error, 1e-3 * pushed.samples.front().error);
 }
 
-TEST(Messages, AreCountedAsTheMethodSaysThem) {
+TEST(Messages, AreCountedForEachKindOfRound) {
   constexpr double bytes = 24 * sizeof(float);
   const Result ring = play_recipe("topology = \"ring\"", 8, 64);
-  EXPECT_EQ(ring.traffic[3].bytes, 64 * 2 * bytes + 2.0 * 7 / 8 * 16);  // and one agreement of 16 bytes
+  EXPECT_EQ(ring.traffic[3].bytes, 64 * 2 * bytes + 2.0 * 7 / 8 * 16);  // plus one 16-byte vote
   EXPECT_EQ(ring.traffic[3].messages, 64 * 2 + 2 * 7);
   const Result local = play_recipe("schedule = \"every(16)\"", 8, 64);
   EXPECT_EQ(local.traffic[3].bytes, 4 * 2 * 7.0 / 8 * (bytes + 5 * 8));
@@ -178,7 +178,7 @@ TEST(Stop, EndsAllNodesAfterTheSameStep) {
   }
 }
 
-TEST(Stop, AtASampleKeepsItsTrainLoss) {
+TEST(Stop, AtALogRecordKeepsItsTrainLoss) {
   const Case whole{"schedule = \"every(8)\"", small, "sim(nodes=4)", 40, 10};
   StopFlag stop;
   const auto watch = [&](int, Trainer& trainer) {

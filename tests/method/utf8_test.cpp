@@ -8,7 +8,7 @@
 namespace tacit::utf8_test {
 namespace {
 
-TEST(Utf8, ComesBackFromItsEscapes) {
+TEST(Utf8, RoundTripsThroughEscaping) {
   std::string all;
   for (int byte = 0; byte < 256; ++byte) all += static_cast<char>(byte);
   const std::string escaped = escape_utf8(all);
@@ -17,7 +17,7 @@ TEST(Utf8, ComesBackFromItsEscapes) {
   EXPECT_EQ(unescape_utf8("ö is not escaped"), "ö is not escaped");
 }
 
-TEST(Utf8, AreUtf8OnlyInTheirShortestForm) {
+TEST(Utf8, AcceptsOnlyValidShortestForms) {
   for (const char* good : {"", "a", "é", "\uFEFF", "\U0010FFFF", "日本"}) EXPECT_TRUE(is_utf8(good)) << good;
   for (const char* bad :
        {"\x80", "\xC3", "\xC0\x80", "\xE0\x80\x80", "\xED\xA0\x80", "\xF4\x90\x80\x80", "\xC3(", "\xFF"}) {
@@ -25,9 +25,9 @@ TEST(Utf8, AreUtf8OnlyInTheirShortestForm) {
   }
 }
 
-TEST(Utf8, OfAnyKindMayStandInQuotesAndComments) {
-  EXPECT_EQ(parse_recipe("about = \"né 日本\"  # ö\n").about, "né 日本");
-  EXPECT_EQ(parse_recipe("about = \"\"\"né \\\n  é\"\"\"").about, "né é");
+TEST(Utf8, IsAllowedInStringsAndComments) {
+  EXPECT_EQ(parse_recipe("description = \"né 日本\"  # ö\n").about, "né 日本");
+  EXPECT_EQ(parse_recipe("description = \"\"\"né \\\n  é\"\"\"").about, "né é");
 }
 
 void expect_refusal(const char* toml, const char* message) {
@@ -39,9 +39,9 @@ void expect_refusal(const char* toml, const char* message) {
   }
 }
 
-TEST(Utf8, BeyondAsciiNeedQuotes) {
-  expect_refusal("seed = 1\né = 1\n", "mine.toml, line 2: letters beyond ASCII need quotes around them");
-  expect_refusal("about = \"\xC3(\"\n", "mine.toml, line 1: about must be UTF-8");
+TEST(Utf8, RejectsUnquotedOrInvalidCharacters) {
+  expect_refusal("seed = 1\né = 1\n", "mine.toml, line 2: non-ASCII characters must be quoted");
+  expect_refusal("description = \"\xC3(\"\n", "mine.toml, line 1: description must be UTF-8");
 }
 
 }  // namespace

@@ -48,9 +48,8 @@ struct Votes {
   double drained = 0, not_finite = 0;
 
   static constexpr double base = 0x1p26;
-  static constexpr int scalars = 2;
 
-  [[nodiscard]] std::array<double, scalars> pack() const {
+  [[nodiscard]] std::array<double, 2> pack() const {
     return {stop + base * silent, drained + base * not_finite};
   }
   static Votes unpack(double first, double second) {

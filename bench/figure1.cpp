@@ -8,7 +8,7 @@
 #include "bench/peer.h"
 #include "bench/probe.h"
 #include "bench/stopwatch.h"
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::bench {
 namespace {

@@ -7,7 +7,7 @@
 #include "bench/load.h"
 #include "bench/probe.h"
 #include "bench/stopwatch.h"
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::bench {
 namespace {

@@ -3,7 +3,7 @@ include(GNUInstallDirs)
 
 file(GLOB library_sources CONFIGURE_DEPENDS
   base/*.cpp math/*.cpp codec/*.cpp topology/*.cpp schedule/*.cpp outer/*.cpp inner/*.cpp rate/*.cpp data/*.cpp network/*.cpp
-  task/*.cpp world/*.cpp world/tcp/*.cpp method/*.cpp session/*.cpp)
+  task/*.cpp world/*.cpp world/tcp/*.cpp method/*.cpp session/*.cpp runner/*.cpp)
 file(GLOB tool_sources CONFIGURE_DEPENDS forecast/*.cpp study/*.cpp report/*.cpp launch/*.cpp)
 foreach(source forecast/theory.cpp forecast/timing.cpp)  # numerical loops
   list(REMOVE_ITEM tool_sources ${CMAKE_CURRENT_SOURCE_DIR}/${source})

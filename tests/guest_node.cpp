@@ -21,7 +21,7 @@ class Memory final : public ModelStorage {
   Memory(std::size_t size, int state)
       : x(size), gradient(size), moments(static_cast<std::size_t>(state), x) {}
 
-  void connect(Engine& /*engine*/, State /*state*/) override {}
+  void connect(Engine& /*engine*/) override {}
   void fetch(Role what, std::size_t number, Buffer to) override { host_ops().write(of(what, number), to); }
   void put(Role what, std::size_t number, Buffer from) override { host_ops().read(from, of(what, number)); }
 

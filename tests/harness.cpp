@@ -115,7 +115,7 @@ Result play_in(World& world, const Case& given, const Watch& watch, StopFlag* st
   Sink* const sinks[] = {&curve};
   const StopFlag never;
   world.run([&](Engine& engine) -> std::unique_ptr<NodeProgram> {
-    auto trainer = std::make_unique<Trainer>(run, engine, stop != nullptr ? *stop : never);
+    auto trainer = make_trainer(run, engine, stop != nullptr ? *stop : never);
     if (engine.rank() == 0) trainer->pour_into(sinks, &result.summary);
     return std::make_unique<Recorder>(std::move(trainer), engine, result, watch);
   });

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "session/sample.h"
-#include "session/trainer.h"
+#include "runner/run.h"
 
 namespace tacit::test {
 

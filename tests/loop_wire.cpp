@@ -151,8 +151,12 @@ void LoopWorld::run(const NodeFactory& make) {
   for (int rank = 0; rank < nodes_; ++rank) {
     threads.emplace_back([&, rank] {
       try {
+        std::unique_ptr<NodeProgram> program;  // outlives the engine's transfers
         ProcessEngine engine(hub_.wire(rank), {rank, nodes_, timeout_s, begin});
-        engine.run(make, [&] { ended.arrive_and_wait(); });
+        program = make(engine);
+        while (program->advance()) {
+        }
+        ended.arrive_and_wait();
       } catch (const std::exception& error) {
         const std::lock_guard lock(mutex);
         said[static_cast<std::size_t>(rank)] = error.what();

@@ -3,7 +3,7 @@
 
 #include <cstdlib>
 
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::test {
 

@@ -12,7 +12,7 @@
 #include "bench/guarded.h"
 #include "bench/net/orders.h"
 #include "forecast/survey.h"
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::bench {
 namespace {

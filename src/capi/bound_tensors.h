@@ -33,7 +33,7 @@ class ProgramMemory final : public ModelStorage {
   // From now on tensors are read and written through these functions alone: they may lie on a device.
   void reach_through(const tacit_home& home);
 
-  void connect(Engine& engine, State /*state*/) override { ops_ = &engine.ops(); }
+  void connect(Engine& engine) override { ops_ = &engine.ops(); }
   Buffer place(std::size_t size) override;
   void fetch(Role role, std::size_t number, Buffer to) override;
   void fetch_gradient(std::size_t first, Buffer to) override;

@@ -94,13 +94,6 @@ class ProgramEngine final : public Engine {
   RoundIds ids_;
 };
 
-struct Played {
-  Played(Post& post, const Ops& ops) : engine(post, ops) {}
-
-  ProgramEngine engine;
-  std::unique_ptr<NodeProgram> program;
-};
-
 // A letter a rank: whether it is the first of its host.
 std::string firsts_of(const std::vector<tcp::Introduction>& ranks) {
   std::set<std::string> hosts;
@@ -172,16 +165,13 @@ Position ProgramWorld::position_of(int rank) {
   return text ? position : Position{};
 }
 
-void ProgramWorld::run(const NodeFactory& make) {
-  const auto played = std::make_shared<Played>(post_, device_ ? *device_ : host_ops());
-  try {
-    played->program = make(played->engine);
-    while (played->program->advance()) {
-    }
-  } catch (...) {
-    failed_.push_back(played);
-    throw;
-  }
+Engine& ProgramWorld::open_engine() {
+  engine_ = std::make_unique<ProgramEngine>(post_, device_ ? *device_ : host_ops());
+  return *engine_;
+}
+
+void ProgramWorld::fail_engine(std::unique_ptr<NodeProgram> program, const std::string& /*reason*/) {
+  failed_.emplace_back(std::move(engine_), std::move(program));
 }
 
 }  // namespace tacit

@@ -9,11 +9,11 @@
 #include "capi/device.h"
 #include "capi/post.h"
 #include "world/position.h"
-#include "world/world.h"
+#include "world/process_world.h"
 
 namespace tacit {
 
-class ProgramWorld final : public World, public PositionBoard {
+class ProgramWorld final : public ProcessWorld, public PositionBoard {
  public:
   // `device` may be null: vectors lie in the host's memory.
   ProgramWorld(const tacit_network& network, const tacit_device* device);
@@ -23,13 +23,15 @@ class ProgramWorld final : public World, public PositionBoard {
   bool keeps_files() const override { return keeps_files_; }
   void meet(const std::vector<Fact>& facts) override;
   std::string broadcast(const std::string& text) override;
-  void run(const NodeFactory& make) override;
+  Engine& open_engine() override;
+  void close_engine() override { engine_ = nullptr; }
   void interrupt(const std::string& why) override { post_.abort(why); }
   [[nodiscard]] bool shares_positions() const override { return post_.has_store(); }
   void publish_position(const Position& position) override;
   Position position_of(int rank) override;
 
  private:
+  void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) override;
   // Says a text to some ranks and hears one from each of others.
   std::vector<std::string> pass(const std::string& text, const std::vector<int>& to,
                                 const std::vector<int>& from);
@@ -40,7 +42,9 @@ class ProgramWorld final : public World, public PositionBoard {
   Position published_;
   double published_s_ = 0;
   std::optional<ProgramDevice> device_;
-  std::vector<std::shared_ptr<void>> failed_;  // plays from whose memory messages may still travel
+  std::unique_ptr<Engine> engine_;
+  // Kept after a failure, because the network may still use their memory.
+  std::vector<std::pair<std::unique_ptr<Engine>, std::unique_ptr<NodeProgram>>> failed_;
 };
 
 }  // namespace tacit

@@ -6,7 +6,7 @@
 #include <string>
 
 #include "report/chart.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit::cli {
 

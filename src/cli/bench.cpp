@@ -14,7 +14,7 @@
 #include "forecast/survey_file.h"
 #include "session/draft.h"
 #include "session/json.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit::cli {
 namespace {

@@ -63,7 +63,7 @@ void add_methods(const ClusterFlags& flags, Question& question) {
     if (!flags.inner.empty()) recipe.inner = parse_spelled(flags.inner);
     Method method = make_method(recipe);
     try {
-      check(method, *question.task, question.cluster.world.nodes);
+      check(method, question.task->traits(), question.cluster.world.nodes);
       question.methods.emplace_back(name, std::move(method));
     } catch (const Error& error) {
       if (!flags.recipes.empty()) throw;

@@ -16,11 +16,11 @@
 #include "session/checkpoint.h"
 #include "session/draft.h"
 #include "session/json.h"
-#include "session/progress.h"
-#include "session/run.h"
+#include "runner/progress.h"
+#include "runner/run.h"
 #include "session/run_folder.h"
-#include "session/table.h"
-#include "session/tuning.h"
+#include "runner/table.h"
+#include "runner/tuning.h"
 
 namespace tacit::cli {
 namespace {

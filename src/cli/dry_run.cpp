@@ -6,7 +6,7 @@
 
 #include "method/timetable.h"
 #include "session/json.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit::cli {
 namespace {

@@ -3,7 +3,7 @@
 
 #include <nlohmann/json_fwd.hpp>
 
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::cli {
 

@@ -13,7 +13,7 @@
 #include "session/checkpoint.h"
 #include "session/json.h"
 #include "session/state_file.h"
-#include "session/table.h"
+#include "runner/table.h"
 #include "task/task.h"
 
 namespace tacit::cli {

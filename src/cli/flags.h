@@ -9,7 +9,7 @@
 #include <optional>
 #include <string>
 
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::cli {
 

@@ -11,7 +11,7 @@
 #include "method/recipe.h"
 #include "rate/rate.h"
 #include "session/json.h"
-#include "session/table.h"
+#include "runner/table.h"
 #include "task/task.h"
 #include "world/world.h"
 

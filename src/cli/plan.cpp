@@ -18,7 +18,7 @@
 #include "report/chart.h"
 #include "session/checkpoint.h"
 #include "session/json.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit::cli {
 namespace {

@@ -14,9 +14,9 @@
 #include "session/checkpoint.h"
 #include "session/draft.h"
 #include "session/json.h"
-#include "session/progress.h"
-#include "session/table.h"
-#include "session/tuning.h"
+#include "runner/progress.h"
+#include "runner/table.h"
+#include "runner/tuning.h"
 
 namespace tacit::cli {
 namespace {

@@ -1,4 +1,4 @@
-#include "session/run.h"
+#include "runner/run.h"
 
 #include <fmt/core.h>
 
@@ -22,9 +22,9 @@
 #include "report/report.h"
 #include "session/checkpoint.h"
 #include "session/json.h"
-#include "session/progress.h"
+#include "runner/progress.h"
 #include "session/run_folder.h"
-#include "session/table.h"
+#include "runner/table.h"
 #include "world/tcp/membership.h"
 
 namespace tacit::cli {

@@ -2,7 +2,7 @@
 // to stop after the same step, a second ends the program at once.
 #pragma once
 
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::cli {
 

@@ -8,8 +8,8 @@
 #include "cli/signals.h"
 #include "method/timetable.h"
 #include "session/json.h"
-#include "session/run.h"
-#include "session/table.h"
+#include "runner/run.h"
+#include "runner/table.h"
 
 namespace tacit::cli {
 namespace {

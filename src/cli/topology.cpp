@@ -6,7 +6,7 @@
 #include "cli/command.h"
 #include "cli/flags.h"
 #include "session/json.h"
-#include "session/table.h"
+#include "runner/table.h"
 #include "topology/analysis.h"
 
 namespace tacit::cli {

@@ -11,7 +11,7 @@
 #include "base/error.h"
 #include "math/ops.h"
 #include "session/host.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit {
 namespace {

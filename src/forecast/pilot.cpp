@@ -6,7 +6,7 @@
 
 #include "base/error.h"
 #include "math/kernels.h"
-#include "session/run.h"
+#include "runner/run.h"
 #include "session/sample.h"
 #include "session/trainer.h"
 
@@ -136,7 +136,7 @@ Pilot::Pilot(const PilotSettings& settings, const StopFlag& stop)
   Sink* const sinks[] = {&curve};
   Summary summary;
   workload_.world->run([&](Engine& engine) -> std::unique_ptr<NodeProgram> {
-    auto trainer = std::make_unique<Trainer>(run, engine, stop_);
+    auto trainer = make_trainer(run, engine, stop_);
     if (engine.rank() > 0) return trainer;
     trainer->pour_into(sinks, &summary);
     return std::make_unique<Keeper>(std::move(trainer), engine, model_);

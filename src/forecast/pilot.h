@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "forecast/theory.h"
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit {
 

@@ -8,7 +8,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit {
 namespace {

@@ -4,7 +4,7 @@
 #pragma once
 
 #include "method/method.h"
-#include "session/run.h"
+#include "runner/run.h"
 #include "world/sim.h"
 
 namespace tacit {

@@ -1,6 +1,6 @@
 #include "base/error.h"
 #include "method/round_schedule.h"
-#include "task/task.h"
+#include "method/task_traits.h"
 #include "topology/analysis.h"
 
 namespace tacit {
@@ -10,7 +10,7 @@ using Warnings = std::vector<std::string>;
 
 struct Checked {
   const Method& method;
-  const Task& task;
+  const TaskTraits& task;
   int nodes;
   Warnings& warnings;
 
@@ -399,7 +399,7 @@ void check_fragments(const Checked& now) {
 
 }  // namespace
 
-std::vector<std::string> check(const Method& method, const Task& task, int nodes) {
+std::vector<std::string> check(const Method& method, const TaskTraits& task, int nodes) {
   Warnings warnings;
   const Checked now{method, task, nodes, warnings};
   check_nodes(now);

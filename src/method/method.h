@@ -14,7 +14,7 @@
 
 namespace tacit {
 
-class Task;
+class TaskTraits;
 
 // How neighbours hear of each other's models.
 enum class GossipMode : unsigned char {
@@ -80,7 +80,7 @@ inline bool in_slices(const Codec& codec, int nodes, bool flies) {
 Method make_method(const Recipe& recipe);
 // The one place that refuses combinations that cannot work, with an Error that says what to use instead, and
 // returns warnings of those that seldom do.
-std::vector<std::string> check(const Method& method, const Task& task, int nodes);
+std::vector<std::string> check(const Method& method, const TaskTraits& task, int nodes);
 
 // What of the state that one recipe has left still means the same to another.
 struct Kept {

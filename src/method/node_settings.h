@@ -31,12 +31,9 @@ enum class UpdateCheck : unsigned char { not_checked, accepted, rejected };
 // after it; between rounds it is the program's alone.
 class ModelStorage {
  public:
-  using State = std::function<void(Archive&)>;
-  using Complete = std::function<void(std::size_t first)>;
   virtual ~ModelStorage() = default;
-  // Before all else, and again in every run: the network as the node sees it, and what saves and loads the
-  // node's state between two steps.
-  virtual void connect(Engine& engine, State state) = 0;
+  // Receives each new engine before any transfer through its buffers.
+  virtual void connect(Engine& engine) = 0;
   // Gives a method that was made anew what of it is the program's.
   virtual void adapt(Method& /*method*/) {}
   // So many parameters, where they lie behind each other in memory of the engine's kind, so that rounds work
@@ -45,8 +42,6 @@ class ModelStorage {
   virtual void fetch(Role role, std::size_t number, Buffer to) = 0;
   // Of the gradient only the numbers from `first` on; all of it, where none leave early.
   virtual void fetch_gradient(std::size_t /*first*/, Buffer to) { fetch(Role::gradient, 0, to); }
-  // What the storage may call while a batch's gradients are computed: those from `first` on are final.
-  virtual void set_complete(const Complete& /*complete*/) {}
   virtual void put(Role role, std::size_t number, Buffer from) = 0;
   // Where only a shard of the model lives here, and the others have nodes of their own: numbers become the
   // sums over all shards, which then decide alike.
@@ -65,8 +60,6 @@ class ModelStorage {
   [[nodiscard]] virtual bool averages_gradients() const { return false; }
   // Ends those averages for the current step. Returns false if the step must be skipped.
   virtual bool commit_gradients() { return true; }
-  // Receives the function that makes the program's current model the shared one; see Node::rebase.
-  virtual void set_rebase(const std::function<void()>& /*rebase*/) {}
   // Reports the end of the run, with this rank's weight in an average of the final models.
   virtual void finish(double /*weight*/) {}
 };

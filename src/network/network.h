@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "base/key.h"
-#include "math/buffer.h"
+#include "math/model_buffers.h"
 
 namespace tacit {
 
@@ -25,22 +25,6 @@ struct Architecture {
   double dropout = 0;
   double smoothing = 0;  // of labels
   int threads = 1;       // for the arithmetic; the bits depend on it
-};
-
-// What a node carries from step to step beside its parameters: running means, as many running variances, and
-// what the network remembers of the text so far.
-struct Carried {
-  Layout statistics;  // a part for each layer that has some
-  std::size_t memory = 0;
-
-  [[nodiscard]] std::size_t means() const { return statistics.size(); }
-  [[nodiscard]] std::size_t size() const { return 2 * means() + memory; }
-  // Variances begin at one, all else at zero.
-  [[nodiscard]] std::vector<float> begun() const {
-    std::vector<float> values(size());
-    for (std::size_t i = means(); i < 2 * means(); ++i) values[i] = 1;
-    return values;
-  }
 };
 
 // One behind the other: images as floats, or sequences of tokens; a label for each image, or for each token.

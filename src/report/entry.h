@@ -8,7 +8,7 @@
 
 #include "report/record.h"
 #include "report/sheet.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit {
 

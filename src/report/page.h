@@ -5,7 +5,7 @@
 #include <string_view>
 
 #include "report/sheet.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit {
 

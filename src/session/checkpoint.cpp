@@ -15,7 +15,7 @@
 #include "base/error.h"
 #include "method/method.h"
 #include "session/draft.h"
-#include "session/run.h"
+#include "session/run_config.h"
 
 namespace tacit {
 namespace {

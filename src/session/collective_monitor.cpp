@@ -1,7 +1,9 @@
 #include "session/collective_monitor.h"
 
 #include <algorithm>
+#include <chrono>
 #include <cmath>
+#include <condition_variable>
 #include <cstdio>
 #include <utility>
 
@@ -32,7 +34,9 @@ double id_of(const std::string& call, std::int64_t steps) {
 
 }  // namespace
 
-CollectiveMonitor::CollectiveMonitor(World& world) : world_(world), board_(board_of(world)) {}
+CollectiveMonitor::CollectiveMonitor(World& world) : world_(world), board_(board_of(world)) {
+  if (board_ != nullptr) watchdog_ = std::jthread([this](const std::stop_token& stop) { watch(stop); });
+}
 
 void CollectiveMonitor::meet(const std::vector<Fact>& facts) {
   begin_generation();
@@ -98,9 +102,21 @@ void CollectiveMonitor::end() {
   wait_ = {Kind::end, "end()", 0, seconds_now()};
 }
 
-void CollectiveMonitor::poll() {
+void CollectiveMonitor::set_blocked(bool blocked) {
   const std::lock_guard lock(mutex_);
-  if (board_ == nullptr || members_.empty() || !failure_.empty()) return;
+  is_blocked_ = blocked;
+}
+
+void CollectiveMonitor::watch(const std::stop_token& stop) {
+  std::condition_variable_any timer;
+  std::unique_lock lock(mutex_);
+  while (!timer.wait_for(lock, stop, std::chrono::milliseconds(100), [&] { return stop.stop_requested(); })) {
+    if (is_blocked_) poll();
+  }
+}
+
+void CollectiveMonitor::poll() {
+  if (members_.empty() || !failure_.empty()) return;
   publish();
   // A check may cost a request to a shared store for each rank, so large jobs check less often.
   const double interval_s = std::max(1.0, static_cast<double>(members_.size()) / 16);

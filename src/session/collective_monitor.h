@@ -7,6 +7,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <thread>
 #include <vector>
 
 #include "world/position.h"
@@ -44,8 +45,9 @@ class CollectiveMonitor {
   // Records that the script has entered end(), and so makes no more steps or collective calls.
   void end();
 
-  // Checks on the other ranks. The script's thread calls this several times a second while it is blocked.
-  void poll();
+  // Records whether the script is blocked in the library. Only then does a watchdog thread check on the other
+  // ranks; clearing the flag waits for a running check.
+  void set_blocked(bool blocked);
 
  private:
   enum class Kind : unsigned char { start, call, end };
@@ -59,7 +61,9 @@ class CollectiveMonitor {
     std::vector<Position> seen = {};  // of the other ranks, at the last check
   };
 
+  void watch(const std::stop_token& stop);
   // The following functions require `mutex_`.
+  void poll();
   void publish();
   void check(double now_s);
   void warn_if_overdue(const std::vector<int>& late, double waited_s);
@@ -77,6 +81,8 @@ class CollectiveMonitor {
   std::map<std::string, int> warnings_;  // printed so far, by call
   std::string failure_;
   std::vector<double> call_ids_;  // a member, because the backend may still refer to it after a failure
+  bool is_blocked_ = false;
+  std::jthread watchdog_;  // last, so that it stops before the other members are destroyed
 };
 
 }  // namespace tacit

@@ -1,364 +1,248 @@
+// The steps of an ExternalLoop.
 #include "session/external_loop.h"
 
 #include <fmt/ranges.h>
 
 #include <algorithm>
 #include <bit>
-#include <chrono>
 #include <cmath>
 #include <utility>
 
 #include "base/error.h"
 #include "base/key.h"
-#include "method/node_buffers.h"
-#include "session/checkpoint.h"
-#include "session/measurement.h"
-#include "session/run_folder.h"
 
 namespace tacit {
 namespace {
 
-// Programs train as long as they like.
-void settle_length(RunOptions& options, const Run& run) {
-  constexpr long unknown_steps = 1'000'000'000'000, usual_sample = 100;
-  if (options.folder.empty() && options.sample == 0)
-    options.sample = RunOptions::never;  // nobody would see it
-  if (options.steps > 0) return;
-  if (run.method.schedule->follows_length({0, run.work.steps_per_epoch(), run.world.nodes()}))
-    fail("steps: {} wants to know how many there will be; say so with steps=..., where the recipe is named",
-         print(run.method.recipe.schedule));
-  options.endless = true;
-  options.steps = unknown_steps;
-  if (options.sample == 0) options.sample = usual_sample;
-}
-
-// The step from which the run goes on in the folder that it has begun in.
-std::optional<long> settle_resume(RunOptions& options, World& world) {
-  const std::filesystem::path& folder = options.folder;
-  if (world.joins()) {  // the others know
-    options.resume.clear();
-    return std::nullopt;
-  }
-  if (options.resume == "auto" && folder.empty())
-    fail("resume: auto needs folder=..., that of the run to go on with");
-  const std::optional<Checkpoint> from = resumed_checkpoint(world, options.resume, folder);
-  options.resume = from ? from->folder : "";
-  if (folder.empty()) return std::nullopt;
-  const bool in_place = from && from->is_of(folder);
-  if (in_place) forget_later(*from);
-  if (!in_place && newest_checkpoint(folder)) {
-    fail("folder: {} holds checkpoints of another run; go on with it by resume=auto, or choose another one",
-         folder.string());
-  }
-  given_folder(folder, Earlier::go_on);
-  return in_place ? std::optional(from->step) : std::nullopt;
-}
-
 constexpr long compared_batches = 8;
-constexpr int most_compared = 4096;  // ranks
+constexpr int max_compared_ranks = 4096;
 
-// Of ranks that have seen the same batches so far; empty where all differ. 0: it has no marks.
-std::string warning_of_batches(std::span<const double> marks) {
-  std::vector<std::size_t> alike;
-  for (std::size_t rank = 0; rank < marks.size(); ++rank) {
-    if (marks[rank] != 0 && std::count(marks.begin(), marks.end(), marks[rank]) > 1) alike.push_back(rank);
+// Returns a warning about the ranks with equal hashes, or an empty string. A hash of 0 is unknown.
+std::string duplicate_data_warning(std::span<const double> hashes) {
+  std::vector<std::size_t> ranks;
+  for (std::size_t rank = 0; rank < hashes.size(); ++rank) {
+    if (hashes[rank] != 0 && std::ranges::count(hashes, hashes[rank]) > 1) ranks.push_back(rank);
   }
-  if (alike.empty()) return "";
+  if (ranks.empty()) return "";
   return fmt::format(
-      "ranks {} train on the same batches, so that most of their work is in vain: give each its own data. "
+      "ranks {} train on the same batches, which wastes most of their work; give each rank its own data. "
       "With PyTorch: DataLoader(data, batch_size, sampler=tacit.torch.Sampler(data))",
-      fmt::join(alike, ", "));
+      fmt::join(ranks, ", "));
 }
-
-// Names and shapes, which all processes must hold alike.
-std::vector<Fact> facts_of(const LoopSettings& settings) {
-  std::vector<Fact> facts = settings.facts;
-  facts.push_back({"guard", fmt::format("{}", settings.guard)});
-  facts.push_back({"average_in_backward", fmt::format("{}", settings.average_in_backward)});
-  facts.push_back({"tensors", fmt::format("{}", settings.layout.parts.size())});
-  for (const Part& part : settings.layout.parts) {
-    facts.push_back({"shape of " + part.name, fmt::format("{}x{}", part.rows, part.cols)});
-  }
-  return facts;
-}
-
-// Runs blocking collectives on the one rank of this process.
-class BlockingProgram final : public NodeProgram {
- public:
-  explicit BlockingProgram(std::function<void()> body) : body_(std::move(body)) {}
-  bool advance() override {
-    body_();
-    return false;
-  }
-
- private:
-  std::function<void()> body_;
-};
 
 }  // namespace
 
-class ExternalLoop::Adapter final : public Task, public Work, public Inner {
- public:
-  explicit Adapter(ExternalLoop& loop) : loop_(loop), settings_(loop.settings_) {}
+bool ExternalLoop::begin_step(const LoopBatch& batch) {
+  if (failure_) std::rethrow_exception(failure_);
+  if (stage_ == Stage::ended) {
+    if (summary_.ending == Ending::left) fail("this rank has left the run and cannot make more steps");
+    if (summary_.ending == Ending::stopped)
+      fail("the run has stopped because a rank left; set `min_ranks` to continue with fewer ranks");
+    fail("the run has ended after {} steps and cannot make more", summary_.last.step);
+  }
+  if (stage_ != Stage::between_steps) fail("a step has begun already; end it first");
+  if (method_.schedule->wants_loss() && batch.usable && std::isnan(batch.loss)) {
+    fail("schedule: {} adapts to the loss, but this step has none; pass the loss of each batch",
+         print(settings_.recipe.schedule));
+  }
+  agree_on_model();
+  // A skipped step may have no learning rate, but schedules and outer steps need the same one on all ranks.
+  const double lr = batch.usable || batch.rate > 0 ? batch.rate : batch_.rate;
+  previous_lr_ = batch_.rate > 0 ? batch_.rate : lr;
+  batch_ = {lr, batch.loss, batch.usable};
+  mark(batch.loss);
+  all_finite_ = true;
+  has_new_gradients_ = was_restored_ = false;
+  is_final_.clear();
+  if (stage_ == Stage::ended) return false;
 
-  Layout layout() const override { return settings_.layout; }
-  void start(Key /*key*/, Vec /*x*/) const override {}  // the program has its model
-  std::unique_ptr<Work> on(int /*nodes*/, Key /*key*/) const override {
-    return std::make_unique<Adapter>(loop_);
+  if (script_step_++ >= step_) {
+    try_on_engine([this] { submit_batch(); });
+    run_until_script();
+  } else {
+    // After a membership change the other ranks may be some steps ahead. Skip batches to catch up.
+    try_on_engine([this] {
+      if (replica_->has_snapshot()) replica_->restore();
+      if (!is_behind()) publish_membership();
+    });
   }
-  Carried carried() const override { return {settings_.statistics, 0}; }
+  return stage_ == Stage::updating;
+}
 
-  bool ready(int /*node*/, long step) const override {
-    loop_.come_to(step);
-    return loop_.wait_for_batch();
-  }
-  // The gradient stays where it is until it is wanted.
-  double gradient(const Place& /*at*/, ConstVec /*x*/, Vec /*gradient*/,
-                  const Workspace& /*workspace*/) const override {
-    if (!loop_.batch_.usable) return unknown;
-    return tells_loss() ? loop_.batch_.loss : 0;
-  }
-  bool tells_loss() const override { return !std::isnan(loop_.batch_.loss); }
-  Score score(ConstVec /*x*/, int /*part*/, int /*parts*/, const Workspace& /*workspace*/) const override {
-    return {};
-  }
-  long batch_size() const override { return settings_.batch; }
-  long steps_per_epoch() const override { return settings_.epoch; }
+void ExternalLoop::leave_step() {
+  if (stage_ != Stage::updating) fail("no step has begun, or its round has been started already");
+  stage_ = Stage::round_started;
+  try_on_engine([this] { trainer_->submit_update(); });
+}
 
-  int buffers() const override { return settings_.recipe.momentum == "keep" ? 0 : settings_.state; }
-  double rate(long step, long /*steps*/) const override {
-    return step < loop_.step_ ? loop_.rate_before_ : loop_.batch_.rate;
-  }
-  void step(const Ops& /*ops*/, const Layout& /*layout*/, const InnerStep& now) const override {
-    loop_.wait_for_update(now.gradient);
-  }
+bool ExternalLoop::end_step() {
+  if (failure_) std::rethrow_exception(failure_);
+  if (stage_ == Stage::updating) leave_step();
+  if (stage_ != Stage::round_started) fail("no step has begun; call begin_step first");
+  run_until_script();
+  return std::exchange(state_was_reset_, false);
+}
 
- private:
-  ExternalLoop& loop_;
-  const LoopSettings& settings_;
-};
+const Summary& ExternalLoop::end() {
+  if (stage_ == Stage::updating || stage_ == Stage::round_started) fail("a step has begun; end it first");
+  if (stage_ == Stage::between_steps && !exiting_) agree_on_model();
+  out_of_data_ = true;
+  if (stage_ != Stage::ended) {
+    collectives_.end();
+    try_on_engine([this] { trainer_->submit_batch({.out_of_data = true}); });
+    run_until_script();
+  }
+  if (failure_) std::rethrow_exception(failure_);
+  return summary_;
+}
 
-// Keeps the run's summary as new as its samples and warnings are.
-class ExternalLoop::SummaryKeeper final : public Sink {
- public:
-  explicit SummaryKeeper(ExternalLoop& loop) : loop_(loop), told_(loop.summary_) {}
-  void start(const RunInfo& info) override {
-    const std::lock_guard lock(loop_.telling_);
-    told_.info = info;
-    if (loop_.generation_ > 1) told_.info.warnings.clear();  // another rank has told them
-  }
-  void sample(const Sample& sample) override {
-    const std::lock_guard lock(loop_.telling_);
-    told_.last = sample;
-  }
-  void warn(const Warning& warning) override {
-    const std::lock_guard lock(loop_.telling_);
-    told_.info.warnings.push_back(warning.text);
-  }
-  void regroup(const MemberChange& change) override { warn({change.step, describe(change)}); }
-  void finish(const Summary& summary) override {
-    const std::lock_guard lock(loop_.telling_);
-    const std::vector<std::string> warnings = std::move(told_.info.warnings);
-    told_ = summary;
-    told_.info.warnings = warnings;
-  }
+bool ExternalLoop::leave() {
+  stop_.raise();
+  return stage_ == Stage::ended;
+}
 
- private:
-  ExternalLoop& loop_;
-  Summary& told_;
-};
-
-ExternalLoop::ExternalLoop(const LoopSettings& settings, World& world, ModelStorage& storage)
-    : settings_(settings),
-      world_(world),
-      storage_(storage),
-      rank_(world.first()),
-      size_(world.nodes()),
-      member_(world.first()) {
-  if (settings_.recipe.scale != "none")
-    fail("scale: the learning rate is the program's here; scale it there, and leave `scale` out");
-  if (world.simulated())
-    fail("world: {} plays all nodes itself, but this program is one of them; take tcp or mpi",
-         settings.world);
-  thread_ = std::thread([this] { live(); });
+// Runs `action` and returns true. On a membership change, drops the engine and the trainer and returns false.
+// Any other exception ends the run on all ranks and is rethrown.
+bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
+  const BlockingScope scope(*this);
   try {
-    await();
+    try {
+      action();
+      return true;
+    } catch (...) {
+      if (!std::exchange(has_engine_, false)) throw;
+      try {
+        world_.abandon_engine(std::move(trainer_));
+      } catch (const Regroup& change) {
+        run_->change_membership(change.why());
+      }
+      return false;
+    }
   } catch (...) {
-    thread_.join();  // nobody else will
+    stage_ = Stage::ended;
+    failure_ = std::current_exception();
+    files_.reset();
     throw;
   }
 }
 
-ExternalLoop::~ExternalLoop() {
-  if (left_) request_ = next_request();
-  if (request_ != Request::nothing) {
-    given_up_ = true;
-    hand_over();
-    next_request();
+// Continues the run, through any membership changes, until it needs the script or has ended.
+void ExternalLoop::run_until_script() {
+  while (!try_on_engine([this] { run_trainer(); })) {
   }
-  thread_.join();
 }
 
-// The run's thread, from its beginning to its last word.
-void ExternalLoop::live() {
-  try {
-    train();
-  } catch (...) {
-    failure_ = std::current_exception();
+void ExternalLoop::run_trainer() {
+  if (!std::exchange(has_engine_, true)) {
+    connect(world_.open_engine());
+    trainer_ = run_->make_trainer(*engine_, nullptr);
   }
-  const std::lock_guard lock(handing_over_);
-  asked_ = Request::nothing;
-  program_works_ = true;
-  handed_over_.notify_all();
-}
-
-void ExternalLoop::train() {
-  Method method = make_method(settings_.recipe);
-  adapt(method);
-  wants_gradients_ = exchanges_gradients(method) || method.correct == Correct::tracking;
-  shares_gradients_only_ = exchanges_gradients(method) && !method.gossips() && !method.schedule->averages();
-  wants_state_ = method.inner->buffers();
-  wants_loss_ = method.schedule->wants_loss();
-  gradients_keep_replicas_equal_ =
-      method.keeps_models_equal() || !method.shares_gradients();  // or in a warm-up
-  exchanges_models_ = method.gossips() || method.schedule->averages();
-  // Other codecs keep state or clip values, and must see each step's unscaled gradient exactly once.
-  const std::optional<Number> format = method.gradients->element_type();
-  if (settings_.average_in_backward && shares_gradients_only_ && format != Number::fp16)
-    gradient_format_ = format;
-  if (!world_.joins()) {
-    collectives_.meet(facts_of(settings_));
-    with_replica([](Replica& replica) { replica.broadcast(0); });
-    all_check_model_ = true;
+  for (;;) {
+    while (trainer_->advance()) {
+    }
+    switch (trainer_->pause()) {
+      case Trainer::Pause::needs_batch:
+        prepare_batch();
+        stage_ = Stage::between_steps;
+        if (!out_of_data_) return;
+        poll_interrupt();
+        trainer_->submit_batch({.out_of_data = true});
+        break;
+      case Trainer::Pause::needs_update:
+        has_new_gradients_ = has_fetched_gradient_ && !out_of_data_;
+        if (has_new_gradients_) storage_.put(Role::gradient, 0, trainer_->node().gradient());
+        stage_ = Stage::updating;
+        if (!out_of_data_) return;
+        trainer_->submit_update();
+        break;
+      case Trainer::Pause::finished:
+        world_.close_engine();
+        has_engine_ = false;
+        trainer_ = nullptr;
+        return finish_run();
+    }
   }
-  const Adapter program(*this);
-  Run run(method, program, program, world_);
-  run.info.name = settings_.method;
-  run.info.task = "program";
-  run.info.world = settings_.world;
-  run.storage = this;
-  RunOptions options = settings_.options;
-  const std::optional<long> goes_on = settle_resume(options, world_);
-  if (!options.resume.empty()) summary_.last.step = find_checkpoint(options.resume).step;
-  settle_length(options, run);
-  shows_loss_ = options.sample != RunOptions::never;
-  run.set(options);
-  const auto began = std::filesystem::file_time_type::clock::now();
-  std::optional<RunFolder> files;
-  SummaryKeeper keeper(*this);
-  std::vector<Sink*> sinks = {&keeper};
-  const bool begins = world_.first() == 0;
-  const auto speak = [&]() -> std::span<Sink* const> {
-    const auto& folder = options.folder;
-    if (!folder.empty())
-      sinks.push_back(&files.emplace(folder, begins ? goes_on : told_before(folder, began)));
-    return sinks;
-  };
-  const Summary summary = run.train(speak, stop_);
-  if (world_.first() > 0 || summary.ending == Ending::left) keeper.finish(summary);
-  if (summary.ending == (options.endless ? Ending::finished : Ending::drained))
-    with_replica([&](Replica& replica) { replica.reconcile(final_weight_); });
 }
 
-// Runs `body` before or after the run, on an engine of its own.
-void ExternalLoop::with_replica(const std::function<void(Replica&)>& body) {
-  world_.run([&](Engine& engine) {
-    return std::make_unique<BlockingProgram>([&] {
-      storage_.connect(engine, {});
-      body(replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()}));
-    });
-  });
-}
-
-void ExternalLoop::adapt(Method& method) {
-  method.inner = std::make_unique<Adapter>(*this);
-}
-
-// Who joins begins a step behind the others: what its program does between two steps is then done by all.
-void ExternalLoop::come_to(long step) {
-  step_ = step;
-  if (std::exchange(has_loaded_, false)) taken_ = step;
-  const bool is_new = taken_ < 0;
-  if (is_new) {
-    const std::lock_guard lock(telling_);
-    taken_ = world_.generation() == 1 ? step : std::max(step - 1, 0L);
-    summary_.last.step = std::max(summary_.last.step, taken_);
+// A joining rank starts one step behind the others, so that its script's calls between steps line up with
+// theirs.
+void ExternalLoop::prepare_batch() {
+  step_ = trainer_->step();
+  if (std::exchange(has_loaded_, false)) script_step_ = step_;
+  const bool is_first = script_step_ < 0;
+  if (is_first) {
+    script_step_ = world_.generation() == 1 ? step_ : std::max(step_ - 1, 0L);
+    summary_.last.step = std::max(summary_.last.step, script_step_);
   }
-  if (is_new || taken_ >= step_) tell_program();
-  if (is_new && taken_ < step_)
-    replica_->snapshot();  // its program may load something older before it begins
+  if (is_first || !is_behind()) publish_membership();
+  if (is_first && is_behind()) replica_->snapshot();  // the script may load older weights before its first step
   if (std::exchange(needs_repair_, false)) repair(!batch_.usable);
   if (world_.generation() == 1 && steps_++ == compared_batches) compare_batches();
+  has_fetched_gradient_ = false;
 }
 
-// All hear of new members after as many batches, so that they can deal their data anew together.
-void ExternalLoop::tell_program() {
+// The gradient stays in the script's tensors until the Node fetches it.
+void ExternalLoop::submit_batch() {
+  ++batches_;
+  if (!std::exchange(step_counted_, false)) collectives_.count_step();
+  const bool has_loss = !std::isnan(batch_.loss);
+  trainer_->submit_batch({!batch_.usable ? unknown : has_loss ? batch_.loss : 0, has_loss});
+}
+
+// All scripts see a new membership after the same number of batches, so they can reshard their data together.
+void ExternalLoop::publish_membership() {
   rank_ = engine_->rank();
   size_ = engine_->size();
   generation_ = world_.generation();
 }
 
-// Hands over to the program and waits until that hands back.
-void ExternalLoop::ask(Request request) {
-  {
-    std::unique_lock lock(handing_over_);
-    asked_ = request;
-    program_works_ = true;
-    handed_over_.notify_all();
-    handed_over_.wait(lock, [this] { return !program_works_; });
-  }
-  if (given_up_) fail("{}", exited_early());
+void ExternalLoop::poll_interrupt() {
+  if (settings_.interrupted && settings_.interrupted()) world_.interrupt("its training script was interrupted");
 }
 
-// False once there are no more batches. Where members have gone or come the others may be some steps further:
-// batches come to nothing until the program is there, too.
-bool ExternalLoop::wait_for_batch() {
-  gradient_is_here_ = false;
-  for (;;) {
-    if (!errand_ && !drained_) ask(Request::batch);
-    if (drained_) return false;
-    if (errand_) {
-      errand_();  // it is still to be done where this throws Regroup
-      errand_ = nullptr;
-    } else if (taken_++ >= step_) {
-      ++batches_;
-      if (!std::exchange(step_counted_, false)) collectives_.count_step();
-      return true;
-    } else {
-      if (replica_->has_snapshot()) replica_->restore();
-      if (taken_ >= step_) tell_program();
-    }
-  }
-}
-
-void ExternalLoop::wait_for_update(Buffer gradient) {
-  has_new_gradients_ = gradient_is_here_ && !drained_;
-  if (has_new_gradients_) storage_.put(Role::gradient, 0, gradient);
-  if (!drained_) ask(Request::update);
+void ExternalLoop::mark(double value) {
+  if (batches_ < compared_batches && !std::isnan(value))
+    batch_hash_ = Key(batch_hash_).at(std::bit_cast<std::uint64_t>(value)).bits();
 }
 
 void ExternalLoop::compare_batches() {
-  if (size() == 1 || size() > most_compared) return;
-  std::vector<double> marks(static_cast<std::size_t>(size()));
-  constexpr int exact = 53;  // bits of a double
+  if (size() == 1 || size() > max_compared_ranks) return;
+  std::vector<double> hashes(static_cast<std::size_t>(size()));
+  constexpr int mantissa_bits = 53;
   if (batches_ == compared_batches)
-    marks[static_cast<std::size_t>(rank())] = static_cast<double>(marks_ >> (64 - exact));
-  replica_->all_reduce({}, marks);
-  std::string text = rank() == 0 ? warning_of_batches(marks) : "";
+    hashes[static_cast<std::size_t>(rank())] = static_cast<double>(batch_hash_ >> (64 - mantissa_bits));
+  replica_->all_reduce({}, hashes);
+  std::string text = rank() == 0 ? duplicate_data_warning(hashes) : "";
   if (!text.empty()) warn(std::move(text));
 }
 
-void ExternalLoop::warn(std::string text) {
-  const std::lock_guard lock(telling_);
-  summary_.info.warnings.push_back(std::move(text));
+void ExternalLoop::complete_gradient(std::size_t tensor) {
+  if (stage_ != Stage::between_steps || !trainer_->node().sends_early() || all_check_model_ || model_loaded_)
+    return;
+  const std::vector<Part>& tensors = settings_.layout.parts;
+  if (is_final_.empty()) {
+    is_final_.resize(tensors.size());
+    all_final_from_ = tensors.size();
+  }
+  if (tensor >= tensors.size()) fail("there is no tensor {}; only {} are bound", tensor, tensors.size());
+  if (is_final_[tensor]) {
+    fail(
+        "the gradient of {} was completed a second time in one step, and may have been sent already; "
+        "gradients cannot be sent early with gradient accumulation",
+        tensors[tensor].name);
+  }
+  is_final_[tensor] = true;
+  const std::size_t previous = all_final_from_;
+  while (all_final_from_ > 0 && is_final_[all_final_from_ - 1]) --all_final_from_;
+  if (all_final_from_ < previous)
+    trainer_->node().complete_gradients(trainer_->step(), tensors[all_final_from_].offset);
 }
 
-void ExternalLoop::connect(Engine& engine, State state) {
+void ExternalLoop::connect(Engine& engine) {
   collectives_.begin_generation();
   member_ = world_.members()[static_cast<std::size_t>(world_.first())];
   engine_ = &engine;
-  state_ = std::move(state);
-  storage_.connect(engine, state_);
+  storage_.connect(engine);
   needs_repair_ = step_counted_ = false;
   replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()});
   if (exchanges_models_ && (settings_.guard || replica_->has_16_bit_tensors())) replica_->keep_reference();
@@ -372,6 +256,22 @@ void ExternalLoop::connect(Engine& engine, State state) {
                                  [this](bool suspect) { return repair(suspect); }});
 }
 
+void ExternalLoop::fetch(Role role, std::size_t index, Buffer to) {
+  has_fetched_gradient_ = has_fetched_gradient_ || role == Role::gradient;
+  storage_.fetch(role, index, to);
+  if (role == Role::parameters && !exact_values_) replica_->add_rounding_residual(to);
+}
+
+void ExternalLoop::fetch_gradient(std::size_t first, Buffer to) {
+  has_fetched_gradient_ = true;
+  storage_.fetch_gradient(first, to);
+}
+
+void ExternalLoop::put(Role role, std::size_t index, Buffer from) {
+  if (role == Role::state && method_.momentum == Momentum::reset) state_was_reset_ = true;
+  storage_.put(role, index, from);
+}
+
 void ExternalLoop::hear(bool finite) {
   all_finite_ = finite;
   needs_repair_ = !finite && !averager_;  // the averager has repaired already
@@ -379,11 +279,13 @@ void ExternalLoop::hear(bool finite) {
 
 // Replicas that share only gradients never overwrite each other, so a corrupt one would stay corrupt.
 bool ExternalLoop::repair(bool suspect) {
-  if (!settings_.guard || !gradients_keep_replicas_equal_) return false;
+  // A method that does not share gradients gets here only during a synchronous warm-up.
+  const bool replicas_are_equal = method_.keeps_models_equal() || !method_.shares_gradients();
+  if (!settings_.guard || !replicas_are_equal) return false;
   using Health = Replica::Health;
-  const std::vector<int> repaired = replica_->repair(drained_  ? Health::out_of_data
-                                                     : suspect ? Health::suspect
-                                                               : Health::healthy);
+  const std::vector<int> repaired = replica_->repair(out_of_data_ ? Health::out_of_data
+                                                     : suspect    ? Health::suspect
+                                                                  : Health::healthy);
   for (const int rank : repaired) {
     if (engine_->rank() != 0 && engine_->rank() != rank) continue;
     warn(fmt::format(
@@ -406,7 +308,7 @@ UpdateCheck ExternalLoop::check_update(Buffer model) {
     return UpdateCheck::rejected;
   }
   constexpr long patience = 32;  // steps
-  const bool trains = !drained_ && batch_.usable && batch_.rate > 0 && world_.generation() == 1;
+  const bool trains = !out_of_data_ && batch_.usable && batch_.rate > 0 && world_.generation() == 1;
   if (trains && batches_ >= patience && !guard_->has_seen_update() &&
       !std::exchange(warned_of_no_updates_, true)) {
     warn(fmt::format(
@@ -420,140 +322,6 @@ UpdateCheck ExternalLoop::check_update(Buffer model) {
 void ExternalLoop::finish(double weight) {
   final_weight_ = weight;
   if (guard_) guard_->finish();
-}
-
-void ExternalLoop::fetch(Role role, std::size_t number, Buffer to) {
-  gradient_is_here_ = gradient_is_here_ || role == Role::gradient;
-  storage_.fetch(role, number, to);
-  if (role == Role::parameters && !exact_values_) replica_->add_rounding_residual(to);
-}
-
-void ExternalLoop::fetch_gradient(std::size_t first, Buffer to) {
-  gradient_is_here_ = true;
-  storage_.fetch_gradient(first, to);
-}
-
-void ExternalLoop::put(Role role, std::size_t number, Buffer from) {
-  if (role == Role::state && settings_.recipe.momentum == "reset") state_is_new_ = true;
-  storage_.put(role, number, from);
-}
-
-void ExternalLoop::hand_over() {
-  const std::lock_guard lock(handing_over_);
-  if (asked_ == Request::nothing) return;
-  program_works_ = false;
-  handed_over_.notify_all();
-}
-
-// Looks every tenth of a second whether the program is to end.
-ExternalLoop::Request ExternalLoop::next_request() {
-  constexpr std::chrono::milliseconds patience(100);
-  std::unique_lock lock(handing_over_);
-  while (!handed_over_.wait_for(lock, patience, [this] { return program_works_; })) {
-    lock.unlock();
-    if (settings_.interrupted && settings_.interrupted()) world_.interrupt("its program was interrupted");
-    collectives_.poll();
-    lock.lock();
-  }
-  return asked_;
-}
-
-void ExternalLoop::await() {
-  request_ = next_request();
-  if (request_ == Request::nothing && failure_) std::rethrow_exception(failure_);
-}
-
-void ExternalLoop::advance() {
-  hand_over();
-  await();
-}
-
-void ExternalLoop::mark(double number) {
-  if (batches_ < compared_batches && !std::isnan(number))
-    marks_ = Key(marks_).at(std::bit_cast<std::uint64_t>(number)).bits();
-}
-
-// The run's thread sleeps meanwhile, and its node is the program's.
-void ExternalLoop::complete_gradient(std::size_t tensor) {
-  const std::vector<Part>& parts = settings_.layout.parts;
-  if (!complete_ || request_ != Request::batch || all_check_model_ || model_loaded_) return;
-  if (are_final_.empty()) {
-    are_final_.resize(parts.size());
-    all_final_from_ = parts.size();
-  }
-  if (tensor >= parts.size()) fail("there is no tensor {} of {}", tensor, parts.size());
-  if (are_final_[tensor])
-    fail(
-        "{} has a gradient a second time in one step, and the first may have left; where batches "
-        "are added up, gradients cannot leave early",
-        parts[tensor].name);
-  are_final_[tensor] = true;
-  const std::size_t before = all_final_from_;
-  while (all_final_from_ > 0 && are_final_[all_final_from_ - 1]) --all_final_from_;
-  if (all_final_from_ < before) complete_(parts[all_final_from_].offset);
-}
-
-bool ExternalLoop::begin_step(const LoopBatch& batch) {
-  if (has_left()) fail("this rank has left the run; end its program");
-  if (request_ == Request::nothing && summary_.ending == Ending::stopped)
-    fail("the run was ended by a rank that left, and may not go on without it: see `least`");
-  if (request_ == Request::nothing)
-    fail("the run has ended after its {} steps; give it more", summary_.last.step);
-  if (request_ == Request::update) fail("a step has begun already; end it first");
-  if (wants_loss_ && batch.usable && std::isnan(batch.loss)) {
-    fail("schedule: {} adapts to the loss, which this step was not told; give it the loss of each batch",
-         print(settings_.recipe.schedule));
-  }
-  agree_on_model();
-  // A step that is left out may come without a rate; schedules and outer steps go by it on all nodes alike.
-  const double rate = batch.usable || batch.rate > 0 ? batch.rate : batch_.rate;
-  rate_before_ = batch_.rate > 0 ? batch_.rate : rate;
-  batch_ = {rate, batch.loss, batch.usable};
-  mark(batch.loss);
-  all_finite_ = true;
-  has_new_gradients_ = was_restored_ = false;
-  are_final_.clear();
-  advance();
-  return request_ == Request::update;
-}
-
-void ExternalLoop::leave_step() {
-  if (request_ != Request::update || left_) fail("no step has begun that could be left");
-  left_ = true;
-  hand_over();
-}
-
-bool ExternalLoop::end_step() {
-  if (request_ != Request::update) fail("no step has begun that could be ended");
-  if (!left_) hand_over();
-  left_ = false;
-  await();
-  return std::exchange(state_is_new_, false);
-}
-
-const Summary& ExternalLoop::end() {
-  if (request_ == Request::update) fail("a step has begun; end it first");
-  if (request_ == Request::batch && !exiting_) agree_on_model();
-  drained_ = true;
-  collectives_.end();
-  while (request_ != Request::nothing) advance();
-  if (failure_) std::rethrow_exception(failure_);
-  return summary_;
-}
-
-bool ExternalLoop::leave() {
-  stop_.raise();
-  return request_ == Request::nothing;
-}
-
-Summary ExternalLoop::news() const {
-  const std::lock_guard lock(telling_);
-  return summary_;
-}
-
-std::size_t ExternalLoop::warnings() const {
-  const std::lock_guard lock(telling_);
-  return summary_.info.warnings.size();
 }
 
 }  // namespace tacit

@@ -1,4 +1,4 @@
-// What a program may ask of an ExternalLoop between two steps.
+// The start and end of an ExternalLoop's run, and the calls that a script makes between steps.
 #include <algorithm>
 #include <array>
 #include <utility>
@@ -9,30 +9,198 @@
 #include "session/state_file.h"
 
 namespace tacit {
+namespace {
 
-void ExternalLoop::expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit) {
-  const auto sum = [this](std::span<double> values) { replica_->all_reduce({}, values); };
-  collectives_.expect_all_ranks(call, taken_, sum, limit);
+ProcessWorld& as_process_world(World& world, const std::string& spec) {
+  auto* const result = dynamic_cast<ProcessWorld*>(&world);
+  if (result == nullptr)
+    fail("backend: {} runs all nodes in one process, but a training script is one rank; use tcp or mpi", spec);
+  return *result;
 }
 
-void ExternalLoop::expect_no_gradients() const {
-  if (!are_final_.empty()) fail("gradients of the next step may have left already; do this after the step");
+// Returns the settings that must be equal on all processes before the model is broadcast.
+std::vector<Fact> config_entries(const LoopSettings& settings) {
+  std::vector<Fact> entries = settings.facts;
+  entries.push_back({"guard", fmt::format("{}", settings.guard)});
+  entries.push_back({"average_in_backward", fmt::format("{}", settings.average_in_backward)});
+  entries.push_back({"tensors", fmt::format("{}", settings.layout.parts.size())});
+  for (const Part& tensor : settings.layout.parts) {
+    entries.push_back({"shape of " + tensor.name, fmt::format("{}x{}", tensor.rows, tensor.cols)});
+  }
+  return entries;
 }
 
-void ExternalLoop::run_errand(std::function<void()> errand) {
-  if (request_ != Request::batch) fail("this must be called between steps, before end()");
-  std::exception_ptr wrong;  // the program's own mistakes do not end the run
-  errand_ = [&] {
+// Resolves `options.resume` to a checkpoint. Returns its step if the run continues in the same directory.
+std::optional<long> resolve_resume(RunOptions& options, World& world) {
+  const std::filesystem::path& directory = options.folder;
+  if (world.joins()) {  // a joining rank gets its state from the others
+    options.resume.clear();
+    return std::nullopt;
+  }
+  if (options.resume == "auto" && directory.empty())
+    fail("resume: auto needs output_dir, the directory of the run to resume");
+  const std::optional<Checkpoint> checkpoint = resumed_checkpoint(world, options.resume, directory);
+  options.resume = checkpoint ? checkpoint->folder : "";
+  if (directory.empty()) return std::nullopt;
+  const bool in_place = checkpoint && checkpoint->is_of(directory);
+  if (in_place) forget_later(*checkpoint);
+  if (!in_place && newest_checkpoint(directory)) {
+    fail("output_dir: {} holds checkpoints of another run; continue it with resume=auto, or use another directory",
+         directory.string());
+  }
+  given_folder(directory, Earlier::go_on);
+  return in_place ? std::optional(checkpoint->step) : std::nullopt;
+}
+
+// Fills in the defaults for a script, which need not know its number of steps.
+void resolve_length(RunOptions& options, const RunConfig& run) {
+  constexpr long unbounded_steps = 1'000'000'000'000, default_log_every = 100;
+  if (options.folder.empty() && options.sample == 0) options.sample = RunOptions::never;
+  if (options.steps > 0) return;
+  if (run.method.schedule->follows_length({0, run.model.steps_per_epoch, run.world.nodes()}))
+    fail("steps: {} needs the total number of steps; pass steps=...", print(run.method.recipe.schedule));
+  options.endless = true;
+  options.steps = unbounded_steps;
+  if (options.sample == 0) options.sample = default_log_every;
+}
+
+}  // namespace
+
+// Gives the method the learning rate and the state size of the script's optimizer.
+class ExternalLoop::ScriptOptimizer final : public Inner {
+ public:
+  explicit ScriptOptimizer(const ExternalLoop& loop) : loop_(loop) {}
+
+  int buffers() const override { return loop_.method_.momentum == Momentum::keep ? 0 : loop_.settings_.state; }
+  double rate(long step, long /*steps*/) const override {
+    return step < loop_.step_ ? loop_.previous_lr_ : loop_.batch_.rate;
+  }
+  // Never called: the Trainer pauses for the script instead.
+  void step(const Ops& /*ops*/, const Layout& /*layout*/, const InnerStep& /*now*/) const override {}
+
+ private:
+  const ExternalLoop& loop_;
+};
+
+void ExternalLoop::adapt(Method& method) {
+  method.inner = std::make_unique<ScriptOptimizer>(*this);
+}
+
+void ExternalLoop::SummarySink::start(const RunInfo& info) {
+  loop_.summary_.info = info;
+  if (loop_.generation_ > 1) loop_.summary_.info.warnings.clear();  // another rank has reported them
+}
+
+void ExternalLoop::SummarySink::finish(const Summary& summary) {
+  std::vector<std::string> warnings = std::move(loop_.summary_.info.warnings);
+  loop_.summary_ = summary;
+  loop_.summary_.info.warnings = std::move(warnings);
+}
+
+ExternalLoop::ExternalLoop(const LoopSettings& settings, World& world, ModelStorage& storage)
+    : settings_(settings),
+      world_(as_process_world(world, settings.world)),
+      storage_(storage),
+      method_(make_method(settings.recipe)),
+      rank_(world.first()),
+      size_(world.nodes()),
+      member_(world.first()) {
+  if (method_.scale != Scale::none)
+    fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
+  adapt(method_);
+  exchanges_models_ = method_.gossips() || method_.schedule->averages();
+  wants_gradients_ = exchanges_gradients(method_) || method_.correct == Correct::tracking;
+  shares_gradients_only_ = exchanges_gradients(method_) && !exchanges_models_;
+  // Other codecs keep state or clip values, and must see each step's unscaled gradient exactly once.
+  const std::optional<Number> format = method_.gradients->element_type();
+  if (settings_.average_in_backward && shares_gradients_only_ && format != Number::fp16)
+    gradient_format_ = format;
+  start_run();
+  run_until_script();
+}
+
+ExternalLoop::~ExternalLoop() {
+  try {
+    if (stage_ == Stage::round_started) run_until_script();  // the other ranks need this step's round
+    if (stage_ != Stage::ended) try_on_engine([this] { throw Error(exited_early()); });
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the other ranks have been notified
+  }
+}
+
+void ExternalLoop::start_run() {
+  const BlockingScope scope(*this);
+  if (!world_.joins()) {
+    collectives_.meet(config_entries(settings_));
+    with_replica([](Replica& replica) { replica.broadcast(0); });
+    all_check_model_ = true;
+  }
+  const ModelInfo model{TaskTraits(settings_.layout), {settings_.statistics, 0}, settings_.batch, settings_.epoch};
+  RunConfig& config = config_.emplace(method_, world_, model);
+  config.info.name = settings_.method;
+  config.info.task = "program";
+  config.info.world = settings_.world;
+  config.storage = this;
+  RunOptions options = settings_.options;
+  const std::optional<long> resumed_step = resolve_resume(options, world_);
+  if (!options.resume.empty()) summary_.last.step = find_checkpoint(options.resume).step;
+  resolve_length(options, config);
+  config.set(options);
+  const auto start_time = std::filesystem::file_time_type::clock::now();
+  const bool starts_as_primary = world_.first() == 0;
+  const auto make_sinks = [=, this, directory = options.folder]() -> std::span<Sink* const> {
+    if (directory.empty()) return sinks_;
+    sinks_.push_back(
+        &files_.emplace(directory, starts_as_primary ? resumed_step : told_before(directory, start_time)));
+    return sinks_;
+  };
+  run_.emplace(config, make_sinks, stop_);
+}
+
+void ExternalLoop::finish_run() {
+  stage_ = Stage::ended;
+  const Summary summary = run_->finish();
+  files_.reset();
+  if (world_.first() > 0 || summary.ending == Ending::left) summary_sink_.finish(summary);
+  if (summary.ending == (config_->options.endless ? Ending::finished : Ending::drained))
+    with_replica([this](Replica& replica) { replica.reconcile(final_weight_); });
+}
+
+// Runs `body` before or after the run, on an engine of its own.
+void ExternalLoop::with_replica(const std::function<void(Replica&)>& body) {
+  try {
+    Engine& engine = world_.open_engine();
+    storage_.connect(engine);
+    body(replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()}));
+    world_.close_engine();
+  } catch (...) {
+    world_.abandon_engine(nullptr);
+  }
+}
+
+// Runs `call`, and repeats it if a membership change interrupts it. Its errors do not end the run.
+void ExternalLoop::call_between_steps(const std::function<void()>& call) {
+  if (stage_ != Stage::between_steps) fail("this must be called between steps, before end()");
+  std::exception_ptr error;
+  const auto action = [&] {
     try {
-      errand();
+      call();
     } catch (const Regroup&) {
       throw;
     } catch (...) {
-      wrong = std::current_exception();
+      error = std::current_exception();
     }
   };
-  advance();
-  if (wrong) std::rethrow_exception(wrong);
+  while (stage_ != Stage::ended && !try_on_engine(action)) run_until_script();
+  if (error) std::rethrow_exception(error);
+}
+
+void ExternalLoop::expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit) {
+  const auto sum = [this](std::span<double> values) { replica_->all_reduce({}, values); };
+  collectives_.expect_all_ranks(call, script_step_, sum, limit);
+}
+
+void ExternalLoop::expect_no_gradients() const {
+  if (!is_final_.empty()) fail("gradients of the next step may have been sent already; call this after the step");
 }
 
 // A joining rank skips collectives until it has reached the others' step: they have completed them before.
@@ -40,8 +208,8 @@ bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned c
   if (!averages_gradients()) fail("this session averages gradients in the step; see tacit_wants");
   agree_on_model();
   bool usable = true;
-  run_errand([&] {
-    if (taken_ < step_) return;
+  call_between_steps([&] {
+    if (is_behind()) return;
     // A rank that blocks here has moved past the previous step.
     if (!std::exchange(step_counted_, true)) collectives_.count_step();
     usable = averager_->average(status, present);
@@ -55,8 +223,8 @@ void ExternalLoop::agree_on_model() {
   const bool all_check = std::exchange(all_check_model_, false);
   if (!std::exchange(model_loaded_, false) && !all_check) return;
   const long generation = generation_;
-  run_errand([&] {
-    if (taken_ < step_) return;
+  call_between_steps([&] {
+    if (is_behind()) return;
     if (world_.generation() != generation) {
       if (replaced) fail("the membership changed while weights were loaded; load them again on all ranks");
       return;
@@ -67,7 +235,7 @@ void ExternalLoop::agree_on_model() {
     if (source == ranks.end()) return;
     replica_->forget_reference();
     replica_->broadcast(static_cast<int>(source - ranks.begin()));
-    rebase_();
+    trainer_->node().rebase();
   });
 }
 
@@ -76,7 +244,7 @@ void ExternalLoop::serialize(Archive& archive, bool shared) {
   Shared shared_part(archive);
   exact_values_ = true;
   try {
-    state_(shared ? shared_part : archive);
+    trainer_->serialize(shared ? shared_part : archive);
   } catch (...) {
     exact_values_ = false;
     throw;
@@ -86,7 +254,7 @@ void ExternalLoop::serialize(Archive& archive, bool shared) {
 }
 
 void ExternalLoop::save(const std::filesystem::path& file) {
-  run_errand([&] {
+  call_between_steps([&] {
     write_state(file, [this](Archive& archive) {
       int rank = engine_->rank(), size = engine_->size();
       archive.scalar("rank", rank);
@@ -110,16 +278,16 @@ void ExternalLoop::load(const std::filesystem::path& file) {
     int rank = 0, size = 0;
     archive.scalar("rank", rank);
     archive.scalar("ranks", size);
-    if (taken_ < step_) return;  // what the others have is newer
+    if (is_behind()) return;  // the other ranks' state is newer
     const auto votes = vote(false, rank != engine_->rank() || size != engine_->size());
     for (std::size_t other = 0; other < votes.size(); ++other) {
       if (votes[other][unreadable] > 0)
         fail("rank {} could not read its state, so no rank has loaded one", world_.members()[other]);
     }
-    serialize(archive, std::ranges::any_of(votes, [](const auto& one) { return one[foreign] > 0; }));
+    serialize(archive, std::ranges::any_of(votes, [](const auto& row) { return row[foreign] > 0; }));
     all_check_model_ = true;
   };
-  run_errand([&] {
+  call_between_steps([&] {
     try {
       read_state(file, load);
       has_loaded_ = true;
@@ -127,7 +295,7 @@ void ExternalLoop::load(const std::filesystem::path& file) {
     } catch (const Regroup&) {
       fail("the membership changed while a state was loaded; load it again on all ranks");
     } catch (const Error&) {
-      if (!has_voted && taken_ >= step_) vote(true, false);
+      if (!has_voted && !is_behind()) vote(true, false);
       throw;
     }
   });
@@ -136,26 +304,26 @@ void ExternalLoop::load(const std::filesystem::path& file) {
 // After the end all ranks hold the average already, and a rank that has left has no part in it.
 void ExternalLoop::average() {
   expect_no_gradients();
-  if (request_ == Request::nothing && !failure_) return;
-  run_errand([&] {
-    if (taken_ >= step_) expect_all_ranks("averaged()");
+  if (stage_ == Stage::ended && !failure_) return;
+  call_between_steps([&] {
+    if (!is_behind()) expect_all_ranks("averaged()");
     replica_->snapshot();
-    if (taken_ >= step_) replica_->average();
+    if (!is_behind()) replica_->average();
   });
 }
 
 void ExternalLoop::restore() {
-  if (request_ == Request::nothing && !failure_) return;
-  run_errand([&] {
+  if (stage_ == Stage::ended && !failure_) return;
+  call_between_steps([&] {
     if (!replica_->has_snapshot())
-      fail("restore: the model has not been averaged, so there is nothing to go back to");
+      fail("restore: the model has not been averaged, so there is nothing to restore");
     replica_->restore();
   });
 }
 
 void ExternalLoop::meet_at_exit(double timeout_s) {
   exiting_ = true;
-  run_errand([&] { expect_all_ranks("exit", {timeout_s, exited_early()}); });
+  call_between_steps([&] { expect_all_ranks("exit", {timeout_s, exited_early()}); });
 }
 
 std::string ExternalLoop::exited_early() const {

@@ -3,7 +3,7 @@
 #include <cmath>
 #include <nlohmann/json.hpp>
 
-#include "session/run.h"
+#include "session/run_config.h"
 
 namespace tacit {
 

@@ -85,15 +85,16 @@ Spent Ledger::read(long step, std::span<const double> scalars) const {
   return spent;
 }
 
-Measurement::Measurement(const Run& run, Node& node, Engine& engine, const Workspace& workspace)
+Measurement::Measurement(const RunConfig& run, Node& node, Engine& engine, const LocalTask* task, Vec model_buffers)
     : run_(run),
       node_(node),
       engine_(engine),
       ops_(engine.ops()),
-      workspace_(workspace),
-      means_(run.task.carried().means()),
+      task_(task),
+      model_buffers_(model_buffers),
+      means_(run.model.buffers.means()),
       equals_(run.method.keeps_models_equal() ? static_cast<std::size_t>(engine.size()) : 0),
-      carried_(workspace.carried.size()),
+      carried_(model_buffers.size()),
       ledger_(engine.rank(), engine.size()) {
   const std::size_t size = node.parameters().size;
   const std::size_t buffer_bytes = size * sizeof(float);
@@ -101,11 +102,11 @@ Measurement::Measurement(const Run& run, Node& node, Engine& engine, const Works
       buffer_over(engine.memory(buffer_bytes + 2 * means_ * sizeof(float)), size + 2 * means_);
   average_ = both.part(0, size);
   moments_ = both.part(size, 2 * means_);
-  const ConstVec optimum = run.work.optimum();
+  const ConstVec optimum = task != nullptr ? task->optimum() : ConstVec{};
   if (!optimum.empty()) {
     target_ = buffer_over(engine.scratch(buffer_bytes), size);
     ops_.write(optimum, target_);
-    copies_ = static_cast<std::size_t>(run.task.copies());
+    copies_ = static_cast<std::size_t>(run.model.traits.copies());
   }
   scalars_.resize(fixed_scalars + equals_ + copies_ + ledger_.scalars());
 }
@@ -161,19 +162,19 @@ void Measurement::open(long step) {
 void Measurement::fetch_carried() {
   if (means_ == 0 || run_.storage == nullptr) return;
   run_.storage->fetch(Role::statistics, 0, moments_);
-  ops_.read(moments_, workspace_.carried.first(2 * means_));
+  ops_.read(moments_, model_buffers_.first(2 * means_));
 }
 
 void Measurement::return_carried() {
   if (means_ == 0 || run_.storage == nullptr) return;
-  ops_.write(workspace_.carried.first(2 * means_), moments_);
+  ops_.write(model_buffers_.first(2 * means_), moments_);
   run_.storage->put(Role::statistics, 0, moments_);
 }
 
 void Measurement::give_moments() {
   if (means_ == 0) return;
   const Vec statistics = std::span(carried_).first(2 * means_);
-  std::copy_n(workspace_.carried.begin(), statistics.size(), statistics.begin());
+  std::copy_n(model_buffers_.begin(), statistics.size(), statistics.begin());
   to_mean_squares(statistics);
   ops_.write(statistics, moments_);
 }
@@ -186,8 +187,7 @@ void Measurement::take_moments() {
 }
 
 void Measurement::add_score() {
-  const Vec model = on_host(ops_, average_, staged_);
-  const Score part = run_.work.score(model, engine_.rank(), engine_.size(), {workspace_.scratch, carried_});
+  const LocalTask::Totals part = task_->evaluate(average(), carried_);
   scalars_[loss] = part.loss;
   scalars_[correct] = part.correct;
   scalars_[count] = part.count;
@@ -210,7 +210,7 @@ void Measurement::receive() {
 
 void Measurement::score(const Wish& wish) {
   std::fill(scalars_.begin(), scalars_.end(), 0.0);
-  if (wish.evaluate) add_score();
+  if (wish.evaluate && task_ != nullptr) add_score();
   const Buffer model = node_.model();
   scalars_[consensus] = ops_.squared_distance(model, average_);
   if (equals_ > 0) scalars_[fixed_scalars + static_cast<std::size_t>(engine_.rank())] = scalars_[consensus];
@@ -221,7 +221,8 @@ void Measurement::score(const Wish& wish) {
   scalars_[waited] = sent.waited_s;
   scalars_[computed] = computed_s_;
   scalars_[mixed] = mixed_s_;
-  scalars_[samples_a_step] = static_cast<double>(run_.work.batch_size() * run_.work.batches(engine_.rank()));
+  const int batches = task_ != nullptr ? task_->batches_per_step() : 1;
+  scalars_[samples_a_step] = static_cast<double>(run_.model.batch_size * batches);
   scalars_[dropped] = static_cast<double>(node_.dropped());
   scalars_[stop] = wish.stop ? 1 : 0;
   scalars_[failures] = wish.saved.failures;
@@ -241,7 +242,7 @@ Sample Measurement::close() {
   if (scalars_[train_count] > 0) train_loss_ = scalars_[train_loss] / scalars_[train_count];
   Sample sample;
   sample.step = step_;
-  if (const long epoch = run_.work.steps_per_epoch(); epoch > 0) {
+  if (const long epoch = run_.model.steps_per_epoch; epoch > 0) {
     sample.epoch = static_cast<double>(step_) / static_cast<double>(epoch);
   }
   sample.rate = run_.method.rate(step_, {run_.options.steps, 0, engine_.size()});
@@ -249,7 +250,7 @@ Sample Measurement::close() {
   sample.train_loss = train_loss_;
   if (scalars_[count] > 0) {
     sample.loss = scalars_[loss] / scalars_[count];
-    if (run_.task.has_accuracy()) sample.accuracy = scalars_[correct] / scalars_[count];
+    if (run_.model.has_accuracy) sample.accuracy = scalars_[correct] / scalars_[count];
   }
   sample.consensus = scalars_[consensus] / n;
   sample.bytes = scalars_[bytes] / n;

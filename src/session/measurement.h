@@ -5,8 +5,8 @@
 #include <utility>
 #include <vector>
 
-#include "method/node.h"
-#include "session/run.h"
+#include "session/local_task.h"
+#include "session/run_config.h"
 
 namespace tacit {
 
@@ -40,8 +40,8 @@ class Ledger {
 
 class Measurement {
  public:
-  // `workspace` is the one that this node works in.
-  Measurement(const Run& run, Node& node, Engine& engine, const Workspace& workspace);
+  // `task` is null for a training script. `model_buffers` are this node's own.
+  Measurement(const RunConfig& run, Node& node, Engine& engine, const LocalTask* task, Vec model_buffers);
 
   // The loss of a batch, for the sample to come.
   void add_loss(double loss);
@@ -101,11 +101,12 @@ class Measurement {
   void read_errors(Sample& sample) const;
   void read_times(Sample& sample);
 
-  const Run& run_;
+  const RunConfig& run_;
   Node& node_;
   Engine& engine_;
   const Ops& ops_;
-  const Workspace& workspace_;
+  const LocalTask* const task_;
+  const Vec model_buffers_;
   const std::size_t means_;     // running ones, and as many variances
   const std::size_t equals_;    // nodes that must hold the same model
   std::size_t copies_ = 0;      // of which the optimum is known

@@ -38,14 +38,6 @@ class Numbers final : public Archive {
 
 constexpr std::size_t most_common = 64;  // numbers; schedules have a dozen
 
-// The recipe where some of its parts do not fit that many nodes.
-Recipe fitted(const Method& method, int nodes) {
-  Recipe recipe = method.recipe;
-  if (nodes % recipe.groups != 0) recipe.groups = 1;
-  if (method.topology->refuses(nodes / static_cast<int>(recipe.groups))) recipe.topology = {"one_peer", {}};
-  return recipe;
-}
-
 }  // namespace
 
 Gathering::Gathering(const Method& method, Node& node, Engine& engine, Mine mine)
@@ -185,44 +177,6 @@ MemberChange News::tell(const Gathering& gathering, long step) {
 void News::complete() {
   completed_ = since_.back().generation;
   since_.clear();
-}
-
-Members::Members(const Run& run) : first_(run), there_(run.world.members()) {
-  for (const int number : there_) all_[number];
-}
-
-void Members::regroup(const std::string& why) {
-  const std::vector<int> before = std::exchange(there_, first_.world.members());
-  const auto without = [](std::vector<int> all, const std::vector<int>& others) {
-    std::erase_if(all, [&](int one) { return std::find(others.begin(), others.end(), one) != others.end(); });
-    return all;
-  };
-  MemberChange change;
-  change.generation = first_.world.generation();
-  change.members = there_;
-  const std::vector<int> old_ones = without(there_, first_.world.newcomers());
-  change.lost = without(before, old_ones);
-  change.joined = without(there_, old_ones);
-  change.why = why;
-  const int own = there_[static_cast<std::size_t>(first_.world.first())];
-  for (const int gone : change.lost) all_.erase(gone);
-  for (const int number : there_) all_[number].news = &news_;
-  for (const int number : change.joined) all_[number].joined = true;
-  news_.add(std::move(change), without({own}, first_.world.newcomers()).empty());
-
-  const Recipe recipe = fitted(first_.method, first_.world.nodes());
-  again_.reset();
-  method_ = nullptr;
-  if (!differing_keys(recipe, first_.method.recipe).empty()) {
-    Method other = make_method(recipe);
-    if (first_.storage != nullptr) first_.storage->adapt(other);
-    method_ = std::make_unique<const Method>(std::move(other));
-  }
-  work_ = first_.task.on_members(there_, Key(static_cast<std::uint64_t>(recipe.seed)));
-  again_.emplace(method_ ? *method_ : first_.method, first_.task, *work_, first_.world);
-  again_->info = first_.info;
-  again_->options = first_.options;
-  again_->storage = first_.storage;
 }
 
 }  // namespace tacit

@@ -3,14 +3,11 @@
 #pragma once
 
 #include <functional>
-#include <map>
-#include <memory>
-#include <optional>
 #include <vector>
 
 #include "base/memory_archive.h"
 #include "method/node.h"
-#include "session/run.h"
+#include "session/sample.h"
 #include "session/state_file.h"
 
 namespace tacit {
@@ -106,27 +103,6 @@ class Gathering {
   Buffer of_task_;
   std::size_t round_ = 0;
   Request request_;
-};
-
-// Those of a run, through its generations.
-class Members {
- public:
-  explicit Members(const Run& run);
-
-  // The run as those play it who are there now.
-  [[nodiscard]] const Run& run() const { return again_ ? *again_ : first_; }
-  [[nodiscard]] CarriedState& carried(int rank) { return all_.at(there_[static_cast<std::size_t>(rank)]); }
-  // Some have gone or come; `why`, in words, may be empty.
-  void regroup(const std::string& why);
-
- private:
-  const Run& first_;
-  std::map<int, CarriedState> all_;  // by number
-  std::vector<int> there_;           // by rank
-  News news_;
-  std::unique_ptr<const Method> method_;
-  std::unique_ptr<const Work> work_;
-  std::optional<Run> again_;
 };
 
 }  // namespace tacit

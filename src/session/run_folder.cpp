@@ -17,7 +17,6 @@
 #include "session/draft.h"
 #include "session/host.h"
 #include "session/json.h"
-#include "session/table.h"
 
 namespace tacit {
 namespace {
@@ -87,7 +86,10 @@ class Csv final : public Sink {
   }
   void sample(const Sample& sample) override {
     if (sample.step > std::exchange(told_, std::max(told_, sample.step)))
-      write([&](const Field& field) { return csv_cell(field.get(sample)); });
+      write([&](const Field& field) {
+        const double value = field.get(sample);
+        return std::isfinite(value) ? fmt::format("{}", value) : "";
+      });
   }
   void finish(const Summary& /*summary*/) override { draft_.keep(); }
 

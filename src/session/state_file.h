@@ -6,7 +6,7 @@
 #include <functional>
 
 #include "base/archive.h"
-#include "network/network.h"
+#include "math/model_buffers.h"
 
 namespace tacit {
 

@@ -1,7 +1,8 @@
-// One node of a run at play: batches in, samples out.
+// The training loop of one node, as a state machine.
 #pragma once
 
 #include <functional>
+#include <memory>
 #include <string>
 #include <type_traits>
 #include <vector>
@@ -12,125 +13,157 @@
 
 namespace tacit {
 
-// What a node does, as a trace names it.
+// The categories of work in a trace.
 enum class Activity : std::uint8_t { gradient, update, mixing, averaging, measuring, saving };
 
-class Track;  // session/trace.h
-
-// Of models that must be equal and are not, by how far each node is from the average; empty where they are.
+// Takes each rank's distance from the average of models that must be identical. Returns a warning that names
+// the ranks that differ, or an empty string.
 std::string warning_of_models(std::span<const double> distances);
 
+// Runs a Node through the phases of each step, and logs, saves checkpoints and resynchronizes between steps.
+// With a LocalTask it runs to the end on its own. Without one it pauses whenever it needs a batch or an
+// optimizer step from the training script.
 class Trainer final : public NodeProgram {
  public:
-  // Of one node of this process: it fills the summary and tells the sinks.
-  // `carried`, where members may go and come, is what this one brings, and keeps what it leaves with.
-  Trainer(const Run& run, Engine& engine, const StopFlag& stop, CarriedState* carried = nullptr);
-  void pour_into(std::span<Sink* const> sinks, Summary* summary);
-  // What this node does when is kept there.
-  void keep_track(Track* track) { track_ = track; }
+  // The reason why advance() has returned false.
+  enum class Pause : unsigned char { needs_batch, needs_update, finished };
+  using Tracer = std::function<void(long step, Activity, double start_s, double waited_s, double end_s)>;
 
+  // `task` is null if and only if `run.storage` is set. `saved` takes the node's state across membership
+  // changes and may be null. All references must outlive the trainer.
+  Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask> task, const StopFlag& stop,
+          CarriedState* saved = nullptr);
+  // Makes this trainer fill `summary` and write to `sinks`. Call it on one trainer per process.
+  void pour_into(std::span<Sink* const> sinks, Summary* summary);
+  // Sets a function that is called after each phase.
+  void set_tracer(Tracer tracer) { tracer_ = std::move(tracer); }
+
+  // Runs phases until it must wait for other nodes (true) or pauses (false).
   bool advance() override;
   void leave() override;
-  // On rank 0: the sinks and the summary have it.
-  void warn(const std::string& text);
+
+  [[nodiscard]] Pause pause() const;
+  // Ends Pause::needs_batch and starts the gradient exchange, if the step has one.
+  void submit_batch(const BatchResult& result);
+  // Ends Pause::needs_update and starts the step's round without waiting for it.
+  void submit_update();
+
+  // Saves or loads the node's complete state. Must be called between steps.
+  void serialize(Archive& archive);
   [[nodiscard]] Node& node() { return node_; }
-  // Before the others, who go on.
+  // Returns whether this node has left a run that continues without it.
   [[nodiscard]] bool has_left() const { return ending_ == Ending::left; }
-  // Steps completed.
+  // Returns the number of completed steps.
   [[nodiscard]] long step() const { return step_; }
 
  private:
-  // In the order in which they follow each other; a step ends with `close`, and what comes then is decided
-  // there.
-  enum class Next : unsigned char {
-    learn,
+  enum class Phase : unsigned char {
+    // A step.
+    batch,
+    script_batch,  // paused
     update,
-    open,
-    close,
+    script_update,  // paused
+    open_round,
+    close_round,
+    // Between steps and at the end of the run.
     save,
-    finish,
-    settle,
+    open_final_round,
+    close_final_round,
     measure,
-    score,
-    publish,
+    evaluate,
+    log,
+    resync,  // after a membership change
     done,
-    gather  // with the others, where some have gone or come
   };
 
-  // Whether `next_` waits for what was sent in this very phase.
-  [[nodiscard]] bool must_wait() const;
-  [[nodiscard]] bool stops(double told) const;
-  bool leaves();
-  void play();
-  void play_timed();
-  [[nodiscard]] Activity activity(Next played, long averages) const;
-  void score();
-  void learn();
-  void step_done();
-  void tell_period();
-  void publish();
-  [[nodiscard]] bool samples() const;
-  [[nodiscard]] bool evaluates() const;
-  void judge(const Sample& sample);
-  // The end of the run, before which one that is stopped saves its state unless it just has.
-  [[nodiscard]] Next end() const;
-  void begin_anew();
-  void begin_with_others();
-  void gather();
-  void tell_members(const Gathering& gathering, long step);
-  void carry_over(Archive&archive), carry_common(Archive&archive);
-  void go_on_from(const Checkpoint& from);
-  void save();
-  void save_part(const std::function<void()>& write);
-  void save_model();
-  void seal();
-  void look_at_models();
-  void look_at_pace(const Spent& spent);
-  void compare_batch_times();
-  [[nodiscard]] bool keeps_files() const;
-  template <class Event>
-  void tell(void (Sink::*what)(const Event&), const std::type_identity_t<Event>& event);
-  void leave_model(const std::filesystem::path& file);
-  State state();
-  void require_same(Archive& archive, const char* name, const std::string& text, const char* other) const;
-  void require_same_task(Archive& archive) const;
+  // The state at the start of the current phase.
+  struct PhaseStart {
+    Phase phase = Phase::batch;
+    long step = 0, averages = 0;
+    double time_s = 0, waited_s = 0;
+  };
 
-  const Run& run_;
-  const Layout layout_;
+  // Steps (trainer.cpp).
+  [[nodiscard]] bool is_paused() const;
+  [[nodiscard]] bool must_wait() const;
+  void run_phase();
+  void dispatch();
+  void record_phase_time();
+  void begin_batch();
+  void end_batch(const BatchResult& result);
+  void update();
+  void end_update();
+  void end_step();
+  [[nodiscard]] bool must_stop(double stop_votes) const;
+  bool try_to_leave();
+  [[nodiscard]] Phase final_phase() const;
+
+  // Logging (trainer_logging.cpp).
+  [[nodiscard]] bool is_log_step() const;
+  void evaluate();
+  void log();
+  void check_stop_conditions(const Sample& record);
+  void check_replicas();
+  void check_stragglers(const Spent& stats);
+  void compare_batch_times();
+  void report_period_change();
+  void warn(const std::string& text);
+  template <class Event>
+  void emit(void (Sink::*method)(const Event&), const std::type_identity_t<Event>& event);
+  void report_membership(const Gathering& resync, long step);
+
+  // Initialization, checkpoints and membership changes (trainer_state.cpp).
+  void initialize();
+  void resume(const Checkpoint& checkpoint);
+  void check_hash(Archive& archive, const char* key, const std::string& text, const char* what) const;
+  void check_task(Archive& archive) const;
+  [[nodiscard]] bool writes_host_files() const;
+  void save();
+  void try_write(const std::function<void()>& write);
+  void save_averaged_model();
+  void commit_checkpoint();
+  void write_averaged_model(const std::filesystem::path& file);
+  [[nodiscard]] bool follows_membership_change() const { return saved_ != nullptr && saved_->news != nullptr; }
+  void begin_resync();
+  void resync();
+  void serialize_for_resync(Archive& archive);
+  void serialize_common(Archive& archive);
+
+  const RunConfig& run_;
+  const Layout& layout_;
   Engine& engine_;
-  const Ops& ops_;
+  const std::unique_ptr<LocalTask> task_;
   const StopFlag& stop_;
+  CarriedState* const saved_;
   Node node_;
-  const Carried carries_;
-  std::vector<float> carried_;  // by the task from step to step
-  Workspace workspace_;
+  std::vector<float> model_buffers_;
   Measurement measurement_;
-  std::vector<float> staged_x_, staged_g_;  // where the host cannot look into buffers
   std::span<Sink* const> sinks_;
   Summary* summary_ = nullptr;
-  Spent spent_;                        // since the last sample that was told
-  Spent spent_so_far_;                 // in all
-  std::vector<double> batch_times_s_;  // of a program, since the ranks last compared them
-  double compared_s_ = 0;              // when that was
-  Track* track_ = nullptr;
-  CarriedState* const member_;
-  std::optional<Gathering> gathering_;
+  Tracer tracer_;
 
-  Next next_ = Next::learn;
-  bool measured_now_ = false;  // in this phase, or gathered
-  long step_ = 0;              // completed
-  double step_began_s_ = 0;    // by the engine's clock
-  long sample_every_;
-  long samples_ = 0;
-  long sampled_at_ = -1;                  // step of the last sample
-  std::optional<Checkpoint> checkpoint_;  // that is being written and is not sealed yet
-  std::string unsaved_;                   // why this node could not write its part
-  long saved_at_ = -1;                    // step of the last checkpoint that all have written
-  bool told_unlike_ = false, told_unwritten_ = false, told_pace_ = false;
-  long told_period_ = -1;
-  double told_to_end_s_ = unknown;  // when the others were to hear of it
-  bool last_ = false;               // the sample to come ends the run
+  Phase phase_ = Phase::measure;  // the next one to run
+  PhaseStart phase_start_;
+  bool has_posted_ = false;  // a measurement or resynchronization round, in this call of advance()
+  long step_ = 0;
+  double step_start_s_ = 0;
+  double batch_start_s_ = 0, waited_before_batch_s_ = 0;
+  double stop_voted_s_ = unknown;  // when this node first voted to stop
+  bool is_ending_ = false;         // the next log record is the last
   Ending ending_ = Ending::finished;
+  std::optional<Gathering> resync_;
+
+  long log_records_ = 0;
+  long logged_step_ = -1;
+  long reported_period_step_ = -1;
+  Spent pending_stats_, total_stats_;  // since the last log record, and since the start
+  std::vector<double> batch_times_s_;  // of a script, since `batch_times_start_s_`
+  double batch_times_start_s_ = 0;
+  bool warned_of_replicas_ = false, warned_of_write_error_ = false, warned_of_straggler_ = false;
+
+  std::optional<Checkpoint> checkpoint_;  // being written and not yet committed
+  std::string write_error_;               // why this node could not write its part of it
+  long committed_step_ = -1;
 };
 
 }  // namespace tacit

@@ -6,7 +6,7 @@
 #include <limits>
 #include <map>
 
-#include "session/run.h"
+#include "runner/run.h"
 #include "study/findings.h"
 #include "study/formula.h"
 

@@ -7,7 +7,7 @@
 
 #include "method/timetable.h"
 #include "session/sample.h"
-#include "session/table.h"
+#include "runner/table.h"
 #include "study/experiment.h"
 
 namespace tacit::study {

@@ -5,7 +5,7 @@
 #include "method/adjust.h"
 #include "method/method.h"
 #include "session/json.h"
-#include "session/tuning.h"
+#include "runner/tuning.h"
 #include "study/experiment.h"
 
 namespace tacit::study {
@@ -235,7 +235,7 @@ void prepare(Panel& panel) {
       if (known != task_of(place)) task = tasks().make(known = task_of(place));
     });
     add_row(panel, keys);
-    within(keys.at("name"), [&] { check(make_method(panel.rows.back().recipe), *task, panel.nodes); });
+    within(keys.at("name"), [&] { check(make_method(panel.rows.back().recipe), task->traits(), panel.nodes); });
   }
   claims_of(panel);
   const Place first{&panel};

@@ -9,6 +9,7 @@
 #include "base/key.h"
 #include "base/shelf.h"
 #include "math/buffer.h"
+#include "method/task_traits.h"
 #include "network/network.h"
 
 namespace tacit {
@@ -44,8 +45,6 @@ class Work {
   virtual double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace& workspace) const = 0;
   // False once this node's data has run out (it then answers with weight zero until all are done).
   [[nodiscard]] virtual bool ready(int /*node*/, long /*step*/) const { return true; }
-  // Whether `gradient` knows the loss.
-  [[nodiscard]] virtual bool tells_loss() const { return true; }
   // Part `part` of `parts` of the evaluation of a model; running statistics are the nodes' average.
   [[nodiscard]] virtual Score score(ConstVec x, int part, int parts, const Workspace& workspace) const = 0;
   // The exact minimiser where it is known, laid out like x; otherwise empty.
@@ -85,6 +84,8 @@ class Task {
   [[nodiscard]] virtual Carried carried() const { return {}; }
   // Bytes of scratch memory that `gradient` and `score` want.
   [[nodiscard]] virtual std::size_t scratch() const { return 0; }
+
+  [[nodiscard]] TaskTraits traits() const { return TaskTraits(layout(), copies(), alike()); }
 };
 
 const Shelf<Task>& tasks();

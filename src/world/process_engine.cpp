@@ -1,6 +1,7 @@
 #include "world/process_engine.h"
 
 #include <cassert>
+#include <optional>
 
 #include "base/error.h"
 
@@ -30,13 +31,19 @@ class NoWire final : public Wire {
   Member member_;
 };
 
-class Alone final : public World {
+class Alone final : public ProcessWorld {
  public:
   int nodes() const override { return 1; }
-  void run(const NodeFactory& make) override {
-    NoWire wire;
-    ProcessEngine(wire, {0, 1, 1, std::chrono::steady_clock::now()}).run(make, [] {});
+  Engine& open_engine() override { return engine_.emplace(wire_, Seat{0, 1, 1, Clock::now()}); }
+  void close_engine() override { engine_.reset(); }
+
+ private:
+  void fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::string& /*reason*/) override {
+    engine_.reset();
   }
+
+  NoWire wire_;
+  std::optional<ProcessEngine> engine_;
 };
 
 }  // namespace
@@ -49,21 +56,6 @@ ProcessEngine::ProcessEngine(Wire& wire, const Seat& seat)
     : wire_(wire), seat_(seat), arena_(host_ops(), 1), inboxes_(host_ops()) {
   for (auto& round : rounds_) round = std::make_unique<Round>(wire, inboxes_, seat.rank);
   wire_.attach(this);
-}
-
-void ProcessEngine::run(const NodeFactory& make, const std::function<void()>& finish) {
-  const auto program = make(*this);
-  const auto quiet = [](Wire* wire) { wire->attach(nullptr); };
-  const std::unique_ptr<Wire, decltype(quiet)> goes_first(&wire_, quiet);
-  try {
-    while (program->advance()) {
-    }
-    finish();
-  } catch (const Regroup&) {
-    wire_.attach(nullptr);
-    program->leave();
-    throw;
-  }
 }
 
 double ProcessEngine::now() const {
@@ -126,7 +118,9 @@ void ProcessEngine::await(int id, const std::atomic<int>& pending) {
   if (pending == 0) return;
   const double begin = now();
   wire_.publish(status_ = waiting(id, begin));
-  const auto wait = [&](double seconds) { return wire_.wait(pending, seconds); };
+  const auto wait = [&](double seconds) {
+    return wait_and_poll(seconds, seat_.poll, [&](double slice_s) { return wire_.wait(pending, slice_s); });
+  };
   // What is awaited may stand behind another round's bytes, or whoever is to send it wait for others.
   const auto moved = [&] {
     wire_.publish(status_ = waiting(id, begin));

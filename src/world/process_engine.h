@@ -7,8 +7,8 @@
 
 #include "world/arena.h"
 #include "world/engine.h"
+#include "world/process_world.h"
 #include "world/wire_rounds.h"
-#include "world/world.h"
 
 namespace tacit {
 
@@ -18,6 +18,7 @@ struct Seat {
   double timeout_s = 300;                       // longest wait for another rank in which no byte comes
   std::chrono::steady_clock::time_point begin;  // when all ranks began
   bool may_regroup = false;                     // members may go and come
+  std::function<void()> poll = {};              // see ProcessWorld::set_poll_callback
 };
 
 class ProcessEngine : public Engine, private Listener {
@@ -26,10 +27,6 @@ class ProcessEngine : public Engine, private Listener {
   ~ProcessEngine() override { wire_.attach(nullptr); }
   ProcessEngine(const ProcessEngine&) = delete;
   ProcessEngine& operator=(const ProcessEngine&) = delete;
-
-  // Plays a node to its end, then `finish`. Nobody looks at what the program had lent any more when it goes,
-  // also where an exception leaves.
-  void run(const NodeFactory& make, const std::function<void()>& finish);
 
   int rank() const final { return seat_.rank; }
   int size() const final { return seat_.size; }

@@ -6,7 +6,7 @@
 #include "method/recipe.h"
 #include "refusal.h"
 #include "scratch_folder.h"
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::check_test {
 namespace {
@@ -18,7 +18,7 @@ using testing::Not;
 
 std::vector<std::string> checked(const std::string& recipe, int nodes = 8) {
   const Method method = make_method(parse_recipe(recipe));
-  return check(method, *tasks().make("quadratic(dim=4)"), nodes);
+  return check(method, tasks().make("quadratic(dim=4)")->traits(), nodes);
 }
 
 std::string refusal(const std::string& recipe, int nodes = 8) {
@@ -38,8 +38,8 @@ TEST(Check, RefusesWhatCannotWorkAndSaysWhatToUse) {
 
 TEST(Check, RefusesToLetStackedTrialsDecideTogether) {
   const Method method = make_method(parse_recipe("schedule = \"aga\""));
-  EXPECT_THROW(check(method, *tasks().make("logistic(trials=2)"), 8), Error);
-  EXPECT_NO_THROW(check(method, *tasks().make("logistic(trials=1)"), 8));
+  EXPECT_THROW(check(method, tasks().make("logistic(trials=2)")->traits(), 8), Error);
+  EXPECT_NO_THROW(check(method, tasks().make("logistic(trials=1)")->traits(), 8));
 }
 
 TEST(Check, RefusesCodecsWhereTheyCannotSpeak) {
@@ -155,8 +155,8 @@ TEST(Check, WarnsOfMethodsThatDisturbEachOther) {
 
 TEST(Check, WarnsOfCorrectionsWhereDataAreAlike) {
   const Method method = make_method(parse_recipe("topology = \"ring\"\ncorrect = \"tracking\""));
-  EXPECT_THAT(check(method, *tasks().make("quadratic(spread=0)"), 8), Contains(HasSubstr("nothing to gain")));
-  EXPECT_THAT(check(method, *tasks().make("mlp(mix=0)"), 8), IsEmpty());
+  EXPECT_THAT(check(method, tasks().make("quadratic(spread=0)")->traits(), 8), Contains(HasSubstr("nothing to gain")));
+  EXPECT_THAT(check(method, tasks().make("mlp(mix=0)")->traits(), 8), IsEmpty());
 }
 
 TEST(Run, IsWarnedWhereEverySampleFallsOnAnAverage) {

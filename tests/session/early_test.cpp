@@ -4,7 +4,7 @@
 
 #include <limits>
 
-#include "session/run.h"
+#include "runner/run.h"
 #include "tcp_ranks.h"
 
 namespace tacit::early_test {

@@ -4,7 +4,7 @@
 #include <limits>
 
 #include "base/error.h"
-#include "session/tuning.h"
+#include "runner/tuning.h"
 
 namespace tacit::grid_test {
 namespace {

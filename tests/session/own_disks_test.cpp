@@ -24,7 +24,7 @@ class Number final : public ModelStorage {
     one.add("x", 1, 1);
     return one;
   }
-  void connect(Engine& /*engine*/, State /*state*/) override {}
+  void connect(Engine& /*engine*/) override {}
   void fetch(Role /*what*/, std::size_t /*number*/, Buffer to) override { host_ops().write(x_, to); }
   void put(Role /*what*/, std::size_t /*number*/, Buffer from) override { host_ops().read(from, x_); }
 

@@ -9,8 +9,8 @@
 #include "base/error.h"
 #include "scratch_folder.h"
 #include "session/checkpoint.h"
-#include "session/progress.h"
-#include "session/run.h"
+#include "runner/progress.h"
+#include "runner/run.h"
 #include "session/run_folder.h"
 
 namespace tacit::sinks_test {

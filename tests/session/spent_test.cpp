@@ -3,7 +3,7 @@
 #include <algorithm>
 
 #include "session/measurement.h"
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit::spent_test {
 namespace {

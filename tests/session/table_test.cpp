@@ -1,4 +1,4 @@
-#include "session/table.h"
+#include "runner/table.h"
 
 #include <gtest/gtest.h>
 

@@ -10,7 +10,7 @@
 #include "base/error.h"
 #include "places.h"
 #include "program.h"
-#include "session/trace.h"
+#include "runner/trace.h"
 
 namespace tacit::track_test {
 namespace {

@@ -1,17 +1,15 @@
 // One process a node, started together by mpirun or srun.
-#include <exception>
-
 #include "base/error.h"
 #include "world/mpi/mpi_engine.h"
+#include "world/process_world.h"
 #include "world/tcp/messages.h"
-#include "world/world.h"
 
 namespace tacit::world {
 namespace {
 
 using mpi::Job;
 
-class Mpi final : public World {
+class Mpi final : public ProcessWorld {
  public:
   Mpi(const std::vector<double>& hosts, double timeout_s, double silence_s)
       : hosts_(hosts),
@@ -39,27 +37,28 @@ class Mpi final : public World {
     if (const auto what = tcp::difference(ranks)) throw Error(*what);
   }
 
-  void run(const NodeFactory& make) override {
+  Engine& open_engine() override {
     Job& job = prepared();
     job.begin_run();
     const Seat seat{rank_, nodes_, timeout_s_, std::chrono::steady_clock::now()};
-    auto engine = std::make_unique<mpi::MpiEngine>(job, seat);
-    std::unique_ptr<NodeProgram> program;
-    try {
-      program = make(*engine);
-      while (program->advance()) {
-      }
-      job.end_run();
-    } catch (const std::exception& error) {
-      // Never freed: MPI may still write into their buffers until the process ends.
-      static_cast<void>(program.release());
-      static_cast<void>(engine.release());
-      job.fail_all(error.what());
-      throw;
-    }
+    engine_ = std::make_unique<mpi::MpiEngine>(job, seat);
+    return *engine_;
+  }
+
+  void close_engine() override {
+    Job::here(hosts_).end_run();
+    engine_ = nullptr;
   }
 
  private:
+  void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) override {
+    if (engine_ == nullptr) return;
+    // Leaked on purpose: MPI may write into their buffers until the process ends.
+    static_cast<void>(program.release());
+    static_cast<void>(engine_.release());
+    Job::here(hosts_).fail_all(reason);
+  }
+
   [[nodiscard]] Job& prepared() const {
     Job& job = Job::here(hosts_);
     job.limit(timeout_s_, silence_s_);
@@ -69,6 +68,7 @@ class Mpi final : public World {
   const std::vector<double> hosts_;
   const double timeout_s_, silence_s_;
   const int nodes_, rank_;
+  std::unique_ptr<mpi::MpiEngine> engine_;
 };
 
 }  // namespace

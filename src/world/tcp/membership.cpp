@@ -7,6 +7,7 @@
 
 #include "base/error.h"
 #include "base/system.h"
+#include "world/process_world.h"
 #include "world/status.h"
 
 namespace tacit::tcp {
@@ -23,7 +24,8 @@ void throw_failed(const std::string& failure) {
   throw Error(failure);
 }
 
-Membership::Membership(int rank, int size) : rank_(rank), entries_(static_cast<std::size_t>(size)) {
+Membership::Membership(int rank, int size, std::function<void()> poll)
+    : rank_(rank), poll_(std::move(poll)), entries_(static_cast<std::size_t>(size)) {
   for (Entry& one : entries_) one.member = &known_.front();
   newest_.members.resize(entries_.size());
   std::iota(newest_.members.begin(), newest_.members.end(), 0);
@@ -214,9 +216,12 @@ void Membership::change(const std::function<void()>& edit) {
 }
 
 bool Membership::wait(const std::function<bool()>& ready, double seconds) {
-  std::unique_lock lock(mutex_);
   const auto over = [&] { return failure_.has_value() || next_is_there_ || ready(); };
-  if (seconds > 0) changed_.wait_for(lock, duration_of(seconds), over);
+  wait_and_poll(seconds, poll_, [&](double slice_s) {
+    std::unique_lock lock(mutex_);
+    return slice_s > 0 && changed_.wait_for(lock, duration_of(slice_s), over);
+  });
+  const std::lock_guard lock(mutex_);
   if (ready()) return true;  // a run that all have finished is not undone by who dies a moment later
   if (failure_) throw_failed(*failure_);
   if (next_is_there_) throw Regroup();

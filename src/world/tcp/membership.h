@@ -29,7 +29,8 @@ inline const std::string left_behind = "the others have gone on without this ran
 
 class Membership {
  public:
-  Membership(int rank, int size);
+  // `poll`, if set, is called about every 100 ms during `wait`.
+  Membership(int rank, int size, std::function<void()> poll = {});
   [[nodiscard]] int rank() const { return rank_; }
   [[nodiscard]] int size() const { return static_cast<int>(entries_.size()); }
 
@@ -97,6 +98,7 @@ class Membership {
   [[nodiscard]] std::string line(int rank) const;
 
   const int rank_;
+  const std::function<void()> poll_;
   mutable std::mutex mutex_;
   std::condition_variable changed_;
   std::vector<Entry> entries_;

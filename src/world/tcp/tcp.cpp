@@ -22,7 +22,7 @@ std::string nothing(const std::vector<std::string>& /*parts*/) {
 
 // A process among those of its job: how it finds them, its connections to them, and its end. The node's
 // thread calls it; nothing is connected before all meet.
-class Tcp final : public World, public PositionBoard, private Links, private AcceptPolicy {
+class Tcp final : public ProcessWorld, public PositionBoard, private Links, private AcceptPolicy {
  public:
   explicit Tcp(const JobSettings& settings);
   ~Tcp() override;
@@ -39,7 +39,8 @@ class Tcp final : public World, public PositionBoard, private Links, private Acc
   std::string table() const override { return met_ ? tacit::table(members_.members()) : ""; }
   void meet(const std::vector<Fact>& given) override;
   std::string broadcast(const std::string& text) override;
-  void run(const NodeFactory& make) override;
+  Engine& open_engine() override;
+  void close_engine() override;
   void let_members_change(bool may) override;
   bool spares(int nodes) const override { return may_regroup() && this->nodes() - nodes >= settings_.least; }
   void leave() override { leaves_ = true; }
@@ -60,6 +61,8 @@ class Tcp final : public World, public PositionBoard, private Links, private Acc
   }
   [[nodiscard]] bool may_regroup() const { return may_change_ && settings_.least > 0; }
   TcpWire& begin();
+  void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) override;
+  std::string change_membership(std::unique_ptr<NodeProgram> program) override;
   [[nodiscard]] std::string regroup();
   [[nodiscard]] Patience patience() const {
     return {settings_.silence_s, settings_.timeout_s, settings_.least};
@@ -96,12 +99,13 @@ class Tcp final : public World, public PositionBoard, private Links, private Acc
   Alarm looking_;
   Rendezvous rendezvous_;
   Star star_;
+  std::optional<ProcessEngine> engine_;  // used on the caller's thread
 };
 
 Tcp::Tcp(const JobSettings& settings)
     : settings_(settings),
       secret_(secret_of(settings.environment)),
-      members_(settings.identity.rank, settings.identity.size),
+      members_(settings.identity.rank, settings.identity.size, [this] { poll(); }),
       loop_([this](const std::string& what) { fail(rank_, "its I/O thread: " + what); }),
       rendezvous_(settings_, secret_, loop_, members_, *this),
       star_(loop_, members_, patience(), [this](int number, Purpose purpose, auto done) {
@@ -259,33 +263,53 @@ void Tcp::look() {
   looking_ = loop_.after(every_s, [this] { look(); });
 }
 
-// Engine and program stay until all have finished: somebody may still read what they lent.
-void Tcp::run(const NodeFactory& make) {
+Engine& Tcp::open_engine() {
   if (!met_) meet({});
-  const auto drop = [](Tcp* world) { world->drop_wire(); };
-  const std::unique_ptr<Tcp, decltype(drop)> dropped(this, drop);
+  TcpWire& wire = begin();
+  return engine_.emplace(wire, Seat{here(), nodes(), settings_.timeout_s, std::chrono::steady_clock::now(),
+                                    may_regroup(), [this] { poll(); }});
+}
+
+// The engine lives until all ranks have finished, because its buffers may still be in transit.
+void Tcp::close_engine() {
+  Status status;
+  status.doing = Doing::finishing;
+  status.since = status.now = engine_->now();
+  wire_->publish(status);
+  wire_->close();
+  if (leaves_) {
+    // The departure is announced on the control plane and must not overtake this rank's last average.
+    const double until_s = seconds_now() + settings_.silence_s;
+    while (!wire_->has_arrived() && seconds_now() < until_s)
+      std::this_thread::sleep_for(std::chrono::milliseconds(5));
+  } else {
+    star_.control()->gather(Cause::finish, "", nothing);
+  }
+  engine_.reset();
+  drop_wire();
+}
+
+void Tcp::fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::string& reason) {
+  engine_.reset();
+  if (met_) give_up(reason);
+  drop_wire();
+}
+
+std::string Tcp::change_membership(std::unique_ptr<NodeProgram> program) {
   try {
-    TcpWire& wire = begin();
-    ProcessEngine engine(
-        wire, {here(), nodes(), settings_.timeout_s, std::chrono::steady_clock::now(), may_regroup()});
-    engine.run(make, [&] {
-      Status status;
-      status.doing = Doing::finishing;
-      status.since = status.now = engine.now();
-      wire.publish(status);
-      wire.close();
-      if (!leaves_) return void(star_.control()->gather(Cause::finish, "", nothing));
-      // The goodbye goes another way, and must not come before the last average.
-      const double until_s = seconds_now() + settings_.silence_s;
-      while (!wire.has_arrived() && seconds_now() < until_s)
-        std::this_thread::sleep_for(std::chrono::milliseconds(5));
-    });
-  } catch (const Regroup&) {
-    throw Regroup(regroup());
+    if (program) {
+      wire_->attach(nullptr);
+      program->leave();
+    }
   } catch (const std::exception& error) {
-    give_up(error.what());
+    fail_engine(std::move(program), error.what());
     throw;
   }
+  program = nullptr;
+  engine_.reset();
+  std::string reason = regroup();
+  drop_wire();
+  return reason;
 }
 
 void Tcp::let_members_change(bool may) {

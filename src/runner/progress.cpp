@@ -1,4 +1,4 @@
-#include "session/progress.h"
+#include "runner/progress.h"
 
 #include <fmt/format.h>
 #include <sys/ioctl.h>
@@ -9,7 +9,7 @@
 #include <cstdlib>
 #include <string_view>
 
-#include "session/table.h"
+#include "runner/table.h"
 
 namespace tacit {
 namespace {

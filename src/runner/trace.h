@@ -55,6 +55,6 @@ std::string chrome_trace(std::span<const RankTrack> ranks);
 
 // The same node, which keeps a track and brings it to rank 0 when it has done training; there trace.json is
 // written.
-std::unique_ptr<NodeProgram> traced(std::unique_ptr<Trainer> trainer, const Run& run, Engine& engine);
+std::unique_ptr<NodeProgram> traced(std::unique_ptr<Trainer> trainer, const RunConfig& run, Engine& engine);
 
 }  // namespace tacit

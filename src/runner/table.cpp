@@ -1,4 +1,4 @@
-#include "session/table.h"
+#include "runner/table.h"
 
 #include <fmt/format.h>
 
@@ -65,12 +65,6 @@ Spread spread_of(std::span<const double> values) {
   for (const double value : values) squares += (value - mean) * (value - mean);
   const double deviation = values.size() > 1 ? std::sqrt(squares / (count - 1)) : 0;
   return {mean, deviation < 1e-9 * std::abs(mean) ? 0 : deviation};  // or it is how numbers are rounded
-}
-
-double median(std::vector<double> values) {
-  const auto middle = values.begin() + static_cast<std::ptrdiff_t>(values.size() / 2);
-  std::nth_element(values.begin(), middle, values.end());
-  return *middle;
 }
 
 std::string cell(const Spread& spread) {

@@ -1,4 +1,4 @@
-#include "session/trace.h"
+#include "runner/trace.h"
 
 #include <fmt/format.h>
 #include <unistd.h>
@@ -43,7 +43,7 @@ std::string clock_name() {
 
 class Traced final : public NodeProgram {
  public:
-  Traced(std::unique_ptr<Trainer> trainer, const Run& run, Engine& engine);
+  Traced(std::unique_ptr<Trainer> trainer, const RunConfig& run, Engine& engine);
 
   bool advance() override;
   void leave() override { trainer_->leave(); }
@@ -66,7 +66,7 @@ class Traced final : public NodeProgram {
   void write_trace();
   [[nodiscard]] double shift_of(const Origin& other, int rank) const;
 
-  const Run& run_;
+  const RunConfig& run_;
   Engine& engine_;
   const std::unique_ptr<Trainer> trainer_;
   Track track_;
@@ -80,9 +80,11 @@ class Traced final : public NodeProgram {
   Request request_;
 };
 
-Traced::Traced(std::unique_ptr<Trainer> trainer, const Run& run, Engine& engine)
+Traced::Traced(std::unique_ptr<Trainer> trainer, const RunConfig& run, Engine& engine)
     : run_(run), engine_(engine), trainer_(std::move(trainer)), track_(run.options.trace, engine.size()) {
-  trainer_->keep_track(&track_);
+  trainer_->set_tracer([this](long step, Activity activity, double began_s, double waited_s, double ended_s) {
+    track_.add(step, activity, {began_s, waited_s, ended_s});
+  });
 }
 
 // Modelled clocks are one.
@@ -242,7 +244,7 @@ std::string chrome_trace(std::span<const RankTrack> ranks) {
   return text + "\n]}\n";
 }
 
-std::unique_ptr<NodeProgram> traced(std::unique_ptr<Trainer> trainer, const Run& run, Engine& engine) {
+std::unique_ptr<NodeProgram> traced(std::unique_ptr<Trainer> trainer, const RunConfig& run, Engine& engine) {
   return std::make_unique<Traced>(std::move(trainer), run, engine);
 }
 

@@ -6,6 +6,8 @@
 #include <string>
 #include <vector>
 
+#include "base/median.h"
+
 namespace tacit {
 
 struct Table {
@@ -32,9 +34,6 @@ struct Spread {
 Spread spread_of(std::span<const double> values);
 // "0.11 ± 0.0016", or the mean alone.
 std::string cell(const Spread& spread);
-
-// Of at least one number; of an even count the greater of the middle two.
-double median(std::vector<double> values);
 
 // So many letters, low blocks for low values; on a scale of powers where all are above zero. Blanks as long
 // as nothing is known.

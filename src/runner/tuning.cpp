@@ -1,4 +1,4 @@
-#include "session/tuning.h"
+#include "runner/tuning.h"
 
 #include <algorithm>
 #include <cmath>

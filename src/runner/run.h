@@ -1,0 +1,72 @@
+// Runs a built-in task with a method on a backend.
+#pragma once
+
+#include <memory>
+#include <optional>
+#include <span>
+#include <string>
+
+#include "session/run_state.h"
+#include "task/task.h"
+
+namespace tacit {
+
+// Parses "loss=0.2" or "accuracy=0.9".
+Goal parse_goal(const std::string& text);
+// Parses a range such as "100..120".
+Window parse_window(const std::string& text);
+
+// A task whose data is sharded over the nodes of a backend. Methods under comparison share one.
+struct Workload {
+  Spelled task_name, world_name;
+  std::unique_ptr<Task> task;
+  std::unique_ptr<Work> work;
+  std::unique_ptr<World> world;
+  int nodes = 1;
+
+  // Returns whether this is the primary (logging) process.
+  [[nodiscard]] bool speaks() const { return world->first() == 0; }
+};
+// `nodes`, if set, overrides the backend's number of nodes. `seed` determines the data.
+Workload make_workload(const std::string& task, const std::string& world, std::optional<long> nodes,
+                       long seed);
+// Regenerates the workload's data from another seed.
+void draw_again(Workload& workload, long seed);
+
+// A run of one method on a built-in task.
+struct Run : RunConfig {
+  // Builds and owns the method. Throws Error for an invalid configuration.
+  Run(const Workload& workload, const std::string& name, const Recipe& recipe, const RunOptions& requested);
+  // The arguments must outlive the run. The caller sets the options and the names in `info`.
+  Run(const Method& run_method, const Task& run_task, const Work& shards, World& backend);
+
+  // Trains the nodes of this process. Every process gets the summary; only the primary one writes to sinks.
+  Summary train(const RunState::SinkFactory& make_sinks, const StopFlag& stop) const;
+  Summary train(std::span<Sink* const> sinks, const StopFlag& stop) const {
+    return train([&] { return sinks; }, stop);
+  }
+
+  const Task& task;
+  const Work& work;
+
+ private:
+  Run(const std::shared_ptr<const Method>& owned_method, const Workload& workload);
+
+  std::shared_ptr<const Method> owned_method_;
+};
+
+// Creates the trainer of one node, for callers that use World::run directly. It does not support membership
+// changes.
+std::unique_ptr<Trainer> make_trainer(const Run& run, Engine& engine, const StopFlag& stop);
+
+// Returns a warning if the run has diverged or dropped updates, or else an empty string.
+std::string remark(const Summary& summary);
+
+// Returns the CPU seconds of one gradient on this machine, as the median of several.
+double time_step(const Task& task, const Work& work, int nodes);
+// Sets `step_ms` on a simulated backend that trains a neural model and has none: to `earlier_ms`, the value
+// of the resumed run, or else to a measurement. Replaces the workload's backend and its spec. Returns a
+// footnote for tables of times, or an empty string if nothing has changed.
+std::string learn_step_time(Workload& workload, double earlier_ms = unknown);
+
+}  // namespace tacit

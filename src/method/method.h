@@ -14,7 +14,7 @@
 
 namespace tacit {
 
-class Task;
+class TaskTraits;
 
 // What gossip messages contain.
 enum class GossipMode : unsigned char {
@@ -80,7 +80,7 @@ inline bool in_slices(const Codec& codec, int nodes, bool flies) {
 Method make_method(const Recipe& recipe);
 // Validates a method. Throws Error, with a suggested fix, for combinations that cannot work, and returns
 // warnings for those that rarely work well.
-std::vector<std::string> check(const Method& method, const Task& task, int nodes);
+std::vector<std::string> check(const Method& method, const TaskTraits& task, int nodes);
 
 // The parts of a checkpoint that remain valid when a run resumes with a different recipe.
 struct Kept {

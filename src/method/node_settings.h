@@ -2,7 +2,6 @@
 // model.
 #pragma once
 
-#include <functional>
 #include <span>
 
 #include "base/archive.h"
@@ -32,12 +31,9 @@ enum class UpdateCheck : unsigned char { not_checked, accepted, rejected };
 // stores it afterward; between rounds only the script uses it.
 class ModelStorage {
  public:
-  using State = std::function<void(Archive&)>;
-  using Complete = std::function<void(std::size_t first)>;
   virtual ~ModelStorage() = default;
-  // Called first in every run, with the node's engine and a function that saves or loads the node's state
-  // between steps.
-  virtual void connect(Engine& engine, State state) = 0;
+  // Receives each new engine before any transfer through its buffers.
+  virtual void connect(Engine& engine) = 0;
   // Replaces the parts of a newly constructed method that the training script provides.
   virtual void adapt(Method& /*method*/) {}
   // Returns the parameters if they are contiguous in the engine's kind of memory, so that rounds can operate
@@ -46,8 +42,6 @@ class ModelStorage {
   virtual void fetch(Role role, std::size_t number, Buffer to) = 0;
   // Fetches the gradient from element `first` on, which is 0 unless buckets are sent early.
   virtual void fetch_gradient(std::size_t /*first*/, Buffer to) { fetch(Role::gradient, 0, to); }
-  // Receives a callback for the backward pass, which reports that the gradient from `first` on is final.
-  virtual void set_complete(const Complete& /*complete*/) {}
   virtual void put(Role role, std::size_t number, Buffer from) = 0;
   // Sums values over all shards of a sharded model, so that the shards' nodes make the same decisions.
   virtual void add_over_shards(std::span<double> /*numbers*/) {}
@@ -65,8 +59,6 @@ class ModelStorage {
   [[nodiscard]] virtual bool averages_gradients() const { return false; }
   // Ends those averages for the current step. Returns false if the step must be skipped.
   virtual bool commit_gradients() { return true; }
-  // Receives the function that makes the training script's current model the shared one; see Node::rebase.
-  virtual void set_rebase(const std::function<void()>& /*rebase*/) {}
   // Reports the end of the run, with this rank's weight in an average of the final models.
   virtual void finish(double /*weight*/) {}
 };

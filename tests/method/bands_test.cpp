@@ -112,7 +112,7 @@ TEST(Bands, TwoMeansWithoutAveragingIsNoBetterThanNoCommunication) {
 }
 
 TEST(Bands, BothCorrectionsBeatGossipOnNonIidData) {
-  const double gossip = mean(found("methods", "gossip on unlike data"), "loss");
+  const double gossip = mean(found("methods", "gossip on non-IID data"), "loss");
   for (const char* correction : {"d2", "tracking"}) {
     EXPECT_LT(found("methods", correction).at("loss").at("high").get<double>(), gossip) << correction;
   }

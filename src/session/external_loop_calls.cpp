@@ -330,7 +330,7 @@ std::string ExternalLoop::exited_early() const {
   return fmt::format(
       "rank {} exited or closed its session without calling end(). If it failed, see its output. If it only "
       "ran out of data, call end() there, which serves the other ranks until they finish",
-      member_.load());
+      member_);
 }
 
 }  // namespace tacit

@@ -48,6 +48,8 @@ class Trainer final : public NodeProgram {
   // Ends Pause::needs_update and starts the step's round without waiting for it.
   void submit_update();
 
+  // Adds a warning to the summary and the sinks, if this trainer has them.
+  void warn(const std::string& text);
   // Saves or loads the node's complete state. Must be called between steps.
   void serialize(Archive& archive);
   [[nodiscard]] Node& node() { return node_; }
@@ -107,7 +109,6 @@ class Trainer final : public NodeProgram {
   void check_stragglers(const Spent& stats);
   void compare_batch_times();
   void report_period_change();
-  void warn(const std::string& text);
   template <class Event>
   void emit(void (Sink::*method)(const Event&), const std::type_identity_t<Event>& event);
   void report_membership(const Gathering& resync, long step);

@@ -19,9 +19,9 @@ tacit_letter letter(int peer, std::span<const std::byte> bytes) {
 }  // namespace
 
 Post::Post(const tacit_network& network) : network_(known_fields(network)) {
-  if (network_.post == nullptr || network_.wait == nullptr) fail("network: `post` and `wait` must be there");
+  if (network_.post == nullptr || network_.wait == nullptr) fail("network: `post` and `wait` must be set");
   if (network_.rank < 0 || network_.rank >= network_.size)
-    fail("network: no rank {} among {}", network_.rank, network_.size);
+    fail("network: rank {} is out of range for size {}", network_.rank, network_.size);
   if (has_store() != (network_.lookup != nullptr) || has_store() != (network_.abort != nullptr))
     fail("network: set all of `store`, `lookup` and `abort`, or none of them");
   store(abort_key, "");  // a restarted job may reuse the store
@@ -48,11 +48,11 @@ void Post::go(int number) {
       network_.post(network_.user, number, sent_.data(), sent_.size(), received_.data(), received_.size());
   sent_.clear();
   received_.clear();
-  if (result != 0) throw_failure("to post letters");
+  if (result != 0) throw_failure("to post messages");
 }
 
 void Post::wait(int number) const {
-  if (network_.wait(network_.user, number) != 0) throw_failure("while waiting for letters");
+  if (network_.wait(network_.user, number) != 0) throw_failure("while waiting for messages");
 }
 
 void Post::store(const std::string& key, const std::string& value) const {
@@ -74,7 +74,7 @@ void Post::abort(const std::string& reason) const {
 
 void Post::throw_failure(const char* action) const {
   const std::string reason = lookup(abort_key);
-  if (reason.empty()) fail("the program's network has failed {}", action);
+  if (reason.empty()) fail("the caller's network has failed {}", action);
   network_.abort(network_.user);  // other ranks may be waiting for this one
   throw Error(reason);
 }

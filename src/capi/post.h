@@ -1,4 +1,4 @@
-// A program's network: letters are gathered, then handed over together.
+// Wraps the caller's network callbacks. Sends and receives are queued, then posted as one batch.
 #pragma once
 
 #include <cstddef>
@@ -18,13 +18,13 @@ class Post {
   [[nodiscard]] int rank() const { return network_.rank; }
   [[nodiscard]] int size() const { return network_.size; }
 
-  // Lanes on the device, whose numbers have been rounded to that type; or the host's bytes. What is empty
-  // does not travel. All of it is lent until `wait` has returned.
+  // Queue a transfer of a device buffer, whose values have been rounded to `type`, or of host bytes. Empty
+  // transfers are dropped. The memory must stay valid until `wait` returns.
   void send(int peer, Buffer buffer, Number type = Number::float32);
   void send(int peer, std::span<const std::byte> bytes);
   void receive(int peer, Buffer buffer, Number type = Number::float32);
   void receive(int peer, std::span<std::byte> bytes);
-  // Hands over what has been gathered since, under a number that this process uses once at a time.
+  // Posts the queued transfers under a tag that is not in use on this rank.
   void go(int number);
   void wait(int number) const;
 
@@ -32,7 +32,7 @@ class Post {
   [[nodiscard]] bool has_store() const { return network_.store != nullptr; }
   void store(const std::string& key, const std::string& value) const;
   [[nodiscard]] std::string lookup(const std::string& key) const;
-  // Makes `go` and `wait` throw `reason` on all ranks, if the network can abort. Thread-safe.
+  // Makes `post` and `wait` throw `reason` on all ranks, if the network can abort. Thread-safe.
   void abort(const std::string& reason) const;
 
  private:

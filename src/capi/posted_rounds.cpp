@@ -8,7 +8,7 @@
 namespace tacit {
 namespace {
 
-constexpr std::size_t weight = 0, came_at = 1, first_scalar = 2;  // in the head of a mean
+constexpr std::size_t weight = 0, came_at = 1, first_scalar = 2;  // offsets in an all-reduce header
 
 }  // namespace
 
@@ -55,7 +55,7 @@ void PostedExchange::exchange_bytes() {
   for (std::size_t k = 0; k < from_.size(); ++k) {
     const double length = incoming_[k].head.front();
     if (!(length >= 0 && length <= static_cast<double>(most_bytes_)))
-      fail("rank {} announces a message of {} bytes, where {} are the most", from_[k], length, most_bytes_);
+      fail("rank {} announced a message of {} bytes, but the limit is {}", from_[k], length, most_bytes_);
     const auto size = static_cast<std::size_t>(length);
     const std::span<std::byte> bytes = incoming_[k].bytes.resized(size).first(size);
     post_.receive(from_[k], bytes);

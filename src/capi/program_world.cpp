@@ -53,11 +53,11 @@ class ProgramEngine final : public Engine {
   }
   const Traffic& traffic() const override { return traffic_; }
 
-  // Each round posts under two numbers, of which these are free for others.
+  // Each round uses two tags. Tags from this value on are free.
   static constexpr int numbers = 4 * static_cast<int>(channels);
 
  private:
-  // Of each channel at most two are open. All of it has come and gone when one has been waited for.
+  // Each channel has at most two open rounds. Waiting for a round also completes its sends.
   struct Round {
     Round(Post& post, const Ops& ops, Inboxes& inboxes, int id)
         : exchange(post, inboxes, 2 * id), mean(post, ops, inboxes, 2 * id) {}
@@ -94,7 +94,7 @@ class ProgramEngine final : public Engine {
   RoundIds ids_;
 };
 
-// A letter a rank: whether it is the first of its host.
+// Returns 'y' for each rank that is the first on its host, and 'n' for the others.
 std::string firsts_of(const std::vector<tcp::Introduction>& ranks) {
   std::set<std::string> hosts;
   std::string firsts;

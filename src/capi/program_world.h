@@ -1,4 +1,4 @@
-// A node in a program that brings its own network, and perhaps a device.
+// The backend for callers that supply their own network, and optionally a device, as callbacks.
 #pragma once
 
 #include <memory>
@@ -15,7 +15,7 @@ namespace tacit {
 
 class ProgramWorld final : public ProcessWorld, public PositionBoard {
  public:
-  // `device` may be null: vectors lie in the host's memory.
+  // If `device` is null, buffers are in host memory.
   ProgramWorld(const tacit_network& network, const tacit_device* device);
 
   int nodes() const override { return post_.size(); }
@@ -32,13 +32,13 @@ class ProgramWorld final : public ProcessWorld, public PositionBoard {
 
  private:
   void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) override;
-  // Says a text to some ranks and hears one from each of others.
+  // Sends `text` to each rank in `to` and returns one text from each rank in `from`.
   std::vector<std::string> pass(const std::string& text, const std::vector<int>& to,
                                 const std::vector<int>& from);
 
   Post post_;
   std::vector<int> others_;  // all but rank 0
-  bool keeps_files_ = true;  // known once all have met
+  bool keeps_files_ = true;  // set by the rendezvous
   Position published_;
   double published_s_ = 0;
   std::optional<ProgramDevice> device_;

@@ -55,7 +55,7 @@ struct Run : RunConfig {
   std::shared_ptr<const Method> owned_method_;
 };
 
-// Creates the trainer of one node, for callers that use World::run directly. It does not support membership
+// Creates the trainer of one node, for callers that use `World::run` directly. It does not support membership
 // changes.
 std::unique_ptr<Trainer> make_trainer(const Run& run, Engine& engine, const StopFlag& stop);
 

@@ -33,7 +33,7 @@ class CollectiveMonitor {
   // `world` must outlive the monitor.
   explicit CollectiveMonitor(World& world);
 
-  // Calls World::meet and reports the ranks that are late for it.
+  // Calls `World::meet` and reports the ranks that are late for it.
   void meet(const std::vector<Fact>& facts);
   // Restarts the counters for the current members. Throws Error after a mismatch.
   void begin_generation();

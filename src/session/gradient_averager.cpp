@@ -65,7 +65,7 @@ GradientAverager::Announcement GradientAverager::announce(const Announcement& ow
   return all;
 }
 
-// A large gradient of an intact model is the program's to clip.
+// A large gradient of an intact model is left for the script to clip.
 bool GradientAverager::is_usable(const Announcement& all, bool suspect) const {
   if (all.outsized + all.not_finite == 0) return true;
   const bool was_corrupt = settings_.repair(suspect);

@@ -1,4 +1,4 @@
-// Gradient averaging at the end of a backward pass, so that a program can clip or inspect the averaged
+// Gradient averaging at the end of a backward pass, so that a script can clip or inspect the averaged
 // gradient before its optimizer step.
 #pragma once
 
@@ -13,7 +13,7 @@ enum class GradientStatus : unsigned char { normal, outsized, not_finite };
 
 // A step has any number of averages and then one `commit`. Each call begins with a small all-reduce in which
 // the ranks announce what they are about to do. It lets a rank without data follow the others, and it turns
-// unequal numbers of backward passes into an error. Lives as long as one engine and is used on its thread.
+// unequal numbers of backward passes into an error. Lives as long as one engine.
 class GradientAverager {
  public:
   // Collective: checks the models of the ranks that pass `suspect`, and returns whether any was corrupt.
@@ -27,7 +27,7 @@ class GradientAverager {
   };
   GradientAverager(ModelStorage& storage, Engine& engine, Settings settings);
 
-  // Replaces the program's gradients with their average. `present` has a flag per tensor, or is empty: on
+  // Replaces the script's gradients with their average. `present` has a flag per tensor, or is empty: on
   // entry whether this rank has that gradient, on return whether any rank has. Returns false, and changes
   // nothing, if some rank's gradient is unusable.
   bool average(GradientStatus status, std::span<unsigned char> present);

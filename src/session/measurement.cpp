@@ -7,8 +7,8 @@
 namespace tacit {
 namespace {
 
-// What every node adds, followed by its squared distance from the average at its own place, where all must be
-// equal, by those of each copy from the optimum, and by its ledger.
+// The fixed part of the summed scalars. It is followed by each node's squared distance from the average (if
+// the models must be equal), each copy's squared distance from the optimum, and the rank stats.
 enum Scalar : std::size_t {
   consensus,
   loss,
@@ -269,7 +269,7 @@ void Measurement::read_times(Sample& sample) {
   sample.computed_s = scalars_[computed] / n;
   sample.mixed_s = scalars_[mixed] / n;
   if (sample.step == before_.step) {
-    sample.samples_per_s = before_.samples_per_s;  // measured again
+    sample.samples_per_s = before_.samples_per_s;  // the same step, measured again
     return;
   }
   const double learnt = scalars_[samples_a_step] * static_cast<double>(sample.step - before_.step);
@@ -283,7 +283,7 @@ Spent Measurement::spent() const {
   return ledger_.read(step_, std::span(scalars_).last(ledger_.scalars()));
 }
 
-// Mean and deviation over copies of the mean over nodes.
+// Computes the mean and standard deviation, over task copies, of the error averaged over nodes.
 void Measurement::read_errors(Sample& sample) const {
   if (copies_ == 0) return;
   const auto copies = static_cast<double>(copies_);

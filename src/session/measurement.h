@@ -1,4 +1,4 @@
-// Looks at the state of a run: three phases, after which every node holds the same sample.
+// Measures the state of a run in three phases, after which all nodes hold the same log record.
 #pragma once
 
 #include <span>
@@ -10,12 +10,12 @@
 
 namespace tacit {
 
-// Running statistics, means and then as many variances, as they can be averaged. Variances do not average:
-// what the nodes' means differ by is part of the whole's variance. Mean squares do.
+// Convert running statistics (means, then variances) to and from a form that can be averaged. The pooled
+// variance includes the spread of the nodes' means, so mean squares are averaged instead of variances.
 void to_mean_squares(Vec statistics);
 void to_variances(Vec statistics);
 
-// What one node says of itself with a sample, as scalars of which all add up.
+// Collects one node's rank stats and encodes them as scalars that can be summed over nodes.
 class Ledger {
  public:
   static constexpr int most_listed = 256;
@@ -26,14 +26,14 @@ class Ledger {
   void mixed(double seconds) { mine_.mixed_s += seconds; }
   void step_took(double seconds);
   [[nodiscard]] std::size_t scalars() const;
-  // Says what has come since the last time. The scalars are zero.
+  // Writes the stats since the last call to `scalars`, which must be zero.
   void write(const Traffic& so_far, std::span<double> scalars);
-  // What all have said.
+  // Decodes the sum of all nodes' scalars.
   [[nodiscard]] Spent read(long step, std::span<const double> scalars) const;
 
  private:
   int rank_, nodes_;
-  Spent::Node mine_;  // its times
+  Spent::Node mine_;  // only the times are used
   Spent steps_;
   Traffic before_;
 };
@@ -43,25 +43,25 @@ class Measurement {
   // `task` is null for a training script. `model_buffers` are this node's own.
   Measurement(const RunConfig& run, Node& node, Engine& engine, const LocalTask* task, Vec model_buffers);
 
-  // The loss of a batch, for the sample to come.
+  // Adds a batch's loss to the next log record.
   void add_loss(double loss);
-  // Seconds that went into gradients and into the method.
+  // Add the time spent on gradients and in the method.
   void add_computed(double seconds);
   void add_mixed(double seconds);
   void step_took(double seconds) { ledger_.step_took(seconds); }
 
-  // How a checkpoint was written: by this node, then by all.
+  // The result of writing a checkpoint, for one node or summed over all.
   struct Saved {
-    double failures = 0;  // nodes that could not
-    double ranks = 0;     // the sum of theirs
-    double hosts = 0;     // that keep what each needs once
+    double failures = 0;  // nodes that failed
+    double ranks = 0;     // the sum of their ranks
+    double hosts = 0;     // nodes that write their host's shared files
   };
 
-  // The phases: what one posts, the next waits for.
+  // The phases, in order. Each waits for the round that the previous one has posted.
   void open(long step);
-  void receive();  // the average, before it is scored
+  void receive();  // waits for the averaged model
   struct Wish {
-    bool sample = true;  // else the losses so far are left for the next one
+    bool sample = true;  // if false, the losses so far are kept for the next record
     bool evaluate = true;
     bool stop = false;
     Saved saved = {};
@@ -72,24 +72,24 @@ class Measurement {
   // Sums scalars over all ranks and blocks until that is done. Must not be called during a measurement.
   void sum(long step, std::span<double> scalars);
 
-  // The average model and what it carries, from `receive` on until the next `open`.
+  // Return the averaged model and its buffers, valid from `receive` until the next `open`.
   [[nodiscard]] ConstVec average() { return on_host(ops_, average_, staged_); }
   [[nodiscard]] ConstVec carried() const { return carried_; }
 
-  // What all nodes have spent since the last measurement; until the next `open`.
+  // Returns the rank stats since the previous measurement. Valid until the next `open`.
   [[nodiscard]] Spent spent() const;
 
-  // Running statistics that live elsewhere, into what this node carries, and back.
+  // Copy running statistics from a training script's storage to this node's buffers, and back.
   void fetch_carried();
   void return_carried();
 
-  // How many nodes wanted to stop at the last measurement, and how saving went.
+  // Return the number of stop votes and the checkpoint result of the last measurement.
   [[nodiscard]] double stop_wanted() const;
   [[nodiscard]] Saved saved() const;
-  // How far each node was from the average, where the method keeps all models equal; else none.
+  // Returns each node's squared distance from the average if the method keeps all models equal, else nothing.
   [[nodiscard]] std::span<const double> distances() const;
   void carry(Archive& archive);
-  void carry_time(Archive& archive);  // since the run began, which is among that
+  void carry_time(Archive& archive);  // only the elapsed time
 
  private:
   [[nodiscard]] Traffic total_traffic() const;
@@ -107,26 +107,26 @@ class Measurement {
   const Ops& ops_;
   const LocalTask* const task_;
   const Vec model_buffers_;
-  const std::size_t means_;     // running ones, and as many variances
-  const std::size_t equals_;    // nodes that must hold the same model
-  std::size_t copies_ = 0;      // of which the optimum is known
-  Buffer average_;              // of all parameters
-  Buffer moments_;              // of running statistics: means and mean squares
-  std::vector<float> carried_;  // by the average model
-  Buffer target_;               // the optimum, where the task knows it
-  std::vector<float> staged_;   // where the host cannot look into buffers
+  const std::size_t means_;     // number of running means
+  const std::size_t equals_;    // nodes that must hold the same model, or 0
+  std::size_t copies_ = 0;      // task copies with a known optimum
+  Buffer average_;              // of the parameters
+  Buffer moments_;              // running means and mean squares
+  std::vector<float> carried_;  // of the averaged model
+  Buffer target_;               // the optimum, if known
+  std::vector<float> staged_;   // host copy of a device buffer
   std::vector<double> scalars_;
   Ledger ledger_;
 
   Request request_;
   long step_ = 0;
-  long name_ = -1;  // of the last measurement; grows
+  long name_ = -1;  // tag of the last round; strictly increasing
   double time_s_ = 0;
   double loss_sum_ = 0, loss_count_ = 0;
   double computed_s_ = 0, mixed_s_ = 0;
   Sample before_;
   double train_loss_ = unknown;
-  Traffic earlier_;  // of the runs that this one goes on from
+  Traffic earlier_;  // of earlier generations and resumed runs
   double earlier_s_ = 0;
 };
 

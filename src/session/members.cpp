@@ -10,7 +10,7 @@
 namespace tacit {
 namespace {
 
-// Scalars in the order in which they are visited, as numbers that can be summed.
+// An archive that stores scalars in a vector, in visiting order, so that they can be all-reduced.
 class Numbers final : public Archive {
  public:
   Numbers(std::vector<double>& numbers, bool loading) : numbers_(numbers), loading_(loading) {}
@@ -27,7 +27,7 @@ class Numbers final : public Archive {
     value = static_cast<std::int64_t>(number);
   }
   void buffer(std::string_view name, std::span<float> /*values*/) override {
-    fail("{} is no number, and cannot be told to other members", name);
+    fail("{} is not a scalar and cannot be sent to other ranks", name);
   }
 
  private:
@@ -36,7 +36,7 @@ class Numbers final : public Archive {
   std::size_t next_ = 0;
 };
 
-constexpr std::size_t most_common = 64;  // numbers; schedules have a dozen
+constexpr std::size_t most_common = 64;  // schedules need about a dozen
 
 }  // namespace
 
@@ -72,7 +72,7 @@ bool Gathering::next(long step) {
   };
   if (round_ == 0) {
     const auto mine = std::span(facts_).subspan(static_cast<std::size_t>(engine_.rank()) * facts, facts);
-    mine[knows] = mine_.carried.joined && step == 0 ? 0 : 1;  // or it comes from a checkpoint
+    mine[knows] = mine_.carried.joined && step == 0 ? 0 : 1;  // a joining rank may have loaded a checkpoint
     mine[rounds] = static_cast<double>(node_.rounds_with_all());
     mine[made] = static_cast<double>(step);
     mine[completed] = static_cast<double>(mine_.carried.news->completed());
@@ -108,8 +108,7 @@ void Gathering::read_facts() {
   }
   if (is_lost)
     fail(
-        "all who had the model were lost before others had it; the run begins again when all are started "
-        "again");
+        "all ranks that held the model were lost before a joining rank received it; restart all ranks");
   for (std::size_t rank = 0; rank < size(); ++rank) {
     alike = alike && leads(rank);
     if (leads(rank) && fact(rank, made) > furthest) {
@@ -127,7 +126,7 @@ void Gathering::read_facts() {
   unlike_.push_back(of_task_);
 }
 
-// Opens the average of the next thing; false once all have been averaged.
+// Starts averaging the buffer with this index. Returns false once all are done.
 bool Gathering::average(std::size_t number) {
   if (number == 0) {
     Numbers all(numbers_, true);
@@ -159,7 +158,7 @@ MemberChange News::tell(const Gathering& gathering, long step) {
   all.places = gathering.places();
   all.step = step;
   for (const MemberChange& change : since_) {
-    if (change.generation <= all.cut_in) continue;  // others have completed it
+    if (change.generation <= all.cut_in) continue;  // other ranks have logged it
     all.lost.insert(all.lost.end(), change.lost.begin(), change.lost.end());
     all.joined.insert(all.joined.end(), change.joined.begin(), change.joined.end());
     all.why += (all.why.empty() || change.why.empty() ? "" : "; ") + change.why;
@@ -169,7 +168,7 @@ MemberChange News::tell(const Gathering& gathering, long step) {
   const auto has = [](const std::vector<int>& some, int number) {
     return std::find(some.begin(), some.end(), number) != some.end();
   };
-  // Who was given up before any others had gone on may have come back as it was.
+  // A rank that was declared lost may have returned with its state before the others continued.
   std::erase_if(all.lost, [&](int one) { return has(all.members, one) && !has(all.joined, one); });
   return all;
 }

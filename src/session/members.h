@@ -1,5 +1,5 @@
-// How a run goes on where members of its job go and come: in generations, each of which begins with what
-// those who are there have brought.
+// Resynchronization after a membership change. Each generation of a run starts from the state that the
+// surviving ranks bring from the previous one.
 #pragma once
 
 #include <functional>
@@ -14,58 +14,58 @@ namespace tacit {
 
 class Gathering;
 
-// What has become of the members, for the record of the run.
+// Collects membership changes until they are written to the run's log.
 class News {
  public:
-  // `is_new`: this process has come with it.
+  // `is_joining`: this process has joined with the change.
   void add(MemberChange change, bool is_new);
-  // What is to be written down before anybody goes on from this step. Generations that nobody has completed
-  // are told with the next one.
+  // Returns the record to log before training continues from `step`. It includes the changes of generations
+  // that no rank has completed.
   [[nodiscard]] MemberChange tell(const Gathering& gathering, long step);
-  // All have gathered.
+  // Marks the current generation's resynchronization as complete.
   void complete();
-  // The last generation in which they had; 0: this process has just come.
+  // Returns the last generation whose resynchronization completed, or 0 if this process has just joined.
   [[nodiscard]] long completed() const { return completed_; }
 
  private:
-  std::vector<MemberChange> since_;  // then
+  std::vector<MemberChange> since_;  // since `completed_`
   long completed_ = 1;
 };
 
-// What a member takes from one generation to the next.
+// The state that a rank takes from one generation to the next.
 struct CarriedState {
-  // Where it was cut off, by Engine::place.
+  // The point at which a generation was interrupted; see `Engine::place`.
   struct Cut {
     long generation = 0, place = 0;
   };
 
-  MemoryArchive archive;  // empty: it is new
+  MemoryArchive archive;  // empty for a joining rank
   Cut last,
-      before;  // in the last generation in which all had told theirs, and in the one from which that began
+      before;  // in the last generation in which all ranks reported theirs, and in the one it started from
   News* news = nullptr;  // null in the first generation
-  bool joined = false;   // and has not been with the others yet
+  bool joined = false;   // and has not been resynchronized yet
 };
 
-// The first rounds of a generation. Its members may have been cut off in different steps, one may have ended
-// a round that another has not, and some are new. All go on from the furthest step, with the schedule as it
-// was there. Models that must not differ then are averaged over those who had been in most rounds with
-// everybody; the others only listen.
+// The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the
+// rounds they completed, or may be new. All continue from the furthest step and its schedule state. If their
+// models may differ, they are averaged over the ranks that completed the most global rounds; the other ranks
+// take part with weight zero.
 class Gathering {
  public:
   struct Mine {
     CarriedState& carried;
-    State common;  // what is to be the same on all
-    Vec of_task;   // what the task carries from step to step
-    // Is called, if it is set, once all have told where each was cut off, with the step from which they go
-    // on, and before the others can: what is to be known of this generation outlives who says it.
+    State common;  // serializes the state that must be equal on all ranks
+    Vec of_task;
+    // Optional. Called with the step to continue from, once all ranks have reported and before any can
+    // continue, so that the change is logged even if this rank fails next.
     std::function<void(const Gathering& self, long step)> told;
   };
   Gathering(const Method& method, Node& node, Engine& engine, Mine mine);
 
-  // Ends the round that is open and opens the next one; false once there is none.
+  // Completes the open round and starts the next. Returns false if there is none.
   bool next(long step);
-  // Once all have told it: the last generation that any of them has completed, and where each was cut off in
-  // it.
+  // Once all ranks have reported, the next two functions return the last generation that any of them
+  // completed and the point at which each was interrupted in it.
   [[nodiscard]] bool have_told() const { return round_ > 1; }
   [[nodiscard]] long cut_in() const;
   [[nodiscard]] std::vector<long> places() const;
@@ -85,7 +85,7 @@ class Gathering {
 
   [[nodiscard]] double fact(std::size_t rank, Fact which) const { return facts_[rank * facts + which]; }
   [[nodiscard]] std::size_t size() const { return static_cast<std::size_t>(engine_.size()); }
-  // Whether nobody has been in more rounds with everybody.
+  // Returns whether `rank` has a model and no rank has completed more global rounds.
   [[nodiscard]] bool leads(std::size_t rank) const {
     return fact(rank, knows) > 0 && fact(rank, rounds) == most_rounds_;
   }
@@ -99,7 +99,7 @@ class Gathering {
   std::vector<double> facts_, numbers_;
   double most_rounds_ = 0;
   std::size_t leader_ = 0;
-  std::vector<Buffer> unlike_;  // are averaged, one after the other
+  std::vector<Buffer> unlike_;  // averaged one at a time
   Buffer of_task_;
   std::size_t round_ = 0;
   Request request_;

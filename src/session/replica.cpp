@@ -10,7 +10,7 @@
 namespace tacit {
 namespace {
 
-constexpr std::size_t chunk_size = std::size_t{1} << 20;  // numbers
+constexpr std::size_t chunk_size = std::size_t{1} << 20;  // elements
 
 }  // namespace
 

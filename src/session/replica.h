@@ -1,4 +1,4 @@
-// One rank's copy of an external program's model, and the collective operations on it outside of rounds.
+// One rank's copy of a training script's model, and the collective operations on it outside of rounds.
 #pragma once
 
 #include <array>
@@ -9,8 +9,8 @@
 
 namespace tacit {
 
-// Lives as long as one engine, so it is rebuilt when the membership changes. Used on the engine's thread
-// only. Functions marked "collective" block until all ranks have called them.
+// Lives as long as one engine, so it is rebuilt when the membership changes. Functions marked
+// "collective" block until all ranks have called them.
 class Replica {
  public:
   struct Shape {
@@ -26,7 +26,7 @@ class Replica {
   [[nodiscard]] Buffer reference() const { return has_reference_ ? reference_ : Buffer{}; }
   void remember(Buffer model);
   void forget_reference() { has_reference_ = false; }
-  // Adds the part of the reference that was lost when it was rounded to the program's 16-bit tensors. Without
+  // Adds the part of the reference that was lost when it was rounded to the script's 16-bit tensors. Without
   // it, an averaged update below half a unit in the last place would vanish in every round.
   void add_rounding_residual(Buffer model);
   [[nodiscard]] bool has_16_bit_tensors() const;
@@ -73,10 +73,10 @@ class Replica {
   Engine& engine_;
   const Ops& ops_;
   const Layout& layout_;
-  const std::size_t parameters_, total_;        // numbers without and with the statistics
+  const std::size_t parameters_, total_;        // elements without and with the statistics
   Buffer reference_, snapshot_, work_, chunk_;  // allocated on first use
   bool has_reference_ = false;
-  long round_ = 1 << 20;  // after the rounds in which a new membership gathers on the same channel
+  long round_ = 1 << 20;  // after the rounds of the resynchronization, which uses the same channel
 };
 
 }  // namespace tacit

@@ -1,4 +1,4 @@
-// Where nodes live and what moves them.
+// The backend interface: where nodes run and how they are driven.
 #pragma once
 
 #include <exception>
@@ -14,34 +14,35 @@
 
 namespace tacit {
 
-// What one node does, phase by phase: in each it waits only for what others sent in an earlier one.
+// The work of one node, in phases. A phase waits only for messages that other nodes sent in an earlier phase.
 class NodeProgram {
  public:
   virtual ~NodeProgram() = default;
-  // Goes on until it must wait for what others send in this phase. False once it has finished.
+  // Runs until the node needs messages that others send in this phase. Returns false once it has finished.
   virtual bool advance() = 0;
-  // After a Regroup, when nobody looks any more at what it had lent: keeps what is to go on elsewhere.
+  // Saves the state for the next generation. Called after MembershipChanged, once no transfer uses the node's
+  // buffers.
   virtual void leave() {}
 };
 
-// Members of the job have gone or come. What was under way comes to nothing, and those who are there now run
-// again. Not an Error: nothing has failed.
+// Thrown when ranks have left or joined. Open rounds are abandoned and the current members start a new
+// generation. It is not an Error, because the run has not failed.
 class Regroup final : public std::exception {
  public:
   explicit Regroup(std::string why = "") : why_(std::move(why)) {}
   [[nodiscard]] const char* what() const noexcept override {
-    return why_.empty() ? "members of the job have gone or come" : why_.c_str();
+    return why_.empty() ? "the membership of the job has changed" : why_.c_str();
   }
-  [[nodiscard]] const std::string& why() const { return why_; }  // in words; may be empty
+  [[nodiscard]] const std::string& why() const { return why_; }  // may be empty
 
  private:
   std::string why_;
 };
 
-// Called once a node, for the rank of the engine; may be called from several threads.
+// Creates the program of the engine's rank. May be called concurrently for different nodes.
 using NodeFactory = std::function<std::unique_ptr<NodeProgram>(Engine&)>;
 
-// Something that all processes of a job must hold alike: a key of the recipe, the dimension, the version.
+// A setting that must be equal on all processes of a job, such as a recipe key or the version.
 struct Fact {
   std::string name, text;
 };
@@ -50,49 +51,51 @@ class World {
  public:
   virtual ~World() = default;
   [[nodiscard]] virtual int nodes() const = 0;
-  // Those who are there, by rank: each keeps its number as long as the job lives.
+  // Returns the id of the member at each rank. Ids are stable for the lifetime of the job.
   [[nodiscard]] virtual std::vector<int> members() const {
     std::vector<int> all(static_cast<std::size_t>(nodes()));
     std::iota(all.begin(), all.end(), 0);
     return all;
   }
-  // True where time is modelled and all nodes live in this process.
+  // Returns whether time is simulated and all nodes run in this process.
   [[nodiscard]] virtual bool simulated() const { return false; }
 
-  // The lowest rank that this process runs. The process of rank 0 speaks for all.
+  // Returns the lowest rank in this process. The process with rank 0 is the primary (logging) one.
   [[nodiscard]] virtual int first() const { return 0; }
-  // Whether this process writes what every host needs once: one of them does.
+  // Returns whether this process writes the files that each host needs once.
   [[nodiscard]] virtual bool keeps_files() const { return true; }
-  // Brings the processes together; may be called again before each `run`. Throws Error, on all of them, if
-  // they do not hold the same facts: it names what differs, and on which ranks.
+  // Collective: connects the processes. May be repeated before each `run`. If their entries differ, throws an
+  // Error on all of them that names the entries and ranks.
   virtual void meet(const std::vector<Fact>& /*facts*/) {}
-  // Whether the others are under way already: then they have said all that is said before a run.
+  // Returns whether this process joins a running job, whose startup collectives are over.
   [[nodiscard]] virtual bool joins() const { return false; }
-  // What the process of rank 0 says here, on every process. After `meet`. Who joins hears what it said last.
+  // Collective, after the rendezvous: returns the text of rank 0. A joining rank gets the last text that was
+  // broadcast.
   virtual std::string broadcast(const std::string& text) { return text; }
-  // Of these, who has come since this process ran last, perhaps in place of one who had its number.
+  // Returns the members that have joined since this process last ran. They may reuse the ids of lost members.
   [[nodiscard]] virtual std::vector<int> newcomers() const { return {}; }
-  // How often members have gone or come, and 1.
+  // Returns 1 plus the number of membership changes.
   [[nodiscard]] virtual long generation() const { return 1; }
-  // Where the processes run, for the user to look at once; empty where there is one.
+  // Returns a printable table of where the processes run, or an empty string for a single process.
   [[nodiscard]] virtual std::string table() const { return ""; }
 
-  // Runs until every node has finished. The first Error of any node ends the others and is thrown. Where
-  // members may go and come it may throw Regroup: `nodes`, `members` and ranks are others then.
+  // Runs all local nodes to completion. The first Error of any node ends the others and is rethrown. With
+  // elastic membership it may throw MembershipChanged, after which `nodes`, `members` and the ranks have
+  // changed.
   virtual void run(const NodeFactory& make) = 0;
-  // Whether members may go and come from now on, where this world was told that they may. On all processes.
+  // Enables or disables membership changes, if the backend is configured for them. Call it on all processes.
   virtual void let_members_change(bool /*may*/) {}
-  // Whether the others then go on where so many nodes leave.
+  // Returns whether the job continues if this number of nodes leaves.
   [[nodiscard]] virtual bool spares(int /*nodes*/) const { return false; }
-  // The node of this process ends before the others, who go on without it.
+  // Marks this process as leaving a job that continues without it.
   virtual void leave() {}
-  // Lets what this process waits for fail, here and on all others, where this world can; from any thread.
+  // Makes pending waits fail on all ranks, if the backend supports it. Thread-safe.
   virtual void interrupt(const std::string& /*why*/) {}
 };
 
 const Shelf<World>& worlds();
 
-// Whether this program was built with an MPI.
+// Returns whether tacit was built with MPI.
 bool has_mpi();
 
 }  // namespace tacit

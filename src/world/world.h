@@ -66,7 +66,7 @@ class World {
   [[nodiscard]] virtual bool keeps_files() const { return true; }
   // Collective: connects the processes. May be repeated before each `run`. If their entries differ, throws an
   // Error on all of them that names the entries and ranks.
-  virtual void meet(const std::vector<Fact>& /*facts*/) {}
+  virtual void meet(const std::vector<Fact>& /*entries*/) {}
   // Returns whether this process joins a running job, whose startup collectives are over.
   [[nodiscard]] virtual bool joins() const { return false; }
   // Collective, after the rendezvous: returns the text of rank 0. A joining rank gets the last text that was
@@ -84,13 +84,13 @@ class World {
   // changed.
   virtual void run(const NodeFactory& make) = 0;
   // Enables or disables membership changes, if the backend is configured for them. Call it on all processes.
-  virtual void let_members_change(bool /*may*/) {}
+  virtual void let_members_change(bool /*enabled*/) {}
   // Returns whether the job continues if this number of nodes leaves.
   [[nodiscard]] virtual bool spares(int /*nodes*/) const { return false; }
   // Marks this process as leaving a job that continues without it.
   virtual void leave() {}
   // Makes pending waits fail on all ranks, if the backend supports it. Thread-safe.
-  virtual void interrupt(const std::string& /*why*/) {}
+  virtual void interrupt(const std::string& /*reason*/) {}
 };
 
 const Shelf<World>& worlds();

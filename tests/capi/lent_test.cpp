@@ -196,7 +196,7 @@ TEST(LentNetworks, EndTheRunWhereTheyFail) {
   ASSERT_EQ(tacit_lend_network(run, &network, &face), 0);
   Model model{};
   EXPECT_EQ(train(run, 0, model), -1);
-  EXPECT_STREQ(tacit_error(), "the program's network has failed while waiting for letters");
+  EXPECT_STREQ(tacit_error(), "the caller's network has failed while waiting for messages");
   EXPECT_TRUE(device.lends()) << "letters may still travel from there";
   tacit_close(run);
   EXPECT_FALSE(device.lends());
@@ -251,7 +251,7 @@ TEST(LentNetworks, AreRefusedWithoutTheirFunctions) {
   tacit_session* run = tacit_open("parallel");
   tacit_network network{sizeof(tacit_network), nullptr, 0, 1, nullptr, nullptr, nullptr, nullptr, nullptr};
   EXPECT_EQ(tacit_lend_network(run, &network, nullptr), -1);
-  EXPECT_STREQ(tacit_error(), "network: `post` and `wait` must be there");
+  EXPECT_STREQ(tacit_error(), "network: `post` and `wait` must be set");
   tacit_close(run);
 }
 

@@ -69,7 +69,7 @@ class Disks(rig.Hosts):
         self.wait_until(lambda: "has joined" in second.said(), [first, second])
         stopped_at = self.stop([first, second])
         ranks = self.start_ranks(words, HOSTS)
-        self.wait_until(lambda: f"go on from the average model at step {stopped_at}," in ranks[0].said(), ranks)
+        self.wait_until(lambda: f"resuming from the averaged model at step {stopped_at}," in ranks[0].said(), ranks)
         self.wait_until(lambda: self.latest() > stopped_at, ranks)
 
     def test_say_so_where_one_has_nothing_to_go_on_from(self):

@@ -169,7 +169,7 @@ TEST(Run, IsWarnedWhereEverySampleFallsOnAnAverage) {
     run.set({.steps = 20, .sample = sample});
     return run.info.warnings;
   };
-  EXPECT_THAT(warnings(8), Contains(HasSubstr("sample every 7 steps")));
+  EXPECT_THAT(warnings(8), Contains(HasSubstr("log every 7 steps")));
   EXPECT_THAT(warnings(7), IsEmpty());
 }
 

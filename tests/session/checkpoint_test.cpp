@@ -175,9 +175,9 @@ TEST(Checkpoint, KeepsOptimizersAndScheduleForAnotherNumberOfNodes) {
 TEST_F(StoppedRun, IsRefusedByAnotherTask) {
   Case other = resumed();
   other.task = "quadratic(dim=20, noise=0.3)";
-  EXPECT_THAT(failure(other), testing::HasSubstr("another task"));
+  EXPECT_THAT(failure(other), testing::HasSubstr("a different task"));
   other.recipe += "\ninner = \"sgd(momentum=0.9)\"";
-  EXPECT_THAT(failure(other), testing::HasSubstr("another task"));
+  EXPECT_THAT(failure(other), testing::HasSubstr("a different task"));
 }
 
 // The average model, and the momentum where it means the same.
@@ -236,7 +236,7 @@ TEST_F(StoppedRun, IsRefusedByARunOfNoMoreSteps) {
       &stop);
   Case shorter = resumed();
   shorter.steps = 15;
-  EXPECT_THAT(failure(shorter), testing::HasSubstr("give more steps"));
+  EXPECT_THAT(failure(shorter), testing::HasSubstr("increase steps"));
 }
 
 TEST_F(StoppedRun, IsRefusedUnlessEveryNodeWroteItsFile) {

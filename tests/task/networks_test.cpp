@@ -196,7 +196,7 @@ class StepTimes : public testing::Test {
 
 TEST_F(StepTimes, OfNetworksAreMeasuredOnceForAllMethods) {
   const Ran ran = tacit({"run", "--task", network, "-n", "2", "--steps", "6", "--out", "one"});
-  EXPECT_THAT(ran.out, testing::ContainsRegex("step .* ms, measured; the same again: --world .*step_ms="));
+  EXPECT_THAT(ran.out, testing::ContainsRegex("step .* ms, measured; to reproduce: --backend .*step_ms="));
   std::ifstream file(tacit.folder().path() / "one/run.jsonl");
   std::string line;
   std::getline(file, line);

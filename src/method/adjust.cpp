@@ -47,7 +47,7 @@ void adjust_policy(Spelled& policy, std::string_view key, const std::string& nam
   const auto known = parameters_of(key, policy);
   std::vector<std::string> numbers;
   for (const Parameter& parameter : known) {
-    const bool whole = parameter.type == "whole number";
+    const bool whole = parameter.type == "integer";
     if (!whole && parameter.type != "number") continue;
     numbers.push_back(parameter.name);
     if (parameter.name != name) continue;

@@ -18,15 +18,6 @@ namespace tacit {
 namespace {
 
 const RecipeKey& key_named(std::string_view name) {
-  for (const auto& [o, n] : {std::pair{"about", "description"},
-                             {"lag", "delay"},
-                             {"correct", "correction"},
-                             {"scale", "lr_scale"},
-                             {"momentum", "optimizer_state"},
-                             {"groups", "group_size"},
-                             {"pull", "consensus_step_size"},
-                             {"agree", "stop_check_every"}})
-    if (name == o) name = n;  // TEMPORARY
   std::vector<std::string> known;
   for (const RecipeKey& key : recipe_keys()) {
     if (key.name == name) return key;

@@ -32,7 +32,7 @@ struct Recipe {
   long fragments = 1;
   double merge = 0;
   long lag = 0;
-  Spelled inner{"sgd", {{"rate", 0.1}}};
+  Spelled inner{"sgd", {{"lr", 0.1}}};
   std::string scale = "none";
   std::string momentum = "keep";
   long stop_check_every = 64;

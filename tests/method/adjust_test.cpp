@@ -15,9 +15,9 @@ std::string inner_after(const std::string& inner, const std::string& name, doubl
 }
 
 TEST(Adjust, ReplacesInnerOptimizerArgumentByNameOrPosition) {
-  EXPECT_EQ(inner_after("sgd(rate=0.1)", "rate", 0.5), "sgd(rate=0.5)");
-  EXPECT_EQ(inner_after("sgd(0.1)", "rate", 0.5), "sgd(0.5)");
-  EXPECT_EQ(inner_after("sgd", "rate", 0.5), "sgd(rate=0.5)");
+  EXPECT_EQ(inner_after("sgd(rate=0.1)", "lr", 0.5), "sgd(rate=0.5)");
+  EXPECT_EQ(inner_after("sgd(0.1)", "lr", 0.5), "sgd(0.5)");
+  EXPECT_EQ(inner_after("sgd", "lr", 0.5), "sgd(rate=0.5)");
   EXPECT_EQ(inner_after("sgd(0.1)", "momentum", 0.5), "sgd(0.1, momentum=0.5)");
 }
 
@@ -39,9 +39,9 @@ TEST(Adjust, RoundsIntegerKeys) {
 
 TEST(Adjust, RejectsUnknownNames) {
   Recipe recipe;
-  EXPECT_THROW(adjust(recipe, "rat", 1), Error);
-  EXPECT_THROW(adjust(recipe, "nothing.rate", 1), Error);
-  EXPECT_THROW(adjust(recipe, "outer.rate", 1), Error);
+  EXPECT_THROW(adjust(recipe, "lrr", 1), Error);
+  EXPECT_THROW(adjust(recipe, "nothing.lr", 1), Error);
+  EXPECT_THROW(adjust(recipe, "outer.lr", 1), Error);
 }
 
 }  // namespace

@@ -13,7 +13,7 @@
 #include "bench/guarded.h"
 #include "bench/net/orders.h"
 #include "forecast/survey.h"
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::bench {
 namespace {

@@ -1,4 +1,4 @@
-// A node in a program that brings its own network, and perhaps a device.
+// The backend for callers that supply their own network, and optionally a device, as callbacks.
 #pragma once
 
 #include <memory>
@@ -9,13 +9,13 @@
 #include "capi/device.h"
 #include "capi/post.h"
 #include "world/position.h"
-#include "world/world.h"
+#include "world/process_world.h"
 
 namespace tacit {
 
-class ProgramWorld final : public World, public PositionBoard {
+class ProgramWorld final : public ProcessWorld, public PositionBoard {
  public:
-  // `device` may be null: vectors lie in the host's memory.
+  // If `device` is null, buffers are in host memory.
   ProgramWorld(const tacit_network& network, const tacit_device* device);
 
   int nodes() const override { return post_.size(); }
@@ -23,24 +23,28 @@ class ProgramWorld final : public World, public PositionBoard {
   bool keeps_files() const override { return keeps_files_; }
   void meet(const std::vector<Fact>& facts) override;
   std::string broadcast(const std::string& text) override;
-  void run(const NodeFactory& make) override;
+  Engine& open_engine() override;
+  void close_engine() override { engine_ = nullptr; }
   void interrupt(const std::string& why) override { post_.abort(why); }
   [[nodiscard]] bool shares_positions() const override { return post_.has_store(); }
   void publish_position(const Position& position) override;
   Position position_of(int rank) override;
 
  private:
-  // Says a text to some ranks and hears one from each of others.
+  void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) override;
+  // Sends `text` to each rank in `to` and returns one text from each rank in `from`.
   std::vector<std::string> pass(const std::string& text, const std::vector<int>& to,
                                 const std::vector<int>& from);
 
   Post post_;
   std::vector<int> others_;  // all but rank 0
-  bool keeps_files_ = true;  // known once all have met
+  bool keeps_files_ = true;  // set by the rendezvous
   Position published_;
   double published_s_ = 0;
   std::optional<ProgramDevice> device_;
-  std::vector<std::shared_ptr<void>> failed_;  // plays from whose memory messages may still travel
+  std::unique_ptr<Engine> engine_;
+  // Kept after a failure, because the network may still use their memory.
+  std::vector<std::pair<std::unique_ptr<Engine>, std::unique_ptr<NodeProgram>>> failed_;
 };
 
 }  // namespace tacit

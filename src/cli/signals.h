@@ -2,7 +2,7 @@
 // all nodes after the same step; a second one exits immediately.
 #pragma once
 
-#include "session/run.h"
+#include "runner/run.h"
 
 namespace tacit::cli {
 

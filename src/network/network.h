@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "base/key.h"
-#include "math/buffer.h"
+#include "math/model_buffers.h"
 
 namespace tacit {
 
@@ -25,21 +25,6 @@ struct Architecture {
   double dropout = 0;
   double smoothing = 0;
   int threads = 1;       // intra-op threads; results depend bitwise on this
-};
-
-// The layout of a node's non-trainable state: running means, then running variances, then recurrent state.
-struct Carried {
-  Layout statistics;  // one tensor per layer with running statistics
-  std::size_t memory = 0;
-
-  [[nodiscard]] std::size_t means() const { return statistics.size(); }
-  [[nodiscard]] std::size_t size() const { return 2 * means() + memory; }
-  // Returns the initial contents: ones for the variances and zeros elsewhere.
-  [[nodiscard]] std::vector<float> begun() const {
-    std::vector<float> values(size());
-    for (std::size_t i = means(); i < 2 * means(); ++i) values[i] = 1;
-    return values;
-  }
 };
 
 // A contiguous batch of float images or token sequences, with one label per image or token.

@@ -4,7 +4,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
-#include "session/run.h"
+#include "session/run_config.h"
 
 namespace tacit {
 

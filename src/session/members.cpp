@@ -10,7 +10,7 @@
 namespace tacit {
 namespace {
 
-// Scalars in the order in which they are visited, as numbers that can be summed.
+// An archive that stores scalars in a vector, in visiting order, so that they can be all-reduced.
 class Numbers final : public Archive {
  public:
   Numbers(std::vector<double>& numbers, bool loading) : numbers_(numbers), loading_(loading) {}
@@ -27,7 +27,7 @@ class Numbers final : public Archive {
     value = static_cast<std::int64_t>(number);
   }
   void buffer(std::string_view name, std::span<float> /*values*/) override {
-    fail("{} is no number, and cannot be told to other members", name);
+    fail("{} is not a scalar and cannot be sent to other ranks", name);
   }
 
  private:
@@ -36,15 +36,7 @@ class Numbers final : public Archive {
   std::size_t next_ = 0;
 };
 
-constexpr std::size_t most_common = 64;  // numbers; schedules have a dozen
-
-// The recipe where some of its parts do not fit that many nodes.
-Recipe fitted(const Method& method, int nodes) {
-  Recipe recipe = method.recipe;
-  if (nodes % recipe.groups != 0) recipe.groups = 1;
-  if (method.topology->refuses(nodes / static_cast<int>(recipe.groups))) recipe.topology = {"one_peer", {}};
-  return recipe;
-}
+constexpr std::size_t most_common = 64;  // schedules need about a dozen
 
 }  // namespace
 
@@ -80,7 +72,7 @@ bool Gathering::next(long step) {
   };
   if (round_ == 0) {
     const auto mine = std::span(facts_).subspan(static_cast<std::size_t>(engine_.rank()) * facts, facts);
-    mine[knows] = mine_.carried.joined && step == 0 ? 0 : 1;  // or it comes from a checkpoint
+    mine[knows] = mine_.carried.joined && step == 0 ? 0 : 1;  // a joining rank may have loaded a checkpoint
     mine[rounds] = static_cast<double>(node_.rounds_with_all());
     mine[made] = static_cast<double>(step);
     mine[completed] = static_cast<double>(mine_.carried.news->completed());
@@ -116,8 +108,7 @@ void Gathering::read_facts() {
   }
   if (is_lost)
     fail(
-        "all who had the model were lost before others had it; the run begins again when all are started "
-        "again");
+        "all ranks that held the model were lost before a joining rank received it; restart all ranks");
   for (std::size_t rank = 0; rank < size(); ++rank) {
     alike = alike && leads(rank);
     if (leads(rank) && fact(rank, made) > furthest) {
@@ -135,7 +126,7 @@ void Gathering::read_facts() {
   unlike_.push_back(of_task_);
 }
 
-// Opens the average of the next thing; false once all have been averaged.
+// Starts averaging the buffer with this index. Returns false once all are done.
 bool Gathering::average(std::size_t number) {
   if (number == 0) {
     Numbers all(numbers_, true);
@@ -167,7 +158,7 @@ MemberChange News::tell(const Gathering& gathering, long step) {
   all.places = gathering.places();
   all.step = step;
   for (const MemberChange& change : since_) {
-    if (change.generation <= all.cut_in) continue;  // others have completed it
+    if (change.generation <= all.cut_in) continue;  // other ranks have logged it
     all.lost.insert(all.lost.end(), change.lost.begin(), change.lost.end());
     all.joined.insert(all.joined.end(), change.joined.begin(), change.joined.end());
     all.why += (all.why.empty() || change.why.empty() ? "" : "; ") + change.why;
@@ -177,7 +168,7 @@ MemberChange News::tell(const Gathering& gathering, long step) {
   const auto has = [](const std::vector<int>& some, int number) {
     return std::find(some.begin(), some.end(), number) != some.end();
   };
-  // Who was given up before any others had gone on may have come back as it was.
+  // A rank that was declared lost may have returned with its state before the others continued.
   std::erase_if(all.lost, [&](int one) { return has(all.members, one) && !has(all.joined, one); });
   return all;
 }
@@ -185,44 +176,6 @@ MemberChange News::tell(const Gathering& gathering, long step) {
 void News::complete() {
   completed_ = since_.back().generation;
   since_.clear();
-}
-
-Members::Members(const Run& run) : first_(run), there_(run.world.members()) {
-  for (const int number : there_) all_[number];
-}
-
-void Members::regroup(const std::string& why) {
-  const std::vector<int> before = std::exchange(there_, first_.world.members());
-  const auto without = [](std::vector<int> all, const std::vector<int>& others) {
-    std::erase_if(all, [&](int one) { return std::find(others.begin(), others.end(), one) != others.end(); });
-    return all;
-  };
-  MemberChange change;
-  change.generation = first_.world.generation();
-  change.members = there_;
-  const std::vector<int> old_ones = without(there_, first_.world.newcomers());
-  change.lost = without(before, old_ones);
-  change.joined = without(there_, old_ones);
-  change.why = why;
-  const int own = there_[static_cast<std::size_t>(first_.world.first())];
-  for (const int gone : change.lost) all_.erase(gone);
-  for (const int number : there_) all_[number].news = &news_;
-  for (const int number : change.joined) all_[number].joined = true;
-  news_.add(std::move(change), without({own}, first_.world.newcomers()).empty());
-
-  const Recipe recipe = fitted(first_.method, first_.world.nodes());
-  again_.reset();
-  method_ = nullptr;
-  if (!differing_keys(recipe, first_.method.recipe).empty()) {
-    Method other = make_method(recipe);
-    if (first_.storage != nullptr) first_.storage->adapt(other);
-    method_ = std::make_unique<const Method>(std::move(other));
-  }
-  work_ = first_.task.on_members(there_, Key(static_cast<std::uint64_t>(recipe.seed)));
-  again_.emplace(method_ ? *method_ : first_.method, first_.task, *work_, first_.world);
-  again_->info = first_.info;
-  again_->options = first_.options;
-  again_->storage = first_.storage;
 }
 
 }  // namespace tacit

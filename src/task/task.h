@@ -9,6 +9,7 @@
 #include "base/key.h"
 #include "base/shelf.h"
 #include "math/buffer.h"
+#include "method/task_traits.h"
 #include "network/network.h"
 
 namespace tacit {
@@ -45,8 +46,6 @@ class Work {
   virtual double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace& workspace) const = 0;
   // Returns false once the node is out of data. It then participates with weight zero until all nodes finish.
   [[nodiscard]] virtual bool ready(int /*node*/, long /*step*/) const { return true; }
-  // Returns whether gradient() returns a meaningful loss.
-  [[nodiscard]] virtual bool tells_loss() const { return true; }
   // Evaluates x on slice `part` of `parts` of the evaluation set. The running statistics in `workspace` are
   // the average over nodes.
   [[nodiscard]] virtual Score score(ConstVec x, int part, int parts, const Workspace& workspace) const = 0;
@@ -89,6 +88,8 @@ class Task {
   [[nodiscard]] virtual Carried carried() const { return {}; }
   // Returns the scratch memory that gradient() and evaluate() need.
   [[nodiscard]] virtual std::size_t scratch() const { return 0; }
+
+  [[nodiscard]] TaskTraits traits() const { return TaskTraits(layout(), copies(), alike()); }
 };
 
 const Shelf<Task>& tasks();

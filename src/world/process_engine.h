@@ -7,8 +7,8 @@
 
 #include "world/arena.h"
 #include "world/engine.h"
+#include "world/process_world.h"
 #include "world/wire_rounds.h"
-#include "world/world.h"
 
 namespace tacit {
 
@@ -18,6 +18,7 @@ struct Seat {
   double timeout_s = 300;                       // maximum wait for another rank while no data arrives
   std::chrono::steady_clock::time_point begin;  // start time of the run
   bool may_regroup = false;                     // the membership may change
+  std::function<void()> poll = {};  // see `ProcessWorld::set_poll_callback`
 };
 
 class ProcessEngine : public Engine, private Listener {
@@ -26,10 +27,6 @@ class ProcessEngine : public Engine, private Listener {
   ~ProcessEngine() override { wire_.attach(nullptr); }
   ProcessEngine(const ProcessEngine&) = delete;
   ProcessEngine& operator=(const ProcessEngine&) = delete;
-
-  // Runs the node's program to completion and then calls `finish`. The transport is detached before the
-  // program's buffers are destroyed, even if an exception is thrown.
-  void run(const NodeFactory& make, const std::function<void()>& finish);
 
   int rank() const final { return seat_.rank; }
   int size() const final { return seat_.size; }

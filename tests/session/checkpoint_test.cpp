@@ -180,9 +180,9 @@ TEST(Checkpoint, KeepsOptimizerAndScheduleStateAcrossNodeCounts) {
 TEST_F(StoppedRun, RejectsDifferentTask) {
   Case other = resumed();
   other.task = "quadratic(dim=20, noise=0.3)";
-  EXPECT_THAT(failure(other), testing::HasSubstr("another task"));
+  EXPECT_THAT(failure(other), testing::HasSubstr("a different task"));
   other.recipe += "\ninner = \"sgd(momentum=0.9)\"";
-  EXPECT_THAT(failure(other), testing::HasSubstr("another task"));
+  EXPECT_THAT(failure(other), testing::HasSubstr("a different task"));
 }
 
 // A different recipe inherits the averaged model, and the momentum if it has the same meaning.
@@ -241,7 +241,7 @@ TEST_F(StoppedRun, RejectsTotalStepsBelowCheckpointStep) {
       &stop);
   Case shorter = resumed();
   shorter.steps = 15;
-  EXPECT_THAT(failure(shorter), testing::HasSubstr("give more steps"));
+  EXPECT_THAT(failure(shorter), testing::HasSubstr("increase steps"));
 }
 
 TEST_F(StoppedRun, RejectsUncommittedCheckpoint) {

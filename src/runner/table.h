@@ -6,6 +6,8 @@
 #include <string>
 #include <vector>
 
+#include "base/median.h"
+
 namespace tacit {
 
 struct Table {
@@ -32,9 +34,6 @@ struct Spread {
 Spread spread_of(std::span<const double> values);
 // Formats as "0.11 ± 0.0016", or only the mean if the deviation is zero.
 std::string cell(const Spread& spread);
-
-// Returns the median, or the upper of the two middle values. `values` must not be empty.
-double median(std::vector<double> values);
 
 // Returns a sparkline of `num_chars` characters, on a log scale if all values are positive. It is blank if no
 // value is finite.

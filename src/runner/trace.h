@@ -56,6 +56,6 @@ std::string chrome_trace(std::span<const RankTrack> ranks);
 
 // Wraps a trainer so that it records a timeline and, after training, sends it to rank 0, which writes
 // trace.json.
-std::unique_ptr<NodeProgram> traced(std::unique_ptr<Trainer> trainer, const Run& run, Engine& engine);
+std::unique_ptr<NodeProgram> traced(std::unique_ptr<Trainer> trainer, const RunConfig& run, Engine& engine);
 
 }  // namespace tacit

@@ -1,10 +1,12 @@
-/* For programs whose numbers or processes only they can reach: tensors on a GPU, say, in ranks that talk over
- * NCCL. They lend the library functions of theirs, and every recipe works there as it does elsewhere, to the
- * bit.
+/* Callbacks for tensors and networks that the library cannot access directly, such as GPU tensors and an NCCL
+ * process group. Every method works through these callbacks, with bitwise identical results.
  *
- * The functions return 0, or anything else where they have failed, which ends the run. A thread of the
- * library's calls them one after the other, while the program waits in a function of that session. A struct
- * begins with its own size, so that programs of today go on with libraries that know more fields.
+ * A callback that returns int returns 0 on success. Any other value ends the run with TACIT_ERROR_CALLBACK,
+ * except as described for tacit_network. Unless noted otherwise, callbacks run one at a time on the thread
+ * that called into the session. They must not call functions of that session.
+ *
+ * Each struct of callbacks begins with its own size, so that later versions can append fields. The library
+ * copies the struct and passes `user` to every callback; `user` must remain valid until tacit_close.
  */
 #ifndef TACIT_DEVICE_H
 #define TACIT_DEVICE_H
@@ -15,90 +17,103 @@
 extern "C" {
 #endif
 
-/* Numbers of float32 that lie behind each other where the host may be unable to look: the k-th is named at +
- * k. */
-typedef struct tacit_lane {
-  float* at;
+/* `size` contiguous float32 elements. With a tacit_device, the library computes offsets from `data` but never
+ * dereferences it. */
+typedef struct tacit_buffer {
+  float* data;
   size_t size;
-} tacit_lane;
+} tacit_buffer;
 
+/* One term of a linear combination. */
 typedef struct tacit_term {
   float weight;
-  tacit_lane lane;
+  tacit_buffer buffer;
 } tacit_term;
 
-/* Brings what a role has (tacit_role; its tensors behind each other) into a buffer and back, instead of the
- * library. Tensors are bound as ever, for their names and shapes; `data` may be anything but null.
- * Where a model is cut into shards, each shard is a session with its like on other hosts. `add` makes numbers
- * the sums over all shards of this replica, so that their sessions decide alike; null: the model is whole. */
-typedef struct tacit_home {
-  size_t bytes; /* sizeof(tacit_home) */
-  void* user;   /* handed to every function */
-  int (*fetch)(void* user, int role, int number, const tacit_lane* to);
-  int (*put)(void* user, int role, int number, const tacit_lane* from);
-  int (*add)(void* user, double* numbers, size_t count);
-  /* Asked once, in tacit_start: where so many parameters lie behind each other in the device's memory for
-   * all of the run, so that rounds need no copies of them. Null, as the function may be: nowhere. */
-  float* (*place)(void* user, size_t numbers);
-} tacit_home;
-
-/* Memory and arithmetic. What is null is done by the host on copies. */
-typedef struct tacit_device {
-  size_t bytes; /* sizeof(tacit_device) */
+/* Access to the caller's tensors. They must still be bound to declare their names and shapes, but their
+ * `data` may be any non-null pointer. */
+typedef struct tacit_storage {
+  size_t struct_size; /* sizeof(tacit_storage) */
   void* user;
-  float* (*make)(void* user, size_t numbers); /* zeroes; null where there is no room */
-  void (*drop)(void* user, float* made);
-  int (*read)(void* user, const tacit_lane* from, float* to); /* `to` and `from` of these two: the host's */
-  int (*write)(void* user, const float* from, const tacit_lane* to);
-  /* out = sum of weight * buffer, added in this order; of no terms: zero. `out` may be one of them. */
-  int (*combine)(void* user, const tacit_lane* out, const tacit_term* terms, size_t count);
-  /* out = sum of the buffers, added in this order, divided by their count; `out` may be one of them. */
-  int (*mean)(void* user, const tacit_lane* out, const tacit_lane* lanes, size_t count);
-  /* Every number becomes the nearest that the type can say, ties to even, clipped to +-65504 for float16. */
-  int (*round)(void* user, const tacit_lane* x, int type);
-  int (*finite)(void* user, const tacit_lane* x, int* answer);
-  int (*squared_distance)(void* user, const tacit_lane* a, const tacit_lane* b, double* answer);
+  /* Copy the concatenation of the tensors bound to `role` and `index` to or from a buffer. Required. */
+  int (*read)(void* user, int role, int index, const tacit_buffer* to);
+  int (*write)(void* user, int role, int index, const tacit_buffer* from);
+  /* Replaces `values` with their sums over all shards of this replica. In a sharded model, each shard has its
+   * own session with the same shard of the other replicas, and these sums make the sessions take the same
+   * decisions. Null if the model is not sharded. */
+  int (*sum_over_shards)(void* user, double* values, size_t count);
+  /* Returns the device address of all `size` parameters if they are contiguous for the whole run, which saves
+   * a copy per round, and null otherwise. Called once, in tacit_start. Optional. */
+  float* (*flat_parameters)(void* user, size_t size);
+} tacit_storage;
+
+/* Device memory and arithmetic. The first four callbacks are required. If one of the others is null, the
+ * library performs that operation on host copies. */
+typedef struct tacit_device {
+  size_t struct_size; /* sizeof(tacit_device) */
+  void* user;
+  /* Returns `size` elements set to zero, or null if the device is out of memory. */
+  float* (*allocate)(void* user, size_t size);
+  void (*deallocate)(void* user, float* data);
+  int (*copy_to_host)(void* user, const tacit_buffer* from, float* to);
+  int (*copy_from_host)(void* user, const float* from, const tacit_buffer* to);
+  /* Sets `out` to the sum of weight * buffer, added in order, or to zero if there are no terms. `out` may be
+   * one of the inputs. */
+  int (*combine)(void* user, const tacit_buffer* out, const tacit_term* terms, size_t count);
+  /* Sets `out` to the sum of the buffers, added in order and divided by `count`. `out` may be one of them. */
+  int (*mean)(void* user, const tacit_buffer* out, const tacit_buffer* buffers, size_t count);
+  /* Rounds each element to the nearest value of a tacit_dtype, ties to even. float16 saturates at +-65504. */
+  int (*round)(void* user, const tacit_buffer* x, int dtype);
+  int (*all_finite)(void* user, const tacit_buffer* x, int* result);
+  int (*squared_distance)(void* user, const tacit_buffer* a, const tacit_buffer* b, double* result);
 } tacit_device;
 
-/* Numbers on the device, or bytes on the host, to or from another rank. */
-typedef struct tacit_letter {
+/* A message to or from another rank. It is `buffer` if buffer.size is nonzero, and otherwise the `size` bytes
+ * of host memory at `data`. */
+typedef struct tacit_message {
   int peer;
-  int type;        /* of a buffer: its numbers have been rounded to this type, and may travel so */
-  tacit_lane lane; /* of size 0: bytes */
+  int dtype; /* the buffer's elements have been rounded to this tacit_dtype and may be sent in it */
+  tacit_buffer buffer;
   void* data;
   size_t size;
-} tacit_letter;
+} tacit_message;
 
-/* Moves messages between ranks. All ranks post in the same order, and each finds as many messages for it, of
- * the same kind and size and in the same order, as it expects from a peer. */
+/* Point-to-point communication between ranks. All ranks post in the same order, and the sends and receives of
+ * each pair of ranks match in number, order, kind and size.
+ *
+ * `post` and `wait` may return TACIT_ERROR_TIMEOUT, TACIT_ERROR_PEER_LOST or TACIT_ERROR_INTERRUPTED, which
+ * the session's function then returns. */
 typedef struct tacit_network {
-  size_t bytes; /* sizeof(tacit_network) */
+  size_t struct_size; /* sizeof(tacit_network) */
   void* user;
   int rank, size;
-  /* Begins to send and to receive under a number, and does not wait. */
-  int (*post)(void* user, int number, const tacit_letter* sent, size_t sent_count,
-              const tacit_letter* received, size_t received_count);
-  /* Returns when all that was posted under it has come and gone. What a run had posted that failed
-   * before it waited stays in place until tacit_close. */
-  int (*wait)(void* user, int number);
-  /* Optional, all three or none. They let the library report collective calls that only some ranks make, and
-   * may be called from another thread while `wait` blocks.
-   * `store` sets a key in a key-value store that the ranks of this session share. It should not block.
-   * `lookup` copies a key's value into `value`, truncated to `size` bytes including the terminating zero. It
-   * leaves `value` unchanged if the key is not set.
-   * `abort` makes pending and future calls of `wait` fail, on this rank and on ranks that wait for it. */
+  /* Starts the sends and receives without blocking. `id` identifies them until `wait` returns. */
+  int (*post)(void* user, int id, const tacit_message* sends, size_t send_count,
+              const tacit_message* receives, size_t receive_count);
+  /* Blocks until all messages posted under `id` have been sent and received. If the run fails before it
+   * waits, their memory remains valid until tacit_close. */
+  int (*wait)(void* user, int id);
+
+  /* The remaining callbacks are optional; provide all three or none. They let the library report collective
+   * calls that only some ranks make, and may be called from another thread while `wait` blocks. */
+
+  /* Sets a key in a key-value store that the ranks of this session share. Should not block. */
   int (*store)(void* user, const char* key, const char* value);
+  /* Copies a key's value into `value`, truncated to `size` bytes including the terminating zero. Leaves
+   * `value` unchanged if the key is not set. */
   int (*lookup)(void* user, const char* key, char* value, size_t size);
+  /* Makes pending and future calls of `wait` fail, on this rank and on ranks that wait for it. */
   int (*abort)(void* user);
 } tacit_network;
 
-/* Before the start. The structs are copied; what `user` points to must live until tacit_close. */
-int tacit_lend_home(tacit_session* session, const tacit_home* home);
-/* Takes the place of `world`. `device` may be null: buffers then lie in the host's memory. */
-int tacit_lend_network(tacit_session* session, const tacit_network* network, const tacit_device* device);
-/* `interrupted` is asked every tenth of a second while the program waits in a function of this session, on
- * its thread. Anything but 0 gives the run up, which the other processes hear. */
-int tacit_heed(tacit_session* session, int (*interrupted)(void* user), void* user);
+/* Makes the session access the bound tensors through `storage`. Must be called before tacit_start. Returns a
+ * tacit_status. */
+int tacit_set_storage(tacit_session* session, const tacit_storage* storage);
+
+/* Makes the session communicate through `network`, which excludes the settings backend, min_ranks and
+ * timeout_s. If `device` is null, buffers are in host memory. Must be called before tacit_start. Returns a
+ * tacit_status. */
+int tacit_set_network(tacit_session* session, const tacit_network* network, const tacit_device* device);
 
 #ifdef __cplusplus
 }

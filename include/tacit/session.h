@@ -1,8 +1,6 @@
-// tacit for C++ programs that have a training loop of their own; over the C face, so that it serves any
-// compiler and whatever holds the numbers.
+// A header-only C++ wrapper of the C API. It does not depend on the compiler that built the library.
 #pragma once
 
-#include <cmath>
 #include <initializer_list>
 #include <memory>
 #include <stdexcept>
@@ -14,57 +12,69 @@
 
 namespace tacit {
 
-// One node of a run; the other processes of the job are the others. What fails throws std::runtime_error,
-// which says what to do. tacit.h has the contracts.
+// A failure of a Session. tacit.h lists the failures after which the session remains usable.
+class SessionError : public std::runtime_error {
+ public:
+  SessionError(tacit_status status, const char* message) : std::runtime_error(message), status_(status) {}
+  [[nodiscard]] tacit_status status() const { return status_; }
+
+ private:
+  tacit_status status_;
+};
+
+// One rank of a training job. Methods throw SessionError. See tacit.h for the full contracts.
 class Session {
  public:
   using Setting = std::pair<std::string, std::string>;
 
-  explicit Session(const std::string& recipe = "gossip-pga", std::initializer_list<Setting> settings = {})
-      : run_(tacit_open(recipe.c_str()), tacit_close) {
-    check(run_ == nullptr ? -1 : 0);
-    for (const auto& [key, value] : settings) check(tacit_set(run_.get(), key.c_str(), value.c_str()));
+  // See tacit_open for `method` and tacit_set for `settings`.
+  explicit Session(const std::string& method = "auto", std::initializer_list<Setting> settings = {}) {
+    tacit_session* session = nullptr;
+    check(tacit_open(method.c_str(), &session));
+    session_.reset(session);
+    for (const auto& [key, value] : settings) check(tacit_set(get(), key.c_str(), value.c_str()));
   }
 
-  // Lends memory; it may be lent again where tensors have moved.
-  void bind(tacit_role role, const std::vector<tacit_tensor>& tensors, int number = 0) {
-    check(tacit_bind(run_.get(), role, number, tensors.data(), tensors.size()));
+  // Binds tensors, which the caller continues to own. Call it again if they move.
+  void bind(tacit_role role, const std::vector<tacit_tensor>& tensors, int index = 0) {
+    check(tacit_bind(get(), role, index, tensors.data(), tensors.size()));
   }
-  // Brings all processes together; all have the model of rank 0 then.
-  void start() { check(tacit_start(run_.get())); }
-  [[nodiscard]] int rank() const { return tacit_rank(run_.get()); }
-  [[nodiscard]] int size() const { return tacit_size(run_.get()); }
-  // Grows where processes have gone or come: rank and size are others then.
-  [[nodiscard]] int generation() const { return tacit_generation(run_.get()); }
+  // Connects to the other ranks and copies rank 0's model to all of them.
+  void start() { check(tacit_start(get())); }
 
-  // A batch has been taken and its gradients are there. Calls `update`, or not where there is none to be
-  // made. A rate of zero leaves the step out.
+  [[nodiscard]] int rank() const { return tacit_rank(get()); }
+  [[nodiscard]] int size() const { return tacit_size(get()); }
+  // Returns a number that increases with each membership change, after which rank and size may differ.
+  [[nodiscard]] int generation() const { return tacit_generation(get()); }
+
+  // Runs one step after the gradients have been computed. Calls `update` to update the parameters, unless
+  // the step is skipped. `valid` = false excludes this rank's batch.
   template <class Update>
-  void step(double loss, double rate, const Update& update) {
-    if (check(tacit_begin_step(run_.get(), loss, rate)) == 0) return;
+  void step(double loss, double lr, const Update& update, bool valid = true) {
+    if (check(tacit_begin_step(get(), loss, lr, valid ? 1 : 0)) == TACIT_UPDATE_SKIP) return;
     update();
-    check(tacit_end_step(run_.get()));
+    check(tacit_end_step(get()));
   }
-  // Within `body` the model is the average of all nodes'; all processes do it after the same step.
+  // Calls `body` while the bound model holds the average over all ranks. Collective.
   template <class Body>
   void averaged(const Body& body) {
-    check(tacit_average(run_.get()));
+    check(tacit_average_model(get()));
     body();
-    check(tacit_restore(run_.get()));
+    check(tacit_restore_model(get()));
   }
-  // There are no more batches here; returns when all have come to that.
-  void end() { check(tacit_end(run_.get())); }
+  // Reports that this rank has no more batches, and blocks until all ranks have done so.
+  void end() { check(tacit_end(get())); }
 
-  // For what is not here.
-  [[nodiscard]] tacit_session* get() const { return run_.get(); }
+  // Returns the handle for use with the C API. The Session keeps ownership.
+  [[nodiscard]] tacit_session* get() const { return session_.get(); }
 
  private:
   static int check(int result) {
-    if (result < 0) throw std::runtime_error(tacit_error());
+    if (result < 0) throw SessionError(static_cast<tacit_status>(result), tacit_last_error());
     return result;
   }
 
-  std::unique_ptr<tacit_session, void (*)(tacit_session*)> run_;
+  std::unique_ptr<tacit_session, void (*)(tacit_session*)> session_{nullptr, tacit_close};
 };
 
 }  // namespace tacit

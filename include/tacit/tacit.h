@@ -1,21 +1,38 @@
-/* tacit for programs that train by themselves, in any language: their loop, their optimizer, their memory.
+/* The C API of tacit: communication-efficient data-parallel training for a caller that has its own training
+ * loop, optimizer and tensors. Error checks are omitted from this example.
  *
- *   tacit_session *run = tacit_open("gossip-pga");
- *   tacit_set(run, "steps", "1000");
- *   tacit_bind(run, TACIT_PARAMETERS, 0, tensors, count);
- *   tacit_start(run);                                   all processes have the model of rank 0 now
+ *   tacit_session* session;
+ *   tacit_open("auto", &session);
+ *   tacit_set(session, "steps", "1000");
+ *   tacit_bind(session, TACIT_PARAMETERS, 0, parameters, count);
+ *   tacit_bind(session, TACIT_GRADIENTS, 0, gradients, count);
+ *   tacit_start(session);
  *   for (each batch) {
- *     if (tacit_begin_step(run, loss, rate) > 0) {
+ *     ... compute the loss and the gradients ...
+ *     if (tacit_begin_step(session, loss, lr, 1) == TACIT_UPDATE_APPLY) {
  *       ... update the parameters ...
- *       tacit_end_step(run);
+ *       tacit_end_step(session);
  *     }
  *   }
- *   tacit_end(run), tacit_close(run);
+ *   tacit_end(session);
+ *   tacit_close(session);
  *
- * Every process is a node; launchers and worlds are those of `tacit run`. Functions of one session are called
- * by one thread at a time; sessions know nothing of each other, but MPI and a launcher's port serve one after
- * the other. Functions that return int give a negative number where something is wrong, which tacit_error
- * explains; the session can then only be closed. Symbols and structs stay as they are within a major version.
+ * Ranks. Each process is one rank. Launchers and backends are the same as for `tacit run`. A function marked
+ * "Collective" must be called by all ranks after the same step.
+ *
+ * Threads. Only one thread at a time may use a session. Sessions are independent, except that MPI and a
+ * launcher's port serve one session at a time. A forked child may only close a session that it inherits.
+ *
+ * Ownership. The library copies strings and structs. Tensor memory belongs to the caller.
+ *
+ * Errors. A function that can fail returns a negative tacit_status, and tacit_last_error describes the
+ * failure. The session remains usable after
+ *   - TACIT_ERROR_CALL_ORDER,
+ *   - any failure of tacit_set, tacit_bind or a tacit_set_* function, and
+ *   - TACIT_ERROR_IO from tacit_save or tacit_load.
+ * After any other failure, the session can only be closed.
+ *
+ * Compatibility. Functions and structs do not change as long as TACIT_ABI stays the same.
  */
 #ifndef TACIT_TACIT_H
 #define TACIT_TACIT_H
@@ -26,148 +43,237 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 1
+#define TACIT_ABI 2
+
 typedef struct tacit_session tacit_session;
 
-typedef enum tacit_type {
+typedef enum tacit_status {
+  TACIT_OK = 0,
+  TACIT_ERROR_INVALID_ARGUMENT = -1, /* an argument, setting or recipe is invalid, or differs between ranks */
+  TACIT_ERROR_CALL_ORDER = -2,       /* the call is not allowed in the session's current state */
+  TACIT_ERROR_TIMEOUT = -3,          /* another rank did not connect or make progress in time */
+  TACIT_ERROR_PEER_LOST = -4,        /* another rank failed, exited or became unreachable */
+  TACIT_ERROR_INTERRUPTED = -5,      /* the interrupt callback requested an abort */
+  TACIT_ERROR_IO = -6,               /* a file cannot be read or written, is corrupt or does not match */
+  TACIT_ERROR_CALLBACK = -7,         /* a callback from tacit/device.h failed */
+  TACIT_ERROR_OTHER = -8             /* any other failure, such as divergence or lack of memory */
+} tacit_status;
+
+typedef enum tacit_dtype {
   TACIT_FLOAT32 = 0,
   TACIT_FLOAT64 = 1,
   TACIT_FLOAT16 = 2,
   TACIT_BFLOAT16 = 3
-} tacit_type;
+} tacit_dtype;
 
-/* Memory that the program lends: dense numbers, row after row. Where `data` is null the tensor counts as
- * zero, and nothing is written to it. */
+/* A dense, row-major tensor in the caller's memory. If `data` is null, it reads as zeros and is never
+ * written. */
 typedef struct tacit_tensor {
   const char* name;
   void* data;
-  size_t rows, columns; /* vectors have one row */
-  int type;             /* tacit_type */
+  size_t rows, columns; /* a vector has one row */
+  int dtype;            /* a tacit_dtype */
 } tacit_tensor;
 
+/* The purpose of a list of bound tensors. Gradients and optimizer state have the shapes of the parameters. */
 typedef enum tacit_role {
   TACIT_PARAMETERS = 0,
-  TACIT_GRADIENTS = 1, /* wanted by recipes that average them; as many and as large as the parameters */
-  TACIT_STATE = 2,     /* momentum and the like, `number` 0, 1, ...; for recipes that average or reset it */
-  TACIT_MEANS = 3,     /* running statistics of the model */
-  TACIT_VARIANCES = 4,
-  TACIT_LOSS = 5 /* for tacit_wants alone */
+  TACIT_GRADIENTS = 1,       /* required depending on tacit_get_gradient_mode */
+  TACIT_OPTIMIZER_STATE = 2, /* momentum and similar; required depending on tacit_optimizer_state_count */
+  TACIT_RUNNING_MEANS = 3,   /* of normalization layers; optional */
+  TACIT_RUNNING_VARIANCES = 4
 } tacit_role;
 
+/* How a method uses gradients. They must be bound in every mode but the first. */
+typedef enum tacit_gradient_mode {
+  TACIT_GRADIENT_MODE_UNUSED = 0,
+  TACIT_GRADIENT_MODE_MIXED = 1,   /* the method uses gradients and also exchanges models */
+  TACIT_GRADIENT_MODE_ONLY = 2,    /* ranks exchange only gradients, in tacit_begin_step */
+  TACIT_GRADIENT_MODE_EXPLICIT = 3 /* the same, but each step must be preceded by tacit_average_gradients */
+} tacit_gradient_mode;
+
+/* The caller's assessment of its local gradient, for tacit_average_gradients. */
 typedef enum tacit_gradient_status {
   TACIT_GRADIENT_NORMAL = 0,
-  TACIT_GRADIENT_OUTSIZED = 1, /* far larger than before, so this rank's model is compared with the others' */
+  TACIT_GRADIENT_OUTLIER = 1, /* far larger than before; this rank's model is checked against the others' */
   TACIT_GRADIENT_NOT_FINITE = 2
 } tacit_gradient_status;
 
+/* The result of tacit_begin_step and tacit_average_gradients. */
+typedef enum tacit_update { TACIT_UPDATE_SKIP = 0, TACIT_UPDATE_APPLY = 1 } tacit_update;
+
 /* The bits of tacit_step_flags. */
 typedef enum tacit_step_flag {
-  TACIT_STEP_NEW_GRADIENTS = 1, /* tacit_begin_step has replaced the gradients */
-  TACIT_STEP_RESTORED = 2 /* this rank's update was rejected and its model restored; reset the optimizer */
+  /* tacit_begin_step replaced the bound gradients. */
+  TACIT_STEP_NEW_GRADIENTS = 1,
+  /* This rank's update was rejected and its model restored. The caller should reset its optimizer. */
+  TACIT_STEP_RESTORED = 2,
+  /* Some rank's gradient was not finite and was excluded from the average. */
+  TACIT_STEP_GRADIENT_EXCLUDED = 4,
+  /* tacit_end_step reset the bound optimizer state. The caller should reset the rest, such as Adam's step. */
+  TACIT_STEP_OPTIMIZER_RESET = 8
 } tacit_step_flag;
 
-int tacit_abi(void);             /* of the library, to be compared with TACIT_ABI */
-const char* tacit_version(void); /* "0.1.0" */
-const char* tacit_error(void);   /* what went wrong last in this thread, until the next failure there */
+/* ---- Library ---- */
 
-/* A recipe: its name (`tacit list recipes`), a .toml file's path, or TOML text. Null where there is none. */
-tacit_session* tacit_open(const char* recipe);
-/* Before the start: a key of the recipe (`tacit list keys`), or one of
- *   world    as tacit run has it; otherwise what the launcher calls for
- *   steps    that the program means to take, for schedules that want to know, and for samples
- *   folder   for run.jsonl, samples, checkpoints and a report; nothing is written without one
- *   sample, save, keep, resume, least    as tacit run has them
- *   batch, epoch    samples a step, which averages weigh, and steps an epoch, for schedules
- *   state    vectors of TACIT_STATE that will be bound
- *   timeout_s    seconds without progress after which waiting for a peer fails
- *   guard    0 turns off the rejection of non-finite and outsized updates, and saves a copy of the model
- *   average_in_backward    1 if the program can call tacit_average_gradients; see tacit_wants */
-int tacit_set(tacit_session* session, const char* key, const char* value);
-/* Lends memory, which the library looks at and changes only while the program is in one of these functions.
- * May be called again between steps, and between tacit_begin_step and tacit_end_step, where tensors have
- * moved. */
-int tacit_bind(tacit_session* session, int role, int number, const tacit_tensor* tensors, size_t count);
+/* Returns the TACIT_ABI with which the library was built. */
+int tacit_abi(void);
+/* Returns the library's version, such as "0.1.0". */
+const char* tacit_version(void);
+/* Returns the message of the last failure on this thread. It is valid until the thread's next failure. */
+const char* tacit_last_error(void);
 
-/* Before the start: 1 where the others are under way, and this process is about to join them (`least`). */
-int tacit_joins(tacit_session* session);
-/* Brings all processes together. All must have bound tensors of the same names and shapes. Loops go on from
- * the step that tacit_news calls `steps`, where a run is resumed or joined. */
-int tacit_start(tacit_session* session);
-int tacit_rank(const tacit_session* session); /* before the start: what the launcher says */
-int tacit_size(const tacit_session* session);
-/* 1, and more each time that processes have gone or come, where others may go on (`least`): rank and size are
- * others then, and data are to be dealt anew. */
-int tacit_generation(const tacit_session* session);
-/* How many vectors of a role the recipe looks at, which must then be bound: of gradients 0, 1, or 2 where
- * processes exchange nothing else, or 3 where in addition tacit_average_gradients must be called before each
- * step. Of TACIT_LOSS 1 where the recipe or a sample looks at it. After the start.
+/* ---- Setup ---- */
+
+/* Creates a session and stores it in `*session`, or null on failure. `method` is a recipe's name (`tacit list
+ * recipes`), the path of a .toml file, TOML text, or null for "auto". Returns a tacit_status. */
+int tacit_open(const char* method, tacit_session** session);
+
+/* Sets a recipe key (`tacit list keys`) or one of the following, before tacit_start. Returns a tacit_status.
+ *
+ *   backend              Backend spec, as in `tacit run --backend`. Default: chosen from the launcher.
+ *   steps                Planned number of steps. Some schedules require it.
+ *   min_ranks            Enables elastic membership: training continues while this many ranks remain.
+ *   timeout_s            Seconds without progress after which waiting for a peer fails.
+ *   output_dir           Directory for run.jsonl, metrics and checkpoints. Default: no files are written.
+ *   log_every            Steps between log records.
+ *   save_every           Steps between checkpoints.
+ *   keep_checkpoints     Number of checkpoints to keep.
+ *   resume               Checkpoint to resume from, or "auto" for the latest one in output_dir.
+ *   batch_size           Samples per step on this rank, which is its weight in averages.
+ *   steps_per_epoch      For schedules that are defined in epochs.
+ *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
+ *   guard                0 disables the rejection of non-finite and outlier updates, saving a model copy.
+ *   average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
  */
-int tacit_wants(const tacit_session* session, int role);
+int tacit_set(tacit_session* session, const char* key, const char* value);
 
-/* Before a step whose loss is not told: any number that tells its batch from others, as one of its gradient.
- * Ranks whose first batches are all the same are warned that they work in vain. */
-int tacit_mark(tacit_session* session, double mark);
-/* While a batch's gradients are computed: that of one tensor, by its place among those that are bound, is
- * final and lies at `data`. Recipes that average gradients in buckets, as `gradients = "bf16(bucket=1)"`
- * does, send it ahead over tcp; others wait for the step. Tensors that the program uses last come first, each
- * once a step. */
-int tacit_gradient_done(tacit_session* session, size_t tensor, void* data);
-/* Replaces the gradients with their average over all ranks, so that the program can clip it. All ranks call
- * this equally often in a step. `status` is a tacit_gradient_status. `present` is null or has a flag per
- * tensor: on entry whether this rank has that gradient, on return whether any rank has. Returns 1, or 0 if
- * some rank's gradient was unusable: nothing has been averaged then, and the step must be skipped. */
-int tacit_average_gradients(tacit_session* session, int status, unsigned char* present);
-/* Reports that the program has loaded parameters, for example from a file, and whether that has `changed`
- * them. Before the next step, those of the lowest rank with a change become the shared model instead of
- * counting as an update. Any rank may call this before the first step and after tacit_load; otherwise all
- * ranks must, after the same step. */
-int tacit_replace_model(tacit_session* session, int changed);
-/* A batch has been taken and its gradients lie in their tensors. `loss`: NaN if it is not known, which
- * adaptive schedules refuse. `rate`: the learning rate; 0 or less says that the step is to be left out, since
- * its gradients are not finite, say. 1: the program now makes its update and calls tacit_end_step; 2: the
- * same, but some process had gradients that are not finite and was left out. 0: no update is to be made; the
- * step is over. */
-int tacit_begin_step(tacit_session* session, double loss, double rate);
-/* The same at any rate, also at 0: what is left out is said by `usable` = 0 alone. */
-int tacit_begin_step_if(tacit_session* session, double loss, double rate, int usable);
-/* 1: the optimizer's state has been reset, and what else it counts, as Adam its steps, begins anew. */
-int tacit_end_step(tacit_session* session);
-/* Returns what has happened since the last tacit_begin_step began, as tacit_step_flag bits. */
+/* Binds `count` tensors to a tacit_role. `index` selects the list for TACIT_OPTIMIZER_STATE and is 0
+ * otherwise. The library accesses their memory only during calls on this session and after
+ * tacit_end_step_async. Tensors that have moved may be bound again, also within a step, but their number and
+ * sizes must not change. Returns a tacit_status. */
+int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* tensors, size_t count);
+
+/* Registers a function that is polled on the calling thread, about every 0.1 s, while a call on this session
+ * waits. A nonzero result aborts the run on all ranks, and the call fails with TACIT_ERROR_INTERRUPTED. Must
+ * be called before tacit_start. Returns a tacit_status. */
+int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user);
+
+/* Returns 1 if tacit_start will join a job that is already training (see min_ranks), 0 if not, or an error.
+ * May connect to the job, so all settings must have been made. */
+int tacit_is_joining(tacit_session* session);
+
+/* Connects to the other ranks and copies rank 0's model to all of them. All ranks must have bound parameters
+ * of the same names, shapes and types. After resuming or joining, the training loop should continue from the
+ * "steps" entry of tacit_stats. Collective. Returns a tacit_status. */
+int tacit_start(tacit_session* session);
+
+/* ---- Queries. These do not communicate. ---- */
+
+/* Return this process's rank and the number of ranks; before tacit_start, as set by the launcher. */
+int tacit_rank(const tacit_session* session);
+int tacit_size(const tacit_session* session);
+/* Returns the generation, which starts at 1 and increases with each membership change. Rank and size may
+ * change with it, so the caller should shard its data again. */
+int tacit_generation(const tacit_session* session);
+
+/* The next three functions describe what the method requires. They return 0 before tacit_start. */
+
+/* Returns a tacit_gradient_mode. */
+int tacit_get_gradient_mode(const tacit_session* session);
+/* Returns the number of TACIT_OPTIMIZER_STATE lists that must be bound. */
+int tacit_optimizer_state_count(const tacit_session* session);
+/* Returns 1 if the schedule or the log uses the loss passed to tacit_begin_step, and 0 otherwise. */
+int tacit_uses_loss(const tacit_session* session);
+
+/* Returns the tacit_step_flag bits of the current step, or of the last one if none is in progress. */
 int tacit_step_flags(const tacit_session* session);
-/* The update has been made: what is to be sent leaves while the program does something else, as reading its
- * next batch, until it calls tacit_end_step. What is lent must rest meanwhile. */
-int tacit_leave_step(tacit_session* session);
+/* Stores a line of JSON in `*json`, valid until the next call of this function or tacit_close. It holds the
+ * summary that `tacit run --json` prints, as of the last log record (only rank 0 receives those), and a list
+ * of "warnings". Returns a tacit_status. */
+int tacit_stats(tacit_session* session, const char** json);
+/* Returns the length of the list of warnings in tacit_stats. */
+int tacit_warning_count(const tacit_session* session);
 
-/* Parameters and statistics become the average of all nodes', and again those of this node. Between steps;
- * all processes do it after the same step. After tacit_end both do nothing. */
-int tacit_average(tacit_session* session);
-int tacit_restore(tacit_session* session);
+/* ---- Training steps ---- */
 
-/* All that this node carries from step to step, its parameters among it, into a file and back. Between steps;
- * a state is loaded into a session of the same recipe and tensors, by all processes alike. Where rank 0 alone
- * has saved, all load that: what belonged to a rank, as what codecs had left to say, begins anew. */
+/* Begins a step after the caller has computed a batch's gradients. `loss` is NaN if unknown, which schedules
+ * that adapt to the loss reject. `lr` is the learning rate of this step. `valid` is 0 to exclude this rank's
+ * batch, for example after an overflow; `lr` may then be 0 if it is unknown. Returns an error or
+ *   TACIT_UPDATE_APPLY  The caller must update the parameters and call tacit_end_step.
+ *   TACIT_UPDATE_SKIP   The step is over, and the caller must not update the parameters. */
+int tacit_begin_step(tacit_session* session, double loss, double lr, int valid);
+
+/* Ends the step, and synchronizes with other ranks if the method's schedule requires it. Returns a
+ * tacit_status. */
+int tacit_end_step(tacit_session* session);
+
+/* Starts the work of tacit_end_step without waiting for it, so that communication can overlap with loading
+ * the next batch. The caller must not access the bound tensors until it has called tacit_end_step. Returns a
+ * tacit_status. */
+int tacit_end_step_async(tacit_session* session);
+
+/* Reports during the backward pass that the gradient at position `tensor` in the bound list is final and
+ * stored at `data`. Call it at most once per tensor and step, preferably from the last tensor to the first.
+ * Methods with bucketed gradients, such as `gradients = "bf16(bucket=1)"`, then send it early over the tcp
+ * backend. Optional. Returns a tacit_status. */
+int tacit_gradient_ready(tacit_session* session, size_t tensor, void* data);
+
+/* Replaces the gradients with their average over all ranks, so that the caller can clip it before the step.
+ * Requires TACIT_GRADIENT_MODE_EXPLICIT. All ranks must call this equally often per step. `status` is a
+ * tacit_gradient_status. `present` is null or holds one flag per tensor: on entry, whether this rank has that
+ * gradient; on return, whether any rank has. Returns an error or
+ *   TACIT_UPDATE_APPLY  The gradients have been averaged.
+ *   TACIT_UPDATE_SKIP   Some rank's gradient was unusable and nothing was averaged. Pass `valid` = 0 to
+ *                       tacit_begin_step. */
+int tacit_average_gradients(tacit_session* session, int status, unsigned char* present);
+
+/* Identifies the next step's batch by a value that depends on it, such as one element of its gradient. It is
+ * used in place of an unknown loss to warn if ranks train on identical data. Optional. Returns a
+ * tacit_status. */
+int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
+
+/* ---- Evaluation and checkpoints. Call these between steps. Each returns a tacit_status. ---- */
+
+/* Replaces the parameters and running statistics with their average over all ranks. Collective. Does nothing
+ * after tacit_end. */
+int tacit_average_model(tacit_session* session);
+/* Restores this rank's own model after tacit_average_model. Does nothing after tacit_end. */
+int tacit_restore_model(tacit_session* session);
+
+/* Reports that the caller has loaded weights into the parameters, and whether that `changed` them. Before the
+ * next step, the weights of the lowest rank with a change become the shared model instead of counting as an
+ * update. Collective, except before the first step and directly after tacit_load. */
+int tacit_replace_model(tacit_session* session, int changed);
+
+/* Writes this rank's state, including its parameters, to a file. */
 int tacit_save(tacit_session* session, const char* path);
+/* Loads a file that tacit_save wrote with the same method and tensors. If all ranks load rank 0's file,
+ * per-rank state such as error-feedback residuals is reset. If any rank's file is unusable, all ranks fail
+ * with TACIT_ERROR_IO and keep their state. Collective. */
 int tacit_load(tacit_session* session, const char* path);
 
-/* How the run stands, on rank 0, as one line of JSON that lives until the next call: what `tacit run --json`
- * sums up, with the numbers of the last sample, and `warnings`, a list of those that it would print. */
-const char* tacit_news(tacit_session* session);
-int tacit_warnings(const tacit_session* session); /* how many there are by now */
-/* Reports that this rank has no more batches, and returns when all ranks have. They then hold the same
- * parameters and statistics. */
+/* ---- Shutdown ---- */
+
+/* Reports that this rank has no more batches, and blocks until all ranks have done so. They then hold the
+ * same parameters and running statistics. Ranks may have taken different numbers of steps. Returns a
+ * tacit_status. */
 int tacit_end(tacit_session* session);
-/* For a process that exits without tacit_end and cannot tell whether it has succeeded. Returns 0 if all ranks
- * call this after the same step: none needs this one any more, and tacit_end may follow. Fails if a rank
- * trains on, or none makes a step for `timeout_s`; ranks that need this one then get an error that names it.
- */
-int tacit_meet_at_exit(tacit_session* session, double timeout_s);
-/* After a step: this process wants to end before the others, as on a machine that is about to be taken away.
- * 1: they have what it has learnt, and go on where they may (`least`); the model stays as it is here. 0: not
- * yet; train on, and ask again after the next step. Such a process ends with code 143, or `tacit launch`
- * takes the job for done. */
-int tacit_leave(tacit_session* session);
-/* Frees the session. One that was started and not ended is given up, and all other processes fail with an
- * error that names this rank. */
+
+/* Requests that this rank leave the job early, for example on a preemption notice. Call it after a step.
+ * Returns an error, 0 if the caller must train another step and call it again, or 1 once the other ranks have
+ * received this rank's progress. They continue if min_ranks allows it. The process should then exit with code
+ * 143, since `tacit launch` treats code 0 as the end of the job. */
+int tacit_request_leave(tacit_session* session);
+
+/* Checks whether all ranks are exiting after the same step. It is meant for exit handlers, which cannot tell
+ * whether training succeeded. After TACIT_OK no rank needs this one, and tacit_end may follow. Fails if a
+ * rank continues training, or if no rank takes a step for `timeout_s` seconds; ranks that need this one then
+ * fail with an error that names it. */
+int tacit_exit_barrier(tacit_session* session, double timeout_s);
+
+/* Frees the session, which may be null. If it was started but not ended, the run is aborted, and the other
+ * ranks fail with an error that names this rank. */
 void tacit_close(tacit_session* session);
 
 #ifdef __cplusplus

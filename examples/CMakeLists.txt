@@ -1,4 +1,4 @@
-# The examples as projects of their own, which find tacit where it was installed.
+# Builds the examples as a standalone project against an installed tacit.
 cmake_minimum_required(VERSION 3.25)
 project(tacit_examples LANGUAGES C CXX)
 set(CMAKE_CXX_STANDARD 17)

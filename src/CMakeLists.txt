@@ -106,7 +106,7 @@ target_link_libraries(tacit_c PRIVATE tacit nlohmann_json::nlohmann_json)
 target_compile_definitions(tacit_c PRIVATE TACIT_VERSION="${PROJECT_VERSION}")
 target_include_directories(tacit_c INTERFACE $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include> $<INSTALL_INTERFACE:include>)
 target_link_options(tacit_c PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map)
-set_target_properties(tacit_c PROPERTIES SOVERSION 1 LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map)
+set_target_properties(tacit_c PROPERTIES SOVERSION 2 LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map)
 install(TARGETS tacit_c EXPORT tacit)
 
 file(GLOB cli_sources CONFIGURE_DEPENDS cli/*.cpp)

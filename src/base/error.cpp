@@ -8,7 +8,7 @@
 namespace tacit {
 namespace {
 
-// Two neighbours that changed places are one mistake (optimal string alignment).
+// Returns the optimal string alignment distance, in which swapping adjacent characters is one edit.
 std::size_t edit_distance(const std::string& a, const std::string& b) {
   std::vector<std::vector<std::size_t>> rows(a.size() + 1, std::vector<std::size_t>(b.size() + 1));
   for (std::size_t i = 0; i <= a.size(); ++i) rows[i][0] = i;
@@ -26,16 +26,21 @@ std::size_t edit_distance(const std::string& a, const std::string& b) {
 
 }  // namespace
 
-void fail_with(fmt::string_view format, fmt::format_args args) {
-  throw Error(fmt::vformat(format, args));
+void throw_error(ErrorKind kind, fmt::string_view format, fmt::format_args args) {
+  throw Error(fmt::vformat(format, args), kind);
 }
 
-std::string suggestion(const std::string& wrong, const std::vector<std::string>& known) {
+ErrorKind kind_for_peers(const std::exception& error) {
+  const auto* const known = dynamic_cast<const Error*>(&error);
+  return known != nullptr && known->kind() == ErrorKind::timeout ? ErrorKind::timeout : ErrorKind::peer_lost;
+}
+
+std::string suggestion(const std::string& name, const std::vector<std::string>& known) {
   if (known.empty()) return "";
   const auto nearest = std::min_element(known.begin(), known.end(), [&](const auto& a, const auto& b) {
-    return edit_distance(wrong, a) < edit_distance(wrong, b);
+    return edit_distance(name, a) < edit_distance(name, b);
   });
-  if (edit_distance(wrong, *nearest) <= std::max<std::size_t>(1, wrong.size() / 3)) {
+  if (edit_distance(name, *nearest) <= std::max<std::size_t>(1, name.size() / 3)) {
     return fmt::format(", did you mean '{}'?", *nearest);
   }
   return fmt::format("; known: {}", fmt::join(known, ", "));

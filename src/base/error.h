@@ -1,4 +1,4 @@
-// The one exception type for everything that a user can mend. Bugs are asserts, never errors.
+// The exception for failures that a user can fix. Bugs in the library are assertions, not errors.
 #pragma once
 
 #include <fmt/core.h>
@@ -9,20 +9,45 @@
 
 namespace tacit {
 
-// Says who, what must hold, what was given and what to try: "topk: density must be in (0, 1], got 3".
-class Error : public std::runtime_error {
- public:
-  using std::runtime_error::runtime_error;
+// The cause of an Error, as in tacit_status. The C API classifies `unspecified` by the function that failed:
+// during setup, for example, it is an invalid argument.
+enum class ErrorKind : unsigned char {
+  unspecified,
+  invalid_argument,
+  call_order,
+  timeout,
+  peer_lost,
+  interrupted,
+  io,
+  callback,
+  other
 };
 
-[[noreturn]] void fail_with(fmt::string_view format, fmt::format_args args);
+// The message names the component, the requirement and the offending value, and suggests a fix if there is
+// one: "topk: density must be in (0, 1], got 3".
+class Error : public std::runtime_error {
+ public:
+  explicit Error(const std::string& message, ErrorKind kind = ErrorKind::unspecified)
+      : std::runtime_error(message), kind_(kind) {}
+  [[nodiscard]] ErrorKind kind() const { return kind_; }
 
-template <class... T>
+ private:
+  ErrorKind kind_;
+};
+
+[[noreturn]] void throw_error(ErrorKind kind, fmt::string_view format, fmt::format_args args);
+
+// Throws an Error with a formatted message.
+template <ErrorKind Kind = ErrorKind::unspecified, class... T>
 [[noreturn]] void fail(fmt::format_string<T...> format, T&&... args) {
-  fail_with(format, fmt::make_format_args(args...));
+  throw_error(Kind, format, fmt::make_format_args(args...));
 }
 
-// ", did you mean 'ring'?" for the nearest of `known`, or the whole list when nothing is near.
-std::string suggestion(const std::string& wrong, const std::vector<std::string>& known);
+// Returns the kind with which other ranks fail after this rank has failed with `error`. A timeout remains a
+// timeout, because several ranks usually wait for the same slow peer. Anything else is a lost peer.
+ErrorKind kind_for_peers(const std::exception& error);
+
+// Returns ", did you mean 'ring'?" for the closest entry of `known`, or lists all entries if none is close.
+std::string suggestion(const std::string& name, const std::vector<std::string>& known);
 
 }  // namespace tacit

@@ -12,18 +12,19 @@
 namespace tacit {
 namespace {
 
-// The layout must not change: programs have been compiled against it.
+// This layout is part of the ABI.
 static_assert(sizeof(void*) != 8 ||
               (sizeof(tacit_tensor) == 40 && offsetof(tacit_tensor, data) == 8 &&
-               offsetof(tacit_tensor, rows) == 16 && offsetof(tacit_tensor, type) == 32));
+               offsetof(tacit_tensor, rows) == 16 && offsetof(tacit_tensor, dtype) == 32));
 
-constexpr std::array<const char*, 5> role_names = {"parameters", "gradients", "state", "means", "variances"};
+constexpr std::array<const char*, 5> role_names = {"parameters", "gradients", "optimizer state", "running means",
+                                                   "running variances"};
 
-Number number_of(tacit_type type) {
+Number number_of(tacit_dtype type) {
   return type == TACIT_FLOAT16 ? Number::fp16 : Number::bf16;
 }
 
-// Its numbers from `first` on.
+// Converts the tensor's elements to float32, starting at element `first`.
 void read(const BoundTensor& tensor, std::size_t first, Vec to) {
   if (tensor.data == nullptr) {
     std::fill(to.begin(), to.end(), 0.0F);
@@ -34,7 +35,7 @@ void read(const BoundTensor& tensor, std::size_t first, Vec to) {
     std::transform(from, from + to.size(), to.begin(),
                    [](double value) { return static_cast<float>(value); });
   } else {
-    constexpr std::size_t bytes = 2;  // a number
+    constexpr std::size_t bytes = 2;  // per element
     kernels::unpack(number_of(tensor.type), static_cast<const std::byte*>(tensor.data) + bytes * first,
                     to.size(), to.data());
   }
@@ -53,17 +54,17 @@ void write(ConstVec from, const BoundTensor& tensor) {
 
 BoundTensor copy_of(const tacit_tensor& tensor) {
   std::string name = tensor.name == nullptr ? "" : tensor.name;
-  if (tensor.type < TACIT_FLOAT32 || tensor.type > TACIT_BFLOAT16)
-    fail("bind: tensor '{}' has numbers of type {}, which does not exist", name, tensor.type);
-  return {std::move(name), tensor.data, tensor.rows, tensor.columns, static_cast<tacit_type>(tensor.type)};
+  if (tensor.dtype < TACIT_FLOAT32 || tensor.dtype > TACIT_BFLOAT16)
+    fail("bind: tensor '{}' has invalid dtype {}", name, tensor.dtype);
+  return {std::move(name), tensor.data, tensor.rows, tensor.columns, static_cast<tacit_dtype>(tensor.dtype)};
 }
 
-// Statistics are bound as means and variances; the others have the same numbers here and there.
+// Statistics are bound as means and variances. The other roles have the same values in both enums.
 std::span<const tacit_role> roles_of(Role role) {
   static_assert(static_cast<int>(Role::gradient) == TACIT_GRADIENTS &&
-                static_cast<int>(Role::state) == TACIT_STATE);
-  static constexpr tacit_role roles[] = {TACIT_PARAMETERS, TACIT_GRADIENTS, TACIT_STATE, TACIT_MEANS,
-                                         TACIT_VARIANCES};
+                static_cast<int>(Role::state) == TACIT_OPTIMIZER_STATE);
+  static constexpr tacit_role roles[] = {TACIT_PARAMETERS, TACIT_GRADIENTS, TACIT_OPTIMIZER_STATE, TACIT_RUNNING_MEANS,
+                                         TACIT_RUNNING_VARIANCES};
   if (role == Role::statistics) return std::span(roles).last(2);
   return std::span(roles).subspan(static_cast<std::size_t>(role), 1);
 }
@@ -74,7 +75,7 @@ std::size_t size_of(const BoundTensors& tensors) {
   return size;
 }
 
-// One tensor after the other, without the first numbers.
+// Concatenates the tensors into `to`, skipping the first `skip` elements.
 void read_all(const Ops& ops, const BoundTensors& tensors, std::size_t left_out, Buffer to) {
   std::vector<float> staged;
   const Vec seen = ops.host(to);
@@ -102,13 +103,13 @@ void write_all(const Ops& ops, Buffer from, const BoundTensors& tensors) {
 }  // namespace
 
 void ProgramMemory::bind(int role, int number, std::span<const tacit_tensor> tensors) {
-  if (role < TACIT_PARAMETERS || role > TACIT_VARIANCES) fail("bind: no role {}", role);
+  if (role < TACIT_PARAMETERS || role > TACIT_RUNNING_VARIANCES) fail("bind: {} is not a tacit_role", role);
   BoundTensors now;
   for (const tacit_tensor& tensor : tensors) now.push_back(copy_of(tensor));
   BoundTensors& before = bound_[{role, number}];
   const auto alike = [](const BoundTensor& a, const BoundTensor& b) { return a.size() == b.size(); };
   if (!before.empty() && !std::equal(before.begin(), before.end(), now.begin(), now.end(), alike))
-    fail("bind: {} must stay as many and as large as they were; start a new session for another model",
+    fail("bind: the number and sizes of the {} must not change; open a new session for a different model",
          role_names[static_cast<std::size_t>(role)]);
   before = std::move(now);
 }
@@ -119,9 +120,9 @@ const BoundTensors& ProgramMemory::tensors(tacit_role role) const {
   return found == bound_.end() ? none : found->second;
 }
 
-void ProgramMemory::reach_through(const tacit_home& given) {
-  const tacit_home home = known_fields(given);
-  if (home.fetch == nullptr || home.put == nullptr) fail("home: `fetch` and `put` must be there");
+void ProgramMemory::reach_through(const tacit_storage& given) {
+  const tacit_storage home = known_fields(given);
+  if (home.read == nullptr || home.write == nullptr) fail("tacit_storage: read and write must not be null");
   home_ = home;
 }
 
@@ -136,21 +137,21 @@ void ProgramMemory::each_role(Role role, std::size_t number, Buffer all, const B
     offset += size;
   }
   if (offset == all.size) return;
-  fail("{} numbers of {} are wanted and {} are bound; bind them as the parameters are", all.size,
+  fail<ErrorKind::invalid_argument>("the method needs {} elements of {}, but {} are bound; bind tensors with the shapes of the parameters", all.size,
        role_names[static_cast<std::size_t>(roles_of(role).front())], offset);
 }
 
 Buffer ProgramMemory::place(std::size_t size) {
-  float* at = home_ && home_->place != nullptr ? home_->place(home_->user, size) : nullptr;
+  float* at = home_ && home_->flat_parameters != nullptr ? home_->flat_parameters(home_->user, size) : nullptr;
   return at == nullptr ? Buffer{} : Buffer{at, size};
 }
 
 void ProgramMemory::fetch(Role role, std::size_t number, Buffer to) {
   each_role(role, number, to, [&](tacit_role one, const BoundTensors& tensors, Buffer part) {
     if (!home_) return read_all(*ops_, tensors, 0, part);
-    const tacit_lane buffer = lane_of(part);
-    if (home_->fetch(home_->user, one, static_cast<int>(number), &buffer) != 0)
-      fail("the program has failed to hand over its {}", role_names[one]);
+    const tacit_buffer buffer = lane_of(part);
+    if (home_->read(home_->user, one, static_cast<int>(number), &buffer) != 0)
+      fail<ErrorKind::callback>("tacit_storage.read failed for the {}", role_names[one]);
   });
 }
 
@@ -168,22 +169,22 @@ bool ProgramMemory::move_gradient(std::size_t tensor, void* data) {
 }
 
 void ProgramMemory::add_over_shards(std::span<double> numbers) {
-  if (!home_ || home_->add == nullptr) return;
-  if (home_->add(home_->user, numbers.data(), numbers.size()) != 0)
-    fail("the program has failed to add numbers over the shards of its model");
+  if (!home_ || home_->sum_over_shards == nullptr) return;
+  if (home_->sum_over_shards(home_->user, numbers.data(), numbers.size()) != 0)
+    fail<ErrorKind::callback>("tacit_storage.sum_over_shards failed");
 }
 
 Number ProgramMemory::format(std::size_t tensor) const {
-  const tacit_type type = tensors(TACIT_PARAMETERS)[tensor].type;
+  const tacit_dtype type = tensors(TACIT_PARAMETERS)[tensor].type;
   return type == TACIT_FLOAT16 || type == TACIT_BFLOAT16 ? number_of(type) : Number::float32;
 }
 
 void ProgramMemory::put(Role role, std::size_t number, Buffer from) {
   each_role(role, number, from, [&](tacit_role one, const BoundTensors& tensors, Buffer part) {
     if (!home_) return write_all(*ops_, part, tensors);
-    const tacit_lane buffer = lane_of(part);
-    if (home_->put(home_->user, one, static_cast<int>(number), &buffer) != 0)
-      fail("the program has failed to take back its {}", role_names[one]);
+    const tacit_buffer buffer = lane_of(part);
+    if (home_->write(home_->user, one, static_cast<int>(number), &buffer) != 0)
+      fail<ErrorKind::callback>("tacit_storage.write failed for the {}", role_names[one]);
   });
 }
 

@@ -1,4 +1,4 @@
-// The tensors that a program has bound, of any type, as vectors of float32.
+// Presents the caller's bound tensors, of any type, as flat float32 vectors.
 #pragma once
 
 #include <map>
@@ -16,7 +16,7 @@ struct BoundTensor {
   std::string name;
   void* data = nullptr;
   std::size_t rows = 1, columns = 0;
-  tacit_type type = TACIT_FLOAT32;
+  tacit_dtype type = TACIT_FLOAT32;
 
   [[nodiscard]] std::size_t size() const { return rows * columns; }
 };
@@ -24,14 +24,13 @@ using BoundTensors = std::vector<BoundTensor>;
 
 class ProgramMemory final : public ModelStorage {
  public:
-  // Throws Error for a role or type that does not exist, and where sizes differ from what was bound before.
+  // Throws Error if the role or a type is invalid, or if the sizes differ from an earlier binding.
   void bind(int role, int number, std::span<const tacit_tensor> tensors);
   [[nodiscard]] const BoundTensors& tensors(tacit_role role) const;
-  // Where the gradient of that tensor lies now. False: none have been bound yet, or the library cannot look
-  // there.
+  // Updates the address of one gradient. Returns false if it is not bound, or is accessed through callbacks.
   bool move_gradient(std::size_t tensor, void* data);
-  // From now on tensors are read and written through these functions alone: they may lie on a device.
-  void reach_through(const tacit_home& home);
+  // Routes all further tensor access through `callbacks`, so that the tensors may be on a device.
+  void reach_through(const tacit_storage& home);
 
   void connect(Engine& engine, State /*state*/) override { ops_ = &engine.ops(); }
   Buffer place(std::size_t size) override;
@@ -42,12 +41,12 @@ class ProgramMemory final : public ModelStorage {
   Number format(std::size_t tensor) const override;
 
  private:
-  // Calls `body` for each of the program's roles, with its tensors and the part of the vector that they make.
+  // Calls `body` for each tacit_role that makes up `role`, with its tensors and their slice of `all`.
   template <class Body>
   void each_role(Role role, std::size_t number, Buffer all, const Body& body) const;
 
-  std::map<std::pair<int, int>, BoundTensors> bound_;  // by role and number
-  std::optional<tacit_home> home_;
+  std::map<std::pair<int, int>, BoundTensors> bound_;  // by role and index
+  std::optional<tacit_storage> home_;
   const Ops* ops_ = &host_ops();
 };
 

@@ -9,11 +9,11 @@
 namespace tacit {
 namespace {
 
-void require(int result, const char* what) {
-  if (result != 0) fail("the program's device has failed to {}", what);
+void require(int result, const char* callback) {
+  if (result != 0) fail<ErrorKind::callback>("tacit_device.{} returned error {}", callback, result);
 }
 
-// Vectors of the device as the host sees them.
+// Temporary host copies of device buffers.
 class Copies {
  public:
   explicit Copies(const Ops& device) : device_(device) {}
@@ -41,29 +41,38 @@ class Copies {
 
 }  // namespace
 
+void throw_network_error(int result, const char* callback) {
+  switch (result) {
+    case TACIT_ERROR_TIMEOUT: fail<ErrorKind::timeout>("tacit_network.{} timed out", callback);
+    case TACIT_ERROR_PEER_LOST: fail<ErrorKind::peer_lost>("tacit_network.{} lost a peer", callback);
+    case TACIT_ERROR_INTERRUPTED: fail<ErrorKind::interrupted>("tacit_network.{} was interrupted", callback);
+    default: fail<ErrorKind::callback>("tacit_network.{} returned error {}", callback, result);
+  }
+}
+
 ProgramDevice::ProgramDevice(const tacit_device& device) : device_(known_fields(device)) {
-  if (device_.make == nullptr || device_.drop == nullptr || device_.read == nullptr ||
-      device_.write == nullptr)
-    fail("device: `make`, `drop`, `read` and `write` must be there");
+  if (device_.allocate == nullptr || device_.deallocate == nullptr || device_.copy_to_host == nullptr ||
+      device_.copy_from_host == nullptr)
+    fail("tacit_device: allocate, deallocate, copy_to_host and copy_from_host must not be null");
 }
 
 std::shared_ptr<std::byte> ProgramDevice::make(std::size_t bytes) const {
-  float* made = device_.make(device_.user, (bytes + sizeof(float) - 1) / sizeof(float));
-  if (made == nullptr) fail("the program's device has no room for {} bytes more", bytes);
+  float* made = device_.allocate(device_.user, (bytes + sizeof(float) - 1) / sizeof(float));
+  if (made == nullptr) fail<ErrorKind::callback>("tacit_device.allocate failed to allocate {} bytes", bytes);
   const auto drop = [device = device_](std::byte* memory) {
-    device.drop(device.user, reinterpret_cast<float*>(memory));
+    device.deallocate(device.user, reinterpret_cast<float*>(memory));
   };
   return {reinterpret_cast<std::byte*>(made), drop};
 }
 
 void ProgramDevice::read(Buffer from, Vec to) const {
-  const tacit_lane buffer = lane_of(from);
-  require(device_.read(device_.user, &buffer, to.data()), "read a buffer");
+  const tacit_buffer buffer = lane_of(from);
+  require(device_.copy_to_host(device_.user, &buffer, to.data()), "copy_to_host");
 }
 
 void ProgramDevice::write(ConstVec from, Buffer to) const {
-  const tacit_lane buffer = lane_of(to);
-  require(device_.write(device_.user, from.data(), &buffer), "write a buffer");
+  const tacit_buffer buffer = lane_of(to);
+  require(device_.copy_from_host(device_.user, from.data(), &buffer), "copy_from_host");
 }
 
 void ProgramDevice::copy(Buffer from, Buffer to) const {
@@ -76,9 +85,9 @@ void ProgramDevice::fill(Buffer out, float value) const {
 }
 
 void ProgramDevice::round(Buffer x, Number number) const {
-  const tacit_lane buffer = lane_of(x);
+  const tacit_buffer buffer = lane_of(x);
   if (device_.round != nullptr)
-    return require(device_.round(device_.user, &buffer, type_of(number)), "round a buffer");
+    return require(device_.round(device_.user, &buffer, type_of(number)), "round");
   Copies copies(*this);
   const Buffer copy = copies.of(x);
   host_ops().round(copy, number);
@@ -87,10 +96,10 @@ void ProgramDevice::round(Buffer x, Number number) const {
 
 void ProgramDevice::combine(Buffer out, std::span<const Term> terms) const {
   if (device_.combine != nullptr) {
-    const tacit_lane buffer = lane_of(out);
+    const tacit_buffer buffer = lane_of(out);
     std::vector<tacit_term> all;
     for (const Term& term : terms) all.push_back({term.weight, lane_of(term.buffer)});
-    return require(device_.combine(device_.user, &buffer, all.data(), all.size()), "combine buffers");
+    return require(device_.combine(device_.user, &buffer, all.data(), all.size()), "combine");
   }
   Copies copies(*this);
   std::vector<Term> all;
@@ -103,10 +112,10 @@ void ProgramDevice::combine(Buffer out, std::span<const Term> terms) const {
 void ProgramDevice::mean(std::span<const Buffer> summed, std::span<const Buffer> written) const {
   const Buffer first = written.front();
   if (device_.mean != nullptr) {
-    const tacit_lane buffer = lane_of(first);
-    std::vector<tacit_lane> all;
+    const tacit_buffer buffer = lane_of(first);
+    std::vector<tacit_buffer> all;
     for (const Buffer& one : summed) all.push_back(lane_of(one));
-    require(device_.mean(device_.user, &buffer, all.data(), all.size()), "average buffers");
+    require(device_.mean(device_.user, &buffer, all.data(), all.size()), "mean");
   } else {
     Copies copies(*this);
     const Buffer copy = copies.blank(first);
@@ -124,17 +133,17 @@ double ProgramDevice::dot(Buffer a, Buffer b) const {
 double ProgramDevice::squared_distance(Buffer a, Buffer b) const {
   Copies copies(*this);
   if (device_.squared_distance == nullptr) return host_ops().squared_distance(copies.of(a), copies.of(b));
-  const tacit_lane first = lane_of(a), second = lane_of(b);
+  const tacit_buffer first = lane_of(a), second = lane_of(b);
   double answer = 0;
-  require(device_.squared_distance(device_.user, &first, &second, &answer), "measure a distance");
+  require(device_.squared_distance(device_.user, &first, &second, &answer), "squared_distance");
   return answer;
 }
 
 bool ProgramDevice::finite(Buffer a) const {
-  if (device_.finite == nullptr) return host_ops().finite(Copies(*this).of(a));
-  const tacit_lane buffer = lane_of(a);
+  if (device_.all_finite == nullptr) return host_ops().finite(Copies(*this).of(a));
+  const tacit_buffer buffer = lane_of(a);
   int answer = 0;
-  require(device_.finite(device_.user, &buffer, &answer), "look for infinities");
+  require(device_.all_finite(device_.user, &buffer, &answer), "all_finite");
   return answer != 0;
 }
 

@@ -1,4 +1,4 @@
-// What a program lends: its device as Ops, and how to read structs of other versions.
+// Adapters from the callbacks of tacit/device.h to the library's interfaces.
 #pragma once
 
 #include <algorithm>
@@ -9,28 +9,31 @@
 
 namespace tacit {
 
-// A struct of a program that was compiled against another version, which may have fewer fields than ours, or
-// more.
+// Copies a struct that the caller may have compiled against another version of the header. Missing fields
+// become null, and unknown ones are ignored.
 template <class Struct>
 Struct known_fields(const Struct& given) {
   Struct result{};
-  std::memcpy(&result, &given, std::min(given.bytes, sizeof(Struct)));
+  std::memcpy(&result, &given, std::min(given.struct_size, sizeof(Struct)));
   return result;
 }
 
-inline tacit_type type_of(Number number) {
+inline tacit_dtype type_of(Number number) {
   if (number == Number::float32) return TACIT_FLOAT32;
   return number == Number::fp16 ? TACIT_FLOAT16 : TACIT_BFLOAT16;
 }
 
-inline tacit_lane lane_of(Buffer buffer) {
+inline tacit_buffer lane_of(Buffer buffer) {
   return {buffer.at, buffer.size};
 }
 
-// What the device does not offer, the host does on copies.
+// Throws the Error for a nonzero `result` of the tacit_network callback with the given name.
+[[noreturn]] void throw_network_error(int result, const char* callback);
+
+// Ops on the caller's device. Operations without a callback run on host copies.
 class ProgramDevice final : public Ops {
  public:
-  // Throws Error where something is missing that nobody else can do.
+  // Throws Error if a required callback is null.
   explicit ProgramDevice(const tacit_device& device);
 
   [[nodiscard]] std::shared_ptr<std::byte> make(std::size_t bytes) const override;

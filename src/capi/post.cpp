@@ -8,11 +8,11 @@ namespace {
 
 constexpr const char* abort_key = "abort";
 
-tacit_letter letter(int peer, Buffer buffer, Number type) {
+tacit_message letter(int peer, Buffer buffer, Number type) {
   return {peer, type_of(type), {buffer.at, buffer.size}, nullptr, 0};
 }
 
-tacit_letter letter(int peer, std::span<const std::byte> bytes) {
+tacit_message letter(int peer, std::span<const std::byte> bytes) {
   return {peer, TACIT_FLOAT32, {}, const_cast<std::byte*>(bytes.data()), bytes.size()};
 }
 
@@ -48,11 +48,12 @@ void Post::go(int number) {
       network_.post(network_.user, number, sent_.data(), sent_.size(), received_.data(), received_.size());
   sent_.clear();
   received_.clear();
-  if (result != 0) throw_failure("to post letters");
+  if (result != 0) throw_failure(result, "post");
 }
 
 void Post::wait(int number) const {
-  if (network_.wait(network_.user, number) != 0) throw_failure("while waiting for letters");
+  const int result = network_.wait(network_.user, number);
+  if (result != 0) throw_failure(result, "wait");
 }
 
 void Post::store(const std::string& key, const std::string& value) const {
@@ -72,11 +73,11 @@ void Post::abort(const std::string& reason) const {
   network_.abort(network_.user);
 }
 
-void Post::throw_failure(const char* action) const {
+void Post::throw_failure(int result, const char* action) const {
   const std::string reason = lookup(abort_key);
-  if (reason.empty()) fail("the program's network has failed {}", action);
+  if (reason.empty()) throw_network_error(result, action);
   network_.abort(network_.user);  // other ranks may be waiting for this one
-  throw Error(reason);
+  throw Error(reason, ErrorKind::peer_lost);
 }
 
 }  // namespace tacit

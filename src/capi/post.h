@@ -36,10 +36,10 @@ class Post {
   void abort(const std::string& reason) const;
 
  private:
-  [[noreturn]] void throw_failure(const char* action) const;
+  [[noreturn]] void throw_failure(int result, const char* action) const;
 
   const tacit_network network_;
-  std::vector<tacit_letter> sent_, received_;
+  std::vector<tacit_message> sent_, received_;
 };
 
 }  // namespace tacit

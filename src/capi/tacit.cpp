@@ -1,13 +1,15 @@
-// The C face of the library: sessions of programs that train by themselves.
+// Implements the C API on top of ExternalLoop.
 #include "tacit/tacit.h"
 
 #include <unistd.h>
 
 #include <cstdlib>
 #include <exception>
+#include <filesystem>
 #include <nlohmann/json.hpp>
 #include <optional>
 #include <string>
+#include <type_traits>
 #include <utility>
 
 #include "base/error.h"
@@ -15,92 +17,130 @@
 #include "capi/bound_tensors.h"
 #include "capi/program_world.h"
 #include "method/adjust.h"
-#include "report/report.h"
 #include "session/external_loop.h"
 #include "session/host.h"
 #include "session/json.h"
 
 struct tacit_session {
-  std::shared_ptr<tacit::World> world;
+  std::shared_ptr<tacit::World> backend;
   tacit::LoopSettings settings;
   tacit::ProgramMemory memory;
+  bool interrupted = false;  // the interrupt callback has returned nonzero
   std::optional<tacit::ExternalLoop> loop;
-  std::string news;
-  std::int64_t least = 0;  // processes that go on without others; 0: as the launcher says
+  std::string stats;
+  std::int64_t min_ranks = 0;  // 0: as set by the launcher
   std::optional<double> timeout_s;
-  bool has_network = false;  // of the program's own, which nobody else goes on with
-  pid_t owner = getpid();    // a process that is forked from it has the memory, but neither threads nor peers
+  bool has_network = false;      // the caller has supplied a tacit_network
+  bool optimizer_reset = false;  // by the last step
+  pid_t owner = getpid();        // a forked child inherits the memory, but not the threads or peers
 };
 
 namespace {
 
+using tacit::ErrorKind;
+using tacit::ExternalLoop;
 using tacit::fail;
 
 thread_local std::string last_error;
 
-// Nothing is thrown through C.
-template <class Result, class Body>
-Result guarded(Result failed, const Body& body) {
+tacit_status status_of(ErrorKind kind, tacit_status fallback) {
+  switch (kind) {
+    case ErrorKind::invalid_argument: return TACIT_ERROR_INVALID_ARGUMENT;
+    case ErrorKind::call_order: return TACIT_ERROR_CALL_ORDER;
+    case ErrorKind::timeout: return TACIT_ERROR_TIMEOUT;
+    case ErrorKind::peer_lost: return TACIT_ERROR_PEER_LOST;
+    case ErrorKind::interrupted: return TACIT_ERROR_INTERRUPTED;
+    case ErrorKind::io: return TACIT_ERROR_IO;
+    case ErrorKind::callback: return TACIT_ERROR_CALLBACK;
+    case ErrorKind::other: return TACIT_ERROR_OTHER;
+    case ErrorKind::unspecified: break;
+  }
+  return fallback;
+}
+
+// Returns the result of `body`, or TACIT_OK if it has none, and converts exceptions to a status. An Error of
+// unspecified kind becomes `fallback`.
+template <class Body>
+int guarded(tacit_status fallback, const Body& body) {
   try {
-    return body();
+    if constexpr (std::is_void_v<decltype(body())>) {
+      body();
+      return TACIT_OK;
+    } else {
+      return body();
+    }
   } catch (const std::exception& error) {
     last_error = error.what();
-    return failed;
+    if (const auto* known = dynamic_cast<const tacit::Error*>(&error))
+      return status_of(known->kind(), fallback);
+    const bool is_io = dynamic_cast<const std::filesystem::filesystem_error*>(&error) != nullptr;
+    return is_io ? TACIT_ERROR_IO : TACIT_ERROR_OTHER;
   }
 }
 
-// 0 where it has been done.
+// Like `guarded`, for calls that may block. An interrupt aborts the backend, which reports a failed rank.
 template <class Body>
-int done(const Body& body) {
-  return guarded(-1, [&] {
-    body();
-    return 0;
+int interruptible(const tacit_session* session, tacit_status fallback, const Body& body) {
+  const int result = guarded(fallback, body);
+  return result == TACIT_ERROR_PEER_LOST && session->interrupted ? TACIT_ERROR_INTERRUPTED : result;
+}
+
+// Runs `body`, which must precede tacit_start. `name` identifies the call in the error message.
+template <class Body>
+int before_start(tacit_session* session, const char* name, const Body& body) {
+  return interruptible(session, TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    if (session->loop) fail<ErrorKind::call_order>("{}: the session has already been started", name);
+    return body();
   });
 }
 
-bool inherited(const tacit_session* session) {
+bool is_inherited(const tacit_session* session) {
   return session->owner != getpid();
 }
 
-tacit::ExternalLoop& started(tacit_session* session) {
-  if (inherited(session)) fail("the session belongs to the process that this one was forked from");
-  if (!session->loop) fail("the session has not been started; call tacit_start first");
-  return *session->loop;
+// Runs `body` on the loop of a started session.
+template <class Body>
+int with_loop(tacit_session* session, const Body& body, tacit_status fallback = TACIT_ERROR_OTHER) {
+  return interruptible(session, fallback, [&] {
+    if (is_inherited(session))
+      fail<ErrorKind::call_order>("the session belongs to the parent process and cannot be used after fork");
+    if (!session->loop) fail<ErrorKind::call_order>("the session has not been started; call tacit_start first");
+    return body(*session->loop);
+  });
 }
 
-// Whole numbers of at least 0.
-template <class Number>
-void read_number(const std::string& key, const std::string& value, Number& to) {
-  const auto number = tacit::number_in<Number>(value);
-  if (!number || *number < 0) fail("{}: a whole number of at least 0 is wanted, got '{}'", key, value);
+template <class Integer>
+void parse_count(const std::string& key, const std::string& value, Integer& to) {
+  const auto number = tacit::number_in<Integer>(value);
+  if (!number || *number < 0) fail("{} must be a non-negative integer, got '{}'", key, value);
   to = *number;
 }
 
-void read_flag(const std::string& key, const std::string& value, bool& to) {
+void parse_flag(const std::string& key, const std::string& value, bool& to) {
   if (value != "0" && value != "1") fail("{} must be 0 or 1, got '{}'", key, value);
   to = value == "1";
 }
 
-void set(tacit_session& session, const std::string& key, const std::string& value) {
+void apply_setting(tacit_session& session, const std::string& key, const std::string& value) {
   tacit::LoopSettings& settings = session.settings;
   tacit::RunOptions& options = settings.options;
-  if (key == "world") return void(settings.world = value);
-  if (key == "folder") return void(options.folder = value);
+  if (key == "backend") return void(settings.world = value);
+  if (key == "output_dir") return void(options.folder = value);
   if (key == "resume") return void(options.resume = value);
-  if (key == "least") return read_number(key, value, session.least);
-  if (key == "steps") return read_number(key, value, options.steps);
-  if (key == "sample") return read_number(key, value, options.sample);
-  if (key == "save") return read_number(key, value, options.save);
-  if (key == "keep") return read_number(key, value, options.keep);
-  if (key == "batch") return read_number(key, value, settings.batch);
-  if (key == "epoch") return read_number(key, value, settings.epoch);
-  if (key == "state") return read_number(key, value, settings.state);
-  if (key == "guard") return read_flag(key, value, settings.guard);
-  if (key == "average_in_backward") return read_flag(key, value, settings.average_in_backward);
+  if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
+  if (key == "steps") return parse_count(key, value, options.steps);
+  if (key == "log_every") return parse_count(key, value, options.sample);
+  if (key == "save_every") return parse_count(key, value, options.save);
+  if (key == "keep_checkpoints") return parse_count(key, value, options.keep);
+  if (key == "batch_size") return parse_count(key, value, settings.batch);
+  if (key == "steps_per_epoch") return parse_count(key, value, settings.epoch);
+  if (key == "state_count") return parse_count(key, value, settings.state);
+  if (key == "guard") return parse_flag(key, value, settings.guard);
+  if (key == "average_in_backward") return parse_flag(key, value, settings.average_in_backward);
   if (key == "timeout_s") {
-    session.timeout_s = tacit::number_in<double>(value);
-    if (!session.timeout_s) fail("timeout_s must be a number of seconds, got '{}'", value);
-    return;
+    const auto seconds = tacit::number_in<double>(value);
+    if (!seconds) fail("timeout_s must be a number of seconds, got '{}'", value);
+    return void(session.timeout_s = seconds);
   }
   tacit::set(settings.recipe, key, value);
 }
@@ -114,74 +154,73 @@ tacit::Layout layout_of(const tacit::BoundTensors& tensors) {
   return layout;
 }
 
-// What a session that has ended well leaves for the next one of this process: its connections.
-struct Idle {
+// The backend of the last session that ended successfully. The next session reuses its connections.
+struct IdleBackend {
   pid_t owner;
-  std::string spelling;
-  std::shared_ptr<tacit::World> world;
+  std::string spec;
+  std::shared_ptr<tacit::World> backend;
 };
 
-// That of a process from which this one was forked is left as it is: its threads are not here.
-Idle& idle() {
-  static Idle* one = nullptr;
-  if (one == nullptr || one->owner != getpid()) one = new Idle{getpid(), {}, {}};
-  return *one;
+// A forked child leaks its parent's instance, whose threads do not exist in the child.
+IdleBackend& idle() {
+  static IdleBackend* instance = nullptr;
+  if (instance == nullptr || instance->owner != getpid()) instance = new IdleBackend{getpid(), {}, {}};
+  return *instance;
 }
 
 void keep_idle(const tacit_session& session) {
-  idle().spelling = session.settings.world;
-  idle().world = session.world;
-  // Registered only now, and each time: it is to say goodbye before OpenSSL ends itself, which may have begun
-  // with this very world.
-  (void)std::atexit([] { idle().world = nullptr; });
+  idle().spec = session.settings.world;
+  idle().backend = session.backend;
+  // The backend must disconnect before OpenSSL's exit handler runs, which this backend may have registered.
+  // Handlers run in reverse order, so register this one again each time.
+  (void)std::atexit([] { idle().backend = nullptr; });
 }
 
-// Before the start; what is wrong is said there.
-tacit::Identity launched() {
-  return guarded(tacit::Identity{}, [] { return tacit::identify({}, tacit::process_environment(), false); });
+// Returns the rank and size set by the launcher. tacit_start reports an invalid environment.
+tacit::Identity launcher_identity() {
+  try {
+    return tacit::identify({}, tacit::process_environment(), false);
+  } catch (const std::exception&) {
+    return {};
+  }
 }
 
-void choose_world(tacit_session& session) {
-  std::string& world = session.settings.world;
+void create_backend(tacit_session& session) {
+  std::string& text = session.settings.world;
   if (session.has_network) {
-    if (!world.empty()) fail("world: {} cannot be had beside a network that the program lends", world);
-    if (session.least > 0) {
-      fail(
-          "least: over a process group of the program's own all end where one is lost; leave `group` out, or "
-          "`least`");
-    }
+    if (!text.empty()) fail("backend={} cannot be combined with a process group or tacit_network", text);
+    if (session.min_ranks > 0) fail("min_ranks is not supported with a process group or tacit_network");
     if (session.timeout_s)
       fail("timeout_s has no effect with a process group; pass `timeout` to init_process_group or new_group");
-    world = "program";
+    text = "external";
     return;
   }
-  if (session.world) return;  // it has been asked whether it joins
-  if (world.empty()) world = tacit::launched_world();
+  if (session.backend) return;  // created by tacit_is_joining
+  if (text.empty()) text = tacit::launched_world();
   const auto set_parameter = [&](const char* name, tacit::Value value) {
-    tacit::Spelled spec = tacit::parse_spelled(world);
+    tacit::Spelled spec = tacit::parse_spelled(text);
     tacit::set_in_world(spec, name, std::move(value));
-    world = print(spec);
+    text = print(spec);
   };
-  if (session.least > 0) set_parameter("least", tacit::Value(session.least));
+  if (session.min_ranks > 0) set_parameter("least", tacit::Value(session.min_ranks));
   if (session.timeout_s) set_parameter("timeout_s", tacit::Value(*session.timeout_s));
-  const auto left = std::exchange(idle().world, nullptr);
-  session.world = left && idle().spelling == world ? left : tacit::worlds().make(world);
+  const auto previous = std::exchange(idle().backend, nullptr);
+  session.backend = previous && idle().spec == text ? previous : tacit::worlds().make(text);
 }
 
 void start(tacit_session& session) {
-  constexpr const char* types[] = {"float32", "float64", "float16", "bfloat16"};
+  constexpr const char* dtypes[] = {"float32", "float64", "float16", "bfloat16"};
   tacit::LoopSettings& settings = session.settings;
-  if (session.loop) fail("the session has been started before; open another one");
   const tacit::BoundTensors& parameters = session.memory.tensors(TACIT_PARAMETERS);
   settings.layout = layout_of(parameters);
-  settings.statistics = layout_of(session.memory.tensors(TACIT_MEANS));
+  settings.statistics = layout_of(session.memory.tensors(TACIT_RUNNING_MEANS));
   settings.facts.clear();
-  for (const tacit::BoundTensor& one : parameters)
-    settings.facts.push_back({"type of " + one.name, types[one.type]});
+  for (const tacit::BoundTensor& tensor : parameters)
+    settings.facts.push_back({"type of " + tensor.name, dtypes[tensor.type]});
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
   settings.options.endless = true;
-  choose_world(session);
-  session.loop.emplace(settings, *session.world, session.memory);
+  create_backend(session);
+  session.loop.emplace(settings, *session.backend, session.memory);
 }
 
 }  // namespace
@@ -194,186 +233,187 @@ const char* tacit_version(void) {
   return TACIT_VERSION;
 }
 
-const char* tacit_error(void) {
+const char* tacit_last_error(void) {
   return last_error.c_str();
 }
 
-tacit_session* tacit_open(const char* recipe) {
-  return guarded<tacit_session*>(nullptr, [&] {
-    auto session = std::make_unique<tacit_session>();
-    const std::string text = recipe;
+int tacit_open(const char* method, tacit_session** session) {
+  *session = nullptr;
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    auto created = std::make_unique<tacit_session>();
+    const std::string text = method != nullptr ? method : "auto";
     const bool is_toml = tacit::is_recipe_text(text);
-    session->settings.method = is_toml ? "recipe" : text;
-    session->settings.recipe = is_toml ? tacit::parse_recipe(text) : tacit::load_recipe(text);
-    session->settings.options.steps = 0;
-    return session.release();
+    created->settings.method = is_toml ? "recipe" : text;
+    created->settings.recipe = is_toml ? tacit::parse_recipe(text) : tacit::load_recipe(text);
+    created->settings.options.steps = 0;
+    *session = created.release();
   });
 }
 
 int tacit_set(tacit_session* session, const char* key, const char* value) {
-  return done([&] {
-    if (session->loop) fail("{}: the session has been started; set it before", key);
-    set(*session, key, value);
-  });
+  return before_start(session, key, [&] { apply_setting(*session, key, value); });
 }
 
-// NOLINTNEXTLINE(readability-function-size): programs have been compiled against it
-int tacit_bind(tacit_session* session, int role, int number, const tacit_tensor* tensors, size_t count) {
-  return done([&] { session->memory.bind(role, number, {tensors, count}); });
+// NOLINTNEXTLINE(readability-function-size): the parameter list is part of the ABI
+int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* tensors, size_t count) {
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] { session->memory.bind(role, index, {tensors, count}); });
 }
 
-int tacit_lend_home(tacit_session* session, const tacit_home* home) {
-  return done([&] { session->memory.reach_through(*home); });
+int tacit_set_storage(tacit_session* session, const tacit_storage* storage) {
+  return before_start(session, __func__, [&] { session->memory.reach_through(*storage); });
 }
 
-int tacit_lend_network(tacit_session* session, const tacit_network* network, const tacit_device* device) {
-  return done([&] {
-    session->world = std::make_shared<tacit::ProgramWorld>(*network, device);
+int tacit_set_network(tacit_session* session, const tacit_network* network, const tacit_device* device) {
+  return before_start(session, __func__, [&] {
+    session->backend = std::make_shared<tacit::ProgramWorld>(*network, device);
     session->has_network = true;
   });
 }
 
-int tacit_heed(tacit_session* session, int (*interrupted)(void* user), void* user) {
-  return done([&] {
-    if (session->loop) fail("the session has been started; say before what it is to heed");
-    session->settings.interrupted = [=] { return interrupted(user) != 0; };
+int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user) {
+  return before_start(session, __func__, [&] {
+    session->settings.interrupted = [=] {
+      if (interrupted == nullptr || interrupted(user) == 0) return false;
+      session->interrupted = true;
+      return true;
+    };
   });
 }
 
-int tacit_joins(tacit_session* session) {
-  return guarded(-1, [&] {
-    if (idle().world || session->has_network) return 0;  // it has trained with them before, or cannot join
-    choose_world(*session);
-    return session->world->joins() ? 1 : 0;
+int tacit_is_joining(tacit_session* session) {
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    if (idle().backend || session->has_network) return 0;  // already a member, or unable to join
+    create_backend(*session);
+    return session->backend->joins() ? 1 : 0;
   });
 }
 
 int tacit_start(tacit_session* session) {
-  return done([&] { start(*session); });
+  return before_start(session, __func__, [&] { start(*session); });
 }
 
 int tacit_rank(const tacit_session* session) {
-  return session->loop ? session->loop->rank() : launched().rank;
+  return session->loop ? session->loop->rank() : launcher_identity().rank;
 }
 
 int tacit_size(const tacit_session* session) {
-  return session->loop ? session->loop->size() : launched().size;
+  return session->loop ? session->loop->size() : launcher_identity().size;
 }
 
 int tacit_generation(const tacit_session* session) {
   return session->loop ? static_cast<int>(session->loop->generation()) : 1;
 }
 
-int tacit_wants(const tacit_session* session, int role) {
-  if (role == TACIT_PARAMETERS) return 1;
-  if (!session->loop) return 0;
-  if (role == TACIT_STATE) return session->loop->wants_state();
-  if (role == TACIT_LOSS) return session->loop->wants_loss() ? 1 : 0;
-  if (role != TACIT_GRADIENTS || !session->loop->wants_gradients()) return 0;
-  if (session->loop->averages_gradients()) return 3;
-  return session->loop->shares_gradients_only() ? 2 : 1;
+int tacit_get_gradient_mode(const tacit_session* session) {
+  if (!session->loop || !session->loop->wants_gradients()) return TACIT_GRADIENT_MODE_UNUSED;
+  if (session->loop->averages_gradients()) return TACIT_GRADIENT_MODE_EXPLICIT;
+  return session->loop->shares_gradients_only() ? TACIT_GRADIENT_MODE_ONLY : TACIT_GRADIENT_MODE_MIXED;
 }
 
-int tacit_begin_step(tacit_session* session, double loss, double rate) {
-  return tacit_begin_step_if(session, loss, rate, rate > 0);
+int tacit_optimizer_state_count(const tacit_session* session) {
+  return session->loop ? session->loop->wants_state() : 0;
 }
 
-int tacit_mark(tacit_session* session, double mark) {
-  return done([&] { started(session).mark(mark); });
-}
-
-int tacit_gradient_done(tacit_session* session, size_t tensor, void* data) {
-  return done([&] {
-    if (session->memory.move_gradient(tensor, data)) started(session).complete_gradient(tensor);
-  });
-}
-
-int tacit_average_gradients(tacit_session* session, int status, unsigned char* present) {
-  return guarded(-1, [&] {
-    if (status < TACIT_GRADIENT_NORMAL || status > TACIT_GRADIENT_NOT_FINITE)
-      fail("{} is not a tacit_gradient_status", status);
-    const std::span flags(present, present == nullptr ? 0 : session->settings.layout.parts.size());
-    return started(session).average_gradients(static_cast<tacit::GradientStatus>(status), flags) ? 1 : 0;
-  });
-}
-
-int tacit_replace_model(tacit_session* session, int changed) {
-  return done([&] { started(session).replace_model(changed != 0); });
+int tacit_uses_loss(const tacit_session* session) {
+  return session->loop && session->loop->wants_loss() ? 1 : 0;
 }
 
 int tacit_step_flags(const tacit_session* session) {
   if (!session->loop) return 0;
   return (session->loop->has_new_gradients() ? TACIT_STEP_NEW_GRADIENTS : 0) |
-         (session->loop->was_restored() ? TACIT_STEP_RESTORED : 0);
+         (session->loop->was_restored() ? TACIT_STEP_RESTORED : 0) |
+         (session->loop->all_finite() ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
+         (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0);
 }
 
-int tacit_begin_step_if(tacit_session* session, double loss, double rate, int usable) {
-  return guarded(-1, [&] {
-    tacit::ExternalLoop& loop = started(session);
-    if (!loop.begin_step({rate, loss, usable != 0})) return 0;
-    return loop.all_finite() ? 1 : 2;
+int tacit_stats(tacit_session* session, const char** json) {
+  *json = nullptr;
+  return with_loop(session, [&](ExternalLoop& loop) {
+    const tacit::Summary summary = loop.news();
+    auto document = tacit::json_of(summary);
+    document["warnings"] = summary.info.warnings;
+    session->stats = tacit::text_of(document);
+    *json = session->stats.c_str();
+  });
+}
+
+int tacit_warning_count(const tacit_session* session) {
+  return session->loop ? static_cast<int>(session->loop->warnings()) : 0;
+}
+
+int tacit_begin_step(tacit_session* session, double loss, double lr, int valid) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    session->optimizer_reset = false;
+    return loop.begin_step({lr, loss, valid != 0}) ? TACIT_UPDATE_APPLY : TACIT_UPDATE_SKIP;
   });
 }
 
 int tacit_end_step(tacit_session* session) {
-  return guarded(-1, [&] { return started(session).end_step() ? 1 : 0; });
+  return with_loop(session, [&](ExternalLoop& loop) { session->optimizer_reset = loop.end_step(); });
 }
 
-int tacit_leave_step(tacit_session* session) {
-  return done([&] { started(session).leave_step(); });
+int tacit_end_step_async(tacit_session* session) {
+  return with_loop(session, [](ExternalLoop& loop) { loop.leave_step(); });
 }
 
-int tacit_average(tacit_session* session) {
-  return done([&] { started(session).average(); });
+int tacit_gradient_ready(tacit_session* session, size_t tensor, void* data) {
+  if (!session->memory.move_gradient(tensor, data)) return TACIT_OK;
+  return with_loop(session, [&](ExternalLoop& loop) { loop.complete_gradient(tensor); });
 }
 
-int tacit_restore(tacit_session* session) {
-  return done([&] { started(session).restore(); });
+int tacit_average_gradients(tacit_session* session, int status, unsigned char* present) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    if (status < TACIT_GRADIENT_NORMAL || status > TACIT_GRADIENT_NOT_FINITE)
+      fail<ErrorKind::invalid_argument>("{} is not a tacit_gradient_status", status);
+    const std::span flags(present, present == nullptr ? 0 : session->settings.layout.parts.size());
+    const bool averaged = loop.average_gradients(static_cast<tacit::GradientStatus>(status), flags);
+    return averaged ? TACIT_UPDATE_APPLY : TACIT_UPDATE_SKIP;
+  });
+}
+
+int tacit_fingerprint_batch(tacit_session* session, double fingerprint) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.mark(fingerprint); });
+}
+
+int tacit_average_model(tacit_session* session) {
+  return with_loop(session, [](ExternalLoop& loop) { loop.average(); });
+}
+
+int tacit_restore_model(tacit_session* session) {
+  return with_loop(session, [](ExternalLoop& loop) { loop.restore(); });
+}
+
+int tacit_replace_model(tacit_session* session, int changed) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.replace_model(changed != 0); });
 }
 
 int tacit_save(tacit_session* session, const char* path) {
-  return done([&] { started(session).save(path); });
+  return with_loop(session, [&](ExternalLoop& loop) { loop.save(path); }, TACIT_ERROR_IO);
 }
 
 int tacit_load(tacit_session* session, const char* path) {
-  return done([&] { started(session).load(path); });
-}
-
-const char* tacit_news(tacit_session* session) {
-  return guarded<const char*>(nullptr, [&] {
-    const tacit::Summary summary = started(session).news();
-    auto document = tacit::json_of(summary);
-    document["warnings"] = summary.info.warnings;
-    session->news = tacit::text_of(document);
-    return session->news.c_str();
-  });
-}
-
-int tacit_warnings(const tacit_session* session) {
-  return session->loop ? static_cast<int>(session->loop->warnings()) : 0;
+  return with_loop(session, [&](ExternalLoop& loop) { loop.load(path); }, TACIT_ERROR_IO);
 }
 
 int tacit_end(tacit_session* session) {
-  return done([&] {
-    started(session).end();
-    if (!session->has_network && session->world) keep_idle(*session);
-    const auto& folder = session->settings.options.folder;
-    if (session->loop->rank() == 0 && !folder.empty()) tacit::write_report({folder}, folder / "report.html");
+  return with_loop(session, [&](ExternalLoop& loop) {
+    loop.end();
+    if (!session->has_network && session->backend) keep_idle(*session);
   });
 }
 
-int tacit_meet_at_exit(tacit_session* session, double timeout_s) {
-  return done([&] { started(session).meet_at_exit(timeout_s); });
+int tacit_request_leave(tacit_session* session) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    if (!loop.leave()) return 0;
+    session->backend = nullptr;  // disconnects, which notifies the other ranks
+    return 1;
+  });
 }
 
-int tacit_leave(tacit_session* session) {
-  return guarded(-1, [&] {
-    const bool left = started(session).leave();
-    if (left) session->world = nullptr;  // the others hear of it now
-    return left ? 1 : 0;
-  });
+int tacit_exit_barrier(tacit_session* session, double timeout_s) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.meet_at_exit(timeout_s); });
 }
 
 void tacit_close(tacit_session* session) {
-  if (!inherited(session)) delete session;
+  if (session != nullptr && !is_inherited(session)) delete session;
 }

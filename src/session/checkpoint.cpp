@@ -103,7 +103,7 @@ std::string described(double newest) {
 void make(const fs::path& path) {
   std::error_code error;
   fs::create_directories(path, error);
-  if (error) fail("{} cannot be made: {}; choose another folder with --out", path.string(), error.message());
+  if (error) fail<ErrorKind::io>("{} cannot be made: {}; choose another folder with --out", path.string(), error.message());
 }
 
 // What a killed process was writing.
@@ -192,7 +192,7 @@ std::optional<Checkpoint> newest_checkpoint(const fs::path& path) {
 
 Checkpoint find_checkpoint(const fs::path& path) {
   if (const auto newest = newest_checkpoint(path)) return *newest;
-  fail("{} holds no complete checkpoint; give --resume the folder of a run that left one", path.string());
+  fail<ErrorKind::io>("{} holds no complete checkpoint; give --resume the folder of a run that left one", path.string());
 }
 
 std::optional<Recipe> recipe_before(const Checkpoint& checkpoint, const Recipe& now) {
@@ -218,7 +218,7 @@ void load_state(const Checkpoint& checkpoint, int rank, const State& state) {
   } catch (const Error& error) {
     for (const Checkpoint& other : all_sealed(checkpoint.folder.parent_path())) {
       if (other.step >= checkpoint.step) continue;
-      fail("{}; the checkpoint before it is {}", error.what(), other.folder.string());
+      fail<ErrorKind::io>("{}; the checkpoint before it is {}", error.what(), other.folder.string());
     }
     throw;
   }
@@ -266,7 +266,7 @@ fs::path fresh_folder(const fs::path& parent, const std::string& name) {
     std::error_code error;
     if (fs::create_directory(path, error)) return path;
     if (error)
-      fail("{} cannot be made: {}; choose another folder with --out", path.string(), error.message());
+      fail<ErrorKind::io>("{} cannot be made: {}; choose another folder with --out", path.string(), error.message());
   }
 }
 

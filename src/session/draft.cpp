@@ -104,7 +104,7 @@ std::string read_file(const std::filesystem::path& path) {
   std::ifstream file(path, std::ios::binary | std::ios::ate);
   const std::streamoff size = file ? static_cast<std::streamoff>(file.tellg()) : 0;
   std::string bytes(static_cast<std::size_t>(std::max<std::streamoff>(0, size)), '\0');
-  if (!file.seekg(0).read(bytes.data(), size)) fail("{} cannot be read", path.string());
+  if (!file.seekg(0).read(bytes.data(), size)) fail<ErrorKind::io>("{} cannot be read", path.string());
   return bytes;
 }
 

@@ -16,7 +16,7 @@ namespace tacit {
 // There is no room on a disk, or it has failed: a run can go on without what should have been written.
 class Unwritten : public Error {
  public:
-  using Error::Error;
+  explicit Unwritten(const std::string& message) : Error(message, ErrorKind::io) {}
 };
 
 // Written as PATH.partial and renamed by `keep`. One that is never kept stays behind as .partial, unless it

@@ -482,9 +482,9 @@ void ExternalLoop::complete_gradient(std::size_t tensor) {
     are_final_.resize(parts.size());
     all_final_from_ = parts.size();
   }
-  if (tensor >= parts.size()) fail("there is no tensor {} of {}", tensor, parts.size());
+  if (tensor >= parts.size()) fail<ErrorKind::invalid_argument>("there is no tensor {} of {}", tensor, parts.size());
   if (are_final_[tensor])
-    fail(
+    fail<ErrorKind::call_order>(
         "{} has a gradient a second time in one step, and the first may have left; where batches "
         "are added up, gradients cannot leave early",
         parts[tensor].name);
@@ -495,14 +495,14 @@ void ExternalLoop::complete_gradient(std::size_t tensor) {
 }
 
 bool ExternalLoop::begin_step(const LoopBatch& batch) {
-  if (has_left()) fail("this rank has left the run; end its program");
+  if (has_left()) fail<ErrorKind::call_order>("this rank has left the run; end its program");
   if (request_ == Request::nothing && summary_.ending == Ending::stopped)
-    fail("the run was ended by a rank that left, and may not go on without it: see `least`");
+    fail<ErrorKind::peer_lost>("the run was ended by a rank that left, and may not go on without it: see `least`");
   if (request_ == Request::nothing)
-    fail("the run has ended after its {} steps; give it more", summary_.last.step);
-  if (request_ == Request::update) fail("a step has begun already; end it first");
+    fail<ErrorKind::call_order>("the run has ended after its {} steps; give it more", summary_.last.step);
+  if (request_ == Request::update) fail<ErrorKind::call_order>("a step has begun already; end it first");
   if (wants_loss_ && batch.usable && std::isnan(batch.loss)) {
-    fail("schedule: {} adapts to the loss, which this step was not told; give it the loss of each batch",
+    fail<ErrorKind::invalid_argument>("schedule: {} adapts to the loss, which this step was not told; give it the loss of each batch",
          print(settings_.recipe.schedule));
   }
   agree_on_model();
@@ -519,13 +519,13 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
 }
 
 void ExternalLoop::leave_step() {
-  if (request_ != Request::update || left_) fail("no step has begun that could be left");
+  if (request_ != Request::update || left_) fail<ErrorKind::call_order>("no step has begun that could be left");
   left_ = true;
   hand_over();
 }
 
 bool ExternalLoop::end_step() {
-  if (request_ != Request::update) fail("no step has begun that could be ended");
+  if (request_ != Request::update) fail<ErrorKind::call_order>("no step has begun that could be ended");
   if (!left_) hand_over();
   left_ = false;
   await();
@@ -533,7 +533,7 @@ bool ExternalLoop::end_step() {
 }
 
 const Summary& ExternalLoop::end() {
-  if (request_ == Request::update) fail("a step has begun; end it first");
+  if (request_ == Request::update) fail<ErrorKind::call_order>("a step has begun; end it first");
   if (request_ == Request::batch && !exiting_) agree_on_model();
   drained_ = true;
   collectives_.end();

@@ -16,11 +16,11 @@ void ExternalLoop::expect_all_ranks(const std::string& call, const CollectiveMon
 }
 
 void ExternalLoop::expect_no_gradients() const {
-  if (!are_final_.empty()) fail("gradients of the next step may have left already; do this after the step");
+  if (!are_final_.empty()) fail<ErrorKind::call_order>("gradients of the next step may have left already; do this after the step");
 }
 
 void ExternalLoop::run_errand(std::function<void()> errand) {
-  if (request_ != Request::batch) fail("this must be called between steps, before end()");
+  if (request_ != Request::batch) fail<ErrorKind::call_order>("this must be called between steps, before end()");
   std::exception_ptr wrong;  // the program's own mistakes do not end the run
   errand_ = [&] {
     try {
@@ -37,7 +37,7 @@ void ExternalLoop::run_errand(std::function<void()> errand) {
 
 // A joining rank skips collectives until it has reached the others' step: they have completed them before.
 bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned char> present) {
-  if (!averages_gradients()) fail("this session averages gradients in the step; see tacit_wants");
+  if (!averages_gradients()) fail<ErrorKind::call_order>("this session averages gradients in the step; see tacit_get_gradient_mode");
   agree_on_model();
   bool usable = true;
   run_errand([&] {
@@ -148,7 +148,7 @@ void ExternalLoop::restore() {
   if (request_ == Request::nothing && !failure_) return;
   run_errand([&] {
     if (!replica_->has_snapshot())
-      fail("restore: the model has not been averaged, so there is nothing to go back to");
+      fail<ErrorKind::call_order>("restore: the model has not been averaged, so there is nothing to go back to");
     replica_->restore();
   });
 }

@@ -80,7 +80,7 @@ class Reader final : public Archive {
 
   explicit Reader(const std::filesystem::path& file) : path_(file.string()), bytes_(read_file(file)) {
     std::string_view rest = bytes_;
-    if (!rest.starts_with(magic)) fail("{} is not a checkpoint that this version reads", path_);
+    if (!rest.starts_with(magic)) fail<ErrorKind::io>("{} is not a checkpoint that this version reads", path_);
     rest.remove_prefix(magic.size());
     for (std::uint64_t count = 0; index(rest, count); ++count) {
     }
@@ -105,7 +105,7 @@ class Reader final : public Archive {
     const char* data;
   };
 
-  [[noreturn]] void damaged() const { fail("{} is truncated or corrupt", path_); }
+  [[noreturn]] void damaged() const { fail<ErrorKind::io>("{} is truncated or corrupt", path_); }
 
   std::string_view take(std::string_view& rest, std::size_t size) const {
     if (rest.size() < size) damaged();

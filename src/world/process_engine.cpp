@@ -158,7 +158,7 @@ void ProcessEngine::give_up(int id, double since) const {
   const Status status = waiting(id, since);
   const std::string whom = status.peer < 0 ? "the others to read what it sent"
                                            : describe(wire_.number(status.peer), wire_.member(status.peer));
-  fail(
+  fail<ErrorKind::timeout>(
       "{}: waited {:.0f} s at step {} for {} ({}, phase {}, {:.0f} of {:.0f} bytes came, none for {:.3g} s); "
       "it is stuck or far slower: see `timeout_s`. The others, when last heard of:\n{}",
       describe(wire_.number(seat_.rank), wire_.member(seat_.rank)), status.now - since, status.step, whom,

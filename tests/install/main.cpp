@@ -1,10 +1,17 @@
+// Uses an installed tacit through its public headers.
+#include <tacit/device.h>
+#include <tacit/session.h>
+
 #include <cstdio>
 
-#include "topology/topology.h"
-
 int main() {
-  tacit::Neighbours row;
-  tacit::topologies().make("ring")->on(5)->at(0, 0, row);
-  std::printf("node 0 hears %zu nodes\n", row.from.size());
-  return row.from.size() == 2 ? 0 : 1;
+  float weight = 0, gradient = 1;
+  tacit::Session session;
+  session.bind(TACIT_PARAMETERS, {{"weight", &weight, 1, 1, TACIT_FLOAT32}});
+  session.bind(TACIT_GRADIENTS, {{"weight", &gradient, 1, 1, TACIT_FLOAT32}});
+  session.start();
+  session.step(1, 0.5, [&] { weight -= 0.5F * gradient; });
+  session.end();
+  std::printf("tacit %s, weight %g\n", tacit_version(), weight);
+  return tacit_abi() == TACIT_ABI && weight == -0.5F ? 0 : 1;
 }

@@ -7,6 +7,8 @@ set(TACIT_MPIRUN ${matching} CACHE FILEPATH "Starts the jobs of the tests of the
 
 add_executable(rounds_node rounds_node.cpp)
 target_link_libraries(rounds_node PRIVATE tacit)
+add_executable(status_node status_node.cpp)
+target_link_libraries(status_node PRIVATE tacit_c)
 add_executable(own_mpi_node own_mpi_node.cpp)
 target_link_libraries(own_mpi_node PRIVATE tacit MPI::MPI_CXX)
 target_compile_definitions(own_mpi_node PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
@@ -14,7 +16,7 @@ target_compile_definitions(own_mpi_node PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPIC
 function(mpi_test name class seconds)
   add_test(NAME Mpi.${name} COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/mpi_test.py ${class})
   set_tests_properties(Mpi.${name} PROPERTIES LABELS mpi TIMEOUT ${seconds} PROCESSORS 2 ENVIRONMENT
-    "TACIT_MPIRUN=${TACIT_MPIRUN};TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_LAW_NODE=$<TARGET_FILE:law_node>;TACIT_ROUNDS_NODE=$<TARGET_FILE:rounds_node>;TACIT_OWN_MPI_NODE=$<TARGET_FILE:own_mpi_node>")
+    "TACIT_MPIRUN=${TACIT_MPIRUN};TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_LAW_NODE=$<TARGET_FILE:law_node>;TACIT_ROUNDS_NODE=$<TARGET_FILE:rounds_node>;TACIT_STATUS_NODE=$<TARGET_FILE:status_node>;TACIT_OWN_MPI_NODE=$<TARGET_FILE:own_mpi_node>")
 endfunction()
 mpi_test(GivesTheSameBitsAsThreads Laws 600)
 mpi_test(BringsEveryRoundHome Rounds 600)

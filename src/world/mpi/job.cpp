@@ -47,7 +47,7 @@ int Job::end_before_mpi(MPI_Comm /*self*/, int /*key*/, void* /*value*/, void* /
   if (job != nullptr && job->runs_ && !program_ends) {
     const std::string what = "the program called MPI_Finalize before its session had ended: end that first";
     fmt::print(stderr, "tacit: mpi: {}\n", what);
-    job->fail_all(what);
+    job->fail_all(Error(what));
   }
   delete job;
   return MPI_SUCCESS;
@@ -88,10 +88,10 @@ void Job::together(const char* where, const Start& start) {
       check(start(&request), where);
     }
     if (wire_.wait_while_moving(over, timeout_s_)) return;
-    fail("{}: waited {:.0f} s for the others to come to {}; see `timeout_s`. When last heard of:\n{}",
+    fail<ErrorKind::timeout>("{}: waited {:.0f} s for the others to come to {}; see `timeout_s`. When last heard of:\n{}",
          processes_.name(), timeout_s_, where, ranks_.others());
   } catch (const std::exception& error) {
-    fail_all(error.what());
+    fail_all(error);
     throw;
   }
 }
@@ -141,12 +141,13 @@ void Job::end_run() {
 
 void Job::finish_messages() {
   if (wire_.wait_while_moving([&] { return !wire_.busy(); }, timeout_s_)) return;
-  fail("{}: no message has left for {} s at the end; see `timeout_s`", processes_.name(), timeout_s_);
+  fail<ErrorKind::timeout>("{}: no message has left for {} s at the end; see `timeout_s`", processes_.name(), timeout_s_);
 }
 
-void Job::fail_all(const std::string& why) {
+void Job::fail_all(const std::exception& error) {
+  const std::string why = error.what();
   failed_ = true;
-  ranks_.abort(why.starts_with("rank ") ? why : fmt::format("{} failed: {}", processes_.name(), why));
+  ranks_.abort(why.starts_with("rank ") ? why : fmt::format("{} failed: {}", processes_.name(), why), kind_for_peers(error));
 }
 
 // Where all processes are about to end in good order they do so together; else the job has failed.

@@ -33,7 +33,7 @@ class Job {
   void begin_run();
   void end_run();
   // This process has failed: the others are told, and the job ends when the program does.
-  void fail_all(const std::string& why);
+  void fail_all(const std::exception& error);
 
  private:
   explicit Job(const std::vector<double>& hosts);

@@ -54,7 +54,7 @@ class Mpi final : public World {
       // Never freed: MPI may still write into their buffers until the process ends.
       static_cast<void>(program.release());
       static_cast<void>(engine.release());
-      job.fail_all(error.what());
+      job.fail_all(error);
       throw;
     }
   }

@@ -268,7 +268,7 @@ void MpiEngine::await_long(const Local& round, int peer, int phase, const std::f
   const double waited_s = now() - begin_s;
   traffic_.waited_s += waited_s;
   if (came) return;
-  fail(
+  fail<ErrorKind::timeout>(
       "{}: waited {:.0f} s at step {} for {} ({}, phase {}); it is stuck or far slower: see `timeout_s`. The "
       "others, when last heard of:\n{}",
       processes_.name(), waited_s, round.step, peer < 0 ? "the others" : processes_.name(peer),

@@ -63,7 +63,7 @@ void check(int result, const char* call) {
   std::array<char, MPI_MAX_ERROR_STRING + 1> text{};
   int size = 0;
   MPI_Error_string(result, text.data(), &size);
-  fail("mpi: {} failed: {}", call, text.data());
+  fail<ErrorKind::other>("mpi: {} failed: {}", call, text.data());
 }
 
 Processes::Processes(const std::vector<double>& said) {

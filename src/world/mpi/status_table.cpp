@@ -40,14 +40,16 @@ void StatusTable::publish(const Status& status) {
   mine_.since = mine_.now - (status.now - status.since);
 }
 
-void StatusTable::abort(const std::string& reason) {
+void StatusTable::abort(const std::string& reason, ErrorKind kind) {
   const std::lock_guard lock(mutex_);
-  if (reason_.empty()) reason_ = reason;
+  if (!reason_.empty()) return;
+  reason_ = reason;
+  kind_ = kind;
 }
 
 void StatusTable::check(double silence_s) {
   const std::lock_guard lock(mutex_);
-  if (!reason_.empty()) throw Error(reason_);
+  if (!reason_.empty()) throw Error(reason_, kind_);
   const double now_s = seconds_now(), bytes = moved();
   if (now_s - looked_s_ < between_looks_s) return;
   const double passed_s = bytes == moved_before_ ? std::min(now_s - looked_s_, longest_look_s) : 0;
@@ -61,8 +63,8 @@ void StatusTable::check(double silence_s) {
     if (&one == &mine_ || (ended && mine_.doing == Doing::ended)) continue;
     if (silent_s_[rank] < (ended ? grace_s : silence_s)) continue;
     const std::string self = processes_.name(), culprit = processes_.name(static_cast<int>(rank));
-    if (ended) fail("{}: {} has ended: see what it said. When last heard of:\n{}", self, culprit, others());
-    fail(
+    if (ended) fail<ErrorKind::peer_lost>("{}: {} has ended: see what it said. When last heard of:\n{}", self, culprit, others());
+    fail<ErrorKind::peer_lost>(
         "{}: nothing has been heard of {} for {:.0f} s: it was stopped, or its host is cut off or overloaded "
         "(see `silence_s`). When last heard of:\n{}",
         self, culprit, silent_s_[rank], others());
@@ -94,6 +96,7 @@ void StatusTable::tell(double moved, std::vector<std::byte>& news) {
   mine_.moved = moved;
   const auto ranks = std::as_bytes(std::span(ranks_)), reason = std::as_bytes(std::span(reason_));
   news.insert(news.end(), ranks.begin(), ranks.end());
+  news.push_back(static_cast<std::byte>(kind_));
   news.insert(news.end(), reason.begin(), reason.end());
 }
 
@@ -105,7 +108,9 @@ void StatusTable::hear(std::span<const std::byte> news) {
     if (theirs.beat > one.beat) one = theirs;
     news = news.subspan(sizeof theirs);
   }
-  if (reason_.empty()) reason_.assign(reinterpret_cast<const char*>(news.data()), news.size());
+  if (!reason_.empty()) return;
+  kind_ = static_cast<ErrorKind>(news.front());
+  reason_.assign(reinterpret_cast<const char*>(news.data()) + 1, news.size() - 1);
 }
 
 }  // namespace tacit::mpi

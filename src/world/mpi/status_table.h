@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "base/error.h"
 #include "world/mpi/processes.h"
 
 namespace tacit::mpi {
@@ -19,7 +20,7 @@ class StatusTable {
   // What this rank does; nothing more once it has ended.
   void publish(const Status& status);
   // The job ends; the first reason counts.
-  void abort(const std::string& reason);
+  void abort(const std::string& reason, ErrorKind kind = ErrorKind::peer_lost);
 
   // Throws Error where the job ends, where a rank has ended, and where one has shown no sign of life for so
   // long while no bytes moved, which hold up news. To be called again and again by who waits for others.
@@ -40,6 +41,7 @@ class StatusTable {
   std::vector<Status> ranks_;  // the one with more beats is the newer one
   Status& mine_;
   std::string reason_;
+  ErrorKind kind_ = ErrorKind::peer_lost;
   std::vector<long> beats_;       // of each rank, when last looked at
   std::vector<double> silent_s_;  // for how long they have been the same, or the rank has ended
   double looked_s_ = 0, moved_before_ = 0;

@@ -92,7 +92,7 @@ std::string Control::gather(Cause cause, const std::string& text, const Answer& 
 }
 
 void Control::say(Cause cause, const std::string& text, const Answer& answer) {
-  if (const auto failure = members_.failure()) throw_failed(*failure);
+  if (const auto failure = members_.failure()) throw_failed(*failure, members_.failure_kind());
   const Part part{++round_, cause, text};
   (void)message(MessageType::part, pack(part));  // too long for the others is too long for all
   loop_.post([this, part, answer] { contribute(part, answer); });
@@ -114,8 +114,8 @@ void Control::hand_out(const Part& whole) {
   });
 }
 
-void Control::fail(int culprit, const std::string& what, std::uint32_t play) {
-  const Complaint told{culprit, what.substr(0, longest_complaint), false, play};
+void Control::fail(int culprit, const std::string& what, std::uint32_t play, ErrorKind kind) {
+  const Complaint told{culprit, what.substr(0, longest_complaint), false, play, kind};
   loop_.post([this, told] { report(told); });
 }
 
@@ -144,7 +144,7 @@ void Control::turn_away(AuthenticatedPeer peer, const std::string& why, int cent
   const ControlChannel::Callbacks callbacks{deaf, [this](const auto&) { tell_if_alone(); }};
   auto& channel =
       turned_away_.emplace_back(std::make_unique<ControlChannel>(std::move(peer.stream), callbacks));
-  if (!why.empty()) channel->say(MessageType::failed, pack(Complaint{0, why}));
+  if (!why.empty()) channel->say(MessageType::failed, pack(Complaint{.what = why, .kind = ErrorKind::invalid_argument}));
   channel->say(MessageType::bye, centre < 0 ? "" : pack(centre));
 }
 
@@ -265,7 +265,11 @@ class Client final : public Control {
         in_round_ = false;
         return members_.regroup(next);
       }
-      case MessageType::failed: members_.fail(unpack<Complaint>(text).what); return say_goodbye();
+      case MessageType::failed: {
+        const auto complaint = unpack<Complaint>(text);
+        members_.fail(complaint.what, complaint.kind);
+        return say_goodbye();
+      }
       case MessageType::bye:
         parted_ways_ = true;
         if (outlives_centre() && !said_goodbye_) {

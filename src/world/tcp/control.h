@@ -72,7 +72,7 @@ class Control {
   [[nodiscard]] std::optional<std::string> hear(double seconds);
   // Tells all that the job has failed and at whom; the first to say so counts. `play`: in which it was found.
   // From any thread.
-  void fail(int culprit, const std::string& what, std::uint32_t play);
+  void fail(int culprit, const std::string& what, std::uint32_t play, ErrorKind kind = ErrorKind::peer_lost);
   // From here on rounds are those of another generation. From the node's thread.
   void begin(std::uint32_t generation) { round_ = rounds_before(generation); }
   // Says goodbye, and waits until the others have heard it, and what was said before: as long as silence is

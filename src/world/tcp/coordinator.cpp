@@ -93,7 +93,7 @@ void Coordinator::enter(AuthenticatedPeer peer) {
   if (said_goodbye_ && goes_on()) return turn_away(std::move(peer), "");  // it is to find the next one
   if (const std::string why = refusal_of(peer); !why.empty()) {
     turn_away(std::move(peer), why);
-    if (!assembled_ && !awaits()) declare(why);
+    if (!assembled_ && !awaits()) declare(why, ErrorKind::invalid_argument);
     return;
   }
   const auto rank = static_cast<int>(hello.rank);
@@ -107,7 +107,7 @@ void Coordinator::enter(AuthenticatedPeer peer) {
     members_.introduce(rank, {hello.host, peer.address, "", static_cast<long>(hello.pid), hello.incarnation});
   connect(rank, std::move(peer.stream));
   if (const auto failure = members_.failure())
-    state(rank).channel->say(MessageType::failed, pack(Complaint{rank, *failure}));
+    state(rank).channel->say(MessageType::failed, pack(Complaint{.culprit = rank, .what = *failure, .kind = members_.failure_kind()}));
   members_.change([this] { ++present_; });
   if (assembled_ && !awaits()) {
     tells_all_ = true;
@@ -211,8 +211,9 @@ void Coordinator::admit(int rank, const Part& part) {
   who.rank = rank;
   for (Introduction& one : all)
     std::erase_if(one.facts, [](const Fact& fact) { return fact.name == "resume"; });
+  const ErrorKind kind = refusal ? ErrorKind::peer_lost : ErrorKind::invalid_argument;
   if (!refusal) refusal = difference(all);
-  if (refusal) return state(rank).channel->say(MessageType::failed, pack(Complaint{rank, *refusal}));
+  if (refusal) return state(rank).channel->say(MessageType::failed, pack(Complaint{.culprit = rank, .what = *refusal, .kind = kind}));
   members_.introduce(who);
   state(rank).entry = part;
   go_on_without({}, "");
@@ -270,7 +271,7 @@ void Coordinator::lose(int rank, const std::string& why) {
 void Coordinator::report(const Complaint& complaint, int reporter) {
   RankState& culprit = state(complaint.culprit);
   if (reporter == complaint.culprit)
-    return go_on_without({reporter}, members_.who(reporter) + " failed: " + complaint.what);
+    return go_on_without({reporter}, members_.who(reporter) + " failed: " + complaint.what, "", complaint.kind);
   // Others were members then, or are about to be.
   const bool earlier = complaint.play < plays_before(generation_) || culprit.lost || awaits();
   if (earlier || (std::exchange(complained_, true) && !complaint.certain)) return;
@@ -307,9 +308,9 @@ Generation Coordinator::next_without(const std::vector<int>& lost, const std::st
 // Begins another generation with those who are left, if they are enough. `story`: what to tell where the job
 // fails.
 void Coordinator::go_on_without(const std::vector<int>& lost, const std::string& why,
-                                const std::string& story) {
+                                const std::string& story, ErrorKind kind) {
   if (members_.failure() || (said_goodbye_ && goes_on())) return;  // then they go on without this one, too
-  if (!goes_on()) return declare(why + story);
+  if (!goes_on()) return declare(why + story, kind);
   if (awaits()) {
     for (const int rank : lost) drop(rank);
     return;
@@ -320,7 +321,7 @@ void Coordinator::go_on_without(const std::vector<int>& lost, const std::string&
   }
   const Generation next = next_without(lost, why);
   if (next.members.empty() || next.members.front() != members_.rank()) {
-    return members_.fail(why + story);  // the others go on without this one, as soon as it says goodbye
+    return members_.fail(why + story, kind);  // the others go on without this one, as soon as it says goodbye
   }
   if (std::ssize(next.members) < patience_.least) {
     for (const int rank : lost) drop(rank);
@@ -360,12 +361,12 @@ void Coordinator::begin(const Generation& next) {
   members_.regroup(next);
 }
 
-void Coordinator::declare(const std::string& what) {
+void Coordinator::declare(const std::string& what, ErrorKind kind) {
   if (members_.failure()) return;
   const std::string text = what.substr(0, longest_failure);
-  members_.fail(text);
+  members_.fail(text, kind);
   say_to_all(MessageType::digest, digest());
-  say_to_all(MessageType::failed, pack(Complaint{0, text}));
+  say_to_all(MessageType::failed, pack(Complaint{.what = text, .kind = kind}));
 }
 
 void Coordinator::contribute(const Part& part, const Answer& answer) {
@@ -381,7 +382,7 @@ void Coordinator::take(int rank, Part part) {
     if (!there || (there->round == part.round && there->cause == part.cause)) continue;
     return declare(fmt::format("{} waits {} while {} waits {}: they do not run the same program",
                                members_.who(rank), name_of(part.cause), members_.who(other),
-                               name_of(there->cause)));
+                               name_of(there->cause)), ErrorKind::other);
   }
   for (const auto& one : ranks_) one->unmoved_ticks = 0;
   state(rank).part = std::move(part);
@@ -403,7 +404,7 @@ void Coordinator::complete() {
     say_to_all(MessageType::beat, beat());
     say_to_all(MessageType::whole, pack(whole));
   } catch (const Error& error) {
-    return declare(error.what());
+    return declare(error.what(), error.kind());
   }
   whole_ = std::move(whole);
   hand_out_once_said();
@@ -500,7 +501,7 @@ void Coordinator::watch_round() {
   go_on_without(
       late,
       fmt::format("waited {:.0f} s for {} {}; see `timeout_s`", patience_.timeout_s, name_of(late), cause),
-      lines);
+      lines, ErrorKind::timeout);
 }
 
 void Coordinator::say_to_all(MessageType type, const std::string& text) {

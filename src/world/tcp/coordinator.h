@@ -32,7 +32,7 @@ class Coordinator final : public Control {
   // Who has not come. On the loop's thread.
   [[nodiscard]] std::vector<int> missing() const;
   // The job has failed, in the very words. On the loop's thread.
-  void declare(const std::string& what);
+  void declare(const std::string& what, ErrorKind kind = ErrorKind::peer_lost);
 
  private:
   struct RankState;
@@ -60,7 +60,7 @@ class Coordinator final : public Control {
   void watch();
   void watch_round();
   [[nodiscard]] Generation next_without(const std::vector<int>& lost, const std::string& why) const;
-  void go_on_without(const std::vector<int>& lost, const std::string& why, const std::string& story = "");
+  void go_on_without(const std::vector<int>& lost, const std::string& why, const std::string& story = "", ErrorKind kind = ErrorKind::peer_lost);
   void say_to_all(MessageType type, const std::string& text);
   [[nodiscard]] std::string digest() const;
   [[nodiscard]] RankState& state(int rank) const { return *ranks_[static_cast<std::size_t>(rank)]; }

@@ -13,7 +13,7 @@
 
 namespace tacit::tcp {
 
-inline constexpr std::uint32_t protocol = 4;
+inline constexpr std::uint32_t protocol = 5;
 inline constexpr std::size_t head_bytes = 16;  // the same in every version, so that versions can be told
 inline constexpr std::size_t hello_bytes = 136;
 inline constexpr std::size_t answer_bytes = 168;

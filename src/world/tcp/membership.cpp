@@ -18,9 +18,9 @@ std::string who_is(int rank, const Member& member) {
 
 }  // namespace
 
-void throw_failed(const std::string& failure) {
+void throw_failed(const std::string& failure, ErrorKind kind) {
   if (failure.starts_with(left_behind)) throw LeftBehind(failure);
-  throw Error(failure);
+  throw Error(failure, kind);
 }
 
 Membership::Membership(int rank, int size) : rank_(rank), entries_(static_cast<std::size_t>(size)) {
@@ -143,11 +143,12 @@ double Membership::moved_elsewhere() const {
   return bytes;
 }
 
-void Membership::fail(const std::string& what) {
+void Membership::fail(const std::string& what, ErrorKind kind) {
   {
     const std::lock_guard lock(mutex_);
     if (failure_) return;
     failure_ = what;
+    failure_kind_ = kind;
   }
   changed_.notify_all();
   const std::lock_guard lock(calling_);
@@ -218,7 +219,7 @@ bool Membership::wait(const std::function<bool()>& ready, double seconds) {
   const auto over = [&] { return failure_.has_value() || next_is_there_ || ready(); };
   if (seconds > 0) changed_.wait_for(lock, duration_of(seconds), over);
   if (ready()) return true;  // a run that all have finished is not undone by who dies a moment later
-  if (failure_) throw_failed(*failure_);
+  if (failure_) throw_failed(*failure_, failure_kind_);
   if (next_is_there_) throw Regroup();
   return false;
 }

@@ -20,12 +20,12 @@ namespace tacit::tcp {
 // member that was taking it in is lost. It may join again, in a new world.
 class LeftBehind final : public Error {
  public:
-  using Error::Error;
+  explicit LeftBehind(const std::string& message) : Error(message, ErrorKind::peer_lost) {}
 };
 // Failures travel as words: with these such a one begins.
 inline const std::string left_behind = "the others have gone on without this rank";
 // As a LeftBehind where it is one, else as an Error.
-[[noreturn]] void throw_failed(const std::string& failure);
+[[noreturn]] void throw_failed(const std::string& failure, ErrorKind kind);
 
 class Membership {
  public:
@@ -62,8 +62,9 @@ class Membership {
   [[nodiscard]] double moved_elsewhere() const;
 
   // The first failure counts: it wakes whoever waits.
-  void fail(const std::string& what);
+  void fail(const std::string& what, ErrorKind kind = ErrorKind::peer_lost);
   [[nodiscard]] std::optional<std::string> failure() const;
+  [[nodiscard]] ErrorKind failure_kind() const { return failure_kind_; }
   // There are other members now: whoever waits throws Regroup until this process has taken it in.
   void regroup(const Generation& next);
   [[nodiscard]] bool regroups() const { return next_is_there_; }
@@ -105,6 +106,7 @@ class Membership {
   std::string shared_;
   Position position_;  // of this rank
   std::optional<std::string> failure_;
+  std::atomic<ErrorKind> failure_kind_{ErrorKind::peer_lost};
   Generation newest_, begun_;
   std::atomic<bool> next_is_there_{false};
   std::mutex calling_;

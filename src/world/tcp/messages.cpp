@@ -25,6 +25,9 @@ constexpr std::size_t count_of(Channel) {
 constexpr std::size_t count_of(Cause) {
   return static_cast<std::size_t>(Cause::finish) + 1;
 }
+constexpr std::size_t count_of(ErrorKind) {
+  return static_cast<std::size_t>(ErrorKind::other) + 1;
+}
 constexpr std::size_t count_of(bool) {
   return 2;
 }
@@ -45,7 +48,7 @@ void carry(Way& way, Part& part) {
 }
 template <class Way>
 void carry(Way& way, Complaint& complaint) {
-  way(complaint.culprit, complaint.what, complaint.certain, complaint.play);
+  way(complaint.culprit, complaint.what, complaint.certain, complaint.play, complaint.kind);
 }
 template <class Way>
 void carry(Way& way, Heard& heard) {
@@ -296,7 +299,7 @@ std::optional<std::string> difference(const std::vector<Introduction>& ranks) {
 std::string introduce_all(const std::vector<std::string>& parts) {
   std::vector<Introduction> ranks;
   for (const std::string& part : parts) ranks.push_back(unpack<Introduction>(part));
-  if (const auto differing = difference(ranks)) fail("{}", *differing);
+  if (const auto differing = difference(ranks)) fail<ErrorKind::invalid_argument>("{}", *differing);
   for (Introduction& one : ranks) one.facts.clear();
   return pack(ranks);
 }

@@ -9,6 +9,7 @@
 #include <string_view>
 #include <vector>
 
+#include "base/error.h"
 #include "world/status.h"
 #include "world/world.h"
 
@@ -56,6 +57,7 @@ struct Complaint {
   std::string what;
   bool certain = false;    // there is nothing to hear from the culprit any more
   std::uint32_t play = 0;  // in which it was found
+  ErrorKind kind = ErrorKind::peer_lost;
 };
 
 struct Heard {

@@ -141,7 +141,7 @@ Called Rendezvous::call_master() {
                                 ? fmt::format("at {}, on one of the {} ports behind {}", identity_.master,
                                               next_ports, identity_.port)
                                 : fmt::format("at {}, port {}", identity_.master, identity_.port);
-  fail(
+  fail<ErrorKind::timeout>(
       "rank {} (host {}) did not find rank 0 in {:.3g} s {}; the last call: {}. Is it running, is this where "
       "it listens, and does a firewall let this host through?",
       identity_.rank, me_.host, settings_.start_s, where, last);
@@ -229,7 +229,7 @@ Called Rendezvous::call_centre() {
     centre_.port = 0;
     std::this_thread::sleep_for(duration_of(pause_s(round, identity_.rank)));
   }
-  fail("rank {} (host {}) did not find the others, who are at work, in {:.3g} s; the last call: {}",
+  fail<ErrorKind::timeout>("rank {} (host {}) did not find the others, who are at work, in {:.3g} s; the last call: {}",
        identity_.rank, me_.host, patience_s, last);
 }
 

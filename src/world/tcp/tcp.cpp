@@ -70,7 +70,7 @@ class Tcp final : public World, public PositionBoard, private Links, private Acc
   }
   void look();
   void drop_wire();
-  void give_up(const std::string& what);
+  void give_up(const std::exception& error);
 
   // As a wire's Links and a port's AcceptPolicy; but for `fail` on the loop's thread.
   void dial(int peer, int index) override;
@@ -176,9 +176,9 @@ void Tcp::miss_ranks(Coordinator& centre) {
         "same master, port and number of processes?",
         members_.who(0), settings_.start_s, rendezvous_.place().address, rendezvous_.place().port,
         name_of(missing), size_, came.empty() ? "; nobody came" : "; there came " + came.substr(2),
-        remarks.empty() ? "" : "; of other callers ", remarks));
+        remarks.empty() ? "" : "; of other callers ", remarks), ErrorKind::timeout);
   });
-  throw Error(*members_.failure());
+  throw Error(*members_.failure(), members_.failure_kind());
 }
 
 // Every other rank is called by those above it.
@@ -283,7 +283,7 @@ void Tcp::run(const NodeFactory& make) {
   } catch (const Regroup&) {
     throw Regroup(regroup());
   } catch (const std::exception& error) {
-    give_up(error.what());
+    give_up(error);
     throw;
   }
 }
@@ -318,9 +318,9 @@ void Tcp::drop_wire() {
 }
 
 // This rank has failed by itself; returns when all have been told, or will not be.
-void Tcp::give_up(const std::string& what) {
+void Tcp::give_up(const std::exception& error) {
   if (members_.failure()) return;
-  star_.control()->fail(rank_, what, play_);
+  star_.control()->fail(rank_, error.what(), play_, kind_for_peers(error));
   members_.fails_within(told_s);
 }
 

@@ -497,7 +497,7 @@ void TcpWire::throw_failure(Lock& lock) {
   if (!what && !members_.regroups()) return;  // it will be told again
   failed_ = true;
   if (!what) throw Regroup();
-  throw_failed(*what);
+  throw_failed(*what, members_.failure_kind());
 }
 
 bool TcpWire::wait(const std::atomic<int>& pending, double seconds) {

@@ -135,6 +135,7 @@ TEST(CapiStatus, MissingCheckpointIsAnIoError) {
 
 TEST(CapiStatus, MissingLossIsAnInvalidArgument) {
   const CapiRank run("gossip-aga");
+  tacit_set(run.session, "steps", "100");
   ASSERT_EQ(tacit_start(run.session), TACIT_OK) << tacit_last_error();
   const double unknown_loss = std::numeric_limits<double>::quiet_NaN();
   EXPECT_EQ(tacit_begin_step(run.session, unknown_loss, 0.1, 1), TACIT_ERROR_INVALID_ARGUMENT);

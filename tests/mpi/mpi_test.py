@@ -188,6 +188,13 @@ class Faults(Job):
         self.assertNotEqual(self.finish(30), 0)
         self.assertRegex(self.said(), r"rank 1 .*: waited 1 s at step \d+ for rank 0 .*\(\w+, phase \d.*`timeout_s`")
 
+    def test_c_api_distinguishes_a_timeout_from_a_lost_peer(self):
+        for backend, status in (("mpi(timeout_s=1, silence_s=100)", -3), ("mpi(silence_s=1)", -4)):
+            with self.subTest(backend=backend):
+                self.start(launch((3, [os.environ["TACIT_STATUS_NODE"], backend])))
+                self.assertNotEqual(self.finish(30), 0)
+                self.assertEqual(set(re.findall(r"^status (-?\d+)", self.said(), re.MULTILINE)), {str(status)})
+
     def test_survivors_of_a_killed_rank_say_what_they_were_doing(self):
         self.start_run(3, "mpi", "--method", "gossip-pga")
         self.signal(self.pids()[1], signal.SIGKILL)

@@ -1,7 +1,6 @@
-// Trains through the C API while rank 1 stalls, and prints the other ranks' status.
+// Trains through the C API while rank 1 is stopped, and prints the other ranks' status.
 // Usage: status_node BACKEND
-#include <unistd.h>
-
+#include <csignal>
 #include <cstdio>
 
 #include "../capi/rank.h"
@@ -11,7 +10,7 @@ int main(int /*argc*/, char** argv) {
   tacit_set(run.session, "backend", argv[1]);
   int status = tacit_start(run.session);
   if (status == TACIT_OK) status = run.step(3);
-  if (tacit_rank(run.session) == 1) pause();
+  if (tacit_rank(run.session) == 1) raise(SIGSTOP);
   if (status == TACIT_OK) status = run.step(30);
   std::printf("status %d: %s\n", status, tacit_last_error());
   std::fflush(stdout);

@@ -32,7 +32,7 @@ class ProgramMemory final : public ModelStorage {
   // Routes all further tensor access through `callbacks`, so that the tensors may be on a device.
   void reach_through(const tacit_storage& home);
 
-  void connect(Engine& engine, State /*state*/) override { ops_ = &engine.ops(); }
+  void connect(Engine& engine) override { ops_ = &engine.ops(); }
   Buffer place(std::size_t size) override;
   void fetch(Role role, std::size_t number, Buffer to) override;
   void fetch_gradient(std::size_t first, Buffer to) override;

@@ -19,9 +19,9 @@ tacit_message letter(int peer, std::span<const std::byte> bytes) {
 }  // namespace
 
 Post::Post(const tacit_network& network) : network_(known_fields(network)) {
-  if (network_.post == nullptr || network_.wait == nullptr) fail("network: `post` and `wait` must be there");
+  if (network_.post == nullptr || network_.wait == nullptr) fail("network: `post` and `wait` must be set");
   if (network_.rank < 0 || network_.rank >= network_.size)
-    fail("network: no rank {} among {}", network_.rank, network_.size);
+    fail("network: rank {} is out of range for size {}", network_.rank, network_.size);
   if (has_store() != (network_.lookup != nullptr) || has_store() != (network_.abort != nullptr))
     fail("network: set all of `store`, `lookup` and `abort`, or none of them");
   store(abort_key, "");  // a restarted job may reuse the store

@@ -202,7 +202,7 @@ void create_backend(tacit_session& session) {
     tacit::set_in_world(spec, name, std::move(value));
     text = print(spec);
   };
-  if (session.min_ranks > 0) set_parameter("least", tacit::Value(session.min_ranks));
+  if (session.min_ranks > 0) set_parameter("min_ranks", tacit::Value(session.min_ranks));
   if (session.timeout_s) set_parameter("timeout_s", tacit::Value(*session.timeout_s));
   const auto previous = std::exchange(idle().backend, nullptr);
   session.backend = previous && idle().spec == text ? previous : tacit::worlds().make(text);

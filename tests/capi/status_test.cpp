@@ -166,7 +166,7 @@ TEST(CapiStatusOverTcp, ConfigurationMismatchIsAnInvalidArgumentOnAllRanks) {
 TEST(CapiStatusOverTcp, AbsentRankIsATimeout) {
   for (const int absent : {0, 2}) {
     const auto body = [&](CapiRank& run, int rank) { return rank == absent ? 0 : run.train(); };
-    EXPECT_THAT(run_job({3, ",start_s=1", absent}, body), Each(TACIT_ERROR_TIMEOUT)) << absent;
+    EXPECT_THAT(run_job({3, ",start_timeout_s=1", absent}, body), Each(TACIT_ERROR_TIMEOUT)) << absent;
   }
 }
 
@@ -181,7 +181,7 @@ TEST(CapiStatusOverTcp, KilledRankIsALostPeer) {
 }
 
 TEST(CapiStatusOverTcp, MissedHeartbeatsAreALostPeer) {
-  EXPECT_THAT(run_with_fault({3, ",silence_s=1", 2}, [] { raise(SIGSTOP); }), Each(TACIT_ERROR_PEER_LOST));
+  EXPECT_THAT(run_with_fault({3, ",heartbeat_timeout_s=1", 2}, [] { raise(SIGSTOP); }), Each(TACIT_ERROR_PEER_LOST));
 }
 
 TEST(CapiStatusOverTcp, ClosingWithoutEndIsALostPeer) {

@@ -170,7 +170,7 @@ Engine& ProgramWorld::open_engine() {
   return *engine_;
 }
 
-void ProgramWorld::fail_engine(std::unique_ptr<NodeProgram> program, const std::string& /*reason*/) {
+void ProgramWorld::fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& /*error*/) {
   failed_.emplace_back(std::move(engine_), std::move(program));
 }
 

@@ -31,7 +31,7 @@ class ProgramWorld final : public ProcessWorld, public PositionBoard {
   Position position_of(int rank) override;
 
  private:
-  void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) override;
+  void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) override;
   // Sends `text` to each rank in `to` and returns one text from each rank in `from`.
   std::vector<std::string> pass(const std::string& text, const std::vector<int>& to,
                                 const std::vector<int>& from);

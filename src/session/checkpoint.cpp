@@ -110,7 +110,7 @@ std::string described(double newest) {
 void make(const fs::path& path) {
   std::error_code error;
   fs::create_directories(path, error);
-  if (error) fail("cannot create {}: {}; choose another directory with --out", path.string(), error.message());
+  if (error) fail<ErrorKind::io>("cannot create {}: {}; choose another directory with --out", path.string(), error.message());
 }
 
 // Removes the temporary files left by a killed process.
@@ -205,7 +205,7 @@ std::optional<Checkpoint> newest_checkpoint(const fs::path& path) {
 
 Checkpoint find_checkpoint(const fs::path& path) {
   if (const auto newest = newest_checkpoint(path)) return *newest;
-  fail("{} contains no complete checkpoint; pass --resume the output directory of a run that saved one", path.string());
+  fail<ErrorKind::io>("{} contains no complete checkpoint; pass --resume the output directory of a run that saved one", path.string());
 }
 
 std::optional<Recipe> recipe_before(const Checkpoint& checkpoint, const Recipe& now) {
@@ -231,7 +231,7 @@ void load_state(const Checkpoint& checkpoint, int rank, const State& state) {
   } catch (const Error& error) {
     for (const Checkpoint& other : all_sealed(checkpoint.folder.parent_path())) {
       if (other.step >= checkpoint.step) continue;
-      fail("{}; the checkpoint before it is {}", error.what(), other.folder.string());
+      fail<ErrorKind::io>("{}; the checkpoint before it is {}", error.what(), other.folder.string());
     }
     throw;
   }
@@ -279,7 +279,7 @@ fs::path fresh_folder(const fs::path& parent, const std::string& name) {
     std::error_code error;
     if (fs::create_directory(path, error)) return path;
     if (error)
-      fail("cannot create {}: {}; choose another directory with --out", path.string(), error.message());
+      fail<ErrorKind::io>("cannot create {}: {}; choose another directory with --out", path.string(), error.message());
   }
 }
 

@@ -16,7 +16,7 @@ namespace tacit {
 // A write failed because the disk is full or broken. A run can continue without the file.
 class Unwritten : public Error {
  public:
-  using Error::Error;
+  explicit Unwritten(const std::string& message) : Error(message, ErrorKind::io) {}
 };
 
 // A file that is written as PATH.partial and renamed to PATH by commit(). Unless the mode is durable, an

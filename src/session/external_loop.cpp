@@ -35,14 +35,14 @@ std::string duplicate_data_warning(std::span<const double> hashes) {
 bool ExternalLoop::begin_step(const LoopBatch& batch) {
   if (failure_) std::rethrow_exception(failure_);
   if (stage_ == Stage::ended) {
-    if (summary_.ending == Ending::left) fail("this rank has left the run and cannot make more steps");
+    if (summary_.ending == Ending::left) fail<ErrorKind::call_order>("this rank has left the run and cannot make more steps");
     if (summary_.ending == Ending::stopped)
-      fail("the run has stopped because a rank left; set `min_ranks` to continue with fewer ranks");
-    fail("the run has ended after {} steps and cannot make more", summary_.last.step);
+      fail<ErrorKind::peer_lost>("the run has stopped because a rank left; set `min_ranks` to continue with fewer ranks");
+    fail<ErrorKind::call_order>("the run has ended after {} steps and cannot make more", summary_.last.step);
   }
-  if (stage_ != Stage::between_steps) fail("a step has begun already; end it first");
+  if (stage_ != Stage::between_steps) fail<ErrorKind::call_order>("a step has begun already; end it first");
   if (method_.schedule->wants_loss() && batch.usable && std::isnan(batch.loss)) {
-    fail("schedule: {} adapts to the loss, but this step has none; pass the loss of each batch",
+    fail<ErrorKind::invalid_argument>("schedule: {} adapts to the loss, but this step has none; pass the loss of each batch",
          print(settings_.recipe.schedule));
   }
   agree_on_model();
@@ -70,7 +70,7 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
 }
 
 void ExternalLoop::leave_step() {
-  if (stage_ != Stage::updating) fail("no step has begun, or its round has been started already");
+  if (stage_ != Stage::updating) fail<ErrorKind::call_order>("no step has begun, or its round has been started already");
   stage_ = Stage::round_started;
   try_on_engine([this] { trainer_->submit_update(); });
 }
@@ -78,13 +78,13 @@ void ExternalLoop::leave_step() {
 bool ExternalLoop::end_step() {
   if (failure_) std::rethrow_exception(failure_);
   if (stage_ == Stage::updating) leave_step();
-  if (stage_ != Stage::round_started) fail("no step has begun; call begin_step first");
+  if (stage_ != Stage::round_started) fail<ErrorKind::call_order>("no step has begun; call begin_step first");
   run_until_script();
   return std::exchange(state_was_reset_, false);
 }
 
 const Summary& ExternalLoop::end() {
-  if (stage_ == Stage::updating || stage_ == Stage::round_started) fail("a step has begun; end it first");
+  if (stage_ == Stage::updating || stage_ == Stage::round_started) fail<ErrorKind::call_order>("a step has begun; end it first");
   if (stage_ == Stage::between_steps && !exiting_) agree_on_model();
   out_of_data_ = true;
   if (stage_ != Stage::ended) {
@@ -224,9 +224,9 @@ void ExternalLoop::complete_gradient(std::size_t tensor) {
     is_final_.resize(tensors.size());
     all_final_from_ = tensors.size();
   }
-  if (tensor >= tensors.size()) fail("there is no tensor {}; only {} are bound", tensor, tensors.size());
+  if (tensor >= tensors.size()) fail<ErrorKind::invalid_argument>("there is no tensor {}; only {} are bound", tensor, tensors.size());
   if (is_final_[tensor]) {
-    fail(
+    fail<ErrorKind::call_order>(
         "the gradient of {} was completed a second time in one step, and may have been sent already; "
         "gradients cannot be sent early with gradient accumulation",
         tensors[tensor].name);

@@ -179,7 +179,7 @@ void ExternalLoop::with_replica(const std::function<void(Replica&)>& body) {
 
 // Runs `call`, and repeats it if a membership change interrupts it. Its errors do not end the run.
 void ExternalLoop::call_between_steps(const std::function<void()>& call) {
-  if (stage_ != Stage::between_steps) fail("this must be called between steps, before end()");
+  if (stage_ != Stage::between_steps) fail<ErrorKind::call_order>("this must be called between steps, before end()");
   std::exception_ptr error;
   const auto action = [&] {
     try {
@@ -200,12 +200,12 @@ void ExternalLoop::expect_all_ranks(const std::string& call, const CollectiveMon
 }
 
 void ExternalLoop::expect_no_gradients() const {
-  if (!is_final_.empty()) fail("gradients of the next step may have been sent already; call this after the step");
+  if (!is_final_.empty()) fail<ErrorKind::call_order>("gradients of the next step may have been sent already; call this after the step");
 }
 
 // A joining rank skips collectives until it has reached the others' step: they have completed them before.
 bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned char> present) {
-  if (!averages_gradients()) fail("this session averages gradients in the step; see tacit_wants");
+  if (!averages_gradients()) fail<ErrorKind::call_order>("this session averages gradients in the step; see tacit_get_gradient_mode");
   agree_on_model();
   bool usable = true;
   call_between_steps([&] {
@@ -316,7 +316,7 @@ void ExternalLoop::restore() {
   if (stage_ == Stage::ended && !failure_) return;
   call_between_steps([&] {
     if (!replica_->has_snapshot())
-      fail("restore: the model has not been averaged, so there is nothing to restore");
+      fail<ErrorKind::call_order>("restore: the model has not been averaged, so there is nothing to restore");
     replica_->restore();
   });
 }

@@ -38,10 +38,10 @@ std::uint32_t checksum(std::string_view bytes, std::uint32_t before = 0) {
 // Returns the size of the header line. Throws Error unless it names the current format version.
 std::size_t check_header(std::string_view bytes, const std::string& path) {
   const std::size_t end = bytes.substr(0, magic.size() + 8).find('\n');
-  if (!bytes.starts_with(magic) || end == std::string_view::npos) fail("{} is not a tacit checkpoint", path);
+  if (!bytes.starts_with(magic) || end == std::string_view::npos) fail<ErrorKind::io>("{} is not a tacit checkpoint", path);
   const std::string_view version = bytes.substr(magic.size(), end - magic.size());
   if (version != format_version) {
-    fail(
+    fail<ErrorKind::io>(
         "{} has checkpoint format version {}, but this version of tacit reads version {}; start a new run "
         "from the checkpoint's model.safetensors with --init",
         path, version, format_version);
@@ -120,7 +120,7 @@ class Reader final : public Archive {
     const char* data;
   };
 
-  [[noreturn]] void damaged() const { fail("{} is truncated or corrupt", path_); }
+  [[noreturn]] void damaged() const { fail<ErrorKind::io>("{} is truncated or corrupt", path_); }
 
   std::string_view take(std::string_view& rest, std::size_t size) const {
     if (rest.size() < size) damaged();

@@ -38,7 +38,7 @@ class Alone final : public ProcessWorld {
   void close_engine() override { engine_.reset(); }
 
  private:
-  void fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::string& /*reason*/) override {
+  void fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::exception& /*error*/) override {
     engine_.reset();
   }
 
@@ -153,7 +153,7 @@ void ProcessEngine::give_up(int id, double since) const {
   const Status status = waiting(id, since);
   const std::string whom = status.peer < 0 ? "the other ranks to receive its message"
                                            : describe(wire_.number(status.peer), wire_.member(status.peer));
-  fail(
+  fail<ErrorKind::timeout>(
       "{}: timed out after {:.0f} s at step {} waiting for {} ({}, phase {}, {:.0f} of {:.0f} bytes received, none for {:.3g} s); the peer is stuck or very slow (see `timeout_s`). Last known status of the other ranks:\n{}",
       describe(wire_.number(seat_.rank), wire_.member(seat_.rank)), status.now - since, status.step, whom,
       name_of(status.channel), status.phase, status.bytes, status.expected, seat_.timeout_s, wire_.others());

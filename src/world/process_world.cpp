@@ -20,7 +20,7 @@ void ProcessWorld::abandon_engine(std::unique_ptr<NodeProgram> program) {
   } catch (const Regroup&) {
     throw Regroup(change_membership(std::move(program)));
   } catch (const std::exception& error) {
-    fail_engine(std::move(program), error.what());
+    fail_engine(std::move(program), error);
     throw;
   }
 }

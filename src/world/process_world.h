@@ -37,7 +37,7 @@ class ProcessWorld : public World {
 
  private:
   // Fails the job. Pending transfers may use `program` and the engine, so they are freed only when safe.
-  virtual void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) = 0;
+  virtual void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) = 0;
   // Cancels all transfers, calls NodeProgram::leave and adopts the new membership. Returns why it changed.
   virtual std::string change_membership(std::unique_ptr<NodeProgram> /*program*/) { return ""; }
 

@@ -187,6 +187,13 @@ class Faults(Job):
         self.assertNotEqual(self.finish(30), 0)
         self.assertRegex(self.output(), r"rank 1 .*: timed out after 1 s at step \d+ waiting for rank 0 .*\(\w+, phase \d.*`timeout_s`")
 
+    def test_c_api_distinguishes_a_timeout_from_a_lost_peer(self):
+        for backend, status in (("mpi(timeout_s=1, heartbeat_timeout_s=100)", -3), ("mpi(heartbeat_timeout_s=1)", -4)):
+            with self.subTest(backend=backend):
+                self.start(launch((3, [os.environ["TACIT_STATUS_NODE"], backend])))
+                self.assertNotEqual(self.finish(30), 0)
+                self.assertEqual(set(re.findall(r"^status (-?\d+)", self.said(), re.MULTILINE)), {str(status)})
+
     def test_survivors_report_status_after_kill(self):
         self.start_run(3, "mpi", "--method", "gossip-pga")
         self.signal(self.pids()[1], signal.SIGKILL)

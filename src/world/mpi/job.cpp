@@ -47,7 +47,7 @@ int Job::end_before_mpi(MPI_Comm /*self*/, int /*key*/, void* /*value*/, void* /
   if (job != nullptr && job->runs_ && !program_ends) {
     const std::string what = "MPI_Finalize was called during a session; end the session first";
     fmt::print(stderr, "tacit: mpi: {}\n", what);
-    job->fail_all(what);
+    job->fail_all(Error(what));
   }
   delete job;
   return MPI_SUCCESS;
@@ -88,10 +88,10 @@ void Job::together(const char* where, const Start& start) {
       check(start(&request), where);
     }
     if (wire_.wait_while_moving(over, timeout_s_)) return;
-    fail("{}: timed out after {:.0f} s waiting for the other ranks to reach {}; see `timeout_s`. Last known status:\n{}",
+    fail<ErrorKind::timeout>("{}: timed out after {:.0f} s waiting for the other ranks to reach {}; see `timeout_s`. Last known status:\n{}",
          processes_.name(), timeout_s_, where, ranks_.others());
   } catch (const std::exception& error) {
-    fail_all(error.what());
+    fail_all(error);
     throw;
   }
 }
@@ -141,12 +141,13 @@ void Job::end_run() {
 
 void Job::finish_messages() {
   if (wire_.wait_while_moving([&] { return !wire_.busy(); }, timeout_s_)) return;
-  fail("{}: timed out after {} s flushing messages at the end of the run; see `timeout_s`", processes_.name(), timeout_s_);
+  fail<ErrorKind::timeout>("{}: timed out after {} s flushing messages at the end of the run; see `timeout_s`", processes_.name(), timeout_s_);
 }
 
-void Job::fail_all(const std::string& why) {
+void Job::fail_all(const std::exception& error) {
+  const std::string why = error.what();
   failed_ = true;
-  ranks_.abort(why.starts_with("rank ") ? why : fmt::format("{} failed: {}", processes_.name(), why));
+  ranks_.abort(why.starts_with("rank ") ? why : fmt::format("{} failed: {}", processes_.name(), why), kind_for_peers(error));
 }
 
 // Shuts down collectively if all ranks exit cleanly, and aborts the job otherwise.

@@ -33,7 +33,7 @@ class Job {
   void begin_run();
   void end_run();
   // Reports a failure of this process to the other ranks. The job aborts when the process exits.
-  void fail_all(const std::string& why);
+  void fail_all(const std::exception& error);
 
  private:
   explicit Job(const std::vector<double>& hosts);

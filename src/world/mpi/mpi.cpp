@@ -51,12 +51,12 @@ class Mpi final : public ProcessWorld {
   }
 
  private:
-  void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) override {
+  void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) override {
     if (engine_ == nullptr) return;
     // Leaked on purpose: MPI may write into their buffers until the process ends.
     static_cast<void>(program.release());
     static_cast<void>(engine_.release());
-    Job::here(hosts_).fail_all(reason);
+    Job::here(hosts_).fail_all(error);
   }
 
   [[nodiscard]] Job& prepared() const {

@@ -268,7 +268,7 @@ void MpiEngine::await_long(const Local& round, int peer, int phase, const std::f
   const double waited_s = now() - begin_s;
   traffic_.waited_s += waited_s;
   if (came) return;
-  fail(
+  fail<ErrorKind::timeout>(
       "{}: timed out after {:.0f} s at step {} waiting for {} ({}, phase {}); the peer is stuck or very slow (see `timeout_s`). Last known status of the other ranks:\n{}",
       processes_.name(), waited_s, round.step, peer < 0 ? "the other ranks" : processes_.name(peer),
       name_of(round.channel), phase, wire.others());

@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "base/error.h"
 #include "world/mpi/processes.h"
 
 namespace tacit::mpi {
@@ -19,7 +20,7 @@ class StatusTable {
   // Sets this rank's status. Ignored once the rank has ended.
   void publish(const Status& status);
   // Marks the job as aborted. Only the first reason is kept.
-  void abort(const std::string& reason);
+  void abort(const std::string& reason, ErrorKind kind = ErrorKind::peer_lost);
 
   // Throws Error if the job was aborted, a rank has exited, or a rank's heartbeat has timed out. Time during
   // which data moves does not count, because transfers delay heartbeats. Call repeatedly while waiting.
@@ -40,6 +41,7 @@ class StatusTable {
   std::vector<Status> ranks_;  // the entry with the higher heartbeat count is newer
   Status& mine_;
   std::string reason_;
+  ErrorKind kind_ = ErrorKind::peer_lost;
   std::vector<long> beats_;       // per rank, at the last check
   std::vector<double> silent_s_;  // time since the rank's last heartbeat or its exit
   double looked_s_ = 0, moved_before_ = 0;

@@ -74,7 +74,7 @@ class Control {
   [[nodiscard]] std::optional<std::string> hear(double seconds);
   // Reports a failure of `failed_rank`, detected in `epoch`, to all ranks. The first report wins.
   // Thread-safe.
-  void fail(int culprit, const std::string& what, std::uint32_t play);
+  void fail(int culprit, const std::string& what, std::uint32_t play, ErrorKind kind = ErrorKind::peer_lost);
   // Switches the round numbering to a new generation. Call on the node's thread.
   void begin(std::uint32_t generation) { round_ = rounds_before(generation); }
   // Sends a goodbye and waits until it and all earlier messages have been received. Waits for at most the

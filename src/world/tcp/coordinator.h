@@ -33,7 +33,7 @@ class Coordinator final : public Control {
   // Returns the ranks that have not connected. Call on the event loop thread.
   [[nodiscard]] std::vector<int> missing() const;
   // Fails the job on all ranks with exactly this message. Call on the event loop thread.
-  void declare(const std::string& what);
+  void declare(const std::string& what, ErrorKind kind = ErrorKind::peer_lost);
 
  private:
   struct RankState;
@@ -61,7 +61,7 @@ class Coordinator final : public Control {
   void watch();
   void watch_round();
   [[nodiscard]] Generation next_without(const std::vector<int>& lost, const std::string& why) const;
-  void go_on_without(const std::vector<int>& lost, const std::string& why, const std::string& story = "");
+  void go_on_without(const std::vector<int>& lost, const std::string& why, const std::string& story = "", ErrorKind kind = ErrorKind::peer_lost);
   void say_to_all(MessageType type, const std::string& text);
   [[nodiscard]] std::string digest() const;
   [[nodiscard]] RankState& state(int rank) const { return *ranks_[static_cast<std::size_t>(rank)]; }

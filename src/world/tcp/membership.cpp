@@ -19,9 +19,9 @@ std::string who_is(int rank, const Member& member) {
 
 }  // namespace
 
-void throw_failed(const std::string& failure) {
+void throw_failed(const std::string& failure, ErrorKind kind) {
   if (failure.starts_with(left_behind)) throw LeftBehind(failure);
-  throw Error(failure);
+  throw Error(failure, kind);
 }
 
 Membership::Membership(int rank, int size, std::function<void()> poll)
@@ -145,11 +145,12 @@ double Membership::moved_elsewhere() const {
   return bytes;
 }
 
-void Membership::fail(const std::string& what) {
+void Membership::fail(const std::string& what, ErrorKind kind) {
   {
     const std::lock_guard lock(mutex_);
     if (failure_) return;
     failure_ = what;
+    failure_kind_ = kind;
   }
   changed_.notify_all();
   const std::lock_guard lock(calling_);
@@ -223,7 +224,7 @@ bool Membership::wait(const std::function<bool()>& ready, double seconds) {
   });
   const std::lock_guard lock(mutex_);
   if (ready()) return true;  // a later failure does not invalidate a completed run
-  if (failure_) throw_failed(*failure_);
+  if (failure_) throw_failed(*failure_, failure_kind_);
   if (next_is_there_) throw Regroup();
   return false;
 }

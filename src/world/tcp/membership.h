@@ -19,12 +19,12 @@ namespace tacit::tcp {
 // too long, or the member that was admitting it failed. The process may rejoin with a new backend.
 class LeftBehind final : public Error {
  public:
-  using Error::Error;
+  explicit LeftBehind(const std::string& message) : Error(message, ErrorKind::peer_lost) {}
 };
 // Failures are sent as text, and this prefix identifies an eviction.
 inline const std::string left_behind = "this rank was evicted from the job";
 // Throws Evicted if `failure` describes an eviction, and Error otherwise.
-[[noreturn]] void throw_failed(const std::string& failure);
+[[noreturn]] void throw_failed(const std::string& failure, ErrorKind kind);
 
 class Membership {
  public:
@@ -62,8 +62,9 @@ class Membership {
   [[nodiscard]] double moved_elsewhere() const;
 
   // Records the first failure and wakes all waiters.
-  void fail(const std::string& what);
+  void fail(const std::string& what, ErrorKind kind = ErrorKind::peer_lost);
   [[nodiscard]] std::optional<std::string> failure() const;
+  [[nodiscard]] ErrorKind failure_kind() const { return failure_kind_; }
   // Records a membership change. Waiters throw MembershipChanged until take_change() is called.
   void regroup(const Generation& next);
   [[nodiscard]] bool regroups() const { return next_is_there_; }
@@ -106,6 +107,7 @@ class Membership {
   std::string shared_;
   Position position_;  // this rank's position
   std::optional<std::string> failure_;
+  std::atomic<ErrorKind> failure_kind_{ErrorKind::peer_lost};
   Generation newest_, begun_;
   std::atomic<bool> next_is_there_{false};
   std::mutex calling_;

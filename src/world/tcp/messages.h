@@ -8,6 +8,7 @@
 #include <string_view>
 #include <vector>
 
+#include "base/error.h"
 #include "world/status.h"
 #include "world/world.h"
 
@@ -55,6 +56,7 @@ struct Complaint {
   std::string what;
   bool certain = false;    // no report from the failed rank itself is expected
   std::uint32_t play = 0;  // in which the failure was detected
+  ErrorKind kind = ErrorKind::peer_lost;
 };
 
 struct Heard {

@@ -137,7 +137,7 @@ Called Rendezvous::call_master() {
                                 ? fmt::format("at {}, on any of the {} ports after {}", identity_.master,
                                               next_ports, identity_.port)
                                 : fmt::format("at {}, port {}", identity_.master, identity_.port);
-  fail(
+  fail<ErrorKind::timeout>(
       "rank {} (host {}) could not reach rank 0 within {:.3g} s {}; last attempt: {}. Check that rank 0 is running, that the address is correct, and that no firewall blocks this host",
       identity_.rank, me_.host, settings_.start_s, where, last);
 }
@@ -224,7 +224,7 @@ Called Rendezvous::call_centre() {
     centre_.port = 0;
     std::this_thread::sleep_for(duration_of(pause_s(round, identity_.rank)));
   }
-  fail("rank {} (host {}) could not reach the running job within {:.3g} s; last attempt: {}",
+  fail<ErrorKind::timeout>("rank {} (host {}) could not reach the running job within {:.3g} s; last attempt: {}",
        identity_.rank, me_.host, patience_s, last);
 }
 

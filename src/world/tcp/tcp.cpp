@@ -61,7 +61,7 @@ class Tcp final : public ProcessWorld, public PositionBoard, private Links, priv
   }
   [[nodiscard]] bool may_regroup() const { return may_change_ && settings_.least > 0; }
   TcpWire& begin();
-  void fail_engine(std::unique_ptr<NodeProgram> program, const std::string& reason) override;
+  void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) override;
   std::string change_membership(std::unique_ptr<NodeProgram> program) override;
   [[nodiscard]] std::string regroup();
   [[nodiscard]] Patience patience() const {
@@ -73,7 +73,7 @@ class Tcp final : public ProcessWorld, public PositionBoard, private Links, priv
   }
   void look();
   void drop_wire();
-  void give_up(const std::string& what);
+  void give_up(const std::exception& error);
 
   // ConnectionProvider and AcceptPolicy. All but fail() run on the event loop thread.
   void dial(int peer, int index) override;
@@ -181,9 +181,9 @@ void Tcp::miss_ranks(Coordinator& centre) {
         "{} timed out after {:.3g} s at {}, port {}, waiting for {} of {}{}{}{}. Check that they are running and use the same master, port and number of processes",
         members_.who(0), settings_.start_s, rendezvous_.place().address, rendezvous_.place().port,
         name_of(missing), size_, came.empty() ? "; no rank connected" : "; connected: " + came.substr(2),
-        remarks.empty() ? "" : "; rejected connections: ", remarks));
+        remarks.empty() ? "" : "; rejected connections: ", remarks), ErrorKind::timeout);
   });
-  throw Error(*members_.failure());
+  throw Error(*members_.failure(), members_.failure_kind());
 }
 
 // Connects to the coordinator. Every rank also listens for connections from higher ranks.
@@ -289,9 +289,9 @@ void Tcp::close_engine() {
   drop_wire();
 }
 
-void Tcp::fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::string& reason) {
+void Tcp::fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::exception& error) {
   engine_.reset();
-  if (met_) give_up(reason);
+  if (met_) give_up(error);
   drop_wire();
 }
 
@@ -302,7 +302,7 @@ std::string Tcp::change_membership(std::unique_ptr<NodeProgram> program) {
       program->leave();
     }
   } catch (const std::exception& error) {
-    fail_engine(std::move(program), error.what());
+    fail_engine(std::move(program), error);
     throw;
   }
   program = nullptr;
@@ -342,9 +342,9 @@ void Tcp::drop_wire() {
 }
 
 // Reports this rank's own failure and waits briefly for it to be broadcast.
-void Tcp::give_up(const std::string& what) {
+void Tcp::give_up(const std::exception& error) {
   if (members_.failure()) return;
-  star_.control()->fail(rank_, what, play_);
+  star_.control()->fail(rank_, error.what(), play_, kind_for_peers(error));
   members_.fails_within(told_s);
 }
 

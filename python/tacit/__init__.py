@@ -1,11 +1,31 @@
-"""tacit: trains one model on many machines that talk as little as possible.
+"""Communication-efficient data-parallel training.
 
-`Session` serves loops over arrays of any library; `tacit.torch` wraps optimizers of PyTorch. Nothing here is built
-against either: the library behind it borrows memory.
+`tacit.torch.Optimizer` wraps a PyTorch optimizer, and `Session` serves training loops over the arrays of any other library.
+Both take a method, such as `Auto()` or `DiLoCo(period=100)`. Warnings go to `logging.getLogger("tacit")`.
 """
 
-from .session import Session
-from .native import Error, Warning, version
+from . import _native
+from ._errors import ConfigError, Error, PeerLostError, TimeoutError
+from ._methods import (
+    A2SGD,
+    ADPSGD,
+    LUPA,
+    Auto,
+    DiLoCo,
+    GossipAGA,
+    GossipPGA,
+    LocalSGD,
+    Method,
+    MethodLike,
+    Recipe,
+    SparseLoCo,
+    StreamingDiLoCo,
+    Synchronous,
+)
+from ._native import GradientMode, GradientStatus, Role, StepFlag
+from ._session import Session
 
-__all__ = ["Error", "Session", "Warning", "version"]
-__version__ = version()
+__all__ = ["A2SGD", "ADPSGD", "LUPA", "Auto", "ConfigError", "DiLoCo", "Error", "GossipAGA", "GossipPGA", "GradientMode",
+           "GradientStatus", "LocalSGD", "Method", "MethodLike", "PeerLostError", "Recipe", "Role", "Session", "SparseLoCo",
+           "StepFlag", "StreamingDiLoCo", "Synchronous", "TimeoutError"]
+__version__: str = _native.library.tacit_version().decode()

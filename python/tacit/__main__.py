@@ -1,15 +1,18 @@
-"""`python -m tacit doctor` and all other commands: the program that came with this package."""
+"""Runs the bundled command-line program, as in `python -m tacit doctor`."""
 
 import os
-import pathlib
 import sys
+
+from . import Error, _native
 
 
 def main() -> None:
-    program = pathlib.Path(__file__).parent / "bin" / "tacit"
-    if not program.exists():
-        sys.exit(f"there is no program in {program.parent}; install this package with pip")
-    os.execv(program, [str(program), *sys.argv[1:]])
+    """Replace this process with the `tacit` program."""
+    try:
+        program = _native.program_path()
+    except Error as error:
+        sys.exit(str(error))
+    os.execv(program, [program, *sys.argv[1:]])
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
-"""PyTorch: an optimizer that trains with the others.
+"""PyTorch integration.
 
-    optimizer = tacit.torch.Optimizer(optimizer, model, "gossip-aga", steps=10_000)
-    ...
-    optimizer.step(loss=loss)
+```python
+optimizer = tacit.torch.Optimizer(optimizer, model)
+...  # the training loop, unchanged
+optimizer.end()
+```
 """
 
 from __future__ import annotations
@@ -13,15 +15,14 @@ import copy
 import ctypes
 import functools
 import gc
-import io
 import math
 import os
 import pathlib
 import re
-import sys
 import types
 import weakref
-from typing import Any, Callable, ContextManager, Iterator, Optional, Union
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, ParamSpec, Protocol, SupportsFloat, TypeVar, overload
 
 import torch
 import torch.distributed as dist
@@ -29,269 +30,366 @@ import torch.distributed as dist
 if torch.__version__ < "2.3":  # compares as a version
     raise ImportError(f"tacit.torch requires PyTorch 2.3 or newer, found {torch.__version__}")
 
-from . import convolutions, frozen, gradients, native, shards
-from .group import Lender
-from .masters import Masters
-from .sampler import Sampler
-from .session import Session
-from .watch import Watch, unsynchronized
+from . import _convolutions, _frozen, _gradients, _lightning, _methods, _shards
+from ._binder import Binder
+from ._callbacks import ContextFactory
+from ._errors import ConfigError, Error, warn
+from ._masters import MasterWeights, optimized_parameters
+from ._methods import MethodLike
+from ._monitor import Monitor, unsynchronized
+from ._native import GradientMode, GradientStatus, Role, StepFlag
+from ._sampler import Sampler
+from ._session import Session
 
 if dist.is_available():
-    from .ddp import DdpControl
-    from .hook import Gradients, hook
+    from ._ddp import DdpControl
+    from ._hook import HookState, comm_hook
 
-__all__ = ["Gradients", "LocalSGD", "Optimizer", "Sampler", "averaged", "end", "hook"]
+__all__ = ["HookState", "Optimizer", "Sampler", "averaged", "comm_hook", "end"]
 
-_optimizers: "weakref.WeakKeyDictionary[torch.nn.Module, Optimizer]" = weakref.WeakKeyDictionary()
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
+_Loss = TypeVar("_Loss", bound=SupportsFloat | None)
+
+_optimizers: weakref.WeakKeyDictionary[torch.nn.Module, Optimizer] = weakref.WeakKeyDictionary()
 _MAX_SKIPPED_STEPS = 100  # in a row, under synchronous training
-
-
-def _plain(model: torch.nn.Module) -> torch.nn.Module:
-    """Without what DistributedDataParallel and torch.compile put around it."""
-    while type(model).__name__ in ("DistributedDataParallel", "OptimizedModule"):
-        model = model.module if hasattr(model, "module") else model._orig_mod
-    return model
-
-
-def _asked_by(module: str) -> bool:
-    """Whether a function of that module of PyTorch has called this package's, perhaps through a wrapper."""
-    frame, wrappers = sys._getframe(2), 3
-    while frame and wrappers and frame.f_globals.get("__name__") != module:
-        frame, wrappers = frame.f_back, wrappers - 1
-    return bool(frame and wrappers)
-
-
-_CHECKPOINTS = "torch.distributed.checkpoint.state_dict"
-
-
-class _Parcel(io.BytesIO):
-    """A tensor that torch.distributed.checkpoint takes for bytes, whose number may change."""
-
-    def __init__(self, tensor: torch.Tensor) -> None:
-        super().__init__()
-        self.tensor = tensor
-
-    def __reduce_ex__(self, _: Any) -> Any:
-        return _Parcel, (self.tensor,)
-
-
-def _state_names(optimizer: torch.optim.Optimizer) -> list[str]:
-    """What it keeps beside each parameter, as a twin of it does for one of its own."""
-    names: dict[str, None] = {}
-    for group in optimizer.param_groups:
-        if not group["params"]:
-            continue
-        like = group["params"][0]  # some optimizers, such as Muon, accept only matrices
-        probe = torch.zeros([3] * max(1, like.dim()), dtype=like.dtype, device=like.device, requires_grad=True)
-        probe.grad = torch.ones_like(probe)
-        twin = copy.copy(optimizer)
-        vars(twin).pop("step", None)  # a scheduler's wrapper, which would step the original
-        twin.state, twin.param_groups = collections.defaultdict(dict), [{**group, "params": [probe]}]
-        twin.step()
-        names.update({name: None for name, value in twin.state[probe].items() if isinstance(value, torch.Tensor)
-                      and value.shape == probe.shape and not torch.equal(value.to(probe.dtype), probe)})  # a copy of it is none
-    return list(names)
-
-
-def _found(lend: "weakref.WeakMethod[Callable[[], None]]", around: Callable[[], ContextManager]) -> Callable[[], ContextManager]:
-    """`around` a call of the library, before which tensors are lent again where the program has moved them."""
-    @contextlib.contextmanager
-    def both() -> Iterator[None]:
-        if there := lend():
-            there()
-        with around():
-            yield
-    return both
-
-
-def _text_of(recipe: str) -> str:
-    return pathlib.Path(recipe).read_text() if recipe.endswith(".toml") else recipe
-
-
-def _weakly(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a callback that does not keep the method's object alive, and does nothing once that is gone."""
-    reference = weakref.WeakMethod(method)
-    return lambda *arguments: (alive := reference()) and alive(*arguments)
-
-
-def _stepped(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
-
-
-def _check_arguments(optimizer: Any, model: Any, recipe: Any) -> None:
-    usage = 'call tacit.torch.Optimizer(optimizer, model, "auto")'
-    if isinstance(optimizer, Optimizer):
-        raise TypeError("this optimizer is wrapped already; to start a new run, call its end() and wrap its `optimizer`")
-    if not hasattr(optimizer, "param_groups"):
-        raise TypeError(f"the first argument must be a torch.optim.Optimizer, got {type(optimizer).__name__}; {usage}")
-    if not isinstance(model, torch.nn.Module):
-        raise TypeError(f"the second argument must be a torch.nn.Module, got {type(model).__name__}; {usage}")
-    if not isinstance(recipe, (str, os.PathLike)):
-        raise TypeError(f"the recipe must be a name, a path or TOML text, got {type(recipe).__name__}; {usage}")
-
-
-def _end_earlier_runs(optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
-    """End the runs that a new wrapper replaces. Two runs must not synchronize the same parameter."""
-    if any(other.session.active for other in _optimizers.values()):
-        gc.collect()  # finds runs whose model the script has dropped, which the next start ends
-    trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
-    for other in list(_optimizers.values()):
-        if not other.session.active or trainable.isdisjoint(map(id, other._parameters.values())):
-            continue
-        if set(map(id, _stepped(optimizer))).isdisjoint(map(id, _stepped(other.optimizer))):
-            raise native.Error("another wrapped optimizer already synchronizes parameters of this model. If you are done with it, "
-                               "call its end(). To use both, give each the submodule that it trains, or "
-                               "torch.nn.ParameterList(its parameters), in place of the whole model")
-        other.end()
-
-
-def _release(session: Session, hooks: list[Any]) -> None:
-    session._forget()
-    while hooks:
-        hooks.pop().release()
+_FINGERPRINTED_STEPS = 8  # the ranks compare their first batches
 
 
 class Optimizer(torch.optim.Optimizer):
-    """Wraps an optimizer and synchronizes the model between ranks according to a recipe.
+    """Wraps an optimizer and synchronizes the model between ranks.
+
+    ```python
+    optimizer = tacit.torch.Optimizer(optimizer, model, tacit.DiLoCo(period=100))
+    ```
 
     Use it in place of the wrapped optimizer; schedulers, GradScaler, closures, hooks and `state_dict` work as before. All ranks
     start from rank 0's weights. DistributedDataParallel over the same ranks stops communicating. Call `end` after the last
-    step; all ranks then hold the same model.
-
-        optimizer = tacit.torch.Optimizer(optimizer, model, "auto")
+    step, or use the wrapper as a context manager; all ranks then hold the same model.
 
     Args:
         optimizer: The optimizer to wrap.
         model: The model that it trains, on its final device and with any adapters added. Its trainable parameters are
             synchronized, together with any other parameters of `optimizer`.
-        recipe: A name such as "auto" (adapts to the network), "parallel" (averages gradients like DDP), "local" or "diloco"; the path of
-            a .toml file; or TOML text. `tacit list recipes` shows all names.
-        group: A torch.distributed process group to communicate over, with tensors staying on their device. By default tacit
-            opens its own TCP connections. For a sharded model the default is the ranks that hold the same shard.
-        max_norm: If positive, clips the gradient norm after gradients have been averaged and before the update.
-        early: Sends buckets of gradients during the backward pass. Requires one backward pass per step, and that the script
-            does not modify gradients.
-        flat: With `group`, moves float32 parameters into one contiguous buffer, which avoids copies.
-        **settings: Any key of the recipe, such as `schedule="every(16)"` (see `tacit list keys`), and:
+        method: A `tacit.Method` such as `tacit.LocalSGD(period=8)`, a name from `tacit list recipes`, the path of a .toml
+            file, or TOML text. The default, "auto", adapts to the speed of the network.
+        steps: Planned number of steps, which some schedules need. Training may continue beyond it.
+        steps_per_epoch: Steps per epoch, which some schedules need.
+        batch_size: This rank's batch size, which is its weight in averages.
+        max_norm: If positive, clips the gradient norm after any averaging of gradients and before the update.
+        process_group: A process group to communicate over, with tensors staying on their device. By default, tacit opens its
+            own TCP connections, or for a sharded model creates a group of the ranks that hold the same shard. It excludes
+            `backend`, `min_ranks` and `timeout_s`. Call `end` before destroying it.
+        backend: Backend spec, such as "tcp(rank=1, nodes=4, rendezvous=/shared/job)". Default: chosen from the launcher's
+            environment variables.
+        min_ranks: Enables fault tolerance: training continues while this many ranks are alive, and restarted ranks rejoin.
+            By default, the loss of a rank ends the job.
+        timeout_s: Seconds without progress after which waiting for a peer fails. Default: 300.
+        guard: Whether to reject non-finite and outlier updates, which costs a float32 copy of the model.
+        output_dir: Directory for logs, checkpoints and an HTML report. By default, no files are written.
+        log_every: Steps between log records. Each record costs an average of the model.
+        save_every: Steps between checkpoints in `output_dir`.
+        keep_checkpoints: Number of checkpoints to keep.
+        resume: Checkpoint to resume from, or "auto" for the latest one in `output_dir`, if any.
+        overlap_backward: Whether to send buckets of gradients during the backward pass. Requires one backward pass per step,
+            and that the script does not modify gradients.
+        flatten: Whether to move float32 parameters into one buffer when using a process group, which avoids copies.
+        master_weights: Maps parameters to the higher-precision copies that `optimizer` updates in their place. It is read
+            again after each step. By default, such copies are detected by value; an empty mapping turns that off.
+        distributed_checkpoint: Whether `state_dict` uses a layout that `get_state_dict` of torch.distributed.checkpoint
+            preserves. Default: only for sharded models.
 
-            - steps: The planned number of steps, which some schedules need.
-            - batch: This rank's batch size. Averages are weighted by it.
-            - epoch: Steps per epoch, which some schedules need.
-            - least: Enables fault tolerance: training continues while at least this many ranks are alive, and restarted ranks
-              rejoin. By default the loss of a rank ends the job. Not available with `group`.
-            - timeout_s: Seconds without progress after which waiting for a peer fails (default 300).
-            - guard: Whether non-finite and outsized updates are rejected (default True). Costs a float32 copy of the model.
-            - world: The backend and its options, such as "tcp(rank=1, nodes=4, rendezvous=/shared/job)". By default these
-              come from the launcher's environment variables.
-            - folder: A directory for logs, checkpoints and a report.
-            - sample: Steps between log records in `folder`.
-            - save, keep: Steps between checkpoints in `folder`, and how many to keep.
-            - resume: A checkpoint to resume from, or "auto" for the latest one in `folder`, if any.
+    Attributes:
+        optimizer: The wrapped optimizer.
+        session: The underlying `tacit.Session`, which provides `rank`, `size`, `stats()` and `request_leave()`.
 
     Raises:
-        TypeError: An argument has the wrong type.
-        tacit.Error: A setting is invalid, the ranks' models or settings differ, or a rank cannot be reached.
+        TypeError: An argument has the wrong type or an unknown name.
+        tacit.ConfigError: A setting is invalid, or the ranks' models or settings differ.
+        tacit.TimeoutError: A rank did not connect in time.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module,
-                 recipe: Union[str, os.PathLike] = "gossip-pga", group: Optional[dist.ProcessGroup] = None, max_norm: float = 0,
-                 early: bool = False, flat: bool = True, **settings: Any) -> None:
-        _check_arguments(optimizer, model, recipe)
+    def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module, method: MethodLike = "auto", *,
+                 steps: int | None = None, steps_per_epoch: int | None = None, batch_size: int | None = None,
+                 max_norm: float = 0, process_group: dist.ProcessGroup | None = None, backend: str | None = None,
+                 min_ranks: int | None = None, timeout_s: float | None = None, guard: bool = True,
+                 output_dir: str | os.PathLike[str] | None = None, log_every: int | None = None, save_every: int | None = None,
+                 keep_checkpoints: int | None = None, resume: str | os.PathLike[str] | None = None,
+                 overlap_backward: bool = False, flatten: bool = True,
+                 master_weights: Mapping[torch.Tensor, torch.Tensor] | None = None,
+                 distributed_checkpoint: bool | None = None) -> None:
+        _check_arguments(optimizer, model)
         self.optimizer = optimizer
-        given, model, recipe = model, _plain(model), os.fspath(recipe)
-        settings = {key: value for key, value in settings.items() if value is not None}
+        outer_model, model = model, _unwrap(model)
         _end_earlier_runs(optimizer, model)
-        mesh = shards.mesh_of(model)
+        mesh = _shards.mesh_of(model)
         if mesh is not None:
-            group = group or shards.replicas(mesh)
-            if folder := settings.get("folder"):  # each shard has a run
-                settings["folder"] = f"{folder}/shard-{shards.place_in(mesh)}"
-        self._model, self._group, self._max_norm = weakref.ref(model), group, max_norm
-        self._backend = {key: settings[key] for key in ("world", "least", "timeout_s") if key in settings}
-        self._parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
-        self._masters = Masters(optimizer, self._parameters, model)
+            process_group = process_group or _shards.replica_group(mesh)
+            output_dir = output_dir and pathlib.Path(output_dir, f"shard-{_shards.shard_index(mesh)}")
+        self._model, self._max_norm = weakref.ref(model), max_norm
+        self._parameters: dict[str, torch.Tensor] = {name: p for name, p in model.named_parameters() if p.requires_grad}
+        self._masters = MasterWeights(optimizer, self._parameters, model, master_weights)
         if not self._parameters:
-            raise native.Error("the model has no trainable parameters; add adapters or unfreeze layers before wrapping")
-        speaks_of_momentum = "momentum" in settings or re.search(r"^\s*momentum\s*=", _text_of(recipe), re.MULTILINE)
-        self._state_names = _state_names(optimizer) if speaks_of_momentum else []
-        self._creates_state = not optimizer.state  # in its first step
-        self.session = Session(recipe, state=len(self._state_names), average_in_backward=not early, **settings)
-        convolutions.check(model)
-        frozen.share(model, group, self._backend)
-        self._lender = Lender(self.session, self._parameters.values(), group, mesh, flat)
-        # With running means and variances. Other buffers are the program's business.
-        self._normalising = {name: one for name, one in model.named_modules()
-                             if isinstance(getattr(one, "running_mean", None), torch.Tensor)}
-        self.session.around = _found(weakref.WeakMethod(self._lend), self._masters.followed(self.session.around))
-        self._lend()
+            raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers before wrapping")
+        self._state_names = _state_names(optimizer) if _sets_optimizer_state(method) else []
+        self._state_is_lazy = not optimizer.state  # created in its first step
+        self._state_was_probed = False
+        self._step_wrapped: Callable[..., object] = lambda *closure: optimizer.step(*closure)  # schedulers replace `step`
+        self.session = Session(method, steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend,
+                               min_ranks=min_ranks, timeout_s=timeout_s, guard=guard, output_dir=output_dir, log_every=log_every,
+                               save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume,
+                               state_count=len(self._state_names), average_in_backward=not overlap_backward)
+        _convolutions.check(model)
+        self._broadcaster = _frozen.Broadcaster(process_group, backend, min_ranks, timeout_s)
+        self._broadcaster.broadcast_frozen(model)
+        self._binder = Binder(self.session, self._parameters.values(), process_group, mesh, flatten)
+        self._norm_layers: dict[str, Any] = {name: layer for name, layer in model.named_modules()
+                                             if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
+        self.session._call_context = functools.partial(_call_context, _weakly(self._bind_model), self.session._call_context,
+                                                       self._masters)
         self.session.start()
-        self._ranks = self.session.size
-        # Under which it saves: nodes of several runs do it together where the model is in shards.
-        self._name = f"tacit.{self.session.rank if mesh is None else dist.get_rank()}"
-        self._sends_gradients = self.session.wants(native.GRADIENTS)
-        if self._sends_gradients and self._masters.replace_parameters:
-            self.session.end()  # on all ranks alike: closed, it would hide from the others why
-            raise native.Error(f"{type(optimizer).__name__} steps on copies of the parameters that have gradients of their own, and "
-                               f"{recipe} averages those of the model; take a recipe that averages models, such as gossip-pga")
-        self._sends_state = self.session.wants(native.STATE)
-        self._looks_at_loss = self.session.wants(native.LOSS)
-        self._unmarked = 8  # first batches, which ranks compare
+        self._initial_size, self._uses_loss = self.session.size, self.session.uses_loss
+        self._gradient_mode, self._sends_state = self.session.gradient_mode, self.session.optimizer_state_count > 0
+        if self._gradient_mode != GradientMode.UNUSED and self._masters.in_param_groups:
+            self.session.end()  # every rank raises; close() would give the others a misleading error first
+            raise ConfigError(f"{type(optimizer).__name__} uses the gradients of its master weights, but the method averages "
+                              "those of the model; use a method that only averages models, such as tacit.LocalSGD()")
+        self._nests_state = mesh is not None if distributed_checkpoint is None else distributed_checkpoint
+        self._state_key = f"tacit.{self.session.rank if mesh is None else dist.get_rank()}"  # unique across shards
+        self._fingerprints_left = _FINGERPRINTED_STEPS
         self._skipped = self._skipped_in_a_row = 0
         self._at_fault = False  # this rank's own gradient was unusable in the current step
-        self._install_hooks(given, early)
+        self._install_hooks(outer_model, overlap_backward)
+        self._precision_plugin: Callable[[], object] = lambda: None
+        if (plugin := getattr(getattr(model, "_trainer", None), "precision_plugin", None)) is not None:  # a LightningModule
+            self.use_precision_plugin(plugin)
         _optimizers[model] = self
 
-    def _install_hooks(self, model: torch.nn.Module, early: bool) -> None:
-        parameters = self._parameters.values()
-        self._averages_in_backward = self._sends_gradients == 3
-        # A spike only triggers a comparison of the models if there is time for one before gradients are sent.
-        self._spikes = gradients.SpikeDetector(ratio=10 if self._averages_in_backward else 1000)
-        self._syncs = True  # outside of no_sync()
-        self._averaged: Optional[bool] = None  # whether the current gradients were usable; None: not averaged yet
-        self._averages_in_step, self._advised_no_sync = 0, False
-        self._final: dict[int, int] = {}  # gradients that may leave early, and how often each had been written
-        self._watch = Watch(_plain(model), parameters, self.optimizer)
-        self._hooks: list[Any] = [self._watch]
-        self._ddp = None
-        if dist.is_available():
-            self._ddp = DdpControl(model, parameters, _weakly(self._spans_job))
-            self._hooks.append(self._ddp)
-        if self._averages_in_backward:
-            self._hooks.append(gradients.AfterBackward(parameters, _weakly(self._after_backward)))
-        elif early and self._sends_gradients:
-            for place, parameter in enumerate(parameters):
-                parameter.register_post_accumulate_grad_hook(functools.partial(_weakly(self._gradient_done), place))
-        weakref.finalize(self, _release, self.session, self._hooks).atexit = False
-        if self._sends_gradients < 2 and any(isinstance(one, torch.nn.SyncBatchNorm) for one in model.modules()):
-            native.warn("SyncBatchNorm communicates in every step, which defeats local training; use BatchNorm")
+    @overload
+    def step(self, closure: None = None, *, loss: _Loss = ...) -> _Loss: ...
 
-    def _spans_job(self, group: dist.ProcessGroup) -> bool:
-        """Return whether a DDP wrapper's process group consists of exactly the ranks of this run."""
-        if self._group is not None:
-            return sorted(dist.get_process_group_ranks(group)) == sorted(dist.get_process_group_ranks(self._group))
-        if dist.get_world_size(group) != self._ranks:
-            return False
-        if not re.search(r"\brank\s*=", str(self._backend.get("world"))):  # both have their ranks from the launcher
-            return True
-        ranks = [None] * self._ranks
-        dist.all_gather_object(ranks, self.session.rank, group)
-        return len(set(ranks)) == self._ranks
+    @overload
+    def step(self, closure: Callable[[], _Loss]) -> _Loss: ...
 
-    # What is asked of an optimizer is the wrapped one's, hooks among it.
+    @torch.compiler.disable
+    def step(self, closure: Callable[[], SupportsFloat | None] | None = None, *,
+             loss: SupportsFloat | None = None) -> SupportsFloat | None:
+        """Step the wrapped optimizer, and communicate if the method requires it. A step with a non-finite gradient is skipped.
+
+        Args:
+            closure: Computes the loss and its gradients, as for any optimizer.
+            loss: The loss of this batch. Methods that adapt to the loss need it, or a closure.
+
+        Returns:
+            The result of `closure`, or else `loss`.
+
+        Raises:
+            tacit.PeerLostError: Another rank has failed, and `min_ranks` does not allow training to continue.
+            tacit.TimeoutError: Another rank made no progress within `timeout_s`.
+            tacit.ConfigError: A parameter was added or unfrozen after wrapping.
+        """
+        if closure is None and loss is None and self._is_state_initialization():
+            self._update()
+            return None
+        if not self.session.active:
+            raise Error("step() was called after end(); to continue training, wrap the optimizer again")
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        self._check_early_gradients()
+        self._monitor.check_step()
+        valid = self._check_gradients()
+        if not valid:  # zero_grad() never clears these, so a NaN in them would spoil all later steps
+            optimized = set(map(id, optimized_parameters(self)))
+            for parameter in self._parameters.values():
+                if parameter.grad is not None and id(parameter) not in optimized:
+                    parameter.grad.zero_()
+        self._run_step(self._update if closure is None else functools.partial(self._update, _replay(loss, closure)), loss, valid)
+        self._binder.release_gradients()
+        return loss
+
+    def mix(self, *, loss: SupportsFloat | None = None) -> None:
+        """Synchronize models after a step of the wrapped optimizer, for trainers that call that optimizer directly.
+
+        Args:
+            loss: The loss of this batch. Methods that adapt to the loss need it.
+
+        Raises:
+            tacit.ConfigError: The method averages gradients, which requires `step`.
+        """
+        if self._gradient_mode != GradientMode.UNUSED:
+            raise ConfigError("mix() cannot be used with a method that averages gradients; call the wrapper's step() instead")
+        self._monitor.check_step()
+        self._run_step(lambda: None, loss, True)
+
+    def end(self) -> None:
+        """Finish training on this rank and wait for the others, which may have more batches.
+
+        All ranks then hold the same model, which any of them can evaluate or save alone.
+
+        Raises:
+            tacit.PeerLostError: Another rank has failed.
+        """
+        try:
+            if self.session.active:
+                self._report_replaced_weights()
+                self.session.end()
+                if self.session.generation == 1 and self.session.size > 1 and (model := self._model()) is not None:
+                    self._broadcaster.broadcast_buffers(model)
+        finally:
+            _release(self.session, self._hooks)
+
+    def __enter__(self) -> Optimizer:
+        """Return this object."""
+        return self
+
+    def __exit__(self, exception_type: type[BaseException] | None, *_: object) -> None:
+        """Call `end`, or abort the run if the block raised an exception."""
+        if exception_type:
+            self.session.close()
+        self.end()
+
+    @contextlib.contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Accumulate gradients without averaging them, like DistributedDataParallel.no_sync, for scripts that do not use DDP.
+
+        Only synchronous training with uncompressed or 16-bit gradients averages after each backward pass. With other methods,
+        this context has no effect.
+        """
+        previous, self._sync_enabled = self._sync_enabled, False
+        try:
+            yield
+        finally:
+            self._sync_enabled = previous
+
+    @contextlib.contextmanager
+    def intercept_steps(self) -> Iterator[None]:
+        """Redirect the wrapped optimizer's own `step` to this wrapper within the block, and call `end` after it.
+
+        ```python
+        with tacit.torch.Optimizer(optimizer, model, tacit.LocalSGD(period=8)).intercept_steps():
+            train(model, optimizer)
+        ```
+        """
+        attributes, previous = vars(self.optimizer), self._step_wrapped
+        scheduler_step, self._step_wrapped = attributes.get("step"), self.optimizer.step
+        # Schedulers require a method that is bound to the wrapped optimizer.
+        attributes["step"] = types.MethodType(lambda _, *args, **kwargs: self.step(*args, **kwargs), self.optimizer)
+        try:
+            with self:
+                yield
+        finally:
+            self._step_wrapped = previous
+            del attributes["step"]
+            if scheduler_step is not None:
+                attributes["step"] = scheduler_step
+
+    def use_precision_plugin(self, plugin: object) -> None:
+        """Let a precision plugin of Lightning or Fabric unscale and clip this optimizer's gradients.
+
+        Otherwise they treat the wrapper like a fused optimizer, which unscales gradients in `step`. This call is made
+        automatically if `model` is a LightningModule.
+
+        Args:
+            plugin: `trainer.precision_plugin` or `fabric.strategy.precision`. Its scaler is replaced with an adapter.
+        """
+        _lightning.adapt(plugin)
+        self._precision_plugin = weakref.ref(plugin)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the wrapped optimizer's state and, before `end`, this rank's synchronization state. Any rank may call this alone.
+
+        Returns:
+            The usual dictionary with one more tensor, under "tacit" or with `distributed_checkpoint` in the state of the first
+                parameter. If each rank saves its own, training resumes bitwise identically. All ranks may also load rank 0's.
+        """
+        state_dict = self.optimizer.state_dict()
+        if self.session._ended:
+            return state_dict
+        saved = torch.frombuffer(self.session.save_state(), dtype=torch.uint8)
+        if not self._nests_state:
+            return {**state_dict, "tacit": saved}
+        # torch.distributed.checkpoint keeps only per-parameter state, and one rank's value of each key. It requires tensors to
+        # have a fixed size, but treats a tuple as opaque.
+        indices = [index for group in state_dict["param_groups"] for index in group["params"]]
+        states = {index: dict(state_dict["state"].get(index, {})) for index in indices}
+        states[indices[0]][self._state_key] = (saved,)
+        return {**state_dict, "state": states}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Resume from a saved state, which also restores the trainable parameters. All ranks must call this after the same step.
+
+        Args:
+            state_dict: The result of `state_dict` in a job with the same method, or the state of an unwrapped optimizer.
+
+        Raises:
+            tacit.Error: The state is corrupt or belongs to another method. The model and the optimizer are unchanged.
+        """
+        states = {index: dict(state) for index, state in state_dict["state"].items()}
+        nested = {key: state.pop(key)[0] for state in states.values() for key in list(state) if str(key).startswith("tacit.")}
+        saved = nested.get(self._state_key, next(iter(nested.values()), state_dict.get("tacit")))
+        previous = self.optimizer.state, self.optimizer.param_groups  # loading replaces both
+        self.optimizer.load_state_dict({**{key: value for key, value in state_dict.items() if key != "tacit"},
+                                        "state": {index: state for index, state in states.items() if state}})
+        self._masters.refresh()
+        if saved is None:
+            # torch.distributed.checkpoint identifies parameters by name instead of by index.
+            if any(isinstance(key, str) for group in state_dict["param_groups"] for key in group["params"]):
+                warn("the checkpoint has no synchronization state, so schedules, outer momentum and error feedback restart. With "
+                     "torch.distributed.checkpoint, pass distributed_checkpoint=True to tacit.torch.Optimizer")
+            return
+        host = saved.cpu().contiguous()
+        try:
+            self.session.load_state((ctypes.c_ubyte * (host.numel() * host.element_size())).from_address(host.data_ptr()))
+        except Error:
+            self.optimizer.state, self.optimizer.param_groups = previous
+            self._masters.refresh()
+            raise
+        self._monitor.mark_weights()
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Reset the gradients of the wrapped optimizer's parameters.
+
+        Args:
+            set_to_none: Whether to set them to None instead of zero.
+        """
+        self.optimizer.zero_grad(set_to_none=set_to_none)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add a parameter group to the wrapped optimizer.
+
+        Args:
+            param_group: The parameters and their options, as for any optimizer.
+
+        Raises:
+            tacit.ConfigError: One of its trainable parameters was frozen or not in the model at the time of wrapping.
+        """
+        self.optimizer.add_param_group(param_group)  # also turns any iterable into a list
+        known = set(map(id, self._parameters.values()))
+        if any(p.requires_grad and id(p) not in known for p in self.param_groups[-1]["params"]):
+            self.param_groups.pop()
+            raise unsynchronized("a parameter of this group")
+
     @property
-    def param_groups(self):
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        """The wrapped optimizer's parameter groups."""
         return self.optimizer.param_groups
 
     @property
-    def state(self):
+    def state(self) -> collections.defaultdict[torch.Tensor, Any]:  # type: ignore[override]
+        """The wrapped optimizer's state."""
+        if not self.optimizer.state:
+            self._state_was_probed = all(p.grad is None for p in optimized_parameters(self))
         return self.optimizer.state
 
     @property
-    def defaults(self):
+    def defaults(self) -> dict[str, Any]:  # type: ignore[override]
+        """The wrapped optimizer's default options."""
         return self.optimizer.defaults
 
     def __getattr__(self, name: str) -> Any:
-        if name == "optimizer":  # not there yet
+        """Forward all other attributes, including hooks, to the wrapped optimizer."""
+        if name == "optimizer":  # not set yet during copying
             raise AttributeError(name)
         return getattr(self.optimizer, name)
 
@@ -306,394 +404,373 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        """GradScaler must call also for a step that is to be skipped, or the others would wait. To others this is an optimizer
-        like most: Lightning clips no gradients of those that say so."""
-        return any(map(_asked_by, ("torch.amp.grad_scaler", "torch.cuda.amp.grad_scaler")))
+        """Makes GradScaler call `step` even after an overflow. Otherwise the other ranks would wait for this one."""
+        plugin = self._precision_plugin()
+        return plugin is None or _lightning.is_stepping(plugin)
 
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        self.optimizer.zero_grad(set_to_none=set_to_none)
+    def _install_hooks(self, model: torch.nn.Module, overlap_backward: bool) -> None:
+        parameters = self._parameters.values()
+        self._averages_in_backward = self._gradient_mode == GradientMode.EXPLICIT
+        # A spike only triggers a comparison of the models if there is time for one before gradients are sent.
+        self._spikes = _gradients.SpikeDetector(ratio=10 if self._averages_in_backward else 1000)
+        self._sync_enabled = True  # outside of no_sync()
+        self._average_valid: bool | None = None  # whether the averaged gradients are usable; None: not averaged yet
+        self._averages_in_step, self._advised_no_sync = 0, False
+        self._early_versions: dict[int, int] = {}  # version counters of the gradients reported as ready, by position
+        self._monitor = Monitor(_unwrap(model), parameters, self.optimizer)
+        self._hooks: list[_Releasable] = [self._monitor]
+        self._ddp = None
+        if dist.is_available():
+            self._ddp = DdpControl(model, parameters, _weakly(self._spans_job))
+            self._hooks.append(self._ddp)
+        if self._averages_in_backward:
+            self._hooks.append(_gradients.AfterBackward(parameters, _weakly(self._after_backward)))
+        elif overlap_backward and self._gradient_mode != GradientMode.UNUSED:
+            for position, parameter in enumerate(parameters):
+                parameter.register_post_accumulate_grad_hook(functools.partial(_weakly(self._gradient_ready), position))
+        weakref.finalize(self, _release, self.session, self._hooks).atexit = False
+        if self._gradient_mode < GradientMode.ONLY and any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()):
+            warn("SyncBatchNorm communicates in every step, which defeats local training; use BatchNorm")
 
-    def add_param_group(self, group: dict[str, Any]) -> None:
-        """Add a group to the wrapped optimizer. Its trainable parameters must have been trainable in the model at wrapping."""
-        self.optimizer.add_param_group(group)  # which turns any iterable into a list
-        known = set(map(id, self._parameters.values()))
-        if any(p.requires_grad and id(p) not in known for p in self.param_groups[-1]["params"]):
-            self.param_groups.pop()
-            raise unsynchronized("a parameter of this group")
+    def _spans_job(self, group: dist.ProcessGroup) -> bool:
+        """Return whether a DDP wrapper's process group consists of exactly the ranks of this run."""
+        if self._broadcaster.group is not None:
+            return sorted(dist.get_process_group_ranks(group)) == sorted(dist.get_process_group_ranks(self._broadcaster.group))
+        if dist.get_world_size(group) != self._initial_size:
+            return False
+        if not re.search(r"\brank\s*=", self._broadcaster.backend or ""):  # both have their ranks from the launcher
+            return True
+        ranks = [None] * self._initial_size
+        dist.all_gather_object(ranks, self.session.rank, group)
+        return len(set(ranks)) == self._initial_size
 
-    @contextlib.contextmanager
-    def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients without averaging them, like DistributedDataParallel.no_sync, for scripts that do not use DDP.
+    def _is_state_initialization(self) -> bool:
+        """Return whether this is the dummy step with which torch.distributed.checkpoint creates an optimizer's state.
 
-        Only the recipes "parallel" and "bf16" average gradients after each backward pass; with others this has no effect.
+        It finds `state` empty and the gradients None, and then steps with zero gradients and a learning rate of zero.
         """
-        before, self._syncs = self._syncs, False
+        probed, self._state_was_probed = self._state_was_probed, False
+        return (probed and all(float(group["lr"]) == 0 for group in self.param_groups)
+                and all(p.grad is not None for p in optimized_parameters(self) if p.requires_grad)
+                and _gradients.norm(optimized_parameters(self)) == 0)
+
+    def _run_step(self, update: Callable[[], None], loss: SupportsFloat | None, valid: bool) -> None:
+        """Run a step of the session around `update`. Communication is labeled for PyTorch's profiler."""
+        self._report_replaced_weights()
+        if self._ddp is not None and not self._averages_in_backward:  # which follows the script's no_sync()
+            self._ddp.silence_all()
+        zero_filled = self._bind_gradients() if self._gradient_mode in (GradientMode.MIXED, GradientMode.ONLY) else []
+        if self._fingerprints_left:
+            self._fingerprints_left -= 1
+            if loss is None and not self._averages_in_backward:
+                self._fingerprint_batch()
+        elif not self._uses_loss:
+            loss = None  # reading it would wait for the GPU
+        lr = max(float(group["lr"]) for group in self.param_groups)
+        loss_value = math.nan if loss is None else float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
+        with torch.profiler.record_function("tacit: gradients"):
+            applies_update = self.session.begin_step(lr, loss_value, valid=valid)
+        if self.session.generation > 1 and not Sampler._in_use:
+            Sampler._in_use = True  # warn once
+            if self.session.rank == 0:
+                warn("ranks have joined or left, but each still trains on its original shard of the data. To reshard it, use "
+                     "DataLoader(dataset, batch_size, sampler=tacit.torch.Sampler(dataset))")
+        has_new_gradients = StepFlag.NEW_GRADIENTS in self.session.step_flags
+        for parameter in zero_filled:  # a gradient of zero would still apply momentum and weight decay
+            if not (has_new_gradients and parameter.requires_grad):
+                parameter.grad = None
+        if applies_update:
+            if valid or has_new_gradients:
+                if self._max_norm > 0:
+                    torch.nn.utils.clip_grad_norm_(self._parameters.values(), self._max_norm)
+                update()
+            self._masters.refresh()
+            self._masters.check_explicit()
+            if self._sends_state:
+                self._bind_state()
+            with torch.profiler.record_function("tacit: models"):
+                self.session.end_step()
+        flags = self.session.step_flags
+        if StepFlag.OPTIMIZER_RESET in flags:
+            for state in self.optimizer.state.values():
+                if isinstance(state.get("step"), torch.Tensor):  # Adam's bias correction must restart with its moments
+                    state["step"].zero_()
+        if StepFlag.RESTORED in flags:
+            self._reset_state()
+
+    def _update(self, *closure: Callable[[], object]) -> None:
+        self._monitor.expects_step = True
         try:
-            yield
+            self._step_wrapped(*closure)
         finally:
-            self._syncs = before
+            self._monitor.expects_step = False
 
-    @torch.compiler.disable
-    def step(self, closure: Optional[Callable[[], torch.Tensor]] = None, *, loss: Any = None) -> Any:
-        """Step the wrapped optimizer, and communicate if the recipe asks for it. A step with a non-finite gradient is skipped.
-
-        Args:
-            closure: Computes the loss and its gradients, as for any optimizer.
-            loss: The loss of this batch. Recipes that adapt to the loss need it, or a closure.
-        """
-        if _asked_by(_CHECKPOINTS):  # which makes the optimizer's state so: no step of the run
-            return self._update()
-        if not self.session.active:
-            raise native.Error("step() was called after end(); to train on, wrap the optimizer again")
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
-        self._expect_untouched()
-        self._watch.check_step()
-        usable = self._check_gradients()
-        if not usable:  # zero_grad() never clears these, so a NaN in them would spoil all later steps
-            stepped = set(map(id, _stepped(self)))
-            for parameter in self._parameters.values():
-                if parameter.grad is not None and id(parameter) not in stepped:
-                    parameter.grad.zero_()
-        self._take(self._update if closure is None else functools.partial(self._update, _replayed(loss, closure)), loss, usable)
-        self._lender.release(native.GRADIENTS)
-        return loss
-
-    def mix(self, *, loss: Any = None) -> None:
-        """For trainers that make the wrapped optimizer's steps themselves: after each, what the recipe does with models."""
-        if self._sends_gradients:
-            raise native.Error("this recipe averages gradients, which comes before the optimizer's step: call `step` here instead of it")
-        self._watch.check_step()
-        self._take(lambda: None, loss, True)
-
-    def _update(self, *closure: Any) -> Any:
-        """Step the wrapped optimizer. Its method is looked up now, because schedulers replace it."""
-        self._watch.expects_step = True
-        try:
-            return self._inner_step(*closure)
-        finally:
-            self._watch.expects_step = False
-
-    def _inner_step(self, *closure: Any) -> Any:
-        return self.optimizer.step(*closure)
+    def _reset_state(self) -> None:
+        """Clear the wrapped optimizer's state, which a rejected update may have corrupted."""
+        if self._state_is_lazy and not self._masters.is_explicit:
+            self.optimizer.state.clear()
+        else:
+            masters = set(map(id, self._masters.synchronized.values()))
+            for state in self.optimizer.state.values():
+                for value in state.values():
+                    if isinstance(value, torch.Tensor) and id(value) not in masters:
+                        value.zero_()
+        self._masters.refresh()
 
     def _report_replaced_weights(self) -> None:
-        if (changed := self._watch.weights_replaced()) is not None:
+        if (changed := self._monitor.weights_replaced()) is not None:
             self.session.replace_model(changed)
 
     def _after_backward(self) -> None:
-        self._averaged = None
-        requested = self._syncs and (self._ddp is None or not self._ddp.in_use or self._ddp.sync_requested)
+        self._average_valid = None
+        requested = self._sync_enabled and (self._ddp is None or not self._ddp.in_use or self._ddp.sync_requested)
         if not requested or not self.session.active:
             return
         self._average_gradients()
         self._averages_in_step += 1
         if self._averages_in_step > 1 and not self._advised_no_sync and self.session.rank == 0 and self.session.size > 1:
             self._advised_no_sync = True
-            native.warn("gradients are averaged after every backward pass, several times per step. To send them once, run all "
-                        "passes but the last inside `with optimizer.no_sync():`, or DDP's no_sync()")
+            warn("gradients are averaged after every backward pass, several times per step. To send them once, run all "
+                 "passes but the last inside `with optimizer.no_sync():`, or DDP's no_sync()")
 
     def _average_gradients(self) -> None:
         """Average the gradients. If some rank's are unusable, all become NaN, so that GradScaler backs off on all ranks."""
         self._report_replaced_weights()
-        if self._unmarked:
-            self._mark()
+        if self._fingerprints_left:
+            self._fingerprint_batch()
         parameters = list(self._parameters.values())
         present = [p.grad is not None for p in parameters]
-        status = self._spikes.status(gradients.norm(parameters))
-        if status == native.GRADIENT_NOT_FINITE:
+        status = self._spikes.status(_gradients.norm(parameters))
+        if status == GradientStatus.NOT_FINITE:
             self._at_fault = True
-        self._lend_gradients()
+        self._bind_gradients()
         with torch.profiler.record_function("tacit: gradients"):
-            anywhere = self.session.average_gradients(status, present)
-        self._averaged = anywhere is not None
-        for parameter, keep in zip(parameters, anywhere or present):
+            present_anywhere = self.session.average_gradients(status, present)
+        self._average_valid = present_anywhere is not None
+        for parameter, keep in zip(parameters, present_anywhere or present):
             if not keep:
                 parameter.grad = None
-            elif not self._averaged:
+            elif not self._average_valid and parameter.grad is not None:
                 parameter.grad.fill_(math.nan)
-        self._lender.release(native.GRADIENTS)
+        self._binder.release_gradients()
 
     def _check_gradients(self) -> bool:
         """Prepare the gradients for the update, and return whether they are usable."""
-        if self._averages_in_backward and self._averaged is None:
+        if self._averages_in_backward and self._average_valid is None:
             self._average_gradients()
-        averaged, self._averaged, self._averages_in_step = self._averaged, None, 0
+        valid, self._average_valid, self._averages_in_step = self._average_valid, None, 0
         # GradScaler sets these for the duration of the step.
         scale, overflowed = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
         if scale is not None:
-            for parameter in _stepped(self):
+            for parameter in optimized_parameters(self):
                 if parameter.grad is not None:
                     parameter.grad.div_(scale.to(parameter.grad.device))
         if overflowed is not None and bool(overflowed):
             return False
-        if averaged is None:
-            status = self._spikes.status(gradients.norm(self._parameters.values()))
-            # A large gradient that is not sent is the script's own business.
-            usable = status == native.GRADIENT_NORMAL or (status == native.GRADIENT_OUTSIZED and not self._sends_gradients)
-            self._at_fault = not usable
-        else:
-            usable = averaged
-        self._skipped_in_a_row = 0 if usable else self._skipped_in_a_row + 1
-        if not usable and overflowed is None:
+        if valid is None:
+            status = self._spikes.status(_gradients.norm(self._parameters.values()))
+            # An outlier is discarded only if it would be sent to other ranks.
+            valid = status == GradientStatus.NORMAL or (status == GradientStatus.OUTLIER
+                                                        and self._gradient_mode == GradientMode.UNUSED)
+            self._at_fault = not valid
+        self._skipped_in_a_row = 0 if valid else self._skipped_in_a_row + 1
+        if not valid and overflowed is None:
             self._report_skipped_step()
         self._at_fault = False
-        return usable
+        return valid
 
     def _report_skipped_step(self) -> None:
         if self._averages_in_backward and self._skipped_in_a_row >= _MAX_SKIPPED_STEPS:
-            raise native.Error(f"the last {_MAX_SKIPPED_STEPS} steps were skipped because gradients were not finite; see the "
-                               "warnings for the rank, and check its data and the learning rate")
+            raise Error(f"the last {_MAX_SKIPPED_STEPS} steps were skipped because gradients were not finite; see the "
+                        "warnings for the rank, and check its data and the learning rate")
         self._skipped += self._at_fault
         if self._at_fault and math.log10(self._skipped).is_integer():
-            native.warn(f"rank {self.session.rank} had a non-finite or outsized gradient, which was discarded "
-                        f"({self._skipped} so far). If this recurs, check its data and the learning rate")
+            warn(f"rank {self.session.rank} had a non-finite or outlier gradient, which was discarded "
+                 f"({self._skipped} so far). If this recurs, check its data and the learning rate")
 
-    def _take(self, update: Callable[[], Any], loss: Any, usable: bool) -> None:
-        """A step of the run, with the update in the middle. What takes time for others bears names that profilers show."""
-        self._report_replaced_weights()
-        if self._ddp is not None and not self._averages_in_backward:  # which goes by the script's no_sync
-            self._ddp.silence_all()
-        zeroed = self._lend_gradients() if self._sends_gradients and not self._averages_in_backward else []
-        if self._unmarked:
-            self._unmarked -= 1
-            if loss is None and not self._averages_in_backward:
-                self._mark()
-        elif not self._looks_at_loss:
-            loss = None  # to read it would be to wait for a GPU
-        rate = max(float(group["lr"]) for group in self.param_groups)
-        value = math.nan if loss is None else float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
-        with torch.profiler.record_function("tacit: gradients"):
-            begun = self.session.begin_step(rate, value, usable)
-        if self.session.generation > 1 and not Sampler.in_use:
-            self._advise()
-        has_new_gradients = self.session.step_flags & native.STEP_NEW_GRADIENTS
-        for parameter in zeroed:  # a gradient of zero would still apply momentum and weight decay
-            if not (has_new_gradients and parameter.requires_grad):
-                parameter.grad = None
-        if begun:
-            if usable or has_new_gradients:
-                if self._max_norm > 0:
-                    torch.nn.utils.clip_grad_norm_(self._parameters.values(), self._max_norm)
-                update()
-            self._masters.look_again()
-            if self._sends_state:
-                self._lend_state()
-            with torch.profiler.record_function("tacit: models"):
-                if self.session.end_step():
-                    self._count_anew()
-        if self.session.step_flags & native.STEP_RESTORED:
-            self._reset_state()
-
-    def _reset_state(self) -> None:
-        """Clear the wrapped optimizer's state, which a rejected update may have corrupted."""
-        if self._creates_state:
-            self.optimizer.state.clear()
-        else:
-            masters = set(map(id, self._masters.lent.values()))
-            for state in self.optimizer.state.values():
-                for value in state.values():
-                    if isinstance(value, torch.Tensor) and id(value) not in masters:
-                        value.zero_()
-        self._masters.look_again()
-
-    def _advise(self) -> None:
-        Sampler.in_use = True  # said once
-        if self.session.rank == 0:
-            native.warn("ranks have gone or come, and each goes on with the data that it was dealt at first. This deals them anew: "
-                        "DataLoader(data, batch_size, sampler=tacit.torch.Sampler(data))")
-
-    def _gradient_done(self, place: int, parameter: torch.Tensor) -> None:
+    def _gradient_ready(self, position: int, parameter: torch.Tensor) -> None:
         gradient = parameter.grad
-        if self.session.active and gradient.device.type == "cpu" and gradient.is_contiguous():
+        if self.session.active and gradient is not None and gradient.device.type == "cpu" and gradient.is_contiguous():
             self._report_replaced_weights()
-            self._final[place] = gradient._version
-            self.session.gradient_done(place, gradient.data_ptr())
+            self._early_versions[position] = gradient._version
+            self.session.gradient_ready(position, gradient.data_ptr())
 
-    def _expect_untouched(self) -> None:
-        """Gradients that may have left."""
-        final, self._final = self._final, {}
-        parameters = list(self._parameters.values()) if final else []
-        if any(parameters[place].grad is None or parameters[place].grad._version != version for place, version in final.items()):
-            raise native.Error("gradients have been changed after the backward pass, when some had left already, as by GradScaler or "
-                               "clip_grad_norm_: leave `early` out; `max_norm` clips what is averaged")
+    def _check_early_gradients(self) -> None:
+        versions, self._early_versions = self._early_versions, {}
+        gradients = [p.grad for p in self._parameters.values()] if versions else []
+        if any(getattr(gradients[position], "_version", None) != version for position, version in versions.items()):
+            raise ConfigError("gradients were modified, for example by GradScaler or clip_grad_norm_, after overlap_backward had "
+                              "sent them; turn off overlap_backward, or clip with max_norm")
 
-    def _mark(self) -> None:
-        """Tells the first batches from those of other ranks by their gradient, where the loss is not known."""
-        if norm := gradients.norm(self._parameters.values()):
-            self.session.mark(norm)
+    def _fingerprint_batch(self) -> None:
+        if norm := _gradients.norm(self._parameters.values()):
+            self.session.fingerprint_batch(norm)
 
-    def _lend(self) -> None:
-        """Parameters, or what stands for them, and running statistics: again where something has moved them."""
-        self._lender.bind(native.PARAMETERS, self._masters.lent)
-        self._lender.bind(native.MEANS, {name: layer.running_mean for name, layer in self._normalising.items()})
-        self._lender.bind(native.VARIANCES, {name: layer.running_var for name, layer in self._normalising.items()})
+    def _bind_model(self) -> None:
+        self._binder.bind(Role.PARAMETERS, self._masters.synchronized)
+        self._binder.bind(Role.RUNNING_MEANS, {name: layer.running_mean for name, layer in self._norm_layers.items()})
+        self._binder.bind(Role.RUNNING_VARIANCES, {name: layer.running_var for name, layer in self._norm_layers.items()})
 
-    def _lend_gradients(self) -> list[torch.Tensor]:
-        """Bind the gradients. Returns the parameters that had none and got zeros, since other ranks may have one."""
-        zeroed = [parameter for parameter in self._parameters.values() if parameter.grad is None]
-        for parameter in zeroed:
-            parameter.grad = torch.zeros_like(parameter)
+    def _bind_gradients(self) -> list[torch.Tensor]:
+        """Bind the gradients. Return the parameters that had none and got zeros, since other ranks may have one."""
+        gradients, zero_filled = {}, []
         for name, parameter in self._parameters.items():
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+                zero_filled.append(parameter)
             if parameter.grad.is_sparse:
-                raise native.Error(f"{name} has a sparse gradient, which cannot be averaged; make its layer with sparse=False")
-            if self._lender.in_place and not parameter.grad.is_contiguous():
+                raise ConfigError(f"{name} has a sparse gradient, which cannot be averaged; create its layer with sparse=False")
+            if self._binder.in_place and not parameter.grad.is_contiguous():
                 parameter.grad = parameter.grad.contiguous()
-        self._lender.bind(native.GRADIENTS, {name: parameter.grad for name, parameter in self._parameters.items()})
-        return zeroed
+            gradients[name] = parameter.grad
+        self._binder.bind(Role.GRADIENTS, gradients)
+        return zero_filled
 
-    def _lend_state(self) -> None:
-        for number, key in enumerate(self._state_names):
+    def _bind_state(self) -> None:
+        for index, key in enumerate(self._state_names):
             state = {name: self.optimizer.state.get(p, {}).get(key) for name, p in self._parameters.items()}
             for name, parameter in self._parameters.items():
-                if state[name] is None:  # it had no gradient yet
+                if state[name] is None:  # the parameter has had no gradient yet
                     state[name] = torch.zeros_like(parameter)
-            self._lender.bind(native.STATE, state, number)
-
-    def _count_anew(self) -> None:
-        """The steps of Adam and its like, whose moments have been reset."""
-        for state in self.optimizer.state.values():
-            if isinstance(state.get("step"), torch.Tensor):
-                state["step"].zero_()
-
-    def state_dict(self) -> dict[str, Any]:
-        """That of the wrapped optimizer, and under "tacit" all that this node carries, as one tensor. Where rank 0 alone saves,
-        all can load that; where each saves its own, all resume bitwise identically. After `end` there is no "tacit"."""
-        state = self.optimizer.state_dict()
-        if self.session._ended:
-            return state
-        node = torch.frombuffer(self.session.state(), dtype=torch.uint8)
-        if not _asked_by(_CHECKPOINTS):
-            return {**state, "tacit": node}
-        # That keeps what is said of parameters alone, and one rank's of each name.
-        numbers = [number for group in state["param_groups"] for number in group["params"]]
-        states = {number: dict(state["state"].get(number, {})) for number in numbers}
-        states[numbers[0]][self._name] = _Parcel(node)
-        return {**state, "state": states}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Resume from `state_dict` in a job with the same recipe; this also restores the model's trainable parameters. All
-        ranks must call it after the same step. Without a "tacit" entry, only the wrapped optimizer's state is loaded.
-
-        Raises:
-            tacit.Error: The state is damaged or belongs to another recipe. The model and the optimizer are unchanged.
-        """
-        mine, nodes = dict(state_dict), {}
-        mine["state"] = {number: dict(state) for number, state in mine["state"].items()}
-        for state in mine["state"].values():
-            for name in [name for name in state if str(name).startswith("tacit.")]:
-                nodes[name] = state.pop(name).tensor
-        node = mine.pop("tacit", None) if not nodes else nodes.get(self._name, next(iter(nodes.values())))
-        mine["state"] = {number: state for number, state in mine["state"].items() if state}
-        before = self.optimizer.state, self.optimizer.param_groups  # loading replaces both
-        self.optimizer.load_state_dict(mine)
-        self._masters.look_again()
-        if node is None:
-            return
-        try:
-            self.session.load_state(_bytes_of(node))
-        except native.Error:
-            self.optimizer.state, self.optimizer.param_groups = before
-            self._masters.look_again()
-            raise
-        self._watch.mark_weights()
-
-    def end(self) -> None:
-        """Finish training on this rank, and serve the other ranks until they have finished too, so they may have more batches.
-
-        All ranks then hold the same model, which any of them can evaluate or save alone.
-        """
-        try:
-            if self.session.active:
-                self._report_replaced_weights()
-                self.session.end()
-                if self.session.generation == 1 and self.session.size > 1 and (model := self._model()) is not None:
-                    frozen.share_buffers(model, self._group, self._backend)
-        finally:
-            _release(self.session, self._hooks)
-
-    def __enter__(self) -> "Optimizer":
-        return self
-
-    def __exit__(self, kind: Any, *_: Any) -> None:
-        if kind:
-            self.session.close()
-        self.end()
-
-
-def _bytes_of(state: Any) -> Any:
-    """Return a tensor's bytes without copying them if it is on the host."""
-    if not isinstance(state, torch.Tensor):
-        return state
-    host = state.cpu().contiguous()
-    view = (ctypes.c_ubyte * (host.numel() * host.element_size())).from_address(host.data_ptr())
-    view.owner = host
-    return view
-
-
-def _replayed(loss: Any, closure: Callable[[], Any]) -> Callable[[], Any]:
-    """A closure whose first call has been made already."""
-    first = [loss]
-    return lambda: first.pop() if first else closure()
-
-
-def _optimizer_of(model: torch.nn.Module, caller: str) -> Optimizer:
-    optimizer = _optimizers.get(_plain(model)) if isinstance(model, torch.nn.Module) else None
-    if optimizer is None:
-        raise native.Error(f"{caller}() needs the model whose optimizer was wrapped: tacit.torch.Optimizer(optimizer, model, ...)")
-    return optimizer
+            self._binder.bind(Role.OPTIMIZER_STATE, state, index)
 
 
 def end(model: torch.nn.Module) -> None:
-    """Call `Optimizer.end` on the model's wrapped optimizer, for frameworks that hide it or wrap it again."""
+    """Call `Optimizer.end` on the model's wrapped optimizer, for frameworks that hide it or wrap it again.
+
+    Args:
+        model: The model that was passed to `Optimizer`.
+
+    Raises:
+        tacit.ConfigError: The model has no wrapped optimizer.
+    """
     _optimizer_of(model, "end").end()
 
 
 @contextlib.contextmanager
 def averaged(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    """Within it the model is the average of all nodes', with its running statistics; then again this node's own.
+    """Replace the model's parameters and running statistics with their average over all ranks, for the duration of the block.
 
-    All ranks must enter it after the same step. After `optimizer.end()` it does nothing, and any rank may use it alone.
+    All ranks must enter the block after the same step. After `Optimizer.end` it does nothing, and any rank may use it alone.
+
+    Args:
+        model: The model that was passed to `Optimizer`.
+
+    Yields:
+        The model.
+
+    Raises:
+        tacit.ConfigError: The model has no wrapped optimizer.
+        tacit.Error: Another rank continued training or made a different collective call.
     """
     optimizer = _optimizer_of(model, "averaged")
-    optimizer.session.average()
-    _gather_anew(model)
+    optimizer.session.average_model()
+    _reshard(model)
     try:
-        with optimizer._watch.ignoring_loads():
+        with optimizer._monitor.ignoring_loads():
             yield model
     finally:
-        optimizer.session.restore()
-        _gather_anew(model)
+        optimizer.session.restore_model()
+        _reshard(model)
 
 
-def _gather_anew(model: torch.nn.Module) -> None:
-    """Layers in shards that have been gathered by a look at the model hold numbers of before."""
+class _Releasable(Protocol):
+    def release(self) -> None: ...
+
+
+def _release(session: Session, hooks: list[_Releasable]) -> None:
+    session._abandon()
+    while hooks:
+        hooks.pop().release()
+
+
+def _check_arguments(optimizer: object, model: object) -> None:
+    usage = "call tacit.torch.Optimizer(optimizer, model, method)"
+    if isinstance(optimizer, Optimizer):
+        raise TypeError("this optimizer is already wrapped; to start a new run, call its end() and wrap its `optimizer`")
+    if not hasattr(optimizer, "param_groups"):
+        raise TypeError(f"the first argument must be a torch.optim.Optimizer, got {type(optimizer).__name__}; {usage}")
+    if not isinstance(model, torch.nn.Module):
+        raise TypeError(f"the second argument must be a torch.nn.Module, got {type(model).__name__}; {usage}")
+
+
+def _end_earlier_runs(optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
+    """End the runs that a new wrapper replaces. Two runs must not synchronize the same parameter."""
+    if any(other.session.active for other in _optimizers.values()):
+        gc.collect()  # finds runs whose model the script has dropped, which the next start ends
+    trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+    for other in list(_optimizers.values()):
+        if not other.session.active or trainable.isdisjoint(map(id, other._parameters.values())):
+            continue
+        if set(map(id, optimized_parameters(optimizer))).isdisjoint(map(id, optimized_parameters(other))):
+            raise ConfigError("another wrapped optimizer already synchronizes parameters of this model. If you are done with it, "
+                              "call its end(). To use both, give each the submodule that it trains, or "
+                              "torch.nn.ParameterList(its parameters), in place of the whole model")
+        other.end()
+
+
+def _optimizer_of(model: torch.nn.Module, caller: str) -> Optimizer:
+    optimizer = _optimizers.get(_unwrap(model)) if isinstance(model, torch.nn.Module) else None
+    if optimizer is None:
+        raise ConfigError(f"{caller}() needs the model whose optimizer was wrapped: tacit.torch.Optimizer(optimizer, model, ...)")
+    return optimizer
+
+
+def _unwrap(model: torch.nn.Module) -> torch.nn.Module:
+    """Return the model without the wrappers of DistributedDataParallel and torch.compile."""
+    while type(model).__name__ in ("DistributedDataParallel", "OptimizedModule"):
+        model = model.get_submodule("module" if hasattr(model, "module") else "_orig_mod")
+    return model
+
+
+def _reshard(model: torch.nn.Module) -> None:
+    """Discard the stale parameters that FSDP keeps gathered after a forward pass."""
     for module in model.modules():
-        if hasattr(module, "reshard"):
-            module.reshard()
+        if callable(reshard := getattr(module, "reshard", None)):
+            reshard()
 
 
-class LocalSGD:
-    """Within it an optimizer's steps are local, and every `sync_every`-th is followed by an average over all nodes.
+def _sets_optimizer_state(method: MethodLike) -> bool:
+    """Return whether the method has the key `optimizer_state`. No built-in recipe has it."""
+    base, keys = _methods.resolve(method)
+    text = pathlib.Path(base).read_text() if os.path.isfile(base) else base
+    return "optimizer_state" in keys or re.search(r"""^\s*["']?optimizer_state\b""", text, re.MULTILINE) is not None
 
-        with tacit.torch.LocalSGD(model, optimizer, sync_every=8):
-            ...
-            optimizer.step()
-    """
 
-    def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, sync_every: int, **settings: Any) -> None:
-        self._make = lambda: Optimizer(optimizer, model, "local", schedule=f"every({sync_every})", **settings)
-        self._model, self._plain = _plain(model), optimizer
+def _state_names(optimizer: torch.optim.Optimizer) -> list[str]:
+    """Return the keys of the optimizer's parameter-shaped state, found by stepping a copy of it on a small tensor."""
+    names: dict[str, None] = {}
+    for group in optimizer.param_groups:
+        if not group["params"]:
+            continue
+        first = group["params"][0]  # some optimizers, such as Muon, accept only matrices
+        probe = torch.zeros([3] * max(1, first.dim()), dtype=first.dtype, device=first.device, requires_grad=True)
+        probe.grad = torch.ones_like(probe)
+        clone = copy.copy(optimizer)
+        vars(clone).pop("step", None)  # a scheduler's wrapper, which would step the original
+        clone.state, clone.param_groups = collections.defaultdict(dict), [{**group, "params": [probe]}]
+        clone.step()
+        names.update({name: None for name, value in clone.state[probe].items() if isinstance(value, torch.Tensor)
+                      and value.shape == probe.shape and not torch.equal(value.to(probe.dtype), probe)})  # not a master weight
+    return list(names)
 
-    def __enter__(self) -> torch.optim.Optimizer:
-        wrapped = self._wrapped = self._make()
-        wrapped._inner_step = self._plain.step
-        # Schedulers want a method of this very optimizer.
-        self._plain.step = types.MethodType(lambda _, *arguments, **words: wrapped.step(*arguments, **words), self._plain)
-        return self._plain
 
-    def __exit__(self, kind: Any, *_: Any) -> None:
-        del self._plain.step
-        self._wrapped.__exit__(kind)
-        del _optimizers[self._model]
+@contextlib.contextmanager
+def _call_context(bind_model: Callable[[], None], inner: ContextFactory, masters: MasterWeights) -> Iterator[None]:
+    """Surround a call of the library: bind tensors that the script has moved, and afterwards apply the master weights."""
+    bind_model()
+    with inner():
+        yield
+    masters.copy_to_parameters()
+
+
+def _weakly(method: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Return a callback that does not keep the method's object alive, and returns None once that is gone."""
+    reference = weakref.WeakMethod(method)
+    return lambda *args: (alive := reference()) and alive(*args)  # type: ignore
+
+
+def _replay(loss: object, closure: Callable[[], object]) -> Callable[[], object]:
+    """Return a closure whose first call returns `loss` instead of evaluating `closure` again."""
+    pending = [loss]
+    return lambda: pending.pop() if pending else closure()

@@ -1,45 +1,44 @@
-"""The recipe `auto` and the warning about a slow rank, in PyTorch scripts."""
+"""The method `auto` and the warning about a slow rank, in PyTorch scripts."""
 
 import hashlib
 import os
 import signal
 import time
-import warnings
 
 import job
 import tacit.torch
-from training import loss_of, made, network, rank
+from training import loss_of, make_optimizer, make_model, rank, recorded_warnings, wrap
 
-ALWAYS_FAST = "trial(steps=10, share=1)"  # no wait share reaches 1, however loaded the machine is
+ALWAYS_FAST = "trial(steps=10, wait_fraction=1)"  # the wait fraction never reaches 1, however loaded the machine is
 
 
 def train_step(model, optimizer, step):
-    """Takes one step and returns a hash of the parameters."""
+    """Take one step and return a hash of the parameters."""
     optimizer.zero_grad()
     loss_of(model, step).backward()
     optimizer.step()
     return hashlib.sha256(repr([p.tolist() for p in model.parameters()]).encode()).hexdigest()
 
 
-def trajectory(recipe, **settings):
-    model = network()
-    optimizer = tacit.torch.Optimizer(made(model, "adam"), model, recipe, **settings)
+def trajectory(method, **settings):
+    model = make_model()
+    optimizer = wrap(make_optimizer(model, "adam"), model, method, **settings)
     hashes = [train_step(model, optimizer, step) for step in range(70)]
     optimizer.end()
     return hashes
 
 
 def test_auto_equals_synchronous_training_on_a_fast_network():
-    auto, synchronous = job.play([["auto_test.trajectory", {"recipe": "auto", "schedule": ALWAYS_FAST}],
-                                  ["auto_test.trajectory", {"recipe": "bf16"}]], ranks=2)
+    auto, synchronous = job.run_all([["auto_test.trajectory", {"method": "auto", "schedule": ALWAYS_FAST}],
+                                  ["auto_test.trajectory", {"method": "bf16"}]], ranks=2)
     assert auto[0] == auto[1] == synchronous[0]
 
 
 def rejoin():
-    """Kills rank 1 and returns the hashes of the ten steps after it has come back with a fresh optimizer."""
-    model = network()
-    optimizer = tacit.torch.Optimizer(made(model, "adam"), model, "auto", schedule=ALWAYS_FAST)
-    first = step = optimizer.session.news()["steps"]
+    """Kill rank 1, and return the hashes of the ten steps after it has rejoined with a fresh optimizer."""
+    model = make_model()
+    optimizer = tacit.torch.Optimizer(make_optimizer(model, "adam"), model, tacit.Auto(wait_fraction=1))
+    first = step = optimizer.session.stats()["steps"]
     hashes = []
     while len(hashes) < 10:
         if rank() == 1 and step == 20 and optimizer.session.generation == 1:
@@ -55,21 +54,20 @@ def rejoin():
 
 
 def test_auto_keeps_replicas_identical_after_a_rank_rejoins():
-    first, second, third = job.run("auto_test.rejoin", 3, flags=("--least", "2", "--respawn", "1"))
+    first, second, third = job.run("auto_test.rejoin", 3, flags=("--min-ranks", "2", "--respawn", "1"))
     assert first == second == third
 
 
 def pause_and_straggle():
-    """Pauses rank 0 once and slows rank 2 in every step. Returns the warnings issued before end()."""
-    model = network()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        optimizer = tacit.torch.Optimizer(made(model), model, "parallel")
+    """Pause rank 0 once and slow down rank 2 in every step. Return the warnings logged before end()."""
+    model = make_model()
+    with recorded_warnings() as messages:
+        optimizer = tacit.torch.Optimizer(make_optimizer(model), model, "parallel")
         for step in range(34):
             time.sleep(0.15 if rank() == 2 else 6 if (rank(), step) == (0, 5) else 0)
             train_step(model, optimizer, step)
     optimizer.end()
-    return [str(warning.message) for warning in caught]
+    return messages
 
 
 def test_warns_during_training_about_a_slow_rank_but_not_about_a_pause():

@@ -11,6 +11,7 @@ import torch.distributed as dist
 
 import job
 import tacit.torch
+from training import wrap
 
 BACKENDS = ["tcp", "group"]
 
@@ -23,14 +24,14 @@ def process_group(backend):
     return dist.group.WORLD
 
 
-def play(scripts, backend, recipe="local", **settings):
+def run_script(scripts, backend, method="local", **settings):
     """Run this rank's script, and return its error or "". An action is a name, a step count or [step count, pause]."""
     model = torch.nn.Linear(4, 4)
     group = process_group(backend)
     try:
         for action in scripts[int(os.environ["RANK"])]:
             if action == "start":
-                optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0.01), model, recipe, group, **settings)
+                optimizer = wrap(torch.optim.SGD(model.parameters(), 0.01), model, method, process_group=group, **settings)
             elif action == "averaged":
                 with tacit.torch.averaged(model):
                     pass
@@ -54,13 +55,13 @@ def play(scripts, backend, recipe="local", **settings):
                     optimizer.step()
                     optimizer.zero_grad()
                     time.sleep(pause)
-    except tacit.native.Error as error:
+    except tacit.Error as error:
         return str(error)
     return ""
 
 
 def run(backend, *scripts, **settings):
-    return job.run("collectives_test.play", ranks=len(scripts), timeout=90, scripts=scripts, backend=backend, **settings)
+    return job.run("collectives_test.run_script", ranks=len(scripts), timeout=90, scripts=scripts, backend=backend, **settings)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -73,7 +74,7 @@ def test_call_fails_on_all_ranks_when_the_others_are_in_end(backend):
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_call_fails_when_another_rank_blocks_in_its_next_round(backend):
-    for error in run(backend, ["start", 20, "end"], ["start", 10, "load", 10, "end"], recipe="parallel"):
+    for error in run(backend, ["start", 20, "end"], ["start", 10, "load", 10, "end"], method="parallel"):
         assert "load_state_dict() after step 10 on rank 1 cannot complete: rank 0 continued training" in error
 
 
@@ -107,7 +108,7 @@ def test_call_fails_while_another_rank_makes_local_steps(backend):
 
 @pytest.mark.full
 def test_elastic_job_continues_without_the_rank_that_called_alone():
-    errors = run("tcp", ["start", 20, "end"], ["start", 10, "averaged"], ["start", 20, "end"], recipe="parallel", least=2)
+    errors = run("tcp", ["start", 20, "end"], ["start", 10, "averaged"], ["start", 20, "end"], method="parallel", min_ranks=2)
     assert errors[0] == errors[2] == ""
     assert "averaged() after step 10 on rank 1 cannot complete" in errors[1]
 

@@ -11,7 +11,6 @@ import os
 import socket
 import struct
 import types
-import warnings
 from multiprocessing.connection import Client
 
 import torch
@@ -20,6 +19,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
+from training import recorded_warnings
 
 WIDTH = 64  # Makes every hidden layer (16 KiB) much larger than message headers.
 TIMEOUT_S = 60  # Per scenario.
@@ -85,13 +85,12 @@ class Side:
 class Tacit(Side):
     def wrap(self, model, optimizer):
         s = self.s
-        settings = {"schedule": f"every({s.period})"} if s.recipe == "local" else {}
-        if s.early_exit:
-            settings["steps"] = s.steps + 2  # The script announces more steps than it takes.
+        method = tacit.LocalSGD(period=s.period) if s.method == "local" else tacit.Synchronous()
+        steps = s.steps + 2 if s.early_exit else None  # The script announces more steps than it takes.
         if s.ddp == "before":
             model = self.make_ddp(model)
         group = dist.group.WORLD if s.process_group else None
-        self.optimizer = tacit.torch.Optimizer(optimizer, model, s.recipe, group=group, **settings)
+        self.optimizer = tacit.torch.Optimizer(optimizer, model, method, process_group=group, steps=steps)
         return self.make_ddp(model) if s.ddp == "after" else model
 
     def no_sync(self):
@@ -202,15 +201,15 @@ def train(s, side, log, start=0, checkpoint=None):
     """Run the training script on this rank's batches from `start` to `side.stop`. Return the model and a checkpoint."""
     rank = dist.get_rank()
     torch.manual_seed(rank + 100 * start)  # Ranks and resumed runs start from different models.
-    model = network = Model(s)
+    model = forward = Model(s)
     model.first.requires_grad_(not s.freeze_before_wrapping)
     inner = make_optimizer(s, model)
     scheduler = make_scheduler(s, inner) if s.scheduler_on == "inner_before_wrapping" else None
     if s.compile and s.compile_first:
-        network = torch.compile(network, backend=s.compile)
-    network = side.wrap(network, inner)
+        forward = torch.compile(forward, backend=s.compile)
+    forward = side.wrap(forward, inner)
     if s.compile and not s.compile_first:
-        network = torch.compile(network, backend=s.compile)
+        forward = torch.compile(forward, backend=s.compile)
     optimizer = side.optimizer
     scheduled = optimizer if s.scheduler_on == "wrapper" else inner
     scheduler = scheduler or make_scheduler(s, scheduled)
@@ -242,7 +241,7 @@ def train(s, side, log, start=0, checkpoint=None):
             use_branch = {None: True, "everywhere": False, "on_some_ranks": rank == 1,
                           "sometimes": (batch + rank) % 4 == 0}[s.unused_parameters]
             with side.accumulating(not last):
-                loss = nn.functional.mse_loss(network(x, use_branch), x[:, :4].sin() + 0.2 * rank) / s.accumulation
+                loss = nn.functional.mse_loss(forward(x, use_branch), x[:, :4].sin() + 0.2 * rank) / s.accumulation
                 scaler.scale(loss * torch.inf if (rank, batch) in s.overflows else loss).backward()
             if not last:
                 continue
@@ -304,21 +303,20 @@ class Log:
 
 def run(s, side, gloo_sockets):
     log, start, checkpoint = Log(gloo_sockets), 0, None
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with recorded_warnings() as messages:
         if s.save_and_load:
             start = s.save_and_load * s.accumulation
             _, checkpoint = train(s, side(s, start), log)
         model, _ = train(s, side(s, max(s.batches)), log, start, checkpoint)
     log.record("the end", model.state_dict())
-    log.warnings = [str(warning.message) for warning in caught]
+    log.warnings = messages
     log.hashes = {name: hash(tuple(tensor.flatten().tolist())) for name, tensor in model.state_dict().items()}
     return log
 
 
 def compare(s, gloo_sockets):
     """Run both sides and return this rank's observations."""
-    expected = run(s, ReferenceLocal if s.recipe == "local" else ReferenceParallel, gloo_sockets)
+    expected = run(s, ReferenceLocal if s.method == "local" else ReferenceParallel, gloo_sockets)
     actual = run(s, Tacit, gloo_sockets)
     return {"errors": {name: float((actual.tensors[name] - tensor).abs().max()) for name, tensor in expected.tensors.items()},
             "hashes": actual.hashes, "warnings": actual.warnings, "reference_warnings": expected.warnings,
@@ -326,7 +324,7 @@ def compare(s, gloo_sockets):
 
 
 def serve(address):
-    """Run the scenarios that arrive on a Unix socket until None arrives. An exception or a hang ends the job."""
+    """Run the scenarios that arrive on a Unix socket until None arrives. An exception or a hang results the job."""
     torch.set_num_threads(1)
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000

@@ -30,13 +30,13 @@ HANDSHAKES = 2048  # Bytes for connections that are still being set up during th
 class Scenario:
     """A training script. The defaults are the plainest one."""
 
-    recipe: str = "parallel"
+    method: str = "parallel"
     period: int = 1  # Steps between the averages of `local`.
     ranks: int = 2
     steps: int = 2
     optimizer: str = "sgd"
     ddp: Optional[str] = None  # Built "before" or "after" wrapping.
-    process_group: bool = False  # Pass `group=` instead of using the TCP backend.
+    process_group: bool = False  # Pass `process_group=` instead of using the TCP backend.
     with_block: bool = False  # Leave `with optimizer:` instead of calling end().
     accumulation: int = 1  # Batches per step.
     sync: str = "always"  # How the script avoids averaging the gradients of a step's earlier batches.
@@ -88,7 +88,7 @@ ENABLED = set(filter(None, os.environ.get("TACIT_TEST_FEATURES", ",".join(FEATUR
 assert ENABLED <= set(FEATURES), f"TACIT_TEST_FEATURES must be a subset of {list(FEATURES)}"
 
 # The values of fields whose every value must be covered.
-VARIANTS = {"recipe": ["parallel", "local"], "ranks": [2, 3], "optimizer": ["sgd", "momentum", "adamw"], "ddp": ["before", "after"],
+VARIANTS = {"method": ["parallel", "local"], "ranks": [2, 3], "optimizer": ["sgd", "momentum", "adamw"], "ddp": ["before", "after"],
             "sync": ["always", "no_sync", "require_backward_grad_sync"], "clipping": ["norm", "value"],
             "scheduler": ["decay", "warmup"], "scheduler_on": ["wrapper", "inner_before_wrapping", "inner_after_wrapping"],
             "unused_parameters": ["everywhere", "on_some_ranks", "sometimes"]}
@@ -105,7 +105,7 @@ def scenarios(draw):
         s[field] = draw(st.sampled_from(values or VARIANTS[field]))
         return s[field]
 
-    if pick("recipe") == "local":
+    if pick("method") == "local":
         pick("period", range(1, 5))
     ranks, steps = pick("ranks"), pick("steps", [2, 3, 4, 5, 6, 7, 10])
     pick("optimizer")
@@ -136,7 +136,7 @@ def scenarios(draw):
         pick("uneven_data", [more for more in itertools.product(range(5), repeat=ranks) if min(more) == 0 < max(more)])
     if has("early_exit"):
         pick("early_exit", list(itertools.product([*zip(range(ranks)), tuple(range(ranks))], batches)))
-    common_steps = (min(Scenario(**s).batches) - 1) // s.get("accumulation", 1)  # That all ranks take before their last batch.
+    common_steps = (min(Scenario(**s).batches) - 1) // s.get("accumulation", 1)  # Steps that all ranks take before their last batch.
     if has("save_and_load") and common_steps > 0:
         pick("save_and_load", range(1, common_steps + 1))
         pick("load_optimizer_first", [False, True])
@@ -147,14 +147,14 @@ class Workers:
     """A job whose ranks and process group serve many scenarios."""
 
     def __init__(self, ranks):
-        with tempfile.TemporaryDirectory() as folder, socket.create_server(f"{folder}/socket", family=socket.AF_UNIX) as listener:
+        with tempfile.TemporaryDirectory() as directory, socket.create_server(f"{directory}/socket", family=socket.AF_UNIX) as listener:
             listener.settimeout(120)
             self.job = concurrent.futures.ThreadPoolExecutor(1).submit(job.run, "differential.serve", ranks, timeout=None,
                                                                        address=listener.getsockname())
             self.connections = [Connection(listener.accept()[0].detach()) for _ in range(ranks)]
 
     def run(self, scenario):
-        """Return each rank's observations. If a rank fails or hangs, the job ends and this raises with its output."""
+        """Return each rank's observations. If a rank fails or hangs, the job results and this raises with its output."""
         try:
             for connection in self.connections:
                 connection.send({**dataclasses.asdict(scenario), "batches": scenario.batches})
@@ -183,8 +183,8 @@ def check():
         check_traffic(scenario, results)
 
     yield run
-    for one in workers.values():
-        one.close()
+    for pool in workers.values():
+        pool.close()
 
 
 def check_models(results):
@@ -197,7 +197,7 @@ def check_models(results):
 def check_warnings(s, results):
     """Allow only the reference's own warnings, and one per optimizer on rank 0 about accumulating without no_sync."""
     new = [[text for text in result["warnings"] if text not in result["reference_warnings"]] for result in results]
-    if s.recipe == "parallel" and s.accumulation > 1 and s.sync == "always":
+    if s.method == "parallel" and s.accumulation > 1 and s.sync == "always":
         advice = [text for text in new[0] if "no_sync" in text]
         assert (s.batches[0] > 1) <= len(advice) <= 1 + bool(s.save_and_load)
         new[0] = [text for text in new[0] if text not in advice]
@@ -211,7 +211,7 @@ def check_traffic(s, results):
         totals = (itertools.accumulate(batch["sent"] for batch in traffic) for traffic in (actual, expected))
         for batch, (sent, reference) in enumerate(zip(*totals)):
             assert sent <= 1.02 * reference + HANDSHAKES + OVERHEAD * (batch + 1), f"rank {rank} sent too much by batch {batch}"
-        if not s.process_group and s.recipe == "local":
+        if not s.process_group and s.method == "local":
             assert not any(batch["sent_by_gloo"] for batch in actual), f"DDP sent data on rank {rank}"
     # Check the counters themselves, up to the first overflow (tacit does not send such gradients) or the first finished rank.
     common = min([*s.batches, *(batch for _, batch in s.overflows)])
@@ -234,9 +234,9 @@ def explore(check, passed, examples, **settings):
     matches_reference()
 
 
-@pytest.mark.parametrize("recipe", VARIANTS["recipe"])
-def test_all_features_together_match_pytorch(check, recipe):
-    check(Scenario(recipe=recipe, period=3, steps=8, optimizer="adamw", ddp="before", accumulation=2, sync="no_sync", clipping="norm",
+@pytest.mark.parametrize("method", VARIANTS["method"])
+def test_all_features_together_match_pytorch(check, method):
+    check(Scenario(method=method, period=3, steps=8, optimizer="adamw", ddp="before", accumulation=2, sync="no_sync", clipping="norm",
                    grad_scaler=True, overflows=((1, 2),), scheduler="warmup", parameter_groups=True, add_param_group=2,
                    freeze_before_wrapping=True, freeze_after_wrapping=(3, 6), tied_weights=True, batch_norm=True, custom_buffers=True,
                    unused_parameters="sometimes", compile="eager", save_and_load=4, uneven_data=(0, 1), early_exit=((0,), 11)))

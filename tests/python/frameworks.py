@@ -1,9 +1,7 @@
-"""How other code meets the wrapper on the ranks of the tests: models that it has wrapped, checkpoints as it writes them, hooks."""
+"""Rank functions that combine the wrapper with DDP, FSDP, torch.compile, checkpoints and GradScaler."""
 
-import contextlib
 import copy
 import os
-import warnings
 from unittest import mock
 
 import torch
@@ -11,263 +9,301 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
-from training import STEPS, batch, by_tacit, group, loss_of, made, network, numbers, rank
+from training import STEPS, batch, train_with_tacit, default_group, loss_of, make_optimizer, make_model, values_of, rank, recorded_warnings
 
-torch.set_num_threads(1)  # a forked rank has none of its parent's
+torch.set_num_threads(1)  # a forked rank does not inherit its parent's thread pool
 
 
-def train(model, mine, steps, first=0, node=None):
+def train(model, wrapper, steps, first=0, rank_of_data=None):
     for step in range(first, first + steps):
-        mine.zero_grad()
-        loss = loss_of(model, step, node=node)
+        wrapper.zero_grad()
+        loss = loss_of(model, step, rank_of_data=rank_of_data)
         loss.backward()
-        mine.step(loss=loss)
+        wrapper.step(loss=loss)
 
 
-def within_ddp(recipes, first):
-    """A model that DistributedDataParallel is put around, before the optimizer is wrapped or after it, and the plain one."""
-    ends = {}
-    for recipe in recipes:
-        group()
-        model = network()
-        around = DistributedDataParallel(model) if first else model
-        mine = tacit.torch.Optimizer(made(model), around, recipe, steps=STEPS)
-        train(around if first else DistributedDataParallel(model), mine, STEPS)
-        with tacit.torch.averaged(around):
+def train_inside_ddp(methods, first):
+    """Return the models trained with and without DDP, which is built before the wrapper if `first`."""
+    results = {}
+    for method in methods:
+        default_group()
+        model = make_model()
+        outer = DistributedDataParallel(model) if first else model
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), outer, method, steps=STEPS)
+        train(outer if first else DistributedDataParallel(model), wrapper, STEPS)
+        with tacit.torch.averaged(outer):
             pass
-        mine.end()
-        ends[recipe] = [numbers(model), by_tacit(recipe, seed=1)]
-    return ends
+        wrapper.end()
+        results[method] = [values_of(model), train_with_tacit(method, seed=1)]
+    return results
 
 
-def compiled(recipe):
-    """A model as one graph, the same within DistributedDataParallel, and the plain one."""
-    group()
-    ends = [by_tacit(recipe, seed=1)]
-    for around in (lambda model: model, DistributedDataParallel):
-        model = network()
-        mine = tacit.torch.Optimizer(made(model), model, recipe, steps=STEPS)
-        train(around(torch.compile(model, backend="eager", fullgraph=True)), mine, STEPS)
-        mine.end()
-        ends.append(numbers(model))
-    return ends
+def compiled(method):
+    """Return the models trained eagerly, compiled as one graph, and compiled inside DDP."""
+    default_group()
+    results = [train_with_tacit(method, seed=1)]
+    for outer in (lambda model: model, DistributedDataParallel):
+        model = make_model()
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, steps=STEPS)
+        train(outer(torch.compile(model, backend="eager", fullgraph=True)), wrapper, STEPS)
+        wrapper.end()
+        results.append(values_of(model))
+    return results
 
 
-def from_rank_0(recipes, stop=11):
-    """All ranks go on from what rank 0 has saved, as under frameworks that save there alone: the models after that, and some
-    steps later."""
-    ends = {}
-    for recipe in recipes:
-        model = network()
-        mine = tacit.torch.Optimizer(made(model), model, recipe, steps=STEPS)
-        train(model, mine, stop)
-        saved = [{"model": model.state_dict(), "optimizer": mine.state_dict()}]
-        dist.broadcast_object_list(saved, 0, group())
-        mine.end()
-        model = network(seed=7)
-        mine = tacit.torch.Optimizer(made(model), model, recipe, steps=STEPS)
+def resume_from_rank_0(methods, stop=11):
+    """Resume all ranks from rank 0's checkpoint. Return the loaded model, the final model and its loss."""
+    results = {}
+    for method in methods:
+        model = make_model()
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, steps=STEPS)
+        train(model, wrapper, stop)
+        saved = [{"model": model.state_dict(), "optimizer": wrapper.state_dict()}]
+        dist.broadcast_object_list(saved, 0, default_group())
+        wrapper.end()
+        model = make_model(seed=7)
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, steps=STEPS)
         model.load_state_dict(saved[0]["model"])
-        mine.load_state_dict(saved[0]["optimizer"])
-        loaded = numbers(model)
-        train(model, mine, STEPS - stop, stop)
+        wrapper.load_state_dict(saved[0]["optimizer"])
+        loaded = values_of(model)
+        train(model, wrapper, STEPS - stop, stop)
         with tacit.torch.averaged(model), torch.no_grad():
-            loss = sum(float(loss_of(model, 10_000 + k, node=0, size=64)) for k in range(10)) / 10
-        mine.end()
-        ends[recipe] = [loaded, numbers(model), loss]
-    return ends
+            loss = sum(float(loss_of(model, 10_000 + k, rank_of_data=0, size=64)) for k in range(10)) / 10
+        wrapper.end()
+        results[method] = [loaded, values_of(model), loss]
+    return results
 
 
-def cut(model, over=("shard",)):
+def shard(model, over=("shard",)):
     """Four ranks have two replicas, each in two shards."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
-    group()
+    default_group()
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))[over]
     for part in (model[0], model):
         fully_shard(part, mesh=mesh)
     return model
 
 
-def in_shards(recipes, optimizer="sgd"):
-    ends = {}
-    for recipe in recipes:
-        model = cut(network(rank() // 2 + 1))
-        mine = tacit.torch.Optimizer(made(model, optimizer), model, recipe, steps=STEPS)
-        train(model, mine, 11, node=rank() // 2)
-        with torch.no_grad():  # a look leaves layers gathered
+def train_sharded(methods, optimizer="sgd"):
+    results = {}
+    for method in methods:
+        model = shard(make_model(rank() // 2 + 1))
+        wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model, method, steps=STEPS)
+        train(model, wrapper, 11, rank_of_data=rank() // 2)
+        with torch.no_grad():  # a forward pass leaves layers gathered
             model(torch.ones(1, 10))
             with tacit.torch.averaged(model):
                 model(torch.ones(1, 10))
-        train(model, mine, STEPS - 11, 11, node=rank() // 2)
-        mine.end()
-        ends[recipe] = numbers(model)
-    return ends
+        train(model, wrapper, STEPS - 11, 11, rank_of_data=rank() // 2)
+        wrapper.end()
+        results[method] = values_of(model)
+    return results
 
 
-def in_replicated_shards():
-    """What is said where PyTorch averages over the replicas."""
-    model = cut(network(), ("replicate", "shard"))
+def wrap_hybrid_sharded():
+    """Return the error for a model whose replicas PyTorch already synchronizes."""
+    model = shard(make_model(), ("replicate", "shard"))
     try:
-        tacit.torch.Optimizer(made(model), model, "local")
+        tacit.torch.Optimizer(make_optimizer(model), model, "local")
     except tacit.Error as error:
         return str(error)
     return "nothing"
 
 
-def by_distributed_checkpoint(recipe, folder, optimizer="adam", stop=11, shards=False):
-    """A run in one piece, and one in two that torch.distributed.checkpoint has kept in between."""
+def resume_with_dcp(method, directory, optimizer="adam", stop=11, shards=False):
+    """Return the models of an uninterrupted run and of one resumed with torch.distributed.checkpoint."""
     import torch.distributed.checkpoint as checkpoint
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
-    group()
-    whole = in_shards([recipe], optimizer)[recipe] if shards else by_tacit(recipe, optimizer, seed=1)
-    ends = []
+    default_group()
+    full = train_sharded([method], optimizer)[method] if shards else train_with_tacit(method, optimizer, seed=1)
+    results = []
     for seed, first, last in ((1, 0, stop), (7, stop, STEPS)):
-        model = cut(network(seed)) if shards else network(seed)
-        mine = tacit.torch.Optimizer(made(model, optimizer), model, recipe, steps=STEPS)
+        model = shard(make_model(seed)) if shards else make_model(seed)
+        wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model, method, steps=STEPS,
+                                        distributed_checkpoint=None if shards else True)
         if first:
-            weights, state = get_state_dict(model, mine)
-            kept = {"model": weights, "optimizer": state}
-            checkpoint.load(kept, checkpoint_id=folder)
-            set_state_dict(model, mine, model_state_dict=kept["model"], optim_state_dict=kept["optimizer"])
-            ends.append(numbers(model))
-        train(model, mine, last - first, first, rank() // 2 if shards else None)
+            weights, state = get_state_dict(model, wrapper)
+            state_dict = {"model": weights, "optimizer": state}
+            checkpoint.load(state_dict, checkpoint_id=directory)
+            set_state_dict(model, wrapper, model_state_dict=state_dict["model"], optim_state_dict=state_dict["optimizer"])
+            results.append(values_of(model))
+        train(model, wrapper, last - first, first, rank() // 2 if shards else None)
         if not first:
-            weights, state = get_state_dict(model, mine)
-            checkpoint.save({"model": weights, "optimizer": state}, checkpoint_id=folder)
-            ends.append(numbers(model))
-        mine.end()
-    return [whole, numbers(model), *ends]
+            weights, state = get_state_dict(model, wrapper)
+            checkpoint.save({"model": weights, "optimizer": state}, checkpoint_id=directory)
+            results.append(values_of(model))
+        wrapper.end()
+    return [full, values_of(model), *results]
 
 
-def costs(recipes, guard):
-    """Over a group: PyTorch's operations in a step and how often they pass over the model, but for messages and the optimizer; and
-    numbers that stay on the device beside each parameter."""
+def costs(methods, guard):
+    """Measure the callbacks over a process group.
+
+    Returns, per method, the operations and passes over the model in a median step, and the extra floats per parameter.
+    """
     from torch.utils._python_dispatch import TorchDispatchMode
     from torch.utils._pytree import tree_leaves
-    from tacit import group as over_group
-    counted, memories = [], []
+
+    from tacit import _binder, _group
+    counted, devices = [], []
 
     class Counting(TorchDispatchMode):
-        def __torch_dispatch__(self, function, types, arguments=(), words=None):
-            out = function(*arguments, **(words or {}))
+        def __torch_dispatch__(self, function, types, arguments=(), kwargs=None):
+            out = function(*arguments, **(kwargs or {}))
             if function.namespace != "c10d":
-                counted.append(sum(one.numel() for one in tree_leaves((arguments, words, out)) if isinstance(one, torch.Tensor)))
+                counted.append(sum(t.numel() for t in tree_leaves((arguments, kwargs, out)) if isinstance(t, torch.Tensor)))
             return out
 
-    class Kept(over_group.Memory):
+    class RecordingDevice(_group.Device):
         def __init__(self, device):
             super().__init__(device)
-            memories.append(self)
+            devices.append(self)
 
-    found = {}
-    for recipe in recipes:
+    costs = {}
+    for method in methods:
         model = torch.nn.ParameterList([torch.nn.Parameter(torch.ones(100, 100)) for _ in range(30)])
         size = sum(p.numel() for p in model)
-        with mock.patch.object(contextlib, "nullcontext", Counting), mock.patch.object(over_group, "Memory", Kept):
-            mine = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, recipe, group=group(), steps=STEPS,
-                                         guard=guard)
-        assert len({p.untyped_storage().data_ptr() for p in model}) == len(model), "savers would leave some out"
+        with mock.patch.object(_group, "Device", RecordingDevice):
+            wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, method, process_group=default_group(),
+                                            steps=STEPS, guard=guard)
+        assert len({p.untyped_storage().data_ptr() for p in model}) == len(model), "serializers would drop parameters"
         steps = []
         for _ in range(STEPS):
             for p in model:
                 p.grad = torch.ones_like(p)
             counted.clear()
-            mine.step(loss=1)
+            with mock.patch.object(_binder, "_callback_context", lambda _: Counting()):
+                wrapper.step(loss=1)
             steps.append((len(counted), sum(counted) / size))
-        held = sum(one.numel() for one in memories[-1]._made.values()) / size - 1  # the model itself lies there
-        mine.end()
-        found[recipe] = [sorted(steps)[len(steps) // 2], held]
-    return found
+        held = sum(t.numel() for t in devices[-1]._allocations.values()) / size - 1  # without the model itself
+        wrapper.end()
+        costs[method] = [sorted(steps)[len(steps) // 2], held]
+    return costs
 
 
 def with_buffers():
-    """What belongs to a model and is not trained, as directions that were drawn."""
-    model = network()
-    model.register_buffer("drawn", torch.full((3,), float(rank())))
-    mine = tacit.torch.Optimizer(made(model), model, "local")
-    mine.end()
-    return model.drawn.tolist()
+    """Return a buffer that initially differs between ranks."""
+    model = make_model()
+    model.register_buffer("directions", torch.full((3,), float(rank())))
+    wrapper = tacit.torch.Optimizer(make_optimizer(model), model, "local")
+    wrapper.end()
+    return model.directions.tolist()
 
 
-def taken_down():
-    """The process group goes before the program's end, as PyTorch asks for."""
-    model = network()
-    mine = tacit.torch.Optimizer(made(model), model, "gossip-pga", group=group())
+def destroy_group():
+    """Destroy another process group during training, and the wrapper's before end(). Return the error."""
+    model = make_model()
+    wrapper = tacit.torch.Optimizer(make_optimizer(model), model, "gossip-pga", process_group=default_group())
     other = dist.new_group()
-    train(model, mine, 10)
+    train(model, wrapper, 10)
     dist.destroy_process_group(other)
-    train(model, mine, 10, 10)
+    train(model, wrapper, 10, 10)
+    dist.barrier()
     dist.destroy_process_group()
-    return mine.session.news()["ending"]
+    try:
+        wrapper.end()
+    except tacit.Error as error:
+        return str(error)
+    return "none"
 
 
-def two_at_once():
-    """Two models that train in turn, as those of a GAN, and each for itself."""
-    models = network(1), network(2)
-    mine = [tacit.torch.Optimizer(made(model), model, "gossip-pga") for model in models]
+def train_two_models():
+    """Return two models trained alternately, as in a GAN, and the same models trained separately."""
+    models = make_model(1), make_model(2)
+    wrappers = [tacit.torch.Optimizer(make_optimizer(model), model, "gossip-pga") for model in models]
     for step in range(STEPS):
-        for model, own in zip(models, mine):
-            train(model, own, 1, step)
-    for own in mine:
-        own.end()
-    return [list(map(numbers, models)), [by_tacit("gossip-pga", seed=seed) for seed in (1, 2)]]
+        for model, wrapper in zip(models, wrappers):
+            train(model, wrapper, 1, step)
+    for wrapper in wrappers:
+        wrapper.end()
+    return [list(map(values_of, models)), [train_with_tacit("gossip-pga", seed=seed) for seed in (1, 2)]]
 
 
-def started_by_hand():
-    """The variables of PyTorch without a launcher, and a process group of the program's own that they belong to."""
+def train_without_launcher():
+    """Train with RANK and MASTER_PORT set by hand and used by the script's own process group."""
     for name in ("TACIT_LAUNCH", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "TORCHELASTIC_RUN_ID"):
         os.environ.pop(name, None)
-    group()
-    return by_tacit("parallel", steps=3)
+    default_group()
+    return train_with_tacit("parallel", steps=3)
 
 
-class Moody(torch.optim.SGD):
-    """Has a method of its own, as schedule-free optimizers do."""
+class WithTrainMethod(torch.optim.SGD):
+    """Has an additional method, as schedule-free optimizers do."""
 
-    mood = None
+    mode = None
 
     def train(self):
-        self.mood = "train"
+        self.mode = "train"
 
 
 def attributes():
-    """What loggers and others do with an optimizer."""
-    model, seen = network(), []
-    mine = tacit.torch.Optimizer(Moody(model.parameters(), lr=0.1), model, "local")
-    mine.register_step_post_hook(lambda *_: seen.append("stepped"))
-    mine.train()
-    twin = copy.copy(mine)
-    train(model, mine, 3)
-    mine.end()
-    return [seen, mine.mood, twin.param_groups is mine.param_groups, mine._step_supports_amp_scaling]
+    """Use hooks, methods and attributes of the wrapped optimizer through the wrapper."""
+    model, events = make_model(), []
+    wrapper = tacit.torch.Optimizer(WithTrainMethod(model.parameters(), lr=0.1), model, "local")
+    wrapper.register_step_post_hook(lambda *_: events.append("stepped"))
+    wrapper.train()
+    clone = copy.copy(wrapper)
+    train(model, wrapper, 3)
+    wrapper.end()
+    return [events, wrapper.mode, clone.param_groups is wrapper.param_groups]
 
 
-def scaled(recipe):
-    """With PyTorch's own GradScaler, for which one gradient overflows on rank 1."""
-    model = network()
-    mine = tacit.torch.Optimizer(made(model), model, recipe)
+def clip_under_lightning(precision):
+    """Train with Lightning's gradient clipping and one overflow on rank 1. Return the gradient norms and the steps taken."""
+    import lightning
+    norms, steps = [], []
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = make_model()
+
+        def training_step(self, _, step):
+            return loss_of(self.layers, step) * (torch.inf if (rank(), step, precision) == (1, 2, "16-mixed") else 1)
+
+        def on_before_optimizer_step(self, _):
+            norms.append(float(self.layers[0].weight.grad.norm()))
+
+        def configure_optimizers(self):
+            wrapper = tacit.torch.Optimizer(make_optimizer(self), self, "local")
+            begin_step = wrapper.session.begin_step
+            wrapper.session.begin_step = lambda *args, valid: steps.append(valid) or begin_step(*args, valid=valid)
+            return wrapper
+
+    plugin = lightning.pytorch.plugins.MixedPrecision(precision, "cpu")
+    trainer = lightning.Trainer(accelerator="cpu", devices=1, plugins=[plugin], max_epochs=1, gradient_clip_val=0.5, barebones=True)
+    trainer.fit(model := Module(), torch.utils.data.DataLoader(range(6)))
+    tacit.torch.end(model)
+    return norms, steps
+
+
+def scaled(method):
+    """Train with GradScaler and one overflow on rank 1."""
+    model = make_model()
+    wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     for step in range(STEPS):
-        mine.zero_grad()
+        wrapper.zero_grad()
         scaler.scale(loss_of(model, step)).backward()
         if rank() == 1 and step == 5:
             model[0].weight.grad.fill_(float("inf"))
         if step % 2:
-            scaler.unscale_(mine)
+            scaler.unscale_(wrapper)
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        scaler.step(mine)
+        scaler.step(wrapper)
         scaler.update()
-    mine.end()
-    return numbers(model)
+    wrapper.end()
+    return values_of(model)
 
 
-class Adapted(torch.nn.Module):
-    """A small layer beside a large one that is not trained, perhaps in 8 bits."""
+class WithAdapter(torch.nn.Module):
+    """A small trainable layer next to a large frozen one."""
 
-    def __init__(self, kind):
+    def __init__(self, dtype):
         super().__init__()
         torch.manual_seed(5)
-        base = torch.zeros(10001).to(kind)[1:].view(1000, 10)  # somewhere in a larger piece of memory, as where a file is mapped
+        base = torch.zeros(10001).to(dtype)[1:].view(1000, 10)  # unaligned, as in a memory-mapped file
         self.base = torch.nn.Parameter(base.copy_(40 * torch.randn(1000, 10)), requires_grad=False)
         self.small = torch.nn.Linear(10, 3)
 
@@ -275,23 +311,23 @@ class Adapted(torch.nn.Module):
         return self.small(x + self.base[:len(x)].to(x.dtype) / 40)
 
 
-def beside_a_base(kind, differs=None):
-    """How many bytes a rank sends to train it, and whether all have the base of rank 0 then."""
+def train_adapter(dtype, differs=None):
+    """Return the bytes that this rank sends and the sum of the frozen layer, which `differs` on that rank."""
     sent, batched = [], dist.batch_isend_irecv
 
     def counted(calls):
         sent.extend(call.tensor.numel() * call.tensor.element_size() for call in calls if call.op is dist.isend)
         return batched(calls)
 
-    group()
+    default_group()
     dist.batch_isend_irecv = counted
     try:
-        model = Adapted(getattr(torch, kind))
+        model = WithAdapter(getattr(torch, dtype))
         if differs == rank():
             model.base.data[999, 9] += 1
-        mine = tacit.torch.Optimizer(torch.optim.SGD(model.small.parameters(), lr=0.1), model, "local", group=group())
-        train(model, mine, 4)
-        mine.end()
+        wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.small.parameters(), lr=0.1), model, "local", process_group=default_group())
+        train(model, wrapper, 4)
+        wrapper.end()
     except tacit.Error as error:
         return str(error)
     finally:
@@ -299,34 +335,33 @@ def beside_a_base(kind, differs=None):
     return [sum(sent), float(model.base.double().sum())]
 
 
-def channels_last(recipe):
-    """Convolutions whose numbers lie in another order, and such in the usual one."""
-    ends = []
+def channels_last(method):
+    """Return the models trained in channels_last and in contiguous format."""
+    results = []
     for layout in (torch.channels_last, torch.contiguous_format):
         torch.manual_seed(1)
         model = torch.nn.Sequential(torch.nn.Conv2d(2, 4, 3), torch.nn.Flatten(), torch.nn.Linear(16, 3)).to(memory_format=layout)
-        mine = tacit.torch.Optimizer(made(model), model, recipe)
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method)
         for step in range(10):
-            mine.zero_grad()
+            wrapper.zero_grad()
             x, y = batch(step, size=32)
             x = x[:, :8].reshape(-1, 2, 2, 2).repeat(1, 1, 2, 2)
             torch.nn.functional.cross_entropy(model(x), y).backward()
-            mine.step()
-        mine.end()
-        ends.append(numbers(model))
-    return ends
+            wrapper.step()
+        wrapper.end()
+        results.append(values_of(model))
+    return results
 
 
-def warned_of_batches(same, tells_loss):
-    """What ranks are told whose data are the same, or are not."""
-    model = network()
-    mine = tacit.torch.Optimizer(made(model), model, "local")
-    with warnings.catch_warnings(record=True) as heard:
-        warnings.simplefilter("always")
+def data_warnings(same, passes_loss):
+    """Return the warnings when the ranks' data is the `same`, or is not."""
+    model = make_model()
+    wrapper = tacit.torch.Optimizer(make_optimizer(model), model, "local")
+    with recorded_warnings() as messages:
         for step in range(12):
-            mine.zero_grad()
-            loss = loss_of(model, step, node=0 if same else None)
+            wrapper.zero_grad()
+            loss = loss_of(model, step, rank_of_data=0 if same else None)
             loss.backward()
-            mine.step(**({"loss": loss} if tells_loss else {}))
-    mine.end()
-    return [str(one.message) for one in heard]
+            wrapper.step(loss=loss if passes_loss else None)
+    wrapper.end()
+    return messages

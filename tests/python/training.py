@@ -1,6 +1,10 @@
-"""What the ranks of the tests do: a small network trained in several ways from the same start on the same batches."""
+"""Shared helpers, and rank functions that train one small model on the same batches in different ways."""
 
+import contextlib
+import dataclasses
+import logging
 import os
+import warnings
 
 import torch
 import torch.distributed as dist
@@ -9,31 +13,53 @@ from torch.nn.parallel import DistributedDataParallel
 import tacit.torch
 
 STEPS = 40
+RECIPE_KEYS = {field.name for field in dataclasses.fields(tacit.Recipe)}
 
 
 def rank():
     return int(os.environ.get("RANK", 0))
 
 
-def network(seed=1, norm=False):
+def wrap(optimizer, model, method, **settings):
+    """Wrap an optimizer. `settings` may include method keys, because arguments reach the ranks as JSON."""
+    keys = {key: settings.pop(key) for key in RECIPE_KEYS & set(settings)}
+    return wrap(optimizer, model, tacit.Recipe(method, **keys), **settings)
+
+
+@contextlib.contextmanager
+def recorded_warnings():
+    """Yield a list that collects tacit's log messages and Python's warnings."""
+    messages, logger, handler = [], logging.getLogger("tacit"), logging.Handler()
+    handler.emit = lambda record: messages.append(record.getMessage().removeprefix("tacit: "))
+    logger.addHandler(handler)
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("always")
+            warnings.showwarning = lambda message, *_: messages.append(str(message))
+            yield messages
+    finally:
+        logger.removeHandler(handler)
+
+
+def make_model(seed=1, norm=False):
     torch.manual_seed(seed)
     torch.set_num_threads(1)
     layers = [torch.nn.Linear(10, 16), *([torch.nn.BatchNorm1d(16)] if norm else []), torch.nn.Tanh(), torch.nn.Linear(16, 3)]
     return torch.nn.Sequential(*layers)
 
 
-def batch(step, node=None, size=8):
-    draw = torch.Generator().manual_seed(1000 * step + (rank() if node is None else node))
-    x = torch.randn(size, 10, generator=draw)
+def batch(step, rank_of_data=None, size=8):
+    generator = torch.Generator().manual_seed(1000 * step + (rank() if rank_of_data is None else rank_of_data))
+    x = torch.randn(size, 10, generator=generator)
     return x, (x[:, :3] * 2).argmax(1)
 
 
-def loss_of(model, step, **words):
-    x, y = batch(step, **words)
+def loss_of(model, step, **kwargs):
+    x, y = batch(step, **kwargs)
     return torch.nn.functional.cross_entropy(model(x), y)
 
 
-def made(model, optimizer="sgd"):
+def make_optimizer(model, optimizer="sgd"):
     if optimizer == "plain":
         return torch.optim.SGD(model.parameters(), lr=0.1)
     if optimizer == "adam":
@@ -41,215 +67,217 @@ def made(model, optimizer="sgd"):
     return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 
 
-def numbers(model):
-    """All of them, also where this rank has a shard."""
-    whole = (p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters())
-    return [round(float(x), 9) for p in whole for x in p.detach().flatten()]
+def values_of(model):
+    """Return all parameter values, gathering shards if necessary."""
+    full = (p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters())
+    return [round(float(x), 9) for p in full for x in p.detach().flatten()]
 
 
-def by_tacit(recipe="parallel", optimizer="sgd", seed=None, steps=STEPS, norm=False, **settings):
-    """Where `seed` is none every rank starts with other parameters, of which those of rank 0 must win."""
-    model = network(rank() + 1 if seed is None else seed, norm)
-    mine = tacit.torch.Optimizer(made(model, optimizer), model, recipe, **{"steps": STEPS, **settings})
+def train_with_tacit(method="parallel", optimizer="sgd", seed=None, steps=STEPS, norm=False, **settings):
+    """Return the final parameters. Without a seed, each rank starts from different ones, and rank 0's must win."""
+    model = make_model(rank() + 1 if seed is None else seed, norm)
+    wrapper = wrap(make_optimizer(model, optimizer), model, method, **{"steps": STEPS, **settings})
     for step in range(steps):
-        mine.zero_grad()
+        wrapper.zero_grad()
         loss = loss_of(model, step)
         loss.backward()
-        mine.step(loss=loss)
-    mine.end()
-    return numbers(model)
+        wrapper.step(loss=loss)
+    wrapper.end()
+    return values_of(model)
 
 
-def by_trainer(recipe):
-    """One that makes the optimizer's steps itself."""
-    model = network(rank() + 1)
-    own = made(model)
-    mine = tacit.torch.Optimizer(own, model, recipe, steps=STEPS)
+def train_with_mix(method):
+    """Step the wrapped optimizer directly and call mix()."""
+    model = make_model(rank() + 1)
+    inner = make_optimizer(model)
+    wrapper = tacit.torch.Optimizer(inner, model, method, steps=STEPS)
     for step in range(STEPS):
-        own.zero_grad()
+        inner.zero_grad()
         loss = loss_of(model, step)
         loss.backward()
-        own.step()
-        mine.mix(loss=loss)
-    mine.end()
-    return numbers(model)
+        inner.step()
+        wrapper.mix(loss=loss)
+    wrapper.end()
+    return values_of(model)
 
 
-def group():
-    """The process group that all calls of a job share."""
+def default_group():
+    """Return the default process group, creating it on first use."""
     if not dist.is_initialized():
-        os.environ.setdefault("USE_LIBUV", "0")  # which PyTorch asks for, also where it was built without, as on Debian 13
+        os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
         dist.init_process_group("gloo")
     return dist.group.WORLD
 
 
-def compress(model, how):
-    """PyTorch's own hooks."""
+def compress(model, hook):
+    """Register one of PyTorch's communication hooks."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
-    if how == "fp16":
+    if hook == "fp16":
         model.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    elif how == "powersgd":
+    elif hook == "powersgd":
         state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=2, start_powerSGD_iter=2, min_compression_rate=1)
         model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
-def by_ddp(optimizer="sgd", local_after=None, period=None, steps=STEPS, how=None, max_norm=None):
-    """PyTorch's own: gradients averaged by DDP, or models from some step on."""
-    group()
-    model = DistributedDataParallel(network())
-    compress(model, how)
-    own = made(model, optimizer)
+def train_with_ddp(optimizer="sgd", local_after=None, period=None, steps=STEPS, hook=None, max_norm=None):
+    """Train with DDP, switching to PyTorch's post-local SGD after `local_after` steps."""
+    default_group()
+    model = DistributedDataParallel(make_model())
+    compress(model, hook)
+    inner = make_optimizer(model, optimizer)
     if local_after is not None:
         import torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook as post
         from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
         from torch.distributed.optim import PostLocalSGDOptimizer
-        alone = [dist.new_group([one]) for one in range(dist.get_world_size())][rank()]
-        model.register_comm_hook(post.PostLocalSGDState(None, alone, local_after), post.post_localSGD_hook)
-        # It would average right after the warm-up; tacit does at the end of each period.
-        own = PostLocalSGDOptimizer(own, PeriodicModelAverager(period, warmup_steps=local_after + period - 1))
+        own_group = [dist.new_group([k]) for k in range(dist.get_world_size())][rank()]
+        model.register_comm_hook(post.PostLocalSGDState(None, own_group, local_after), post.post_localSGD_hook)
+        # By default it averages right after the warm-up, whereas tacit averages at the end of each period.
+        inner = PostLocalSGDOptimizer(inner, PeriodicModelAverager(period, warmup_steps=local_after + period - 1))
     for step in range(steps):
-        own.zero_grad()
+        inner.zero_grad()
         loss_of(model, step).backward()
         if max_norm:
             torch.nn.utils.clip_grad_norm_(model.parameters(), max_norm)
-        own.step()
-    return numbers(model.module)
+        inner.step()
+    return values_of(model.module)
 
 
 def averages():
-    """The average within `averaged`, and what was there before and after it."""
-    model = network(norm=True)
-    mine = tacit.torch.Optimizer(made(model), model, "local", schedule="every(100)")
+    """Return the model before, inside and after `averaged`."""
+    model = make_model(norm=True)
+    wrapper = tacit.torch.Optimizer(make_optimizer(model), model, tacit.LocalSGD(period=100))
     for step in range(5):
-        mine.zero_grad()
+        wrapper.zero_grad()
         loss_of(model, step).backward()
-        mine.step()
-    before = numbers(model)
-    own = [model[1].running_mean.tolist(), model[1].running_var.tolist()]
+        wrapper.step()
+    before = values_of(model)
+    local = [model[1].running_mean.tolist(), model[1].running_var.tolist()]
     with tacit.torch.averaged(model):
-        average = numbers(model)
+        average = values_of(model)
         statistics = [model[1].running_mean.tolist(), model[1].running_var.tolist()]
-    after = numbers(model)
-    mine.end()
-    return {"before": before, "average": average, "after": after, "own": own, "statistics": statistics}
+    after = values_of(model)
+    wrapper.end()
+    return {"before": before, "average": average, "after": after, "local": local, "statistics": statistics}
 
 
-def goes_on(recipe, stop=17, **settings):
-    """The same run in one piece, and in two with a state_dict between them."""
-    whole = by_tacit(recipe, seed=1, steps=STEPS, **settings)
-    model = network()
-    mine = tacit.torch.Optimizer(made(model), model, recipe, **{"steps": STEPS, **settings})
+def resume(method, stop=17, **settings):
+    """Return the final models of an uninterrupted run and of one that resumes from a state_dict."""
+    full = train_with_tacit(method, seed=1, steps=STEPS, **settings)
+    model = make_model()
+    wrapper = wrap(make_optimizer(model), model, method, **{"steps": STEPS, **settings})
     for step in range(STEPS):
         if step == stop:
-            weights, state = model.state_dict(), mine.state_dict()
+            weights, state = model.state_dict(), wrapper.state_dict()
             weights = {name: value.clone() for name, value in weights.items()}
-            mine.end()
-            model = network(seed=7)
-            mine = tacit.torch.Optimizer(made(model), model, recipe, **{"steps": STEPS, **settings})
+            wrapper.end()
+            model = make_model(seed=7)
+            wrapper = wrap(make_optimizer(model), model, method, **{"steps": STEPS, **settings})
             model.load_state_dict(weights)
-            mine.load_state_dict(state)
-        mine.zero_grad()
+            wrapper.load_state_dict(state)
+        wrapper.zero_grad()
         loss = loss_of(model, step)
         loss.backward()
-        mine.step(loss=loss)
-    mine.end()
-    return [whole, numbers(model)]
+        wrapper.step(loss=loss)
+    wrapper.end()
+    return [full, values_of(model)]
 
 
-def moments(optimizer, momentum, steps=11):
-    """What each optimizer remembers some steps after the models were averaged, at the end of the eighth step."""
-    model = network()
-    mine = tacit.torch.Optimizer(made(model, optimizer), model, "local", schedule="every(8)", momentum=momentum)
-    seen = []
+def moments(optimizer, policy, steps=11):
+    """Return the optimizer's step count and moments after each step. Step 8 results with an average."""
+    model = make_model()
+    wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model, tacit.Recipe(tacit.LocalSGD(period=8), optimizer_state=policy))
+    history = []
     for step in range(steps):
-        mine.zero_grad()
+        wrapper.zero_grad()
         loss_of(model, step).backward()
-        mine.step()
-        state = mine.state[model[0].weight]
-        seen.append([float(state.get("step", -1)), *(float(state[name].sum()) for name in mine._state_names)])
-    mine.end()
-    return seen
+        wrapper.step()
+        state = wrapper.state[model[0].weight]
+        history.append([float(state.get("step", -1)), *(float(state[name].sum()) for name in wrapper._state_names)])
+    wrapper.end()
+    return history
 
 
-def companions():
-    """Schedulers, closures, groups that come later, and the context manager."""
-    model = network()
+def use_optimizer_features():
+    """Use a scheduler, a closure, add_param_group and intercept_steps."""
+    model = make_model()
     head = list(model[2].parameters())
-    own = torch.optim.SGD(list(model[0].parameters()), lr=0.1)
-    mine = tacit.torch.Optimizer(own, model, "local", schedule="every(4)")
-    schedule = torch.optim.lr_scheduler.StepLR(mine, step_size=5, gamma=0.5)
-    mine.add_param_group({"params": head})
+    inner = torch.optim.SGD(list(model[0].parameters()), lr=0.1)
+    wrapper = tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=4))
+    schedule = torch.optim.lr_scheduler.StepLR(wrapper, step_size=5, gamma=0.5)
+    wrapper.add_param_group({"params": head})
 
     def closure():
-        mine.zero_grad()
+        wrapper.zero_grad()
         loss = loss_of(model, 0)
         loss.backward()
         return loss
 
     losses = []
     for _ in range(10):
-        losses.append(float(mine.step(closure)))
+        losses.append(float(wrapper.step(closure)))
         schedule.step()
-    mine.end()
-    rates = [group["lr"] for group in own.param_groups]
-    with tacit.torch.LocalSGD(model, own, sync_every=2):
-        torch.optim.lr_scheduler.StepLR(own, step_size=5)
+    wrapper.end()
+    lrs = [group["lr"] for group in inner.param_groups]
+    with tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=2)).intercept_steps():
+        torch.optim.lr_scheduler.StepLR(inner, step_size=5)
         for step in range(4):
-            own.zero_grad()
+            inner.zero_grad()
             loss_of(model, step).backward()
-            own.step()
-    return {"losses": losses, "rates": rates, "model": numbers(model)}
+            inner.step()
+    return {"losses": losses, "lrs": lrs, "model": values_of(model)}
 
 
-def over_a_group(recipes, steps=STEPS):
-    """Every recipe over tacit's own network, and over torch.distributed on buffers that the host cannot reach."""
-    ends = {}
-    for recipe in recipes:
-        fixed = {"schedule": "trial(steps=10, share=0, then=every(2))"} if recipe == "auto" else {}  # independent of clocks
-        ends[recipe] = [by_tacit(recipe, norm=True, steps=steps, **fixed, **words) for words in ({}, {"group": group()})]
-    return ends
+def train_over_tcp_and_group(methods, steps=STEPS):
+    """Train with each method over TCP and over a process group, where the library cannot dereference buffers."""
+    results = {}
+    for method in methods:
+        fixed = {"schedule": "trial(steps=10, wait_fraction=0, then=every(2))"} if method == "auto" else {}  # independent of clocks
+        results[method] = [train_with_tacit(method, norm=True, steps=steps, **fixed, **kwargs) for kwargs in ({}, {"process_group": default_group()})]
+    return results
 
 
-def by_hook(recipe="parallel", steps=STEPS, buckets_mb=0.0005, stop=None, **settings):
-    """DDP whose gradients travel in the words of a recipe, in several buckets; those are cut anew after the first step.
-    With `stop` the hook is made anew after so many steps, and told what the one before it knew."""
-    group()
-    model = DistributedDataParallel(network(), bucket_cap_mb=buckets_mb)
-    own = made(model)
-    state = tacit.torch.Gradients(model, recipe, **settings)
-    model.register_comm_hook(state, tacit.torch.hook)
+def train_with_hook(method="parallel", steps=STEPS, buckets_mb=0.0005, stop=None):
+    """Train with DDP and comm_hook, in several buckets that DDP rebuilds after the first step.
+
+    After `stop` steps, resume with a new hook from the old one's state.
+    """
+    default_group()
+    model = DistributedDataParallel(make_model(), bucket_cap_mb=buckets_mb)
+    inner = make_optimizer(model)
+    state = tacit.torch.HookState(model, method)
+    model.register_comm_hook(state, tacit.torch.comm_hook)
     for step in range(steps):
         if step == stop:
-            known, weights = state.state_dict(), model.module.state_dict()
+            saved, weights = state.state_dict(), model.module.state_dict()
             state.session.end()
-            moved = DistributedDataParallel(network(seed=7), bucket_cap_mb=buckets_mb)
-            moved.module.load_state_dict(weights)
-            own, before = made(moved), own
-            own.load_state_dict(before.state_dict())
-            model = moved
-            state = tacit.torch.Gradients(model, recipe, **settings)
-            state.load_state_dict(known)
-            model.register_comm_hook(state, tacit.torch.hook)
-        own.zero_grad()
+            resumed = DistributedDataParallel(make_model(seed=7), bucket_cap_mb=buckets_mb)
+            resumed.module.load_state_dict(weights)
+            inner, before = make_optimizer(resumed), inner
+            inner.load_state_dict(before.state_dict())
+            model = resumed
+            state = tacit.torch.HookState(model, method)
+            state.load_state_dict(saved)
+            model.register_comm_hook(state, tacit.torch.comm_hook)
+        inner.zero_grad()
         loss_of(model, step).backward()
-        own.step()
+        inner.step()
     state.session.end()
-    return numbers(model.module)
+    return values_of(model.module)
 
 
-def by_hook_gossip():
-    """What a hook says to a recipe that is none for it."""
+def hook_with_gossip():
+    """Return the error for a method that the hook does not support."""
     try:
-        tacit.torch.Gradients(network(), "gossip")
+        tacit.torch.HookState(make_model(), "gossip")
     except tacit.Error as error:
         return str(error)
     return "none"
 
 
-def loss_after(way, **words):
-    """Of the model that `way` ends with, on batches that nobody has seen."""
-    values = globals()[way](**words)
-    model = network()
+def held_out_loss(function, **kwargs):
+    """Return the held-out loss of the model that the named function trains."""
+    values = globals()[function](**kwargs)
+    model = make_model()
     with torch.no_grad():
         torch.nn.utils.vector_to_parameters(torch.tensor(values), model.parameters())
-        return sum(float(loss_of(model, 10_000 + k, node=0, size=64)) for k in range(20)) / 20
+        return sum(float(loss_of(model, 10_000 + k, rank_of_data=0, size=64)) for k in range(20)) / 20

@@ -1,4 +1,4 @@
-"""Notices what a script does to its model or optimizer behind the wrapper's back."""
+"""Detects changes that a script makes to its model or optimizer without going through the wrapper."""
 
 from __future__ import annotations
 
@@ -7,25 +7,26 @@ import copy
 import dataclasses
 import functools
 import weakref
-from typing import Any, Callable, Iterable, Iterator, Optional
+from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
-from . import frozen, native, shards
+from . import _frozen, _shards
+from ._errors import ConfigError, Error, warn
 
 
 @dataclasses.dataclass
 class _Loads:
-    """What has happened to the weights since the last step."""
+    """The calls of `load_state_dict` since the last step."""
 
-    baseline: Optional[list[list[int]]] = None  # checksums from before the first load
-    modules: set[int] = dataclasses.field(default_factory=set)  # that the latest load has reached
+    baseline: list[list[int]] | None = None  # checksums from before the first load
+    modules: set[int] = dataclasses.field(default_factory=set)  # ids of the modules that the latest load has reached
     swapped: bool = False  # other weights were in place between two loads
-    verdict: Optional[bool] = None  # reached before a direct step, which changes the weights too
+    replaced: bool | None = None  # determined before a direct step, which also changes the weights
 
 
-class Watch:
-    """Watches `model`, whose synchronized tensors are `parameters`, and the wrapped `optimizer`."""
+class Monitor:
+    """Monitors `model`, whose synchronized tensors are `parameters`, and the wrapped `optimizer`."""
 
     def __init__(self, model: torch.nn.Module, parameters: Iterable[torch.Tensor], optimizer: torch.optim.Optimizer) -> None:
         self._model = weakref.ref(model)
@@ -50,17 +51,19 @@ class Watch:
         """Make the current weights the baseline of `weights_replaced`."""
         self._loads = _Loads(self._checksum())
 
-    def weights_replaced(self) -> Optional[bool]:
-        """Return whether a load, or anything after `mark_weights`, has changed the weights since the last call. Returns None if
-        there was no load, or if other weights were swapped in and out again."""
+    def weights_replaced(self) -> bool | None:
+        """Return whether a load, or anything after `mark_weights`, has changed the weights since the last call.
+
+        Returns None if there was no load, or if other weights were swapped in and out again.
+        """
         loads, self._loads = self._loads, _Loads()
         if loads.baseline is None:
-            return loads.verdict
+            return loads.replaced
         return True if loads.baseline != self._checksum() else False if loads.modules and not loads.swapped else None
 
     @contextlib.contextmanager
     def ignoring_loads(self) -> Iterator[None]:
-        """For a block after which the weights are restored."""
+        """Ignore the loads within a block after which the weights are restored."""
         before = copy.deepcopy(self._loads)
         try:
             yield
@@ -68,7 +71,7 @@ class Watch:
             self._loads = before
 
     def check_step(self) -> None:
-        """Raise tacit.Error if the model trains a parameter that is not synchronized. Called in each step of the wrapper."""
+        """Raise ConfigError if the model trains a parameter that is not synchronized. Called in each step of the wrapper."""
         self._direct_steps = 0
         self._steps += 1
         model = self._model()
@@ -82,7 +85,7 @@ class Watch:
                 raise unsynchronized(name)
 
     def _checksum(self) -> list[list[int]]:
-        return [frozen.checksum(shards.local(parameter)) for parameter in self._parameters]
+        return [_frozen.checksum(_shards.local(parameter)) for parameter in self._parameters]
 
     def _before_load(self, module: int) -> None:
         loads = self._loads
@@ -95,40 +98,40 @@ class Watch:
 
     def _check_buffers(self, model: torch.nn.Module) -> None:
         before = self._buffers
-        now = {name: (buffer, buffer._version) for name, buffer in frozen.saved_buffers(model).items()
+        now = {name: (buffer, buffer._version) for name, buffer in _frozen.saved_buffers(model).items()
                if not name.endswith("num_batches_tracked") and not buffer.is_inference()}
         self._buffers = now if self._steps == 1 else {}
         for name, (buffer, version) in before.items():
             if name in now and (now[name][0] is not buffer or now[name][1] != version):
-                native.warn(f"the buffer {name} changes during training. Unlike DDP, tacit does not broadcast buffers in each "
-                            "step: every rank keeps its own until end(). If the forward pass depends on it, synchronize it yourself")
+                warn(f"the buffer {name} changes during training. Unlike DDP, tacit does not broadcast buffers in each "
+                     "step: every rank keeps its own until end(). If the forward pass depends on it, synchronize it yourself")
                 return
 
-    def _before_step(self, *_: Any) -> None:
+    def _before_step(self, *_: object) -> None:
         if self.expects_step:
             return
-        self._loads = _Loads(verdict=self.weights_replaced())
+        self._loads = _Loads(replaced=self.weights_replaced())
         self._direct_steps += 1
         if self._direct_steps > 1:  # one may be followed by mix()
-            raise native.Error("step() was called on the optimizer inside the wrapper, so the ranks are not being synchronized. "
-                               "Step the wrapper instead: optimizer = tacit.torch.Optimizer(optimizer, model, ...)")
+            raise Error("step() was called on the optimizer inside the wrapper, so the ranks are not being synchronized. "
+                        "Step the wrapper instead: optimizer = tacit.torch.Optimizer(optimizer, model, ...)")
 
 
-def unsynchronized(name: str) -> native.Error:
-    return native.Error(f"{name} was added or unfrozen after the optimizer was wrapped, so it is not synchronized. Wrap the "
-                        "optimizer after adding adapters; with a Trainer: trainer.optimizer = tacit.torch.Optimizer("
-                        "trainer.create_optimizer(), trainer.model, ...). To unfreeze a layer later, wrap while it is "
-                        "trainable and freeze it afterwards")
+def unsynchronized(name: str) -> ConfigError:
+    return ConfigError(f"{name} was added or unfrozen after the optimizer was wrapped, so it is not synchronized. Wrap the "
+                       "optimizer after adding adapters; with a Trainer: trainer.optimizer = tacit.torch.Optimizer("
+                       "trainer.create_optimizer(), trainer.model, ...). To unfreeze a layer later, wrap while it is "
+                       "trainable and freeze it afterwards")
 
 
 class _LoadHook:
-    """Copies and pickles of the model get a built-in that ignores its arguments, so they do not depend on tacit."""
+    """A hook that copies and pickles of the model replace with a harmless built-in, so that they do not depend on tacit."""
 
     def __init__(self, function: Callable[[], None]) -> None:
         self._function = function
 
-    def __call__(self, *_: Any) -> None:
+    def __call__(self, *_: object) -> None:
         self._function()
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         return getattr, ("", "format")

@@ -5,13 +5,13 @@ from __future__ import annotations
 import gc
 import itertools
 import weakref
-from typing import Any, Callable, Iterable
+from collections.abc import Callable, Iterable
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from . import native
+from ._errors import ConfigError
 
 # Several optimizers may control one wrapper.
 _controls: weakref.WeakSet[DdpControl] = weakref.WeakSet()
@@ -19,8 +19,9 @@ _script_flags: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakre
 
 
 class DdpControl:
-    """Finds the DDP wrappers around `parameters`, whether they are built before or after this object, and hooks into their
-    forward passes. A wrapper over tacit's ranks sends nothing from then on; one over other ranks works as before.
+    """Turns off the communication of DDP wrappers around `parameters`, whether they are built before or after this object.
+
+    A wrapper over other ranks than tacit's works as before.
 
     Args:
         model: The model as the script has passed it, with or without its wrappers.
@@ -39,8 +40,8 @@ class DdpControl:
         self.sync_requested = False  # by the last forward pass in training
         # A module does not know its wrappers, and frameworks often hand out only the module. The garbage collector
         # lists all of them, unless the script has called gc.freeze().
-        existing = [one for one in itertools.chain(model.modules(), gc.get_objects())
-                    if issubclass(type(one), DistributedDataParallel)]
+        existing = [module for module in itertools.chain(model.modules(), gc.get_objects())
+                    if issubclass(type(module), DistributedDataParallel)]
         self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._on_new_child)]
         for wrapper in existing:
             self._on_new_child(wrapper, "module", getattr(wrapper, "module", None))
@@ -62,11 +63,11 @@ class DdpControl:
         _controls.discard(self)
 
     def silence_all(self) -> None:
-        """Switch off wrappers that the script calls as `wrapper.forward(...)`, which bypasses hooks."""
+        """Turn off wrappers that the script calls as `wrapper.forward(...)`, which bypasses hooks."""
         for wrapper in self._wrappers:
             self._silence(wrapper)
 
-    def _on_new_child(self, parent: torch.nn.Module, name: str, child: Any) -> None:
+    def _on_new_child(self, parent: torch.nn.Module, name: str, child: torch.nn.Module | None) -> None:
         if not isinstance(parent, DistributedDataParallel) or name != "module" or child is None or parent in self._wrappers:
             return
         if any(id(parameter) in self._parameters for parameter in child.parameters()):
@@ -89,8 +90,8 @@ class DdpControl:
         if not self._silenced[wrapper]:
             return
         if wrapper._join_config.enable:
-            raise native.Error("DDP's join() cannot be combined with tacit. Remove it, and call optimizer.end() on each rank "
-                               "when it runs out of data")
+            raise ConfigError("DDP's join() cannot be combined with tacit. Remove it, and call optimizer.end() on each rank "
+                              "when it runs out of data")
         wrapper.require_backward_grad_sync = False  # gradients and the map of unused parameters
         wrapper.require_forward_param_sync = False  # buffers
         if wrapper.static_graph:  # its first backward pass would all-reduce regardless
@@ -105,20 +106,20 @@ class DdpControl:
 def _require_all_synchronized(wrapper: DistributedDataParallel) -> None:
     for name, parameter in wrapper.module.named_parameters():
         if parameter.requires_grad and not any(id(parameter) in control._parameters for control in _controls):
-            raise native.Error(f"tacit replaces DDP's communication, but {name} is trainable and belongs to no model that was "
-                               "passed to tacit.torch.Optimizer. Pass the whole model, after adding any adapters, or wrap "
-                               "that parameter's optimizer too")
+            raise ConfigError(f"tacit replaces DDP's communication, but {name} is trainable and belongs to no model that was "
+                              "passed to tacit.torch.Optimizer. Pass the whole model, after adding any adapters, or wrap "
+                              "that parameter's optimizer too")
 
 
 class _Hook:
-    """A module hook that passes on the module alone. torch.compile runs it eagerly, and copies of the module get an inert one."""
+    """A hook that receives only the module. torch.compile runs it eagerly, and copies of the module get a no-op."""
 
-    def __init__(self, function: Callable[[Any], None]) -> None:
+    def __init__(self, function: Callable[[DistributedDataParallel], None]) -> None:
         self._function = function
 
     @torch.compiler.disable
-    def __call__(self, module: torch.nn.Module, *_: Any) -> None:
+    def __call__(self, module: DistributedDataParallel, *_: object) -> None:
         self._function(module)
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         return _Hook, (id,)

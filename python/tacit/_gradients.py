@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import math
-from typing import Any, Callable, Iterable
+from collections.abc import Callable, Iterable
 
 import torch
 
-from . import native, shards
+from . import _shards
+from ._native import GradientStatus
 
 
 def norm(parameters: Iterable[torch.Tensor]) -> float:
     """Return the L2 norm of the gradients on this rank. Waits for the device once."""
-    gradients = [shards.local(p.grad) for p in parameters if p.grad is not None]
-    gradients = [one.coalesce().values() if one.is_sparse else one for one in gradients]
-    wide = [one for one in gradients if one.dtype != torch.float16]
+    gradients = [_shards.local(p.grad) for p in parameters if p.grad is not None]
+    gradients = [g.coalesce().values() if g.is_sparse else g for g in gradients]
+    wide = [g for g in gradients if g.dtype != torch.float16]
     norms = list(torch._foreach_norm(wide)) if wide else []
-    norms += [torch.linalg.vector_norm(one, dtype=torch.float32) for one in gradients if one.dtype == torch.float16]
-    return float(torch.linalg.vector_norm(torch.stack([one.to(norms[0].device) for one in norms]))) if norms else 0.0
+    norms += [torch.linalg.vector_norm(g, dtype=torch.float32) for g in gradients if g.dtype == torch.float16]
+    return float(torch.linalg.vector_norm(torch.stack([n.to(norms[0].device) for n in norms]))) if norms else 0.0
 
 
 class SpikeDetector:
-    """Classifies gradient norms. One that exceeds all earlier ones `ratio`-fold is outsized; each such norm raises the bar
-    tenfold, so that a lasting change is soon accepted."""
+    """Classifies a gradient norm as an outlier if it exceeds `ratio` times the largest earlier one.
+
+    Each outlier raises the threshold tenfold, so that a lasting change is soon accepted.
+    """
 
     _WARM_UP = 5  # norms
 
@@ -30,14 +33,14 @@ class SpikeDetector:
         self._ratio = ratio
         self._largest, self._seen = 0.0, 0
 
-    def status(self, value: float) -> int:
+    def status(self, value: float) -> GradientStatus:
         if not math.isfinite(value):
-            return native.GRADIENT_NOT_FINITE
+            return GradientStatus.NOT_FINITE
         if self._seen >= self._WARM_UP and value > self._ratio * self._largest:
             self._largest *= 10
-            return native.GRADIENT_OUTSIZED
+            return GradientStatus.OUTLIER
         self._largest, self._seen = max(self._largest, value), self._seen + (value > 0)
-        return native.GRADIENT_NORMAL
+        return GradientStatus.NORMAL
 
 
 class AfterBackward:
@@ -52,11 +55,11 @@ class AfterBackward:
         for hook in self._hooks:
             hook.remove()
 
-    def _queue(self, *_: Any) -> None:
+    def _queue(self, *_: object) -> None:
         task = torch._C._current_graph_task_id()
         if task not in self._queued:
             self._queued.add(task)
-            # Queued twice over, so that it runs after the callbacks in which DDP and FSDP finish the gradients.
+            # Queued in two stages, so that it runs after the callbacks in which DDP and FSDP finish the gradients.
             queue = torch.autograd.Variable._execution_engine.queue_callback
             queue(lambda: queue(self._finish))
 

@@ -1,0 +1,142 @@
+"""Supports optimizers that update higher-precision copies of the parameters (master weights).
+
+The master weights must be synchronized in place of the parameters, which the optimizer overwrites in its next step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TypeAlias
+
+import torch
+
+from ._errors import ConfigError
+
+Tensors: TypeAlias = Mapping[str, torch.Tensor]
+
+
+def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+@torch.no_grad()
+def _all_equal(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> bool:
+    """Return whether each master rounds to its parameter, counting NaNs as equal. Normally waits for the device once."""
+    rounded = [(master.to(parameter), parameter) for master, parameter in pairs]
+    return not rounded or bool(torch.stack([(a == b).all() for a, b in rounded]).all()) or all(
+        torch.isclose(a, b, 0, 0, equal_nan=True).all() for a, b in rounded)
+
+
+def _is_master(candidate: object, parameter: torch.Tensor, extra_bytes: int = 1) -> bool:
+    """Return whether `candidate` is a copy of the parameter whose elements are at least `extra_bytes` wider."""
+    return (isinstance(candidate, torch.Tensor) and candidate.is_floating_point() and candidate.shape == parameter.shape
+            and candidate.element_size() >= parameter.element_size() + extra_bytes and _all_equal([(candidate, parameter)]))
+
+
+def _match(parameters: Tensors, candidates: Iterable[torch.Tensor], extra_bytes: int = 1) -> dict[str, torch.Tensor]:
+    """Assign to each parameter the first unused candidate that is a copy of it."""
+    unused, matches = list(candidates), {}
+    for name, parameter in parameters.items():
+        index = next((k for k, candidate in enumerate(unused) if _is_master(candidate, parameter, extra_bytes)), None)
+        if index is not None:
+            matches[name] = unused.pop(index)
+    return matches
+
+
+def _nested_tensors(value: object) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif isinstance(value, (dict, list, tuple)):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _nested_tensors(item)
+
+
+class MasterWeights:
+    """The master weights of an optimizer, if it has any.
+
+    Unless they are `explicit`, they are detected by value. A false match, such as a moving average of the model, is dropped
+    as soon as it differs from the parameters.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, parameters: dict[str, torch.Tensor], model: torch.nn.Module,
+                 explicit: Mapping[torch.Tensor, torch.Tensor] | None) -> None:
+        """Also add to `parameters` any that the optimizer trains outside of the model, such as a learned temperature."""
+        self._optimizer, self._parameters, self._explicit = optimizer, parameters, explicit
+        self.is_explicit = bool(explicit)
+        self._copies: dict[str, list[torch.Tensor]] = {}
+        self.synchronized: Tensors = {}  # each parameter's master weight, or else the parameter
+        self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
+        self._find()
+        known = {*map(id, model.parameters()), *map(id, self.synchronized.values())}
+        outside = [p for p in optimized_parameters(optimizer) if p.requires_grad and id(p) not in known]
+        if outside:
+            parameters.update({f"optimizer.{k}": p for k, p in enumerate(outside)})
+            self._find()
+        self.check_explicit()
+
+    def refresh(self) -> None:
+        """Find the master weights again if the optimizer may have created or replaced them."""
+        pairs = ((copy, self._parameters[name]) for name, copies in self._copies.items() for copy in copies)
+        if self._explicit is not None or len(self._optimizer.state) != self._state_size or not _all_equal(pairs):
+            self._find()
+
+    def check_explicit(self) -> None:
+        """Raise ConfigError if an explicit master weight differs from its parameter by more than rounding."""
+        if not self._explicit:
+            return
+        if len(self._copies) != len(self._explicit):
+            raise ConfigError("each key of master_weights must be a trainable parameter of the model")
+        pairs = {name: (master.detach(), self._parameters[name].detach()) for name, (master,) in self._copies.items()}
+        if all(master.shape == p.shape for master, p in pairs.values()) and _all_equal(pairs.values()):
+            return
+        for name, (master, p) in pairs.items():
+            limits = torch.finfo(p.dtype)  # stochastic rounding may pick either neighbor
+            if master.shape != p.shape or not torch.allclose(master.to(p), p, 2 * limits.eps, limits.tiny, equal_nan=True):
+                raise ConfigError(f"master_weights does not hold a copy of {name} with the same shape and values; if the "
+                                  "optimizer has replaced its tensors, for example in load_state_dict, update the mapping")
+
+    def copy_to_parameters(self) -> None:
+        for name, (master, *duplicates) in self._copies.items():
+            with torch.no_grad():
+                for tensor in (self._parameters[name], *duplicates):
+                    tensor.copy_(master)
+
+    def _find(self) -> None:
+        self._state_size = len(self._optimizer.state)
+        if self._explicit is not None:
+            self._copies = {name: [self._explicit[p]] for name, p in self._parameters.items() if p in self._explicit}
+        else:
+            self._copies = {name: [master] for name, master in self._find_in_groups().items()}
+            narrow = {name: p for name, p in self._parameters.items() if p.element_size() < 4 and name not in self._copies}
+            for matches in (*self._find_in_state(narrow), *self._find_in_attributes(narrow)) if narrow else ():
+                for name, master in matches.items():
+                    self._copies.setdefault(name, []).append(master)
+        masters = {name: copies[0] for name, copies in self._copies.items()}
+        self.in_param_groups = not set(map(id, masters.values())).isdisjoint(map(id, optimized_parameters(self._optimizer)))
+        self.synchronized = self._parameters | masters
+
+    def _find_in_groups(self) -> Tensors:
+        optimized = optimized_parameters(self._optimizer)
+        optimized_ids, parameter_ids = set(map(id, optimized)), set(map(id, self._parameters.values()))
+        candidates = [p for p in optimized if id(p) not in parameter_ids]
+        missing = {name: p for name, p in self._parameters.items() if id(p) not in optimized_ids} if candidates else {}
+        matches = _match(missing, candidates, 0)
+        if len(matches) < len(candidates) and any(p.element_size() < 4 for name, p in missing.items() if name not in matches):
+            raise ConfigError(f"{type(self._optimizer).__name__} updates master weights whose shapes or values differ from the "
+                              "parameters', which would undo every average. Create one master weight per parameter after "
+                              "loading the model")
+        return matches
+
+    def _find_in_state(self, parameters: Tensors) -> Iterator[Tensors]:
+        """Yield the state entries whose key holds a master weight for every parameter that has a state."""
+        states = {name: self._optimizer.state[p] for name, p in parameters.items() if self._optimizer.state.get(p)}
+        for key in next(iter(states.values()), ()):
+            candidates = {name: state.get(key) for name, state in states.items()}
+            if all(_is_master(candidate, parameters[name]) for name, candidate in candidates.items()):
+                yield candidates
+
+    def _find_in_attributes(self, parameters: Tensors) -> Iterator[Tensors]:
+        for key, value in vars(self._optimizer).items():
+            matches = _match(parameters, _nested_tensors(value)) if key not in ("state", "param_groups") else {}
+            if len(matches) == len(parameters):
+                yield matches

@@ -1,0 +1,134 @@
+"""Loads the shared library and mirrors the declarations of include/tacit/tacit.h."""
+
+from __future__ import annotations
+
+import ctypes
+import enum
+import os
+import pathlib
+import sys
+
+from ._errors import ConfigError, Error, PeerLostError, TimeoutError
+
+ABI = 2
+FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
+
+
+class Status(enum.IntEnum):
+    OK = 0
+    INVALID_ARGUMENT = -1
+    CALL_ORDER = -2
+    TIMEOUT = -3
+    PEER_LOST = -4
+    INTERRUPTED = -5
+    IO = -6
+    CALLBACK = -7
+    OTHER = -8
+
+
+class Role(enum.IntEnum):
+    """The purpose of the arrays passed to `Session.bind`."""
+
+    PARAMETERS = 0
+    GRADIENTS = 1
+    OPTIMIZER_STATE = 2
+    """Momentum and similar state, in the shapes of the parameters."""
+    RUNNING_MEANS = 3
+    """Running statistics of normalization layers. Optional."""
+    RUNNING_VARIANCES = 4
+
+
+class GradientMode(enum.IntEnum):
+    """How a method uses gradients. They must be bound in every mode but `UNUSED`."""
+
+    UNUSED = 0
+    MIXED = 1
+    """The method uses gradients and also exchanges models."""
+    ONLY = 2
+    """Ranks exchange only gradients, in `Session.begin_step`."""
+    EXPLICIT = 3
+    """Ranks exchange only gradients, and each step must be preceded by `Session.average_gradients`."""
+
+
+class GradientStatus(enum.IntEnum):
+    """The caller's assessment of its local gradient, for `Session.average_gradients`."""
+
+    NORMAL = 0
+    OUTLIER = 1
+    """The gradient is far larger than before, so this rank's model is checked against the others'."""
+    NOT_FINITE = 2
+
+
+class StepFlag(enum.IntFlag):
+    """Events of a step; see `Session.step_flags`."""
+
+    NEW_GRADIENTS = 1
+    """`begin_step` replaced the bound gradients."""
+    RESTORED = 2
+    """This rank's update was rejected and its model restored. The caller should reset its optimizer."""
+    GRADIENT_EXCLUDED = 4
+    """Some rank's gradient was not finite and was excluded from the average."""
+    OPTIMIZER_RESET = 8
+    """`end_step` reset the bound optimizer state. The caller should reset the rest, such as Adam's step count."""
+
+
+class Tensor(ctypes.Structure):
+    _fields_ = [("name", ctypes.c_char_p), ("data", ctypes.c_void_p), ("rows", ctypes.c_size_t),
+                ("columns", ctypes.c_size_t), ("dtype", ctypes.c_int)]
+
+
+InterruptCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
+
+
+def _bundled(pattern: str, variable: str) -> str:
+    """Return the path in the environment variable, or else that of a file installed with this package."""
+    if path := os.environ.get(variable):
+        return path
+    for directory in sys.modules["tacit"].__path__:  # an editable install has two
+        for file in sorted(pathlib.Path(directory).glob(pattern)):
+            return str(file)
+    raise Error(f"the tacit package contains no {pattern}; install it with pip, or set {variable} to the path of that file")
+
+
+def program_path() -> str:
+    return _bundled("bin/tacit", "TACIT_PROGRAM")
+
+
+def _load() -> ctypes.CDLL:
+    path = _bundled("libtacit_c.so*", "TACIT_LIBRARY")
+    library = ctypes.CDLL(path)
+    if library.tacit_abi() != ABI:
+        raise Error(f"{path} has ABI version {library.tacit_abi()}, but this package requires {ABI}; install both from the "
+                    "same release")
+    pointer, text, integer, size, real = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_double
+    library.tacit_version.restype = library.tacit_last_error.restype = text
+    library.tacit_close.restype = None
+    library.tacit_open.argtypes = text, pointer
+    arguments_after_session: dict[str, tuple[type, ...]] = {
+        "set": (text, text), "bind": (integer, integer, pointer, size), "set_interrupt_callback": (InterruptCallback, pointer),
+        "set_storage": (pointer,), "set_network": (pointer, pointer), "is_joining": (), "start": (), "rank": (), "size": (),
+        "generation": (), "get_gradient_mode": (), "optimizer_state_count": (), "uses_loss": (), "step_flags": (),
+        "stats": (pointer,), "warning_count": (), "begin_step": (real, real, integer), "end_step": (), "end_step_async": (),
+        "gradient_ready": (size, pointer), "average_gradients": (integer, pointer), "fingerprint_batch": (real,),
+        "average_model": (), "restore_model": (), "replace_model": (integer,), "save": (text,), "load": (text,), "end": (),
+        "request_leave": (), "exit_barrier": (real,), "close": ()}
+    for name, arguments in arguments_after_session.items():
+        getattr(library, f"tacit_{name}").argtypes = pointer, *arguments
+    return library
+
+
+library = _load()
+callback_errors: list[BaseException] = []  # raised in callbacks; exceptions cannot propagate through the library
+EXCEPTIONS: dict[int, type[Error]] = {
+    Status.INVALID_ARGUMENT: ConfigError, Status.TIMEOUT: TimeoutError, Status.PEER_LOST: PeerLostError}
+
+
+def check(result: int) -> int:
+    """Return the result of a C function, or raise the exception for its status."""
+    cause = callback_errors.pop(0) if callback_errors else None
+    callback_errors.clear()
+    if cause is not None and (not isinstance(cause, Exception) or (isinstance(cause, Error) and result == Status.CALLBACK)):
+        raise cause  # such as KeyboardInterrupt
+    if result < 0:
+        raise EXCEPTIONS.get(result, Error)(library.tacit_last_error().decode(errors="replace")) from cause
+    return result

@@ -1,0 +1,383 @@
+"""The Python counterpart of `tacit_session`."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import ctypes
+import json
+import math
+import os
+import pathlib
+import subprocess
+import sys
+import tempfile
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from . import _arrays, _callbacks, _methods, _native
+from ._errors import Error, warn
+from ._methods import MethodLike
+from ._native import GradientMode, GradientStatus, Role, Status, StepFlag, check, library
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+_EXIT_TIMEOUT_S = 5.0  # how long a process that exits without end() waits for idle ranks to do the same
+
+
+class Session:
+    """One rank of a job, for a training loop that updates writable arrays in place.
+
+    ```python
+    session = tacit.Session(tacit.LocalSGD(period=8))
+    session.bind(tacit.Role.PARAMETERS, {"w": w})
+    session.start()
+    for batch in batches:
+        if session.begin_step(lr):
+            w -= lr * gradient(w, batch)
+            session.end_step()
+    session.end()
+    ```
+
+    All ranks must call a *collective* method after the same step. Any method that communicates may raise `TimeoutError` or
+    `PeerLostError`, after which the session can only be closed. A setting of None selects its default.
+
+    Args:
+        method: The training method. Many methods, including the default, also require bound gradients.
+        steps: Planned number of steps, which some schedules need. Training may continue beyond it.
+        steps_per_epoch: Steps per epoch, which some schedules need.
+        batch_size: This rank's batch size, which is its weight in averages.
+        backend: Backend spec, such as "tcp(rank=1, nodes=4, rendezvous=/shared/job)". Default: chosen from the launcher's
+            environment variables.
+        min_ranks: Enables fault tolerance: training continues while this many ranks are alive, and restarted ranks rejoin.
+            By default, the loss of a rank ends the job.
+        timeout_s: Seconds without progress after which waiting for a peer fails. Default: 300.
+        guard: Whether to reject non-finite and outlier updates, which costs a float32 copy of the model.
+        output_dir: Directory for logs, checkpoints and an HTML report. By default, no files are written.
+        log_every: Steps between log records. Each record costs an average of the model.
+        save_every: Steps between checkpoints.
+        keep_checkpoints: Number of checkpoints to keep.
+        resume: Checkpoint to resume from, or "auto" for the latest one in `output_dir`, if any.
+        state_count: Number of `Role.OPTIMIZER_STATE` lists that the caller can bind, such as 2 for Adam.
+        average_in_backward: Whether the caller supports `GradientMode.EXPLICIT`.
+
+    Raises:
+        ConfigError: The method or a setting is invalid.
+    """
+
+    _latest: ClassVar[weakref.ref[Session] | None] = None
+    _abandoned: ClassVar[list[Session]] = []
+
+    def __init__(self, method: MethodLike = "auto", *, steps: int | None = None, steps_per_epoch: int | None = None,
+                 batch_size: int | None = None, backend: str | None = None, min_ranks: int | None = None,
+                 timeout_s: float | None = None, guard: bool = True, output_dir: str | os.PathLike[str] | None = None,
+                 log_every: int | None = None, save_every: int | None = None, keep_checkpoints: int | None = None,
+                 resume: str | os.PathLike[str] | None = None, state_count: int = 0, average_in_backward: bool = False) -> None:
+        self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
+        self._callbacks: list[object] = []
+        self._call_context: _callbacks.ContextFactory = contextlib.nullcontext  # entered for calls that may access arrays
+        self._is_connected: Callable[[], bool] = lambda: True
+        self._ended = self._failed = False
+        self._warnings_logged = 0
+        self._output_dir = os.path.abspath(output_dir) if output_dir else None
+        base, keys = _methods.resolve("auto" if method is None else method)
+        self._pointer = ctypes.c_void_p()
+        check(library.tacit_open(os.fsencode(base), ctypes.byref(self._pointer)))
+        self._finalizer = weakref.finalize(self, library.tacit_close, self._pointer)
+        self._finalizer.atexit = False
+        keys.update(steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend, min_ranks=min_ranks,
+                    timeout_s=timeout_s, guard=int(guard), output_dir=self._output_dir, log_every=log_every,
+                    save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume and os.fspath(resume),
+                    state_count=state_count, average_in_backward=int(average_in_backward))
+        for key, value in keys.items():
+            if value is not None:
+                check(library.tacit_set(self._handle, key.encode(), os.fsencode(str(value))))
+
+    @property
+    def active(self) -> bool:
+        """Whether the session has neither ended nor been closed."""
+        return self._finalizer.alive and not self._ended
+
+    @property
+    def rank(self) -> int:
+        """This process's rank; before `start`, as set by the launcher."""
+        return int(library.tacit_rank(self._handle))
+
+    @property
+    def size(self) -> int:
+        """The number of ranks; before `start`, as set by the launcher."""
+        return int(library.tacit_size(self._handle))
+
+    @property
+    def generation(self) -> int:
+        """A counter that starts at 1 and increases with each membership change, which may change `rank` and `size`."""
+        return int(library.tacit_generation(self._handle))
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether `start` will join a job that is already training; see `min_ranks`."""
+        return bool(check(library.tacit_is_joining(self._handle)))
+
+    @property
+    def gradient_mode(self) -> GradientMode:
+        """How the method uses gradients. Valid after `start`."""
+        return GradientMode(library.tacit_get_gradient_mode(self._handle))
+
+    @property
+    def optimizer_state_count(self) -> int:
+        """The number of `Role.OPTIMIZER_STATE` lists that must be bound. Valid after `start`."""
+        return int(library.tacit_optimizer_state_count(self._handle))
+
+    @property
+    def uses_loss(self) -> bool:
+        """Whether the schedule or the log uses the loss passed to `begin_step`. Valid after `start`."""
+        return bool(library.tacit_uses_loss(self._handle))
+
+    @property
+    def step_flags(self) -> StepFlag:
+        """The events of the current step, or of the last one if none is in progress."""
+        return StepFlag(library.tacit_step_flags(self._handle))
+
+    def stats(self) -> dict[str, Any]:
+        """Return the summary that `tacit run --json` prints, as of the last log record, which only rank 0 receives.
+
+        Returns:
+            A dictionary. On any rank, "warnings" lists the library's warnings, and "steps" after `start` is the step from
+                which a resumed or joining rank continues.
+        """
+        text = ctypes.c_char_p()
+        check(library.tacit_stats(self._handle, ctypes.byref(text)))
+        return dict(json.loads(text.value or b"{}"))
+
+    def bind(self, role: Role, arrays: Mapping[str, object] | Iterable[object], index: int = 0) -> None:
+        """Register arrays that the library reads and writes in place. Bind them again if they move in memory.
+
+        Args:
+            role: The purpose of the arrays.
+            arrays: Contiguous, writable floating-point arrays in host memory, optionally by name. They may be PyTorch tensors
+                or support the NumPy array interface, DLPack or the buffer protocol.
+            index: Selects the list for `Role.OPTIMIZER_STATE`.
+
+        Raises:
+            ConfigError: An array is unsupported, or its size has changed.
+        """
+        named = dict(arrays) if isinstance(arrays, Mapping) else {str(k): array for k, array in enumerate(arrays)}
+        self._bind_tensors(role, [_arrays.describe(name, array) for name, array in named.items()], index)
+        self._bound[role, index] = named
+
+    def start(self) -> None:
+        """Connect to the other ranks and copy rank 0's model to all of them. Collective.
+
+        Raises:
+            ConfigError: The settings are inconsistent, or the ranks' models or methods differ.
+            TimeoutError: A rank did not connect in time.
+        """
+        while Session._abandoned:
+            session = Session._abandoned.pop()
+            if session._failed or not session._is_connected():
+                session.close()
+            session.end()
+        check(library.tacit_set_interrupt_callback(self._handle, _callbacks.interrupt_callback, None))
+        self._call(library.tacit_start)
+        atexit.register(self._at_exit)  # also keeps the session alive after the function that created it has returned
+        Session._latest = weakref.ref(self)
+
+    def begin_step(self, lr: float, loss: float = math.nan, *, valid: bool = True) -> bool:
+        """Begin a step after computing a batch's gradients, and average them if the method requires it.
+
+        Args:
+            lr: The learning rate of this step.
+            loss: The loss of this batch. Required by methods that adapt to the loss.
+            valid: False excludes this rank's batch, for example after an overflow.
+
+        Returns:
+            True if the caller must update the parameters and call `end_step`. False if the step is over without an update.
+        """
+        return bool(self._call(library.tacit_begin_step, loss, lr, valid))
+
+    def end_step(self) -> None:
+        """End the step after the update, and synchronize models if the method requires it."""
+        self._call(library.tacit_end_step)
+
+    def end_step_async(self) -> None:
+        """Start the work of `end_step` without waiting for it. Do not access the bound arrays until `end_step` has returned."""
+        self._call(library.tacit_end_step_async)
+
+    def gradient_ready(self, position: int, address: int) -> None:
+        """Report during the backward pass that one gradient is final, so that bucketed codecs can send it early.
+
+        Args:
+            position: The gradient's position among the bound arrays.
+            address: The address of its first element.
+        """
+        if self.active:  # the script may continue to train after end()
+            check(library.tacit_gradient_ready(self._handle, position, address))
+
+    def average_gradients(self, status: GradientStatus, present: Sequence[bool]) -> list[bool] | None:
+        """Replace the bound gradients with their average. All ranks must call this equally often in a step.
+
+        Args:
+            status: The caller's assessment of its gradient.
+            present: For each array, whether this rank has computed its gradient.
+
+        Returns:
+            For each array, whether any rank has. None if some rank's gradient was unusable and nothing was averaged.
+        """
+        flags = (ctypes.c_ubyte * len(present))(*present)
+        return list(map(bool, flags)) if self._call(library.tacit_average_gradients, status, flags) else None
+
+    def fingerprint_batch(self, fingerprint: float) -> None:
+        """Identify the next step's batch if its loss is unknown, so that ranks with identical data get a warning.
+
+        Args:
+            fingerprint: Any value that depends on the batch, such as the gradient norm.
+        """
+        check(library.tacit_fingerprint_batch(self._handle, fingerprint))
+
+    def average_model(self) -> None:
+        """Replace the parameters and running statistics with their average over all ranks, until `restore_model`. Collective."""
+        self._call(library.tacit_average_model)
+
+    def restore_model(self) -> None:
+        """Restore this rank's own model after `average_model`."""
+        self._call(library.tacit_restore_model)
+
+    def replace_model(self, changed: bool = True) -> None:
+        """Report that weights were loaded into the bound parameters. Collective after the first step.
+
+        Args:
+            changed: Whether the load changed them. If so on any rank, they become the shared model and are not an update.
+        """
+        check(library.tacit_replace_model(self._handle, changed))
+
+    def save_state(self) -> bytearray:
+        """Return everything this rank needs to resume, including its parameters."""
+        with tempfile.TemporaryDirectory() as directory:
+            path = pathlib.Path(directory, "state")
+            self._call(library.tacit_save, bytes(path))
+            state = bytearray(path.stat().st_size)
+            with path.open("rb") as file:
+                file.readinto(state)
+            return state
+
+    def load_state(self, state: ReadableBuffer) -> None:
+        """Resume from a saved state. Collective.
+
+        Args:
+            state: The result of `save_state` on this rank, or on rank 0, with the same method and arrays.
+
+        Raises:
+            Error: The state of some rank is corrupt or belongs to another method. Nothing has been changed.
+        """
+        with tempfile.TemporaryDirectory() as directory:
+            path = pathlib.Path(directory, "state")
+            path.write_bytes(state)
+            try:
+                self._call(library.tacit_load, bytes(path))
+            except Error as error:
+                raise type(error)(str(error).replace(str(path), "the saved state")) from error.__cause__
+
+    def end(self) -> None:
+        """Finish training on this rank and wait for the others, which may have more batches. All then hold the same model.
+
+        A process that exits without this call counts as failed if other ranks still need it.
+        """
+        if self.active:
+            self._ended = True
+            self._call(library.tacit_end)
+            atexit.unregister(self._at_exit)
+            if self._output_dir and self.rank == 0:
+                _write_report(self._output_dir)
+
+    def request_leave(self) -> bool:
+        """Ask to leave the job early, for example on a preemption notice. The others continue if `min_ranks` allows it.
+
+        Returns:
+            False if the caller must train another step and ask again. True once the others have received this rank's
+                progress; then call `sys.exit(143)`, because `tacit launch` treats exit code 0 as the end of the job.
+        """
+        self._ended = self._ended or bool(self._call(library.tacit_request_leave))
+        if self._ended:
+            atexit.unregister(self._at_exit)
+        return self._ended
+
+    def close(self) -> None:
+        """Free the session. If it has not ended, the other ranks fail with an error that names this one."""
+        if self._finalizer.detach():
+            library.tacit_close(self._pointer)
+            atexit.unregister(self._at_exit)
+
+    @property
+    def _handle(self) -> ctypes.c_void_p:
+        if not self._finalizer.alive:
+            raise Error("this session has been closed")
+        return self._pointer
+
+    def _call(self, function: Callable[..., int], *arguments: object) -> int:
+        """Call a C function that may communicate or access the bound arrays, and log any new warnings."""
+        handle = self._handle
+        with self._call_context(), _callbacks.deferring_signals() if self._callbacks else contextlib.nullcontext():
+            result = function(handle, *arguments)
+            if result < 0 and result != Status.CALL_ORDER:
+                self._failed |= result != Status.IO or function not in (library.tacit_save, library.tacit_load)
+            check(result)
+        if library.tacit_warning_count(handle) > self._warnings_logged:
+            for message in self.stats()["warnings"][self._warnings_logged:]:
+                self._warnings_logged += 1
+                warn(message)
+        return result
+
+    def _bind_tensors(self, role: Role, tensors: list[_native.Tensor], index: int) -> None:
+        check(library.tacit_bind(self._handle, role, index, (_native.Tensor * len(tensors))(*tensors), len(tensors)))
+
+    def _set_storage(self, storage: _callbacks.Storage) -> None:
+        self._callbacks.append(storage)
+        check(library.tacit_set_storage(self._handle, ctypes.byref(storage)))
+
+    def _set_network(self, network: _callbacks.Network, device: _callbacks.Device) -> None:
+        self._callbacks += network, device
+        check(library.tacit_set_network(self._handle, ctypes.byref(network), ctypes.byref(device)))
+
+    def _at_exit(self) -> None:
+        """Shut down without knowing whether the script has succeeded: exit handlers cannot see the code of `sys.exit`.
+
+        The job is complete only if all ranks stop after the same step. Ending it costs a transfer of the model, so that is
+        done only if files are to be written.
+        """
+        if self.active and not self._failed and not hasattr(sys, "last_value"):
+            try:
+                if not self._is_connected():
+                    warn("the process group was destroyed before end(), so the ranks' models were not averaged a last time; "
+                         "call end() before destroy_process_group()")
+                else:
+                    self._call(library.tacit_exit_barrier, _EXIT_TIMEOUT_S)
+                    if self._output_dir:
+                        self.end()
+            except Error:  # the ranks that are still training report it
+                if self._output_dir:
+                    warn("the final model and report were not written to output_dir; call end() on all ranks")
+        if not self._ended:
+            self.close()
+
+    def _abandon(self) -> None:
+        """Note that the script has dropped the session. It is ended if the script starts another one."""
+        if self.active:
+            Session._abandoned.append(self)
+
+
+def changed_membership() -> tuple[int, int, int] | None:
+    """Return the generation, rank and size of the most recently started session, or None if its membership has not changed."""
+    session = Session._latest() if Session._latest else None
+    if session is None or not session._finalizer.alive or session.generation == 1:
+        return None
+    return session.generation, session.rank, session.size
+
+
+def _write_report(directory: str) -> None:
+    try:
+        subprocess.run([_native.program_path(), "report", directory], check=True, capture_output=True, text=True,
+                       errors="replace", stdin=subprocess.DEVNULL, timeout=300)
+    except (Error, OSError, subprocess.SubprocessError) as error:
+        warn(f"could not write the report; run `tacit report {directory}`: {getattr(error, 'stderr', None) or error}")

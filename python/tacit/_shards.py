@@ -1,0 +1,54 @@
+"""Supports models sharded with `fully_shard` or DTensor. Each rank has a session with the same shard of the other replicas."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+import torch
+import torch.distributed as dist
+
+from ._errors import ConfigError
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.tensor import DTensor
+
+
+def local(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a view of this rank's shard, or the tensor itself if it is not sharded."""
+    if not hasattr(tensor, "to_local"):
+        return tensor
+    with torch.no_grad():  # with autograd, the result would be a new tensor
+        return cast("DTensor", tensor).to_local()
+
+
+def mesh_of(model: torch.nn.Module) -> DeviceMesh | None:
+    """Return the mesh over which the model is sharded, if any."""
+    if type(model).__name__ == "FullyShardedDataParallel":
+        raise ConfigError("FullyShardedDataParallel does not expose its shards; use torch.distributed.fsdp.fully_shard instead")
+    sharded = [cast("DTensor", p) for p in model.parameters() if hasattr(p, "device_mesh")]
+    if not sharded:
+        return None
+    mesh = max((p.device_mesh for p in sharded), key=lambda candidate: candidate.size())
+    for k in range(mesh.ndim):
+        if mesh.size(k) > 1 and all(p.placements[k].is_replicate() for p in sharded if p.device_mesh == mesh):
+            name = (mesh.mesh_dim_names or range(mesh.ndim))[k]
+            raise ConfigError(f"the model is replicated over mesh dimension {name!r}, so PyTorch averages gradients in every "
+                              "step. Pass only the other dimensions, as in fully_shard(model, mesh=mesh['shard']), and let "
+                              "tacit synchronize the replicas")
+    return mesh
+
+
+def shard_index(mesh: DeviceMesh) -> int:
+    return mesh.mesh.flatten().tolist().index(dist.get_rank())
+
+
+def replica_group(mesh: DeviceMesh) -> dist.ProcessGroup:
+    """Create the group of ranks that hold the same shard as this one. All ranks of the job must call this."""
+    meshes: list[list[int]] = [[]] * dist.get_world_size()
+    dist.all_gather_object(meshes, mesh.mesh.flatten().tolist())
+    replicas = sorted(set(map(tuple, meshes)))
+    if len(counts := {len(ranks) for ranks in replicas}) > 1:
+        raise ConfigError(f"all replicas of the model must have the same number of shards, got {sorted(counts)}")
+    group: dist.ProcessGroup = dist.new_subgroups_by_enumeration([list(ranks) for ranks in zip(*replicas)])[0]
+    return group

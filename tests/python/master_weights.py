@@ -1,0 +1,56 @@
+"""Rank functions for optimizers with master weights."""
+
+import torch
+
+import tacit.torch
+from training import batch, make_model, values_of, rank
+
+
+class MasterSGD(torch.optim.Optimizer):
+    """Updates float32 copies of the parameters, kept in its "groups", "state" or "attributes", or as one "flat" tensor."""
+
+    def __init__(self, model, location):
+        parameters = list(model.parameters())
+        self.copies = [torch.nn.Parameter(p.detach().float().clone()) for p in parameters]
+        if location == "flat":
+            self.copies = [torch.nn.Parameter(torch.cat([p.detach().flatten() for p in self.copies]))]
+        super().__init__(self.copies if location in ("groups", "flat") else parameters, {"lr": 0.05})
+        self.parameters, self.location = parameters, location
+        if location == "state":
+            del self.copies
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        lr = self.param_groups[0]["lr"]
+        for k, p in enumerate(self.parameters):
+            state = self.state[p]
+            if self.location == "state" and not state:
+                state["master"] = p.float()
+            master = state["master"] if self.location == "state" else self.copies[k]
+            state["moment"] = 0.9 * state.get("moment", 0) + p.grad.float()
+            master.sub_(lr * state["moment"])
+            p.copy_(master)
+            p.grad = None
+            state["mean"] = (state.get("mean", master) + master) / 2  # initially looks like a master weight
+
+
+def train(location, method="local", explicit=False):
+    """Models in bfloat16 after each step. Those after an average learn the same on all ranks."""
+    model = make_model(seed=rank() + 1).bfloat16()
+    try:
+        inner = MasterSGD(model, location)
+        wrapper = tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=4) if method == "local" else method,
+                                     master_weights=dict(zip(model.parameters(), inner.copies)) if explicit else None)
+    except tacit.Error as error:
+        return str(error)
+    history = []
+    for step in range(9):
+        wrapper.zero_grad()
+        x, y = batch(step, rank_of_data=0 if step in (4, 8) else None)
+        for state in wrapper.state.values() if step in (4, 8) else ():
+            state["moment"] = 0
+        torch.nn.functional.cross_entropy(model(x.bfloat16()).float(), y).backward()
+        wrapper.step()
+        history.append(values_of(model))
+    wrapper.end()
+    return history

@@ -1,80 +1,79 @@
-"""Adapters for a language model, trained by machines that send nothing else:
+"""Fine-tunes a language model with LoRA. Only the adapters are synchronized.
 
     tacit launch -n 2 -- python3 lora.py [MODEL] [TEXT]
 
-MODEL is a folder or a name on the hub, as distilbert/distilgpt2; without one a small model of letters is trained first, in a minute.
-TEXT is a file that the model is to write like. Needs transformers and peft.
+MODEL is a directory or a name on the Hugging Face Hub, such as distilbert/distilgpt2. By default, a small byte-level model is
+pretrained first, which takes a minute. TEXT is the file to fine-tune on. Requires transformers and peft.
 """
 import itertools
 import pathlib
 import sys
+from pydoc_data import topics
 
 import torch
 from peft import LoraConfig, get_peft_model
-from pydoc_data import topics
 from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LMHeadModel
 
 import tacit.torch
 
 LENGTH = 64
-PROGRAMS = pathlib.Path(torch.__file__).read_text()[:100_000]
-MANUAL = " ".join(topics.topics.values())[:200_000]  # of Python's language
+SOURCE_CODE = pathlib.Path(torch.__file__).read_text()[:100_000]
+MANUAL = " ".join(topics.topics.values())[:200_000]  # the Python language reference
 
 
-def split(text):
-    """Into pieces to learn from, and some that are held out."""
-    pieces = torch.tensor(text)[:len(text) // LENGTH * LENGTH].view(-1, LENGTH)
-    return pieces[:-32], pieces[-32:]
+def split(tokens):
+    """Return the training sequences and the held-out sequences."""
+    sequences = torch.tensor(tokens)[:len(tokens) // LENGTH * LENGTH].view(-1, LENGTH)
+    return sequences[:-32], sequences[-32:]
 
 
 @torch.no_grad()
-def loss_of(model, pieces):
+def loss_of(model, sequences):
     model.eval()
-    loss = float(model(input_ids=pieces, labels=pieces).loss)
+    loss = float(model(input_ids=sequences, labels=sequences).loss)
     model.train()
     return loss
 
 
-def train(model, rate, recipe, text, steps):
-    """Returns the average model's loss on what is held out, and this process's rank."""
-    learnt, held_out = split(text)
-    trained = [p for p in model.parameters() if p.requires_grad]
-    with tacit.torch.Optimizer(torch.optim.AdamW(trained, lr=rate), model, recipe, steps=steps) as optimizer:
-        batches = torch.utils.data.DataLoader(learnt, batch_size=8, sampler=tacit.torch.Sampler(learnt))
+def train(model, lr, method, tokens, steps):
+    """Return the held-out loss of the final model, and this process's rank."""
+    dataset, held_out = split(tokens)
+    parameters = [p for p in model.parameters() if p.requires_grad]
+    with tacit.torch.Optimizer(torch.optim.AdamW(parameters, lr=lr), model, method, steps=steps) as optimizer:
+        batches = torch.utils.data.DataLoader(dataset, batch_size=8, sampler=tacit.torch.Sampler(dataset))
         for batch in itertools.islice(itertools.chain.from_iterable(itertools.repeat(batches)), steps):
             optimizer.zero_grad()
             model(input_ids=batch, labels=batch).loss.backward()
             optimizer.step()
-        with tacit.torch.averaged(model):
-            return loss_of(model, held_out), optimizer.session.rank
+    return loss_of(model, held_out), optimizer.session.rank
 
 
-def spell(text):
+def tokenize(text):
     return list(text.encode())
 
 
 def small_model():
-    """One that has seen nothing yet."""
-    return GPT2LMHeadModel(GPT2Config(vocab_size=256, n_positions=LENGTH, n_embd=128, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0))
+    config = GPT2Config(vocab_size=256, n_positions=LENGTH, n_embd=128, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0)
+    return GPT2LMHeadModel(config)
 
 
-def adapted(model, rank=8, layers=("c_attn",)):
+def add_adapters(model, rank=8, layers=("c_attn",)):
     return get_peft_model(model, LoraConfig(r=rank, lora_alpha=rank, target_modules=list(layers), fan_in_fan_out=True))
 
 
 def main(name="", file=""):
     text = pathlib.Path(file).read_text()[:200_000] if file else MANUAL
     if name:
-        model, text = AutoModelForCausalLM.from_pretrained(name), AutoTokenizer.from_pretrained(name).encode(text)
+        model, tokens = AutoModelForCausalLM.from_pretrained(name), AutoTokenizer.from_pretrained(name).encode(text)
     else:
-        model, text = small_model(), spell(text)
-        train(model, 0.002, "gossip-pga", spell(PROGRAMS), 400)
-    model = adapted(model)
-    before = loss_of(model, split(text)[1])
-    after, rank = train(model, 0.005, "delayed-local", text, 200)
+        model, tokens = small_model(), tokenize(text)
+        train(model, 0.002, tacit.GossipPGA(), tokenize(SOURCE_CODE), 400)
+    model = add_adapters(model)
+    before = loss_of(model, split(tokens)[1])
+    after, rank = train(model, 0.005, tacit.LocalSGD(period=16, delay=4), tokens, 200)
     size = 4 * sum(p.numel() for p in model.parameters() if p.requires_grad)
     if rank == 0:
-        print(f"loss {before:.2f}, then {after:.2f}; an average takes {size / 1e6:.2f} MB")
+        print(f"loss {before:.2f} -> {after:.2f}; the adapters take {size / 1e6:.2f} MB")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,8 @@
-"""Accelerate, with tacit: tacit launch -n 2 -- python3 with_accelerate.py
+"""Uses tacit with Accelerate.
 
-When started again it resumes from its checkpoint. The last lines evaluate the final, shared model.
+    tacit launch -n 2 -- python3 with_accelerate.py
+
+A second run resumes from the checkpoint of the first.
 """
 import pathlib
 
@@ -10,9 +12,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import tacit.torch
 
-draw = torch.Generator().manual_seed(0)
-patterns, labels = torch.randn(10, 64, generator=draw), torch.randint(10, (6000,), generator=draw)
-images = patterns[labels] + 1.5 * torch.randn(6000, 64, generator=draw)
+generator = torch.Generator().manual_seed(0)
+patterns, labels = torch.randn(10, 64, generator=generator), torch.randint(10, (6000,), generator=generator)
+images = patterns[labels] + 1.5 * torch.randn(6000, 64, generator=generator)
 train, test = DataLoader(TensorDataset(images[:5000], labels[:5000]), 32, shuffle=True), (images[5000:], labels[5000:])
 
 on_cpu = not torch.cuda.is_available()
@@ -20,7 +22,7 @@ backend = InitProcessGroupKwargs("gloo" if on_cpu else "nccl")  # not MPI, which
 accelerator = Accelerator(cpu=on_cpu, kwargs_handlers=[backend])
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)).to(accelerator.device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
-optimizer = tacit.torch.Optimizer(optimizer, model, "gossip-pga")
+optimizer = tacit.torch.Optimizer(optimizer, model, tacit.GossipPGA(period=6))
 model, optimizer, train = accelerator.prepare(model, optimizer, train)
 
 if pathlib.Path("state").exists():
@@ -32,8 +34,8 @@ for images, labels in train:
     optimizer.zero_grad()
 accelerator.save_state("state")
 
-tacit.torch.end(model)
+tacit.torch.end(model)  # all ranks now hold the same model
 with torch.no_grad():
-    right = (model(test[0].to(accelerator.device)).argmax(1).cpu() == test[1]).float().mean()
-accelerator.print(f"{accelerator.num_processes} nodes, {100 * right:.1f} % right")
+    accuracy = (model(test[0].to(accelerator.device)).argmax(1).cpu() == test[1]).float().mean()
+accelerator.print(f"{accelerator.num_processes} ranks, accuracy {accuracy:.1%}")
 accelerator.end_training()

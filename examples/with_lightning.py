@@ -1,6 +1,8 @@
-"""Lightning, with tacit: tacit launch -n 2 -- python3 with_lightning.py
+"""Uses tacit with Lightning.
 
-When started again it resumes from its checkpoint. The last lines evaluate the final, shared model.
+    tacit launch -n 2 -- python3 with_lightning.py
+
+A second run resumes from the checkpoint of the first.
 """
 import os
 import pathlib
@@ -21,20 +23,20 @@ class Digits(lightning.LightningModule):
         return torch.nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
 
     def test_step(self, batch):
-        self.log("right", (self.layers(batch[0]).argmax(1) == batch[1]).float().mean(), sync_dist=True)
+        self.log("accuracy", (self.layers(batch[0]).argmax(1) == batch[1]).float().mean(), sync_dist=True)
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), lr=0.003)
-        return tacit.torch.Optimizer(optimizer, self, "gossip-pga")
+        return tacit.torch.Optimizer(optimizer, self, tacit.GossipPGA(period=6))
 
 
-draw = torch.Generator().manual_seed(0)
-patterns, labels = torch.randn(10, 64, generator=draw), torch.randint(10, (6000,), generator=draw)
-data = TensorDataset(patterns[labels] + 1.5 * torch.randn(6000, 64, generator=draw), labels)
-train, test = torch.utils.data.random_split(data, [5000, 1000], draw)
+generator = torch.Generator().manual_seed(0)
+patterns, labels = torch.randn(10, 64, generator=generator), torch.randint(10, (6000,), generator=generator)
+data = TensorDataset(patterns[labels] + 1.5 * torch.randn(6000, 64, generator=generator), labels)
+train, test = torch.utils.data.random_split(data, [5000, 1000], generator)
 model, last = Digits(), "last.ckpt" if pathlib.Path("last.ckpt").exists() else None
 trainer = lightning.Trainer(strategy="ddp", devices=int(os.environ["LOCAL_WORLD_SIZE"]), max_epochs=2 if last else 1)
 trainer.fit(model, DataLoader(train, 32, shuffle=True), ckpt_path=last)
 trainer.save_checkpoint("last.ckpt")
-tacit.torch.end(model)
+tacit.torch.end(model)  # all ranks now hold the same model
 trainer.test(model, DataLoader(test, 100))

@@ -30,7 +30,7 @@ def main():
         torch.nn.init.orthogonal_(layer.weight)  # or numbers would vanish on their way
     images, labels = torch.randn(128, 64), torch.randint(10, (128,))
     plain, inner = (torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9) for _ in range(2))
-    wrapped = tacit.torch.Optimizer(inner, model, "local", schedule="every(1000000)")
+    wrapped = tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=1_000_000))
     ways = (lambda loss: plain.step(), lambda loss: wrapped.step(loss=loss))
     seconds(model, ways[0], images, labels)
     pairs = [[seconds(model, way, images, labels) for way in ways] for _ in range(PAIRS)]

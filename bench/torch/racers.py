@@ -112,7 +112,7 @@ class Adapters(nn.Module):
         import lora
         base, kept = lora.small_model(), pathlib.Path(__file__).parents[2] / "build/race/base.pt"
         if dist.get_rank() == 0 and not kept.exists():
-            optimizer, (learnt, _) = torch.optim.AdamW(base.parameters(), lr=0.002), lora.split(lora.spell(lora.PROGRAMS))
+            optimizer, (learnt, _) = torch.optim.AdamW(base.parameters(), lr=0.002), lora.split(lora.tokenize(lora.SOURCE_CODE))
             for step in range(400):
                 optimizer.zero_grad()
                 pieces = learnt[torch.randint(len(learnt), (16,), generator=torch.Generator().manual_seed(step))]
@@ -121,8 +121,8 @@ class Adapters(nn.Module):
             torch.save(base.state_dict(), kept)
         dist.barrier()
         base.load_state_dict(torch.load(kept))
-        self.blocks = lora.adapted(base, 32, ("c_attn", "c_proj", "c_fc"))
-        self.pieces = lora.split(lora.spell(lora.MANUAL))
+        self.blocks = lora.add_adapters(base, 32, ("c_attn", "c_proj", "c_fc"))
+        self.pieces = lora.split(lora.tokenize(lora.MANUAL))
 
     def forward(self, letters):
         return self.blocks(input_ids=letters).logits.flatten(0, 1)
@@ -196,8 +196,7 @@ def by_torchft(way, model, optimizer):
 
 def by_tacit(recipe, model, optimizer):
     import tacit.torch
-    early = {"early": True} if recipe.startswith("gradients") else {}
-    return model, tacit.torch.Optimizer(optimizer, model, recipe, **early)
+    return model, tacit.torch.Optimizer(optimizer, model, recipe, overlap_backward=recipe.startswith("gradients"))
 
 
 def average(value):

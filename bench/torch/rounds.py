@@ -59,7 +59,7 @@ def models(way):
         before = resident()
         recipe, _, over_group = way.partition(" ")
         optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=1), model, MODELS[recipe],
-                                          group=dist.group.WORLD if over_group else None)
+                                          process_group=dist.group.WORLD if over_group else None)
         play = lambda: optimizer.mix(loss=1)  # noqa: E731
     times = []
     for _ in range(ROUNDS + 1):

@@ -3,16 +3,14 @@
 import os
 import sys
 
-from . import Error, _native
+from ._native import PROGRAM
 
 
 def main() -> None:
     """Replace this process with the `tacit` program."""
-    try:
-        program = _native.program_path()
-    except Error as error:
-        sys.exit(str(error))
-    os.execv(program, [program, *sys.argv[1:]])
+    if not PROGRAM.exists():
+        sys.exit(f"{PROGRAM} does not exist; install the package with pip")
+    os.execv(PROGRAM, [PROGRAM, *sys.argv[1:]])
 
 
 if __name__ == "__main__":

@@ -36,7 +36,7 @@ _buffer, _messages = ctypes.POINTER(Buffer), ctypes.POINTER(Message)
 
 
 def _callback(*arguments: type, result: type | None = _int) -> type:
-    return ctypes.CFUNCTYPE(result, _pointer, *arguments)  # type: ignore[arg-type]
+    return ctypes.CFUNCTYPE(result, _pointer, *arguments)
 
 
 class _Callbacks(ctypes.Structure):

@@ -117,7 +117,7 @@ class _Hook:
     def __init__(self, function: Callable[[DistributedDataParallel], None]) -> None:
         self._function = function
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __call__(self, module: DistributedDataParallel, *_: object) -> None:
         self._function(module)
 

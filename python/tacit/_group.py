@@ -175,7 +175,7 @@ class Network:
     # The store serves diagnostics only, and its host may already have exited: its errors must not end a run.
     def store(self, key: bytes, value: bytes) -> None:
         with contextlib.suppress(RuntimeError, KeyError):
-            self._store.set(key.decode(), value)  # type: ignore[arg-type]
+            self._store.set(key.decode(), value)
 
     def lookup(self, key: bytes, value: int, size: int) -> None:
         with contextlib.suppress(RuntimeError, KeyError):
@@ -198,10 +198,11 @@ class Network:
                     request.wait(datetime.timedelta(milliseconds=1))
 
     @functools.cached_property
-    def _store(self) -> dist.Store:
+    def _store(self) -> torch._C._distributed_c10d.Store:
         """The group's store, under a prefix for this session. All ranks open their sessions in the same order."""
         number = _session_counts[self._group] = _session_counts.get(self._group, 0) + 1
-        return dist.PrefixStore(f"tacit/{number}", dist.distributed_c10d._get_process_group_store(self._group))
+        store = dist.distributed_c10d._get_process_group_store(self._group)
+        return torch._C._distributed_c10d.PrefixStore(f"tacit/{number}", store)
 
     def _tensors(self, message: Message) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the tensor to transfer and the message's own, which are the same object if no conversion is needed."""

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import GradBucket
 
 from . import _convolutions
 from ._binder import Binder
@@ -69,7 +70,7 @@ class HookState:
         """
         self.session.load_state(state_dict["tacit"])
 
-    def _add(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    def _add(self, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         buffer = bucket.buffer()
         future: torch.futures.Future[torch.Tensor] = torch.futures.Future(devices=[buffer.device] if buffer.is_cuda else None)
         self._buckets.append((buffer, future))
@@ -96,7 +97,7 @@ class HookState:
 
 
 # DDP compares these annotations with the types, so this module must not postpone their evaluation.
-def comm_hook(state: HookState, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+def comm_hook(state: HookState, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
     """Average a bucket of gradients. Pass this function to `DistributedDataParallel.register_comm_hook`.
 
     Args:

@@ -6,7 +6,6 @@ import ctypes
 import enum
 import os
 import pathlib
-import sys
 
 from ._errors import ConfigError, Error, PeerLostError, TimeoutError
 
@@ -80,22 +79,16 @@ class Tensor(ctypes.Structure):
 InterruptCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
 
 
-def _bundled(pattern: str, variable: str) -> str:
-    """Return the path in the environment variable, or else that of a file installed with this package."""
-    if path := os.environ.get(variable):
-        return path
-    for directory in sys.modules["tacit"].__path__:  # an editable install has two
-        for file in sorted(pathlib.Path(directory).glob(pattern)):
-            return str(file)
-    raise Error(f"the tacit package contains no {pattern}; install it with pip, or set {variable} to the path of that file")
-
-
-def program_path() -> str:
-    return _bundled("bin/tacit", "TACIT_PROGRAM")
+_PACKAGE = pathlib.Path(__file__).parent
+PROGRAM = _PACKAGE / "bin" / "tacit"
 
 
 def _load() -> ctypes.CDLL:
-    path = _bundled("libtacit_c.so*", "TACIT_LIBRARY")
+    """Load the library that TACIT_LIBRARY names, or else the bundled one."""
+    path = os.environ.get("TACIT_LIBRARY") or min(map(str, _PACKAGE.glob("libtacit_c.so*")), default=None)
+    if path is None:
+        raise Error(f"{_PACKAGE} contains no libtacit_c.so; install the package with pip, or set TACIT_LIBRARY to the path of "
+                    "the library, such as build/release/src/libtacit_c.so")
     library = ctypes.CDLL(path)
     if library.tacit_abi() != ABI:
         raise Error(f"{path} has ABI version {library.tacit_abi()}, but this package requires {ABI}; install both from the "

@@ -376,8 +376,9 @@ def changed_membership() -> tuple[int, int, int] | None:
 
 
 def _write_report(directory: str) -> None:
+    program = _native.PROGRAM if _native.PROGRAM.exists() else os.environ.get("TACIT_PROGRAM", "tacit")
     try:
-        subprocess.run([_native.program_path(), "report", directory], check=True, capture_output=True, text=True,
-                       errors="replace", stdin=subprocess.DEVNULL, timeout=300)
-    except (Error, OSError, subprocess.SubprocessError) as error:
+        subprocess.run([program, "report", directory], check=True, capture_output=True, text=True, errors="replace",
+                       stdin=subprocess.DEVNULL, timeout=300)
+    except (OSError, subprocess.SubprocessError) as error:
         warn(f"could not write the report; run `tacit report {directory}`: {getattr(error, 'stderr', None) or error}")

@@ -159,6 +159,7 @@ class Optimizer(torch.optim.Optimizer):
         self._fingerprints_left = _FINGERPRINTED_STEPS
         self._skipped = self._skipped_in_a_row = 0
         self._at_fault = False  # this rank's own gradient was unusable in the current step
+        self._sync_enabled = True  # outside of no_sync()
         self._install_hooks(outer_model, overlap_backward)
         self._precision_plugin: Callable[[], object] = lambda: None
         if (plugin := getattr(getattr(model, "_trainer", None), "precision_plugin", None)) is not None:  # a LightningModule
@@ -171,7 +172,7 @@ class Optimizer(torch.optim.Optimizer):
     @overload
     def step(self, closure: Callable[[], _Loss]) -> _Loss: ...
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def step(self, closure: Callable[[], SupportsFloat | None] | None = None, *,
              loss: SupportsFloat | None = None) -> SupportsFloat | None:
         """Step the wrapped optimizer, and communicate if the method requires it. A step with a non-finite gradient is skipped.
@@ -413,7 +414,6 @@ class Optimizer(torch.optim.Optimizer):
         self._averages_in_backward = self._gradient_mode == GradientMode.EXPLICIT
         # A spike only triggers a comparison of the models if there is time for one before gradients are sent.
         self._spikes = _gradients.SpikeDetector(ratio=10 if self._averages_in_backward else 1000)
-        self._sync_enabled = True  # outside of no_sync()
         self._average_valid: bool | None = None  # whether the averaged gradients are usable; None: not averaged yet
         self._averages_in_step, self._advised_no_sync = 0, False
         self._early_versions: dict[int, int] = {}  # version counters of the gradients reported as ready, by position

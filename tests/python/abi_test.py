@@ -1,81 +1,43 @@
-"""The C face is what its headers say: the library shows those functions and no others, and Python declares them all."""
+"""The shared library and the Python declarations match the C headers."""
 
 import os
 import pathlib
 import re
 import subprocess
-import unittest
 
-from tacit import native
+import pytest
 
-HEADERS = [pathlib.Path(__file__).parents[2] / "include" / "tacit" / name for name in ("tacit.h", "device.h")]
+from tacit import _callbacks, _native
 
-
-class Abi(unittest.TestCase):
-    def setUp(self):
-        text = re.sub(r"/\*.*?\*/", "", "".join(header.read_text() for header in HEADERS), flags=re.DOTALL)
-        self.functions = set(re.findall(r"\b(tacit_\w+)\(", text))
-
-    def test_the_library_shows_the_functions_of_its_headers_alone(self):
-        listed = subprocess.run(["nm", "-D", "--defined-only", os.environ["TACIT_LIBRARY"]], check=True, capture_output=True,
-                                text=True).stdout
-        self.assertEqual({line.split()[-1] for line in listed.splitlines()}, self.functions)
-
-    def test_python_declares_them_all(self):
-        for name in self.functions:
-            self.assertIsNotNone(getattr(native.LIBRARY, name).argtypes or name in (
-                "tacit_abi", "tacit_version", "tacit_error"), name)
-
-    def test_a_session_serves_plain_arrays(self):
-        import array
-        from tacit import Session
-        numbers = array.array("f", [1, 2, 3])
-        run = Session("local", schedule="every(2)")
-        run.bind(native.PARAMETERS, {"x": numbers})
-        run.start()
-        for _ in range(5):
-            for _ in run.steps(rate=0.1, loss=1.0):
-                numbers[0] += 1
-        run.end()
-        self.assertEqual(list(numbers), [6, 2, 3])
-
-    def test_arrays_of_any_library_are_lent(self):
-        import numpy
-        from tacit.arrays import tensor_of
-
-        class Foreign:
-            def __init__(self, array):
-                self.__dlpack__ = array.__dlpack__
-
-        for array, kind in ((numpy.zeros((4, 3, 2), "float32"), native.FLOAT32), (numpy.zeros(5, "float16"), native.FLOAT16)):
-            tensor = tensor_of("x", Foreign(array))
-            self.assertEqual((tensor.data, tensor.rows, tensor.columns, tensor.type),
-                             (array.ctypes.data, array.shape[0] if array.ndim > 1 else 1, 6 if array.ndim > 1 else 5, kind))
-        for wrong in (numpy.zeros((4, 6))[:, ::2], Foreign(numpy.zeros((4, 6))[:, ::2]), numpy.zeros(3, "int32")):
-            with self.assertRaises(native.Error):
-                tensor_of("x", wrong)
-
-    def test_sessions_follow_each_other_however_one_ends(self):
-        import array
-        from tacit import Session
-        for ends_well in (True, False, True):
-            run = Session("local")
-            run.bind(native.PARAMETERS, [array.array("f", [1])])
-            run.start()
-            if ends_well:
-                run.end()
-            run.close()
-
-    def test_a_mistake_is_an_error_that_names_it(self):
-        from tacit import Session
-        with self.assertRaisesRegex(native.Error, "gossip-pga"):
-            Session("gosip-pga")
-        with self.assertRaisesRegex(native.Error, "schedule"):
-            Session("local", schedul="every(2)")
-        with self.assertRaisesRegex(native.Error, "int64|'q'|holds"):
-            import array
-            Session("local").bind(native.PARAMETERS, [array.array("q", [1])])
+INCLUDE = pathlib.Path(__file__).parents[2] / "include" / "tacit"
+HEADERS = re.sub(r"/\*.*?\*/", "", (INCLUDE / "tacit.h").read_text() + (INCLUDE / "device.h").read_text(), flags=re.DOTALL)
+FUNCTIONS = dict(re.findall(r"\b(tacit_\w+)\((.*?)\);", HEADERS, re.DOTALL))
 
 
-if __name__ == "__main__":
-    unittest.main()
+def body_of(name):
+    return re.search(rf"typedef \w+ {name} {{(.*?)}}", HEADERS, re.DOTALL)[1]
+
+
+def test_the_library_exports_exactly_the_declared_functions():
+    symbols = subprocess.check_output(["nm", "-D", "--defined-only", os.environ["TACIT_LIBRARY"]], text=True)
+    assert {line.split()[-1] for line in symbols.splitlines()} == set(FUNCTIONS)
+
+
+def test_python_declares_the_arguments_of_all_functions():
+    for name, arguments in FUNCTIONS.items():
+        assert len(getattr(_native.library, name).argtypes or ()) == (arguments != "void") + arguments.count(","), name
+
+
+@pytest.mark.parametrize("name, mirror", [
+    ("tacit_status", _native.Status), ("tacit_role", _native.Role), ("tacit_gradient_mode", _native.GradientMode),
+    ("tacit_gradient_status", _native.GradientStatus), ("tacit_step_flag", _native.StepFlag)])
+def test_enums_match(name, mirror):
+    for (constant, value), member in zip(re.findall(r"(\w+) = (-?\d+)", body_of(name)), mirror, strict=True):
+        assert constant.endswith(member.name) and int(value) == member
+
+
+@pytest.mark.parametrize("name, mirror", [
+    ("tacit_storage", _callbacks.Storage), ("tacit_device", _callbacks.Device), ("tacit_network", _callbacks.Network)])
+def test_callbacks_match(name, mirror):
+    declared = [(field, arguments.count(",") + 1) for field, arguments in re.findall(r"\(\*(\w+)\)\(([^)]*)\)", body_of(name))]
+    assert declared == [(field, len(kind._argtypes_)) for field, kind in mirror._fields_ if hasattr(kind, "_argtypes_")]

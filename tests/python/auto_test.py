@@ -7,7 +7,7 @@ import time
 
 import job
 import tacit.torch
-from training import loss_of, make_optimizer, make_model, rank, recorded_warnings, wrap
+from training import loss_of, make_model, make_optimizer, rank, recorded_warnings, wrap
 
 ALWAYS_FAST = "trial(steps=10, wait_fraction=1)"  # the wait fraction never reaches 1, however loaded the machine is
 

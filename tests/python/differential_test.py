@@ -13,7 +13,6 @@ import socket
 import sys
 import tempfile
 from multiprocessing.connection import Connection
-from typing import Optional
 
 import hypothesis
 import pytest
@@ -35,26 +34,26 @@ class Scenario:
     ranks: int = 2
     steps: int = 2
     optimizer: str = "sgd"
-    ddp: Optional[str] = None  # Built "before" or "after" wrapping.
+    ddp: str | None = None  # Built "before" or "after" wrapping.
     process_group: bool = False  # Pass `process_group=` instead of using the TCP backend.
     with_block: bool = False  # Leave `with optimizer:` instead of calling end().
     accumulation: int = 1  # Batches per step.
     sync: str = "always"  # How the script avoids averaging the gradients of a step's earlier batches.
-    clipping: Optional[str] = None
+    clipping: str | None = None
     grad_scaler: bool = False
     overflows: tuple = ()  # (rank, batch) pairs.
-    scheduler: Optional[str] = None
+    scheduler: str | None = None
     scheduler_on: str = "wrapper"
     parameter_groups: bool = False
-    add_param_group: Optional[int] = None  # Before this step.
+    add_param_group: int | None = None  # Before this step.
     freeze_before_wrapping: bool = False
     freeze_after_wrapping: tuple = ()  # A layer is frozen in this range of steps.
     keep_zero_gradients: bool = False  # zero_grad(set_to_none=False)
     tied_weights: bool = False
     batch_norm: bool = False
     custom_buffers: bool = False
-    unused_parameters: Optional[str] = None
-    compile: Optional[str] = None  # The backend.
+    unused_parameters: str | None = None
+    compile: str | None = None  # The backend.
     compile_first: bool = False  # Before DDP and wrapping instead of after them.
     save_and_load: int = 0  # After this many steps, continue with a fresh model and optimizer.
     load_optimizer_first: bool = False
@@ -136,7 +135,7 @@ def scenarios(draw):
         pick("uneven_data", [more for more in itertools.product(range(5), repeat=ranks) if min(more) == 0 < max(more)])
     if has("early_exit"):
         pick("early_exit", list(itertools.product([*zip(range(ranks)), tuple(range(ranks))], batches)))
-    common_steps = (min(Scenario(**s).batches) - 1) // s.get("accumulation", 1)  # Steps that all ranks take before their last batch.
+    common_steps = (min(Scenario(**s).batches) - 1) // s.get("accumulation", 1)  # Before any rank's last batch.
     if has("save_and_load") and common_steps > 0:
         pick("save_and_load", range(1, common_steps + 1))
         pick("load_optimizer_first", [False, True])
@@ -147,7 +146,7 @@ class Workers:
     """A job whose ranks and process group serve many scenarios."""
 
     def __init__(self, ranks):
-        with tempfile.TemporaryDirectory() as directory, socket.create_server(f"{directory}/socket", family=socket.AF_UNIX) as listener:
+        with tempfile.TemporaryDirectory() as root, socket.create_server(f"{root}/socket", family=socket.AF_UNIX) as listener:
             listener.settimeout(120)
             self.job = concurrent.futures.ThreadPoolExecutor(1).submit(job.run, "differential.serve", ranks, timeout=None,
                                                                        address=listener.getsockname())
@@ -236,10 +235,11 @@ def explore(check, passed, examples, **settings):
 
 @pytest.mark.parametrize("method", VARIANTS["method"])
 def test_all_features_together_match_pytorch(check, method):
-    check(Scenario(method=method, period=3, steps=8, optimizer="adamw", ddp="before", accumulation=2, sync="no_sync", clipping="norm",
-                   grad_scaler=True, overflows=((1, 2),), scheduler="warmup", parameter_groups=True, add_param_group=2,
-                   freeze_before_wrapping=True, freeze_after_wrapping=(3, 6), tied_weights=True, batch_norm=True, custom_buffers=True,
-                   unused_parameters="sometimes", compile="eager", save_and_load=4, uneven_data=(0, 1), early_exit=((0,), 11)))
+    check(Scenario(method=method, period=3, steps=8, optimizer="adamw", ddp="before", accumulation=2, sync="no_sync",
+                   clipping="norm", grad_scaler=True, overflows=((1, 2),), scheduler="warmup", parameter_groups=True,
+                   add_param_group=2, freeze_before_wrapping=True, freeze_after_wrapping=(3, 6), tied_weights=True,
+                   batch_norm=True, custom_buffers=True, unused_parameters="sometimes", compile="eager", save_and_load=4,
+                   uneven_data=(0, 1), early_exit=((0,), 11)))
 
 
 def test_fixed_scenarios_match_pytorch(check):
@@ -252,7 +252,8 @@ def test_1000_random_scenarios_match_pytorch(check, capsys):
     while len(passed) < 1000:
         explore(check, passed, 1020 - len(passed))
     counts = {name: sum(name in s.choices() for s in passed) for name in [*FEATURES, "overflows"]}
-    counts.update({f"{name}={value}": sum(getattr(s, name) == value for s in passed) for name in VARIANTS for value in VARIANTS[name]})
+    counts.update({f"{name}={value}": sum(getattr(s, name) == value for s in passed)
+                   for name in VARIANTS for value in VARIANTS[name]})
     table = "\n".join(f"{count:6} {name}" for name, count in sorted(counts.items()))
     with capsys.disabled():
         print(f"\n{len(passed)} scenarios passed:\n{table}", file=sys.stderr)  # xdist discards stdout.

@@ -13,11 +13,24 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
-from training import STEPS, batch, train_with_tacit, resume, default_group, loss_of, make_optimizer, make_model, values_of, rank, recorded_warnings, wrap
+from training import (
+    STEPS,
+    batch,
+    default_group,
+    loss_of,
+    make_model,
+    make_optimizer,
+    rank,
+    recorded_warnings,
+    resume,
+    train_with_tacit,
+    values_of,
+    wrap,
+)
 
 
 def uneven(methods):
-    """Give rank r that many more batches than rank 0."""
+    """Give rank r an additional r batches."""
     return {method: train_with_tacit(method, steps=10 + rank()) for method in methods}
 
 
@@ -148,7 +161,7 @@ def interrupted():
     return ["nothing", "", 0]
 
 
-def train(steps=STEPS, model=None, optimizer=None, after=lambda step: None, **settings):
+def train(steps=STEPS, model=None, optimizer=None, after=lambda wrapper: None, **settings):
     """Return the final parameters, calling `after` with the wrapper after each step."""
     model = model or make_model()
     wrapper = wrap(optimizer or make_optimizer(model), model, **{"steps": steps, **settings})
@@ -259,7 +272,7 @@ def resumed(directory):
     for _ in range(2):
         steps = []
         train(20, method="parallel", output_dir=directory, save_every=10, log_every=5, resume="auto",
-                after=lambda wrapper, steps=steps: steps.append(wrapper.session.stats()["steps"]))
+              after=lambda wrapper, steps=steps: steps.append(wrapper.session.stats()["steps"]))
         start.append(steps[0])
     return start
 
@@ -287,10 +300,10 @@ def count_loss_reads(steps=20):
 
 def overlap(method):
     """Return the model trained with overlap_backward, and the errors for modifying gradients that were already sent."""
-    end = train_with_tacit(method, overlap_backward=True)
+    final = train_with_tacit(method, overlap_backward=True)
     errors = []
     for modify in (lambda model: loss_of(model, 0).backward(),
-                  lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)):
+                   lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)):
         model = make_model()
         wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, overlap_backward=True)
         try:
@@ -302,7 +315,7 @@ def overlap(method):
         except tacit.Error as error:
             errors.append(str(error))
             wrapper.session.close()
-    return end, errors
+    return final, errors
 
 
 def unequal(method):

@@ -9,7 +9,18 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
-from training import STEPS, batch, train_with_tacit, default_group, loss_of, make_optimizer, make_model, values_of, rank, recorded_warnings
+from training import (
+    STEPS,
+    batch,
+    default_group,
+    loss_of,
+    make_model,
+    make_optimizer,
+    rank,
+    recorded_warnings,
+    train_with_tacit,
+    values_of,
+)
 
 torch.set_num_threads(1)  # a forked rank does not inherit its parent's thread pool
 
@@ -75,7 +86,7 @@ def resume_from_rank_0(methods, stop=11):
 
 
 def shard(model, over=("shard",)):
-    """Four ranks have two replicas, each in two shards."""
+    """Shard the model over four ranks, as two replicas of two shards."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
     default_group()
@@ -165,8 +176,8 @@ def costs(methods, guard):
         model = torch.nn.ParameterList([torch.nn.Parameter(torch.ones(100, 100)) for _ in range(30)])
         size = sum(p.numel() for p in model)
         with mock.patch.object(_group, "Device", RecordingDevice):
-            wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, method, process_group=default_group(),
-                                            steps=STEPS, guard=guard)
+            wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, method,
+                                            process_group=default_group(), steps=STEPS, guard=guard)
         assert len({p.untyped_storage().data_ptr() for p in model}) == len(model), "serializers would drop parameters"
         steps = []
         for _ in range(STEPS):
@@ -325,7 +336,8 @@ def train_adapter(dtype, differs=None):
         model = WithAdapter(getattr(torch, dtype))
         if differs == rank():
             model.base.data[999, 9] += 1
-        wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.small.parameters(), lr=0.1), model, "local", process_group=default_group())
+        wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.small.parameters(), lr=0.1), model, "local",
+                                        process_group=default_group())
         train(model, wrapper, 4)
         wrapper.end()
     except tacit.Error as error:

@@ -3,7 +3,7 @@
 import torch
 
 import tacit.torch
-from training import batch, make_model, values_of, rank
+from training import batch, make_model, rank, values_of
 
 
 class MasterSGD(torch.optim.Optimizer):
@@ -35,7 +35,7 @@ class MasterSGD(torch.optim.Optimizer):
 
 
 def train(location, method="local", explicit=False):
-    """Models in bfloat16 after each step. Those after an average learn the same on all ranks."""
+    """Return the bfloat16 model after each step. All ranks use the same batch in the step after an average."""
     model = make_model(seed=rank() + 1).bfloat16()
     try:
         inner = MasterSGD(model, location)

@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 import job
 import tacit.torch
-from training import default_group, loss_of, make_optimizer, make_model, values_of, rank, recorded_warnings, wrap
+from training import default_group, loss_of, make_model, make_optimizer, rank, recorded_warnings, values_of, wrap
 
 
 def on_ranks(function, ranks=2, **arguments):
@@ -581,7 +581,8 @@ def test_adapters_added_after_wrapping_are_an_error(model):
 
 
 def test_stepping_the_inner_optimizer_is_an_error(model):
-    with tacit.torch.Optimizer(inner := make_optimizer(model), model, "local"), pytest.raises(tacit.Error, match="Step the wrapper"):
+    inner = make_optimizer(model)
+    with tacit.torch.Optimizer(inner, model, "local"), pytest.raises(tacit.Error, match="Step the wrapper"):
         train(model, inner, 2)
     train(model, inner, 2)
 

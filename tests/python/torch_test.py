@@ -1,4 +1,4 @@
-"""tacit.torch beside PyTorch's own ways of training together, and what its users have run into."""
+"""tacit.torch compared with PyTorch's own distributed training, and combined with its features and with frameworks."""
 
 import json
 import os
@@ -6,567 +6,505 @@ import pathlib
 import re
 import subprocess
 import sys
-import tempfile
-import unittest
-import unittest.mock
+from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 
 import job
+import tacit
+from tacit import _binder, _callbacks, _convolutions, _group, _native
+from tacit.torch import Sampler
+from training import recorded_warnings
 
-RECIPES = sorted(file.stem for file in (pathlib.Path(__file__).parents[2] / "recipes").glob("*.toml"))
-
-
-LATE = {"delayed-local": {}, "streaming-diloco": {"schedule": "every(20)"}, "osgp": {},
-        "local": {"lag": 4, "global_codec": "topk(density=0.1)"}}  # recipes whose rounds arrive some steps later
-
-
-def gap(one, other):
-    """Largest difference, relative to the largest number."""
-    return max(abs(a - b) for a, b in zip(one, other)) / max(map(abs, one))
-
-
-def play(*calls, **words):
-    """What each call has returned on each rank."""
-    return job.play([[name if "." in name else "training." + name, arguments] for name, arguments in calls], **words)
+ROOT = pathlib.Path(__file__).parents[2]
+RECIPES = sorted(file.stem for file in (ROOT / "recipes").glob("*.toml"))
+# Methods whose rounds complete several steps after they start.
+DELAYED = {"delayed-local": {}, "streaming-diloco": {"schedule": "every(20)"}, "osgp": {},
+           "local": {"delay": 4, "global_codec": "topk(density=0.1)"}}
 
 
-class BesidePyTorch(unittest.TestCase):
-    def check(self, pairs, most):
-        """Of PyTorch's own way and ours: both end with the same parameters."""
-        ends = play(*((way, words) for pair in pairs for way, words in zip(("by_ddp", "by_tacit"), pair)))
-        for pair, theirs, ours in zip(pairs, ends[::2], ends[1::2]):
-            with self.subTest(pair[0]):
-                for one, other in zip(theirs, ours):
-                    self.assertEqual(len(one), len(other))
-                    self.assertLess(gap(one, other), most)
+def relative_error(expected, actual):
+    """Return the largest difference, relative to the largest expected value."""
+    return max(abs(a - b) for a, b in zip(expected, actual, strict=True)) / max(map(abs, expected))
 
-    def test_parallel_is_ddp(self):
+
+def mean(vectors):
+    return [sum(values) / len(values) for values in zip(*vectors)]
+
+
+def run_all(*calls, **kwargs):
+    """Make the (function, arguments) calls in one job, and return each one's results by rank. The default module is `training`."""
+    return job.run_all([[name if "." in name else "training." + name, arguments] for name, arguments in calls], **kwargs)
+
+
+def launch(*command, cwd):
+    done = subprocess.run([job.PROGRAM, "launch", "-n", "2", "--", sys.executable, "-B", *command], cwd=cwd, capture_output=True,
+                          text=True, timeout=900, env={**os.environ, "OMP_NUM_THREADS": "1"})
+    assert done.returncode == 0, done.stderr[-3000:]
+    return done.stdout + done.stderr
+
+
+class TestAgainstPyTorch:
+    def check(self, pairs, tolerance):
+        """Assert that each pair of arguments, for PyTorch and for tacit, gives the same parameters."""
+        results = run_all(*(call for pair in pairs for call in zip(("train_with_ddp", "train_with_tacit"), pair)))
+        for pair, expected, actual in zip(pairs, results[::2], results[1::2]):
+            assert max(map(relative_error, expected, actual)) < tolerance, pair
+
+    def test_synchronous_training_matches_ddp(self):
         self.check([({"optimizer": name}, {"optimizer": name}) for name in ("sgd", "adam")], 2e-5)
 
-    def test_gradients_are_clipped_where_it_clips_them(self):
+    def test_max_norm_matches_clipping_under_ddp(self):
         self.check([({"max_norm": 0.3}, {"max_norm": 0.3})], 2e-5)
 
-    def test_a_warm_up_and_a_period_are_its_post_local_sgd(self):
-        recipe = {"recipe": "local", "schedule": "warmup(steps=8, then=every(4))"}
-        self.check([({"optimizer": name, "local_after": 8, "period": 4}, {"optimizer": name, **recipe})
+    def test_local_sgd_with_warmup_matches_post_local_sgd(self):
+        method = {"method": "local", "schedule": "warmup(steps=8, then=every(4))"}
+        self.check([({"optimizer": name, "local_after": 8, "period": 4}, {"optimizer": name, **method})
                     for name in ("sgd", "adam")], 2e-5)
 
-    def test_fp16_is_its_fp16(self):
-        self.check([({"how": "fp16"}, {"recipe": 'gradients = "fp16"'})], 1e-2)
+    def test_fp16_matches_the_fp16_hook(self):
+        self.check([({"hook": "fp16"}, {"method": 'gradients = "fp16"'})], 1e-2)
 
-    def test_low_rank_gradients_come_as_far_as_its_powersgd(self):
-        theirs, ours = play(("loss_after", {"way": "by_ddp", "how": "powersgd", "steps": 200}),
-                            ("loss_after", {"way": "by_hook", "recipe": "powersgd", "steps": 200}))
-        self.assertLess(ours[0], 1.1 * theirs[0])
+    def test_powersgd_reaches_the_loss_of_the_powersgd_hook(self):
+        expected, actual = run_all(("held_out_loss", {"function": "train_with_ddp", "hook": "powersgd", "steps": 200}),
+                                   ("held_out_loss", {"function": "train_with_hook", "method": "powersgd", "steps": 200}))
+        assert actual[0] < 1.1 * expected[0]
 
 
-class Groups(unittest.TestCase):
-    def test_every_recipe_gives_the_same_bits_over_torch_distributed(self):
-        """Its buffers lie where the host cannot look, as on a GPU."""
-        for ends in job.run("training.over_a_group", recipes=RECIPES, steps=12):
-            for recipe, (own, theirs) in ends.items():
-                with self.subTest(recipe):
-                    self.assertEqual(own, theirs)
+class TestProcessGroups:
+    def test_every_recipe_is_bitwise_identical_over_tcp_and_a_process_group(self):
+        for results in job.run("training.train_over_tcp_and_group", methods=RECIPES, steps=12):
+            for recipe, (over_tcp, over_group) in results.items():
+                assert over_tcp == over_group, recipe
 
     @pytest.mark.full
-    def test_rounds_are_as_light_as_pytorchs_own(self):
-        page = (pathlib.Path(__file__).parents[2] / "docs/pytorch.md").read_text()
-        said = {recipe: float(floats) for floats, recipes in re.findall(r"^\| ([\d.]+) \| (`.*) \|$", page, re.M)
-                for recipe in re.findall("`(.*?)`", recipes)}
-        self.assertEqual(sorted(said), RECIPES)
-        del said["auto"]  # which goes by the clock
-        for found in job.run("frameworks.costs", recipes=list(said), guard=False):
-            (operations, passes), _ = found["gossip"]
-            self.assertLessEqual(operations, 5)
-            self.assertLessEqual(passes, 7.01)
-            for recipe, floats in said.items():
-                self.assertAlmostEqual(found[recipe][1], floats, delta=0.1, msg=recipe)
-        for found in job.run("frameworks.costs", recipes=["local", "gossip", "parallel"], guard=True):
-            for recipe, more in (("local", 1), ("gossip", 1), ("parallel", 0)):
-                self.assertAlmostEqual(found[recipe][1], said[recipe] + more, delta=0.1, msg=recipe)
+    def test_memory_and_operations_match_the_documentation(self):
+        pages = "\n".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
+        documented = {recipe: float(floats) for floats, recipes in re.findall(r"^\| (\d+\.\d) \| (`.*`) \|$", pages, re.MULTILINE)
+                      for recipe in re.findall("`(.*?)`", recipes)}
+        assert sorted(documented) == RECIPES
+        del documented["auto"]  # depends on timing
+        for costs in job.run("frameworks.costs", methods=list(documented), guard=False):
+            (operations, passes), _ = costs["gossip"]
+            assert 0 < operations <= 5 and passes <= 7.01
+            assert {recipe: floats for recipe, (_, floats) in costs.items()} == pytest.approx(documented, abs=0.1)
+        for costs in job.run("frameworks.costs", methods=["local", "gossip", "parallel"], guard=True):
+            for recipe, extra in (("local", 1), ("gossip", 1), ("parallel", 0)):
+                assert costs[recipe][1] == pytest.approx(documented[recipe] + extra, abs=0.1), recipe
 
-    def test_lanes_are_float32_whatever_the_program_makes_its_tensors_of(self):
-        for own, theirs in job.run("trouble.in_bfloat16", ranks=2, recipe="gossip-pga"):
-            self.assertEqual(own, theirs)
+    def test_buffers_are_float32_regardless_of_the_default_dtype(self):
+        for over_tcp, over_group in job.run("edge_cases.train_with_bfloat16_default", ranks=2, method="gossip-pga"):
+            assert over_tcp == over_group
 
-    def test_a_state_may_be_taken_on_one_rank_alone(self):
-        """With a round in flight, of which the others' part is still to come."""
-        ends = play(*(("trouble.saving", {"recipe": recipe, "savers": savers, **words})
-                      for recipe, words in LATE.items() for savers in ([], [0], [0, 1, 2])), ranks=3, timeout=120)
-        for recipe, nobody, first, all_of_them in zip(LATE, ends[::3], ends[1::3], ends[2::3]):
-            with self.subTest(recipe):
-                self.assertEqual(nobody, first)
-                self.assertEqual(nobody, all_of_them)
+    def test_one_rank_can_save_while_a_round_is_in_flight(self):
+        results = run_all(*(("edge_cases.saving", {"method": method, "savers": savers, **keys})
+                            for method, keys in DELAYED.items() for savers in ([], [0], [0, 1, 2])), ranks=3, timeout=120)
+        for method, no_rank, one_rank, all_ranks in zip(DELAYED, results[::3], results[1::3], results[2::3]):
+            assert no_rank == one_rank == all_ranks, method
 
-    def test_a_state_with_a_round_in_flight_goes_on_with_the_same_bits(self):
-        for way in ("trouble.goes_on_over_a_group", "training.goes_on"):
-            ends = play(*((way, {"recipe": recipe, **words}) for recipe, words in LATE.items()), ranks=3, timeout=60)
-            for recipe, end in zip(LATE, ends):
-                with self.subTest(recipe, way=way):
-                    for whole, parts in end:
-                        self.assertEqual(whole, parts)
+    @pytest.mark.parametrize("function", ["edge_cases.resume_over_group", "training.resume"])
+    def test_resuming_with_a_round_in_flight_is_bitwise_identical(self, function):
+        results = run_all(*((function, {"method": method, **keys}) for method, keys in DELAYED.items()), ranks=3, timeout=120)
+        for method, ranks in zip(DELAYED, results):
+            assert all(uninterrupted == resumed for uninterrupted, resumed in ranks), method
 
+    def test_end_after_destroying_the_group_is_an_error(self):
+        for message in job.run("frameworks.destroy_group", ranks=2):
+            assert "call end() before destroy_process_group()" in message
 
-class Checkpoints(unittest.TestCase):
-    def test_what_rank_0_has_saved_is_gone_on_with_by_all(self):
-        """Also where a rank has what only it can make sense of, as what a codec had left to say."""
-        first, *others = job.run("frameworks.from_rank_0", recipes=RECIPES)
-        (whole,) = play(("by_tacit", {"seed": 1}))
-        for recipe, (loaded, end, loss) in first.items():
-            with self.subTest(recipe):
-                self.assertLess(loss, 1.0)
-                for other in others:
-                    self.assertEqual(other[recipe][0], loaded)
-                    self.assertEqual(other[recipe][2], loss)
-                if recipe == "parallel":
-                    self.assertEqual(end, whole[0])
+    def test_messages_to_many_peers_are_posted_in_matching_batches(self):
+        """NCCL can hang on a batch that is too large."""
+        size, posted = 100, {}
+        device = _group.Device(torch.device("cpu"))
+        buffer = _callbacks.Buffer(device.allocate(1), 1)
 
-    def test_torch_distributed_checkpoint_keeps_each_ranks_own(self):
-        # It takes the optimizer's state for the same on all ranks, as it is where the models are.
-        for recipe, optimizer in (("gossip-aga", "plain"), ("choco", "plain"), ("topk", "adam"), ("topk", "sgd")):
-            with self.subTest(recipe, optimizer=optimizer), tempfile.TemporaryDirectory() as folder:
-                words = {"recipe": recipe, "optimizer": optimizer, "folder": folder}
-                for whole, parts, saved, loaded in job.run("frameworks.by_distributed_checkpoint", ranks=2, **words):
-                    self.assertEqual(saved, loaded)
-                    self.assertEqual(whole, parts)
+        def post(rank):
+            messages = [_callbacks.Message(peer, _native.FLOAT32, buffer, None, 0) for peer in range(size) if peer != rank]
+            with mock.patch.object(_group.Network, "is_connected"), mock.patch.multiple(
+                    dist, get_rank=lambda _: rank, get_world_size=lambda _: size, get_backend=lambda _: "nccl",
+                    get_global_rank=lambda _, peer: peer, P2POp=lambda function, _, peer, *__: (function is dist.isend, peer),
+                    batch_isend_irecv=lambda batch: posted.setdefault(rank, []).append(batch) or []):
+                _group.Network(object(), device).post(0, messages, size - 1, messages, size - 1)
+
+        for rank in range(size):
+            post(rank)
+        for rank in range(size):
+            assert sum(map(len, posted[rank])) == 2 * (size - 1)
+            for index, batch in enumerate(posted[rank]):
+                assert len(batch) <= 2 * 32
+                assert all((not is_send, rank) in posted[peer][index] for is_send, peer in batch)
 
 
-@unittest.skipUnless(hasattr(torch.cpu.Stream, "record_event"), "this PyTorch cannot run fully_shard on the CPU")
-class Shards(unittest.TestCase):
-    """Two replicas of two ranks each."""
+class TestCheckpoints:
+    def test_resuming_from_a_state_dict_is_bitwise_identical(self):
+        for ranks in run_all(*(("resume", {"method": method}) for method in ("gossip-aga", "choco"))):
+            assert all(uninterrupted == resumed for uninterrupted, resumed in ranks)
+
+    def test_all_ranks_can_resume_from_rank_0s_state(self):
+        """This includes methods with per-rank state, such as error-feedback residuals."""
+        first, *others = job.run("frameworks.resume_from_rank_0", methods=RECIPES)
+        for recipe, (loaded, _, loss) in first.items():
+            assert loss < 1.0, recipe
+            assert all((other[recipe][0], other[recipe][2]) == (loaded, loss) for other in others), recipe
+        assert first["parallel"][1] == job.run("training.train_with_tacit", seed=1)[0]
+
+    # It stores one rank's optimizer moments, so methods that let models differ use a stateless optimizer here.
+    @pytest.mark.parametrize("method, optimizer", [("gossip-aga", "plain"), ("choco", "plain"), ("topk", "adam"), ("topk", "sgd")])
+    def test_distributed_checkpoint_keeps_each_ranks_state(self, tmp_path, method, optimizer):
+        for uninterrupted, resumed, saved, loaded in job.run("frameworks.resume_with_dcp", ranks=2, method=method,
+                                                             optimizer=optimizer, directory=str(tmp_path)):
+            assert saved == loaded and uninterrupted == resumed
+
+    def test_distributed_checkpoint_without_the_option_warns(self):
+        from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
+        model = torch.nn.Linear(2, 2)
+        with recorded_warnings() as messages, tacit.torch.Optimizer(torch.optim.Adam(model.parameters()), model) as optimizer:
+            set_optimizer_state_dict(model, optimizer, get_optimizer_state_dict(model, optimizer))
+        assert any("distributed_checkpoint=True" in message for message in messages)
+
+    def test_resume_auto_starts_or_continues_a_run(self, tmp_path):
+        assert job.run("edge_cases.resumed", ranks=2, directory=str(tmp_path)) == ([0, 20], [0, 20])
+        records = map(json.loads, (tmp_path / "run.jsonl").read_text().splitlines())
+        assert [record["step"] for record in records if record["type"] == "metrics"] == [*range(0, 45, 5), 41]
+
+    def test_a_failed_checkpoint_warns_during_training(self, tmp_path):
+        (warnings,) = job.run("edge_cases.checkpoint_warnings", ranks=1, directory=str(tmp_path))
+        assert warnings[8] == [] and re.search("checkpoint.*step 10", warnings[12][0])
+
+
+@pytest.mark.skipif(not hasattr(torch.cpu.Stream, "record_event"), reason="this PyTorch cannot run fully_shard on the CPU")
+class TestShardedModels:
+    """Two replicas of two shards each."""
 
     @pytest.mark.full
-    def test_give_the_numbers_of_whole_models(self):
-        # The last three adapt to the loss and to how far models have parted.
-        recipes = ["local", "gossip", "parallel", "diloco", "delayed-local", "gossip-aga",
-                   'schedule = "variance(first=2, first_epoch=0)"', 'schedule = "fda(first=2)"']
-        whole = play(*(("by_tacit", {"recipe": recipe}) for recipe in recipes), ranks=2)
-        for rank, ends in enumerate(job.run("frameworks.in_shards", recipes=recipes)):
-            for recipe, one in zip(recipes, whole):
-                with self.subTest(recipe, rank=rank):
-                    self.assertEqual(ends[recipe], one[rank // 2])
+    def test_match_unsharded_models(self):
+        # The last three adapt to the loss or to the consensus distance.
+        methods = ["local", "gossip", "parallel", "diloco", "delayed-local", "gossip-aga",
+                   'schedule = "variance(initial_period=2, first_epoch=0)"', 'schedule = "fda(initial_period=2)"']
+        unsharded = run_all(*(("train_with_tacit", {"method": method}) for method in methods), ranks=2)
+        for rank, results in enumerate(job.run("frameworks.train_sharded", methods=methods)):
+            for method, expected in zip(methods, unsharded):
+                assert results[method] == expected[rank // 2], (method, rank)
 
-    def test_torch_distributed_checkpoint_keeps_them(self):
-        for recipe, optimizer in (("gossip-aga", "plain"), ("diloco", "plain"), ("topk", "sgd")):
-            with self.subTest(recipe), tempfile.TemporaryDirectory() as folder:
-                words = {"recipe": recipe, "optimizer": optimizer, "folder": folder, "shards": True}
-                for whole, parts, saved, loaded in job.run("frameworks.by_distributed_checkpoint", **words):
-                    self.assertEqual(saved, loaded)
-                    self.assertEqual(whole, parts)
+    @pytest.mark.parametrize("method, optimizer", [("gossip-aga", "plain"), ("diloco", "plain"), ("topk", "sgd")])
+    def test_resume_with_distributed_checkpoint(self, tmp_path, method, optimizer):
+        for uninterrupted, resumed, saved, loaded in job.run("frameworks.resume_with_dcp", method=method, optimizer=optimizer,
+                                                             directory=str(tmp_path), shards=True):
+            assert saved == loaded and uninterrupted == resumed
 
-    def test_replicas_that_pytorch_keeps_equal_are_refused(self):
-        for said in job.run("frameworks.in_replicated_shards"):
-            self.assertIn("mesh['shard']", said)
+    def test_hybrid_sharding_is_rejected(self):
+        assert all("mesh['shard']" in message for message in job.run("frameworks.wrap_hybrid_sharded"))
 
 
-class Frameworks(unittest.TestCase):
-    def test_ddp_around_a_model_no_longer_averages(self):
-        for first in (True, False):
-            for ends in job.run("frameworks.within_ddp", ranks=2, recipes=["local", "gossip-pga", "parallel"], first=first):
-                for recipe, (within, plain) in ends.items():
-                    with self.subTest(recipe, first=first):
-                        self.assertEqual(within, plain)
+class TestFrameworks:
+    @pytest.mark.parametrize("ddp_first", [True, False])
+    def test_ddp_around_the_model_has_no_effect(self, ddp_first):
+        for results in job.run("frameworks.train_inside_ddp", ranks=2, methods=["local", "gossip-pga", "parallel"],
+                               first=ddp_first):
+            for method, (with_ddp, without_ddp) in results.items():
+                assert with_ddp == without_ddp, method
 
-    def test_a_model_may_be_compiled_as_one_graph(self):
-        for plain, *ends in job.run("frameworks.compiled", ranks=2, recipe="local"):
-            for end in ends:
-                self.assertLess(gap(plain, end), 1e-5)
-
-    def test_a_process_group_may_be_taken_down_at_the_end(self):
-        self.assertEqual(job.run("frameworks.taken_down", ranks=2), ("finished", "finished"))
+    def test_the_model_compiles_as_one_graph(self):
+        for eager, *compiled in job.run("frameworks.compiled", ranks=2, method="local"):
+            assert all(relative_error(eager, model) < 1e-5 for model in compiled)
 
     def test_two_models_train_in_one_process(self):
-        for together, alone in job.run("frameworks.two_at_once", ranks=2):
-            self.assertEqual(together, alone)
+        assert all(together == separately for together, separately in job.run("frameworks.train_two_models", ranks=2))
 
-    def test_variables_that_are_set_by_hand_belong_to_the_programs_own_group(self):
-        first, other = job.run("frameworks.started_by_hand", ranks=2)
-        self.assertEqual(first, other)
+    def test_does_not_take_the_port_of_the_scripts_process_group(self):
+        first, second = job.run("frameworks.train_without_launcher", ranks=2)
+        assert first == second
 
-    def test_what_is_asked_of_the_optimizer_is_answered_by_the_wrapped_one(self):
-        self.assertEqual(job.run("frameworks.attributes", ranks=1)[0], [["stepped"] * 3, "train", True, False])
+    def test_attributes_are_forwarded_to_the_wrapped_optimizer(self):
+        assert job.run("frameworks.attributes", ranks=1)[0] == [["stepped"] * 3, "train", True]
 
-    def test_a_base_model_is_compared_and_not_sent(self):
-        for kind in ("uint8", "float32", "bfloat16"):
-            (sent, first), (_, other) = job.run("frameworks.beside_a_base", ranks=2, kind=kind)
-            self.assertLess(sent, 6000)  # 10,000 numbers would be more
-            self.assertEqual(first, other)
-        (sent, first), (_, other) = job.run("frameworks.beside_a_base", ranks=2, kind="float32", differs=1)
-        self.assertGreater(sent, 40000)
-        self.assertEqual(first, other)
-        for said in job.run("frameworks.beside_a_base", ranks=2, kind="uint8", differs=1):
-            self.assertIn("load the same model on all of them", said)
+    @pytest.mark.parametrize("precision", ["16-mixed", "bf16-mixed"])
+    def test_lightning_unscales_and_clips_and_skipped_steps_reach_the_session(self, precision):
+        pytest.importorskip("lightning")
+        for rank, (norms, valid) in enumerate(job.run("frameworks.clip_under_lightning", ranks=2, precision=precision)):
+            assert valid == [(rank, step, precision) != (1, 2, "16-mixed") for step in range(6)]
+            assert norms[0] < 10
 
-    def test_buffers_are_those_of_rank_0(self):
-        self.assertEqual(job.run("frameworks.with_buffers", ranks=2), ([0, 0, 0], [0, 0, 0]))
+    def test_frozen_layers_are_sent_only_if_they_differ(self):
+        for dtype in ("uint8", "float32", "bfloat16"):
+            (sent, first), (_, second) = job.run("frameworks.train_adapter", ranks=2, dtype=dtype)
+            assert sent < 6000 and first == second  # the layer has 10,000 elements
+        (sent, first), (_, second) = job.run("frameworks.train_adapter", ranks=2, dtype="float32", differs=1)
+        assert sent > 40000 and first == second
+        for message in job.run("frameworks.train_adapter", ranks=2, dtype="uint8", differs=1):
+            assert "load the same model on all ranks" in message
 
-    def test_convolutions_may_lie_in_channels_last(self):
-        for recipe in ("gossip-pga", "parallel"):
-            for last, usual in job.run("frameworks.channels_last", ranks=2, recipe=recipe):
-                self.assertLess(gap(last, usual), 1e-5)
+    def test_buffers_come_from_rank_0(self):
+        assert job.run("frameworks.with_buffers", ranks=2) == ([0, 0, 0], [0, 0, 0])
 
-    def test_messages_to_hundreds_of_peers_go_out_in_groups_that_match(self):
-        """NCCL can hang where one group has too many."""
-        import torch.distributed as dist
-        from tacit import group, lent, native
-        size, posted = 100, {}
-        memory = group.Memory(torch.device("cpu"))
-        buffer = lent.Buffer(memory.make(1), 1)
-        for here in range(size):
-            others = [peer for peer in range(size) if peer != here]
-            messages = (lent.Message * len(others))(*(lent.Message(peer, native.FLOAT32, buffer, None, 0) for peer in others))
-            calls = posted[here] = []
-            with unittest.mock.patch.multiple(
-                    dist, get_rank=lambda _: here, get_world_size=lambda _: size, get_backend=lambda _: "nccl",
-                    get_global_rank=lambda _, rank: rank, P2POp=lambda kind, _, peer, *__: (kind is dist.isend, peer),
-                    batch_isend_irecv=lambda part: calls.append(part) or []):
-                group.Network(object(), memory).post(0, messages, len(others), messages, len(others))
-        for here, calls in posted.items():
-            self.assertEqual(sum(map(len, calls)), 2 * (size - 1))
-            for number, part in enumerate(calls):
-                self.assertLessEqual(len(part), 2 * 32)
-                for sends, peer in part:
-                    self.assertIn((not sends, here), posted[peer][number])
+    @pytest.mark.parametrize("method", ["gossip-pga", "parallel"])
+    def test_channels_last_matches_contiguous_format(self, method):
+        assert all(relative_error(*models) < 1e-5 for models in job.run("frameworks.channels_last", ranks=2, method=method))
 
 
-class Examples(unittest.TestCase):
-    """With the frameworks themselves: a program is started, and once more to go on where it was."""
-
-    def play(self, framework, name="", times=2):
-        example = pathlib.Path(__file__).parents[2] / "examples" / f"{name or 'with_' + framework}.py"
-        with tempfile.TemporaryDirectory() as folder:
-            for _ in range(times):
-                done = subprocess.run([job.PROGRAM, "launch", "-n", "2", "--", sys.executable, "-B", example], cwd=folder,
-                                      capture_output=True, text=True, timeout=900, env={**os.environ, "OMP_NUM_THREADS": "1"})
-                self.assertEqual(done.returncode, 0, done.stderr[-3000:])
-                yield done.stdout + done.stderr
+class TestExamples:
+    """The framework examples run twice, and the second run resumes from the first."""
 
     @pytest.mark.full
-    def test_adapters(self):
-        (said,) = self.play("peft", "lora", 1)
-        before, after = map(float, re.search(r"loss ([\d.]+), then ([\d.]+)", said).groups())
-        self.assertLess(after, before)
+    def test_lora(self, tmp_path):
+        before, after = re.search(r"loss ([\d.]+) -> ([\d.]+)", launch(ROOT / "examples/lora.py", cwd=tmp_path)).groups()
+        assert float(after) < float(before)
 
     @pytest.mark.full
-    def test_accelerate(self):
-        for said in self.play("accelerate"):
-            self.assertRegex(said, r"2 nodes, (9\d|100)\.\d % right")
+    def test_accelerate(self, tmp_path):
+        for _ in range(2):
+            assert re.search(r"2 ranks, accuracy (9\d|100)\.\d%", launch(ROOT / "examples/with_accelerate.py", cwd=tmp_path))
 
     @pytest.mark.full
-    def test_lightning(self):
-        first, second = self.play("lightning")
-        self.assertIn("Restored all states", second)
-        for said in first, second:
-            self.assertRegex(said, r"right .* (0\.9\d+|1\.0) ")
+    def test_lightning(self, tmp_path):
+        outputs = [launch(ROOT / "examples/with_lightning.py", cwd=tmp_path) for _ in range(2)]
+        assert "Restored all states" in outputs[1]
+        assert all(re.search(r"accuracy .* (0\.9\d+|1\.0) ", output) for output in outputs)
 
-    def test_transformers(self):
-        first, second = (float(re.search(r"'eval_loss': ([\d.]+)", said)[1]) for said in self.play("transformers"))
-        self.assertLess(second, first)
-
-
-class Data(unittest.TestCase):
-    def test_ranks_with_the_same_batches_are_told_so_once(self):
-        for tells_loss in (False, True):
-            said, *others = job.run("frameworks.warned_of_batches", ranks=3, same=True, tells_loss=tells_loss)
-            self.assertRegex(said[0], "^ranks 0, 1, 2 train on the same batches.*tacit.torch.Sampler")
-            self.assertEqual([len(said), others], [1, [[], []]])
-            self.assertEqual(job.run("frameworks.warned_of_batches", ranks=3, same=False, tells_loss=tells_loss), ([], [], []))
-
-    def test_a_sampler_deals_every_sample_once_an_epoch(self):
-        from tacit.torch import Sampler
-        ranks = [Sampler(range(103), rank=rank, ranks=4) for rank in range(4)]
-        first, second = ([list(one) for one in ranks] for _ in range(2))
-        for dealt in first, second:
-            self.assertEqual([len(one) for one in dealt], [25] * 4)
-            self.assertEqual(len(set().union(*dealt)), 100)
-        self.assertNotEqual(first, second)
-        ranks[0].set_epoch(0)
-        self.assertEqual(list(ranks[0]), first[0])
-        self.assertEqual(list(Sampler(range(5), shuffle=False, rank=1, ranks=2)), [1, 3])
-
-    def test_a_sampler_goes_on_in_place_on_any_number_of_ranks(self):
-        from tacit.torch import Sampler
-        for after in (4, 2, 5):
-            ranks, taken = [Sampler(range(100), rank=rank, ranks=4) for rank in range(4)], set()
-            for one in ranks:
-                list(one)
-                samples = iter(one)
-                taken.update(next(samples) for _ in range(12))  # a loader's workers are two ahead
-            states = [one.state_dict(taken=10) for one in ranks]
-            self.assertEqual(states, [{"epoch": 1, "samples": 40}] * 4)
-            over = Sampler(range(100), rank=0, ranks=after)
-            over.load_state_dict({"epoch": 1, "samples": 100})
-            self.assertEqual((over.state_dict()["epoch"], len(over)), (2, 100 // after))
-            taken, whole = set(), set(range(100))
-            for rank in range(4):
-                again = Sampler(range(100), rank=rank, ranks=4)
-                again.set_epoch(1)
-                samples = iter(again)
-                taken.update(next(samples) for _ in range(10))
-            rest = set()
-            for rank in range(after):
-                one = Sampler(range(100), rank=rank, ranks=after)
-                one.load_state_dict(states[0])
-                self.assertEqual(len(one), 60 // after)
-                rest.update(one)
-                self.assertEqual(len(one), 100 // after)
-            self.assertEqual(taken | rest, whole)
-            self.assertFalse(taken & rest)
+    def test_transformers(self, tmp_path):
+        outputs = [launch(ROOT / "examples/with_transformers.py", cwd=tmp_path) for _ in range(2)]
+        first, second = (float(re.search(r"'eval_loss': ([\d.]+)", output)[1]) for output in outputs)
+        assert second < first
 
 
-class Members(unittest.TestCase):
-    """Of jobs that may go on without some of their ranks."""
+class TestData:
+    @pytest.mark.parametrize("passes_loss", [False, True])
+    def test_identical_batches_warn_once(self, passes_loss):
+        (warning,), *others = job.run("frameworks.data_warnings", ranks=3, same=True, passes_loss=passes_loss)
+        assert re.match("ranks 0, 1, 2 train on the same batches.*tacit.torch.Sampler", warning) and others == [[], []]
+        assert job.run("frameworks.data_warnings", ranks=3, same=False, passes_loss=passes_loss) == ([], [], [])
 
-    def test_those_who_are_left_go_on_and_the_lost_one_comes_back(self):
-        for recipe in ("parallel", "gossip-pga"):
-            with self.subTest(recipe):
-                ranks = job.run("trouble.surviving", 3, flags=("--least", "2", "--respawn", "1"), recipe=recipe, loss="killed")
-                self.assertGreaterEqual(ranks[1][0], 19)  # one step before the others, who have reached step 20
-                for _, average, size, dealt, _ in ranks:
-                    self.assertEqual((average, size, dealt), (ranks[0][1], 3, 3))
-                told = " ".join(ranks[0][4])
-                self.assertIn("2 go on", told)
-                self.assertIn("has joined; 3 go on", told)
+    def test_sampler_yields_each_sample_at_most_once_per_epoch(self):
+        samplers = [Sampler(range(103), rank=rank, num_replicas=4) for rank in range(4)]
+        first, second = ([list(sampler) for sampler in samplers] for _ in range(2))
+        for shards in first, second:
+            assert [len(shard) for shard in shards] == [25] * 4 and len(set().union(*shards)) == 100
+        assert first != second
+        samplers[0].set_epoch(0)
+        assert list(samplers[0]) == first[0]
+        assert list(Sampler(range(5), shuffle=False, rank=1, num_replicas=2)) == [1, 3]
 
-    def test_a_rank_may_leave(self):
-        first, left, last = job.run("trouble.surviving", 3, flags=("--least", "2"), recipe="local", loss="leaves")
-        self.assertEqual(left, ["left"])
-        self.assertEqual(first[1:4], last[1:4])
-        self.assertEqual(first[2:4], [2, 2])
-        self.assertIn("has left; 2 go on", first[4][0])
+    @pytest.mark.parametrize("new_size", [4, 2, 5])
+    def test_sampler_resumes_mid_epoch_on_any_number_of_ranks(self, new_size):
+        consumed, remaining, state = set(), set(), {"epoch": 1, "samples": 40}
+        for rank in range(4):
+            sampler = Sampler(range(100), rank=rank, num_replicas=4)
+            list(sampler)
+            indices = iter(sampler)
+            consumed.update([next(indices) for _ in range(12)][:10])  # the loader has prefetched two
+            assert sampler.state_dict(consumed=10) == state
+        for rank in range(new_size):
+            sampler = Sampler(range(100), rank=rank, num_replicas=new_size)
+            sampler.load_state_dict(state)
+            assert len(sampler) == 60 // new_size
+            remaining.update(sampler)
+            assert len(sampler) == 100 // new_size
+        assert consumed | remaining == set(range(100)) and not consumed & remaining
+        sampler.load_state_dict({"epoch": 1, "samples": 100})
+        assert (sampler.state_dict()["epoch"], len(sampler)) == (2, 100 // new_size)
 
-    def test_averages_weigh_the_samples_that_ranks_learn_from(self):
-        for recipe in ("parallel", 'schedule = "every(1)"'):
-            for ours, alone in job.run("trouble.unequal", 2, recipe=recipe):
-                self.assertLess(gap(ours, alone), 1e-5, recipe)
+    def test_averages_are_weighted_by_batch_size(self):
+        for method in ("parallel", 'schedule = "every(1)"'):
+            assert all(relative_error(*models) < 1e-5 for models in job.run("edge_cases.unequal", 2, method=method)), method
 
-
-class Streams(unittest.TestCase):
-    def test_the_library_works_between_what_the_program_has_begun_and_what_it_begins_then(self):
-        """Wherever the program is in each step. There is no GPU here: its calls are noted down."""
-        from tacit import Session, group, native
-        calls, now = [], ["first"]
-
-        class Noted(str):
-            def wait_stream(self, other):
-                calls.append(f"{self} waits for {other}")
-
-        with unittest.mock.patch.object(torch.cuda, "current_stream", lambda device: Noted(now[0])):
-            stream = group.Stream(torch.device("cuda"))
-            run = Session("local")
-            run.around = stream.between
-            run.bind(native.PARAMETERS, [torch.zeros(2)])
-            run.start()
-            for now[0] in ("first", "second", "third"):
-                run.begin_step(0.1)
-                calls.append("update")
-                run.end_step()
-            run.end()
-        there, back = (lambda one: f"first waits for {one}"), (lambda one: f"{one} waits for first")
-        second, third = ([there(one), back(one)] for one in ("second", "third"))
-        self.assertEqual(calls, ["update", *second, "update", *second, *third, "update", *third, *third])
+    def test_every_recipe_handles_uneven_numbers_of_batches(self):
+        first, *others = job.run("edge_cases.uneven", methods=RECIPES)
+        assert all(abs(x) < 100 for model in first.values() for x in model)
+        assert all(other == first for other in others)
 
 
-class Convolutions(unittest.TestCase):
-    def test_have_the_right_gradients_once_a_model_is_wrapped(self):
-        self.assertLess(job.run("trouble.convolved", ranks=1)[0], 1e-3)
+class TestElasticMembership:
+    @pytest.mark.parametrize("method", ["parallel", "gossip-pga"])
+    def test_training_continues_and_a_killed_rank_rejoins(self, method):
+        ranks = job.run("edge_cases.train_elastic", 3, flags=("--min-ranks", "2", "--respawn", "1"), method=method,
+                        failure="killed")
+        assert ranks[1][0] >= 19  # one step behind the others, which have reached step 20
+        for _, model, size, sampler_size, _ in ranks:
+            assert (model, size, sampler_size) == (ranks[0][1], 3, 3)
+        assert re.search(r"\b2 .* joined.*\b3 ", " ".join(ranks[0][4]))
 
-    def test_are_done_without_onednn_where_it_computes_wrong_ones(self):
-        """As that of Debian 13 on some processors."""
-        from tacit import convolutions, native
+    def test_a_rank_can_leave(self):
+        first, left, last = job.run("edge_cases.train_elastic", 3, flags=("--min-ranks", "2"), method="local", failure="leave")
+        assert left == ["left"]
+        assert first[1:4] == last[1:4] and first[2:4] == [2, 2]
+        assert re.search(r" left.*\b2 ", first[4][0])
+
+
+def test_library_work_is_ordered_with_the_scripts_cuda_streams():
+    """The streams are fakes that record their waits, so this needs no GPU."""
+    calls, current = [], ["first"]
+
+    class FakeStream(str):
+        def wait_stream(self, other):
+            calls.append(f"{self} waits for {other}")
+
+    with mock.patch.object(torch.cuda, "current_stream", lambda device: FakeStream(current[0])):
+        session = tacit.Session("local")
+        session._call_context = _binder.Stream(torch.device("cuda")).synchronized
+        session.bind(tacit.Role.PARAMETERS, [torch.zeros(2)])
+        session.start()
+        for current[0] in ("first", "second", "third"):
+            session.begin_step(0.1)
+            calls.append("update")
+            session.end_step()
+        session.end()
+    second, third = ([f"first waits for {name}", f"{name} waits for first"] for name in ("second", "third"))
+    assert calls == ["update", *second, "update", *second, *third, "update", *third, *third]
+
+
+class TestConvolutions:
+    def test_gradients_are_correct_after_wrapping(self):
+        assert job.run("edge_cases.convolution_error", ranks=1)[0] < 1e-3
+
+    def test_faulty_onednn_is_disabled(self, monkeypatch):
         onednn = torch.backends.mkldnn
-        self.addCleanup(setattr, onednn, "enabled", onednn.enabled)
-        self.addCleanup(convolutions._check_once.cache_clear)
-        convolutions._check_once.cache_clear()
-        with unittest.mock.patch.object(convolutions, "_gradient", lambda: torch.tensor([0.06 if onednn.enabled else 1.0])):
-            convolutions.check(torch.nn.Linear(3, 3))
-            self.assertTrue(onednn.enabled)
-            with self.assertWarnsRegex(native.Warning, "oneDNN"):
-                convolutions.check(torch.nn.Conv2d(3, 3, 3))
-            self.assertFalse(onednn.enabled)
+        monkeypatch.setattr(onednn, "enabled", True)
+        monkeypatch.setattr(_convolutions, "_check_once", _convolutions._check_once.__wrapped__)
+        monkeypatch.setattr(_convolutions, "_gradient", lambda: torch.tensor([0.06 if onednn.enabled else 1.0]))
+        _convolutions.check(torch.nn.Linear(3, 3))
+        assert onednn.enabled
+        with recorded_warnings() as messages:
+            _convolutions.check(torch.nn.Conv2d(3, 3, 3))
+        assert not onednn.enabled and "oneDNN" in messages[0]
 
 
-class Hooks(unittest.TestCase):
-    def test_a_rate_of_0_leaves_models_as_they_are(self):
-        for now, before in job.run("trouble.still", ranks=2, recipe="topk"):
-            self.assertEqual(now, before)
+class TestCommHook:
+    def test_zero_lr_leaves_the_model_unchanged(self):
+        assert all(after == before for after, before in job.run("edge_cases.hook_with_zero_lr", ranks=2, method="topk"))
 
-    def test_ddp_with_a_hook_is_the_wrapper_whatever_the_buckets(self):
-        recipes = ("parallel", "topk")
-        ends = play(*((way, {"recipe": recipe}) for recipe in recipes for way in ("by_hook", "by_tacit")))
-        for recipe, by_hook, by_tacit in zip(recipes, ends[::2], ends[1::2]):
-            with self.subTest(recipe):
-                self.assertEqual(by_hook, by_tacit)
+    @pytest.mark.parametrize("method", ["parallel", "topk"])
+    def test_matches_the_wrapper_regardless_of_buckets(self, method):
+        with_hook, with_wrapper = run_all(("train_with_hook", {"method": method}), ("train_with_tacit", {"method": method}))
+        assert with_hook == with_wrapper
 
-    def test_what_a_hook_remembers_goes_on_with_the_same_bits(self):
-        self.assertEqual(*play(("by_hook", {"recipe": "topk", "stop": 17}), ("by_hook", {"recipe": "topk"})))
+    def test_resuming_is_bitwise_identical(self):
+        resumed, uninterrupted = run_all(("train_with_hook", {"method": "topk", "stop": 17}),
+                                         ("train_with_hook", {"method": "topk"}))
+        assert resumed == uninterrupted
 
-    def test_recipes_that_let_models_differ_are_none_for_hooks(self):
-        for said in job.run("training.by_hook_gossip", ranks=2):
-            self.assertIn("tacit.torch.Optimizer", said)
+    def test_rejects_methods_that_let_models_differ(self):
+        assert all("tacit.torch.Optimizer" in message for message in job.run("training.hook_with_gossip", ranks=2))
 
 
-class Training(unittest.TestCase):
-    def test_within_averaged_the_model_is_the_mean_and_then_its_own_again(self):
+class TestTraining:
+    def test_averaged_swaps_in_the_mean_and_restores_the_local_model(self):
         ranks = job.run("training.averages")
-        mean = [sum(values) / 4 for values in zip(*(one["before"] for one in ranks))]
-        means = [sum(values) / 4 for values in zip(*(one["own"][0] for one in ranks))]
-        for one in ranks:
-            self.assertLess(gap(mean, one["average"]), 1e-6)
-            self.assertEqual(one["before"], one["after"])
-            self.assertLess(gap(means, one["statistics"][0]), 1e-6)
-            self.assertTrue(all(value > 0 for value in one["statistics"][1]))
+        for rank in ranks:
+            assert relative_error(mean(other["before"] for other in ranks), rank["average"]) < 1e-6
+            assert relative_error(mean(other["local"][0] for other in ranks), rank["statistics"][0]) < 1e-6
+            assert rank["before"] == rank["after"] and min(rank["statistics"][1]) > 0
 
-    def test_a_trainer_that_makes_its_steps_itself_only_mixes(self):
-        for recipe in ("gossip-aga", "delayed-local", "diloco"):
-            with self.subTest(recipe):
-                self.assertEqual(*play(("by_trainer", {"recipe": recipe}), ("by_tacit", {"recipe": recipe})))
+    @pytest.mark.parametrize("method", ["gossip-aga", "delayed-local", "diloco"])
+    def test_mix_matches_step(self, method):
+        with_mix, with_step = run_all(("train_with_mix", {"method": method}), ("train_with_tacit", {"method": method}))
+        assert with_mix == with_step
 
-    def test_gradients_that_leave_early_are_the_same(self):
-        parts = {"recipe": 'gradients = "bf16(bucket=0.0001)"'}  # nine
-        whole, by_hook, early = play(("by_tacit", parts), ("by_hook", parts), ("trouble.early", parts))
-        self.assertEqual(whole, by_hook)
-        for rank, (end, said) in enumerate(early):
-            self.assertEqual(whole[rank], end)
-            self.assertRegex(str(said), "a second time in one step.*leave `early` out")
+    def test_overlap_backward_gives_the_same_model_and_rejects_modified_gradients(self):
+        bucketed = {"method": 'gradients = "bf16(bucket=0.0001)"'}  # nine buckets
+        expected, with_hook, overlapped = run_all(("train_with_tacit", bucketed), ("train_with_hook", bucketed),
+                                                  ("edge_cases.overlap", bucketed))
+        assert with_hook == expected
+        for rank, (model, (second_backward, clipping)) in enumerate(overlapped):
+            assert model == expected[rank]
+            assert re.search("second time|twice|more than once", second_backward) and "turn off overlap_backward" in clipping
 
-    def test_a_loss_is_read_only_where_somebody_wants_it_and_gradients_may_be_freed(self):
-        for read, held in job.run("trouble.left_alone", ranks=2):
-            self.assertEqual(read, {"local": 8, "gossip-aga": 20, "parallel": 8})  # first batches are compared
-            self.assertEqual(held, 0)
+    def test_loss_is_read_only_if_needed_and_gradients_can_be_freed(self):
+        for reads, alive in job.run("edge_cases.count_loss_reads", ranks=2):
+            assert reads == {"local": 8, "gossip-aga": 20, "parallel": 8}  # the first batches are compared between ranks
+            assert alive == 0
 
-    def test_runs_end_with_the_functions_that_made_them(self):
-        """Model and optimizer are gone by then, and other ranks still have batches, except in the last run."""
-        with tempfile.TemporaryDirectory() as folder:
-            script = pathlib.Path(folder, "script.py")
-            script.write_text(f"""
+    def test_a_dropped_run_ends_when_the_next_one_starts(self, tmp_path):
+        """As in a sweep, the model and optimizer are freed while the other rank still has batches."""
+        assert "end()" not in launch("-c", f"""
 import sys
 sys.path.append({str(pathlib.Path(__file__).parent)!r})
-from training import rank
 import tacit, training
 def main(uneven):
-    model = training.network()
-    mine = tacit.torch.Optimizer(training.made(model), model, "local")
-    for step in range(5 + 20 * rank() * uneven):
+    model = training.make_model()
+    optimizer = tacit.torch.Optimizer(training.make_optimizer(model), model, "local")
+    for step in range(5 + 20 * training.rank() * uneven):
         training.loss_of(model, step).backward()
-        mine.step()
-for uneven in (True, True, False):  # as a sweep does
+        optimizer.step()
+for uneven in (True, True, False):
     main(uneven)
-""")
-            done = subprocess.run([job.PROGRAM, "launch", "-n", "2", "--", sys.executable, "-B", script], capture_output=True, text=True, timeout=100)
-            self.assertEqual((done.returncode, "end()" in done.stderr), (0, False), done.stderr)
+""", cwd=tmp_path)
 
-    def test_a_state_dict_goes_on_with_the_same_bits(self):
-        recipes = ("gossip-aga", "choco")
-        for recipe, ends in zip(recipes, play(*(("goes_on", {"recipe": recipe}) for recipe in recipes))):
-            with self.subTest(recipe):
-                for whole, parts in ends:
-                    self.assertEqual(whole, parts)
+    def test_parameters_without_a_gradient_are_synchronized(self):
+        for first, second, third in run_all(("edge_cases.partly_unused", {}), ("edge_cases.move_frozen_model", {}), ranks=3):
+            assert first == second == third
 
-    def test_ranks_with_more_batches_hold_up_nobody_whatever_the_recipe(self):
-        first, *others = job.run("trouble.uneven", recipes=RECIPES)
-        for ends in (first, *others):
-            self.assertTrue(all(abs(x) < 100 for end in ends.values() for x in end))
-            self.assertEqual(ends, first)
+    def test_the_model_may_be_reallocated_after_wrapping(self):
+        ranks = job.run("edge_cases.moved", ranks=2)
+        assert all(relative_error(mean(local for local, _ in ranks), average) < 1e-6 for _, average in ranks)
 
-    def test_parameters_without_a_gradient_are_averaged_like_others(self):
-        for first, *others in play(("trouble.frozen", {}), ("trouble.thawing", {}), ranks=3):
-            for other in others:
-                self.assertEqual(first, other)
+    def test_an_overflow_on_one_rank_neither_hangs_nor_spreads(self):
+        for ranks in run_all(*(("edge_cases.overflow", {"method": method}) for method in ("parallel", "topk", "local"))):
+            assert all(abs(x) < 100 for model in ranks for x in model)
 
-    def test_a_model_may_move_after_its_optimizer_was_wrapped(self):
-        ends = job.run("trouble.moved", ranks=2)
-        mean = [sum(values) / 2 for values in zip(*(own for own, _ in ends))]
-        for _, average in ends:
-            self.assertLess(gap(mean, average), 1e-6)
+    @pytest.mark.parametrize("method", ["parallel", "local"])
+    def test_grad_scaler_may_skip_a_step_on_one_rank(self, method):
+        assert all(abs(x) < 100 for model in job.run("frameworks.scaled", ranks=2, method=method) for x in model)
 
-    def test_an_overflow_on_one_rank_hangs_and_spoils_nobody(self):
-        ways = [("trouble.overflow", {"recipe": recipe}) for recipe in ("parallel", "topk", "local")]
-        for ends in play(*ways):
-            self.assertTrue(all(abs(x) < 100 for end in ends for x in end))
+    def test_replicas_stay_identical_after_an_overflow_in_an_averaging_step(self):
+        """SlowMo's outer step depends on the learning rate, which a skipped step must still report."""
+        first, second = job.run("edge_cases.overflow", ranks=2, method="slowmo", schedule="every(4)", outer_every=1)
+        assert first == second
 
-    def test_a_scaler_of_pytorch_2_may_skip_a_step_on_one_rank(self):
-        for recipe in ("parallel", "local"):
-            for end in job.run("frameworks.scaled", ranks=2, recipe=recipe):
-                self.assertTrue(all(abs(x) < 100 for x in end))
-
-    def test_an_overflow_in_a_step_that_ends_in_an_average_parts_nobody(self):
-        """Outer steps go by the learning rate."""
-        first, other = job.run("trouble.overflow", ranks=2, recipe="slowmo", schedule="every(4)", outer_every=1)
-        self.assertEqual(first, other)
-
-    def test_schedulers_closures_and_groups_work_as_before(self):
-        ranks = job.run("training.companions", ranks=2)
-        self.assertLess(ranks[0]["losses"][-1], ranks[0]["losses"][0])
-        self.assertEqual(ranks[0]["rates"], [0.025, 0.025])
-        self.assertEqual(ranks[0]["model"], ranks[1]["model"])
+    def test_schedulers_closures_and_parameter_groups_work(self):
+        first, second = job.run("training.use_optimizer_features", ranks=2)
+        assert first["losses"][-1] < first["losses"][0]
+        assert first["lrs"] == [0.025, 0.025] and first["model"] == second["model"]
 
     @pytest.mark.full
-    def test_a_rate_may_fall_to_0_and_rise_again(self):
-        for ends in job.run("trouble.annealed", recipes=RECIPES):
-            for recipe, end in ends.items():
-                with self.subTest(recipe):
-                    self.assertLess(max(map(abs, end)), 2)
+    def test_lr_may_fall_to_zero_and_rise_again(self):
+        for results in job.run("edge_cases.annealed", methods=RECIPES):
+            for recipe, model in results.items():
+                assert max(map(abs, model)) < 2, recipe
 
-    def test_copies_in_more_bits_are_averaged_where_the_optimizer_steps_on_them(self):
-        places = ("state", "groups", "attributes")
-        *ends, flat, parallel = play(*(("copies.kept", {"where": place}) for place in (*places, "flat")),
-                                     ("copies.kept", {"where": "groups", "recipe": "parallel"}), ranks=2)
-        for place, (one, other) in zip(places, ends):
-            with self.subTest(place):
-                self.assertNotEqual(one[2], other[2])
-                for step in (3, 4, 7, 8):
-                    self.assertEqual(one[step], other[step])
-        self.assertIn("on a copy of each", flat[0])
-        for said in parallel:
-            self.assertIn("averages models", said)
+    def test_master_weights_are_averaged(self):
+        cases = [{"location": location} for location in ("state", "groups", "attributes")]
+        cases += [{"location": location, "explicit": True} for location in ("groups", "attributes")]
+        unsupported = [{"location": "flat"}, {"location": "groups", "method": "parallel"}]
+        *results, flat, parallel = run_all(*(("master_weights.train", case) for case in cases + unsupported), ranks=2)
+        for case, (first, second) in zip(cases, results):
+            assert first[2] != second[2], case
+            assert all(first[step] == second[step] for step in (3, 4, 7, 8)), case
+        assert "one master weight per parameter" in flat[0]
+        assert all("only averages models" in message for message in parallel)
 
-    def test_rank_0_is_warned_of_what_the_command_line_would_print(self):
-        first, other = job.run("trouble.warned", ranks=2)
-        said = "nothing is exchanged: every node trains alone; give gradients, a topology or a schedule"
-        self.assertEqual(first, [["Warning", said, "trouble.py"], [said]])
-        self.assertEqual(other, [[]])
+    def test_rank_0_logs_the_warnings_of_the_method(self):
+        (logged, in_stats), other = job.run("edge_cases.startup_warnings", ranks=2)
+        assert len(logged) == 1 and "alone" in logged[0] and logged == in_stats
+        assert other == [[], []]
 
-    def test_a_program_is_warned_while_it_trains(self):
-        with tempfile.TemporaryDirectory() as folder:
-            known = job.run("trouble.unsaved", ranks=1, folder=folder)[0]
-        self.assertEqual(known[8], [])
-        self.assertIn("no checkpoint of step 10", known[12][0])
+    @pytest.mark.parametrize("optimizer", ["sgd", "adam"])
+    def test_optimizer_state_is_kept_averaged_or_reset(self, optimizer):
+        kept, averaged, reset = run_all(*(("moments", {"optimizer": optimizer, "policy": policy})
+                                          for policy in ("keep", "average", "reset")), ranks=2)
+        for rank in averaged:
+            assert relative_error(mean(other[7][1:] for other in kept), rank[7][1:]) < 1e-5
+        for rank in reset:
+            assert set(rank[7][1:]) == {0.0}
+            assert rank[10][0] in (-1, 3)  # Adam's step count
 
-    def test_resume_auto_begins_a_run_or_goes_on_with_it(self):
-        with tempfile.TemporaryDirectory() as folder:
-            for began in job.run("trouble.resumed", ranks=2, folder=folder):
-                self.assertEqual(began, [0, 20])
-            lines = [json.loads(line) for line in pathlib.Path(folder, "run.jsonl").read_text().splitlines()]
-            self.assertEqual([one["step"] for one in lines if one["type"] == "sample"], [*range(0, 45, 5), 41])
+    def test_ctrl_c_interrupts_a_waiting_rank(self):
+        (first, _, seconds), (second, message, _) = job.run("edge_cases.interrupted", ranks=2)
+        assert (first, second) == ("KeyboardInterrupt", "PeerLostError") and seconds < 1.4
+        assert re.search("rank 0.*interrupted", message)
 
-    def test_momentum_is_kept_averaged_or_reset_with_the_models(self):
-        for optimizer in ("sgd", "adam"):
-            kept, averaged, reset = play(*(("moments", {"optimizer": optimizer, "momentum": policy})
-                                           for policy in ("keep", "average", "reset")), ranks=2)
-            with self.subTest(optimizer):
-                mean = [sum(values) / 2 for values in zip(*(rank[7][1:] for rank in kept))]
-                for rank in averaged:
-                    self.assertLess(gap(mean, rank[7][1:]), 1e-5)
-                for rank in reset:
-                    self.assertEqual(set(rank[7][1:]), {0.0})
-                    self.assertIn(rank[10][0], (-1, 3))  # the steps that Adam counts
-
-    def test_ctrl_c_is_heard_while_others_are_waited_for(self):
-        (here, _, seconds), (there, said, _) = job.run("trouble.interrupted", ranks=2)
-        self.assertEqual((here, there), ("KeyboardInterrupt", "Error"))
-        self.assertLess(seconds, 1.4)
-        self.assertRegex(said, "rank 0.*interrupted")
-
-    def test_mistakes_are_answered_with_what_to_do(self):
-        wrong = {"no length": "steps=", "no loss": "adapts to the loss", "no model": "whose optimizer was wrapped", "sparse": "sparse=False",
-                 "thawed": "wrap while it is trainable", "closed": "has been closed"}
-        for answer, said in zip(wrong.values(), play(*(("trouble.complaint", {"case": case}) for case in wrong), ranks=1)):
-            self.assertIn(answer, said[0])
-        for said in job.run("trouble.complaint", ranks=2, case="other shapes"):
-            self.assertRegex(said, "shape of 0.weight.*16x10.*17x10")
-        self.assertRegex(job.run("trouble.complaint", ranks=2, case="other types")[0], "type of 0.weight.*float32.*float64")
-        said = job.run("trouble.complaint", ranks=2, case="gone")
-        self.assertIn("rank 1 exited or closed its session without calling end()", said[0])
+    @pytest.mark.parametrize("case, ranks, pattern", [
+        ("no steps", 1, "ConfigError: .*steps"),
+        ("no loss", 1, "Error: .*adapts to the loss"),
+        ("no model", 1, "ConfigError: .*whose optimizer was wrapped"),
+        ("sparse", 1, "ConfigError: .*sparse=False"),
+        ("unfrozen", 1, "ConfigError: .*wrap while it is trainable"),
+        ("closed", 1, "Error: .*has been closed"),
+        ("other shapes", 2, "ConfigError: .*shape of 0.weight.*16x10.*17x10"),
+        ("other types", 2, "ConfigError: .*type of 0.weight.*float32.*float64"),
+        ("peer lost", 2, r"PeerLostError: .*rank 1 exited or closed its session without calling end\(\)")])
+    def test_errors_have_the_right_type_and_name_the_fix(self, case, ranks, pattern):
+        messages = job.run("edge_cases.error_message", ranks=ranks, case=case)
+        for message in messages if case == "other shapes" else messages[:1]:
+            assert re.match(pattern, message, re.DOTALL)

@@ -23,7 +23,7 @@ def rank():
 def wrap(optimizer, model, method, **settings):
     """Wrap an optimizer. `settings` may include method keys, because arguments reach the ranks as JSON."""
     keys = {key: settings.pop(key) for key in RECIPE_KEYS & set(settings)}
-    return wrap(optimizer, model, tacit.Recipe(method, **keys), **settings)
+    return tacit.torch.Optimizer(optimizer, model, tacit.Recipe(method, **keys), **settings)
 
 
 @contextlib.contextmanager
@@ -185,7 +185,8 @@ def resume(method, stop=17, **settings):
 def moments(optimizer, policy, steps=11):
     """Return the optimizer's step count and moments after each step. Step 8 results with an average."""
     model = make_model()
-    wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model, tacit.Recipe(tacit.LocalSGD(period=8), optimizer_state=policy))
+    wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model,
+                                    tacit.Recipe(tacit.LocalSGD(period=8), optimizer_state=policy))
     history = []
     for step in range(steps):
         wrapper.zero_grad()
@@ -232,7 +233,8 @@ def train_over_tcp_and_group(methods, steps=STEPS):
     results = {}
     for method in methods:
         fixed = {"schedule": "trial(steps=10, wait_fraction=0, then=every(2))"} if method == "auto" else {}  # independent of clocks
-        results[method] = [train_with_tacit(method, norm=True, steps=steps, **fixed, **kwargs) for kwargs in ({}, {"process_group": default_group()})]
+        results[method] = [train_with_tacit(method, norm=True, steps=steps, **fixed, **kwargs)
+                           for kwargs in ({}, {"process_group": default_group()})]
     return results
 
 

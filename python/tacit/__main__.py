@@ -10,7 +10,7 @@ def main() -> None:
     """Replace this process with the `tacit` program."""
     if not PROGRAM.exists():
         sys.exit(f"{PROGRAM} does not exist; install the package with pip")
-    os.execv(PROGRAM, [PROGRAM, *sys.argv[1:]])
+    os.execv(PROGRAM, [str(PROGRAM), *sys.argv[1:]])
 
 
 if __name__ == "__main__":

@@ -175,7 +175,7 @@ class Network:
     # The store serves diagnostics only, and its host may already have exited: its errors must not end a run.
     def store(self, key: bytes, value: bytes) -> None:
         with contextlib.suppress(RuntimeError, KeyError):
-            self._store.set(key.decode(), value)
+            self._store.set(key.decode(), value.decode(errors="replace"))
 
     def lookup(self, key: bytes, value: int, size: int) -> None:
         with contextlib.suppress(RuntimeError, KeyError):

@@ -162,12 +162,14 @@ def run_script(script):
 
 
 def test_warnings_are_visible_without_logging_configuration():
-    assert re.match("tacit: .*alone", run_script("""
+    assert re.match("tacit: .*in place", run_script("""
 import array, tacit
-session = tacit.Session(tacit.Recipe())
+session = tacit.Session("local")
 session.bind(tacit.Role.PARAMETERS, [array.array("f", [1])])
 session.start()
-session.end()
+for _ in range(40):  # without an update
+    session.begin_step(0.1)
+    session.end_step()
 """))
 
 

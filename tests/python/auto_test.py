@@ -37,7 +37,7 @@ def test_auto_equals_synchronous_training_on_a_fast_network():
 def rejoin():
     """Kill rank 1, and return the hashes of the ten steps after it has rejoined with a fresh optimizer."""
     model = make_model()
-    optimizer = tacit.torch.Optimizer(make_optimizer(model, "adam"), model, tacit.Auto(wait_fraction=1))
+    optimizer = tacit.torch.Optimizer(make_optimizer(model, "adam"), model, tacit.Recipe("auto", schedule=ALWAYS_FAST))
     first = step = optimizer.session.stats()["steps"]
     hashes = []
     while len(hashes) < 10:

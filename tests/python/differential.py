@@ -324,7 +324,7 @@ def compare(s, gloo_sockets):
 
 
 def serve(address):
-    """Run the scenarios that arrive on a Unix socket until None arrives. An exception or a hang results the job."""
+    """Run the scenarios that arrive on a Unix socket until None arrives. An exception or a hang ends the job."""
     torch.set_num_threads(1)
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000

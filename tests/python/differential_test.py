@@ -153,7 +153,7 @@ class Workers:
             self.connections = [Connection(listener.accept()[0].detach()) for _ in range(ranks)]
 
     def run(self, scenario):
-        """Return each rank's observations. If a rank fails or hangs, the job results and this raises with its output."""
+        """Return each rank's observations. If a rank fails or hangs, the job ends and this raises with its output."""
         try:
             for connection in self.connections:
                 connection.send({**dataclasses.asdict(scenario), "batches": scenario.batches})

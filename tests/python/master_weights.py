@@ -40,7 +40,7 @@ def train(location, method="local", explicit=False):
     try:
         inner = MasterSGD(model, location)
         wrapper = tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=4) if method == "local" else method,
-                                     master_weights=dict(zip(model.parameters(), inner.copies)) if explicit else None)
+                                        master_weights=dict(zip(model.parameters(), inner.copies)) if explicit else None)
     except tacit.Error as error:
         return str(error)
     history = []

@@ -496,7 +496,7 @@ for uneven in (True, True, False):
 
     @pytest.mark.parametrize("case, ranks, pattern", [
         ("no steps", 1, "ConfigError: .*steps"),
-        ("no loss", 1, "Error: .*adapts to the loss"),
+        ("no loss", 1, "ConfigError: .*adapts to the loss"),
         ("no model", 1, "ConfigError: .*whose optimizer was wrapped"),
         ("sparse", 1, "ConfigError: .*sparse=False"),
         ("unfrozen", 1, "ConfigError: .*wrap while it is trainable"),

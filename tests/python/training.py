@@ -21,7 +21,7 @@ def rank():
 
 
 def wrap(optimizer, model, method, **settings):
-    """Wrap an optimizer. `settings` may include method keys, because arguments reach the ranks as JSON."""
+    """Wrap an optimizer. `settings` may include recipe keys, because arguments reach the ranks as JSON."""
     keys = {key: settings.pop(key) for key in RECIPE_KEYS & set(settings)}
     return tacit.torch.Optimizer(optimizer, model, tacit.Recipe(method, **keys), **settings)
 
@@ -183,7 +183,7 @@ def resume(method, stop=17, **settings):
 
 
 def moments(optimizer, policy, steps=11):
-    """Return the optimizer's step count and moments after each step. Step 8 results with an average."""
+    """Return the optimizer's step count and moments after each step. Step 8 ends with an average."""
     model = make_model()
     wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model,
                                     tacit.Recipe(tacit.LocalSGD(period=8), optimizer_state=policy))

@@ -77,7 +77,7 @@ class MasterWeights:
     def refresh(self) -> None:
         """Find the master weights again if the optimizer may have created or replaced them."""
         pairs = ((copy, self._parameters[name]) for name, copies in self._copies.items() for copy in copies)
-        if self._explicit is not None or len(self._optimizer.state) != self._state_size or not _all_equal(pairs):
+        if self._explicit or len(self._optimizer.state) != self._state_size or (self._copies and not _all_equal(pairs)):
             self._find()
 
     def check_explicit(self) -> None:

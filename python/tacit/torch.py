@@ -608,8 +608,9 @@ class Optimizer(torch.optim.Optimizer):
 
     def _bind_model(self) -> None:
         self._binder.bind(Role.PARAMETERS, self._masters.synchronized)
-        self._binder.bind(Role.RUNNING_MEANS, {name: layer.running_mean for name, layer in self._norm_layers.items()})
-        self._binder.bind(Role.RUNNING_VARIANCES, {name: layer.running_var for name, layer in self._norm_layers.items()})
+        if self._norm_layers:
+            self._binder.bind(Role.RUNNING_MEANS, {name: layer.running_mean for name, layer in self._norm_layers.items()})
+            self._binder.bind(Role.RUNNING_VARIANCES, {name: layer.running_var for name, layer in self._norm_layers.items()})
 
     def _bind_gradients(self) -> list[torch.Tensor]:
         """Bind the gradients. Return the parameters that had none and got zeros, since other ranks may have one."""

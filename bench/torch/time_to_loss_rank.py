@@ -111,7 +111,7 @@ class Adapters(nn.Module):
         import lora
         base, base_file = lora.small_model(), pathlib.Path(__file__).parents[2] / "build/time-to-loss/base.pt"
         if dist.get_rank() == 0 and not base_file.exists():
-            optimizer, (train_data, _) = torch.optim.AdamW(base.parameters(), lr=0.002), lora.split(lora.spell(lora.PROGRAMS))
+            optimizer, (train_data, _) = torch.optim.AdamW(base.parameters(), lr=0.002), lora.split(lora.tokenize(lora.SOURCE_CODE))
             for step in range(400):
                 optimizer.zero_grad()
                 sequences = train_data[torch.randint(len(train_data), (16,), generator=torch.Generator().manual_seed(step))]
@@ -120,8 +120,8 @@ class Adapters(nn.Module):
             torch.save(base.state_dict(), base_file)
         dist.barrier()
         base.load_state_dict(torch.load(base_file))
-        self.blocks = lora.adapted(base, 32, ("c_attn", "c_proj", "c_fc"))
-        self.sequences = lora.split(lora.spell(lora.MANUAL))
+        self.blocks = lora.add_adapters(base, 32, ("c_attn", "c_proj", "c_fc"))
+        self.sequences = lora.split(lora.tokenize(lora.MANUAL))
 
     def forward(self, tokens):
         return self.blocks(input_ids=tokens).logits.flatten(0, 1)
@@ -194,8 +194,7 @@ def setup_torchft(variant, model, optimizer):
 
 def setup_tacit(recipe, model, optimizer):
     import tacit.torch
-    early = {"early": True} if recipe.startswith("gradients") else {}
-    return model, tacit.torch.Optimizer(optimizer, model, recipe, **early)
+    return model, tacit.torch.Optimizer(optimizer, model, recipe, overlap_backward=recipe.startswith("gradients"))
 
 
 def average(value):

@@ -1,15 +1,16 @@
-"""`python -m tacit doctor` and all other commands: the program that came with this package."""
+"""Runs the bundled command-line program, as in `python -m tacit doctor`."""
 
 import os
-import pathlib
 import sys
+
+from ._native import PROGRAM
 
 
 def main() -> None:
-    program = pathlib.Path(__file__).parent / "bin" / "tacit"
-    if not program.exists():
-        sys.exit(f"there is no program in {program.parent}; install this package with pip")
-    os.execv(program, [str(program), *sys.argv[1:]])
+    """Replace this process with the `tacit` program."""
+    if not PROGRAM.exists():
+        sys.exit(f"{PROGRAM} does not exist; install the package with pip")
+    os.execv(PROGRAM, [str(PROGRAM), *sys.argv[1:]])
 
 
 if __name__ == "__main__":

@@ -192,7 +192,7 @@ class Faults(Job):
             with self.subTest(backend=backend):
                 self.start(launch((3, [os.environ["TACIT_STATUS_NODE"], backend])))
                 self.assertNotEqual(self.finish(30), 0)
-                self.assertEqual(set(re.findall(r"^status (-?\d+)", self.said(), re.MULTILINE)), {str(status)})
+                self.assertEqual(set(re.findall(r"^status (-?\d+)", self.output(), re.MULTILINE)), {str(status)})
 
     def test_survivors_report_status_after_kill(self):
         self.start_run(3, "mpi", "--method", "gossip-pga")

@@ -1,14 +1,15 @@
 cmake_minimum_required(VERSION 3.25)
-# Only loops over vectors gain by more, and src/math has it.
+# Only the kernels benefit from -O3, and they set it themselves.
 set(CMAKE_CXX_FLAGS_RELEASE "-O2 -DNDEBUG" CACHE STRING "Flags of release builds")
 project(tacit VERSION 0.1.0 LANGUAGES CXX)
 
+option(TACIT_TOOLS "Build the `tacit` program; OFF builds only the runtime library" ON)
 option(TACIT_TESTS "Build the tests" ON)
 option(TACIT_BENCH "Build the benchmarks" ON)
 option(TACIT_FUZZ "Build the fuzz targets (clang only)" OFF)
-set(TACIT_WITH_MPI "AUTO" CACHE STRING "The world `mpi`: ON, OFF, or AUTO: where an MPI is found")
-set(TACIT_WITH_TORCH "AUTO" CACHE STRING "Networks on libtorch: ON, OFF, or AUTO: where it is found")
-option(TACIT_BATCHES "Compile the sources of a folder together; OFF: one by one, as tools that read them want it" ON)
+set(TACIT_WITH_MPI "AUTO" CACHE STRING "Build the MPI backend: ON, OFF or AUTO")
+set(TACIT_WITH_TORCH "AUTO" CACHE STRING "Build the LibTorch models: ON, OFF or AUTO")
+option(TACIT_BATCHES "Compile each directory as one translation unit (unity build)" ON)
 option(TACIT_WERROR "Warnings are errors" OFF)
 set(TACIT_SANITIZE "" CACHE STRING "Sanitizers, as for -fsanitize=")
 
@@ -31,13 +32,18 @@ endif()
 find_package(fmt REQUIRED)
 find_package(nlohmann_json REQUIRED)
 find_path(TOMLPLUSPLUS_INCLUDE toml++/toml.h REQUIRED)
-find_package(CLI11 REQUIRED)
 find_package(Eigen3 REQUIRED)
 find_package(Threads REQUIRED)
 find_library(HWY_LIBRARY hwy REQUIRED)
 find_path(ASIO_INCLUDE asio.hpp REQUIRED)
 find_package(OpenSSL REQUIRED)
-find_package(ZLIB REQUIRED)
+set(ASIO_DEFINITIONS ASIO_STANDALONE ASIO_NO_DEPRECATED ASIO_SEPARATE_COMPILATION ASIO_DISABLE_STD_ALIGNED_ALLOC)
+if(TACIT_TOOLS)
+  find_package(CLI11 REQUIRED)
+  find_package(ZLIB REQUIRED)
+  find_package(PkgConfig REQUIRED)
+  pkg_check_modules(HTTPLIB REQUIRED IMPORTED_TARGET cpp-httplib)
+endif()
 if(TACIT_WITH_MPI STREQUAL "AUTO")
   find_package(MPI COMPONENTS CXX)
 elseif(TACIT_WITH_MPI)
@@ -51,19 +57,18 @@ if(NOT TACIT_WITH_TORCH STREQUAL "OFF")
     set(TORCH_FOUND TRUE)
     message(STATUS "Found libtorch: ${TORCH_LIBRARY}")
   elseif(TACIT_WITH_TORCH STREQUAL "AUTO")
-    message(STATUS "No libtorch: tasks that train networks on it will say so (install libtorch-dev)")
+    message(STATUS "LibTorch not found; install libtorch-dev for the neural network tasks")
   else()
-    message(FATAL_ERROR "TACIT_WITH_TORCH is ON and there is no libtorch; install libtorch-dev or set CMAKE_PREFIX_PATH")
+    message(FATAL_ERROR "TACIT_WITH_TORCH is ON but LibTorch was not found; install libtorch-dev or set CMAKE_PREFIX_PATH")
   endif()
 endif()
 
-# Flags that every target of the project shares. Contraction is off: a fused product rounds differently from machine to
-# machine, and tacit gives the same bits on all of them.
+# Flags for all targets. Floating-point contraction is off so that results are bitwise identical across machines.
 add_library(tacit_flags INTERFACE)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 13)
-  target_compile_options(tacit_flags INTERFACE -Wno-restrict)  # GCC 12 takes "[" + text + "]" for an overlapping copy
+  target_compile_options(tacit_flags INTERFACE -Wno-restrict)  # false positives on string concatenation
 endif()
-# In a batch (see compile_in_batches) a local name may well be that of another source's.
+# In a unity build, a local name may legitimately shadow one from another source file.
 set(shadows $<IF:$<BOOL:${TACIT_BATCHES}>,$<$<CXX_COMPILER_ID:GNU>:-Wshadow=local>,-Wshadow>)
 target_compile_options(tacit_flags INTERFACE -Wall -Wextra -Wpedantic ${shadows} -ffp-contract=off
   $<$<BOOL:${TACIT_WERROR}>:-Werror>)
@@ -90,7 +95,7 @@ function(compile_in_batches target alone)
   set_target_properties(${target} PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP)
 endfunction()
 
-# Programs find the module of networks beside them, built or installed.
+# Lets programs find the LibTorch module in both the build and the install tree.
 include(GNUInstallDirs)
 set(CMAKE_BUILD_RPATH ${PROJECT_BINARY_DIR}/src)
 set(CMAKE_INSTALL_RPATH $ORIGIN/../${CMAKE_INSTALL_LIBDIR})
@@ -99,11 +104,11 @@ add_subdirectory(src)
 if(SKBUILD)
   include(cmake/python.cmake)
 endif()
-if(TACIT_TESTS)
+if(TACIT_TOOLS AND TACIT_TESTS)
   enable_testing()
   add_subdirectory(tests)
 endif()
-if(TACIT_BENCH)
+if(TACIT_TOOLS AND TACIT_BENCH)
   add_subdirectory(bench)
 endif()
 if(TACIT_FUZZ)

@@ -4,30 +4,31 @@
 #include <string>
 #include <vector>
 
-#include "bench/comparison.h"
+#include "bench/benchmark.h"
 #include "bench/traffic.h"
-#include "math/buffer.h"
+#include "kernels/buffer.h"
 
 namespace tacit::bench {
 
 // Inputs shared by all parts. `x` is in huge pages.
-struct Ground {
+struct CodecInputs {
   ConstVec x;
   Traffic& traffic;
-  const Effort& effort;
+  const MeasureOptions& effort;
 };
 
 // The minimum memory traffic of a codec, in one or two passes, and the target fraction of that speed.
 struct Limit {
   Pass first, second;
-  double aim;
+  double target;
 };
 // Measures the time of the minimum memory traffic divided by tacit's time.
-Row against_bandwidth(const std::string& name, const Limit& limit, const Side& ours, const Ground& ground);
-double bytes_of(const Limit& limit);  // per element
+Row against_bandwidth(const std::string& name, const Limit& limit, const Side& tacit_side,
+                      const CodecInputs& inputs);
+double bytes_per_element(const Limit& limit);  // per element
 
-std::vector<Row> against_peers(const Ground& ground);
-std::vector<Row> with_memory(const Ground& ground);
-std::vector<Row> reading(const Ground& ground);
+std::vector<Row> baseline_rows(const CodecInputs& inputs);
+std::vector<Row> error_feedback_rows(const CodecInputs& inputs);
+std::vector<Row> decode_rows(const CodecInputs& inputs);
 
 }  // namespace tacit::bench

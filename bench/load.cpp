@@ -36,16 +36,17 @@ double interrupt_threads_s() {
 }
 
 // Returns the sum of user, nice, system, irq, softirq and steal time in /proc/stat.
-double busy_s(Load::Interrupts interrupts) {
+double busy_s(LoadMonitor::Interrupts interrupts) {
   std::ifstream file("/proc/stat");
   std::string word;
   file >> word;
   std::array<double, 8> ticks{};
   for (double& tick : ticks) file >> tick;
   const double working = ticks[0] + ticks[1] + ticks[2] + ticks[7];
-  const auto ticks_a_second = static_cast<double>(sysconf(_SC_CLK_TCK));
-  if (interrupts == Load::Interrupts::ours) return working / ticks_a_second - interrupt_threads_s();
-  return (working + ticks[5] + ticks[6]) / ticks_a_second;
+  const auto ticks_per_second = static_cast<double>(sysconf(_SC_CLK_TCK));
+  if (interrupts == LoadMonitor::Interrupts::benchmark)
+    return working / ticks_per_second - interrupt_threads_s();
+  return (working + ticks[5] + ticks[6]) / ticks_per_second;
 }
 
 double seconds(const timeval& time) {
@@ -62,7 +63,7 @@ int cores() {
   return static_cast<int>(std::max(1U, std::thread::hardware_concurrency()));
 }
 
-void allow(int first, int last) {
+void set_affinity(int first, int last) {
   cpu_set_t allowed;
   CPU_ZERO(&allowed);
   for (int core = first; core < last; ++core) CPU_SET(static_cast<unsigned>(core), &allowed);
@@ -71,24 +72,24 @@ void allow(int first, int last) {
 
 }  // namespace
 
-Load::Load(Interrupts interrupts)
+LoadMonitor::LoadMonitor(Interrupts interrupts)
     : interrupts_(interrupts),
-      began_(std::chrono::steady_clock::now()),
+      start_(std::chrono::steady_clock::now()),
       busy_s_(busy_s(interrupts)),
       own_s_(own_s()) {}
 
-double Load::foreign_cores(double peer_cpu_s) const {
-  const std::chrono::duration<double> passed = std::chrono::steady_clock::now() - began_;
-  const double foreign = busy_s(interrupts_) - busy_s_ - (own_s() - own_s_) - peer_cpu_s;
-  return std::max(0.0, foreign / passed.count());
+double LoadMonitor::background_cores(double helper_cpu_s) const {
+  const std::chrono::duration<double> elapsed = std::chrono::steady_clock::now() - start_;
+  const double background = busy_s(interrupts_) - busy_s_ - (own_s() - own_s_) - helper_cpu_s;
+  return std::max(0.0, background / elapsed.count());
 }
 
-Pinned::Pinned(int count) {
-  allow(std::max(0, cores() - count), cores());
+ScopedAffinity::ScopedAffinity(int count) {
+  set_affinity(std::max(0, cores() - count), cores());
 }
 
-Pinned::~Pinned() {
-  allow(0, cores());
+ScopedAffinity::~ScopedAffinity() {
+  set_affinity(0, cores());
 }
 
 }  // namespace tacit::bench

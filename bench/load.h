@@ -6,27 +6,27 @@
 namespace tacit::bench {
 
 // Measures CPU use by unrelated processes since construction.
-class Load {
+class LoadMonitor {
  public:
   // Whether interrupt time counts as background load or as part of the benchmark.
-  enum class Interrupts : unsigned char { foreign, ours };
-  explicit Load(Interrupts interrupts = Interrupts::foreign);
+  enum class Interrupts : unsigned char { background, benchmark };
+  explicit LoadMonitor(Interrupts interrupts = Interrupts::background);
   // Returns the average number of busy cores, excluding this process and `helper_cpu_s` of its helpers.
-  [[nodiscard]] double foreign_cores(double peer_cpu_s) const;
+  [[nodiscard]] double background_cores(double helper_cpu_s) const;
 
  private:
   Interrupts interrupts_;
-  std::chrono::steady_clock::time_point began_;
+  std::chrono::steady_clock::time_point start_;
   double busy_s_, own_s_;
 };
 
 // Pins this process and its future children to the last `cores` cores until destroyed.
-class Pinned {
+class ScopedAffinity {
  public:
-  explicit Pinned(int cores);
-  ~Pinned();
-  Pinned(const Pinned&) = delete;
-  Pinned& operator=(const Pinned&) = delete;
+  explicit ScopedAffinity(int cores);
+  ~ScopedAffinity();
+  ScopedAffinity(const ScopedAffinity&) = delete;
+  ScopedAffinity& operator=(const ScopedAffinity&) = delete;
 };
 
 }  // namespace tacit::bench

@@ -1,34 +1,28 @@
 #include "bench/probe.h"
 
-
-
 #include <atomic>
 #include <barrier>
-
 #include <cstdint>
-
 #include <cstring>
 #include <thread>
 #include <vector>
-
-
 
 namespace tacit::bench {
 namespace {
 
 constexpr std::size_t huge_page = std::size_t{1} << 21;
-constexpr std::size_t strands = 64;
+constexpr std::size_t accumulators = 64;
 constexpr int passes = 20;
 
 std::atomic<std::uint64_t> sink;
 
 // Sums integers because float additions cannot be reordered and would be latency bound.
 void read(const float* from, std::size_t count) {
-  std::uint32_t sums[strands] = {};
-  for (std::size_t i = 0; i + strands <= count; i += strands) {
-    std::uint32_t words[strands];
+  std::uint32_t sums[accumulators] = {};
+  for (std::size_t i = 0; i + accumulators <= count; i += accumulators) {
+    std::uint32_t words[accumulators];
     std::memcpy(words, from + i, sizeof words);
-    for (std::size_t k = 0; k < strands; ++k) sums[k] += words[k];
+    for (std::size_t k = 0; k < accumulators; ++k) sums[k] += words[k];
   }
   std::uint64_t total = 0;
   for (const std::uint32_t sum : sums) total += sum;
@@ -46,46 +40,46 @@ void update(float* buffer, std::size_t count) {
 
 }  // namespace
 
-Pages::Pages(std::size_t bytes) : bytes_(bytes) {
-  const std::size_t whole = (bytes + huge_page - 1) / huge_page * huge_page;
-  memory_ = allocate(whole);
-  std::memset(memory_.get(), 0, whole);
+HugePages::HugePages(std::size_t bytes) : bytes_(bytes) {
+  const std::size_t rounded = (bytes + huge_page - 1) / huge_page * huge_page;
+  memory_ = allocate(rounded);
+  std::memset(memory_.get(), 0, rounded);
 }
 
-
-Probe::Probe(std::size_t bytes, int threads) : threads_(threads), first_(bytes), second_(bytes) {}
+BandwidthProbe::BandwidthProbe(std::size_t bytes, int threads)
+    : threads_(threads), first_(bytes), second_(bytes) {}
 
 template <class Pass>
-double Probe::timed(Pass pass) {
-  std::barrier gate(threads_ + 1);
+double BandwidthProbe::timed(Pass pass) {
+  std::barrier barrier(threads_ + 1);
   std::vector<std::jthread> threads;
   const std::size_t count = first_.count();
   for (int t = 0; t < threads_; ++t) {
     const std::size_t begin = count * static_cast<std::size_t>(t) / static_cast<std::size_t>(threads_);
     const std::size_t end = count * static_cast<std::size_t>(t + 1) / static_cast<std::size_t>(threads_);
-    threads.emplace_back([&gate, pass, begin, end] {
-      gate.arrive_and_wait();
+    threads.emplace_back([&barrier, pass, begin, end] {
+      barrier.arrive_and_wait();
       for (int k = 0; k < passes; ++k) pass(begin, end - begin);
-      gate.arrive_and_wait();
+      barrier.arrive_and_wait();
     });
   }
-  gate.arrive_and_wait();
-  const double start = seconds_now();
-  gate.arrive_and_wait();
-  return (seconds_now() - start) / passes;
+  barrier.arrive_and_wait();
+  const double start = monotonic_seconds();
+  barrier.arrive_and_wait();
+  return (monotonic_seconds() - start) / passes;
 }
 
-double Probe::read_s() {
+double BandwidthProbe::read_s() {
   return timed([from = first_.floats()](std::size_t at, std::size_t count) { read(from + at, count); });
 }
 
-double Probe::copy_s() {
+double BandwidthProbe::copy_s() {
   return timed([from = first_.floats(), to = second_.floats()](std::size_t at, std::size_t count) {
     copy(from + at, to + at, count);
   });
 }
 
-double Probe::update_two_s() {
+double BandwidthProbe::update_two_s() {
   return timed([a = first_.floats(), b = second_.floats()](std::size_t at, std::size_t count) {
     update(a + at, count);
     update(b + at, count);

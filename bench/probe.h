@@ -8,23 +8,22 @@
 namespace tacit::bench {
 
 // Zero-initialized memory, in huge pages where available.
-class Pages {
+class HugePages {
  public:
-  explicit Pages(std::size_t bytes);
+  explicit HugePages(std::size_t bytes);
 
   [[nodiscard]] float* floats() const { return reinterpret_cast<float*>(memory_.get()); }
   [[nodiscard]] std::size_t count() const { return bytes_ / sizeof(float); }
 
  private:
-  
   std::size_t bytes_;
   Memory memory_;
 };
 
 // Times passes over buffers of `bytes` each, split evenly across threads. Methods return seconds per pass.
-class Probe {
+class BandwidthProbe {
  public:
-  Probe(std::size_t bytes, int threads);
+  BandwidthProbe(std::size_t bytes, int threads);
 
   // Reads one buffer.
   double read_s();
@@ -38,7 +37,7 @@ class Probe {
   double timed(Pass pass);
 
   int threads_;
-  Pages first_, second_;
+  HugePages first_, second_;
 };
 
 }  // namespace tacit::bench

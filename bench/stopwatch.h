@@ -4,15 +4,15 @@
 #include <cassert>
 #include <chrono>
 
-#include "bench/duel.h"
-#include "session/sample.h"
+#include "bench/paired.h"
+#include "session/log_record.h"
 
 namespace tacit::bench {
 
-class Stopwatch final : public Curve {
+class Stopwatch final : public MemorySink {
  public:
-  void sample(const Sample& sample) override {
-    Curve::sample(sample);
+  void on_metrics(const LogRecord& sample) override {
+    MemorySink::on_metrics(sample);
     times_.push_back(std::chrono::steady_clock::now());
   }
 
@@ -22,7 +22,7 @@ class Stopwatch final : public Curve {
     return {std::chrono::duration<double>(times_[times_.size() - 2] - times_[first]).count()};
   }
   [[nodiscard]] long steps_since(std::size_t first) const {
-    return samples()[samples().size() - 2].step - samples()[first].step;
+    return records()[records().size() - 2].step - records()[first].step;
   }
 
  private:

@@ -18,11 +18,11 @@ namespace hn = hwy::HWY_NAMESPACE;
 using Words = hn::CappedTag<std::uint32_t, 16>;
 using Word = hn::Vec<Words>;
 
-constexpr std::size_t line = 64;     // elements per iteration: at least one vector for each of four sums
-constexpr std::size_t ahead = 2048;  // elements; farther than the hardware prefetcher
+constexpr std::size_t line = 64;  // elements per iteration: at least one vector for each of four sums
+constexpr std::size_t prefetch_distance = 2048;  // elements; farther than the hardware prefetcher
 
-HWY_INLINE void fetch_ahead(const std::uint32_t* from) {
-  for (std::size_t at = 0; at < line; at += 16) hwy::Prefetch(from + at + ahead);
+HWY_INLINE void prefetch(const std::uint32_t* from) {
+  for (std::size_t at = 0; at < line; at += 16) hwy::Prefetch(from + at + prefetch_distance);
 }
 
 std::uint32_t Read(const std::uint32_t* from, std::size_t count) {
@@ -30,7 +30,7 @@ std::uint32_t Read(const std::uint32_t* from, std::size_t count) {
   constexpr std::size_t lanes = hn::MaxLanes(Words());
   Word sums[4] = {hn::Zero(tag), hn::Zero(tag), hn::Zero(tag), hn::Zero(tag)};
   for (std::size_t i = 0; i < count; i += line) {
-    fetch_ahead(from + i);
+    prefetch(from + i);
     for (std::size_t at = 0; at < line; at += 4 * lanes) {
       for (std::size_t k = 0; k < 4; ++k) {
         sums[k] = hn::Add(sums[k], hn::Load(tag, from + i + at + k * lanes));
@@ -47,8 +47,8 @@ HWY_INLINE void narrow(const std::uint32_t* from, std::uint32_t* sum, std::uint3
   const Words tag;
   constexpr std::size_t lanes = hn::MaxLanes(Words());
   for (std::size_t i = 0; i < count; i += line) {
-    fetch_ahead(from + i);
-    if (sum != nullptr) fetch_ahead(sum + i);
+    prefetch(from + i);
+    if (sum != nullptr) prefetch(sum + i);
     for (std::size_t first = i; first < i + line; first += narrowing * lanes) {
       Word mixed = hn::Zero(tag);
       for (std::size_t at = first; at < first + narrowing * lanes; at += lanes) {
@@ -78,8 +78,8 @@ void Add(const std::uint32_t* from, std::uint32_t* sum, std::size_t count) {
   const Words tag;
   constexpr std::size_t lanes = hn::MaxLanes(Words());
   for (std::size_t i = 0; i < count; i += line) {
-    fetch_ahead(sum + i);
-    if (from != nullptr) fetch_ahead(from + i);
+    prefetch(sum + i);
+    if (from != nullptr) prefetch(from + i);
     for (std::size_t at = i; at < i + line; at += lanes) {
       const Word more = from != nullptr ? hn::Load(tag, from + at) : hn::Set(tag, 1);
       hn::Store(hn::Add(hn::Load(tag, sum + at), more), tag, sum + at);
@@ -99,15 +99,15 @@ HWY_EXPORT(Halve);
 HWY_EXPORT(Quarter);
 HWY_EXPORT(Add);
 
-std::atomic<std::uint32_t> kept;
+std::atomic<std::uint32_t> read_sink;
 
-std::uint32_t* words(Pages& pages) {
+std::uint32_t* words(HugePages& pages) {
   return reinterpret_cast<std::uint32_t*>(pages.floats());
 }
 
 }  // namespace
 
-int bytes_of(Pass pass) {
+int bytes_per_element(Pass pass) {
   constexpr int bytes[] = {0, 4, 8, 12, 6, 5, 13};
   return bytes[static_cast<std::size_t>(pass)];
 }
@@ -121,7 +121,7 @@ void Traffic::move(Pass pass) {
   const std::size_t size = from_.count();
   switch (pass) {
     case Pass::none: break;
-    case Pass::read: kept += HWY_DYNAMIC_DISPATCH(Read)(from, size); break;
+    case Pass::read: read_sink += HWY_DYNAMIC_DISPATCH(Read)(from, size); break;
     case Pass::update: HWY_DYNAMIC_DISPATCH(Add)(nullptr, to, size); break;
     case Pass::add: HWY_DYNAMIC_DISPATCH(Add)(from, to, size); break;
     case Pass::halve: HWY_DYNAMIC_DISPATCH(Halve)(from, out, size); break;

@@ -18,7 +18,7 @@ enum class Pass : unsigned char {
 };
 
 // Returns the bytes of memory traffic per element.
-int bytes_of(Pass pass);
+int bytes_per_element(Pass pass);
 
 class Traffic {
  public:
@@ -27,7 +27,7 @@ class Traffic {
   void move(Pass pass);
 
  private:
-  Pages from_, to_, narrow_;
+  HugePages from_, to_, narrow_;
 };
 
 }  // namespace tacit::bench

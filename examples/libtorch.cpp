@@ -41,7 +41,8 @@ int main(int argc, char** argv) {
   torch::manual_seed(session.rank());
   for (int step = 0; step < 400; ++step) {
     const auto [points, labels] = sample_batch(64);
-    for (const auto& parameter : named) parameter.value().grad().zero_();  // in place: the session holds their addresses
+    for (const auto& parameter : named)
+      parameter.value().grad().zero_();  // in place: the session holds their addresses
     const torch::Tensor loss = nn::functional::cross_entropy(model->forward(points), labels);
     loss.backward();
     session.step(loss.item<double>(), 0.01, [&] { optimizer.step(); });

@@ -4,23 +4,23 @@
 #include <Eigen/Dense>
 #include <vector>
 
-#include "topology/topology.h"
+#include "algorithms/topology/topology.h"
 
 namespace tacit {
 
-inline std::vector<Neighbours> rows_of(const Graph& graph, long round, int nodes) {
-  std::vector<Neighbours> rows(static_cast<std::size_t>(nodes));
+inline std::vector<Neighbors> rows_of(const Graph& graph, long round, int nodes) {
+  std::vector<Neighbors> rows(static_cast<std::size_t>(nodes));
   for (int i = 0; i < nodes; ++i) graph.at(round, i, rows[static_cast<std::size_t>(i)]);
   return rows;
 }
 
-// Returns the mixing matrix W of one round, with the weights from `exact`.
+// Returns the mixing matrix W of one round, with the weights from `exact_weights`.
 inline Eigen::MatrixXd dense(const Graph& graph, long round, int nodes) {
   Eigen::MatrixXd w = Eigen::MatrixXd::Zero(nodes, nodes);
-  Neighbours row;
+  Neighbors row;
   for (int i = 0; i < nodes; ++i) {
     graph.at(round, i, row);
-    const std::vector<double> weights = graph.exact(round, i);
+    const std::vector<double> weights = graph.exact_weights(round, i);
     for (std::size_t k = 0; k < row.from.size(); ++k) w(i, row.from[k]) += weights[k];
     w(i, i) += weights.back();
   }

@@ -13,8 +13,8 @@ namespace tacit::test {
 
 template <class Body>
 void on_every_target(Body body) {
-  for (std::int64_t left = hwy::SupportedTargets(); left != 0; left &= left - 1) {
-    const std::int64_t target = left & -left;
+  for (std::int64_t remaining = hwy::SupportedTargets(); remaining != 0; remaining &= remaining - 1) {
+    const std::int64_t target = remaining & -remaining;
     hwy::SetSupportedTargetsForTest(target);
     SCOPED_TRACE(hwy::TargetName(target));
     body();
@@ -39,9 +39,9 @@ void expect_same_on_every_target(Make make) {
 inline double tree_sum(const std::vector<double>& terms) {
   std::vector<double> sums;
   for (std::size_t begin = 0; begin < terms.size(); begin += 4096) {
-    double strands[16] = {}, sum = 0;
-    for (std::size_t i = begin; i < std::min(begin + 4096, terms.size()); ++i) strands[i % 16] += terms[i];
-    for (const double strand : strands) sum += strand;
+    double lanes[16] = {}, sum = 0;
+    for (std::size_t i = begin; i < std::min(begin + 4096, terms.size()); ++i) lanes[i % 16] += terms[i];
+    for (const double lane : lanes) sum += lane;
     sums.push_back(sum);
   }
   while (sums.size() > 1) {

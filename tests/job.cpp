@@ -21,7 +21,7 @@ double seconds_now() {
   return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
 }
 
-void nap() {
+void sleep_briefly() {
   std::this_thread::sleep_for(std::chrono::milliseconds(5));
 }
 
@@ -39,36 +39,36 @@ int free_port() {
   return ntohs(address.sin_port);
 }
 
-Job::Job(const std::vector<std::string>& command, int processes, const Variables& more)
-    : more_(more), port_(free_port()), members_(static_cast<std::size_t>(processes)) {
+Job::Job(const std::vector<std::string>& command, int processes, const Variables& extra_variables)
+    : extra_variables_(extra_variables), port_(free_port()), members_(static_cast<std::size_t>(processes)) {
   for (Member& member : members_) member.command = command;
 }
 
 Job::~Job() {
   for (const Member& member : members_) {
-    if (member.pid == 0 || member.ended) continue;
+    if (member.pid == 0 || member.exited) continue;
     kill(member.pid, SIGKILL);
     waitpid(member.pid, nullptr, 0);
   }
 }
 
-void Job::let(int rank, const std::vector<std::string>& words) {
-  members_[static_cast<std::size_t>(rank)].command = words;
+void Job::set_command(int rank, const std::vector<std::string>& command_line) {
+  members_[static_cast<std::size_t>(rank)].command = command_line;
 }
 
 std::string Job::file(int rank, const char* kind) const {
-  return (folder_.path() / fmt::format("{}.{}", rank, kind)).string();
+  return (directory_.path() / fmt::format("{}.{}", rank, kind)).string();
 }
 
 void Job::start() {
   for (int rank = 0; rank < static_cast<int>(members_.size()); ++rank) {
     const pid_t child = fork();
-    if (child == 0) become(rank);
+    if (child == 0) exec_rank(rank);
     members_[static_cast<std::size_t>(rank)].pid = child;
   }
 }
 
-void Job::become(int rank) const {
+void Job::exec_rank(int rank) const {
   const auto set = [](const std::string& name, const std::string& value) {
     setenv(name.c_str(), value.c_str(), 1);
   };
@@ -79,57 +79,57 @@ void Job::become(int rank) const {
   set("LOCAL_WORLD_SIZE", size);
   set("MASTER_ADDR", "127.0.0.1");
   set("MASTER_PORT", std::to_string(port_));
-  for (const auto& [name, value] : more_) set(name, value);
+  for (const auto& [name, value] : extra_variables_) set(name, value);
   dup2(open(file(rank, "out").c_str(), O_WRONLY | O_CREAT | O_TRUNC, 0600), STDOUT_FILENO);
   dup2(open(file(rank, "err").c_str(), O_WRONLY | O_CREAT | O_TRUNC, 0600), STDERR_FILENO);
-  std::vector<char*> words;
+  std::vector<char*> command_line;
   for (const std::string& word : members_[static_cast<std::size_t>(rank)].command) {
-    words.push_back(const_cast<char*>(word.c_str()));
+    command_line.push_back(const_cast<char*>(word.c_str()));
   }
-  words.push_back(nullptr);
-  if (chdir(folder_.path().c_str()) == 0) execvp(words[0], words.data());
+  command_line.push_back(nullptr);
+  if (chdir(directory_.path().c_str()) == 0) execvp(command_line[0], command_line.data());
   _exit(127);
 }
 
 std::string Job::out(int rank) const {
-  return ScratchFolder::read(file(rank, "out"));
+  return TempDirectory::read(file(rank, "out"));
 }
 
 std::string Job::err(int rank) const {
-  return ScratchFolder::read(file(rank, "err"));
+  return TempDirectory::read(file(rank, "err"));
 }
 
-void Job::await_samples() const {
-  for (const double end = seconds_now() + 60; seconds_now() < end; nap()) {
-    if (has_begun(folder_.path())) return;
+void Job::wait_for_metrics() const {
+  for (const double end = seconds_now() + 60; seconds_now() < end; sleep_briefly()) {
+    if (has_logged_metrics(directory_.path())) return;
   }
   FAIL() << "no metrics were logged; output of rank 0:\n" << out(0) << err(0);
 }
 
 void Job::signal(int rank, int number) {
   Member& member = members_[static_cast<std::size_t>(rank)];
-  signalled_s_ = seconds_now();
+  signaled_s_ = seconds_now();
   member.stopped = number == SIGSTOP;
   kill(member.pid, number);
 }
 
-std::vector<Ran> Job::finish(double seconds) {
+std::vector<ProcessResult> Job::finish(double seconds) {
   const double end = seconds_now() + seconds;
-  const auto runs = [](const Member& member) { return !member.ended && !member.stopped; };
-  while (std::any_of(members_.begin(), members_.end(), runs) && seconds_now() < end) {
+  const auto is_running = [](const Member& member) { return !member.exited && !member.stopped; };
+  while (std::any_of(members_.begin(), members_.end(), is_running) && seconds_now() < end) {
     for (Member& member : members_) {
-      if (!runs(member) || waitpid(member.pid, &member.status, WNOHANG) == 0) continue;
-      member.ended = true;
-      member.lasted_s = seconds_now() - signalled_s_;
+      if (!is_running(member) || waitpid(member.pid, &member.status, WNOHANG) == 0) continue;
+      member.exited = true;
+      member.exit_delay_s = seconds_now() - signaled_s_;
     }
-    nap();
+    sleep_briefly();
   }
-  std::vector<Ran> all;
+  std::vector<ProcessResult> all;
   for (int rank = 0; rank < static_cast<int>(members_.size()); ++rank) {
     const Member& member = members_[static_cast<std::size_t>(rank)];
     const int status = member.status;
     const int code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
-    all.push_back({member.ended ? code : -1, out(rank), err(rank)});
+    all.push_back({member.exited ? code : -1, out(rank), err(rank)});
   }
   return all;
 }

@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "schedule/schedule.h"
+#include "algorithms/schedule/schedule.h"
 
 namespace tacit {
 
@@ -20,12 +20,14 @@ struct Average {
 };
 
 // Returns the result of a global average, given its step and the length of the period that it ends.
-using Tell = std::function<Agreed(long step, long length)>;
+using RoundResultFn = std::function<AverageStats(long step, long length)>;
 
-std::vector<Average> play(const std::string& schedule, const Horizon& horizon, const Tell& tell);
+std::vector<Average> run_schedule(const std::string& schedule, const Horizon& horizon,
+                                  const RoundResultFn& round_result);
 
 // Reports the given losses at successive averages, repeating the last one.
-std::vector<Average> play_losses(const std::string& schedule, long steps, const std::vector<double>& losses);
+std::vector<Average> run_schedule_with_losses(const std::string& schedule, long steps,
+                                              const std::vector<double>& losses);
 
 std::vector<long> periods_of(const std::vector<Average>& averages);
 

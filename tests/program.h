@@ -4,27 +4,27 @@
 #include <string>
 #include <vector>
 
-#include "scratch_folder.h"
+#include "temp_directory.h"
 
 namespace tacit {
 
-struct Ran {
+struct ProcessResult {
   int code = -1;  // 128 + signal if a signal killed it
   std::string out, err;
 };
 
 // Returns whether any run below `directory` has logged metrics.
-bool has_begun(const std::filesystem::path& folder);
+bool has_logged_metrics(const std::filesystem::path& directory);
 
 class Program {
  public:
   // Runs to completion. If `signal` is nonzero, sends it after the first metrics are logged.
-  Ran operator()(const std::vector<std::string>& words, int signal = 0) const;
+  ProcessResult operator()(const std::vector<std::string>& args, int signal = 0) const;
 
-  [[nodiscard]] const ScratchFolder& folder() const { return folder_; }
+  [[nodiscard]] const TempDirectory& directory() const { return directory_; }
 
  private:
-  ScratchFolder folder_;
+  TempDirectory directory_;
 };
 
 }  // namespace tacit

@@ -20,12 +20,13 @@ namespace tacit {
 class RawSocket {
  public:
   // Connects from 127.0.0.`source_host`.
-  explicit RawSocket(int port, int own = 1) : handle_(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
-    const sockaddr_in there = loopback(port);
-    sockaddr_in here = loopback(0);
-    here.sin_addr.s_addr = htonl(INADDR_LOOPBACK - 1 + static_cast<in_addr_t>(own));
-    (void)bind(handle_, reinterpret_cast<const sockaddr*>(&here), sizeof here);
-    connected_ = connect(handle_, reinterpret_cast<const sockaddr*>(&there), sizeof there) == 0;
+  explicit RawSocket(int port, int source_host = 1)
+      : handle_(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
+    const sockaddr_in remote = loopback(port);
+    sockaddr_in local = loopback(0);
+    local.sin_addr.s_addr = htonl(INADDR_LOOPBACK - 1 + static_cast<in_addr_t>(source_host));
+    (void)bind(handle_, reinterpret_cast<const sockaddr*>(&local), sizeof local);
+    connected_ = connect(handle_, reinterpret_cast<const sockaddr*>(&remote), sizeof remote) == 0;
   }
   // Wraps an accepted socket.
   static RawSocket accepted(int handle) { return {handle, true}; }
@@ -83,25 +84,25 @@ class RawSocket {
 };
 
 // Listens on an ephemeral loopback port.
-class RawPort {
+class RawListener {
  public:
-  RawPort() : handle_(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
-    sockaddr_in here = RawSocket::loopback(0);
-    socklen_t size = sizeof here;
-    (void)bind(handle_, reinterpret_cast<const sockaddr*>(&here), size);
+  RawListener() : handle_(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
+    sockaddr_in local = RawSocket::loopback(0);
+    socklen_t size = sizeof local;
+    (void)bind(handle_, reinterpret_cast<const sockaddr*>(&local), size);
     (void)listen(handle_, 16);
-    (void)getsockname(handle_, reinterpret_cast<sockaddr*>(&here), &size);
-    number_ = ntohs(here.sin_port);
+    (void)getsockname(handle_, reinterpret_cast<sockaddr*>(&local), &size);
+    port_ = ntohs(local.sin_port);
   }
-  ~RawPort() { close(handle_); }
-  RawPort(const RawPort&) = delete;
-  RawPort& operator=(const RawPort&) = delete;
+  ~RawListener() { close(handle_); }
+  RawListener(const RawListener&) = delete;
+  RawListener& operator=(const RawListener&) = delete;
 
-  [[nodiscard]] int number() const { return number_; }
+  [[nodiscard]] int port() const { return port_; }
   [[nodiscard]] RawSocket accept() const { return RawSocket::accepted(::accept(handle_, nullptr, nullptr)); }
 
  private:
-  int handle_, number_ = 0;
+  int handle_, port_ = 0;
 };
 
 // Raises the file descriptor limit to its maximum.

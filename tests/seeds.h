@@ -8,7 +8,7 @@
 namespace tacit::test {
 
 // Scales down a number of seeds or steps under sanitizers, which are about ten times slower.
-constexpr long affordable(long count) {
+constexpr long scaled_for_sanitizers(long count) {
 #if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
   return count / 5;
 #else
@@ -17,9 +17,9 @@ constexpr long affordable(long count) {
 }
 
 // Returns the range in TACIT_SEEDS, such as 1000..1999, or else the first `count` seeds.
-inline Window seeds(long count) {
-  const char* const given = std::getenv("TACIT_SEEDS");
-  return given == nullptr ? Window{0, count - 1} : parse_window(given);
+inline StepRange seeds(long count) {
+  const char* const value = std::getenv("TACIT_SEEDS");
+  return value == nullptr ? StepRange{0, count - 1} : parse_step_range(value);
 }
 
 }  // namespace tacit::test

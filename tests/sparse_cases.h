@@ -7,8 +7,8 @@
 #include <string>
 #include <vector>
 
+#include "algorithms/compression/codec.h"
 #include "base/key.h"
-#include "codec/codec.h"
 
 namespace tacit::test {
 
@@ -18,41 +18,42 @@ inline std::vector<float> normals(std::size_t size, std::uint64_t seed = 1) {
   return v;
 }
 
-struct Hard {
+struct EdgeCase {
   std::string name;
   std::vector<float> v;
 };
 
 // All vectors have `size` elements. The last ones contain non-finite values.
-inline std::vector<Hard> hard_vectors(std::size_t size) {
+inline std::vector<EdgeCase> edge_case_vectors(std::size_t size) {
   constexpr float infinity = std::numeric_limits<float>::infinity();
-  const auto made = [&](auto number) {
+  const auto generate = [&](auto number) {
     std::vector<float> v(size);
     for (std::size_t i = 0; i < size; ++i) v[i] = number(i);
     return v;
   };
   const Key key{9};
-  const auto among = [&](std::vector<float> numbers) {
-    return made([&key, numbers](std::size_t i) { return numbers[key.below(numbers.size(), i)]; });
+  const auto sample_from = [&](std::vector<float> numbers) {
+    return generate([&key, numbers](std::size_t i) { return numbers[key.below(numbers.size(), i)]; });
   };
   return {
       {"normal", normals(size)},
       {"zero", std::vector<float>(size)},
-      {"zeros of both signs", among({0.0f, -0.0f})},
+      {"zeros of both signs", sample_from({0.0f, -0.0f})},
       {"equal", std::vector<float>(size, -0.1f)},
-      {"ties", among({1, -1, 2, -2, 0, 3})},
-      {"mostly zero", made([&](std::size_t i) { return key.below(500, i) == 0 ? 1.0f + float(i) : -0.0f; })},
-      {"denormal", made([&](std::size_t i) { return 1e-40f * float(key.normal(i)); })},
-      {"wide dynamic range", made([&](std::size_t i) { return float(std::exp(20 * key.normal(i))); })},
-      {"ascending", made([](std::size_t i) { return float(i) + 1; })},
-      {"descending", made([&](std::size_t i) { return float(size - i); })},
+      {"ties", sample_from({1, -1, 2, -2, 0, 3})},
+      {"mostly zero",
+       generate([&](std::size_t i) { return key.below(500, i) == 0 ? 1.0f + float(i) : -0.0f; })},
+      {"denormal", generate([&](std::size_t i) { return 1e-40f * float(key.normal(i)); })},
+      {"wide dynamic range", generate([&](std::size_t i) { return float(std::exp(20 * key.normal(i))); })},
+      {"ascending", generate([](std::size_t i) { return float(i) + 1; })},
+      {"descending", generate([&](std::size_t i) { return float(size - i); })},
       {"large at sampled positions",
-       made([](std::size_t i) { return i % 256 < 16 ? 1.0f + float(i) : 0.1f; })},
+       generate([](std::size_t i) { return i % 256 < 16 ? 1.0f + float(i) : 0.1f; })},
       {"small at sampled positions",
-       made([](std::size_t i) { return i % 256 < 16 ? 0.1f : 1.0f + float(i); })},
-      {"largest", among({3.4e38f, -3.4e38f, 3.3e38f})},
-      {"some infinities", among({infinity, -infinity, 1, 2, 3, 4, 5, 6})},
-      {"some NaNs", among({std::nanf("1"), -std::nanf("2"), infinity, 1, -2, 3, -0.0f})},
+       generate([](std::size_t i) { return i % 256 < 16 ? 0.1f : 1.0f + float(i); })},
+      {"largest", sample_from({3.4e38f, -3.4e38f, 3.3e38f})},
+      {"some infinities", sample_from({infinity, -infinity, 1, 2, 3, 4, 5, 6})},
+      {"some NaNs", sample_from({std::nanf("1"), -std::nanf("2"), infinity, 1, -2, 3, -0.0f})},
       {"all NaN", std::vector<float>(size, std::nanf(""))},
   };
 }

@@ -12,9 +12,9 @@
 namespace tacit::tcp::test {
 namespace {
 
-class Puppet final : public NodeProgram {
+class ScriptedProgram final : public NodeProgram {
  public:
-  Puppet(Engine& engine, Step step) : engine_(engine), step_(std::move(step)) {}
+  ScriptedProgram(Engine& engine, Step step) : engine_(engine), step_(std::move(step)) {}
   bool advance() override { return step_(engine_, at_++); }
 
  private:
@@ -25,24 +25,24 @@ class Puppet final : public NodeProgram {
 
 }  // namespace
 
-Ranks::Ranks(int size, Change change) : size_(size), change_(std::move(change)) {}
+Ranks::Ranks(int size, Configure configure) : size_(size), configure_(std::move(configure)) {}
 
 JobSettings Ranks::settings(int rank) const {
   JobSettings settings;
   settings.identity.rank = settings.identity.local_rank = rank;
   settings.identity.size = settings.identity.local_size = size_;
-  settings.rendezvous = (folder_.path() / "rendezvous").string();
+  settings.rendezvous = (directory_.path() / "rendezvous").string();
   settings.any_port = true;
-  settings.start_s = settings.timeout_s = 30;
-  settings.environment = only({});
-  if (change_) change_(rank, settings);
+  settings.start_timeout_s = settings.timeout_s = 30;
+  settings.environment = environment_with({});
+  if (configure_) configure_(rank, settings);
   return settings;
 }
 
 std::string Ranks::run_one(int rank, const Body& body) const {
   try {
-    const auto world = make_world(settings(rank));
-    body(*world);
+    const auto backend = make_backend(settings(rank));
+    body(*backend);
   } catch (const std::exception& error) {
     return error.what();
   }
@@ -59,19 +59,19 @@ std::vector<std::string> Ranks::run(const Body& body) const {
   return errors;
 }
 
-Forked::Forked(const Ranks& ranks, const Ranks::Body& body) : ranks_(ranks) {
+ForkedRanks::ForkedRanks(const Ranks& ranks, const Ranks::Body& body) : ranks_(ranks) {
   for (int rank = 0; rank < ranks.size(); ++rank) {
     const int pid = fork();
     if (pid == 0) {
       const std::string error = ranks.run_one(rank, body);
-      ranks.folder().write(fmt::format("error-{}", rank), error);
+      ranks.directory().write(fmt::format("error-{}", rank), error);
       _exit(error.empty() ? 0 : 1);
     }
     pids_.push_back(pid);
   }
 }
 
-Forked::~Forked() {
+ForkedRanks::~ForkedRanks() {
   for (const int pid : pids_) {
     if (pid == 0) continue;
     kill(pid, SIGKILL);
@@ -79,21 +79,21 @@ Forked::~Forked() {
   }
 }
 
-void Forked::signal(int rank, int number) const {
+void ForkedRanks::signal(int rank, int number) const {
   kill(pid(rank), number);
 }
 
-void Forked::await_mark(int rank) const {
-  const auto path = ranks_.folder().path() / fmt::format("mark-{}", rank);
+void ForkedRanks::await_mark(int rank) const {
+  const auto path = ranks_.directory().path() / fmt::format("mark-{}", rank);
   while (!std::filesystem::exists(path)) std::this_thread::sleep_for(std::chrono::milliseconds(5));
 }
 
-std::string Forked::ended(int rank, double seconds) {
+std::string ForkedRanks::wait_for_exit(int rank, double seconds) {
   int& pid = pids_[static_cast<std::size_t>(rank)];
   for (double waited_s = 0; waited_s < seconds; waited_s += 0.01) {
     if (waitpid(pid, nullptr, WNOHANG) == pid) {
       pid = 0;
-      return ScratchFolder::read(ranks_.folder().path() / fmt::format("error-{}", rank));
+      return TempDirectory::read(ranks_.directory().path() / fmt::format("error-{}", rank));
     }
     std::this_thread::sleep_for(std::chrono::milliseconds(10));
   }
@@ -101,10 +101,10 @@ std::string Forked::ended(int rank, double seconds) {
 }
 
 void mark(const Ranks& ranks, int rank) {
-  ranks.folder().write(fmt::format("mark-{}", rank), "");
+  ranks.directory().write(fmt::format("mark-{}", rank), "");
 }
 
-Environment only(std::vector<std::pair<std::string, std::string>> variables) {
+Environment environment_with(std::vector<std::pair<std::string, std::string>> variables) {
   return [variables = std::move(variables)](const std::string& name) -> std::optional<std::string> {
     for (const auto& [key, value] : variables) {
       if (key == name) return value;
@@ -115,14 +115,14 @@ Environment only(std::vector<std::pair<std::string, std::string>> variables) {
 
 NodeFactory steps(Step step) {
   return [step = std::move(step)](Engine& engine) -> std::unique_ptr<NodeProgram> {
-    return std::make_unique<Puppet>(engine, step);
+    return std::make_unique<ScriptedProgram>(engine, step);
   };
 }
 
 NodeFactory averaging(long count) {
   return steps([count](Engine& engine, long step) {
     std::vector<double> scalars = {static_cast<double>(engine.rank() + step)};
-    Request request = engine.mean({Channel::agreement, step, {}, scalars, {0, 1, engine.size()}});
+    Request request = engine.all_reduce({Channel::schedule, step, {}, scalars, {0, 1, engine.size()}});
     request.finish();
     const double n = engine.size();
     if (scalars[0] != n * (n - 1) / 2 + n * static_cast<double>(step)) fail("wrong sum at step {}", step);

@@ -5,7 +5,7 @@
 #include <optional>
 #include <string>
 
-#include "world/identity.h"
+#include "backends/identity.h"
 
 namespace tacit::test {
 

@@ -16,7 +16,7 @@
 #include <fstream>
 
 #include "base/error.h"
-#include "bench/duel.h"
+#include "bench/paired.h"
 
 namespace tacit::bench {
 namespace {
@@ -24,19 +24,19 @@ namespace {
 using Clock = std::chrono::steady_clock;
 
 constexpr auto deadline = std::chrono::seconds(120);
-constexpr int polled_ms = 200;
+constexpr int poll_interval_ms = 200;
 constexpr int grace_ms = 3000;
-constexpr std::streamoff shown = 2000;  // bytes
+constexpr std::streamoff log_tail_bytes = 2000;  // bytes
 
-[[noreturn]] void become(const std::vector<std::string>& words, const std::string& log) {
+[[noreturn]] void exec_child(const std::vector<std::string>& command, const std::string& log) {
   prctl(PR_SET_PDEATHSIG, SIGTERM);
   const int file = open(log.c_str(), O_WRONLY | O_CREAT | O_TRUNC, 0600);
-  const int nothing = open("/dev/null", O_RDONLY);
-  dup2(nothing, STDIN_FILENO);
+  const int null_input = open("/dev/null", O_RDONLY);
+  dup2(null_input, STDIN_FILENO);
   dup2(file, STDOUT_FILENO);
   dup2(file, STDERR_FILENO);
   std::vector<char*> arguments;
-  for (const std::string& word : words) arguments.push_back(const_cast<char*>(word.c_str()));
+  for (const std::string& word : command) arguments.push_back(const_cast<char*>(word.c_str()));
   arguments.push_back(nullptr);
   execvp(arguments[0], arguments.data());
   _exit(127);
@@ -51,8 +51,8 @@ int open_pipe(const std::string& path) {
 // Sums the threads' nanosecond counters, which are more precise than the ticks in /proc/PID/stat.
 double cpu_s(const std::filesystem::path& process) {
   double nanoseconds = 0;
-  std::error_code gone;
-  for (const auto& thread : std::filesystem::directory_iterator(process / "task", gone)) {
+  std::error_code ignored;
+  for (const auto& thread : std::filesystem::directory_iterator(process / "task", ignored)) {
     double one = 0;
     if (std::ifstream(thread.path() / "schedstat") >> one) nanoseconds += one;
   }
@@ -61,8 +61,8 @@ double cpu_s(const std::filesystem::path& process) {
 
 double children_cpu_s(const std::filesystem::path& process) {
   double sum = 0;
-  std::error_code gone;
-  for (const auto& thread : std::filesystem::directory_iterator(process / "task", gone)) {
+  std::error_code ignored;
+  for (const auto& thread : std::filesystem::directory_iterator(process / "task", ignored)) {
     std::ifstream children(thread.path() / "children");
     for (std::string child; children >> child;) {
       const auto path = std::filesystem::path("/proc") / child;
@@ -74,13 +74,13 @@ double children_cpu_s(const std::filesystem::path& process) {
 
 }  // namespace
 
-Program::Program(const std::vector<std::string>& words, const std::string& log) : log_(log) {
+Subprocess::Subprocess(const std::vector<std::string>& command, const std::string& log) : log_(log) {
   process_ = fork();
-  if (process_ < 0) fail("bench: cannot start {}: {}", words.front(), std::strerror(errno));
-  if (process_ == 0) become(words, log);
+  if (process_ < 0) fail("bench: cannot start {}: {}", command.front(), std::strerror(errno));
+  if (process_ == 0) exec_child(command, log);
 }
 
-Program::~Program() {
+Subprocess::~Subprocess() {
   if (process_ < 0) return;
   kill(process_, SIGTERM);
   for (int waited = 0; waited < grace_ms; waited += 10) {
@@ -91,12 +91,12 @@ Program::~Program() {
   waitpid(process_, nullptr, 0);
 }
 
-bool Program::ended() {
+bool Subprocess::has_exited() {
   if (process_ > 0 && waitpid(process_, nullptr, WNOHANG) == process_) process_ = -1;
   return process_ < 0;
 }
 
-int Program::wait() {
+int Subprocess::wait() {
   int status = 0;
   while (waitpid(process_, &status, 0) < 0 && errno == EINTR) {
   }
@@ -104,59 +104,60 @@ int Program::wait() {
   return WIFEXITED(status) ? WEXITSTATUS(status) : -1;
 }
 
-std::string Program::last_words() const {
+std::string Subprocess::log_tail() const {
   std::ifstream file(log_, std::ios::ate);
   const std::streamoff size = file.tellg();
   if (size <= 0) return "(no output)";
-  file.seekg(std::max<std::streamoff>(0, size - shown));
+  file.seekg(std::max<std::streamoff>(0, size - log_tail_bytes));
   return {std::istreambuf_iterator<char>(file), {}};
 }
 
-Ranks::Ranks(std::string name, int count) : name_(std::move(name)), pipes_(static_cast<std::size_t>(count)) {
+RankPipes::RankPipes(std::string name, int count)
+    : name_(std::move(name)), pipes_(static_cast<std::size_t>(count)) {
   std::signal(SIGPIPE, SIG_IGN);
   for (std::size_t rank = 0; rank < pipes_.size(); ++rank) {
-    pipes_[rank].to = open_pipe(folder() + "/to-" + std::to_string(rank));
-    pipes_[rank].from = open_pipe(folder() + "/from-" + std::to_string(rank));
+    pipes_[rank].to = open_pipe(directory() + "/to-" + std::to_string(rank));
+    pipes_[rank].from = open_pipe(directory() + "/from-" + std::to_string(rank));
   }
 }
 
-Ranks::~Ranks() {
+RankPipes::~RankPipes() {
   for (const Pipes& pipes : pipes_) {
     close(pipes.to);
     close(pipes.from);
   }
 }
 
-void Ranks::await(Program& program) {
-  program_ = &program;
-  for (int rank = 0; rank < static_cast<int>(pipes_.size()); ++rank) (void)answer(rank);
+void RankPipes::wait_ready(Subprocess& process) {
+  process_ = &process;
+  for (int rank = 0; rank < static_cast<int>(pipes_.size()); ++rank) (void)read_reply(rank);
 }
 
-std::vector<nlohmann::json> Ranks::ask(const std::string& order) {
-  const std::string line = order + '\n';
+std::vector<nlohmann::json> RankPipes::request(const std::string& command) {
+  const std::string line = command + '\n';
   for (const Pipes& pipes : pipes_) {
     if (write(pipes.to, line.data(), line.size()) < 0) fail("bench: {}: {}", name_, std::strerror(errno));
   }
-  std::vector<nlohmann::json> answers;
-  for (int rank = 0; rank < static_cast<int>(pipes_.size()); ++rank) answers.push_back(answer(rank));
-  return answers;
+  std::vector<nlohmann::json> replies;
+  for (int rank = 0; rank < static_cast<int>(pipes_.size()); ++rank) replies.push_back(read_reply(rank));
+  return replies;
 }
 
-nlohmann::json Ranks::answer(int rank) {
+nlohmann::json RankPipes::read_reply(int rank) {
   Pipes& pipes = pipes_[static_cast<std::size_t>(rank)];
   const auto begin = Clock::now();
   std::size_t end = std::string::npos;
   while ((end = pipes.unread.find('\n')) == std::string::npos) {
     pollfd ready{pipes.from, POLLIN, 0};
-    if (poll(&ready, 1, polled_ms) > 0) {
+    if (poll(&ready, 1, poll_interval_ms) > 0) {
       char text[4096];
       const ssize_t got = read(pipes.from, text, sizeof text);
       if (got > 0) pipes.unread.append(text, static_cast<std::size_t>(got));
-    } else if (program_->ended()) {
-      fail("bench: {} exited before rank {} replied:\n{}", name_, rank, program_->last_words());
+    } else if (process_->has_exited()) {
+      fail("bench: {} exited before rank {} replied:\n{}", name_, rank, process_->log_tail());
     } else if (Clock::now() - begin > deadline) {
       fail("bench: rank {} of {} did not reply within {} s:\n{}", rank, name_, deadline.count(),
-           program_->last_words());
+           process_->log_tail());
     }
   }
   const auto document = nlohmann::json::parse(pipes.unread.substr(0, end));
@@ -165,10 +166,10 @@ nlohmann::json Ranks::answer(int rank) {
   return document;
 }
 
-double Ranks::seconds(const std::string& operation, std::size_t bytes, long rounds, long batches) {
-  const auto answers = ask(fmt::format("run {} {} {} {}", operation, bytes, rounds, batches));
+double RankPipes::seconds(const std::string& operation, std::size_t bytes, long rounds, long batches) {
+  const auto replies = request(fmt::format("run {} {} {} {}", operation, bytes, rounds, batches));
   std::vector<double> slowest(static_cast<std::size_t>(batches), 0);
-  for (const auto& one : answers) {
+  for (const auto& one : replies) {
     for (std::size_t k = 0; k < slowest.size(); ++k) {
       slowest[k] = std::max(slowest[k], one.at("seconds").at(k).get<double>());
     }
@@ -176,9 +177,9 @@ double Ranks::seconds(const std::string& operation, std::size_t bytes, long roun
   return median(slowest) / static_cast<double>(rounds);
 }
 
-double Ranks::deviation(const std::string& operation, std::size_t bytes) {
+double RankPipes::max_error(const std::string& operation, std::size_t bytes) {
   double worst = 0;
-  for (const auto& one : ask(fmt::format("check {} {}", operation, bytes))) {
+  for (const auto& one : request(fmt::format("check {} {}", operation, bytes))) {
     worst = std::max(worst, one.at("max_error").get<double>());
   }
   return worst;

@@ -8,25 +8,25 @@
 #include <string>
 #include <vector>
 
-#include "bench/duel.h"
-#include "bench/work_folder.h"
+#include "bench/paired.h"
+#include "bench/temp_directory.h"
 
 namespace tacit::bench {
 
 // A child process that is terminated when this object is destroyed or this process dies.
-class Program {
+class Subprocess {
  public:
   // Redirects the output to the file `log`.
-  Program(const std::vector<std::string>& words, const std::string& log);
-  ~Program();
-  Program(const Program&) = delete;
-  Program& operator=(const Program&) = delete;
+  Subprocess(const std::vector<std::string>& command, const std::string& log);
+  ~Subprocess();
+  Subprocess(const Subprocess&) = delete;
+  Subprocess& operator=(const Subprocess&) = delete;
 
-  [[nodiscard]] bool ended();
+  [[nodiscard]] bool has_exited();
   // Waits for the process and returns its exit code, or -1 if a signal killed it.
   int wait();
   // Returns the end of the log.
-  [[nodiscard]] std::string last_words() const;
+  [[nodiscard]] std::string log_tail() const;
 
  private:
   pid_t process_ = -1;
@@ -34,36 +34,36 @@ class Program {
 };
 
 // A directory with two named pipes per rank (to-0, from-0, ...) that carry the protocol of commands.h.
-class Ranks {
+class RankPipes {
  public:
-  Ranks(std::string name, int count);
-  ~Ranks();
-  Ranks(const Ranks&) = delete;
-  Ranks& operator=(const Ranks&) = delete;
+  RankPipes(std::string name, int count);
+  ~RankPipes();
+  RankPipes(const RankPipes&) = delete;
+  RankPipes& operator=(const RankPipes&) = delete;
 
-  [[nodiscard]] const std::string& folder() const { return folder_.path().native(); }
+  [[nodiscard]] const std::string& directory() const { return directory_.path().native(); }
   [[nodiscard]] int count() const { return static_cast<int>(pipes_.size()); }
-  // Waits until all ranks, which `program` started, are ready.
-  void await(Program& program);
+  // Waits until all ranks, which `process` started, are ready.
+  void wait_ready(Subprocess& process);
   // Sends a command to all ranks and returns their replies. Throws Error if a rank does not reply.
-  std::vector<nlohmann::json> ask(const std::string& order);
+  std::vector<nlohmann::json> request(const std::string& command);
 
   // Returns the time per round: the median over batches of the slowest rank's time.
   double seconds(const std::string& operation, std::size_t bytes, long rounds, long batches);
   // Returns the largest relative error on any rank after one round.
-  double deviation(const std::string& operation, std::size_t bytes);
+  double max_error(const std::string& operation, std::size_t bytes);
 
  private:
   struct Pipes {
     int to = -1, from = -1;
     std::string unread;
   };
-  [[nodiscard]] nlohmann::json answer(int rank);
+  [[nodiscard]] nlohmann::json read_reply(int rank);
 
   std::string name_;
-  WorkFolder folder_;
+  TempDirectory directory_;
   std::vector<Pipes> pipes_;
-  Program* program_ = nullptr;
+  Subprocess* process_ = nullptr;
 };
 
 // Calls `measure`, which returns seconds, and adds the CPU time that live descendant processes used

@@ -8,14 +8,14 @@
 namespace tacit::bench {
 namespace {
 
-constexpr double frames = 1448.0 / 1514.0;  // payload fraction of a full Ethernet frame with TCP
-constexpr double tolerated = 0.03;
-constexpr double probing_s = 0.5;
-constexpr int most_probes = 5;
-constexpr double limited_by_processor = 2.5e8;  // bytes per second
-constexpr double unlimited_probe = 1e9;         // bytes
-constexpr double burst = 72000;                 // token bucket size in bytes; see scripts/inside/link
-constexpr double bursts = 50;                   // minimum probe size, in bursts
+constexpr double payload_fraction = 1448.0 / 1514.0;  // payload fraction of a full Ethernet frame with TCP
+constexpr double goodput_tolerance = 0.03;
+constexpr double probe_seconds = 0.5;
+constexpr int max_probes = 5;
+constexpr double cpu_bound_rate = 2.5e8;  // bytes per second
+constexpr double unlimited_probe = 1e9;   // bytes
+constexpr double burst = 72000;           // token bucket size in bytes; see scripts/inside/link
+constexpr double bursts = 50;             // minimum probe size, in bursts
 
 double bytes_per_s(const std::string& rate) {
   if (rate == "none") return 0;
@@ -25,51 +25,51 @@ double bytes_per_s(const std::string& rate) {
 
 }  // namespace
 
-LinkedHosts::LinkedHosts(int count, const std::vector<std::string>& jobs, const std::string& task)
+EmulatedHosts::EmulatedHosts(int count, const std::vector<std::string>& jobs, const std::string& task)
     : count_(count), links_("links", 1) {
-  std::vector<std::string> words = {TACIT_SOURCE_DIR "/scripts/hosts",
-                                    "-n",
-                                    std::to_string(count),
-                                    "--",
-                                    "env",
-                                    "LINKS=" + links_.folder(),
-                                    "PROGRAMS=" TACIT_BENCH_FOLDER,
-                                    "TASK=" + task};
+  std::vector<std::string> command = {TACIT_SOURCE_DIR "/scripts/hosts",
+                                      "-n",
+                                      std::to_string(count),
+                                      "--",
+                                      "env",
+                                      "LINKS=" + links_.directory(),
+                                      "PROGRAMS=" TACIT_BENCH_FOLDER,
+                                      "TASK=" + task};
   for (const std::string& name : jobs) {
-    jobs_[name] = std::make_unique<Ranks>(name, count);
-    words.push_back(name + "=" + jobs_[name]->folder());
+    jobs_[name] = std::make_unique<RankPipes>(name, count);
+    command.push_back(name + "=" + jobs_[name]->directory());
   }
-  words.emplace_back(TACIT_SOURCE_DIR "/bench/net/start-jobs");
-  program_ = std::make_unique<Program>(words, links_.folder() + "/log");
-  links_.await(*program_);
-  for (const auto& [name, ranks] : jobs_) ranks->await(*program_);
+  command.emplace_back(TACIT_SOURCE_DIR "/bench/net/start-jobs");
+  program_ = std::make_unique<Subprocess>(command, links_.directory() + "/log");
+  links_.wait_ready(*program_);
+  for (const auto& [name, ranks] : jobs_) ranks->wait_ready(*program_);
 }
 
-double LinkedHosts::probe() {
+double EmulatedHosts::probe() {
   const double sent =
-      rate_ > 0 ? std::max(probing_s * rate_, bursts * std::max(burst, rate_ / 1000)) : unlimited_probe;
-  return links_.ask(fmt::format("goodput {:.0f}", sent)).front().at("bytes_per_s").get<double>();
+      rate_ > 0 ? std::max(probe_seconds * rate_, bursts * std::max(burst, rate_ / 1000)) : unlimited_probe;
+  return links_.request(fmt::format("goodput {:.0f}", sent)).front().at("bytes_per_s").get<double>();
 }
 
 // Above a few Gbit/s the CPU is the bottleneck, so a lower goodput is accepted.
-void LinkedHosts::set_rate(const std::string& rate) {
-  (void)links_.ask("rate " + rate);
+void EmulatedHosts::set_rate(const std::string& rate) {
+  (void)links_.request("rate " + rate);
   rate_ = bytes_per_s(rate);
-  double off = 0;
-  for (int tries = 0; tries < most_probes; ++tries) {
+  double deviation = 0;
+  for (int tries = 0; tries < max_probes; ++tries) {
     goodput_ = probe();
-    off = rate_ > 0 ? goodput_ / (frames * rate_) - 1 : 0;
-    if (off <= tolerated && (off >= -tolerated || rate_ > limited_by_processor)) return;
+    deviation = rate_ > 0 ? goodput_ / (payload_fraction * rate_) - 1 : 0;
+    if (deviation <= goodput_tolerance && (deviation >= -goodput_tolerance || rate_ > cpu_bound_rate)) return;
   }
   fail("bench: {} links carry {:.4g} bytes/s, {:+.1f}% from the expected goodput", rate, goodput_,
-       100 * off);
+       100 * deviation);
 }
 
-std::vector<double> LinkedHosts::sent() {
-  return links_.ask("bytes").front().at("sent").get<std::vector<double>>();
+std::vector<double> EmulatedHosts::sent() {
+  return links_.request("bytes").front().at("sent").get<std::vector<double>>();
 }
 
-void LinkedHosts::require_sent(const std::vector<double>& before, double bytes) {
+void EmulatedHosts::require_sent(const std::vector<double>& before, double bytes) {
   const auto after = sent();
   for (std::size_t k = 0; k < before.size(); ++k) {
     if (after[k] - before[k] >= bytes) continue;
@@ -77,7 +77,7 @@ void LinkedHosts::require_sent(const std::vector<double>& before, double bytes) 
   }
 }
 
-Side LinkedHosts::counted(const JobSide& side, double bytes) {
+Side EmulatedHosts::with_traffic_check(const JobSide& side, double bytes) {
   return [this, side, bytes] {
     const auto before = sent();
     const Timing timing = side();

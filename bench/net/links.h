@@ -7,10 +7,10 @@
 
 namespace tacit::bench {
 
-class LinkedHosts {
+class EmulatedHosts {
  public:
   // `jobs` are the names that start-jobs accepts. `task` is the spec string for training jobs.
-  LinkedHosts(int count, const std::vector<std::string>& jobs, const std::string& task = "");
+  EmulatedHosts(int count, const std::vector<std::string>& jobs, const std::string& task = "");
 
   // Sets the link rate in tc syntax, or "none" for no limit. Throws Error if a TCP stream does not reach the
   // expected goodput.
@@ -20,9 +20,9 @@ class LinkedHosts {
   [[nodiscard]] double goodput() const { return goodput_; }
 
   // Wraps `side` so that it fails if a host sends fewer than `bytes` per round.
-  Side counted(const JobSide& side, double bytes);
+  Side with_traffic_check(const JobSide& side, double bytes);
 
-  [[nodiscard]] Ranks& job(const std::string& name) { return *jobs_.at(name); }
+  [[nodiscard]] RankPipes& job(const std::string& name) { return *jobs_.at(name); }
   // Returns the bytes that each host has sent so far.
   std::vector<double> sent();
   // Throws Error unless each host has sent at least `bytes` since sent() returned `before`.
@@ -34,9 +34,9 @@ class LinkedHosts {
 
   int count_;
   double rate_ = 0, goodput_ = 0;
-  Ranks links_;
-  std::map<std::string, std::unique_ptr<Ranks>> jobs_;
-  std::unique_ptr<Program> program_;
+  RankPipes links_;
+  std::map<std::string, std::unique_ptr<RankPipes>> jobs_;
+  std::unique_ptr<Subprocess> program_;
 };
 
 }  // namespace tacit::bench

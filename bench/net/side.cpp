@@ -11,12 +11,12 @@ namespace tacit::bench {
 namespace {
 
 constexpr double tolerance = 1e-5;
-constexpr long most_batches = 5;
-constexpr double look = 0.02;
+constexpr long max_batches = 5;
+constexpr double estimate_budget_s = 0.02;
 
 // Returns the number of rounds that take about `total_s`.
-long rounds_of(double once_s, double whole_s) {
-  return std::max(1L, std::lround(whole_s / std::max(once_s, 1e-9)));
+long rounds_of(double once_s, double total_s) {
+  return std::max(1L, std::lround(total_s / std::max(once_s, 1e-9)));
 }
 
 }  // namespace
@@ -26,27 +26,30 @@ std::string size_text(std::size_t bytes) {
   return bytes >= kib ? fmt::format("{} KiB", bytes / kib) : fmt::format("{} B", bytes);
 }
 
-double look_s(Ranks& ranks, const Task& task) {
-  const double once_s = ranks.seconds(task.operation, task.bytes, 1, 2);
-  if (once_s > look) return once_s;
-  return ranks.seconds(task.operation, task.bytes, std::min(rounds_of(once_s, look), 1000L), 3);
+double estimate_round_seconds(RankPipes& ranks, const Transfer& transfer) {
+  const double once_s = ranks.seconds(transfer.operation, transfer.bytes, 1, 2);
+  if (once_s > estimate_budget_s) return once_s;
+  return ranks.seconds(transfer.operation, transfer.bytes,
+                       std::min(rounds_of(once_s, estimate_budget_s), 1000L), 3);
 }
 
-JobSide::JobSide(Ranks& ranks, Task task, const Effort& effort) : ranks_(&ranks), task_(std::move(task)) {
-  const double off = ranks.deviation(task_.operation, task_.bytes);
-  if (!(off < tolerance)) {
-    fail("bench: {} of {} bytes has a relative error of {:.2g}", task_.operation, task_.bytes, off);
+JobSide::JobSide(RankPipes& ranks, Transfer transfer, const MeasureOptions& options)
+    : ranks_(&ranks), transfer_(std::move(transfer)) {
+  const double error = ranks.max_error(transfer_.operation, transfer_.bytes);
+  if (!(error < tolerance)) {
+    fail("bench: {} of {} bytes has a relative error of {:.2g}", transfer_.operation, transfer_.bytes, error);
   }
-  const double once_s = look_s(ranks, task_);
-  const double whole_s = effort.quick ? 0.02 : 0.25;
-  batches_ = std::clamp(std::lround(whole_s / once_s), 1L, most_batches);
-  rounds_ = rounds_of(once_s, whole_s / static_cast<double>(batches_));
+  const double once_s = estimate_round_seconds(ranks, transfer_);
+  const double total_s = options.quick ? 0.02 : 0.25;
+  batches_ = std::clamp(std::lround(total_s / once_s), 1L, max_batches);
+  rounds_ = rounds_of(once_s, total_s / static_cast<double>(batches_));
 }
 
 Timing JobSide::operator()() const {
   // Warm up: TCP resets its congestion window after an idle period, which does not occur in training.
-  if (rounds_ * batches_ == 1) (void)ranks_->seconds(task_.operation, task_.bytes, 1, 1);
-  return with_child_cpu([&] { return ranks_->seconds(task_.operation, task_.bytes, rounds_, batches_); });
+  if (rounds_ * batches_ == 1) (void)ranks_->seconds(transfer_.operation, transfer_.bytes, 1, 1);
+  return with_child_cpu(
+      [&] { return ranks_->seconds(transfer_.operation, transfer_.bytes, rounds_, batches_); });
 }
 
 }  // namespace tacit::bench

@@ -6,7 +6,7 @@
 #include <chrono>
 #include <string_view>
 
-#include "bench/net/orders.h"
+#include "bench/net/commands.h"
 
 namespace tacit::bench {
 namespace {
@@ -14,7 +14,7 @@ namespace {
 namespace nn = torch::nn;
 using torch::Tensor;
 
-constexpr long unmeasured = 3;  // steps
+constexpr long warmup_steps = 3;  // steps
 constexpr long images = 512;
 
 struct Fnn3 : nn::Module {
@@ -35,14 +35,14 @@ nn::Conv2d filter(long in, long out, long stride = 1) {
 struct Block : nn::Module {
   nn::Conv2d first, second;
   nn::BatchNorm2d first_norm, second_norm;
-  long missing;
+  long extra_channels;
 
   Block(long in, long out)
       : first(filter(in, out, out > in ? 2 : 1)),
         second(filter(out, out)),
         first_norm(out),
         second_norm(out),
-        missing(out - in) {
+        extra_channels(out - in) {
     register_module("first", first);
     register_module("second", second);
     register_module("first_norm", first_norm);
@@ -50,10 +50,10 @@ struct Block : nn::Module {
   }
   Tensor forward(const Tensor& x) {
     const Tensor inner = second_norm(second(torch::relu(first_norm(first(x)))));
-    if (missing == 0) return torch::relu(inner + x);
-    const Tensor fewer = x.slice(2, 0, {}, 2).slice(3, 0, {}, 2);
-    return torch::relu(inner +
-                       torch::constant_pad_nd(fewer, {0, 0, 0, 0, missing / 2, missing - missing / 2}));
+    if (extra_channels == 0) return torch::relu(inner + x);
+    const Tensor downsampled = x.slice(2, 0, {}, 2).slice(3, 0, {}, 2);
+    return torch::relu(inner + torch::constant_pad_nd(downsampled, {0, 0, 0, 0, extra_channels / 2,
+                                                                    extra_channels - extra_channels / 2}));
   }
 };
 
@@ -83,15 +83,15 @@ struct Resnet20 : nn::Module {
 
 // Returns the total time of the requested steps.
 template <class Network>
-double train(Network& network, const Order& order) {
-  torch::optim::SGD optimizer(network.parameters(), 0.01);
+double train(Network& model, const RankCommand& command) {
+  torch::optim::SGD optimizer(model.parameters(), 0.01);
   const Tensor pixels = torch::randn({images, 3, 32, 32}), labels = torch::randint(10, {images});
   auto begin = std::chrono::steady_clock::now();
-  for (long step = 0; step < unmeasured + order.rounds; ++step) {
-    if (step == unmeasured) begin = std::chrono::steady_clock::now();
-    const Tensor batch = torch::randint(images, {static_cast<long>(order.bytes)});
+  for (long step = 0; step < warmup_steps + command.rounds; ++step) {
+    if (step == warmup_steps) begin = std::chrono::steady_clock::now();
+    const Tensor batch = torch::randint(images, {static_cast<long>(command.bytes)});
     optimizer.zero_grad();
-    const Tensor loss = nn::functional::cross_entropy(network.forward(pixels.index_select(0, batch)),
+    const Tensor loss = nn::functional::cross_entropy(model.forward(pixels.index_select(0, batch)),
                                                       labels.index_select(0, batch));
     loss.backward();
     optimizer.step();
@@ -101,26 +101,26 @@ double train(Network& network, const Order& order) {
 }
 
 template <class Network>
-void serve(const std::string& folder) {
-  Network network;
-  Orders orders(folder, 0);
-  for (Order order; orders.next(order);) orders.tell({train(network, order)});
+void serve(const std::string& directory) {
+  Network model;
+  CommandChannel channel(directory, 0);
+  for (RankCommand command; channel.next(command);) channel.reply_seconds({train(model, command)});
 }
 
 }  // namespace
 }  // namespace tacit::bench
 
-int main(int count, char** words) {
+int main(int count, char** argv) {
   using namespace tacit::bench;
   if (count != 3) {
     fmt::print(stderr, "usage: plain_rank DIR fnn3|resnet20\n");
     return 2;
   }
   torch::set_num_threads(1);
-  if (std::string_view(words[2]) == "fnn3") {
-    serve<Fnn3>(words[1]);
+  if (std::string_view(argv[2]) == "fnn3") {
+    serve<Fnn3>(argv[1]);
   } else {
-    serve<Resnet20>(words[1]);
+    serve<Resnet20>(argv[1]);
   }
   return 0;
 }

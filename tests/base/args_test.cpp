@@ -3,45 +3,45 @@
 #include <gtest/gtest.h>
 
 #include "base/error.h"
-#include "refusal.h"
+#include "error_of.h"
 
 namespace tacit::args_test {
 namespace {
 
 // The arguments of a component with one parameter of each type.
-struct Everything {
+struct AllTypes {
   double density;
   long count;
   bool fast;
   std::string path, mode;
   std::vector<double> marks;
-  Spelled then;
+  Spec then;
 };
 
-Everything read(Args& args) {
-  Everything all;
-  all.density = args.number("density", 0.5, "Fraction to keep", share());
-  all.count = args.whole("count", required, "Number of items", at_least(1));
+AllTypes read(Args& args) {
+  AllTypes all;
+  all.density = args.number("density", 0.5, "Fraction to keep", positive_fraction());
+  all.count = args.integer("count", required, "Number of items", at_least(1));
   all.fast = args.flag("fast", false, "Fast mode");
   all.path = args.text("path", "here", "File path");
   all.mode = args.choice("mode", {"direct", "ring"}, "Routing mode");
-  all.marks = args.numbers("marks", std::vector<double>{1, 2}, "Positions", at_least(0));
+  all.marks = args.number_list("marks", std::vector<double>{1, 2}, "Positions", at_least(0));
   all.then = args.policy("then", "every(6)", "Next schedule");
-  args.done();
+  args.reject_unused();
   return all;
 }
 
-Everything read(std::string_view text) {
-  Args args(parse_spelled(text));
+AllTypes read(std::string_view text) {
+  Args args(parse_spec(text));
   return read(args);
 }
 
-std::string refusal(std::string_view text) {
-  return test::refusal_of([&] { return read(text); });
+std::string error_of(std::string_view text) {
+  return test::error_of([&] { return read(text); });
 }
 
 TEST(Args, UsesDefaultsForOmittedArguments) {
-  const Everything all = read("f(count=3)");
+  const AllTypes all = read("f(count=3)");
   EXPECT_EQ(all.density, 0.5);
   EXPECT_EQ(all.count, 3);
   EXPECT_FALSE(all.fast);
@@ -52,7 +52,7 @@ TEST(Args, UsesDefaultsForOmittedArguments) {
 }
 
 TEST(Args, AcceptsKeywordArgumentsInAnyOrder) {
-  const Everything all = read(
+  const AllTypes all = read(
       "f(then=warmup(steps=3, then=every(2)), marks=[3, 0.5], mode=ring, path=/a/b.csv, fast=true, "
       "count=2.0, density=1)");
   EXPECT_EQ(all.density, 1);
@@ -65,7 +65,7 @@ TEST(Args, AcceptsKeywordArgumentsInAnyOrder) {
 }
 
 TEST(Args, AcceptsPositionalArgumentsInDocumentedOrder) {
-  const Everything all = read("f(0.25, 7, true, \"my file\", mode=ring)");
+  const AllTypes all = read("f(0.25, 7, true, \"my file\", mode=ring)");
   EXPECT_EQ(all.density, 0.25);
   EXPECT_EQ(all.count, 7);
   EXPECT_TRUE(all.fast);
@@ -74,44 +74,47 @@ TEST(Args, AcceptsPositionalArgumentsInDocumentedOrder) {
 }
 
 TEST(Args, RejectsWrongType) {
-  EXPECT_EQ(refusal("f(many, 1)"), "f: density must be a number, got many");
-  EXPECT_EQ(refusal("f(count=2.5)"), "f: count must be an integer, got 2.5");
-  EXPECT_EQ(refusal("f(count=99999999999999999999)"), "f: count must be an integer, got 1e+20");
-  EXPECT_EQ(refusal("f(count=1, fast=1)"), "f: fast must be true or false, got 1");
-  EXPECT_EQ(refusal("f(count=1, path=3)"), "f: path must be a string, got 3");
-  EXPECT_EQ(refusal("f(count=1, path=g(3))"), "f: path must be a string, got g(3)");
-  EXPECT_EQ(refusal("f(count=1, marks=3)"), "f: marks must be a list like [1, 2], got 3");
-  EXPECT_EQ(refusal("f(count=1, marks=[a])"), "f: marks must be a list of numbers, got [a]");
-  EXPECT_EQ(refusal("f(count=1, then=6)"), "f: then must be a policy like every(6), got 6");
+  EXPECT_EQ(error_of("f(many, 1)"), "f: density must be a number, got many");
+  EXPECT_EQ(error_of("f(count=2.5)"), "f: count must be an integer, got 2.5");
+  EXPECT_EQ(error_of("f(count=99999999999999999999)"), "f: count must be an integer, got 1e+20");
+  EXPECT_EQ(error_of("f(count=1, fast=1)"), "f: fast must be true or false, got 1");
+  EXPECT_EQ(error_of("f(count=1, path=3)"), "f: path must be a string, got 3");
+  EXPECT_EQ(error_of("f(count=1, path=g(3))"), "f: path must be a string, got g(3)");
+  EXPECT_EQ(error_of("f(count=1, marks=3)"), "f: marks must be a list like [1, 2], got 3");
+  EXPECT_EQ(error_of("f(count=1, marks=[a])"), "f: marks must be a list of numbers, got [a]");
+  EXPECT_EQ(error_of("f(count=1, then=6)"), "f: then must be a policy like every(6), got 6");
 }
 
 TEST(Args, RejectsOutOfRangeValues) {
-  EXPECT_EQ(refusal("f(density=0, count=1)"), "f: density must be in (0, 1], got 0");
-  EXPECT_EQ(refusal("f(density=1.5, count=1)"), "f: density must be in (0, 1], got 1.5");
-  EXPECT_EQ(refusal("f(count=0)"), "f: count must be at least 1, got 0");
-  EXPECT_EQ(refusal("f(count=1, marks=[1, -1])"), "f: marks must be at least 0, got -1");
+  EXPECT_EQ(error_of("f(density=0, count=1)"), "f: density must be in (0, 1], got 0");
+  EXPECT_EQ(error_of("f(density=1.5, count=1)"), "f: density must be in (0, 1], got 1.5");
+  EXPECT_EQ(error_of("f(count=0)"), "f: count must be at least 1, got 0");
+  EXPECT_EQ(error_of("f(count=1, marks=[1, -1])"), "f: marks must be at least 0, got -1");
 }
 
 TEST(Args, RejectsUnknownNamesAndSuggestsClosest) {
-  EXPECT_EQ(refusal("f(count=1, densty=1)"), "f: unknown parameter 'densty', did you mean 'density'?");
-  EXPECT_EQ(refusal("f(count=1, zebra=1)"),
+  EXPECT_EQ(error_of("f(count=1, densty=1)"), "f: unknown parameter 'densty', did you mean 'density'?");
+  EXPECT_EQ(error_of("f(count=1, zebra=1)"),
             "f: unknown parameter 'zebra'; known: density, count, fast, path, mode, marks, then");
-  EXPECT_EQ(refusal("f(count=1, mode=rong)"), "f: 'rong' is not a valid value for mode, did you mean 'ring'?");
-  EXPECT_EQ(refusal("f(count=1, mode=sideways)"), "f: 'sideways' is not a valid value for mode; known: direct, ring");
+  EXPECT_EQ(error_of("f(count=1, mode=rong)"),
+            "f: 'rong' is not a valid value for mode, did you mean 'ring'?");
+  EXPECT_EQ(error_of("f(count=1, mode=sideways)"),
+            "f: 'sideways' is not a valid value for mode; known: direct, ring");
 }
 
 TEST(Args, RejectsMissingDuplicateAndExtraArguments) {
-  EXPECT_EQ(refusal("f"), "f: missing required argument count (Number of items); write f(count=...)");
-  EXPECT_EQ(refusal("f(count=1, count=2)"), "f: count (parameter 2) is given twice");
-  EXPECT_EQ(refusal("f(0.5, density=0.5, count=1)"), "f: density (parameter 1) is given twice");
-  EXPECT_EQ(refusal("f(count=1, 0.5)"), "f(count=1, 0.5): positional argument 0.5 follows a keyword argument; pass it by name");
-  EXPECT_EQ(refusal("f(0.5, 1, true, a, ring, [1], g, 8)"), "f: unexpected argument 8 (takes at most 7)");
+  EXPECT_EQ(error_of("f"), "f: missing required argument count (Number of items); write f(count=...)");
+  EXPECT_EQ(error_of("f(count=1, count=2)"), "f: count (parameter 2) is given twice");
+  EXPECT_EQ(error_of("f(0.5, density=0.5, count=1)"), "f: density (parameter 1) is given twice");
+  EXPECT_EQ(error_of("f(count=1, 0.5)"),
+            "f(count=1, 0.5): positional argument 0.5 follows a keyword argument; pass it by name");
+  EXPECT_EQ(error_of("f(0.5, 1, true, a, ring, [1], g, 8)"), "f: unexpected argument 8 (takes at most 7)");
 }
 
 TEST(Args, RejectsArgumentsIfThereAreNoParameters) {
-  Args args(parse_spelled("never(x=1)"));
+  Args args(parse_spec("never(x=1)"));
   try {
-    args.done();
+    args.reject_unused();
     FAIL();
   } catch (const Error& error) {
     EXPECT_STREQ(error.what(), "never: takes no parameters, got x");
@@ -119,35 +122,35 @@ TEST(Args, RejectsArgumentsIfThereAreNoParameters) {
 }
 
 TEST(Args, IntrospectionRecordsEveryParameter) {
-  Args args = Args::describing("f");
-  const Everything all = read(args);
+  Args args = Args::for_introspection("f");
+  const AllTypes all = read(args);
   EXPECT_EQ(all.count, 1) << "a required parameter evaluates to the smallest valid value";
   ASSERT_EQ(args.parameters().size(), 7u);
   const Parameter& density = args.parameters()[0];
   EXPECT_EQ(density.name, "density");
   EXPECT_EQ(density.type, "number");
-  EXPECT_EQ(density.fallback, "0.5");
+  EXPECT_EQ(density.default_value, "0.5");
   EXPECT_EQ(density.help, "Fraction to keep");
-  EXPECT_EQ(args.parameters()[1].fallback, "") << "required parameters have no default";
+  EXPECT_EQ(args.parameters()[1].default_value, "") << "required parameters have no default";
   EXPECT_EQ(args.parameters()[4].help, "Routing mode (direct | ring)");
-  EXPECT_EQ(args.parameters()[5].fallback, "[1, 2]");
-  EXPECT_EQ(args.parameters()[6].fallback, "every(6)");
+  EXPECT_EQ(args.parameters()[5].default_value, "[1, 2]");
+  EXPECT_EQ(args.parameters()[6].default_value, "every(6)");
 }
 
 TEST(Args, IntrospectionReturnsValidValuesForRequiredParameters) {
-  for (const Range range :
-       {Range{}, at_least(3), above(0), between(2, 5), share(), fraction(), Range{.high = -4}}) {
-    Args args = Args::describing("f");
-    EXPECT_TRUE(range.holds(args.number("x", required, "any", range))) << range.text();
+  for (const Range range : {Range{}, at_least(3), greater_than(0), between(2, 5), positive_fraction(),
+                            proper_fraction(), Range{.high = -4}}) {
+    Args args = Args::for_introspection("f");
+    EXPECT_TRUE(range.contains(args.number("x", required, "any", range))) << range.to_string();
   }
 }
 
 TEST(Range, FormatsItsBounds) {
-  EXPECT_EQ(share().text(), "in (0, 1]");
-  EXPECT_EQ(fraction().text(), "in [0, 1)");
-  EXPECT_EQ(at_least(1).text(), "at least 1");
-  EXPECT_EQ(above(0).text(), "greater than 0");
-  EXPECT_EQ((Range{.high = 3}.text()), "at most 3");
+  EXPECT_EQ(positive_fraction().to_string(), "in (0, 1]");
+  EXPECT_EQ(proper_fraction().to_string(), "in [0, 1)");
+  EXPECT_EQ(at_least(1).to_string(), "at least 1");
+  EXPECT_EQ(greater_than(0).to_string(), "greater than 0");
+  EXPECT_EQ((Range{.high = 3}.to_string()), "at most 3");
 }
 
 }  // namespace

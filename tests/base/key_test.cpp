@@ -8,13 +8,13 @@
 #include <set>
 #include <string>
 
-#include "places.h"
+#include "paths.h"
 
 namespace tacit::key_test {
 namespace {
 
 nlohmann::json golden() {
-  std::ifstream file(test::source("/tests/golden/key.json"));
+  std::ifstream file(test::source_path("/tests/golden/key.json"));
   return nlohmann::json::parse(file);
 }
 
@@ -58,20 +58,20 @@ TEST(Key, AdjacentKeysDoNotCollide) {
   EXPECT_EQ(seen.size(), 10 * 10 * 100);
 }
 
-constexpr std::uint64_t many = 1'000'000;
+constexpr std::uint64_t num_samples = 1'000'000;
 
 struct Moments {
   double mean = 0, square = 0, fourth = 0;
 };
 
-template <class Draw>
-Moments moments(Draw draw) {
+template <class Sampler>
+Moments moments(Sampler sampler) {
   Moments sum;
-  for (std::uint64_t i = 0; i < many; ++i) {
-    const double value = draw(i);
-    sum.mean += value / many;
-    sum.square += value * value / many;
-    sum.fourth += value * value * value * value / many;
+  for (std::uint64_t i = 0; i < num_samples; ++i) {
+    const double value = sampler(i);
+    sum.mean += value / num_samples;
+    sum.square += value * value / num_samples;
+    sum.fourth += value * value * value * value / num_samples;
   }
   return sum;
 }
@@ -91,11 +91,11 @@ TEST(Key, NormalHasExpectedMoments) {
 }
 
 // Chi-square with 99 degrees of freedom: mean 99, standard deviation 14.07.
-template <class Draw>
-double chi_square(Draw draw) {
+template <class Sampler>
+double chi_square(Sampler sampler) {
   std::array<double, 100> count{};
-  for (std::uint64_t i = 0; i < many; ++i) count[draw(i)] += 1;
-  const double expected = static_cast<double>(many) / count.size();
+  for (std::uint64_t i = 0; i < num_samples; ++i) count[sampler(i)] += 1;
+  const double expected = static_cast<double>(num_samples) / count.size();
   double sum = 0;
   for (const double c : count) sum += (c - expected) * (c - expected) / expected;
   return sum;
@@ -111,9 +111,10 @@ TEST(Key, PassesChiSquareTestAcrossIndicesAndKeys) {
 
 TEST(Key, ConsecutiveSamplesAreUncorrelated) {
   const Key key(11);
-  double neighbours = 0;
-  for (std::uint64_t i = 0; i < many; ++i) neighbours += (key.uniform(i) - 0.5) * (key.uniform(i + 1) - 0.5);
-  EXPECT_NEAR(neighbours / many, 0, 5 * 1e-3 / 12);
+  double covariance = 0;
+  for (std::uint64_t i = 0; i < num_samples; ++i)
+    covariance += (key.uniform(i) - 0.5) * (key.uniform(i + 1) - 0.5);
+  EXPECT_NEAR(covariance / num_samples, 0, 5 * 1e-3 / 12);
 }
 
 }  // namespace

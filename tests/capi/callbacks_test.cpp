@@ -45,7 +45,7 @@ class MinimalDevice {
  private:
   static MinimalDevice& self(void* user) { return *static_cast<MinimalDevice*>(user); }
   float* allocate(std::size_t size) {
-    auto memory = ops_.make(size * sizeof(float));
+    auto memory = ops_.allocate(size * sizeof(float));
     auto* data = reinterpret_cast<float*>(memory.get());
     allocations_[data] = std::move(memory);
     return data;

@@ -13,8 +13,8 @@
 
 #include "capi/rank.h"
 #include "job.h"
-#include "scratch_folder.h"
 #include "tacit/session.h"
+#include "temp_directory.h"
 
 namespace tacit::test::status_test {
 namespace {
@@ -39,8 +39,8 @@ std::vector<int> run_job(const TcpJob& job, const std::function<int(CapiRank& ru
     int status = TACIT_OK;
     {
       CapiRank run("parallel");
-      const auto spec =
-          fmt::format("tcp(nodes={},rank={},master=\"127.0.0.1\",port={}{})", job.size, rank, port, job.options);
+      const auto spec = fmt::format("tcp(nodes={},rank={},master=\"127.0.0.1\",port={}{})", job.size, rank,
+                                    port, job.options);
       tacit_set(run.session, "backend", spec.c_str());
       status = body(run, rank);
       if (status < 0) std::fprintf(stderr, "rank %d: %s\n", rank, tacit_last_error());
@@ -95,7 +95,7 @@ TEST(CapiStatus, InvalidArgumentDuringSetupIsRecoverable) {
 }
 
 TEST(CapiStatus, WrongCallOrderIsRecoverable) {
-  const ScratchFolder scratch;
+  const TempDirectory scratch;
   CapiRank run("parallel");
   EXPECT_EQ(run.step(), TACIT_ERROR_CALL_ORDER);
   ASSERT_EQ(tacit_start(run.session), TACIT_OK);
@@ -116,7 +116,7 @@ TEST(CapiStatus, WrongCallOrderIsRecoverable) {
 }
 
 TEST(CapiStatus, IoErrorIsRecoverable) {
-  const ScratchFolder scratch;
+  const TempDirectory scratch;
   const auto corrupt = scratch.write("corrupt", "not a checkpoint");
   CapiRank run("parallel");
   ASSERT_EQ(tacit_start(run.session), TACIT_OK);
@@ -127,7 +127,7 @@ TEST(CapiStatus, IoErrorIsRecoverable) {
 }
 
 TEST(CapiStatus, MissingCheckpointIsAnIoError) {
-  const ScratchFolder scratch;
+  const TempDirectory scratch;
   CapiRank run("parallel");
   ASSERT_EQ(tacit_set(run.session, "resume", scratch.path().c_str()), TACIT_OK);
   EXPECT_EQ(tacit_start(run.session), TACIT_ERROR_IO) << tacit_last_error();
@@ -181,7 +181,8 @@ TEST(CapiStatusOverTcp, KilledRankIsALostPeer) {
 }
 
 TEST(CapiStatusOverTcp, MissedHeartbeatsAreALostPeer) {
-  EXPECT_THAT(run_with_fault({3, ",heartbeat_timeout_s=1", 2}, [] { raise(SIGSTOP); }), Each(TACIT_ERROR_PEER_LOST));
+  EXPECT_THAT(run_with_fault({3, ",heartbeat_timeout_s=1", 2}, [] { raise(SIGSTOP); }),
+              Each(TACIT_ERROR_PEER_LOST));
 }
 
 TEST(CapiStatusOverTcp, ClosingWithoutEndIsALostPeer) {

@@ -17,37 +17,37 @@ using testing::HasSubstr;
 // Flags for a very short run.
 const std::vector<std::string> small = {"--task", "quadratic", "--nodes", "4", "--steps", "60"};
 
-std::vector<std::string> with(std::vector<std::string> words, const std::vector<std::string>& more) {
-  words.insert(words.end(), more.begin(), more.end());
-  return words;
+std::vector<std::string> with(std::vector<std::string> args, const std::vector<std::string>& extra) {
+  args.insert(args.end(), extra.begin(), extra.end());
+  return args;
 }
 
 // Returns the names of the files that only a completed run writes.
 std::vector<std::string> finished_files(const Program& tacit) {
   std::vector<std::string> names;
-  for (const auto& entry : std::filesystem::recursive_directory_iterator(tacit.folder().path())) {
+  for (const auto& entry : std::filesystem::recursive_directory_iterator(tacit.directory().path())) {
     const std::string name = entry.path().filename();
     if (name == "run.jsonl" || name == "metrics.csv" || name == "summary.json") names.push_back(name);
   }
   return names;
 }
 
-void expect_refused(const std::vector<std::string>& words, const std::string& part) {
+void expect_rejected(const std::vector<std::string>& args, const std::string& message) {
   const Program tacit;
-  const Ran ran = tacit(words);
-  EXPECT_EQ(ran.code, 2);
-  EXPECT_TRUE(ran.err.starts_with("tacit: ")) << ran.err;
-  EXPECT_EQ(std::count(ran.err.begin(), ran.err.end(), '\n'), 1) << ran.err;
-  EXPECT_THAT(ran.err, HasSubstr(part));
-  EXPECT_EQ(ran.out, "");
+  const ProcessResult result = tacit(args);
+  EXPECT_EQ(result.code, 2);
+  EXPECT_TRUE(result.err.starts_with("tacit: ")) << result.err;
+  EXPECT_EQ(std::count(result.err.begin(), result.err.end(), '\n'), 1) << result.err;
+  EXPECT_THAT(result.err, HasSubstr(message));
+  EXPECT_EQ(result.out, "");
   EXPECT_TRUE(finished_files(tacit).empty());
 }
 
 TEST(Run, WritesOutputFilesAndPrintsTheirLocation) {
   const Program tacit;
-  const Ran ran = tacit(with({"run", "--method", "gossip"}, small));
-  EXPECT_EQ(ran.code, 0) << ran.err;
-  EXPECT_THAT(ran.out, HasSubstr("results: runs/gossip-1"));
+  const ProcessResult result = tacit(with({"run", "--method", "gossip"}, small));
+  EXPECT_EQ(result.code, 0) << result.err;
+  EXPECT_THAT(result.out, HasSubstr("results: runs/gossip-1"));
   EXPECT_EQ(finished_files(tacit).size(), 2U);
 }
 
@@ -63,10 +63,11 @@ TEST(Run, PrintsOneJsonDocument) {
 
 TEST(Run, FlagsOverrideTheRecipe) {
   const Program tacit;
-  const json plan = json::parse(tacit(with({"run", "--method", "local", "--delay", "2", "--period", "5", "--lr",
-                                            "0.25", "--stop-check-every", "32", "--dry-run", "--json"},
-                                           small))
-                                    .out);
+  const json plan =
+      json::parse(tacit(with({"run", "--method", "local", "--delay", "2", "--period", "5", "--lr", "0.25",
+                              "--stop-check-every", "32", "--dry-run", "--json"},
+                             small))
+                      .out);
   EXPECT_EQ(plan["recipe"]["delay"], 2);
   EXPECT_EQ(plan["recipe"]["stop_check_every"], 32);
   EXPECT_EQ(plan["recipe"]["schedule"], "every(5)");
@@ -80,7 +81,7 @@ TEST(Run, DryRunReportsCostAndWritesNothing) {
   EXPECT_EQ(plan["messages_per_step"], 2);
   EXPECT_EQ(plan["bytes_per_step"], 2 * 4 * plan["parameters"].get<long>());
   EXPECT_EQ(plan["buffers"].size(), 2U);
-  EXPECT_FALSE(std::filesystem::exists(tacit.folder().path() / "runs"));
+  EXPECT_FALSE(std::filesystem::exists(tacit.directory().path() / "runs"));
 }
 
 TEST(Run, DryRunPredictsMessageCount) {
@@ -95,10 +96,11 @@ TEST(Run, DryRunPredictsMessageCount) {
 
 TEST(Run, StopsWhenTargetIsReached) {
   const Program tacit;
-  for (const char* goal : {"accuracy=0.3", "accuracy=0.6", "accuracy=0.7"}) {
-    const Ran ran = tacit({"run", "--nodes", "4", "--steps", "400", "--until", goal, "--json"});
-    ASSERT_EQ(ran.code, 0) << goal << ": " << ran.err;
-    const json summary = json::parse(ran.out);
+  for (const char* target : {"accuracy=0.3", "accuracy=0.6", "accuracy=0.7"}) {
+    const ProcessResult result =
+        tacit({"run", "--nodes", "4", "--steps", "400", "--until", target, "--json"});
+    ASSERT_EQ(result.code, 0) << target << ": " << result.err;
+    const json summary = json::parse(result.out);
     EXPECT_EQ(summary["stop_reason"], "target_reached");
     EXPECT_LT(summary["steps"], 400);
     EXPECT_GT(summary["reached_s"], 0);
@@ -107,51 +109,52 @@ TEST(Run, StopsWhenTargetIsReached) {
 
 TEST(Run, OverwritesFinishedRunOnlyWithForce) {
   const Program tacit;
-  const auto words = with({"run", "--out", "mine"}, small);
-  EXPECT_EQ(tacit(words).code, 0);
-  const Ran again = tacit(words);
+  const auto args = with({"run", "--out", "mine"}, small);
+  EXPECT_EQ(tacit(args).code, 0);
+  const ProcessResult again = tacit(args);
   EXPECT_EQ(again.code, 2);
   EXPECT_THAT(again.err, HasSubstr("--force"));
-  EXPECT_EQ(tacit(with(words, {"--force"})).code, 0);
+  EXPECT_EQ(tacit(with(args, {"--force"})).code, 0);
 }
 
 TEST(Run, ReadsARecipeFile) {
   const Program tacit;
-  tacit.folder().write("mine.toml", "topology = \"ring\"\ndelay = 1\n");
+  tacit.directory().write("mine.toml", "topology = \"ring\"\ndelay = 1\n");
   EXPECT_THAT(tacit(with({"run", "--method", "mine.toml"}, small)).out, HasSubstr("runs/mine-1"));
 }
 
 TEST(Run, StopsCleanlyOnSignal) {
   const Program tacit;
-  const Ran ran = tacit({"run", "--steps", "100000000", "--sample", "100", "--out", "mine"}, SIGINT);
-  EXPECT_EQ(ran.code, 130);
-  EXPECT_THAT(ran.out, HasSubstr("stopped"));
-  EXPECT_THAT(ScratchFolder::read(tacit.folder().path() / "mine/run.jsonl"),
+  const ProcessResult result =
+      tacit({"run", "--steps", "100000000", "--log-every", "100", "--out", "mine"}, SIGINT);
+  EXPECT_EQ(result.code, 130);
+  EXPECT_THAT(result.out, HasSubstr("stopped"));
+  EXPECT_THAT(TempDirectory::read(tacit.directory().path() / "mine/run.jsonl"),
               HasSubstr("\"stop_reason\":\"stopped\""));
   const Program other;
-  EXPECT_EQ(other({"run", "--steps", "100000000", "--sample", "100"}, SIGTERM).code, 143);
+  EXPECT_EQ(other({"run", "--steps", "100000000", "--log-every", "100"}, SIGTERM).code, 143);
 }
 
 TEST(Run, ResumedRunMatchesUninterruptedRun) {
   const Program tacit;
-  const std::vector<std::string> words = {"run",      "-n", "2",          "--steps", "1500",
-                                          "--sample", "5",  "--evaluate", "0"};
-  const Ran stopped = tacit(with(words, {"--out", "first"}), SIGINT);
+  const std::vector<std::string> args = {"run", "-n",           "2", "--steps", "1500", "--log-every",
+                                         "5",   "--eval-every", "0"};
+  const ProcessResult stopped = tacit(with(args, {"--out", "first"}), SIGINT);
   ASSERT_EQ(stopped.code, 130) << stopped.err;
   EXPECT_THAT(stopped.out, HasSubstr("--resume auto --out first"));
-  const json resumed = json::parse(tacit(with(words, {"--resume", "first", "--json"})).out);
-  const json whole = json::parse(tacit(with(words, {"--json"})).out);
-  EXPECT_EQ(resumed["loss"], whole["loss"]);
-  EXPECT_EQ(resumed["last"]["comm/consensus_distance"], whole["last"]["comm/consensus_distance"]);
+  const json resumed = json::parse(tacit(with(args, {"--resume", "first", "--json"})).out);
+  const json uninterrupted = json::parse(tacit(with(args, {"--json"})).out);
+  EXPECT_EQ(resumed["loss"], uninterrupted["loss"]);
+  EXPECT_EQ(resumed["last"]["comm/consensus_distance"], uninterrupted["last"]["comm/consensus_distance"]);
 }
 
 TEST(Compare, PrintsTableAndOutputDirectory) {
   const Program tacit;
-  const Ran ran = tacit(with({"compare"}, small));
-  EXPECT_EQ(ran.code, 0) << ran.err;
-  for (const char* part : {"parallel", "local", "gossip", "gossip-pga", "averaged", "16.7%", "run-time speedup",
-                           "best loss: ", "runs/compare-1"}) {
-    EXPECT_THAT(ran.out, HasSubstr(part));
+  const ProcessResult result = tacit(with({"compare"}, small));
+  EXPECT_EQ(result.code, 0) << result.err;
+  for (const char* message : {"parallel", "local", "gossip", "gossip-pga", "averaged", "16.7%",
+                              "run-time speedup", "best loss: ", "runs/compare-1"}) {
+    EXPECT_THAT(result.out, HasSubstr(message));
   }
   EXPECT_EQ(finished_files(tacit).size(), 9U);
 }
@@ -163,11 +166,11 @@ TEST(Compare, LabelsRunTimeAndTimeToLossSpeedupsDifferently) {
   const std::string terminal = tacit(with(args, {"--out", "results"})).out;
   EXPECT_THAT(terminal, HasSubstr("run-time speedup"));
   EXPECT_THAT(terminal, testing::Not(HasSubstr("speedup to")));
-  const std::string report = ScratchFolder::read(tacit.folder().path() / "results/report.html");
+  const std::string report = TempDirectory::read(tacit.directory().path() / "results/report.html");
   EXPECT_THAT(report, HasSubstr("speedup to loss "));
   EXPECT_THAT(report, testing::Not(HasSubstr("run-time speedup")));
 
-  const json summary = json::parse(ScratchFolder::read(tacit.folder().path() / "results/summary.json"));
+  const json summary = json::parse(TempDirectory::read(tacit.directory().path() / "results/summary.json"));
   const json& methods = summary["methods"];
   EXPECT_DOUBLE_EQ(methods[1]["speedup"].get<double>(),
                    methods[0]["time_s"].get<double>() / methods[1]["time_s"].get<double>());
@@ -176,8 +179,8 @@ TEST(Compare, LabelsRunTimeAndTimeToLossSpeedupsDifferently) {
 
 TEST(Compare, TunesEveryMethodOnTheSameGrid) {
   const Program tacit;
-  const auto words = with({"compare", "local", "gossip", "--tune", "lr=0.001..0.01x3", "--json"}, small);
-  const json document = json::parse(tacit(words).out);
+  const auto args = with({"compare", "local", "gossip", "--tune", "lr=0.001..0.01x3", "--json"}, small);
+  const json document = json::parse(tacit(args).out);
   ASSERT_EQ(document["methods"].size(), 2U);
   for (const json& method : document["methods"]) EXPECT_GE(method["tuned"]["trials"].size(), 3U);
 }
@@ -186,12 +189,12 @@ TEST(Compare, RepeatsWithSeveralSeeds) {
   const Program tacit;
   const json document = json::parse(tacit(with({"compare", "local", "--seeds", "3", "--json"}, small)).out);
   EXPECT_EQ(document["methods"][0]["runs"], 3);
-  EXPECT_TRUE(std::filesystem::exists(tacit.folder().path() / "runs/compare-1/local/seed-2/run.jsonl"));
+  EXPECT_TRUE(std::filesystem::exists(tacit.directory().path() / "runs/compare-1/local/seed-2/run.jsonl"));
 }
 
 TEST(Compare, WritesNoSummaryWhenInterrupted) {
   const Program tacit;
-  EXPECT_EQ(tacit({"compare", "--steps", "100000000", "--sample", "100"}, SIGINT).code, 130);
+  EXPECT_EQ(tacit({"compare", "--steps", "100000000", "--log-every", "100"}, SIGINT).code, 130);
   const auto names = finished_files(tacit);
   EXPECT_EQ(std::count(names.begin(), names.end(), "summary.json"), 0);
 }
@@ -237,22 +240,23 @@ TEST(Doctor, ReportsCoresAndBackends) {
 
 TEST(Reproduce, WritesCsvAndSvg) {
   const Program tacit;
-  const Ran ran = tacit({"reproduce", "figure1", "-n", "4,8", "--trials", "2", "--steps", "200", "--json"});
-  ASSERT_EQ(ran.code, 0) << ran.err;
-  const json found = json::parse(ran.out)["results"];
+  const ProcessResult result =
+      tacit({"reproduce", "figure1", "-n", "4,8", "--trials", "2", "--steps", "200", "--json"});
+  ASSERT_EQ(result.code, 0) << result.err;
+  const json found = json::parse(result.out)["results"];
   ASSERT_EQ(found.size(), 2U);
   EXPECT_EQ(found[1]["rows"].size(), 4U);
-  const auto folder = tacit.folder().path() / "runs/figure1-1";
-  EXPECT_TRUE(ScratchFolder::read(folder / "ring.svg").ends_with("</svg>\n"));
-  EXPECT_THAT(ScratchFolder::read(folder / "ring.csv"), HasSubstr("\n\"ring\",8,\"gossip-pga\",0,200,"));
+  const auto directory = tacit.directory().path() / "runs/figure1-1";
+  EXPECT_TRUE(TempDirectory::read(directory / "ring.svg").ends_with("</svg>\n"));
+  EXPECT_THAT(TempDirectory::read(directory / "ring.csv"), HasSubstr("\n\"ring\",8,\"gossip-pga\",0,200,"));
 }
 
 // Runs the full experiment at its smallest node count.
 TEST(Reproduce, Figure1MatchesReferenceValuesOnTwentyNodes) {
   const Program tacit;
-  const Ran ran = tacit({"reproduce", "figure1", "-n", "20", "--json"});
-  ASSERT_EQ(ran.code, 0) << ran.err;
-  const json found = json::parse(ran.out)["results"][0];
+  const ProcessResult result = tacit({"reproduce", "figure1", "-n", "20", "--json"});
+  ASSERT_EQ(result.code, 0) << result.err;
+  const json found = json::parse(result.out)["results"][0];
   ASSERT_EQ(found["claims"].size(), 16U + 3U);
   for (const json& claim : found["claims"]) EXPECT_TRUE(claim["as_expected"]) << claim;
   const char* stage = "transient stage, 10 %";
@@ -261,9 +265,10 @@ TEST(Reproduce, Figure1MatchesReferenceValuesOnTwentyNodes) {
 
 TEST(Reproduce, Table5ReportsStepTimes) {
   const Program tacit;
-  const Ran ran = tacit({"reproduce", "table5", "-n", "4", "--trials", "2", "--steps", "200", "--json"});
-  ASSERT_EQ(ran.code, 0) << ran.err;
-  const json found = json::parse(ran.out)["results"];
+  const ProcessResult result =
+      tacit({"reproduce", "table5", "-n", "4", "--trials", "2", "--steps", "200", "--json"});
+  ASSERT_EQ(result.code, 0) << result.err;
+  const json found = json::parse(result.out)["results"];
   ASSERT_EQ(found.size(), 2U);
   EXPECT_EQ(found[0]["rows"][1]["method"], "gossip");
   EXPECT_GT(found[0]["rows"][1]["us/step"], 0);
@@ -271,69 +276,69 @@ TEST(Reproduce, Table5ReportsStepTimes) {
 
 TEST(Help, IsPrintedWithoutArgumentsAndByHelpCommand) {
   const Program tacit;
-  const std::string help = tacit({"--help"}).out, help_of_run = tacit({"run", "--help"}).out;
+  const std::string help = tacit({"--help"}).out, run_help = tacit({"run", "--help"}).out;
   EXPECT_THAT(help, HasSubstr("compare"));
-  EXPECT_THAT(help_of_run, HasSubstr("--topology"));
-  for (const auto& [words, text] : std::vector<std::pair<std::vector<std::string>, std::string>>{
-           {{}, help}, {{"help"}, help}, {{"help", "run"}, help_of_run}}) {
-    const Ran ran = tacit(words);
-    EXPECT_EQ(ran.code, 0) << ran.err;
-    EXPECT_EQ(ran.out, text);
+  EXPECT_THAT(run_help, HasSubstr("--topology"));
+  for (const auto& [args, text] : std::vector<std::pair<std::vector<std::string>, std::string>>{
+           {{}, help}, {{"help"}, help}, {{"help", "run"}, run_help}}) {
+    const ProcessResult result = tacit(args);
+    EXPECT_EQ(result.code, 0) << result.err;
+    EXPECT_EQ(result.out, text);
   }
 }
 
 TEST(BadInput, IsRejectedWithOneLineError) {
-  expect_refused({"rnu"}, "did you mean 'run'?");
-  expect_refused({"help", "rnu"}, "did you mean 'run'?");
-  expect_refused({"run", "compare"}, "unexpected argument 'compare'");
-  expect_refused({"run", "--topolgy", "ring"}, "did you mean '--topology'?");
-  expect_refused({"run", "--topology", "rign"}, "did you mean 'ring'?");
-  expect_refused({"run", "--method", "gosip"}, "did you mean 'gossip'?");
-  expect_refused({"run", "--steps", "many"}, "--steps");
-  expect_refused({"run", "--steps", "0"}, "at least 1");
-  expect_refused({"run", "--delay", "soon"}, "integer");
-  expect_refused({"run", "--nodes", "0"}, "nodes must be");
-  expect_refused({"run", "--topology", "hypercube", "--nodes", "6"}, "power of two");
-  expect_refused({"topology", "hypercube", "--nodes", "6"}, "power of two");
-  expect_refused({"run", "--until", "speed=3"}, "loss=0.2");
-  expect_refused({"compare", "--tune", "lrr=0.1..1x3"}, "did you mean 'lr'?");
-  expect_refused({"compare", "--tune", "lr=0.1"}, "lr=0.01..1x7");
-  expect_refused({"reproduce", "figure1", "--variant", "rang"}, "did you mean 'ring'?");
+  expect_rejected({"rnu"}, "did you mean 'run'?");
+  expect_rejected({"help", "rnu"}, "did you mean 'run'?");
+  expect_rejected({"run", "compare"}, "unexpected argument 'compare'");
+  expect_rejected({"run", "--topolgy", "ring"}, "did you mean '--topology'?");
+  expect_rejected({"run", "--topology", "rign"}, "did you mean 'ring'?");
+  expect_rejected({"run", "--method", "gosip"}, "did you mean 'gossip'?");
+  expect_rejected({"run", "--steps", "many"}, "--steps");
+  expect_rejected({"run", "--steps", "0"}, "at least 1");
+  expect_rejected({"run", "--delay", "soon"}, "integer");
+  expect_rejected({"run", "--nodes", "0"}, "nodes must be");
+  expect_rejected({"run", "--topology", "hypercube", "--nodes", "6"}, "power of two");
+  expect_rejected({"topology", "hypercube", "--nodes", "6"}, "power of two");
+  expect_rejected({"run", "--until", "speed=3"}, "loss=0.2");
+  expect_rejected({"compare", "--tune", "lrr=0.1..1x3"}, "did you mean 'lr'?");
+  expect_rejected({"compare", "--tune", "lr=0.1"}, "lr=0.01..1x7");
+  expect_rejected({"reproduce", "figure1", "--variant", "rang"}, "did you mean 'ring'?");
 }
 
 TEST(BadInput, UnwritableDirectoryIsRejectedBeforeTraining) {
-  expect_refused({"run", "--out", "/proc/none/here"}, "--out");
-  expect_refused({"compare", "--out", "/proc/none/here"}, "--out");
-  expect_refused({"reproduce", "figure1", "--out", "/proc/none/here"}, "--out");
+  expect_rejected({"run", "--out", "/proc/none/here"}, "--out");
+  expect_rejected({"compare", "--out", "/proc/none/here"}, "--out");
+  expect_rejected({"reproduce", "figure1", "--out", "/proc/none/here"}, "--out");
 }
 
 TEST(BadInput, RunLogWithOldFormatVersionIsRejected) {
   const Program tacit;
-  tacit.folder().write("old/run.jsonl", "{\"type\":\"run\",\"method\":\"local\",\"task\":\"mlp\"}\n");
+  tacit.directory().write("old/run.jsonl", "{\"type\":\"run\",\"method\":\"local\",\"task\":\"mlp\"}\n");
   for (const char* command : {"report", "watch", "evaluate"}) {
-    const Ran ran = tacit({command, "old"});
-    EXPECT_EQ(ran.code, 2) << command;
-    EXPECT_THAT(ran.err, HasSubstr("has format version 1")) << command;
+    const ProcessResult result = tacit({command, "old"});
+    EXPECT_EQ(result.code, 2) << command;
+    EXPECT_THAT(result.err, HasSubstr("has format version 1")) << command;
   }
 }
 
-void expect_file_refused(const std::string& name, const std::string& text, const std::string& part) {
+void expect_file_rejected(const std::string& name, const std::string& text, const std::string& message) {
   const Program tacit;
-  tacit.folder().write(name, text);
+  tacit.directory().write(name, text);
   const bool recipe = name.ends_with(".toml");
-  const Ran ran =
+  const ProcessResult result =
       recipe ? tacit({"run", "--method", name}) : tacit({"run", "--task", "libsvm(path=\"" + name + "\")"});
-  EXPECT_EQ(ran.code, 2);
-  EXPECT_EQ(std::count(ran.err.begin(), ran.err.end(), '\n'), 1) << ran.err;
-  EXPECT_THAT(ran.err, HasSubstr(part));
+  EXPECT_EQ(result.code, 2);
+  EXPECT_EQ(std::count(result.err.begin(), result.err.end(), '\n'), 1) << result.err;
+  EXPECT_THAT(result.err, HasSubstr(message));
   EXPECT_TRUE(finished_files(tacit).empty());
 }
 
 TEST(BadInput, ErrorNamesFileAndLine) {
-  expect_file_refused("cut.toml", "topology = \"ring\"\nschedule = \"every(", "cut.toml, line 2");
-  expect_file_refused("key.toml", "delay = 1\ntopolgy = \"ring\"\n", "did you mean 'topology'?");
-  expect_file_refused("type.toml", "delay = \"one\"\n", "integer");
-  expect_file_refused("data.svm", "+1 1:0.5 2:1\n-1 1:nan 2:0.5\n", "data.svm");
+  expect_file_rejected("cut.toml", "topology = \"ring\"\nschedule = \"every(", "cut.toml, line 2");
+  expect_file_rejected("key.toml", "delay = 1\ntopolgy = \"ring\"\n", "did you mean 'topology'?");
+  expect_file_rejected("type.toml", "delay = \"one\"\n", "integer");
+  expect_file_rejected("data.svm", "+1 1:0.5 2:1\n-1 1:nan 2:0.5\n", "data.svm");
 }
 
 }  // namespace

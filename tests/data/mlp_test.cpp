@@ -4,20 +4,20 @@
 #include <set>
 
 #include "data/clusters.h"
-#include "task/task.h"
+#include "tasks/task.h"
 
 namespace tacit::mlp_test {
 namespace {
 
 TEST(Clusters, IidFractionControlsClassDistribution) {
   const data::Clusters clusters;
-  const auto classes = [&](double mix) {
-    const auto own = draw_clusters(clusters, Key(1), Key(2), {4000, 3, 16, mix});
-    std::vector<double> share(10);
-    for (const int label : own.labels) share[static_cast<std::size_t>(label)] += 1.0 / 4000;
-    return share;
+  const auto classes = [&](double iid_fraction) {
+    const auto shard = sample_clusters(clusters, Key(1), Key(2), {4000, 3, 16, iid_fraction});
+    std::vector<double> fraction(10);
+    for (const int label : shard.labels) fraction[static_cast<std::size_t>(label)] += 1.0 / 4000;
+    return fraction;
   };
-  for (const double share : classes(1)) EXPECT_NEAR(share, 0.1, 0.03);
+  for (const double fraction : classes(1)) EXPECT_NEAR(fraction, 0.1, 0.03);
   // Node 3 of 16 covers the range [1.875, 2.5) of the ten classes.
   EXPECT_NEAR(classes(0)[1], 0.2, 0.03);
   EXPECT_NEAR(classes(0)[2], 0.8, 0.03);
@@ -29,22 +29,22 @@ TEST(Clusters, CoversAllClassesForAnyNodeCount) {
   for (const int nodes : {1, 3, 10, 16, 64}) {
     std::set<int> seen;
     for (int node = 0; node < nodes; ++node) {
-      const auto own =
-          draw_clusters(clusters, Key(1), Key(2).at(static_cast<std::uint64_t>(node)), {200, node, nodes, 0});
-      seen.insert(own.labels.begin(), own.labels.end());
+      const auto shard = sample_clusters(clusters, Key(1), Key(2).at(static_cast<std::uint64_t>(node)),
+                                         {200, node, nodes, 0});
+      seen.insert(shard.labels.begin(), shard.labels.end());
     }
     EXPECT_EQ(seen.size(), 10U) << nodes << " nodes";
   }
 }
 
-double accuracy_after(const std::string& spelling, int nodes, long steps) {
-  const auto task = tasks().make(spelling);
-  const auto work = task->on(nodes, Key(1));
-  std::vector<std::byte> memory(task->scratch());
+double accuracy_after(const std::string& spec, int nodes, long steps) {
+  const auto task = tasks().make(spec);
+  const auto work = task->shard(nodes, Key(1));
+  std::vector<std::byte> memory(task->scratch_bytes());
   std::vector<float> x(task->layout().size());
   std::vector<float> g(x.size());
   std::vector<float> mean(x.size());
-  task->start(Key(1), x);
+  task->initialize(Key(1), x);
   for (long step = 0; step < steps; ++step) {
     std::fill(mean.begin(), mean.end(), 0.0F);
     for (int node = 0; node < nodes; ++node) {
@@ -53,7 +53,7 @@ double accuracy_after(const std::string& spelling, int nodes, long steps) {
     }
     for (std::size_t j = 0; j < x.size(); ++j) x[j] -= 0.2F * mean[j];
   }
-  const Score score = work->score(x, 0, 1, {memory});
+  const Score score = work->evaluate(x, 0, 1, {memory});
   return score.correct / score.count;
 }
 
@@ -69,14 +69,14 @@ TEST(Mlp, NeedsEnoughHiddenUnits) {
 
 TEST(Mlp, DecaysWeightsButNotBiases) {
   const Layout layout = tasks().make("mlp")->layout();
-  ASSERT_EQ(layout.parts.size(), 6U);
-  for (const Part& part : layout.parts) EXPECT_EQ(part.decay, part.name.front() == 'w') << part.name;
-  EXPECT_EQ(layout.parts[0].rows, 32U);
-  EXPECT_EQ(layout.parts[0].cols, 64U);
+  ASSERT_EQ(layout.tensors.size(), 6U);
+  for (const TensorInfo& part : layout.tensors) EXPECT_EQ(part.decay, part.name.front() == 'w') << part.name;
+  EXPECT_EQ(layout.tensors[0].rows, 32U);
+  EXPECT_EQ(layout.tensors[0].cols, 64U);
 }
 
 TEST(Mlp, RoundsUpStepsPerEpoch) {
-  EXPECT_EQ(tasks().make("mlp(samples=33)")->on(2, Key(0))->steps_per_epoch(), 2);
+  EXPECT_EQ(tasks().make("mlp(samples=33)")->shard(2, Key(0))->steps_per_epoch(), 2);
 }
 
 }  // namespace

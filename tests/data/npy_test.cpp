@@ -7,8 +7,8 @@
 #include "data/files.h"
 #include "data/images.h"
 #include "data/texts.h"
-#include "refusal.h"
-#include "scratch_folder.h"
+#include "error_of.h"
+#include "temp_directory.h"
 
 namespace tacit::data::npy_test {
 namespace {
@@ -17,23 +17,23 @@ using testing::ElementsAre;
 using testing::HasSubstr;
 
 std::string npy(const std::string& type, const std::string& shape, const std::string& data) {
-  const std::string head = "{'descr': '" + type + "', 'fortran_order': False, 'shape': " + shape + ", }\n";
-  return std::string("\x93NUMPY\x01\0", 8) + static_cast<char>(head.size()) + '\0' + head + data;
+  const std::string header = "{'descr': '" + type + "', 'fortran_order': False, 'shape': " + shape + ", }\n";
+  return std::string("\x93NUMPY\x01\0", 8) + static_cast<char>(header.size()) + '\0' + header + data;
 }
 
 std::string failure(const std::function<void()>& action) {
-  return test::refusal_of([&] { return action(); });
+  return test::error_of([&] { return action(); });
 }
 
 TEST(Npy, ParsesIntegersOfAnyWidth) {
   const auto values = [](const std::string& file) {
-    const Array array = parse_npy(file, "x");
+    const IntArrayView array = parse_npy(file, "x");
     std::vector<std::int64_t> all;
     for (std::size_t i = 0; i < array.size(); ++i) all.push_back(array[i]);
     return all;
   };
   const std::string bytes = npy("|u1", "(2, 3)", "\1\2\3\4\5\xff");
-  EXPECT_THAT(parse_npy(bytes, "x").lengths, ElementsAre(2, 3));
+  EXPECT_THAT(parse_npy(bytes, "x").shape, ElementsAre(2, 3));
   EXPECT_THAT(values(bytes), ElementsAre(1, 2, 3, 4, 5, 255));
   EXPECT_THAT(values(npy("<i2", "(2,)", std::string("\1\0\xff\xff", 4))), ElementsAre(1, -1));
   EXPECT_THAT(values(npy("<i8", "()", std::string("\7\0\0\0\0\0\0\0", 8))), ElementsAre(7));
@@ -53,17 +53,17 @@ TEST(Npy, RejectsSizeMismatchAndUnsupportedDtype) {
 class ArrayFiles : public testing::Test {
  protected:
   void write(const std::string& name, const std::string& bytes) {
-    std::ofstream(folder_.path() / name, std::ios::binary) << bytes;
+    std::ofstream(directory_.path() / name, std::ios::binary) << bytes;
   }
   void write_set(const std::string& name) {
     write(name + "-images.npy", npy("|u1", "(2, 2, 3)", "abcdefABCDEF"));
     write(name + "-labels.npy", npy("<i2", "(2,)", std::string("\1\0\0\0", 4)));
   }
-  [[nodiscard]] std::string source(const std::string& more) const {
-    return "arrays(path=\"" + folder_.path().string() + "\", height=2, width=3" + more + ")";
+  [[nodiscard]] std::string source(const std::string& extra_args) const {
+    return "arrays(path=\"" + directory_.path().string() + "\", height=2, width=3" + extra_args + ")";
   }
 
-  ScratchFolder folder_;
+  TempDirectory directory_;
 };
 
 TEST_F(ArrayFiles, LoadsImagesAndLabels) {
@@ -81,7 +81,7 @@ TEST_F(ArrayFiles, LoadsImagesAndLabels) {
 TEST_F(ArrayFiles, LoadsTokenIds) {
   write("train.npy", npy("|u1", "(4,)", "\1\2\3\4"));
   write("test.npy", npy("|u1", "(1,)", "\1"));
-  const std::string tokens = "tokens(path=\"" + folder_.path().string() + "\", vocab_size=";
+  const std::string tokens = "tokens(path=\"" + directory_.path().string() + "\", vocab_size=";
   EXPECT_THAT(text_sources().make(tokens + "5)")->load(Key(0)).train, ElementsAre(1, 2, 3, 4));
   EXPECT_THAT(failure([&] { (void)text_sources().make(tokens + "4)")->load(Key(0)); }),
               HasSubstr("train.npy contains 4, which is outside the range 0 to 3"));

@@ -20,12 +20,12 @@ TEST(Order, ShuffleIsPermutationForAnyLength) {
 TEST(Order, ShuffleIsUniform) {
   constexpr std::uint64_t count = 6;
   constexpr int keys = 6000;
-  std::vector<std::vector<int>> where(count, std::vector<int>(count));
+  std::vector<std::vector<int>> counts(count, std::vector<int>(count));
   for (int key = 0; key < keys; ++key) {
     for (std::uint64_t i = 0; i < count; ++i)
-      ++where[i][shuffled(Key(static_cast<std::uint64_t>(key)), count, i)];
+      ++counts[i][shuffled(Key(static_cast<std::uint64_t>(key)), count, i)];
   }
-  for (const auto& row : where) {
+  for (const auto& row : counts) {
     for (const int times : row) EXPECT_NEAR(times, keys / count, 5 * std::sqrt(keys / count));
   }
 }
@@ -34,8 +34,8 @@ TEST(Order, EachEpochHasNewPermutation) {
   std::vector<std::uint64_t> first;
   std::vector<std::uint64_t> second;
   for (std::uint64_t i = 0; i < 50; ++i) {
-    first.push_back(in_epochs(Key(1), 50, i));
-    second.push_back(in_epochs(Key(1), 50, 50 + i));
+    first.push_back(epoch_sample(Key(1), 50, i));
+    second.push_back(epoch_sample(Key(1), 50, 50 + i));
   }
   EXPECT_NE(first, second);
   std::sort(first.begin(), first.end());
@@ -44,10 +44,10 @@ TEST(Order, EachEpochHasNewPermutation) {
 }
 
 TEST(Order, ShardSizesAreBalanced) {
-  EXPECT_EQ(dealt(10, 4, 0), 3);
-  EXPECT_EQ(dealt(10, 4, 1), 3);
-  EXPECT_EQ(dealt(10, 4, 2), 2);
-  EXPECT_EQ(dealt(10, 4, 3), 2);
+  EXPECT_EQ(shard_size(10, 4, 0), 3);
+  EXPECT_EQ(shard_size(10, 4, 1), 3);
+  EXPECT_EQ(shard_size(10, 4, 2), 2);
+  EXPECT_EQ(shard_size(10, 4, 3), 2);
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-#include "codec/codec.h"
+#include "algorithms/compression/codec.h"
 
 #include <cmath>
 #include <cstring>
@@ -10,7 +10,7 @@ namespace tacit {
 namespace {
 
 // Returns `count` finite floats made by repeating `bytes`.
-std::vector<float> numbers(ByteView bytes, std::size_t count) {
+std::vector<float> finite_floats(ByteView bytes, std::size_t count) {
   std::vector<float> result(count);
   for (std::size_t i = 0; i < count && !bytes.empty(); ++i) {
     std::byte four[sizeof(float)];
@@ -21,27 +21,27 @@ std::vector<float> numbers(ByteView bytes, std::size_t count) {
   return result;
 }
 
-void must_read_what_it_writes(const Codec& codec, Coder& coder, const std::vector<float>& v) {
-  std::vector<float> memory(codec.biased() ? v.size() : 0), sum(v.size());
+void check_round_trip(const Codec& codec, Compressor& compressor, const std::vector<float>& v) {
+  std::vector<float> residual(codec.needs_error_feedback() ? v.size() : 0), sum(v.size());
   Bytes message;
-  for (int pass = 0; pass < codec.passes(); ++pass) {
-    coder.write(pass, {}, {v, memory}, message);
-    if (codec.summable()) coder.heard(pass, message);
+  for (int pass = 0; pass < codec.num_passes(); ++pass) {
+    compressor.encode(pass, {}, {v, residual}, message);
+    if (codec.is_summable()) compressor.receive_pass(pass, message);
   }
   try {
-    coder.read(message, 1, sum);
+    compressor.decode(message, 1, sum);
   } catch (const Error&) {
-    must(false, "an encoded message decodes");
+    fuzz_check(false, "an encoded message decodes");
   }
 }
 
-void read(const Coder& coder, ByteView message, std::size_t count) {
+void check_decode(const Compressor& compressor, ByteView message, std::size_t count) {
   std::vector<float> sum(count, 0.5F);
   const std::vector<float> before = sum;
   try {
-    coder.read(message, 1, sum);
+    compressor.decode(message, 1, sum);
   } catch (const Error&) {
-    must(sum == before, "a rejected message leaves the output unchanged");
+    fuzz_check(sum == before, "a rejected message leaves the output unchanged");
     throw;
   }
 }
@@ -54,7 +54,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     using namespace tacit;
     static const auto cases = [] {
       std::vector<std::unique_ptr<Codec>> all;
-      for (const std::string& spelled : codec_cases()) all.push_back(codecs().make(spelled));
+      for (const std::string& spec : codec_cases()) all.push_back(codecs().make(spec));
       return all;
     }();
     static const std::vector<Layout> layouts = layout_cases();
@@ -62,8 +62,8 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     const ByteView bytes = std::as_bytes(std::span(text));
     const auto& codec = cases[std::to_integer<std::size_t>(bytes[0]) % cases.size()];
     const Layout& layout = layouts[std::to_integer<std::size_t>(bytes[1]) % layouts.size()];
-    const auto coder = codec->start(layout);
-    must_read_what_it_writes(*codec, *coder, numbers(bytes.subspan(2), layout.size()));
-    read(*coder, bytes.subspan(2), layout.size());
+    const auto compressor = codec->make_compressor(layout);
+    check_round_trip(*codec, *compressor, finite_floats(bytes.subspan(2), layout.size()));
+    check_decode(*compressor, bytes.subspan(2), layout.size());
   });
 }

@@ -1,6 +1,6 @@
 // Fuzzes the control messages between ranks and the coordinator. The first byte selects the message type.
+#include "backends/tcp/messages.h"
 #include "fuzz.h"
-#include "world/tcp/messages.h"
 
 namespace tacit::tcp {
 namespace {
@@ -8,7 +8,7 @@ namespace {
 template <class T>
 T read_as(std::string_view text) {
   T value = unpack<T>(text);
-  must(pack(value) == text, "the message round-trips");
+  fuzz_check(pack(value) == text, "the message round-trips");
   return value;
 }
 
@@ -16,24 +16,25 @@ void read_header(std::string_view text) {
   if (text.size() < message_header_bytes) return;
   const MessageHeader header =
       read_message_header(std::as_bytes(std::span(text)).first(message_header_bytes));
-  must(header.length <= longest(header.type), "the length is within the limit for its type");
+  fuzz_check(header.length <= max_message_bytes(header.type), "the length is within the limit for its type");
 }
 
-void compare(const std::vector<Introduction>& all) {
-  if (!all.empty()) must(!difference(all).value_or("none").empty(), "a mismatch has a description");
+void compare(const std::vector<RankInfo>& all) {
+  if (!all.empty())
+    fuzz_check(!config_mismatch(all).value_or("none").empty(), "a mismatch has a description");
 }
 
 void read(char kind, std::string_view text) {
   switch (kind) {
     case 's': return void(read_as<Status>(text));
-    case 'd': return void(read_as<std::vector<Heard>>(text));
-    case 'p': return void(read_as<Part>(text));
-    case 'c': return void(read_as<Complaint>(text));
+    case 'd': return void(read_as<std::vector<StatusReport>>(text));
+    case 'p': return void(read_as<RoundMessage>(text));
+    case 'c': return void(read_as<FailureReport>(text));
     case 'g': return void(read_as<Generation>(text));
-    case 'w': return void(read_as<Welcome>(text));
+    case 'w': return void(read_as<JoinResponse>(text));
     case 'b': return void(read_as<int>(text));
-    case 'i': return void(read_as<Introduction>(text));
-    case 't': return compare(read_as<std::vector<Introduction>>(text));
+    case 'i': return void(read_as<RankInfo>(text));
+    case 't': return compare(read_as<std::vector<RankInfo>>(text));
     default: return read_header(text);
   }
 }

@@ -10,9 +10,9 @@
 #include "base/error.h"
 
 // Aborts unless the condition holds, so that the fuzzer saves the input.
-inline void must(bool holds, const char* what) {
-  if (holds) return;
-  std::fprintf(stderr, "check failed: %s\n", what);
+inline void fuzz_check(bool condition, const char* description) {
+  if (condition) return;
+  std::fprintf(stderr, "check failed: %s\n", description);
   std::abort();
 }
 
@@ -22,7 +22,7 @@ int fuzz(const std::uint8_t* data, std::size_t size, Read read) {
   try {
     read(std::string_view(reinterpret_cast<const char*>(data), size));
   } catch (const tacit::Error& error) {
-    must(*error.what() != '\0', "an error has a message");
+    fuzz_check(*error.what() != '\0', "an error has a message");
   }
   return 0;
 }

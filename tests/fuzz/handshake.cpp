@@ -1,5 +1,5 @@
 // Fuzzes both sides of the handshake: all data read from a peer before it is authenticated.
-#include "world/tcp/handshake.h"
+#include "backends/tcp/handshake.h"
 
 #include "fuzz.h"
 
@@ -9,44 +9,49 @@ namespace {
 constexpr int ranks = 8;
 
 Hello hello() {
-  static const Hash job = hash_of("a job");
-  Hello mine;
-  mine.size = ranks;
-  mine.job = job;
-  return mine;
+  static const Hash job = sha256("a job");
+  Hello local;
+  local.size = ranks;
+  local.job = job;
+  return local;
 }
 
 const Secret& secret() {
-  static const Secret drawn = [] {
+  static const Secret instance = [] {
     Secret result;
     result.bytes.fill(std::byte{0x5a});
-    result.given = true;
+    result.provided = true;
     return result;
   }();
-  return drawn;
+  return instance;
 }
 
 // Checks that a client without the secret is never accepted.
-void call(Piece said) {
-  Answerer answerer(secret());
-  if (said.size() < head_bytes || answerer.head(said) != Refusal::none || said.size() < hello_bytes) return;
-  const Refusal why = answerer.hello(said.first(hello_bytes), hello());
-  must(answerer.refusal(why).size() <= head_bytes, "a rejection is short");
-  must(answerer.other().host.size() < 48, "the host name is bounded");
-  said = said.subspan(hello_bytes);
-  if (why != Refusal::none || said.size() < proof_bytes) return;
-  must(answerer.proof(said.first(proof_bytes)) == Refusal::secret && !answerer.proved(),
-       "a client without the secret is rejected");
+void fuzz_server(ByteSpan input) {
+  ServerHandshake server(secret());
+  if (input.size() < preamble_bytes || server.on_preamble(input) != Rejection::none ||
+      input.size() < hello_bytes)
+    return;
+  const Rejection reason = server.on_hello(input.first(hello_bytes), hello());
+  fuzz_check(server.rejection(reason).size() <= preamble_bytes, "a rejection is short");
+  fuzz_check(server.peer().host.size() < 48, "the host name is bounded");
+  input = input.subspan(hello_bytes);
+  if (reason != Rejection::none || input.size() < proof_bytes) return;
+  fuzz_check(server.on_proof(input.first(proof_bytes)) == Rejection::secret && !server.authenticated(),
+             "a client without the secret is rejected");
 }
 
-void answer(Piece said) {
-  Caller caller(secret(), hello());
-  if (said.size() < head_bytes || caller.head(said) != Refusal::none || said.size() < answer_bytes) return;
-  must(caller.answer(said.first(answer_bytes)) != Refusal::none && !caller.proved(),
-       "a server without the secret is rejected");
-  said = said.subspan(answer_bytes);
-  if (said.size() >= verdict_bytes)
-    must(caller.verdict(said.first(verdict_bytes)) == Refusal::secret, "its verdict is rejected too");
+void fuzz_client(ByteSpan input) {
+  ClientHandshake client(secret(), hello());
+  if (input.size() < preamble_bytes || client.on_preamble(input) != Rejection::none ||
+      input.size() < response_bytes)
+    return;
+  fuzz_check(client.on_response(input.first(response_bytes)) != Rejection::none && !client.authenticated(),
+             "a server without the secret is rejected");
+  input = input.subspan(response_bytes);
+  if (input.size() >= verdict_bytes)
+    fuzz_check(client.on_verdict(input.first(verdict_bytes)) == Rejection::secret,
+               "its verdict is rejected too");
 }
 
 }  // namespace
@@ -55,7 +60,7 @@ void answer(Piece said) {
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   return fuzz(data, size, [](std::string_view text) {
     if (text.empty()) return;
-    const auto said = std::as_bytes(std::span(text.substr(1)));
-    text[0] == 'a' ? tacit::tcp::answer(said) : tacit::tcp::call(said);
+    const auto input = std::as_bytes(std::span(text.substr(1)));
+    text[0] == 'a' ? tacit::tcp::fuzz_client(input) : tacit::tcp::fuzz_server(input);
   });
 }

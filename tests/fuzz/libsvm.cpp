@@ -7,13 +7,13 @@
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   return fuzz(data, size, [](std::string_view text) {
     const tacit::data::SparseRows rows = tacit::data::parse_libsvm(text, "rows");
-    must(rows.ends.size() == rows.rows(), "every row has an end offset");
+    fuzz_check(rows.ends.size() == rows.rows(), "every row has an end offset");
     for (std::size_t i = 0; i < rows.rows(); ++i) {
-      must(std::abs(rows.labels[i]) == 1, "labels are -1 or 1");
+      fuzz_check(std::abs(rows.labels[i]) == 1, "labels are -1 or 1");
       std::size_t next = 0;
       for (const tacit::data::Entry& entry : rows.row(i)) {
-        must(entry.column >= next && entry.column < rows.cols, "columns are increasing and in range");
-        must(std::isfinite(entry.value), "values are finite");
+        fuzz_check(entry.column >= next && entry.column < rows.cols, "columns are increasing and in range");
+        fuzz_check(std::isfinite(entry.value), "values are finite");
         next = entry.column + std::size_t{1};
       }
     }

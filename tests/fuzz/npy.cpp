@@ -3,10 +3,10 @@
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   return fuzz(data, size, [](std::string_view text) {
-    const tacit::data::Array array = tacit::data::parse_npy(text, "array");
+    const tacit::data::IntArrayView array = tacit::data::parse_npy(text, "array");
     std::size_t count = 1;
-    for (const std::size_t length : array.lengths) count *= length;
+    for (const std::size_t length : array.shape) count *= length;
     for (std::size_t i = 0; i < array.size(); ++i) (void)array[i];
-    must(array.size() == count, "the element count matches the shape");
+    fuzz_check(array.size() == count, "the element count matches the shape");
   });
 }

@@ -5,64 +5,64 @@
 #include <filesystem>
 #include <fstream>
 
+#include "backends/tcp/handshake.h"
+#include "backends/tcp/messages.h"
 #include "codec_cases.h"
-#include "world/tcp/handshake.h"
-#include "world/tcp/messages.h"
 
 namespace tacit::tcp {
 namespace {
 
-std::string_view letters(std::span<const std::byte> bytes) {
+std::string_view as_text(std::span<const std::byte> bytes) {
   return {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
 }
 
 class Seeds {
  public:
-  explicit Seeds(std::filesystem::path folder) : folder_(std::move(folder)) {
-    std::filesystem::create_directories(folder_);
+  explicit Seeds(std::filesystem::path directory) : directory_(std::move(directory)) {
+    std::filesystem::create_directories(directory_);
   }
 
   void write(const std::string& name, char kind, std::string_view bytes) const {
-    std::ofstream(folder_ / name, std::ios::binary) << kind << bytes;
+    std::ofstream(directory_ / name, std::ios::binary) << kind << bytes;
   }
 
  private:
-  std::filesystem::path folder_;
+  std::filesystem::path directory_;
 };
 
 void write_handshake(const Seeds& seeds) {
-  Hello mine;
-  mine.rank = 3;
-  mine.size = 8;
-  mine.host = "b";
-  mine.job = hash_of("a job");
+  Hello local;
+  local.rank = 3;
+  local.size = 8;
+  local.host = "b";
+  local.job = sha256("a job");
   const Secret none;
-  Caller caller(none, mine);
-  Answerer answerer(none);
-  (void)answerer.hello(caller.hello(), mine);
-  (void)caller.answer(answerer.answer());
-  (void)answerer.proof(caller.proof());
-  seeds.write("hello", 'c', std::string(letters(caller.hello())) + std::string(letters(caller.proof())));
-  const auto verdict = answerer.verdict(Refusal::none);
-  seeds.write("answer", 'a', std::string(letters(answerer.answer())) + std::string(letters(verdict)));
+  ClientHandshake client(none, local);
+  ServerHandshake server(none);
+  (void)server.on_hello(client.hello(), local);
+  (void)client.on_response(server.response());
+  (void)server.on_proof(client.proof());
+  seeds.write("hello", 'c', std::string(as_text(client.hello())) + std::string(as_text(client.proof())));
+  const auto verdict = server.verdict(Rejection::none);
+  seeds.write("answer", 'a', std::string(as_text(server.response())) + std::string(as_text(verdict)));
 }
 
 void write_control(const Seeds& seeds) {
   Status status;
-  status.doing = Doing::waiting;
+  status.activity = ProcessActivity::waiting;
   status.channel = Channel::gossip;
   status.step = 17;
   status.peer = 2;
-  const Introduction one{{"b", "10.0.0.2", "eth0", 41}, 4711, {{"schedule", "every(6)"}, {"dim", "12"}}};
-  Introduction other = one;
-  other.facts[0].text = "every(8)";
-  seeds.write("header", 'h', message(MessageType::beat, pack(status)));
+  const RankInfo one{{"b", "10.0.0.2", "eth0", 41}, 4711, {{"schedule", "every(6)"}, {"dim", "12"}}};
+  RankInfo other = one;
+  other.config[0].value = "every(8)";
+  seeds.write("header", 'h', encode_message(MessageType::heartbeat, pack(status)));
   seeds.write("status", 's', pack(status));
-  seeds.write("digest", 'd', pack(std::vector<Heard>{{1, 0.25, status}, {2, 0.5, status}}));
-  seeds.write("part", 'p', pack(Part{1, Cause::meet, pack(one)}));
-  seeds.write("complaint", 'c', pack(Complaint{3, "the disk is full", false, 1}));
+  seeds.write("digest", 'd', pack(std::vector<StatusReport>{{1, 0.25, status}, {2, 0.5, status}}));
+  seeds.write("part", 'p', pack(RoundMessage{1, RoundKind::rendezvous, pack(one)}));
+  seeds.write("complaint", 'c', pack(FailureReport{3, "the disk is full", false, 1}));
   seeds.write("generation", 'g', pack(Generation{2, {0, 1, 3}, "rank 2 has died", {one}, {other}}));
-  seeds.write("welcome", 'w', pack(Welcome{{one}, one.facts, "runs/mine"}));
+  seeds.write("welcome", 'w', pack(JoinResponse{{one}, one.config, "runs/mine"}));
   seeds.write("bye", 'b', pack(3));
   seeds.write("introduction", 'i', pack(one));
   seeds.write("table", 't', pack(std::vector{one, other, one}));
@@ -71,11 +71,11 @@ void write_control(const Seeds& seeds) {
 Bytes message_of(const Codec& codec, const Layout& layout) {
   std::vector<float> v(layout.size());
   for (std::size_t i = 0; i < v.size(); ++i) v[i] = static_cast<float>(Key{1}.normal(i));
-  const auto coder = codec.start(layout);
+  const auto compressor = codec.make_compressor(layout);
   Bytes message;
-  for (int pass = 0; pass < codec.passes(); ++pass) {
-    coder->write(pass, {}, {v}, message);
-    if (codec.summable()) coder->heard(pass, message);
+  for (int pass = 0; pass < codec.num_passes(); ++pass) {
+    compressor->encode(pass, {}, {v}, message);
+    if (codec.is_summable()) compressor->receive_pass(pass, message);
   }
   return message;
 }
@@ -86,9 +86,9 @@ void write_codecs(const Seeds& seeds) {
   const auto layouts = layout_cases();
   for (std::size_t c = 0; c < cases.size(); ++c) {
     for (std::size_t l = 0; l < layouts.size(); ++l) {
-      const Bytes said = message_of(*codecs().make(cases[c]), layouts[l]);
+      const Bytes encoded = message_of(*codecs().make(cases[c]), layouts[l]);
       seeds.write(fmt::format("{}-{}", c, l), static_cast<char>(c),
-                  static_cast<char>(l) + std::string(letters(said)));
+                  static_cast<char>(l) + std::string(as_text(encoded)));
     }
   }
 }
@@ -102,8 +102,8 @@ int main(int count, char** arguments) {
     return 2;
   }
   using namespace tacit::tcp;
-  const std::filesystem::path folder = arguments[1];
-  write_handshake(Seeds(folder / "handshake"));
-  write_control(Seeds(folder / "control"));
-  write_codecs(Seeds(folder / "codec"));
+  const std::filesystem::path directory = arguments[1];
+  write_handshake(Seeds(directory / "handshake"));
+  write_control(Seeds(directory / "control"));
+  write_codecs(Seeds(directory / "codec"));
 }

@@ -9,7 +9,7 @@
 namespace {
 
 // Writes the input to a file, since both readers take a path.
-const std::filesystem::path& written(std::string_view text) {
+const std::filesystem::path& write_temp_file(std::string_view text) {
   static const std::filesystem::path file =
       std::filesystem::temp_directory_path() / ("tacit-fuzz-" + std::to_string(getpid()));
   std::ofstream(file, std::ios::binary | std::ios::trunc) << text;
@@ -22,7 +22,7 @@ const std::filesystem::path& written(std::string_view text) {
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   return fuzz(data, size, [](std::string_view text) {
     if (text.empty()) return;
-    const std::filesystem::path& file = written(text.substr(1));
+    const std::filesystem::path& file = write_temp_file(text.substr(1));
     std::vector<float> values(6, 1);
     if (text[0] == 's') {
       double mass = 0;

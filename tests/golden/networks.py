@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""Trains small models with PyTorch and writes networks.json, the reference for tests/task/networks_test.cpp.
+"""Trains small models with PyTorch and writes networks.json, the reference for tests/tasks/models_test.cpp.
 
 Both programs generate the parameters, images and text from the same formulas, so no data files are needed.
 """

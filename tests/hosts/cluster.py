@@ -1,6 +1,6 @@
 """Shared fixtures for tests on the virtual hosts of scripts/hosts.
 
-The tests must run inside scripts/hosts. TACIT_PROGRAM and TACIT_LAW_NODE name the executables.
+The tests must run inside scripts/hosts. TACIT_PROGRAM and TACIT_GOLDEN_NODE name the executables.
 """
 
 import os
@@ -15,7 +15,7 @@ import time
 import unittest
 
 PROGRAM = os.environ["TACIT_PROGRAM"]
-LAW_NODE = os.environ["TACIT_LAW_NODE"]
+GOLDEN_NODE = os.environ["TACIT_GOLDEN_NODE"]
 ADDRESSES = os.environ["TACIT_HOSTS"].split()
 ENDLESS = ["--steps", "1000000000", "--log-every", "20"]
 PORT = 29600
@@ -129,7 +129,7 @@ def sorted_lines(output):
 
 
 def threads_output(nodes):
-    return sorted_lines([check_output(LAW_NODE, f"threads(nodes={nodes})")])
+    return sorted_lines([check_output(GOLDEN_NODE, f"threads(nodes={nodes})")])
 
 
 def rank_pids(output):

@@ -12,7 +12,7 @@ class Determinism(cluster.HostsTestCase):
     def test_two_ranks_per_host_match_threads(self):
         before = [cluster.bytes_sent(host) for host in (1, 2)]
         # Each rank writes to its own file, because lines in a shared pipe can interleave.
-        own_file = ["sh", "-c", 'exec "$0" mpi > "$1.$$"', cluster.LAW_NODE, str(self.directory / "out")]
+        own_file = ["sh", "-c", 'exec "$0" mpi > "$1.$$"', cluster.GOLDEN_NODE, str(self.directory / "out")]
         self.run_checked(["mpirun", "-n", "4", "-H", "host1:2,host2:2", *own_file])
         output = [file.read_text() for file in self.directory.glob("out.*")]
         self.assertEqual(len(output), 4)

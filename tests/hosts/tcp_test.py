@@ -13,7 +13,7 @@ def reported_bytes(output):
 class Determinism(cluster.HostsTestCase):
     def check(self, nodes):
         before = [cluster.bytes_sent(rank + 1) for rank in range(nodes)]
-        ranks = self.start_ranks([cluster.LAW_NODE, "tcp"], nodes)
+        ranks = self.start_ranks([cluster.GOLDEN_NODE, "tcp"], nodes)
         for rank in ranks:
             self.assertEqual(self.finish(rank), 0, rank.output())
         self.assertEqual(cluster.sorted_lines(rank.output() for rank in ranks), cluster.threads_output(nodes))

@@ -15,9 +15,9 @@ std::string inner_after(const std::string& inner, const std::string& name, doubl
 }
 
 TEST(Adjust, ReplacesInnerOptimizerArgumentByNameOrPosition) {
-  EXPECT_EQ(inner_after("sgd(rate=0.1)", "lr", 0.5), "sgd(rate=0.5)");
+  EXPECT_EQ(inner_after("sgd(lr=0.1)", "lr", 0.5), "sgd(lr=0.5)");
   EXPECT_EQ(inner_after("sgd(0.1)", "lr", 0.5), "sgd(0.5)");
-  EXPECT_EQ(inner_after("sgd", "lr", 0.5), "sgd(rate=0.5)");
+  EXPECT_EQ(inner_after("sgd", "lr", 0.5), "sgd(lr=0.5)");
   EXPECT_EQ(inner_after("sgd(0.1)", "momentum", 0.5), "sgd(0.1, momentum=0.5)");
 }
 
@@ -34,7 +34,7 @@ TEST(Adjust, SetsOtherPoliciesByDottedName) {
 TEST(Adjust, RoundsIntegerKeys) {
   Recipe recipe;
   adjust(recipe, "delay", 2.7);
-  EXPECT_EQ(recipe.lag, 3);
+  EXPECT_EQ(recipe.delay, 3);
 }
 
 TEST(Adjust, RejectsUnknownNames) {

@@ -22,7 +22,7 @@ std::vector<std::string> names() {
   return all;
 }
 
-Json found(const std::string& section, const std::string& name) {
+Json find_entry(const std::string& section, const std::string& name) {
   for (Json& entry : golden("bands.json", section)) {
     if (entry.at("name") == name) return entry;
   }
@@ -39,37 +39,37 @@ std::string recipe_of(const Json& method, long seed) {
 }
 
 // The final metrics of a method, averaged over seeds.
-struct End {
+struct FinalMetrics {
   double loss = 0, accuracy = 0, consensus = 0, averages = 0;
 };
 
-End end_of(const Json& method) {
+FinalMetrics final_metrics(const Json& method) {
   const long steps = golden("bands.json", "steps");
-  const std::string world = fmt::format("sim(nodes={})", golden("bands.json", "nodes").get<int>());
+  const std::string backend = fmt::format("sim(nodes={})", golden("bands.json", "nodes").get<int>());
   const auto seeds = golden("bands.json", "seeds").get<std::vector<long>>();
-  const double share = 1.0 / static_cast<double>(seeds.size());
-  End end;
+  const double weight = 1.0 / static_cast<double>(seeds.size());
+  FinalMetrics end;
   for (const long seed : seeds) {
-    const Result result = play({recipe_of(method, seed), method.at("task"), world, steps, steps});
-    const Sample& last = result.samples.back();
-    end.loss += share * last.loss;
-    end.accuracy += share * last.accuracy;
-    end.consensus += share * last.consensus;
-    end.averages += share * static_cast<double>(last.averages);
+    const RunResult result = run_case({recipe_of(method, seed), method.at("task"), backend, steps, steps});
+    const LogRecord& last = result.records.back();
+    end.loss += weight * last.loss;
+    end.accuracy += weight * last.accuracy;
+    end.consensus += weight * last.consensus;
+    end.averages += weight * static_cast<double>(last.averages);
   }
   return end;
 }
 
-void expect_inside(const Json& band, double value, const char* what) {
-  EXPECT_GE(value, band.at("low").get<double>()) << what;
-  EXPECT_LE(value, band.at("high").get<double>()) << what;
+void expect_inside(const Json& band, double value, const char* label) {
+  EXPECT_GE(value, band.at("low").get<double>()) << label;
+  EXPECT_LE(value, band.at("high").get<double>()) << label;
 }
 
 class EveryMethod : public testing::TestWithParam<std::string> {};
 
 TEST_P(EveryMethod, EndsInsideTheReferenceBand) {
-  const Json method = found("methods", GetParam());
-  const End end = end_of(method);
+  const Json method = find_entry("methods", GetParam());
+  const FinalMetrics end = final_metrics(method);
   expect_inside(method.at("loss"), end.loss, "loss");
   expect_inside(method.at("accuracy"), end.accuracy, "accuracy");
   expect_inside(method.at("gap"), end.loss - method.at("parallel").get<double>(),
@@ -92,29 +92,29 @@ double mean(const Json& entry, const char* quantity) {
 }
 
 TEST(Bands, SignWithoutFeedbackEndsFarOutsideTheBandOfSign) {
-  const Json with = found("methods", "gradients as sign");
-  const Json without = found("failures", "sign without feedback");
+  const Json with = find_entry("methods", "gradients as sign");
+  const Json without = find_entry("failures", "sign without feedback");
   EXPECT_GT(mean(without, "loss"), with.at("loss").at("high").get<double>() + 0.1);
   EXPECT_LT(mean(without, "accuracy"), with.at("accuracy").at("low").get<double>() - 0.05);
 }
 
 TEST(Bands, GradientGossipDriftsMoreThanNoCommunication) {
-  const Json drifts = found("failures", "gossip of gradients");
-  EXPECT_GT(mean(drifts, "consensus"), mean(found("failures", "alone"), "consensus"));
-  EXPECT_GT(mean(drifts, "consensus"), 100 * mean(found("methods", "gossip on ring"), "consensus"));
+  const Json drifts = find_entry("failures", "gossip of gradients");
+  EXPECT_GT(mean(drifts, "consensus"), mean(find_entry("failures", "alone"), "consensus"));
+  EXPECT_GT(mean(drifts, "consensus"), 100 * mean(find_entry("methods", "gossip on ring"), "consensus"));
 }
 
 TEST(Bands, TwoMeansWithoutAveragingIsNoBetterThanNoCommunication) {
-  const Json two_means = found("failures", "two_means without averages");
-  const Json alone = found("failures", "alone");
+  const Json two_means = find_entry("failures", "two_means without averages");
+  const Json alone = find_entry("failures", "alone");
   EXPECT_GE(mean(two_means, "consensus"), mean(alone, "consensus"));
   EXPECT_GT(mean(two_means, "loss"), alone.at("loss").at("low").get<double>());
 }
 
 TEST(Bands, BothCorrectionsBeatGossipOnNonIidData) {
-  const double gossip = mean(found("methods", "gossip on non-IID data"), "loss");
+  const double gossip = mean(find_entry("methods", "gossip on non-IID data"), "loss");
   for (const char* correction : {"d2", "tracking"}) {
-    EXPECT_LT(found("methods", correction).at("loss").at("high").get<double>(), gossip) << correction;
+    EXPECT_LT(find_entry("methods", correction).at("loss").at("high").get<double>(), gossip) << correction;
   }
 }
 

@@ -2,11 +2,11 @@
 #include <gtest/gtest.h>
 
 #include "base/error.h"
+#include "error_of.h"
 #include "method/method.h"
 #include "method/recipe.h"
-#include "refusal.h"
-#include "scratch_folder.h"
 #include "runner/run.h"
+#include "temp_directory.h"
 
 namespace tacit::check_test {
 namespace {
@@ -16,24 +16,25 @@ using testing::HasSubstr;
 using testing::IsEmpty;
 using testing::Not;
 
-std::vector<std::string> checked(const std::string& recipe, int nodes = 8) {
+std::vector<std::string> warnings_for(const std::string& recipe, int nodes = 8) {
   const Method method = make_method(parse_recipe(recipe));
   return check(method, tasks().make("quadratic(dim=4)")->traits(), nodes);
 }
 
-std::string refusal(const std::string& recipe, int nodes = 8) {
-  return test::refusal_of([&] { return checked(recipe, nodes); });
+std::string error_for(const std::string& recipe, int nodes = 8) {
+  return test::error_of([&] { return warnings_for(recipe, nodes); });
 }
 
 TEST(Check, RejectsInvalidCombinationsAndSuggestsAFix) {
-  EXPECT_THAT(refusal("group_size = 3"), HasSubstr("use a divisor of 8"));
-  EXPECT_THAT(refusal("topology = \"hypercube\"", 6), HasSubstr("try 4 or 8"));
-  EXPECT_THAT(refusal("delay = 1"), HasSubstr("set a topology or a schedule, or delay = 0"));
-  EXPECT_THAT(refusal("delay = 3\nschedule = \"every(2)\""), HasSubstr("use delay <= 2"));
-  EXPECT_THAT(refusal("delay = 1\nschedule = \"every(4)\"\nmomentum = \"average\""), HasSubstr("or delay = 0"));
-  EXPECT_THAT(refusal("outer = \"slowmo\""), HasSubstr("add schedule"));
-  EXPECT_THAT(refusal("schedule = \"every(4)\"\nouter_every = 2"), HasSubstr("outer_every = 1"));
-  EXPECT_THAT(refusal("optimizer_state = \"reset\""), HasSubstr("use \"keep\""));
+  EXPECT_THAT(error_for("group_size = 3"), HasSubstr("use a divisor of 8"));
+  EXPECT_THAT(error_for("topology = \"hypercube\"", 6), HasSubstr("try 4 or 8"));
+  EXPECT_THAT(error_for("delay = 1"), HasSubstr("set a topology or a schedule, or delay = 0"));
+  EXPECT_THAT(error_for("delay = 3\nschedule = \"every(2)\""), HasSubstr("use delay <= 2"));
+  EXPECT_THAT(error_for("delay = 1\nschedule = \"every(4)\"\noptimizer_state = \"average\""),
+              HasSubstr("or delay = 0"));
+  EXPECT_THAT(error_for("outer = \"slowmo\""), HasSubstr("add schedule"));
+  EXPECT_THAT(error_for("schedule = \"every(4)\"\nouter_every = 2"), HasSubstr("outer_every = 1"));
+  EXPECT_THAT(error_for("optimizer_state = \"reset\""), HasSubstr("use \"keep\""));
 }
 
 TEST(Check, RejectsAdaptiveScheduleWithStackedTrials) {
@@ -44,129 +45,132 @@ TEST(Check, RejectsAdaptiveScheduleWithStackedTrials) {
 
 TEST(Check, RejectsInapplicableCodecs) {
   const std::string ring = "topology = \"ring\"\n";
-  EXPECT_THAT(refusal("codec = \"bf16\""), HasSubstr("set a topology"));
-  EXPECT_THAT(refusal("consensus_step_size = 0.5"), HasSubstr("set a topology"));
-  EXPECT_THAT(refusal(ring + "consensus_step_size = 0"), HasSubstr("above 0"));
-  EXPECT_THAT(refusal("topology = \"push\"\nconsensus_step_size = 0.5"),
+  EXPECT_THAT(error_for("codec = \"bf16\""), HasSubstr("set a topology"));
+  EXPECT_THAT(error_for("consensus_step_size = 0.5"), HasSubstr("set a topology"));
+  EXPECT_THAT(error_for(ring + "consensus_step_size = 0"), HasSubstr("above 0"));
+  EXPECT_THAT(error_for("topology = \"push\"\nconsensus_step_size = 0.5"),
               HasSubstr("use consensus_step_size = 1"));
   for (const std::string codec : {"two_means", "powersgd"}) {
-    EXPECT_THAT(refusal(ring + "codec = \"" + codec + "\""), HasSubstr("is for gradients")) << codec;
+    EXPECT_THAT(error_for(ring + "codec = \"" + codec + "\""), HasSubstr("is for gradients")) << codec;
   }
-  EXPECT_THAT(refusal("global_codec = \"int8\""), HasSubstr("add schedule"));
-  EXPECT_THAT(refusal("schedule = \"every(4)\"\nglobal_codec = \"two_means\""), HasSubstr("use int8"));
-  EXPECT_THAT(refusal("schedule = \"variance\"\nglobal_codec = \"topk\""), HasSubstr("too lossy"));
-  EXPECT_THAT(refusal("schedule = \"every(4)\"\nglobal_codec = \"powersgd\"\nlag = 1"),
+  EXPECT_THAT(error_for("global_codec = \"int8\""), HasSubstr("add schedule"));
+  EXPECT_THAT(error_for("schedule = \"every(4)\"\nglobal_codec = \"two_means\""), HasSubstr("use int8"));
+  EXPECT_THAT(error_for("schedule = \"variance\"\nglobal_codec = \"topk\""), HasSubstr("too lossy"));
+  EXPECT_THAT(error_for("schedule = \"every(4)\"\nglobal_codec = \"powersgd\"\ndelay = 1"),
               HasSubstr("two passes"));
 }
 
 TEST(Check, ValidatesGossipEvery) {
-  EXPECT_THAT(refusal("gossip_every = 5"), HasSubstr("set a topology, or gossip_every = 1"));
-  EXPECT_THAT(refusal("topology = \"ring\"\ngossip_every = 2\nlag = 3"), HasSubstr("use delay <= 2"));
-  EXPECT_THAT(checked("topology = \"ring\"\ngossip_every = 10\nschedule = \"every(5)\""),
+  EXPECT_THAT(error_for("gossip_every = 5"), HasSubstr("set a topology, or gossip_every = 1"));
+  EXPECT_THAT(error_for("topology = \"ring\"\ngossip_every = 2\ndelay = 3"), HasSubstr("use delay <= 2"));
+  EXPECT_THAT(warnings_for("topology = \"ring\"\ngossip_every = 10\nschedule = \"every(5)\""),
               Contains(HasSubstr("replaces every gossip round")));
 }
 
 TEST(Check, ValidatesOuterStepsOnGossip) {
   const std::string pairs = "topology = \"pairs\"\ngossip_every = 10\nouter_on = \"gossip\"\n";
   const std::string ball = pairs + "outer = \"heavy_ball\"\n";
-  EXPECT_THAT(refusal(ball), HasSubstr("nothing was refused"));
-  EXPECT_THAT(refusal("outer_on = \"gossip\"\nouter = \"heavy_ball\""), HasSubstr("set a topology"));
-  EXPECT_THAT(refusal(pairs), HasSubstr("use outer = \"heavy_ball\""));
-  EXPECT_THAT(refusal(ball + "delay = 1"), HasSubstr("use delay = 0"));
-  EXPECT_THAT(refusal(ball + "schedule = \"variance\""), HasSubstr("no common anchor"));
-  EXPECT_THAT(refusal(ball + "schedule = \"every(50)\"\nglobal_codec = \"int8\""),
+  EXPECT_THAT(error_for(ball), HasSubstr("no error"));
+  EXPECT_THAT(error_for("outer_on = \"gossip\"\nouter = \"heavy_ball\""), HasSubstr("set a topology"));
+  EXPECT_THAT(error_for(pairs), HasSubstr("use outer = \"heavy_ball\""));
+  EXPECT_THAT(error_for(ball + "delay = 1"), HasSubstr("use delay = 0"));
+  EXPECT_THAT(error_for(ball + "schedule = \"variance\""), HasSubstr("no common anchor"));
+  EXPECT_THAT(error_for(ball + "schedule = \"every(50)\"\nglobal_codec = \"int8\""),
               HasSubstr("no common anchor"));
-  EXPECT_THAT(refusal(ball + "schedule = \"every(15)\""), HasSubstr("use schedule = \"every(100)\""));
-  EXPECT_THAT(refusal("schedule = \"every(9)\"\nouter = \"velocity\""),
+  EXPECT_THAT(error_for(ball + "schedule = \"every(15)\""), HasSubstr("use schedule = \"every(100)\""));
+  EXPECT_THAT(error_for("schedule = \"every(9)\"\nouter = \"velocity\""),
               HasSubstr("use outer_on = \"gossip\""));
 }
 
 TEST(Check, RejectsUnsupportedChocoConfigurations) {
   const std::string choco = "codec = \"topk(density=0.1)\"\nconsensus_step_size = 0.3\ntopology = ";
   for (const std::string graph : {"one_peer", "matcha", "exponential"}) {
-    EXPECT_THAT(refusal(choco + "\"" + graph + "\""), HasSubstr("same symmetric weights")) << graph;
+    EXPECT_THAT(error_for(choco + "\"" + graph + "\""), HasSubstr("same symmetric weights")) << graph;
   }
-  EXPECT_THAT(refusal(choco + "\"ring\"\nlag = 1"), HasSubstr("use delay = 0"));
+  EXPECT_THAT(error_for(choco + "\"ring\"\ndelay = 1"), HasSubstr("use delay = 0"));
   EXPECT_THAT(
-      refusal(
+      error_for(
           "topology = \"ring\"\ncodec = \"randk(density=0.1, unbiased=true)\"\nconsensus_step_size = 0.1"),
       HasSubstr("at any step size"));
-  EXPECT_THAT(refusal(choco + "\"ring\""), HasSubstr("nothing was refused"));
+  EXPECT_THAT(error_for(choco + "\"ring\""), HasSubstr("no error"));
 }
 
 TEST(Check, RejectsInapplicableCorrections) {
   const std::string ring = "topology = \"ring\"\n";
-  EXPECT_THAT(refusal("correction = \"d2\""), HasSubstr("set a topology"));
-  EXPECT_THAT(refusal("gradients = \"dense\"\ncorrect = \"tracking\"\n" + ring),
+  EXPECT_THAT(error_for("correction = \"d2\""), HasSubstr("set a topology"));
+  EXPECT_THAT(error_for("gradients = \"dense\"\ncorrection = \"tracking\"\n" + ring),
               HasSubstr("no bias to correct"));
-  EXPECT_THAT(refusal(ring + "correction = \"d2\"\nlag = 1"), HasSubstr("use delay = 0"));
-  EXPECT_THAT(refusal(ring + "correction = \"tracking\"\ncodec = \"bf16\""), HasSubstr("exact messages"));
-  EXPECT_THAT(refusal("topology = \"one_peer\"\ncorrect = \"d2\""), HasSubstr("same symmetric weights"));
-  EXPECT_THAT(refusal(ring + "correction = \"d2\""), HasSubstr("use consensus_step_size = 0.5"));
-  EXPECT_THAT(refusal(ring + "correction = \"d2\"\nconsensus_step_size = 0.5"),
-              HasSubstr("nothing was refused"));
-  EXPECT_THAT(refusal(ring + "correction = \"d2\"", 7), HasSubstr("nothing was refused"));
+  EXPECT_THAT(error_for(ring + "correction = \"d2\"\ndelay = 1"), HasSubstr("use delay = 0"));
+  EXPECT_THAT(error_for(ring + "correction = \"tracking\"\ncodec = \"bf16\""), HasSubstr("exact messages"));
+  EXPECT_THAT(error_for("topology = \"one_peer\"\ncorrection = \"d2\""), HasSubstr("same symmetric weights"));
+  EXPECT_THAT(error_for(ring + "correction = \"d2\""), HasSubstr("use consensus_step_size = 0.5"));
+  EXPECT_THAT(error_for(ring + "correction = \"d2\"\nconsensus_step_size = 0.5"), HasSubstr("no error"));
+  EXPECT_THAT(error_for(ring + "correction = \"d2\"", 7), HasSubstr("no error"));
 }
 
 TEST(Check, RejectsInvalidFragmentsAndMerge) {
   const std::string two = "fragments = 2\nschedule = ";
-  EXPECT_THAT(refusal(two + "\"aga\""), HasSubstr("fixed period"));
-  EXPECT_THAT(refusal(two + "\"every(7)\""), HasSubstr("every(8)"));
-  EXPECT_THAT(refusal(two + "\"every(8)\"\nlag = 5"), HasSubstr("use delay <= 4"));
-  EXPECT_THAT(refusal(two + "\"every(8)\"\ntopology = \"ring\""), HasSubstr("topology = \"none\""));
-  EXPECT_THAT(refusal(two + "\"every(8)\"\nouter = \"slowmo\"\nouter_every = 2"),
+  EXPECT_THAT(error_for(two + "\"aga\""), HasSubstr("fixed period"));
+  EXPECT_THAT(error_for(two + "\"every(7)\""), HasSubstr("every(8)"));
+  EXPECT_THAT(error_for(two + "\"every(8)\"\ndelay = 5"), HasSubstr("use delay <= 4"));
+  EXPECT_THAT(error_for(two + "\"every(8)\"\ntopology = \"ring\""), HasSubstr("topology = \"none\""));
+  EXPECT_THAT(error_for(two + "\"every(8)\"\nouter = \"slowmo\"\nouter_every = 2"),
               HasSubstr("outer_every = 1"));
-  EXPECT_THAT(refusal(two + "\"every(8)\"\nmomentum = \"reset\""), HasSubstr("optimizer_state = \"keep\""));
-  EXPECT_THAT(refusal("fragments = 8\nschedule = \"every(8)\""), HasSubstr("use fewer fragments"));
-  EXPECT_THAT(refusal("merge = 0.5"), HasSubstr("add schedule"));
-  EXPECT_THAT(refusal("merge = 1\nschedule = \"every(8)\""), HasSubstr("below 1"));
+  EXPECT_THAT(error_for(two + "\"every(8)\"\noptimizer_state = \"reset\""),
+              HasSubstr("optimizer_state = \"keep\""));
+  EXPECT_THAT(error_for("fragments = 8\nschedule = \"every(8)\""), HasSubstr("use fewer fragments"));
+  EXPECT_THAT(error_for("merge = 0.5"), HasSubstr("add schedule"));
+  EXPECT_THAT(error_for("merge = 1\nschedule = \"every(8)\""), HasSubstr("below 1"));
 }
 
 TEST(Check, WarnsAboutUnsuitableCodecs) {
   const std::string ring = "topology = \"ring\"\n";
-  EXPECT_THAT(checked("gradients = \"two_means\""), Contains(HasSubstr("drift apart")));
-  EXPECT_THAT(checked("gradients = \"two_means\"\nschedule = \"every(8)\""),
+  EXPECT_THAT(warnings_for("gradients = \"two_means\""), Contains(HasSubstr("drift apart")));
+  EXPECT_THAT(warnings_for("gradients = \"two_means\"\nschedule = \"every(8)\""),
               Contains(HasSubstr("non-IID data")));
-  EXPECT_THAT(checked("gradients = \"two_means\"\nschedule = \"every(8)\""),
+  EXPECT_THAT(warnings_for("gradients = \"two_means\"\nschedule = \"every(8)\""),
               Not(Contains(HasSubstr("drift"))));
-  EXPECT_THAT(checked("gradients = \"sign\""), Contains(HasSubstr("larger model")));
-  EXPECT_THAT(checked("gradients = \"fp16\""), Contains(HasSubstr("scale the loss")));
-  const std::string most = "schedule = \"every(8)\"\nglobal_codec = \"topk(density=0.9)\"";
-  EXPECT_THAT(checked(most + "\nlag = 2"), Contains(HasSubstr("dense average needs")));
-  EXPECT_THAT(checked(most), Not(Contains(HasSubstr("dense average needs"))));
-  EXPECT_THAT(checked(ring + "codec = \"bf16\""), Contains(HasSubstr("the mean is preserved")));
-  EXPECT_THAT(checked(ring + "codec = \"sign\""),
+  EXPECT_THAT(warnings_for("gradients = \"sign\""), Contains(HasSubstr("larger model")));
+  EXPECT_THAT(warnings_for("gradients = \"fp16\""), Contains(HasSubstr("scale the loss")));
+  const std::string barely_sparse = "schedule = \"every(8)\"\nglobal_codec = \"topk(density=0.9)\"";
+  EXPECT_THAT(warnings_for(barely_sparse + "\ndelay = 2"), Contains(HasSubstr("dense average needs")));
+  EXPECT_THAT(warnings_for(barely_sparse), Not(Contains(HasSubstr("dense average needs"))));
+  EXPECT_THAT(warnings_for(ring + "codec = \"bf16\""), Contains(HasSubstr("the mean is preserved")));
+  EXPECT_THAT(warnings_for(ring + "codec = \"sign\""),
               Contains(HasSubstr("use consensus_step_size = 0.51 or less")));
-  EXPECT_THAT(checked(ring + "codec = \"topk(density=0.05)\"\nconsensus_step_size = 0.3"),
+  EXPECT_THAT(warnings_for(ring + "codec = \"topk(density=0.05)\"\nconsensus_step_size = 0.3"),
               Contains(HasSubstr("use consensus_step_size = 0.22")));
-  EXPECT_THAT(checked(ring + "codec = \"topk(density=0.05)\"\nconsensus_step_size = 0.2"), IsEmpty());
+  EXPECT_THAT(warnings_for(ring + "codec = \"topk(density=0.05)\"\nconsensus_step_size = 0.2"), IsEmpty());
 }
 
 TEST(Check, WarnsAboutConflictingPolicies) {
   const std::string ring = "topology = \"ring\"\n";
-  EXPECT_THAT(checked("schedule = \"warmup(steps=9, then=never)\""), Contains(HasSubstr("drift apart")));
-  EXPECT_THAT(checked("schedule = \"aga\"\nouter = \"slowmo\""), Contains(HasSubstr("constant period")));
-  EXPECT_THAT(checked(ring + "schedule = \"variance\""), Contains(HasSubstr("gossip reduces it")));
-  EXPECT_THAT(checked(ring + "correction = \"tracking\"\ninner = \"sgd(momentum=0.9)\""),
+  EXPECT_THAT(warnings_for("schedule = \"warmup(steps=9, then=never)\""), Contains(HasSubstr("drift apart")));
+  EXPECT_THAT(warnings_for("schedule = \"aga\"\nouter = \"slowmo\""), Contains(HasSubstr("constant period")));
+  EXPECT_THAT(warnings_for(ring + "schedule = \"variance\""), Contains(HasSubstr("gossip reduces it")));
+  EXPECT_THAT(warnings_for(ring + "correction = \"tracking\"\ninner = \"sgd(momentum=0.9)\""),
               Contains(HasSubstr("no convergence guarantee")));
-  EXPECT_THAT(checked("topology = \"push\"\ncorrect = \"tracking\""), Contains(HasSubstr("low learning rates")));
-  EXPECT_THAT(checked("fragments = 2\nschedule = \"every(8)\"\nlag = 1"), Contains(HasSubstr("are discarded")));
+  EXPECT_THAT(warnings_for("topology = \"push\"\ncorrection = \"tracking\""),
+              Contains(HasSubstr("low learning rates")));
+  EXPECT_THAT(warnings_for("fragments = 2\nschedule = \"every(8)\"\ndelay = 1"),
+              Contains(HasSubstr("are discarded")));
 }
 
 TEST(Check, WarnsAboutCorrectionsOnIidData) {
-  const Method method = make_method(parse_recipe("topology = \"ring\"\ncorrect = \"tracking\""));
-  EXPECT_THAT(check(method, tasks().make("quadratic(spread=0)")->traits(), 8), Contains(HasSubstr("no benefit")));
-  EXPECT_THAT(check(method, tasks().make("mlp(mix=0)")->traits(), 8), IsEmpty());
+  const Method method = make_method(parse_recipe("topology = \"ring\"\ncorrection = \"tracking\""));
+  EXPECT_THAT(check(method, tasks().make("quadratic(heterogeneity=0)")->traits(), 8),
+              Contains(HasSubstr("no benefit")));
+  EXPECT_THAT(check(method, tasks().make("mlp(iid_fraction=0)")->traits(), 8), IsEmpty());
 }
 
 TEST(Run, WarnsIfEveryLogRecordFallsOnAnAverage) {
-  const auto warnings = [](long sample) {
+  const auto warnings = [](long log_every) {
     const Method method = make_method(parse_recipe("schedule = \"every(4)\""));
     const auto task = tasks().make("quadratic(dim=4)");
-    const auto world = worlds().make("sim(nodes=4)");
-    const auto work = task->on(4, Key(0));
-    tacit::Run run(method, *task, *work, *world);
-    run.set({.steps = 20, .sample = sample});
+    const auto backend = backends().make("sim(nodes=4)");
+    const auto work = task->shard(4, Key(0));
+    tacit::Run run(method, *task, *work, *backend);
+    run.set_options({.steps = 20, .log_every = log_every});
     return run.info.warnings;
   };
   EXPECT_THAT(warnings(8), Contains(HasSubstr("log every 7 steps")));
@@ -174,35 +178,35 @@ TEST(Run, WarnsIfEveryLogRecordFallsOnAnAverage) {
 }
 
 TEST(Check, WarnsAboutInefficientRecipes) {
-  EXPECT_THAT(checked(""), Contains(HasSubstr("every node trains alone")));
-  EXPECT_THAT(checked("topology = \"grid\"", 7), Contains(HasSubstr("prime")));
-  EXPECT_THAT(checked("topology = \"ring\"", 64), Contains(HasSubstr("Gossip-PGA")));
-  EXPECT_THAT(checked("gradients = \"dense\"\ntopology = \"ring\""),
+  EXPECT_THAT(warnings_for(""), Contains(HasSubstr("every node trains alone")));
+  EXPECT_THAT(warnings_for("topology = \"grid\"", 7), Contains(HasSubstr("prime")));
+  EXPECT_THAT(warnings_for("topology = \"ring\"", 64), Contains(HasSubstr("Gossip-PGA")));
+  EXPECT_THAT(warnings_for("gradients = \"dense\"\ntopology = \"ring\""),
               Contains(HasSubstr("topology only adds")));
-  EXPECT_THAT(checked("gradients = \"dense\"\ngroups = 2"), Contains(HasSubstr("group_size")));
-  EXPECT_THAT(checked("gradients = \"dense\"\nschedule = \"every(4)\""),
+  EXPECT_THAT(warnings_for("gradients = \"dense\"\ngroup_size = 2"), Contains(HasSubstr("group_size")));
+  EXPECT_THAT(warnings_for("gradients = \"dense\"\nschedule = \"every(4)\""),
               Contains(HasSubstr("schedule only adds")));
-  EXPECT_THAT(checked("schedule = \"every(4)\"\nouter = \"slowmo\""), Contains(HasSubstr("compounds")));
-  EXPECT_THAT(checked("schedule = \"every(4)\"\nmomentum = \"reset\""),
+  EXPECT_THAT(warnings_for("schedule = \"every(4)\"\nouter = \"slowmo\""), Contains(HasSubstr("compounds")));
+  EXPECT_THAT(warnings_for("schedule = \"every(4)\"\noptimizer_state = \"reset\""),
               Contains(HasSubstr("has no state to reset")));
-  EXPECT_THAT(checked("topology = \"one_peer\"\nschedule = \"every(6)\""), IsEmpty());
+  EXPECT_THAT(warnings_for("topology = \"one_peer\"\nschedule = \"every(6)\""), IsEmpty());
 }
 
 TEST(Recipe, RoundTripsThroughPrintAndParse) {
-  for (const LibraryRecipe& given : library()) {
-    const std::string text = print(parse_recipe(given.text, given.name));
-    EXPECT_EQ(print(parse_recipe(text)), text) << given.name;
-    EXPECT_FALSE(parse_recipe(text).about.empty()) << given.name;
+  for (const BuiltinRecipe& builtin : library()) {
+    const std::string text = print(parse_recipe(builtin.text, builtin.name));
+    EXPECT_EQ(print(parse_recipe(text)), text) << builtin.name;
+    EXPECT_FALSE(parse_recipe(text).description.empty()) << builtin.name;
   }
 }
 
 TEST(Recipe, DistinguishesInlineTextFromNamesAndPaths) {
-  const ScratchFolder folder;
+  const TempDirectory folder;
   EXPECT_FALSE(is_recipe_text("gossip-pga"));
   EXPECT_FALSE(is_recipe_text("runs/rate=0.1/recipe.toml"));
   EXPECT_FALSE(is_recipe_text(folder.write("rate=0.1", "")));
   EXPECT_TRUE(is_recipe_text("topology = \"file(path=ring.txt)\""));
-  EXPECT_TRUE(is_recipe_text("delay = 0  # see\nagree = 4  # and mine.toml"));
+  EXPECT_TRUE(is_recipe_text("delay = 0  # see\nstop_check_every = 4  # and mine.toml"));
   EXPECT_TRUE(is_recipe_text("description = \"" + std::string(5000, 'a') + "\""));
 }
 

@@ -1,7 +1,7 @@
 #include <gtest/gtest.h>
 
 #include "harness.h"
-#include "method/timetable.h"
+#include "method/communication_plan.h"
 
 namespace tacit::test::footprint_test {
 namespace {
@@ -9,31 +9,31 @@ namespace {
 // The predicted messages and bytes match those of a run, except for piggybacked scalars.
 TEST(Footprint, PredictsTheTrafficOfARun) {
   constexpr int nodes = 8;
-  const auto expect_foretold = [](const std::string& recipe, long dim, long steps) {
-    const std::string spelled = fmt::format("quadratic(dim={})", dim);
-    const auto task = tasks().make(spelled);
-    const Footprint foretold =
+  const auto expect_predicted = [](const std::string& recipe, long dim, long steps) {
+    const std::string spec = fmt::format("quadratic(dim={})", dim);
+    const auto task = tasks().make(spec);
+    const Footprint predicted =
         footprint(make_method(parse_recipe(recipe)), task->layout(), nodes, {steps, 0, nodes});
     Traffic sent;
-    for (const Traffic& one : play({recipe, spelled, "sim(nodes=8)", steps, steps}).traffic) {
+    for (const Traffic& one : run_case({recipe, spec, "sim(nodes=8)", steps, steps}).traffic) {
       sent.bytes += one.bytes / nodes / static_cast<double>(steps);
       sent.messages += one.messages / nodes / static_cast<double>(steps);
     }
-    EXPECT_NEAR(sent.messages, foretold.messages_per_step, 0.02) << recipe;
-    EXPECT_NEAR(sent.bytes, foretold.bytes_per_step, 0.02 * sent.bytes) << recipe;
+    EXPECT_NEAR(sent.messages, predicted.messages_per_step, 0.02) << recipe;
+    EXPECT_NEAR(sent.bytes, predicted.bytes_per_step, 0.02 * sent.bytes) << recipe;
   };
   for (const std::string recipe :
        {"topology = \"ring\"\nschedule = \"every(4)\"",
-        "topology = \"ring\"\nschedule = \"every(4)\"\nlag = 3",
-        "topology = \"matcha(base=star)\"\nagree = 10000",
+        "topology = \"ring\"\nschedule = \"every(4)\"\ndelay = 3",
+        "topology = \"matcha(base=star)\"\nstop_check_every = 10000",
         "group_size = 2\ntopology = \"one_peer\"\nschedule = \"every(6)\"",
-        "schedule = \"every(4)\"\nmomentum = \"average\"\ninner = \"adamw(rate=0.01)\"",
+        "schedule = \"every(4)\"\noptimizer_state = \"average\"\ninner = \"adamw(lr=0.01)\"",
         "gradients = \"topk(density=0.1)\"", "gradients = \"powersgd\"", "gradients = \"bf16\"",
-        "topology = \"ring\"\ncodec = \"sign\"\npull = 0.1\nagree = 10000",
-        "topology = \"ring\"\ncorrect = \"tracking\"\nagree = 10000"}) {
-    expect_foretold(recipe, 8192, 1200);
+        "topology = \"ring\"\ncodec = \"sign\"\nconsensus_step_size = 0.1\nstop_check_every = 10000",
+        "topology = \"ring\"\ncorrection = \"tracking\"\nstop_check_every = 10000"}) {
+    expect_predicted(recipe, 8192, 1200);
   }
-  expect_foretold("schedule = \"every(8)\"\nfragments = 4\nglobal_codec = \"int8\"", 65536, 80);
+  expect_predicted("schedule = \"every(8)\"\nfragments = 4\nglobal_codec = \"int8\"", 65536, 80);
 }
 
 }  // namespace

@@ -6,7 +6,7 @@
 #include <nlohmann/json.hpp>
 
 #include "harness.h"
-#include "places.h"
+#include "paths.h"
 
 namespace tacit::test::golden_test {
 namespace {
@@ -15,7 +15,7 @@ using Json = nlohmann::json;
 using Models = std::map<long, std::vector<std::vector<float>>>;  // by completed steps and node
 
 std::string golden_folder() {
-  return test::source("/tests/golden");
+  return test::source_path("/tests/golden");
 }
 
 std::string recipe_of(const Json& golden) {
@@ -43,8 +43,8 @@ Models trajectory(const Json& golden) {
     x.resize(model.size);
     host_ops().read(model, x);
   };
-  play({recipe_of(golden.at("recipe")), golden.at("task"), fmt::format("sim(nodes={})", nodes), steps, 1},
-       watch);
+  run_case({recipe_of(golden.at("recipe")), golden.at("task"), fmt::format("sim(nodes={})", nodes), steps, 1},
+           watch);
   return models;
 }
 
@@ -70,9 +70,10 @@ TEST(Trajectories, MatchTheReferenceInAveragesAndTraffic) {
   std::ifstream file(golden_folder() + "/trajectories.json");
   for (const Json& golden : Json::parse(file)) {
     const int nodes = golden.at("nodes");
-    const Result result = play({recipe_of(golden.at("recipe")), golden.at("task"),
-                                fmt::format("sim(nodes={})", nodes), golden.at("steps").get<long>(), 60});
-    const Sample& last = result.samples.back();
+    const RunResult result =
+        run_case({recipe_of(golden.at("recipe")), golden.at("task"), fmt::format("sim(nodes={})", nodes),
+                  golden.at("steps").get<long>(), 60});
+    const LogRecord& last = result.records.back();
     EXPECT_EQ(last.averages, golden.at("globals").get<long>()) << golden.at("name");
     EXPECT_NEAR(last.messages, golden.at("messages").get<double>(), 1e-3) << golden.at("name");
     EXPECT_NEAR(last.bytes, golden.at("bytes").get<double>(), 1e-2) << golden.at("name");

@@ -14,58 +14,58 @@ namespace {
 
 const std::string small = "quadratic(dim=24, noise=0.2)";
 
-Result play_recipe(const std::string& recipe, int nodes, long steps = 50, const std::string& task = small) {
-  return play({recipe, task, fmt::format("sim(nodes={})", nodes), steps});
+RunResult run_recipe(const std::string& recipe, int nodes, long steps = 50, const std::string& task = small) {
+  return run_case({recipe, task, fmt::format("sim(nodes={})", nodes), steps});
 }
 
 TEST(GossipPga, EqualsLocalSgdBitwiseWithoutNeighbors) {
   for (const int nodes : {1, 2, 5, 8}) {
-    EXPECT_EQ(bits(play_recipe("topology = \"none\"\nschedule = \"every(6)\"", nodes)),
-              bits(play_recipe("schedule = \"every(6)\"", nodes)));
+    EXPECT_EQ(parameter_bits(run_recipe("topology = \"none\"\nschedule = \"every(6)\"", nodes)),
+              parameter_bits(run_recipe("schedule = \"every(6)\"", nodes)));
   }
 }
 
 TEST(GossipPga, EqualsGossipBitwiseWithoutAverages) {
   for (const int nodes : {1, 2, 5, 8}) {
-    EXPECT_EQ(bits(play_recipe("topology = \"ring\"\nschedule = \"every(1000)\"", nodes)),
-              bits(play_recipe("topology = \"ring\"", nodes)));
+    EXPECT_EQ(parameter_bits(run_recipe("topology = \"ring\"\nschedule = \"every(1000)\"", nodes)),
+              parameter_bits(run_recipe("topology = \"ring\"", nodes)));
   }
 }
 
 TEST(GossipPga, EqualsParallelSgdOnTheCompleteGraphOrWithPeriodOne) {
   for (const int nodes : {1, 2, 5, 8, 20}) {
-    const Result parallel = play_recipe("gradients = \"dense\"", nodes);
-    EXPECT_LT(relative_gap(play_recipe("topology = \"complete\"", nodes), parallel), 1e-5);
-    EXPECT_LT(relative_gap(play_recipe("topology = \"ring\"\nschedule = \"every(1)\"", nodes), parallel),
+    const RunResult parallel = run_recipe("gradients = \"dense\"", nodes);
+    EXPECT_LT(relative_gap(run_recipe("topology = \"complete\"", nodes), parallel), 1e-5);
+    EXPECT_LT(relative_gap(run_recipe("topology = \"ring\"\nschedule = \"every(1)\"", nodes), parallel),
               1e-5);
-    EXPECT_LT(relative_gap(play_recipe("schedule = \"every(1)\"", nodes), parallel), 1e-5);
+    EXPECT_LT(relative_gap(run_recipe("schedule = \"every(1)\"", nodes), parallel), 1e-5);
   }
 }
 
 TEST(SlowMo, EqualsGossipPgaWithoutMomentum) {
   for (const int nodes : {1, 2, 5, 8}) {
     const std::string pga = "topology = \"one_peer\"\nschedule = \"every(8)\"\n";
-    EXPECT_LT(relative_gap(play_recipe(pga + "outer = \"slowmo(momentum=0, rate=1)\"", nodes),
-                           play_recipe(pga, nodes)),
-              1e-5);
+    EXPECT_LT(
+        relative_gap(run_recipe(pga + "outer = \"slowmo(momentum=0, lr=1)\"", nodes), run_recipe(pga, nodes)),
+        1e-5);
   }
 }
 
 TEST(Parallel, KeepsReplicasBitwiseIdentical) {
-  const Result result = play_recipe("gradients = \"dense\"\ninner = \"sgd(rate=0.1, momentum=0.9)\"", 5);
+  const RunResult result = run_recipe("gradients = \"dense\"\ninner = \"sgd(lr=0.1, momentum=0.9)\"", 5);
   for (const auto& x : result.parameters) EXPECT_EQ(x, result.parameters.front());
 }
 
 TEST(Warmup, KeepsReplicasIdenticalWithMomentum) {
-  const Result result = play_recipe(
+  const RunResult result = run_recipe(
       "schedule = \"warmup(steps=50, then=every(5))\"\n"
-      "inner = \"sgd(rate=0.1, momentum=0.9)\"",
+      "inner = \"sgd(lr=0.1, momentum=0.9)\"",
       5);
   for (const auto& x : result.parameters) EXPECT_EQ(x, result.parameters.front());
 }
 
 TEST(Groups, KeepTheirMembersIdentical) {
-  const Result result = play_recipe("group_size = 4\ntopology = \"one_peer\"", 12);
+  const RunResult result = run_recipe("group_size = 4\ntopology = \"one_peer\"", 12);
   for (std::size_t k = 0; k < 12; ++k) EXPECT_EQ(result.parameters[k], result.parameters[k / 4 * 4]);
   EXPECT_NE(result.parameters[0], result.parameters[4]);
 }
@@ -75,7 +75,7 @@ using Models = std::vector<std::vector<double>>;
 Models mixed(const Graph& graph, const Models& x) {
   Models result = x;
   for (std::size_t i = 0; i < x.size(); ++i) {
-    Neighbours peers;
+    Neighbors peers;
     graph.at(0, static_cast<int>(i), peers);
     for (std::size_t j = 0; j < x[i].size(); ++j) {
       result[i][j] = peers.self * x[i][j];
@@ -88,12 +88,12 @@ Models mixed(const Graph& graph, const Models& x) {
 }
 
 // to -= lr * gradient(x)
-void descend(const Work& work, const Models& x, double rate, Models& to) {
+void descend(const ShardedTask& work, const Models& x, double lr, Models& to) {
   for (std::size_t i = 0; i < x.size(); ++i) {
     const std::vector<float> at(x[i].begin(), x[i].end());
     std::vector<float> gradient(at.size());
     work.gradient({static_cast<int>(i), static_cast<int>(x.size()), 0, Key(0)}, at, gradient, {});
-    for (std::size_t j = 0; j < at.size(); ++j) to[i][j] -= rate * static_cast<double>(gradient[j]);
+    for (std::size_t j = 0; j < at.size(); ++j) to[i][j] -= lr * static_cast<double>(gradient[j]);
   }
 }
 
@@ -103,8 +103,8 @@ TEST(Delay, OfOneStepMatchesDPsgd) {
   constexpr std::size_t nodes = 6;
   constexpr long steps = 40;
   const auto task = tasks().make("quadratic(dim=8)");
-  const auto work = task->on(nodes, Key(0));
-  const auto graph = topologies().make("ring")->on(nodes);
+  const auto work = task->shard(nodes, Key(0));
+  const auto graph = topologies().make("ring")->build(nodes);
   Models x(nodes, std::vector<double>(8, 0.0));
   for (long step = 0; step < steps; ++step) {
     Models next = step == 0 ? x : mixed(*graph, x);
@@ -112,8 +112,8 @@ TEST(Delay, OfOneStepMatchesDPsgd) {
     x = next;
   }
   x = mixed(*graph, x);
-  const Result result = play_recipe("topology = \"ring\"\nlag = 1\ninner = \"sgd(rate=0.2)\"", nodes, steps,
-                                    "quadratic(dim=8)");
+  const RunResult result =
+      run_recipe("topology = \"ring\"\ndelay = 1\ninner = \"sgd(lr=0.2)\"", nodes, steps, "quadratic(dim=8)");
   for (std::size_t i = 0; i < nodes; ++i) {
     for (std::size_t j = 0; j < 8; ++j) EXPECT_NEAR(result.parameters[i][j], x[i][j], 1e-5);
   }
@@ -123,55 +123,57 @@ TEST(Delay, OfOneStepMatchesDPsgd) {
 TEST(Delay, ReachesConsensusOnEveryTopology) {
   for (const std::string topology : {"complete", "ring", "grid", "torus", "exponential", "one_peer",
                                      "hypercube", "star", "random(degree=3)", "push(degree=1)", "matcha"}) {
-    for (const int lag : {0, 1, 2, 3, 4}) {
+    for (const int delay : {0, 1, 2, 3, 4}) {
       const std::string recipe = fmt::format(
-          "topology = \"{}\"\nlag = {}\ninner = \"sgd(rate=0.5, schedule=step(milestones=[3], factor=0))\"",
-          topology, lag);
-      const Result early = play({recipe, "quadratic(dim=24)", "sim(nodes=8)", 6, 6});
-      const Result late = play({recipe, "quadratic(dim=24)", "sim(nodes=8)", 300, 300});
-      EXPECT_LT(late.samples.back().consensus, 1e-3 * early.samples.back().consensus + 1e-9)
-          << topology << " delay " << lag;
+          "topology = \"{}\"\ndelay = {}\ninner = \"sgd(lr=0.5, schedule=step(milestones=[3], factor=0))\"",
+          topology, delay);
+      const RunResult early = run_case({recipe, "quadratic(dim=24)", "sim(nodes=8)", 6, 6});
+      const RunResult late = run_case({recipe, "quadratic(dim=24)", "sim(nodes=8)", 300, 300});
+      EXPECT_LT(late.records.back().consensus, 1e-3 * early.records.back().consensus + 1e-9)
+          << topology << " delay " << delay;
     }
   }
 }
 
 TEST(PushSum, ConservesMassWithAndWithoutDelay) {
-  for (const int lag : {0, 1, 3}) {
-    const Result result = play_recipe(fmt::format("topology = \"push(degree=2)\"\nlag = {}", lag), 7, 60);
+  for (const int delay : {0, 1, 3}) {
+    const RunResult result =
+        run_recipe(fmt::format("topology = \"push(degree=2)\"\ndelay = {}", delay), 7, 60);
     const double sum = std::accumulate(result.mass.begin(), result.mass.end(), 0.0);
-    EXPECT_NEAR(sum, 7, 1e-4) << lag;
+    EXPECT_NEAR(sum, 7, 1e-4) << delay;
     EXPECT_NE(result.mass[0], 1.0);
   }
 }
 
 TEST(PushSum, ConvergesToTheOptimum) {
-  const std::string slow = "inner = \"sgd(rate=0.2, schedule=step(milestones=[100, 200], factor=0.1))\"\n";
-  const Result pushed = play_recipe(slow + "topology = \"push(degree=1)\"", 8, 300, "quadratic(dim=24)");
-  EXPECT_LT(pushed.samples.back().error, 1e-3 * pushed.samples.front().error);
+  const std::string slow = "inner = \"sgd(lr=0.2, schedule=step(milestones=[100, 200], factor=0.1))\"\n";
+  const RunResult pushed = run_recipe(slow + "topology = \"push(degree=1)\"", 8, 300, "quadratic(dim=24)");
+  EXPECT_LT(pushed.records.back().error, 1e-3 * pushed.records.front().error);
 }
 
 TEST(Messages, AreCountedForEachKindOfRound) {
   constexpr double bytes = 24 * sizeof(float);
-  const Result ring = play_recipe("topology = \"ring\"", 8, 64);
+  const RunResult ring = run_recipe("topology = \"ring\"", 8, 64);
   EXPECT_EQ(ring.traffic[3].bytes, 64 * 2 * bytes + 2.0 * 7 / 8 * 16);  // plus one 16-byte vote
   EXPECT_EQ(ring.traffic[3].messages, 64 * 2 + 2 * 7);
-  const Result local = play_recipe("schedule = \"every(16)\"", 8, 64);
+  const RunResult local = run_recipe("schedule = \"every(16)\"", 8, 64);
   EXPECT_EQ(local.traffic[3].bytes, 4 * 2 * 7.0 / 8 * (bytes + 5 * 8));
-  const Result pga = play_recipe("topology = \"one_peer\"\nschedule = \"every(16)\"", 8, 64);
+  const RunResult pga = run_recipe("topology = \"one_peer\"\nschedule = \"every(16)\"", 8, 64);
   EXPECT_EQ(pga.traffic[3].bytes, 60 * bytes + 4 * 2 * 7.0 / 8 * (bytes + 5 * 8));
 }
 
 TEST(Stop, EndsAllNodesAfterTheSameStep) {
-  for (const std::string world : {"sim(nodes=5)", "sim(nodes=5, workers=2)", "threads(nodes=5)"}) {
-    for (const std::string recipe : {"topology = \"ring\"\nagree = 8", "schedule = \"every(8)\"",
-                                     "gradients = \"dense\"", "topology = \"ring\"\nlag = 2\nagree = 8"}) {
+  for (const std::string backend : {"sim(nodes=5)", "sim(nodes=5, threads=2)", "threads(nodes=5)"}) {
+    for (const std::string recipe :
+         {"topology = \"ring\"\nstop_check_every = 8", "schedule = \"every(8)\"", "gradients = \"dense\"",
+          "topology = \"ring\"\ndelay = 2\nstop_check_every = 8"}) {
       StopFlag stop;
       std::atomic<long> turns{0};
       const auto watch = [&](int rank, Trainer&) {
         if (rank == 3 && ++turns == 40) stop.raise();
       };
-      const Result result = play({recipe, small, world, 100000, 50000}, watch, &stop);
-      EXPECT_EQ(result.summary.ending, Ending::stopped);
+      const RunResult result = run_case({recipe, small, backend, 100000, 50000}, watch, &stop);
+      EXPECT_EQ(result.summary.stop_reason, StopReason::stopped);
       EXPECT_LT(result.summary.last.step, 400);
       EXPECT_GT(result.summary.last.step, 4);
     }
@@ -179,14 +181,14 @@ TEST(Stop, EndsAllNodesAfterTheSameStep) {
 }
 
 TEST(Stop, AtALogRecordKeepsItsTrainLoss) {
-  const Case whole{"schedule = \"every(8)\"", small, "sim(nodes=4)", 40, 10};
+  const RunCase whole{"schedule = \"every(8)\"", small, "sim(nodes=4)", 40, 10};
   StopFlag stop;
   const auto watch = [&](int, Trainer& trainer) {
     if (trainer.step() == 20) stop.raise();
   };
-  const Result stopped = play(whole, watch, &stop);
-  ASSERT_EQ(stopped.samples.back().step, 20);
-  EXPECT_EQ(stopped.samples.back().train_loss, play(whole).samples[2].train_loss);
+  const RunResult stopped = run_case(whole, watch, &stop);
+  ASSERT_EQ(stopped.records.back().step, 20);
+  EXPECT_EQ(stopped.records.back().train_loss, run_case(whole).records[2].train_loss);
 }
 
 TEST(Votes, AreExactForManyNodes) {
@@ -194,8 +196,8 @@ TEST(Votes, AreExactForManyNodes) {
   const auto packed = votes.pack();
   const Votes back = Votes::unpack(packed[0], packed[1]);
   EXPECT_EQ(back.stop, 12345);
-  EXPECT_EQ(back.silent, 1 << 20);
-  EXPECT_EQ(back.drained, 3);
+  EXPECT_EQ(back.abstained, 1 << 20);
+  EXPECT_EQ(back.out_of_data, 3);
   EXPECT_EQ(back.not_finite, 7);
 }
 

@@ -26,11 +26,11 @@ TEST(Utf8, AcceptsOnlyValidShortestForms) {
 }
 
 TEST(Utf8, IsAllowedInStringsAndComments) {
-  EXPECT_EQ(parse_recipe("description = \"né 日本\"  # ö\n").about, "né 日本");
-  EXPECT_EQ(parse_recipe("description = \"\"\"né \\\n  é\"\"\"").about, "né é");
+  EXPECT_EQ(parse_recipe("description = \"né 日本\"  # ö\n").description, "né 日本");
+  EXPECT_EQ(parse_recipe("description = \"\"\"né \\\n  é\"\"\"").description, "né é");
 }
 
-void expect_refusal(const char* toml, const char* message) {
+void expect_error(const char* toml, const char* message) {
   try {
     (void)parse_recipe(toml, "mine.toml");
     ADD_FAILURE() << "accepted " << toml;
@@ -40,8 +40,8 @@ void expect_refusal(const char* toml, const char* message) {
 }
 
 TEST(Utf8, RejectsUnquotedOrInvalidCharacters) {
-  expect_refusal("seed = 1\né = 1\n", "mine.toml, line 2: non-ASCII characters must be quoted");
-  expect_refusal("description = \"\xC3(\"\n", "mine.toml, line 1: description must be UTF-8");
+  expect_error("seed = 1\né = 1\n", "mine.toml, line 2: non-ASCII characters must be quoted");
+  expect_error("description = \"\xC3(\"\n", "mine.toml, line 1: description must be UTF-8");
 }
 
 }  // namespace

@@ -1,6 +1,6 @@
 """Tests the mpi backend under mpirun: bitwise equality with threads, and errors that name the failed rank.
 
-TACIT_MPIRUN, TACIT_PROGRAM, TACIT_LAW_NODE, TACIT_ROUNDS_NODE and TACIT_OWN_MPI_NODE name the executables.
+TACIT_MPIRUN, TACIT_PROGRAM, TACIT_GOLDEN_NODE, TACIT_ROUNDS_NODE and TACIT_OWN_MPI_NODE name the executables.
 """
 
 import os
@@ -15,7 +15,7 @@ import unittest
 
 MPIRUN = os.environ["TACIT_MPIRUN"]
 PROGRAM = os.environ["TACIT_PROGRAM"]
-LAW_NODE = os.environ["TACIT_LAW_NODE"]
+GOLDEN_NODE = os.environ["TACIT_GOLDEN_NODE"]
 ROUNDS_NODE = os.environ["TACIT_ROUNDS_NODE"]
 OWN_MPI_NODE = os.environ["TACIT_OWN_MPI_NODE"]
 TIMEOUT_S = 120
@@ -93,10 +93,10 @@ class Determinism(Job):
         return sorted({line for file in files for line in file.read_text().splitlines()})
 
     def check(self, ranks, backend="mpi"):
-        expected = subprocess.run([LAW_NODE, f"threads(nodes={ranks})"], capture_output=True, text=True, check=True)
+        expected = subprocess.run([GOLDEN_NODE, f"threads(nodes={ranks})"], capture_output=True, text=True, check=True)
         # Each rank writes to its own file, because lines in a shared pipe can interleave.
         own_file = 'exec "$0" "$1" > "$2.$$"'
-        args = ["sh", "-c", own_file, LAW_NODE, backend, str(self.directory / "out")]
+        args = ["sh", "-c", own_file, GOLDEN_NODE, backend, str(self.directory / "out")]
         self.run_checked(launch((ranks, args)))
         self.assertEqual(self.lines(), sorted(set(expected.stdout.splitlines())))
 

@@ -5,19 +5,19 @@
 #include <exception>
 #include <vector>
 
+#include "backends/backend.h"
 #include "base/error.h"
-#include "world/world.h"
 
 namespace tacit::test {
 namespace {
 
-class Average final : public NodeProgram {
+class SumProgram final : public NodeProgram {
  public:
-  explicit Average(Engine& engine) : engine_(engine) {}
+  explicit SumProgram(Engine& engine) : engine_(engine) {}
 
   bool advance() override {
     std::vector<double> scalars = {1};
-    Request request = engine_.mean({Channel::agreement, ++step_, {}, scalars, {0, 1, engine_.size()}});
+    Request request = engine_.all_reduce({Channel::schedule, ++step_, {}, scalars, {0, 1, engine_.size()}});
     request.finish();
     if (scalars[0] != engine_.size()) fail("wrong sum");
     return step_ < 10;
@@ -35,12 +35,12 @@ int main(int argc, char** argv) {
   try {
     int provided = 0;
     MPI_Init_thread(&argc, &argv, MPI_THREAD_MULTIPLE, &provided);
-    const auto world = tacit::worlds().make("mpi");
-    const auto make = [](tacit::Engine& engine) { return std::make_unique<tacit::test::Average>(engine); };
-    world->run(make);
+    const auto backend = tacit::backends().make("mpi");
+    const auto make = [](tacit::Engine& engine) { return std::make_unique<tacit::test::SumProgram>(engine); };
+    backend->run(make);
     MPI_Finalize();
     try {
-      world->run(make);
+      backend->run(make);
     } catch (const tacit::Error& error) {
       fmt::print("{}\n", error.what());
       return 0;

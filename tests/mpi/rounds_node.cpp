@@ -7,72 +7,76 @@
 #include <cstring>
 #include <exception>
 
+#include "backends/backend.h"
 #include "base/error.h"
 #include "base/key.h"
-#include "math/ops.h"
-#include "world/world.h"
+#include "kernels/ops.h"
 
 namespace tacit::test {
 namespace {
 
-constexpr std::size_t longest = 700001;
+constexpr std::size_t max_elements = 700001;
 
 // Returns the random key for the input of `rank` at `step`.
 Key key_of(int rank, long step) {
   return Key(7).at(static_cast<std::uint64_t>(rank)).at(static_cast<std::uint64_t>(step));
 }
 
-float number_of(const Key& key, std::size_t i) {
+float value_at(const Key& key, std::size_t i) {
   return static_cast<float>(static_cast<std::int64_t>(key.bits(i))) * 1e-15f;
 }
 
 double scalar_of(int rank, long step, std::size_t i) {
-  return static_cast<double>(number_of(key_of(rank, -step), i));
+  return static_cast<double>(value_at(key_of(rank, -step), i));
 }
 
 struct Shape {
   std::size_t size = 0, scalars = 0;
-  Number number = Number::float32;
+  DType dtype = DType::float32;
   int weights = 0;  // 0: all 1; 1: alternating 0 and 1; 2: all 0; 3: 1 for the last member only
 };
 
-double weight_of(const Shape& shape, const Group& group, int place) {
+double weight_of(const Shape& shape, const Group& group, int index) {
   switch (shape.weights) {
-    case 1: return place % 2;
+    case 1: return index % 2;
     case 2: return 0;
-    case 3: return place + 1 == group.count ? 1 : 0;
+    case 3: return index + 1 == group.count ? 1 : 0;
     default: return 1;
   }
 }
 
-void say(const Shape& shape, int rank, long step, Vec out) {
+void fill_input(const Shape& shape, int rank, long step, Vec out) {
   const Key key = key_of(rank, step);
-  for (std::size_t i = 0; i < shape.size; ++i) out[i] = number_of(key, i);
-  host_ops().round({out.data(), shape.size}, shape.number);
+  for (std::size_t i = 0; i < shape.size; ++i) out[i] = value_at(key, i);
+  host_ops().round({out.data(), shape.size}, shape.dtype);
 }
 
-void require(bool holds, const std::string& what) {
-  if (!holds) fail("{}", what);
+void require(bool condition, const std::string& message) {
+  if (!condition) fail("{}", message);
 }
 
 class Rounds final : public NodeProgram {
  public:
   explicit Rounds(Engine& engine)
-      : engine_(engine), rank_(engine.rank()), size_(engine.size()), outside_(longest), expected_(longest) {
+      : engine_(engine),
+        rank_(engine.rank()),
+        size_(engine.size()),
+        unshared_(max_elements),
+        expected_(max_elements) {
     for (Vec& buffer : buffers_) {
-      const auto memory = engine.memory(longest * sizeof(float));
+      const auto memory = engine.memory(max_elements * sizeof(float));
       require(std::all_of(memory.begin(), memory.end(), [](std::byte b) { return b == std::byte{}; }),
               "not zeroed");
-      buffer = {reinterpret_cast<float*>(memory.data()), longest};
+      buffer = {reinterpret_cast<float*>(memory.data()), max_elements};
     }
   }
 
   bool advance() override {
-    means();
-    two_at_once();
-    for (const std::size_t size : {std::size_t{0}, std::size_t{5}, std::size_t{5000}, longest}) {
+    all_reduces();
+    concurrent_all_reduces();
+    for (const std::size_t size : {std::size_t{0}, std::size_t{5}, std::size_t{5000}, max_elements}) {
       for (const std::size_t scalars : {0, 1, 600}) exchanges(size, scalars);
-      flights(size);
+      overlapped_exchanges(size);
     }
     messages();
     return false;
@@ -86,35 +90,35 @@ class Rounds final : public NodeProgram {
     return result;
   }
 
-  void means() {
+  void all_reduces() {
     for (const std::size_t size : {std::size_t{0}, std::size_t{1}, std::size_t{37}, std::size_t{256},
-                                   std::size_t{257}, std::size_t{40003}, longest}) {
+                                   std::size_t{257}, std::size_t{40003}, max_elements}) {
       const bool is_long = size > 100000;
       for (const std::size_t scalars : {0, 3, 600}) {
         if (is_long && scalars != 3) continue;
-        for (const Number number : {Number::float32, Number::bf16, Number::fp16}) {
+        for (const DType dtype : {DType::float32, DType::bf16, DType::fp16}) {
           for (int weights = 0; weights < 4; ++weights) {
-            if (is_long && number != Number::float32 && weights != 1) continue;
-            mean_in_all({size, scalars, number, weights});
+            if (is_long && dtype != DType::float32 && weights != 1) continue;
+            all_reduce_in_all_groups({size, scalars, dtype, weights});
           }
         }
       }
     }
   }
 
-  void mean_in_all(const Shape& shape) {
+  void all_reduce_in_all_groups(const Shape& shape) {
     // A channel must always have the same members.
     constexpr Channel channel_of[] = {Channel::average, Channel::group, Channel::gradients,
                                       Channel::momentum};
     const std::vector<Group> all = groups();
     for (std::size_t k = 0; k < all.size(); ++k) {
       if (shape.size > 100000 && k == 1) continue;
-      mean(shape, all[k], channel_of[k], buffers_[0]);
-      if (shape.weights == 1) mean(shape, all[k], channel_of[k], outside_);
+      all_reduce(shape, all[k], channel_of[k], buffers_[0]);
+      if (shape.weights == 1) all_reduce(shape, all[k], channel_of[k], unshared_);
     }
   }
 
-  struct Opened {
+  struct OpenRound {
     Request request;
     Shape shape;
     Group group;
@@ -123,58 +127,59 @@ class Rounds final : public NodeProgram {
     std::vector<double> scalars;
   };
 
-  Opened open(const Shape& shape, const Group& group, Channel channel, Vec buffer) {
-    Opened mine{{}, shape, group, ++step_, buffer, {}};
-    for (std::size_t r = 0; r < shape.scalars; ++r) mine.scalars.push_back(scalar_of(rank_, step_, r));
-    say(shape, rank_, step_, buffer);
+  OpenRound open(const Shape& shape, const Group& group, Channel channel, Vec buffer) {
+    OpenRound round{{}, shape, group, ++step_, buffer, {}};
+    for (std::size_t r = 0; r < shape.scalars; ++r) round.scalars.push_back(scalar_of(rank_, step_, r));
+    fill_input(shape, rank_, step_, buffer);
     const double weight = weight_of(shape, group, (rank_ - group.first) / group.stride);
-    mine.request = engine_.mean(
-        {channel, step_, {buffer.data(), shape.size}, mine.scalars, group, weight, shape.number});
-    return mine;
+    round.request = engine_.all_reduce(
+        {channel, step_, {buffer.data(), shape.size}, round.scalars, group, weight, shape.dtype});
+    return round;
   }
 
-  void mean(const Shape& shape, const Group& group, Channel channel, Vec buffer) {
-    Opened mine = open(shape, group, channel, buffer);
-    close(mine);
+  void all_reduce(const Shape& shape, const Group& group, Channel channel, Vec buffer) {
+    OpenRound round = open(shape, group, channel, buffer);
+    close(round);
   }
 
-  void close(Opened& mine) {
-    mine.request.finish();
-    expect(mine);
-    require(std::memcmp(expected_.data(), mine.buffer.data(), 4 * mine.shape.size) == 0,
-            fmt::format("rank {}: wrong average of {} elements (dtype {}, weights {}) over {} ranks starting at {}",
-                        rank_, mine.shape.size, static_cast<int>(mine.shape.number), mine.shape.weights,
-                        mine.group.count, mine.group.first));
-    for (std::size_t r = 0; r < mine.shape.scalars; ++r) {
+  void close(OpenRound& round) {
+    round.request.finish();
+    expect(round);
+    require(std::memcmp(expected_.data(), round.buffer.data(), 4 * round.shape.size) == 0,
+            fmt::format(
+                "rank {}: wrong average of {} elements (dtype {}, weights {}) over {} ranks starting at {}",
+                rank_, round.shape.size, static_cast<int>(round.shape.dtype), round.shape.weights,
+                round.group.count, round.group.first));
+    for (std::size_t r = 0; r < round.shape.scalars; ++r) {
       double sum = 0;
-      for (int k = 0; k < mine.group.count; ++k) sum += scalar_of(mine.group.member(k), mine.step, r);
-      require(mine.scalars[r] == sum, fmt::format("rank {}: scalar {} is wrong", rank_, r));
+      for (int k = 0; k < round.group.count; ++k) sum += scalar_of(round.group.member(k), round.step, r);
+      require(round.scalars[r] == sum, fmt::format("rank {}: scalar {} is wrong", rank_, r));
     }
   }
 
-  // Accumulates in rank order and then divides, like `Ops::mean`.
-  void expect(const Opened& mine) {
-    const std::size_t size = mine.shape.size;
+  // Accumulates in rank order and then divides, like `Ops::all_reduce`.
+  void expect(const OpenRound& round) {
+    const std::size_t size = round.shape.size;
     bool all = true;
-    for (int k = 0; k < mine.group.count; ++k) all = all && weight_of(mine.shape, mine.group, k) == 0;
-    std::vector<float> said(size);
+    for (int k = 0; k < round.group.count; ++k) all = all && weight_of(round.shape, round.group, k) == 0;
+    std::vector<float> input(size);
     float count = 0;
-    for (int k = 0; k < mine.group.count; ++k) {
-      if (!all && weight_of(mine.shape, mine.group, k) == 0) continue;
-      say(mine.shape, mine.group.member(k), mine.step, said);
-      for (std::size_t i = 0; i < size; ++i) expected_[i] = count > 0 ? expected_[i] + said[i] : said[i];
+    for (int k = 0; k < round.group.count; ++k) {
+      if (!all && weight_of(round.shape, round.group, k) == 0) continue;
+      fill_input(round.shape, round.group.member(k), round.step, input);
+      for (std::size_t i = 0; i < size; ++i) expected_[i] = count > 0 ? expected_[i] + input[i] : input[i];
       ++count;
     }
     for (std::size_t i = 0; i < size; ++i) expected_[i] /= count;
-    host_ops().round({expected_.data(), size}, mine.shape.number);
+    host_ops().round({expected_.data(), size}, round.shape.dtype);
   }
 
   // Rounds on different channels may overlap.
-  void two_at_once() {
+  void concurrent_all_reduces() {
     for (int k = 0; k < 8; ++k) {
       const Group all{0, 1, size_};
-      Opened first = open({300000, 5}, all, Channel::average, buffers_[0]);
-      Opened second = open({70000, 2, Number::float32, k % 4}, all, Channel::measure, buffers_[1]);
+      OpenRound first = open({300000, 5}, all, Channel::average, buffers_[0]);
+      OpenRound second = open({70000, 2, DType::float32, k % 4}, all, Channel::measure, buffers_[1]);
       close(first);
       close(second);
     }
@@ -192,22 +197,23 @@ class Rounds final : public NodeProgram {
     if (to_.front() == rank_) to_.clear(), from_.clear();
   }
 
-  Request lend(std::size_t size, std::size_t scalars, Vec buffer, std::vector<double>& beside) {
+  Request start_exchange(std::size_t size, std::size_t scalars, Vec buffer,
+                         std::vector<double>& scalar_values) {
     ++step_;
-    say({size, 0}, rank_, step_, buffer);
-    beside.resize(scalars);
-    for (std::size_t r = 0; r < scalars; ++r) beside[r] = scalar_of(rank_, step_, r);
+    fill_input({size, 0}, rank_, step_, buffer);
+    scalar_values.resize(scalars);
+    for (std::size_t r = 0; r < scalars; ++r) scalar_values[r] = scalar_of(rank_, step_, r);
     return engine_.exchange(
-        {Channel::gossip, step_, {{buffer.data(), size}, {}, beside}, to_, from_, 4 * size});
+        {Channel::gossip, step_, {{buffer.data(), size}, {}, scalar_values}, to_, from_, 4 * size});
   }
 
-  void hear(std::span<const Message> messages, std::size_t size, std::size_t scalars, long step) {
+  void check_messages(std::span<const Message> messages, std::size_t size, std::size_t scalars, long step) {
     require(messages.size() == from_.size(), "wrong number of messages");
     for (std::size_t k = 0; k < messages.size(); ++k) {
       const Message& message = messages[k];
       require(message.buffer.size == size && message.scalars.size() == scalars, "wrong message size");
-      say({size, 0}, from_[k], step, expected_);
-      require(std::memcmp(expected_.data(), message.buffer.at, 4 * size) == 0,
+      fill_input({size, 0}, from_[k], step, expected_);
+      require(std::memcmp(expected_.data(), message.buffer.data, 4 * size) == 0,
               fmt::format("rank {}: the {} elements from rank {} are wrong", rank_, size, from_[k]));
       for (std::size_t r = 0; r < scalars; ++r) {
         require(message.scalars[r] == scalar_of(from_[k], step, r), "a scalar is wrong");
@@ -218,10 +224,10 @@ class Rounds final : public NodeProgram {
   void exchanges(std::size_t size, std::size_t scalars) {
     for (const int hop : {1, 2, 3}) {
       ring(hop);
-      for (const Vec buffer : {buffers_[0], Vec(outside_)}) {
-        std::vector<double> beside;
-        Request request = lend(size, scalars, buffer, beside);
-        hear(request.wait(), size, scalars, step_);
+      for (const Vec buffer : {buffers_[0], Vec(unshared_)}) {
+        std::vector<double> scalar_values;
+        Request request = start_exchange(size, scalars, buffer, scalar_values);
+        check_messages(request.wait(), size, scalars, step_);
         request.release();
         request.wait_sent();
       }
@@ -229,19 +235,20 @@ class Rounds final : public NodeProgram {
   }
 
   // Each round is received while the next one is in flight.
-  void flights(std::size_t size) {
+  void overlapped_exchanges(std::size_t size) {
     ring(1);
-    std::vector<double> beside[2];
+    std::vector<double> scalar_values[2];
     Request requests[2];
     for (int k = 0; k < 10; ++k) {
       requests[k % 2].wait_sent();
-      requests[k % 2] = lend(size, 2, buffers_[static_cast<std::size_t>(k % 2)], beside[k % 2]);
+      requests[k % 2] =
+          start_exchange(size, 2, buffers_[static_cast<std::size_t>(k % 2)], scalar_values[k % 2]);
       if (k == 0) continue;
       Request& before = requests[1 - k % 2];
-      hear(before.wait(), size, 2, step_ - 1);
+      check_messages(before.wait(), size, 2, step_ - 1);
       before.release();
     }
-    hear(requests[1].wait(), size, 2, step_);
+    check_messages(requests[1].wait(), size, 2, step_);
     requests[1].release();
     for (Request& request : requests) request.wait_sent();
   }
@@ -251,22 +258,24 @@ class Rounds final : public NodeProgram {
     for (int k = 0; k < 40; ++k) {
       ring(1 + k % 3);
       ++step_;
-      const std::size_t most = k % 2 == 0 ? 100 : 3000000;
+      const std::size_t max_bytes = k % 2 == 0 ? 100 : 3000000;
       const auto length = [&](int rank) {
-        return Key(3).at(static_cast<std::uint64_t>(rank)).below(most + 1, static_cast<std::uint64_t>(step_));
+        return Key(3)
+            .at(static_cast<std::uint64_t>(rank))
+            .below(max_bytes + 1, static_cast<std::uint64_t>(step_));
       };
-      const std::vector<std::byte> said(length(rank_), std::byte(rank_ + k));
+      const std::vector<std::byte> input(length(rank_), std::byte(rank_ + k));
       const double scalar = rank_;
       Request request =
-          engine_.exchange({Channel::tracking, step_, {{}, said, {&scalar, 1}}, to_, from_, most});
-      const auto heard = request.wait();
-      for (std::size_t m = 0; m < heard.size(); ++m) {
-        const auto bytes = heard[m].bytes;
+          engine_.exchange({Channel::tracking, step_, {{}, input, {&scalar, 1}}, to_, from_, max_bytes});
+      const auto received = request.wait();
+      for (std::size_t m = 0; m < received.size(); ++m) {
+        const auto bytes = received[m].bytes;
         require(bytes.size() == length(from_[m]), "wrong encoded message length");
         require(std::all_of(bytes.begin(), bytes.end(),
                             [&](std::byte b) { return b == std::byte(from_[m] + k); }),
                 "wrong encoded bytes");
-        require(heard[m].scalars[0] == from_[m], "wrong scalar in an encoded message");
+        require(received[m].scalars[0] == from_[m], "wrong scalar in an encoded message");
       }
       request.release();
       request.wait_sent();
@@ -277,7 +286,7 @@ class Rounds final : public NodeProgram {
   const int rank_, size_;
   long step_ = 0;
   Vec buffers_[2];
-  std::vector<float> outside_, expected_;
+  std::vector<float> unshared_, expected_;
   std::vector<int> to_, from_;
 };
 
@@ -287,11 +296,11 @@ class Rounds final : public NodeProgram {
 int main(int argc, char** argv) {
   try {
     if (argc != 2) throw std::invalid_argument("usage: rounds_node BACKEND");
-    const auto world = tacit::worlds().make(argv[1]);
+    const auto backend = tacit::backends().make(argv[1]);
     for (int k = 0; k < 2; ++k) {
-      world->run([](tacit::Engine& engine) { return std::make_unique<tacit::test::Rounds>(engine); });
+      backend->run([](tacit::Engine& engine) { return std::make_unique<tacit::test::Rounds>(engine); });
     }
-    if (world->first() == 0) fmt::print("as it must be\n");
+    if (backend->first_rank() == 0) fmt::print("as it must be\n");
     return 0;
   } catch (const std::exception& error) {
     fmt::print(stderr, "rounds_node: {}\n", error.what());

@@ -10,24 +10,25 @@
 
 #include "base/error.h"
 #include "raw_socket.h"
-#include "scratch_folder.h"
+#include "temp_directory.h"
 
 namespace tacit::live_test {
 namespace {
 
-constexpr const char* begun =
+constexpr const char* header =
     R"({"type":"run","format_version":2,"method":"local","task":"mlp","backend":"sim","nodes":4,"steps":100})"
     "\n";
 
-std::string sample(int step) {
+std::string metrics_line(int step) {
   return "{\"type\":\"metrics\",\"step\":" + std::to_string(step) + ",\"val/loss\":0.5}\n";
 }
 
-int port_of(const Live& live) {
+int port_of(const LiveReport& live) {
   return std::stoi(live.url().substr(live.url().rfind(':') + 1));
 }
 
-RawSocket asked(const Live& live, const std::string& path, const std::string& host = "localhost") {
+RawSocket send_request(const LiveReport& live, const std::string& path,
+                       const std::string& host = "localhost") {
   RawSocket socket(port_of(live));
   socket.send("GET " + path + " HTTP/1.1\r\nHost: " + host + "\r\n\r\n");
   return socket;
@@ -40,59 +41,59 @@ std::string received(const RawSocket& socket, double seconds = 10) {
 
 class LivePage : public testing::Test {
  protected:
-  LivePage() : path_(folder_.write("run.jsonl.partial", begun + sample(10))) {
-    live_.emplace("0", std::vector{folder_.path().string()});
+  LivePage() : path_(directory_.write("run.jsonl.partial", header + metrics_line(10))) {
+    live_.emplace("0", std::vector{directory_.path().string()});
   }
   void append(const std::string& text) const { std::ofstream(path_, std::ios::app) << text; }
 
-  ScratchFolder folder_;
+  TempDirectory directory_;
   std::filesystem::path path_;
-  std::optional<Live> live_;
+  std::optional<LiveReport> live_;
 };
 
 TEST_F(LivePage, ShowsLatestRecords) {
-  EXPECT_NE(received(asked(*live_, "/")).find("at step 10 of 100"), std::string::npos);
-  append(sample(20));
+  EXPECT_NE(received(send_request(*live_, "/")).find("at step 10 of 100"), std::string::npos);
+  append(metrics_line(20));
   std::string page;
   for (int tries = 0; tries < 50 && page.find("at step 20 of 100") == std::string::npos; ++tries) {
     std::this_thread::sleep_for(std::chrono::milliseconds(100));  // rendering is rate-limited
-    page = received(asked(*live_, "/"));
+    page = received(send_request(*live_, "/"));
   }
   EXPECT_TRUE(page.starts_with("HTTP/1.1 200 OK\r\n"));
   EXPECT_NE(page.find("at step 20 of 100"), std::string::npos);
 }
 
 TEST_F(LivePage, StreamsUpdatesAndEndEvent) {
-  const RawSocket follower = asked(*live_, "/events");
-  const std::string first = received(follower, 0.3);
+  const RawSocket subscriber = send_request(*live_, "/events");
+  const std::string first = received(subscriber, 0.3);
   EXPECT_NE(first.find("text/event-stream"), std::string::npos);
   EXPECT_NE(first.find("step 10 of 100"), std::string::npos);
-  append(sample(20));
-  EXPECT_NE(received(follower, 1.5).find("step 20 of 100"), std::string::npos);
+  append(metrics_line(20));
+  EXPECT_NE(received(subscriber, 1.5).find("step 20 of 100"), std::string::npos);
   append("{\"type\":\"summary\",\"stop_reason\":\"finished\"}\n");
   live_.reset();
-  const std::string last = received(follower);
+  const std::string last = received(subscriber);
   EXPECT_NE(last.find("\"running\":false"), std::string::npos);
   EXPECT_TRUE(last.ends_with("event: end\ndata: \n\n"));
 }
 
 TEST_F(LivePage, StreamsUpdatesRenderedForAnotherClient) {
-  const RawSocket follower = asked(*live_, "/events");
-  received(follower, 0.3);
-  append(sample(20));
-  for (int tries = 0; tries < 20; ++tries) received(asked(*live_, "/"));
-  EXPECT_NE(received(follower, 1.5).find("step 20 of 100"), std::string::npos);
+  const RawSocket subscriber = send_request(*live_, "/events");
+  received(subscriber, 0.3);
+  append(metrics_line(20));
+  for (int tries = 0; tries < 20; ++tries) received(send_request(*live_, "/"));
+  EXPECT_NE(received(subscriber, 1.5).find("step 20 of 100"), std::string::npos);
 }
 
 TEST_F(LivePage, RejectsNonLocalHostHeader) {
   for (const char* host : {"evil.example", "127.evil.example", "192.168.0.1:80"})
-    EXPECT_NE(received(asked(*live_, "/", host)).find("403"), std::string::npos) << host;
+    EXPECT_NE(received(send_request(*live_, "/", host)).find("403"), std::string::npos) << host;
   for (const char* host : {"localhost:8080", "127.0.0.1", "[::1]:80"})
-    EXPECT_NE(received(asked(*live_, "/", host)).find("200 OK"), std::string::npos) << host;
+    EXPECT_NE(received(send_request(*live_, "/", host)).find("200 OK"), std::string::npos) << host;
 }
 
 TEST_F(LivePage, RequiresTokenOnPublicAddress) {
-  const Live open("0.0.0.0:0", {folder_.path().string()});
+  const LiveReport open("0.0.0.0:0", {directory_.path().string()});
   const std::string token = open.url().substr(open.url().find('?'));
   const int port = std::stoi(open.url().substr(open.url().rfind(':') + 1));
   const auto answer = [&](const std::string& path) {
@@ -109,11 +110,11 @@ TEST_F(LivePage, RequiresTokenOnPublicAddress) {
 TEST_F(LivePage, IsNotBlockedByIdleClients) {
   std::vector<RawSocket> idle;
   for (int k = 0; k < 100; ++k) {
-    idle.push_back(asked(*live_, "/events"));
+    idle.push_back(send_request(*live_, "/events"));
     idle.emplace_back(port_of(*live_));
   }
-  for (int step = 20; step < 60; step += 10) append(sample(step));
-  EXPECT_NE(received(asked(*live_, "/health")).find("ok"), std::string::npos);
+  for (int step = 20; step < 60; step += 10) append(metrics_line(step));
+  EXPECT_NE(received(send_request(*live_, "/health")).find("ok"), std::string::npos);
   const auto begin = std::chrono::steady_clock::now();
   live_.reset();
   EXPECT_LT(std::chrono::steady_clock::now() - begin, std::chrono::seconds(5));
@@ -126,14 +127,14 @@ TEST_F(LivePage, SurvivesMalformedRequests) {
     socket.send(text);
     received(socket, 1);
   }
-  EXPECT_NE(received(asked(*live_, "/health")).find("ok"), std::string::npos);
+  EXPECT_NE(received(send_request(*live_, "/health")).find("ok"), std::string::npos);
 }
 
 TEST_F(LivePage, RejectsUnavailableAddress) {
   const std::string taken = std::to_string(port_of(*live_));
-  EXPECT_THROW(Live(taken, {folder_.path().string()}), Error);
-  for (const char* wrong : {"99999", "nowhere:80", "localhost", ""})
-    EXPECT_THROW(Live(wrong, {folder_.path().string()}), Error) << wrong;
+  EXPECT_THROW(LiveReport(taken, {directory_.path().string()}), Error);
+  for (const char* address : {"99999", "nowhere:80", "localhost", ""})
+    EXPECT_THROW(LiveReport(address, {directory_.path().string()}), Error) << address;
 }
 
 }  // namespace

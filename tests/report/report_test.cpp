@@ -7,40 +7,41 @@
 #include <deque>
 #include <nlohmann/json.hpp>
 
-#include "report/entry.h"
 #include "report/page.h"
 #include "report/prometheus.h"
-#include "session/sample.h"
+#include "report/run_group.h"
+#include "session/log_record.h"
 
 namespace tacit::report_test {
 namespace {
 
 // Returns a run whose loss decays as exp(-speed * time), with one log record per second.
-Record run_of(const std::string& method, double speed, long seed = 0, int samples = 50) {
-  Record run;
-  run.folder = method + "-" + std::to_string(seed);
+RunLog make_run(const std::string& method, double speed, long seed = 0, int records = 50) {
+  RunLog run;
+  run.directory = method + "-" + std::to_string(seed);
   run.method = method;
   run.task = "mlp";
-  run.world = "sim(nodes=4)";
+  run.backend = "sim(nodes=4)";
   run.nodes = 4;
   run.seed = seed;
-  run.steps = samples;
+  run.steps = records;
   run.recipe = "schedule = \"never\"\nseed = " + std::to_string(seed) + "\n";
-  run.ending = "finished";
-  run.columns.resize(fields().size());
-  for (int k = 0; k < samples; ++k) {
-    Sample sample;
-    sample.step = k;
-    sample.time_s = k;
-    sample.loss = std::exp(-speed * k) + 0.01 * static_cast<double>(seed);
-    for (std::size_t f = 0; f < fields().size(); ++f) run.columns[f].push_back(fields()[f].get(sample));
+  run.stop_reason = "finished";
+  run.columns.resize(metric_fields().size());
+  for (int k = 0; k < records; ++k) {
+    LogRecord record;
+    record.step = k;
+    record.time_s = k;
+    record.loss = std::exp(-speed * k) + 0.01 * static_cast<double>(seed);
+    for (std::size_t f = 0; f < metric_fields().size(); ++f)
+      run.columns[f].push_back(metric_fields()[f].get(record));
   }
   return run;
 }
 
-std::vector<const Record*> all(const std::deque<Record>& runs) {
-  std::vector<const Record*> pointers;
-  for (const Record& run : runs) pointers.push_back(&run);
+std::vector<const RunLog*> pointers_to(const std::deque<RunLog>& runs) {
+  std::vector<const RunLog*> pointers;
+  for (const RunLog& run : runs) pointers.push_back(&run);
   return pointers;
 }
 
@@ -51,59 +52,59 @@ std::size_t count(const std::string& text, const std::string& part) {
 }
 
 TEST(RunGroups, MergeRunsThatDifferOnlyInSeed) {
-  const std::deque<Record> runs = {run_of("local", 0.1, 0), run_of("gossip", 0.1, 0),
-                                   run_of("local", 0.1, 2)};
-  const auto entries = entries_of(all(runs));
-  ASSERT_EQ(entries.size(), 2U);
-  EXPECT_EQ(entries[0].runs.size(), 2U);
+  const std::deque<RunLog> runs = {make_run("local", 0.1, 0), make_run("gossip", 0.1, 0),
+                                   make_run("local", 0.1, 2)};
+  const auto groups = group_runs(pointers_to(runs));
+  ASSERT_EQ(groups.size(), 2U);
+  EXPECT_EQ(groups[0].runs.size(), 2U);
   const std::string_view names[] = {"step", "val/loss"};
-  const Line line = line_of(entries[0], names, 100);
+  const Line line = aggregate_columns(groups[0], names, 100);
   EXPECT_NEAR(line.column("val/loss")->mean[0], 1.01, 1e-12);
   EXPECT_NEAR(line.column("val/loss")->deviation[0], 0.02 / std::sqrt(2), 1e-12);
 }
 
 TEST(RunGroups, DisambiguateEqualNames) {
-  std::deque<Record> runs = {run_of("local", 0.1), run_of("local", 0.1)};
+  std::deque<RunLog> runs = {make_run("local", 0.1), make_run("local", 0.1)};
   runs[1].nodes = 8;
-  const auto entries = entries_of(all(runs));
-  EXPECT_EQ(entries[0].name, "local (4 nodes)");
-  EXPECT_EQ(entries[1].name, "local (8 nodes)");
+  const auto groups = group_runs(pointers_to(runs));
+  EXPECT_EQ(groups[0].name, "local (4 nodes)");
+  EXPECT_EQ(groups[1].name, "local (8 nodes)");
 }
 
 TEST(TimeToLoss, UsesLossThatAllMethodsReach) {
-  const std::deque<Record> runs = {run_of("local", 0.2), run_of("parallel", 0.1), run_of("stuck", 0)};
-  const auto entries = entries_of(all(runs));
-  const Race race = race_of(entries);
-  EXPECT_EQ(race.base, 1U);
-  EXPECT_NEAR(race.level, std::exp(-4.9), 2e-4);
-  EXPECT_NEAR(race.speed_up(0), 2, 0.02);
-  EXPECT_TRUE(std::isnan(race.seconds[2]));
-  EXPECT_NE(race.finding(entries).find("2.00 times as fast as parallel"), std::string::npos)
-      << race.finding(entries);
+  const std::deque<RunLog> runs = {make_run("local", 0.2), make_run("parallel", 0.1), make_run("stuck", 0)};
+  const auto groups = group_runs(pointers_to(runs));
+  const TimeToLoss result = time_to_loss(groups);
+  EXPECT_EQ(result.baseline, 1U);
+  EXPECT_NEAR(result.threshold, std::exp(-4.9), 2e-4);
+  EXPECT_NEAR(result.speedup(0), 2, 0.02);
+  EXPECT_TRUE(std::isnan(result.seconds[2]));
+  EXPECT_NE(result.conclusion(groups).find("2.00 times as fast as parallel"), std::string::npos)
+      << result.conclusion(groups);
 }
 
 TEST(TimeToLoss, ReportsWhenNoMethodBeatsBaseline) {
-  const std::deque<Record> runs = {run_of("parallel", 0.1), run_of("local", 0.101)};
-  const auto entries = entries_of(all(runs));
-  EXPECT_NE(race_of(entries).finding(entries).find("does not help"), std::string::npos);
+  const std::deque<RunLog> runs = {make_run("parallel", 0.1), make_run("local", 0.101)};
+  const auto groups = group_runs(pointers_to(runs));
+  EXPECT_NE(time_to_loss(groups).conclusion(groups).find("does not help"), std::string::npos);
 }
 
 TEST(TimeToLoss, DoesNotCompareSimulatedWithMeasuredTime) {
-  std::deque<Record> runs = {run_of("parallel", 0.1), run_of("local", 0.2)};
-  runs[1].modelled_time = true;
-  const auto entries = entries_of(all(runs));
-  EXPECT_EQ(race_of(entries).finding(entries), "");
+  std::deque<RunLog> runs = {make_run("parallel", 0.1), make_run("local", 0.2)};
+  runs[1].simulated_time = true;
+  const auto groups = group_runs(pointers_to(runs));
+  EXPECT_EQ(time_to_loss(groups).conclusion(groups), "");
 }
 
 TEST(Prometheus, DistinguishesRunsWithEqualNames) {
-  std::deque<Record> runs = {run_of("local", 0.1), run_of("gossip", 0.1)};
-  runs[0].folder = "runs/mine/local/seed-0/";
-  runs[1].folder = "runs/mine/gossip/seed-0";
-  const std::string text = prometheus_text(all(runs));
+  std::deque<RunLog> runs = {make_run("local", 0.1), make_run("gossip", 0.1)};
+  runs[0].directory = "runs/mine/local/seed-0/";
+  runs[1].directory = "runs/mine/gossip/seed-0";
+  const std::string text = prometheus_text(pointers_to(runs));
   EXPECT_EQ(count(text, "tacit_steps_total{run=\"local/seed-0\"}"), 1U);
   EXPECT_EQ(count(text, "tacit_steps_total{run=\"gossip/seed-0\"}"), 1U);
   runs.pop_back();
-  EXPECT_EQ(count(prometheus_text(all(runs)), "tacit_steps_total{run=\"seed-0\"}"), 1U);
+  EXPECT_EQ(count(prometheus_text(pointers_to(runs)), "tacit_steps_total{run=\"seed-0\"}"), 1U);
 }
 
 TEST(Downsampling, KeepsExtremesOfEveryBucket) {
@@ -111,12 +112,12 @@ TEST(Downsampling, KeepsExtremesOfEveryBucket) {
   for (std::size_t k = 0; k < quiet.size(); ++k) quiet[k] = static_cast<double>(k);
   noisy[1234] = 99;
   noisy[8765] = -99;
-  const auto rows = telling_rows({&quiet, &noisy}, 200);
+  const auto rows = downsample_rows({&quiet, &noisy}, 200);
   EXPECT_LE(rows.size(), 200U);
   EXPECT_TRUE(std::is_sorted(rows.begin(), rows.end()));
   for (const std::size_t row : {0UL, 1234UL, 8765UL, 9999UL})
     EXPECT_TRUE(std::binary_search(rows.begin(), rows.end(), row)) << row;
-  EXPECT_EQ(telling_rows({&quiet}, 10000).size(), 10000U);
+  EXPECT_EQ(downsample_rows({&quiet}, 10000).size(), 10000U);
 }
 
 TEST(MovingAverage, PreservesGapsAndShortSeries) {
@@ -131,12 +132,12 @@ TEST(MovingAverage, PreservesGapsAndShortSeries) {
 }
 
 TEST(Report, PlotsSawtoothMetricsAsMovingAverages) {
-  std::deque<Record> runs = {run_of("local", 0.1, 0, 101)};
+  std::deque<RunLog> runs = {make_run("local", 0.1, 0, 101)};
   for (std::vector<double>& column : runs[0].columns) {
     for (std::size_t row = 0; row < column.size(); ++row) column[row] = static_cast<double>(row % 6);
   }
   for (std::size_t row = 0; row <= 100; ++row) runs[0].columns[0][row] = static_cast<double>(row);  // step
-  const Line line = curves_of(entries_of(all(runs))).lines.front();
+  const Line line = make_curves(group_runs(pointers_to(runs))).lines.front();
   for (std::size_t row = 6; row < 95; ++row) {
     EXPECT_NEAR(line.column("comm/consensus_distance")->mean[row], 2.5, 0.1) << row;
     EXPECT_NEAR(line.column("perf/samples_per_sec")->mean[row], 2.5, 0.1) << row;
@@ -145,8 +146,8 @@ TEST(Report, PlotsSawtoothMetricsAsMovingAverages) {
 }
 
 TEST(Report, IsSelfContainedWithOneCurvePerMethod) {
-  const std::deque<Record> runs = {run_of("parallel", 0.1), run_of("local", 0.2)};
-  const Report report = report_on(all(runs));
+  const std::deque<RunLog> runs = {make_run("parallel", 0.1), make_run("local", 0.2)};
+  const Report report = make_report(pointers_to(runs));
   const std::string page = html_page(report.title, report.body);
   EXPECT_EQ(report.title, "2 methods on mlp, 4 nodes");
   EXPECT_GE(count(page, "class=\"series s1\""), 1U);
@@ -156,7 +157,7 @@ TEST(Report, IsSelfContainedWithOneCurvePerMethod) {
 }
 
 // Returns the data embedded for the first set of charts.
-nlohmann::json sheet_in(const std::string& page) {
+nlohmann::json chart_data(const std::string& page) {
   const std::string open = "class=\"chart-data\">";
   const auto from = page.find(open) + open.size();
   return nlohmann::json::parse(page.substr(from, page.find("</script>", from) - from));
@@ -164,41 +165,41 @@ nlohmann::json sheet_in(const std::string& page) {
 
 TEST(Report, EscapesHostileNames) {
   const std::string name = "</script><img src=x onerror=alert(1)>\"'&\n<!--\xff";
-  std::deque<Record> runs = {run_of(name, 0.1), run_of("local", 0.2)};
+  std::deque<RunLog> runs = {make_run(name, 0.1), make_run("local", 0.2)};
   runs[0].task = runs[0].recipe = runs[0].topology = name;
   runs[0].warnings = {name};
   runs[0].host = {{name, name}, {"command", name}};
   runs[0].changes = {{10, 1, 2, name, 1}};
-  const Report report = report_on(all(runs));
+  const Report report = make_report(pointers_to(runs));
   const std::string page = html_page(report.title, report.body);
   EXPECT_EQ(count(page, "<img"), 0U);
   EXPECT_EQ(count(page, "<!--"), 0U);
   EXPECT_EQ(count(page, "<script"), count(page, "</script>"));
   EXPECT_EQ(count(page, "\xff"), 0U);
-  EXPECT_EQ(sheet_in(page)["lines"][0]["name"],
+  EXPECT_EQ(chart_data(page)["lines"][0]["name"],
             "</script><img src=x onerror=alert(1)>\"'&\n<!--\xef\xbf\xbd");
 }
 
 TEST(Report, StaysBelowFiveMegabytesForHundredLongRuns) {
-  std::deque<Record> runs;
+  std::deque<RunLog> runs;
   for (int k = 0; k < 100; ++k) {
-    runs.push_back(run_of("method-" + std::to_string(k), 1e-4 * (k + 1), 0, 10000));
+    runs.push_back(make_run("method-" + std::to_string(k), 1e-4 * (k + 1), 0, 10000));
     for (std::vector<double>& column : runs.back().columns) {
       for (std::size_t row = 0; row < column.size(); ++row) {
         if (std::isnan(column[row])) column[row] = 1 + std::sin(0.37 * static_cast<double>(row * (k + 1)));
       }
     }
   }
-  const Report report = report_on(all(runs));
+  const Report report = make_report(pointers_to(runs));
   const std::string page = html_page(report.title, report.body);
   EXPECT_LT(page.size(), 5'000'000U);
-  EXPECT_EQ(sheet_in(page)["lines"].size(), 100U);
+  EXPECT_EQ(chart_data(page)["lines"].size(), 100U);
 }
 
 TEST(Report, HandlesRunWithoutRecords) {
-  Record run = run_of("local", 0.1, 0, 0);
-  run.ending = "";
-  EXPECT_NE(report_on(std::vector<const Record*>{&run}).body.find("is incomplete"), std::string::npos);
+  RunLog run = make_run("local", 0.1, 0, 0);
+  run.stop_reason = "";
+  EXPECT_NE(make_report(std::vector<const RunLog*>{&run}).body.find("is incomplete"), std::string::npos);
 }
 
 }  // namespace

@@ -19,7 +19,7 @@ TEST(Aga, MatchesReferenceImplementation) {
 // ratio of 57.
 TEST(Aga, GrowsWithFourthRootOfLossRatio) {
   const auto longest = [](const std::string& args, double ratio) {
-    return play_losses("aga(warmup=1" + args + ")", 400, {ratio, 1}).back().period;
+    return run_schedule_with_losses("aga(warmup=1" + args + ")", 400, {ratio, 1}).back().period;
   };
   EXPECT_EQ(longest("", 1), 4);
   EXPECT_EQ(longest("", 6.9 / 1.1), 7);
@@ -31,28 +31,29 @@ TEST(Aga, GrowsWithFourthRootOfLossRatio) {
 }
 
 TEST(Aga, ShrinksBelowInitialPeriodIfLossRises) {
-  EXPECT_THAT(periods_of(play_losses("aga(warmup=1)", 16, {1, 16, 256, 4096})),
+  EXPECT_THAT(periods_of(run_schedule_with_losses("aga(warmup=1)", 16, {1, 16, 256, 4096})),
               ElementsAre(4, 2, 1, 1, 1, 1, 1, 1, 1));
 }
 
 TEST(Aga, ResetsPeriodAfterThreeUnusableLosses) {
-  const auto averages = play_losses("aga(warmup=1)", 60, {16, 1, NAN, INFINITY, 1, 0, -1, NAN, 1});
+  const auto averages =
+      run_schedule_with_losses("aga(warmup=1)", 60, {16, 1, NAN, INFINITY, 1, 0, -1, NAN, 1});
   EXPECT_THAT(periods_of(averages), ElementsAre(4, 8, 8, 8, 8, 8, 8, 4, 8));
-  EXPECT_EQ(averages[7].reason.what, "unusable loss");
+  EXPECT_EQ(averages[7].reason.label, "unusable loss");
   EXPECT_EQ(averages[7].reason.value, 3);
 }
 
 TEST(Aga, ReportsLossRatio) {
-  const auto averages = play_losses("aga(warmup=1)", 30, {4, 1, 1});
-  EXPECT_EQ(averages[1].reason.what, "loss ratio");
+  const auto averages = run_schedule_with_losses("aga(warmup=1)", 30, {4, 1, 1});
+  EXPECT_EQ(averages[1].reason.label, "loss ratio");
   EXPECT_EQ(averages[1].reason.value, 0.25);
 }
 
 TEST(Aga, WarmsUpForFiveEpochsOrFivePercentOfRun) {
   const auto steps_before_it_moves = [](long steps, long steps_per_epoch) {
     const auto averages =
-        play("aga", {.steps = steps, .steps_per_epoch = steps_per_epoch}, [](long step, long) {
-          return Agreed{step, std::exp(-0.01 * static_cast<double>(step)), 0, 0.1};
+        run_schedule("aga", {.steps = steps, .steps_per_epoch = steps_per_epoch}, [](long step, long) {
+          return AverageStats{step, std::exp(-0.01 * static_cast<double>(step)), 0, 0.1};
         });
     for (const Average& average : averages) {
       if (average.period != 4) return average.step;
@@ -66,7 +67,8 @@ TEST(Aga, WarmsUpForFiveEpochsOrFivePercentOfRun) {
 
 TEST(Aga, AlwaysAveragesOnLastStep) {
   for (const long steps : {1L, 3L, 4L, 5L, 101L, 1000L}) {
-    EXPECT_EQ(play_losses("aga(warmup=1, max_period=1000)", steps, {1e8, 1}).back().step, steps - 1);
+    EXPECT_EQ(run_schedule_with_losses("aga(warmup=1, max_period=1000)", steps, {1e8, 1}).back().step,
+              steps - 1);
   }
 }
 

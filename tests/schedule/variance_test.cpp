@@ -11,11 +11,11 @@ namespace {
 
 // Simulates 16 nodes that drift apart by noise alone: distance = lr^2 sigma^2 period (1 - 1/n), with sigma =
 // 1.
-Agreed drifting(long step, long length, double rate) {
-  return {step, 1, rate * rate * static_cast<double>(length) * 15 / 16, rate};
+AverageStats drifting(long step, long length, double lr) {
+  return {step, 1, lr * lr * static_cast<double>(length) * 15 / 16, lr};
 }
 
-Tell dropping_at(long drop) {
+RoundResultFn dropping_at(long drop) {
   return [drop](long step, long length) { return drifting(step, length, step < drop ? 0.1 : 0.01); };
 }
 
@@ -33,7 +33,7 @@ TEST(Budget, MatchesReferenceImplementation) {
 
 // 28 = 0.7 * 10 * 4, and 4 + 5 + ... + 27 = 372.
 TEST(Variance, ReachesPeriod28Within372StepsOfTenfoldLrDrop) {
-  const auto averages = play("variance", {.steps = 2000}, dropping_at(1000));
+  const auto averages = run_schedule("variance", {.steps = 2000}, dropping_at(1000));
   long reached = 0;
   for (const Average& average : averages) {
     EXPECT_TRUE(average.step >= 1000 || average.period == 4) << "at step " << average.step;
@@ -46,9 +46,9 @@ TEST(Variance, ReachesPeriod28Within372StepsOfTenfoldLrDrop) {
 }
 
 TEST(Variance, ChangesPeriodByAtMostOneAndNotWhileSampling) {
-  const auto averages = play("variance", {.steps = 4000}, [](long step, long length) {
+  const auto averages = run_schedule("variance", {.steps = 4000}, [](long step, long length) {
     const double wander = std::exp(std::sin(0.37 * static_cast<double>(step)));
-    return Agreed{step, 1, wander * static_cast<double>(length), 0.1};
+    return AverageStats{step, 1, wander * static_cast<double>(length), 0.1};
   });
   long period = 4;
   for (const Average& average : averages) {
@@ -59,14 +59,14 @@ TEST(Variance, ChangesPeriodByAtMostOneAndNotWhileSampling) {
 
 // The ADPSGD bound depends on the sum of lr * consensus distance over all steps.
 TEST(Variance, MatchesVarianceOfPeriodFourWithFewerAverages) {
-  const auto rate = [](long step) { return step < 2000 ? 0.2 : step < 3000 ? 0.02 : 0.002; };
+  const auto lr = [](long step) { return step < 2000 ? 0.2 : step < 3000 ? 0.02 : 0.002; };
   const auto budget = [&](const std::string& schedule, std::size_t& count) {
-    const auto averages = play(schedule, {.steps = 4000},
-                               [&](long step, long length) { return drifting(step, length, rate(step)); });
+    const auto averages = run_schedule(
+        schedule, {.steps = 4000}, [&](long step, long length) { return drifting(step, length, lr(step)); });
     count = averages.size();
     double sum = 0;
     for (const Average& average : averages) {
-      const double g = rate(average.step);
+      const double g = lr(average.step);
       for (long k = 1; k <= average.length; ++k) sum += g * g * g * static_cast<double>(k) * 15 / 16;
     }
     return sum;
@@ -78,34 +78,35 @@ TEST(Variance, MatchesVarianceOfPeriodFourWithFewerAverages) {
 }
 
 TEST(Variance, AveragesEveryStepOfFirstEpochThenSamples) {
-  const auto averages = play("variance(initial_period=6)", {.steps = 1000, .steps_per_epoch = 50}, dropping_at(1000));
+  const auto averages =
+      run_schedule("variance(initial_period=6)", {.steps = 1000, .steps_per_epoch = 50}, dropping_at(1000));
   for (std::size_t k = 0; k < 50; ++k) EXPECT_EQ(averages[k].step, static_cast<long>(k));
   EXPECT_EQ(averages[50].step, 55);
-  EXPECT_EQ(averages[50].reason.what, "end of first epoch");
+  EXPECT_EQ(averages[50].reason.label, "end of first epoch");
   EXPECT_EQ(averages[51].step, 61);
 }
 
 TEST(Variance, KeepsInitialPeriodOnOneNode) {
-  for (const Average& average : play("variance", {.steps = 500, .nodes = 1}, [](long step, long) {
-         return Agreed{step, 1, 0, 0.1};
+  for (const Average& average : run_schedule("variance", {.steps = 500, .nodes = 1}, [](long step, long) {
+         return AverageStats{step, 1, 0, 0.1};
        })) {
     EXPECT_EQ(average.period, 4);
   }
 }
 
 TEST(Variance, IgnoresAveragesAtZeroLr) {
-  const auto averages = play("variance", {.steps = 500}, [](long step, long length) {
-    return step < 300 ? drifting(step, length, 0.1) : Agreed{step, 1, 0, 0};
+  const auto averages = run_schedule("variance", {.steps = 500}, [](long step, long length) {
+    return step < 300 ? drifting(step, length, 0.1) : AverageStats{step, 1, 0, 0};
   });
   EXPECT_EQ(averages.back().period, 4);
 }
 
 TEST(Variance, ReportsDistanceRelativeToTarget) {
-  const auto averages = play("variance", {.steps = 1100}, dropping_at(1000));
+  const auto averages = run_schedule("variance", {.steps = 1100}, dropping_at(1000));
   const auto moved =
       std::find_if(averages.begin(), averages.end(), [](const Average& a) { return a.period > 4; });
   ASSERT_NE(moved, averages.end());
-  EXPECT_EQ(moved->reason.what, "consensus distance / target");
+  EXPECT_EQ(moved->reason.label, "consensus distance / target");
   EXPECT_NEAR(moved->reason.value, 0.1, 1e-12);
 }
 

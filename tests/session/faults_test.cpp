@@ -16,21 +16,21 @@ namespace tacit::test::faults_test {
 namespace {
 
 // Node 1 has a NaN gradient at one step, and node 2 runs out of data.
-class Faulty final : public Work {
+class Faulty final : public ShardedTask {
  public:
-  explicit Faulty(long drained_after) : drained_after_(drained_after) {}
-  double gradient(const Place& at, ConstVec x, Vec gradient, const Workspace&) const override {
-    for (std::size_t j = 0; j < x.size(); ++j) gradient[j] = x[j] - static_cast<float>(at.node);
-    if (at.node == 1 && at.step == 7) gradient[0] = std::nanf("");
+  explicit Faulty(long data_steps) : data_steps_(data_steps) {}
+  double gradient(const BatchId& batch_id, ConstVec x, Vec gradient, const Workspace&) const override {
+    for (std::size_t j = 0; j < x.size(); ++j) gradient[j] = x[j] - static_cast<float>(batch_id.node);
+    if (batch_id.node == 1 && batch_id.step == 7) gradient[0] = std::nanf("");
     return 1;
   }
-  bool ready(int node, long step) const override { return node != 2 || step < drained_after_; }
-  Score score(ConstVec x, int part, int, const Workspace&) const override {
+  bool has_data(int node, long step) const override { return node != 2 || step < data_steps_; }
+  Score evaluate(ConstVec x, int part, int, const Workspace&) const override {
     return {part == 0 ? x[0] : 0.0, 0, part == 0 ? 1.0 : 0.0};
   }
 
  private:
-  long drained_after_;
+  long data_steps_;
 };
 
 class FaultyTask final : public Task {
@@ -40,27 +40,27 @@ class FaultyTask final : public Task {
     layout.add("x", 1, 5);
     return layout;
   }
-  void start(Key, Vec x) const override { std::fill(x.begin(), x.end(), 0.0f); }
-  std::unique_ptr<Work> on(int, Key) const override { return std::make_unique<Faulty>(10); }
+  void initialize(Key, Vec x) const override { std::fill(x.begin(), x.end(), 0.0f); }
+  std::unique_ptr<ShardedTask> shard(int, Key) const override { return std::make_unique<Faulty>(10); }
 };
 
-Summary play_faulty(const Method& method, long steps) {
+Summary run_faulty(const Method& method, long steps) {
   const FaultyTask task;
-  const auto work = task.on(4, Key(0));
-  const auto world = worlds().make("sim(nodes=4)");
-  tacit::Run run(method, task, *work, *world);
+  const auto work = task.shard(4, Key(0));
+  const auto backend = backends().make("sim(nodes=4)");
+  tacit::Run run(method, task, *work, *backend);
   run.options.steps = steps;
   return run.train(std::span<Sink* const>(), StopFlag());
 }
 
-Summary play_faulty(const std::string& recipe, long steps) {
-  return play_faulty(make_method(parse_recipe(recipe)), steps);
+Summary run_faulty(const std::string& recipe, long steps) {
+  return run_faulty(make_method(parse_recipe(recipe)), steps);
 }
 
 TEST(Faults, DropsNonFiniteUpdatesAndToleratesExhaustedNodes) {
   for (const std::string recipe : {"gradients = \"dense\"", "schedule = \"every(5)\"", "topology = \"ring\"",
                                    "topology = \"ring\"\ndelay = 2"}) {
-    const Summary summary = play_faulty(recipe, 40);
+    const Summary summary = run_faulty(recipe, 40);
     EXPECT_EQ(summary.last.dropped, 1) << recipe;
     EXPECT_TRUE(std::isfinite(summary.last.loss)) << recipe;
     EXPECT_EQ(summary.last.step, 40);
@@ -75,52 +75,55 @@ TEST(Faults, ConvergesToOptimumOfRemainingNodes) {
        {"gradients = \"dense\"", "gradients = \"topk(density=0.4)\"", "schedule = \"every(5)\"",
         "schedule = \"every(5)\"\nglobal_codec = \"int8\"",
         "schedule = \"every(4)\"\nfragments = 4\nglobal_codec = \"bf16\"",
-        "topology = \"complete\"\ncorrection = \"tracking\"", "topology = \"ring\"\ncorrection = \"tracking\"",
+        "topology = \"complete\"\ncorrection = \"tracking\"",
+        "topology = \"ring\"\ncorrection = \"tracking\"",
         "topology = \"ring\"\ncorrection = \"d2\"\nconsensus_step_size = 0.5"}) {
-    const Summary summary = play_faulty(slow + recipe, 400);
+    const Summary summary = run_faulty(slow + recipe, 400);
     EXPECT_NEAR(summary.last.loss, 4.0 / 3, 0.02) << recipe;
   }
 }
 
 // Averages at every step and records the last consensus distance reported to it.
-class Listening final : public Schedule {
+class RecordingSchedule final : public Schedule {
  public:
-  explicit Listening(std::atomic<double>& spread) : spread_(spread) {}
+  explicit RecordingSchedule(std::atomic<double>& consensus_distance)
+      : consensus_distance_(consensus_distance) {}
   std::unique_ptr<ScheduleState> start(const Horizon&) const override {
-    return std::make_unique<Ear>(spread_);
+    return std::make_unique<RecordingState>(consensus_distance_);
   }
-  bool wants_spread() const override { return true; }
+  bool wants_consensus_distance() const override { return true; }
 
  private:
-  class Ear final : public ScheduleState {
+  class RecordingState final : public ScheduleState {
    public:
-    explicit Ear(std::atomic<double>& spread) : spread_(spread) {}
-    Due at(long) override { return Due::everything; }
-    void learn(const Agreed& agreed) override { spread_ = agreed.spread; }
+    explicit RecordingState(std::atomic<double>& consensus_distance)
+        : consensus_distance_(consensus_distance) {}
+    SyncAction at(long) override { return SyncAction::parameters; }
+    void on_average(const AverageStats& agreed) override { consensus_distance_ = agreed.consensus_distance; }
     long period() const override { return 1; }
 
    private:
-    std::atomic<double>& spread_;
+    std::atomic<double>& consensus_distance_;
   };
 
-  std::atomic<double>& spread_;
+  std::atomic<double>& consensus_distance_;
 };
 
 // One step with lr 0.1 from a common model toward 0, 1 and 3 gives a consensus distance of 0.1^2 * 5 * 14/9
 // over five elements.
 TEST(Faults, ConsensusDistanceExcludesExhaustedNodes) {
-  std::atomic<double> spread = 0;
+  std::atomic<double> consensus_distance = 0;
   Method method = make_method(parse_recipe("schedule = \"variance\""));
-  method.schedule = std::make_unique<Listening>(spread);
-  play_faulty(method, 30);
-  EXPECT_NEAR(spread, 0.01 * 5 * 14 / 9, 1e-6);
+  method.schedule = std::make_unique<RecordingSchedule>(consensus_distance);
+  run_faulty(method, 30);
+  EXPECT_NEAR(consensus_distance, 0.01 * 5 * 14 / 9, 1e-6);
 }
 
 // A partly encoded gradient cannot be withdrawn, so every node skips the step and counts it.
 TEST(Faults, AllNodesSkipStepWithCompressedGradients) {
   for (const std::string codec :
        {"topk(density=0.4)", "sign", "randk(density=0.4)", "qsgd", "powersgd", "int8"}) {
-    const Summary summary = play_faulty("gradients = \"" + codec + "\"", 60);
+    const Summary summary = run_faulty("gradients = \"" + codec + "\"", 60);
     EXPECT_EQ(summary.last.dropped, 4) << codec;
     EXPECT_EQ(summary.last.consensus, 0) << codec;
     EXPECT_NEAR(summary.last.loss, 4.0 / 3, 0.15) << codec << ": the mean of the optima of nodes 0, 1 and 3";
@@ -129,7 +132,7 @@ TEST(Faults, AllNodesSkipStepWithCompressedGradients) {
 
 TEST(Faults, OverflowErrorMentionsLearningRate) {
   try {
-    play({"inner = \"sgd(lr=1e9)\"", "quadratic(dim=3)", "sim(nodes=2)", 50, 50});
+    run_case({"inner = \"sgd(lr=1e9)\"", "quadratic(dim=3)", "sim(nodes=2)", 50, 50});
     FAIL();
   } catch (const Error& error) {
     EXPECT_NE(std::string(error.what()).find("learning rate"), std::string::npos) << error.what();
@@ -139,8 +142,8 @@ TEST(Faults, OverflowErrorMentionsLearningRate) {
 TEST(Faults, OverflowErrorMentionsOuterOptimizer) {
   for (const std::string outer : {"nesterov(lr=100)", "slowmo(lr=100)"}) {
     try {
-      play({"schedule = \"every(4)\"\nouter = \"" + outer + "\"", "quadratic(dim=24, noise=0.2)",
-            "sim(nodes=4)", 400, 400});
+      run_case({"schedule = \"every(4)\"\nouter = \"" + outer + "\"", "quadratic(dim=24, noise=0.2)",
+                "sim(nodes=4)", 400, 400});
       ADD_FAILURE() << outer;
     } catch (const Error& error) {
       EXPECT_NE(std::string(error.what()).find("`outer`"), std::string::npos) << error.what();
@@ -157,8 +160,8 @@ std::vector<std::string> warnings_of(const std::string& recipe, int nodes, int f
     x[3] = std::bit_cast<float>(std::bit_cast<std::uint32_t>(x[3]) ^ (1U << 20U));
     done = true;
   };
-  const Result result =
-      play({recipe, "quadratic(dim=24, noise=0.2)", fmt::format("sim(nodes={})", nodes), 40, 5}, flip);
+  const RunResult result =
+      run_case({recipe, "quadratic(dim=24, noise=0.2)", fmt::format("sim(nodes={})", nodes), 40, 5}, flip);
   EXPECT_TRUE(done);
   return result.summary.info.warnings;
 }
@@ -169,11 +172,12 @@ TEST(Faults, WarnsOnceAboutBitFlipInSynchronousRecipes) {
   EXPECT_THAT(warnings_of(parallel, 2, 1), ElementsAre(HasSubstr("ranks 0 and 1 differ")));
   EXPECT_THAT(warnings_of(parallel, 3, 0), ElementsAre(HasSubstr("rank 0 differs")));
   EXPECT_THAT(warnings_of(parallel, 7, 5), ElementsAre(HasSubstr("rank 5 differs")));
-  EXPECT_THAT(warnings_of("topology = \"ring\"", 7, 5), IsEmpty()) << "gossip replicas are expected to differ";
-  EXPECT_EQ(warning_of_models(std::vector(3, std::nan(""))), "") << "training diverged on all ranks";
+  EXPECT_THAT(warnings_of("topology = \"ring\"", 7, 5), IsEmpty())
+      << "gossip replicas are expected to differ";
+  EXPECT_EQ(replica_mismatch_warning(std::vector(3, std::nan(""))), "") << "training diverged on all ranks";
   int equal = 0;
   for (const std::string& name : recipe_names()) {
-    const std::string recipe = shortened(name);
+    const std::string recipe = shortened_recipe(name);
     if (!make_method(parse_recipe(recipe)).keeps_models_equal()) continue;
     ++equal;
     for (const int nodes : {2, 6, 8}) EXPECT_THAT(warnings_of(recipe, nodes, -1), IsEmpty()) << name;

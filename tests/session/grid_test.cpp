@@ -31,35 +31,35 @@ double bowl(double value) {
 }  // minimum at 1
 
 TEST(Tuning, FindsMinimumInsideGrid) {
-  const Tuned tuned = tune({"lr", 0.01, 100, 5}, bowl);
+  const TuningResult tuned = tune({"lr", 0.01, 100, 5}, bowl);
   EXPECT_NEAR(tuned.value, 1, 1e-12);
   EXPECT_EQ(tuned.extended, 0);
-  EXPECT_FALSE(tuned.on_edge);
+  EXPECT_FALSE(tuned.at_boundary);
 }
 
 TEST(Tuning, ExtendsGridWhileBestIsAtBoundary) {
-  const Tuned tuned = tune({"lr", 0.001, 0.1, 3}, bowl);
+  const TuningResult tuned = tune({"lr", 0.001, 0.1, 3}, bowl);
   EXPECT_NEAR(tuned.value, 1, 1e-12);
   EXPECT_EQ(tuned.extended, 2);
-  EXPECT_FALSE(tuned.on_edge);
+  EXPECT_FALSE(tuned.at_boundary);
 }
 
 TEST(Tuning, ReportsBoundaryAfterMaxExtensions) {
-  const Tuned tuned = tune({"lr", 1e-9, 1e-7, 3}, bowl);
+  const TuningResult tuned = tune({"lr", 1e-9, 1e-7, 3}, bowl);
   EXPECT_EQ(tuned.extended, 4);
-  EXPECT_TRUE(tuned.on_edge);
+  EXPECT_TRUE(tuned.at_boundary);
 }
 
 TEST(Tuning, TreatsDivergedRunAsWorst) {
-  const Tuned tuned = tune({"lr", 0.1, 10, 3}, [](double value) {
+  const TuningResult tuned = tune({"lr", 0.1, 10, 3}, [](double value) {
     return value > 5 ? std::numeric_limits<double>::quiet_NaN() : 1 / value;
   });
   EXPECT_NEAR(tuned.value, 1, 1e-12);
-  EXPECT_FALSE(tuned.on_edge);
+  EXPECT_FALSE(tuned.at_boundary);
 }
 
 TEST(Tuning, StopsAtEndOfValidRange) {
-  const Tuned tuned = tune({"momentum", 0.25, 1, 3}, [](double value) {
+  const TuningResult tuned = tune({"momentum", 0.25, 1, 3}, [](double value) {
     if (value > 1) fail("momentum must be at most 1");
     return 1 - value;
   });

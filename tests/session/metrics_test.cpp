@@ -7,29 +7,29 @@
 #include <string>
 #include <vector>
 
-#include "places.h"
+#include "paths.h"
 #include "report/prometheus.h"
 #include "session/json.h"
-#include "session/sample.h"
+#include "session/log_record.h"
 
 namespace tacit::metrics_test {
 namespace {
 
 // Returns the table rows in a section of docs/reference/metrics.md.
-std::vector<std::string> rows_of(const std::string& chapter) {
-  std::ifstream page(test::source("/docs/reference/metrics.md"));
+std::vector<std::string> rows_of(const std::string& section) {
+  std::ifstream page(test::source_path("/docs/reference/metrics.md"));
   std::vector<std::string> rows;
   bool inside = false;
   for (std::string line; std::getline(page, line);) {
-    if (line.starts_with("## ")) inside = line == "## " + chapter;
+    if (line.starts_with("## ")) inside = line == "## " + section;
     if (inside && line.starts_with("| `")) rows.push_back(line);
   }
   return rows;
 }
 
-void expect_keys(const std::string& chapter, const nlohmann::ordered_json& object) {
+void expect_keys(const std::string& section, const nlohmann::ordered_json& object) {
   std::string first_cells;
-  for (const std::string& row : rows_of(chapter)) first_cells += row.substr(0, row.find(" | "));
+  for (const std::string& row : rows_of(section)) first_cells += row.substr(0, row.find(" | "));
   for (const auto& [key, value] : object.items()) {
     EXPECT_NE(first_cells.find("`" + key + "`"), std::string::npos) << key;
   }
@@ -37,9 +37,9 @@ void expect_keys(const std::string& chapter, const nlohmann::ordered_json& objec
 
 TEST(Metrics, DocsListEveryMetric) {
   const auto rows = rows_of("Samples");
-  ASSERT_EQ(rows.size(), fields().size());
+  ASSERT_EQ(rows.size(), metric_fields().size());
   for (std::size_t k = 0; k < rows.size(); ++k) {
-    const Field& field = fields()[k];
+    const MetricField& field = metric_fields()[k];
     const std::string expected = "| `" + std::string(field.name) + "` | " + std::string(field.unit) + " | " +
                                  std::string(field.help) + " |";
     EXPECT_EQ(rows[k], expected);
@@ -51,12 +51,12 @@ TEST(Metrics, DocsListSummaryAndPeriodChangeKeys) {
   summary.last.step = 60;
   summary.last.loss = summary.last.accuracy = summary.reached_s = 0.5;
   summary.reached_step = 40;
-  expect_keys("Summary", json_of(summary));
-  expect_keys("Changes of the period", json_of(PeriodChange{372, 4, 7, "loss ratio", 0.31}));
+  expect_keys("Summary", to_json_value(summary));
+  expect_keys("Changes of the period", to_json_value(PeriodChange{372, 4, 7, "loss ratio", 0.31}));
 }
 
 TEST(Metrics, DocsListRankStatsAndPrometheusMetrics) {
-  expect_keys("What nodes spent", json_of(Spent{}));
+  expect_keys("What nodes spent", to_json_value(RankStats{}));
   std::vector<std::string> expected;
   for (const Metric& metric : metrics())
     expected.push_back(fmt::format("| `{}` | {} | {} |", metric.name, metric.type, metric.help));
@@ -64,17 +64,17 @@ TEST(Metrics, DocsListRankStatsAndPrometheusMetrics) {
 }
 
 TEST(Metrics, AveragedFractionIsAveragesPerStep) {
-  Sample sample;
-  EXPECT_TRUE(std::isnan(averaged_share(sample)));
-  sample.step = 60;
-  sample.averages = 10;
-  EXPECT_EQ(averaged_share(sample), 10.0 / 60);
+  LogRecord record;
+  EXPECT_TRUE(std::isnan(averaged_fraction(record)));
+  record.step = 60;
+  record.averages = 10;
+  EXPECT_EQ(averaged_fraction(record), 10.0 / 60);
 }
 
 TEST(Metrics, NamesAreUnique) {
-  for (const Field& one : fields()) {
+  for (const MetricField& one : metric_fields()) {
     int count = 0;
-    for (const Field& other : fields()) count += one.name == other.name ? 1 : 0;
+    for (const MetricField& other : metric_fields()) count += one.name == other.name ? 1 : 0;
     EXPECT_EQ(count, 1) << one.name;
   }
 }

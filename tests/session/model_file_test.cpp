@@ -5,8 +5,8 @@
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
-#include "scratch_folder.h"
 #include "session/state_file.h"
+#include "temp_directory.h"
 
 namespace tacit::model_file_test {
 namespace {
@@ -16,28 +16,28 @@ class ModelFile : public testing::Test {
  protected:
   void SetUp() override {
     layout_.add("conv.weight", 2, 3);
-    layout_.parts.back().shape = {2, 1, 3, 1};
+    layout_.tensors.back().shape = {2, 1, 3, 1};
     layout_.add("conv.bias", 1, 2, false);
-    carried_.statistics.add("norm", 1, 2);
-    write_model(file_, {layout_, carried_}, x_, running_);
+    buffers_.statistics.add("norm", 1, 2);
+    write_model(file_, {layout_, buffers_}, x_, running_);
   }
 
   void read(const Layout& layout) {
-    std::vector<float> x(layout.size()), running(carried_.size());
-    read_model(file_, {layout, carried_}, x, running);
+    std::vector<float> x(layout.size()), running(buffers_.size());
+    read_model(file_, {layout, buffers_}, x, running);
     EXPECT_EQ(x, x_);
     EXPECT_EQ(running, running_);
   }
 
-  ScratchFolder folder_;
-  std::filesystem::path file_ = folder_.path() / "model.safetensors";
+  TempDirectory directory_;
+  std::filesystem::path file_ = directory_.path() / "model.safetensors";
   Layout layout_;
-  Carried carried_;
+  ModelBuffers buffers_;
   std::vector<float> x_ = {1, 2, 3, 4, 5, 6, 7, 8}, running_ = {9, 10, 11, 12};
 };
 
 TEST_F(ModelFile, WritesSafetensorsWithPyTorchNames) {
-  const std::string bytes = ScratchFolder::read(file_);
+  const std::string bytes = TempDirectory::read(file_);
   std::uint64_t size = 0;
   std::memcpy(&size, bytes.data(), sizeof size);
   const auto table = nlohmann::json::parse(bytes.substr(8, size));
@@ -58,20 +58,20 @@ TEST_F(ModelFile, RejectsDifferentModel) {
 }
 
 TEST_F(ModelFile, ToleratesCorruptionAndRejectsTruncation) {
-  const std::string good = ScratchFolder::read(file_);
+  const std::string good = TempDirectory::read(file_);
   std::vector<float> x(x_.size()), running(running_.size());
   for (std::size_t at = 0; at < good.size(); ++at) {
     for (const char flip : {'\x01', '\x10', '\x7f'}) {
       std::string bad = good;
       bad[at] = static_cast<char>(bad[at] ^ flip);
-      folder_.write("model.safetensors", bad);
+      directory_.write("model.safetensors", bad);
       try {
-        read_model(file_, {layout_, carried_}, x, running);  // without checksums, values may differ
+        read_model(file_, {layout_, buffers_}, x, running);  // without checksums, values may differ
       } catch (const Error&) {
       }
     }
-    folder_.write("model.safetensors", good.substr(0, at));
-    EXPECT_THROW(read_model(file_, {layout_, carried_}, x, running), Error) << at;
+    directory_.write("model.safetensors", good.substr(0, at));
+    EXPECT_THROW(read_model(file_, {layout_, buffers_}, x, running), Error) << at;
   }
 }
 

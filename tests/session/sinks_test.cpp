@@ -8,11 +8,11 @@
 #include <sstream>
 
 #include "base/error.h"
-#include "scratch_folder.h"
-#include "session/checkpoint.h"
 #include "runner/progress.h"
 #include "runner/run.h"
-#include "session/run_folder.h"
+#include "session/checkpoint.h"
+#include "session/run_directory.h"
+#include "temp_directory.h"
 
 namespace tacit::sinks_test {
 namespace {
@@ -21,15 +21,15 @@ Summary short_run(Sink& sink) {
   Summary summary;
   summary.info.name = "local";
   summary.info.steps = 100;
-  sink.start(summary.info);
+  sink.on_start(summary.info);
   for (long step = 0; step <= 100; step += 5) {
-    Sample sample;
-    sample.step = step;
-    sample.loss = 1.0 / static_cast<double>(1 + step);
-    sink.sample(sample);
-    summary.last = sample;
+    LogRecord record;
+    record.step = step;
+    record.loss = 1.0 / static_cast<double>(1 + step);
+    sink.on_metrics(record);
+    summary.last = record;
   }
-  sink.finish(summary);
+  sink.on_finish(summary);
   return summary;
 }
 
@@ -40,17 +40,17 @@ std::vector<std::string> lines(const std::string& text) {
   return result;
 }
 
-std::string rewound(std::FILE* file) {
+std::string read_from_start(std::FILE* file) {
   std::rewind(file);
   char text[8192] = {};
   return {text, std::fread(text, 1, sizeof text, file)};
 }
 
-TEST(Jsonl, ContainsRunMetricsAndSummary) {
-  const ScratchFolder folder;
-  RunFolder sink(folder.path());
+TEST(JsonlSink, ContainsRunMetricsAndSummary) {
+  const TempDirectory directory;
+  RunDirectory sink(directory.path());
   short_run(sink);
-  const auto rows = lines(ScratchFolder::read(folder.path() / "run.jsonl"));
+  const auto rows = lines(TempDirectory::read(directory.path() / "run.jsonl"));
   ASSERT_EQ(rows.size(), 23U);
   const auto first = nlohmann::json::parse(rows.front());
   EXPECT_EQ(first["type"], "run");
@@ -64,108 +64,108 @@ TEST(Jsonl, ContainsRunMetricsAndSummary) {
   EXPECT_EQ(last["last"]["step"], 100);
 }
 
-TEST(Jsonl, ResumeRejectsOlderFormatVersion) {
-  const ScratchFolder directory;
+TEST(JsonlSink, ResumeRejectsOlderFormatVersion) {
+  const TempDirectory directory;
   directory.write("run.jsonl", "{\"type\":\"run\"}\n");
-  EXPECT_THAT([&] { const RunFolder resumed(directory.path(), 10); },
+  EXPECT_THAT([&] { const RunDirectory resumed(directory.path(), 10); },
               testing::ThrowsMessage<Error>(testing::HasSubstr("format version 1")));
   EXPECT_TRUE(std::filesystem::exists(directory.path() / "run.jsonl"));
 }
 
-TEST(Jsonl, OmitsUnmeasuredValues) {
-  const ScratchFolder folder;
-  RunFolder sink(folder.path());
+TEST(JsonlSink, OmitsUnmeasuredValues) {
+  const TempDirectory directory;
+  RunDirectory sink(directory.path());
   short_run(sink);
-  const auto sample = nlohmann::json::parse(lines(ScratchFolder::read(folder.path() / "run.jsonl"))[1]);
+  const auto sample = nlohmann::json::parse(lines(TempDirectory::read(directory.path() / "run.jsonl"))[1]);
   EXPECT_EQ(sample["type"], "metrics");
   EXPECT_TRUE(sample.contains("val/loss"));
   EXPECT_FALSE(sample.contains("val/accuracy"));
 }
 
-TEST(Jsonl, RecordsPeriodChanges) {
-  const ScratchFolder folder;
-  RunFolder sink(folder.path());
-  sink.start({});
-  sink.change({372, 4, 7, "loss ratio", 0.31});
-  sink.finish({});
-  const auto rows = lines(ScratchFolder::read(folder.path() / "run.jsonl"));
+TEST(JsonlSink, RecordsPeriodChanges) {
+  const TempDirectory directory;
+  RunDirectory sink(directory.path());
+  sink.on_start({});
+  sink.on_period_change({372, 4, 7, "loss ratio", 0.31});
+  sink.on_finish({});
+  const auto rows = lines(TempDirectory::read(directory.path() / "run.jsonl"));
   EXPECT_EQ(rows.at(1), R"({"type":"period","step":372,"from":4,"to":7,"reason":"loss ratio","value":0.31})");
 }
 
-TEST(Jsonl, KeepsPartialSuffixUntilFinished) {
-  const ScratchFolder folder;
+TEST(JsonlSink, KeepsPartialSuffixUntilFinished) {
+  const TempDirectory directory;
   {
-    RunFolder sink(folder.path());
-    sink.start({});
+    RunDirectory sink(directory.path());
+    sink.on_start({});
   }
-  EXPECT_FALSE(std::filesystem::exists(folder.path() / "run.jsonl"));
-  EXPECT_TRUE(std::filesystem::exists(folder.path() / "run.jsonl.partial"));
+  EXPECT_FALSE(std::filesystem::exists(directory.path() / "run.jsonl"));
+  EXPECT_TRUE(std::filesystem::exists(directory.path() / "run.jsonl.partial"));
 }
 
-TEST(Csv, HasOneRowPerRecordWithUnmeasuredCellsEmpty) {
-  const ScratchFolder folder;
-  RunFolder sink(folder.path());
+TEST(CsvSink, HasOneRowPerRecordWithUnmeasuredCellsEmpty) {
+  const TempDirectory directory;
+  RunDirectory sink(directory.path());
   short_run(sink);
-  const auto rows = lines(ScratchFolder::read(folder.path() / "metrics.csv"));
+  const auto rows = lines(TempDirectory::read(directory.path() / "metrics.csv"));
   ASSERT_EQ(rows.size(), 22U);
   EXPECT_EQ(rows[0].substr(0, 21), "step,epoch,lr,time_s,");
   EXPECT_EQ(rows[1].substr(0, 9), "0,,,0,,1,");
-  EXPECT_FALSE(std::filesystem::exists(folder.path() / "metrics.csv.partial"));
+  EXPECT_FALSE(std::filesystem::exists(directory.path() / "metrics.csv.partial"));
 }
 
 TEST(Sinks, RejectMissingDirectoryBeforeTraining) {
-  EXPECT_THROW(RunFolder("/nonexistent/folder"), Error);
+  EXPECT_THROW(RunDirectory("/nonexistent/folder"), Error);
 }
 
 // Simulates a full disk for its lifetime.
-class SmallFiles {
+class FileSizeLimit {
  public:
-  explicit SmallFiles(rlim_t bytes) : handler_(std::signal(SIGXFSZ, SIG_IGN)) {
-    getrlimit(RLIMIT_FSIZE, &usual_);
-    const rlimit small{bytes, usual_.rlim_max};
+  explicit FileSizeLimit(rlim_t bytes) : handler_(std::signal(SIGXFSZ, SIG_IGN)) {
+    getrlimit(RLIMIT_FSIZE, &original_);
+    const rlimit small{bytes, original_.rlim_max};
     setrlimit(RLIMIT_FSIZE, &small);
   }
-  ~SmallFiles() {
-    setrlimit(RLIMIT_FSIZE, &usual_);
+  ~FileSizeLimit() {
+    setrlimit(RLIMIT_FSIZE, &original_);
     std::signal(SIGXFSZ, handler_);
   }
-  SmallFiles(const SmallFiles&) = delete;
-  SmallFiles& operator=(const SmallFiles&) = delete;
+  FileSizeLimit(const FileSizeLimit&) = delete;
+  FileSizeLimit& operator=(const FileSizeLimit&) = delete;
 
  private:
   void (*handler_)(int);
-  rlimit usual_{};
+  rlimit original_{};
 };
 
 TEST(Sinks, CatchUpAfterDiskWasFull) {
-  const ScratchFolder folder;
-  RunFolder files(folder.path());
-  files.start({});
-  int refused = 0;
+  const TempDirectory directory;
+  RunDirectory files(directory.path());
+  files.on_start({});
+  int failures = 0;
   {
-    const SmallFiles disk(2000);
+    const FileSizeLimit disk(2000);
     for (long step = 1; step <= 50; ++step) {
       try {
-        files.sample({.step = step, .loss = 0.5});
-      } catch (const Unwritten&) {
-        ++refused;
+        files.on_metrics({.step = step, .loss = 0.5});
+      } catch (const WriteError&) {
+        ++failures;
       }
     }
   }
-  EXPECT_GT(refused, 20);
-  files.finish({});
-  const auto rows = lines(ScratchFolder::read(folder.path() / "metrics.csv"));
+  EXPECT_GT(failures, 20);
+  files.on_finish({});
+  const auto rows = lines(TempDirectory::read(directory.path() / "metrics.csv"));
   ASSERT_EQ(rows.size(), 51U);
   for (std::size_t step = 1; step <= 50; ++step)
     EXPECT_TRUE(rows[step].starts_with(fmt::format("{},", step)));
-  for (const std::string& line : lines(ScratchFolder::read(folder.path() / "run.jsonl")))
+  for (const std::string& line : lines(TempDirectory::read(directory.path() / "run.jsonl")))
     EXPECT_TRUE(nlohmann::json::accept(line)) << line;
 }
 
 TEST(Sinks, WriteErrorOnFinishIsOnlyAWarning) {
   struct Full final : Sink {
-    void sample(const Sample& /*sample*/) override {}
-    void finish(const Summary& /*summary*/) override { throw Unwritten("disk full"); }
+    void on_metrics(const LogRecord& /*sample*/) override {}
+    void on_finish(const Summary& /*summary*/) override { throw WriteError("disk full"); }
   } full;
   const Workload workload = make_workload("quadratic(dim=3)", "sim(nodes=2)", {}, 1);
   Sink* const sinks[] = {&full};
@@ -178,83 +178,83 @@ TEST(Sinks, WriteErrorOnFinishIsOnlyAWarning) {
 }
 
 TEST(OutputDirectory, NumberedNamesAreUnique) {
-  const ScratchFolder folder;
-  EXPECT_EQ(fresh_folder(folder.path(), "local").filename(), "local-1");
-  EXPECT_EQ(fresh_folder(folder.path(), "local").filename(), "local-2");
+  const TempDirectory directory;
+  EXPECT_EQ(create_numbered_directory(directory.path(), "local").filename(), "local-1");
+  EXPECT_EQ(create_numbered_directory(directory.path(), "local").filename(), "local-2");
 }
 
 TEST(OutputDirectory, OverwritesFinishedRunOnlyWithForce) {
-  const ScratchFolder folder;
-  folder.write("run.jsonl", "{}\n");
-  EXPECT_THROW(given_folder(folder.path(), Earlier::respect), Error);
-  EXPECT_EQ(given_folder(folder.path(), Earlier::write_over), folder.path());
+  const TempDirectory directory;
+  directory.write("run.jsonl", "{}\n");
+  EXPECT_THROW(prepare_output_directory(directory.path(), ExistingRun::protect), Error);
+  EXPECT_EQ(prepare_output_directory(directory.path(), ExistingRun::overwrite), directory.path());
 }
 
 // Returns the progress output of a run that has four period changes and then finishes.
-std::vector<std::string> said_of_changes(bool terminal, double pause_s) {
+std::vector<std::string> period_change_output(bool terminal, double min_interval_s) {
   std::FILE* out = std::tmpfile();
-  Progress progress(out, terminal, pause_s);
+  ProgressPrinter progress(out, terminal, min_interval_s);
   RunInfo info;
   info.name = "aga";
   info.steps = 100;
-  progress.start(info);
-  progress.change({10, 4, 5, "loss ratio", 0.5});
-  progress.change({20, 5, 6, "drift over target", 0.6249});
-  progress.change({30, 6, 4, "loss not usable", 3});
-  progress.change({40, 4, 7, "first epoch over", 0});
-  progress.finish({});
-  const std::string text = rewound(out);
+  progress.on_start(info);
+  progress.on_period_change({10, 4, 5, "loss ratio", 0.5});
+  progress.on_period_change({20, 5, 6, "drift over target", 0.6249});
+  progress.on_period_change({30, 6, 4, "loss not usable", 3});
+  progress.on_period_change({40, 4, 7, "first epoch over", 0});
+  progress.on_finish({});
+  const std::string text = read_from_start(out);
   std::fclose(out);
   return lines(text);
 }
 
-TEST(Progress, PrintsReasonForPeriodChange) {
-  const auto said = said_of_changes(false, 0);
-  ASSERT_EQ(said.size(), 5U);
-  EXPECT_EQ(said[0], "step 10: period 4 -> 5: loss ratio 0.5");
-  EXPECT_EQ(said[1], "step 20: period 5 -> 6: drift over target 0.625");
-  EXPECT_EQ(said[2], "step 30: period 6 -> 4: loss not usable 3");
-  EXPECT_EQ(said[3], "step 40: period 4 -> 7: first epoch over");
+TEST(ProgressPrinter, PrintsReasonForPeriodChange) {
+  const auto output = period_change_output(false, 0);
+  ASSERT_EQ(output.size(), 5U);
+  EXPECT_EQ(output[0], "step 10: period 4 -> 5: loss ratio 0.5");
+  EXPECT_EQ(output[1], "step 20: period 5 -> 6: drift over target 0.625");
+  EXPECT_EQ(output[2], "step 30: period 6 -> 4: loss not usable 3");
+  EXPECT_EQ(output[3], "step 40: period 4 -> 7: first epoch over");
 }
 
-TEST(Progress, MergesPeriodChangesWithinInterval) {
-  const auto said = said_of_changes(false, 1e9);
-  ASSERT_EQ(said.size(), 2U);
-  EXPECT_EQ(said[0], "step 40: period 4 -> 7 (4 changes): first epoch over");
+TEST(ProgressPrinter, MergesPeriodChangesWithinInterval) {
+  const auto output = period_change_output(false, 1e9);
+  ASSERT_EQ(output.size(), 2U);
+  EXPECT_EQ(output[0], "step 40: period 4 -> 7 (4 changes): first epoch over");
 }
 
-TEST(Progress, PrintsChangesAboveStatusLine) {
-  const auto said = said_of_changes(true, 1e9);
-  ASSERT_EQ(said.size(), 2U);
-  EXPECT_EQ(said[0], "\r\033[Kstep 40: period 4 -> 7 (4 changes): first epoch over");
-  EXPECT_EQ(said[1].substr(0, 7), "\r\033[Kaga");
+TEST(ProgressPrinter, PrintsChangesAboveStatusLine) {
+  const auto output = period_change_output(true, 1e9);
+  ASSERT_EQ(output.size(), 2U);
+  EXPECT_EQ(output[0], "\r\033[Kstep 40: period 4 -> 7 (4 changes): first epoch over");
+  EXPECT_EQ(output[1].substr(0, 7), "\r\033[Kaga");
 }
 
-TEST(Progress, PrintsTenLinesWithoutTerminal) {
+TEST(ProgressPrinter, PrintsTenLinesWithoutTerminal) {
   std::FILE* out = std::tmpfile();
-  Progress progress(out, false, 0);
+  ProgressPrinter progress(out, false, 0);
   short_run(progress);
-  const auto said = lines(rewound(out));
+  const auto output = lines(read_from_start(out));
   std::fclose(out);
-  ASSERT_EQ(said.size(), 10U);
-  EXPECT_NE(said.front().find("local"), std::string::npos);
-  EXPECT_NE(said.front().find("10/100"), std::string::npos);
-  EXPECT_NE(said.back().find("100/100  loss 0.0099"), std::string::npos);
-  for (const std::string& line : said) EXPECT_EQ(line.find('\r'), std::string::npos);
+  ASSERT_EQ(output.size(), 10U);
+  EXPECT_NE(output.front().find("local"), std::string::npos);
+  EXPECT_NE(output.front().find("10/100"), std::string::npos);
+  EXPECT_NE(output.back().find("100/100  loss 0.0099"), std::string::npos);
+  for (const std::string& line : output) EXPECT_EQ(line.find('\r'), std::string::npos);
 }
 
-TEST(Progress, SpeedExcludesStepsBeforeResume) {
+TEST(ProgressPrinter, SpeedExcludesStepsBeforeResume) {
   std::FILE* out = std::tmpfile();
-  Progress progress(out, true, 0);
+  ProgressPrinter progress(out, true, 0);
   RunInfo info;
   info.steps = 1000;
-  progress.start(info);
-  progress.sample({.step = 900});
-  progress.sample({.step = 910});
-  const std::string said = rewound(out);
+  progress.on_start(info);
+  progress.on_metrics({.step = 900});
+  progress.on_metrics({.step = 910});
+  const std::string output = read_from_start(out);
   std::fclose(out);
-  EXPECT_EQ(said.substr(0, said.find("910/1000")).find("steps/s"), std::string::npos);
-  EXPECT_NE(said.find("steps/s"), std::string::npos);
+  EXPECT_EQ(output.substr(0, output.find("910/1000")).find("steps/s"), std::string::npos);
+  EXPECT_NE(output.find("steps/s"), std::string::npos);
 }
 
 }  // namespace

@@ -17,16 +17,16 @@ TEST(Table, AlignsNamesLeftAndNumbersRight) {
 }
 
 TEST(Table, FormatsUnknownValuesAsDash) {
-  EXPECT_EQ(cell(std::numeric_limits<double>::quiet_NaN()), "-");
-  EXPECT_EQ(cell(0.123456), "0.1235");
-  EXPECT_EQ(percent(std::numeric_limits<double>::quiet_NaN()), "-");
-  EXPECT_EQ(percent(0), "-");
+  EXPECT_EQ(format_cell(std::numeric_limits<double>::quiet_NaN()), "-");
+  EXPECT_EQ(format_cell(0.123456), "0.1235");
+  EXPECT_EQ(format_percent(std::numeric_limits<double>::quiet_NaN()), "-");
+  EXPECT_EQ(format_percent(0), "-");
 }
 
 TEST(Table, FormatsFractionsAsPercent) {
-  EXPECT_EQ(percent(1.0 / 6), "16.7%");
-  EXPECT_EQ(percent(0.09), "9%");
-  EXPECT_EQ(percent(1), "100%");
+  EXPECT_EQ(format_percent(1.0 / 6), "16.7%");
+  EXPECT_EQ(format_percent(0.09), "9%");
+  EXPECT_EQ(format_percent(1), "100%");
 }
 
 }  // namespace

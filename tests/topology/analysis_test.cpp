@@ -1,4 +1,4 @@
-#include "topology/analysis.h"
+#include "algorithms/topology/analysis.h"
 
 #include <gtest/gtest.h>
 
@@ -11,7 +11,7 @@ namespace tacit::analysis_test {
 namespace {
 
 Analysis analysis_of(const std::string& topology, int nodes) {
-  return analyse(*topologies().make(topology)->on(nodes), nodes);
+  return analyze(*topologies().make(topology)->build(nodes), nodes);
 }
 
 TEST(Analysis, RingMatchesClosedForm) {
@@ -95,7 +95,7 @@ TEST(Analysis, RandomRegularGraphsMatchReferenceDistribution) {
 TEST(Analysis, CountsMessagesAndWeights) {
   const Analysis star = analysis_of("star", 10);
   EXPECT_NEAR(star.messages_per_step, 1.8, 1e-12);
-  EXPECT_EQ(star.most_messages, 9);
+  EXPECT_EQ(star.max_messages, 9);
   EXPECT_NEAR(star.smallest_weight, 0.1, 1e-12);
   EXPECT_NEAR(star.largest_weight, 0.9, 1e-12);
   EXPECT_TRUE(star.symmetric);

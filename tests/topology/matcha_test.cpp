@@ -1,4 +1,4 @@
-#include "topology/matcha.h"
+#include "algorithms/topology/matcha.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -8,9 +8,9 @@
 #include <numeric>
 #include <set>
 
+#include "algorithms/topology/analysis.h"
 #include "dense_topology.h"
 #include "golden.h"
-#include "topology/analysis.h"
 
 namespace tacit::matcha_test {
 namespace {
@@ -22,7 +22,7 @@ using topology::plan;
 
 std::vector<Edge> edges_of(const char* name, int nodes) {
   std::vector<Edge> edges;
-  const auto rows = rows_of(*topologies().make(name)->on(nodes), 0, nodes);
+  const auto rows = rows_of(*topologies().make(name)->build(nodes), 0, nodes);
   for (int i = 0; i < nodes; ++i) {
     for (const int j : rows[static_cast<std::size_t>(i)].from) {
       if (j > i) edges.push_back({i, j});
@@ -31,18 +31,18 @@ std::vector<Edge> edges_of(const char* name, int nodes) {
   return edges;
 }
 
-TEST(Matchings, PartitionEdgesWithoutSharedNodes) {
+TEST(MatchaGraph, PartitionEdgesWithoutSharedNodes) {
   for (const char* name :
        {"ring", "grid", "torus", "star", "complete", "random", "random(degree=7, seed=1)"}) {
     for (const int nodes : {8, 9, 10, 25, 40}) {
-      if (topologies().make(name)->refuses(nodes)) continue;
+      if (topologies().make(name)->validate(nodes)) continue;
       SCOPED_TRACE(fmt::format("{} on {} nodes", name, nodes));
       const auto edges = edges_of(name, nodes);
       std::vector<Edge> together;
       for (const Matching& matching : matchings(nodes, edges)) {
-        std::set<int> met;
+        std::set<int> covered;
         for (const Edge& edge : matching) {
-          EXPECT_TRUE(met.insert(edge.a).second && met.insert(edge.b).second);
+          EXPECT_TRUE(covered.insert(edge.a).second && covered.insert(edge.b).second);
           together.push_back(edge);
         }
       }
@@ -52,7 +52,7 @@ TEST(Matchings, PartitionEdgesWithoutSharedNodes) {
   }
 }
 
-TEST(Matchings, CountIsAtMostMaxDegreePlusOne) {
+TEST(MatchaGraph, CountIsAtMostMaxDegreePlusOne) {
   EXPECT_EQ(matchings(100, edges_of("ring", 100)).size(), 2U);
   EXPECT_EQ(matchings(9, edges_of("ring", 9)).size(), 3U);
   EXPECT_EQ(matchings(100, edges_of("grid", 100)).size(), 4U);
@@ -74,11 +74,11 @@ TEST(Plan, MatchesBruteForceSearch) {
       parts.emplace_back();
       for (const auto& edge : matching) parts.back().push_back({edge[0], edge[1]});
     }
-    const auto [probabilities, pull] = plan(nodes, parts, budget);
+    const auto [probabilities, edge_weight] = plan(nodes, parts, budget);
     const auto expected = line.at("probabilities").get<std::vector<double>>();
     for (std::size_t j = 0; j < expected.size(); ++j) EXPECT_NEAR(probabilities[j], expected[j], 0.02);
     EXPECT_LE(std::accumulate(probabilities.begin(), probabilities.end(), 0.0), budget * 3 + 1e-9);
-    EXPECT_NEAR(pull, line.at("pull"), 0.005);
+    EXPECT_NEAR(edge_weight, line.at("pull"), 0.005);
 
     Eigen::MatrixXd expectation = Eigen::MatrixXd::Zero(nodes, nodes);
     for (std::size_t j = 0; j < parts.size(); ++j) {
@@ -94,43 +94,43 @@ TEST(Plan, MatchesBruteForceSearch) {
 
 TEST(Matcha, FullBudgetIsPlainGossipWithOptimalWeight) {
   const int nodes = 10;
-  const auto graph = topologies().make("matcha(budget=1)")->on(nodes);
+  const auto graph = topologies().make("matcha(budget=1)")->build(nodes);
   // The Laplacian of a ring has the eigenvalues 2 - 2 cos(2 pi k / n): the largest is 4.
   const double smallest = 2 - 2 * std::cos(2 * std::numbers::pi / nodes);
-  const float pull = static_cast<float>(2 / (smallest + 4));
+  const float edge_weight = static_cast<float>(2 / (smallest + 4));
   for (long round = 0; round < 20; ++round) {
-    for (const Neighbours& row : rows_of(*graph, round, nodes)) {
+    for (const Neighbors& row : rows_of(*graph, round, nodes)) {
       ASSERT_EQ(row.from.size(), 2U);
-      EXPECT_NEAR(row.weights[0], pull, 1e-6);
-      EXPECT_NEAR(row.self, 1 - 2 * pull, 1e-6);
+      EXPECT_NEAR(row.weights[0], edge_weight, 1e-6);
+      EXPECT_NEAR(row.self, 1 - 2 * edge_weight, 1e-6);
     }
   }
 }
 
 TEST(Matcha, MessageRateMatchesBudget) {
-  const Analysis half = analyse(*topologies().make("matcha(budget=0.5)")->on(20), 20);
+  const Analysis half = analyze(*topologies().make("matcha(budget=0.5)")->build(20), 20);
   // Ring of 20: both matchings are active half of the time; four standard errors over 1000 rounds are 0.09.
   EXPECT_NEAR(half.messages_per_step, 1, 0.09);
-  EXPECT_LE(half.most_messages, 2);
+  EXPECT_LE(half.max_messages, 2);
   EXPECT_TRUE(half.symmetric);
   EXPECT_EQ(half.stochasticity, Stochasticity::doubly);
 }
 
 TEST(Matcha, MixesFasterWithALargerBudget) {
   double before = 1;
-  for (const char* spelling : {"matcha(budget=0.2)", "matcha(budget=0.5)", "matcha(budget=0.8)"}) {
-    const double beta = analyse(*topologies().make(spelling)->on(12), 12).beta;
-    EXPECT_LT(beta, before) << spelling;
+  for (const char* spec : {"matcha(budget=0.2)", "matcha(budget=0.5)", "matcha(budget=0.8)"}) {
+    const double beta = analyze(*topologies().make(spec)->build(12), 12).beta;
+    EXPECT_LT(beta, before) << spec;
     before = beta;
   }
 }
 
 TEST(Matcha, RejectsDirectedDisconnectedOrDynamicBase) {
   using testing::HasSubstr;
-  EXPECT_THAT(topologies().make("matcha(base=exponential)")->refuses(8).value_or(""),
+  EXPECT_THAT(topologies().make("matcha(base=exponential)")->validate(8).value_or(""),
               HasSubstr("undirected"));
-  EXPECT_THAT(topologies().make("matcha(base=none)")->refuses(8).value_or(""), HasSubstr("connected"));
-  EXPECT_THAT(topologies().make("matcha(base=hypercube)")->refuses(6).value_or(""), HasSubstr("try 4 or 8"));
+  EXPECT_THAT(topologies().make("matcha(base=none)")->validate(8).value_or(""), HasSubstr("connected"));
+  EXPECT_THAT(topologies().make("matcha(base=hypercube)")->validate(6).value_or(""), HasSubstr("try 4 or 8"));
   EXPECT_THROW((void)topologies().make("matcha(base=one_peer)"), Error);
   EXPECT_THROW((void)topologies().make("matcha(budget=0)"), Error);
 }

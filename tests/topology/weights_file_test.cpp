@@ -1,4 +1,4 @@
-#include "topology/weights_file.h"
+#include "algorithms/topology/weights_file.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -6,11 +6,11 @@
 #include <filesystem>
 #include <fstream>
 
+#include "algorithms/topology/analysis.h"
 #include "dense_topology.h"
-#include "places.h"
-#include "refusal.h"
-#include "scratch_folder.h"
-#include "topology/analysis.h"
+#include "error_of.h"
+#include "paths.h"
+#include "temp_directory.h"
 
 namespace tacit::weights_file_test {
 namespace {
@@ -21,12 +21,12 @@ using topology::parse_weights;
 using topology::Weights;
 
 std::string error_of(const std::string& text) {
-  return test::refusal_of([&] { return parse_weights(text, "w.txt"); });
+  return test::error_of([&] { return parse_weights(text, "w.txt"); });
 }
 
-std::string written(const std::string& name, const std::string& text) {
-  static const ScratchFolder folder;
-  return folder.write(name, text).string();
+std::string write_file(const std::string& name, const std::string& text) {
+  static const TempDirectory directory;
+  return directory.write(name, text).string();
 }
 
 TEST(WeightsFile, ParsesDenseFormat) {
@@ -88,10 +88,10 @@ TEST(WeightsFile, ReportsInvalidLine) {
 }
 
 TEST(File, MixesWithGivenWeights) {
-  const auto path = written("file_mixes.txt", "0 0 0.5\n0 1 0.5\n1 1 0.5\n1 2 0.5\n2 2 0.5\n2 0 0.5\n");
-  const auto graph = topologies().make(fmt::format("file(path=\"{}\")", path))->on(3);
+  const auto path = write_file("file_mixes.txt", "0 0 0.5\n0 1 0.5\n1 1 0.5\n1 2 0.5\n2 2 0.5\n2 0 0.5\n");
+  const auto graph = topologies().make(fmt::format("file(path=\"{}\")", path))->build(3);
   EXPECT_THAT(mixed(*graph, 0, {2, 4, 6}), ElementsAre(3, 5, 4));
-  Neighbours row;
+  Neighbors row;
   graph->at(0, 0, row);
   EXPECT_THAT(row.from, ElementsAre(1));
   EXPECT_THAT(row.to, ElementsAre(2));
@@ -99,16 +99,17 @@ TEST(File, MixesWithGivenWeights) {
 
 TEST(File, RejectsMismatchedNodeCount) {
   const auto file =
-      topologies().make(fmt::format("file(\"{}\")", written("file_two.txt", "0.5 0.5\n0.5 0.5\n")));
-  EXPECT_THAT(file->refuses(3).value_or(""), HasSubstr("has 2 nodes, got 3; try 2"));
-  EXPECT_FALSE(file->refuses(2));
-  EXPECT_FALSE(file->warns(2));
-  EXPECT_THAT(file->warns(1).value_or(""), HasSubstr("is not used"));
+      topologies().make(fmt::format("file(\"{}\")", write_file("file_two.txt", "0.5 0.5\n0.5 0.5\n")));
+  EXPECT_THAT(file->validate(3).value_or(""), HasSubstr("has 2 nodes, got 3; try 2"));
+  EXPECT_FALSE(file->validate(2));
+  EXPECT_FALSE(file->warning(2));
+  EXPECT_THAT(file->warning(1).value_or(""), HasSubstr("is not used"));
 }
 
 TEST(File, WarnsAboutDisconnectedGraph) {
-  const auto file = topologies().make(fmt::format("file(\"{}\")", written("file_apart.txt", "1 0\n0 1\n")));
-  EXPECT_THAT(file->warns(2).value_or(""), HasSubstr("not connected"));
+  const auto file =
+      topologies().make(fmt::format("file(\"{}\")", write_file("file_apart.txt", "1 0\n0 1\n")));
+  EXPECT_THAT(file->warning(2).value_or(""), HasSubstr("not connected"));
 }
 
 TEST(File, RejectsUnreadablePath) {
@@ -118,8 +119,8 @@ TEST(File, RejectsUnreadablePath) {
 }
 
 TEST(File, PushSumExampleConservesTotalWeight) {
-  const auto file = topologies().make("file(path=\"" + test::source("/tests/golden/push.txt") + "\")");
-  const auto graph = file->on(5);
+  const auto file = topologies().make("file(path=\"" + test::source_path("/tests/golden/push.txt") + "\")");
+  const auto graph = file->build(5);
   EXPECT_EQ(graph->stochasticity(), Stochasticity::columns);
   std::vector<float> mass(5, 1.0F);
   for (long round = 0; round < 200; ++round) mass = mixed(*graph, round, mass);

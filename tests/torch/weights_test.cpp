@@ -1,9 +1,9 @@
-#include "network/torch/weights.h"
+#include "models/torch/weights.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "network/torch/layers.h"
+#include "models/torch/layers.h"
 
 namespace tacit::torch::weights_test {
 namespace {
@@ -13,8 +13,8 @@ TEST(Weights, AliasNodeMemory) {
   const at::Tensor& matrix = weights.matrix("matrix", {3, 2});
   const at::Tensor& bias = weights.vector("bias", 3, 0);
   const auto& running = weights.statistics("norm", 3);
-  std::vector<float> x(9, 0.5F), gradient(9), carried(6);
-  weights.bind({x, gradient, carried});
+  std::vector<float> x(9, 0.5F), gradient(9), buffers(6);
+  weights.bind({x, gradient, buffers});
 
   at::linear(at::ones({1, 2}), matrix, bias).sum().backward();
 
@@ -22,8 +22,8 @@ TEST(Weights, AliasNodeMemory) {
   EXPECT_EQ(bias.data_ptr<float>(), x.data() + 6);
   EXPECT_EQ(matrix.grad().data_ptr<float>(), gradient.data());
   EXPECT_EQ(bias.grad().data_ptr<float>(), gradient.data() + 6);
-  EXPECT_EQ(running.mean.data_ptr<float>(), carried.data());
-  EXPECT_EQ(running.variance.data_ptr<float>(), carried.data() + 3);
+  EXPECT_EQ(running.mean.data_ptr<float>(), buffers.data());
+  EXPECT_EQ(running.variance.data_ptr<float>(), buffers.data() + 3);
   EXPECT_EQ(gradient, std::vector<float>(9, 1));
 }
 

@@ -1,0 +1,38 @@
+// Helpers shared by codecs: message validation and error-feedback accumulation.
+#pragma once
+
+#include <cmath>
+#include <limits>
+#include <string_view>
+
+#include "algorithms/compression/codec.h"
+#include "base/bytes.h"
+#include "kernels/kernels.h"
+
+namespace tacit::codec {
+
+inline void expect_bytes(std::string_view codec, ByteView message, std::size_t bytes) {
+  if (message.size() != bytes) fail("{}: a message must have {} bytes, got {}", codec, bytes, message.size());
+}
+
+// Converts a scale to float. A non-finite value becomes NaN, which decoders reject.
+inline float encode_scale(double value) {
+  return std::isfinite(value) ? static_cast<float>(value) : std::numeric_limits<float>::quiet_NaN();
+}
+
+inline void expect_scale(std::string_view codec, float scale) {
+  if (std::isfinite(scale) && scale >= 0) return;
+  fail("{}: a scale must be finite and at least 0, got {}", codec, scale);
+}
+
+// Returns a slice of the vector to encode. With error feedback, first accumulates the input into the
+// residual.
+inline ConstVec accumulate_input(const CodecInput& v, std::size_t first, std::size_t count) {
+  const ConstVec input = v.input.subspan(first, count);
+  if (v.residual.empty()) return input;
+  const Vec residual = v.residual.subspan(first, count);
+  kernels::accumulate_residual(residual.data(), input.data(), count, v.decay);
+  return residual;
+}
+
+}  // namespace tacit::codec

@@ -1,0 +1,126 @@
+#include <algorithm>
+#include <cmath>
+
+#include "algorithms/compression/sparse.h"
+
+namespace tacit::codec {
+namespace {
+
+using kernels::Magnitude;
+using kernels::Moments;
+
+constexpr int max_tries = 3;
+
+// Returns the magnitude of the largest float that does not exceed `bound`.
+Magnitude floor_magnitude(double bound) {
+  constexpr double max_float = std::numeric_limits<float>::max();
+  const double exact = std::min(bound, max_float);
+  auto threshold = static_cast<float>(exact);
+  if (threshold > exact) threshold = std::nextafter(threshold, 0.0f);
+  return kernels::magnitude(threshold);
+}
+
+class GaussiankCompressor final : public Compressor {
+ public:
+  GaussiankCompressor(double density, double bound) : density_(density), bound_(bound) {}
+
+  // Sends no entries if the input is all zeros or its mean is not finite.
+  void encode(int /*pass*/, const StepKeys& /*now*/, const CodecInput& v, Bytes& out) override {
+    const Moments moments = compute_moments(v);
+    selection_.count = 0;
+    const double bound = std::abs(moments.mean()) + moments.stddev() * bound_;
+    if (bound > 0) select_adaptively(compensated_input(v), bound);
+    clear_selected(selection_, v.residual);
+    const auto count = static_cast<std::uint32_t>(selection_.count);
+    out.resize(sizeof(count) + count * entry_bytes);
+    store_value(count, out, 0);
+    write_entries(selection_, out.data() + sizeof(count));
+  }
+
+  void decode(ByteView message, float weight, Vec sum) const override {
+    if (message.size() < sizeof(std::uint32_t)) {
+      fail("gaussiank: a message must have at least {} bytes, got {}", sizeof(std::uint32_t), message.size());
+    }
+    const auto count = load_value<std::uint32_t>(message, 0);
+    const std::size_t size = sizeof(count) + count * entry_bytes;
+    if (message.size() != size) {
+      fail("gaussiank: a message of {} entries must have {} bytes, got {}", count, size, message.size());
+    }
+    add_entries("gaussiank", message.subspan(sizeof(count)), weight, sum);
+  }
+
+ private:
+  static Moments compute_moments(const CodecInput& v) {
+    const std::size_t size = v.input.size();
+    Moments moments;
+    for (std::size_t begin = 0; begin < size; begin += sparse_block_size) {
+      const ConstVec values = accumulate_input(v, begin, std::min(sparse_block_size, size - begin));
+      if (begin == 0) moments.center = static_cast<double>(values[0]);
+      kernels::add_moments(values.data(), values.size(), moments);
+    }
+    return moments;
+  }
+
+  // Selects |v| > bound. While the count misses its target by more than a third, the bound is multiplied by
+  // 0.5 or 1.5. After three tries, falls back to exact top-k with ties going to the lower index; otherwise a
+  // light-tailed input could send nothing while its residual grows without limit.
+  void select_adaptively(ConstVec v, double bound) {
+    const std::size_t target = count_for_density(density_, v.size());
+    const std::size_t max_count = 4 * target / 3;
+    selection_.reserve(std::min(v.size(), max_count + sparse_block_size));
+    for (int tries = 0; tries < max_tries; ++tries) {
+      const bool too_many = !try_select(v, floor_magnitude(bound), max_count);
+      if (!too_many && 3 * selection_.count >= 2 * target) return;
+      bound *= too_many ? 1.5 : 0.5;
+    }
+    const kernels::Cutoff cutoff = kernels::nth_largest(v, target);
+    try_select(v, std::max(0, cutoff.magnitude - 1), v.size());  // excludes zeros
+    keep_largest(selection_, cutoff, {});
+  }
+
+  // Selects magnitudes above `threshold`. Stops early and returns false if there are more than `max_count`.
+  bool try_select(ConstVec v, Magnitude threshold, std::size_t max_count) {
+    selection_.count = 0;
+    for (std::size_t begin = 0; begin < v.size() && selection_.count <= max_count;
+         begin += sparse_block_size) {
+      selection_.reserve(selection_.count + sparse_block_size);
+      kernels::select_above(v.data(), {begin, std::min(begin + sparse_block_size, v.size())}, threshold,
+                            selection_);
+    }
+    return selection_.count <= max_count;
+  }
+
+  double density_, bound_;
+  kernels::Selection selection_;
+};
+
+class Gaussiank final : public BiasedCodec {
+ public:
+  explicit Gaussiank(Args& args)
+      : density_(args.number("density", 0.001, "Approximate fraction of the elements to send",
+                             positive_fraction())),
+        bound_(normal_threshold(density_)) {
+    parse_error_decay(args);
+  }
+
+  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
+    check_index_range("gaussiank", layout);
+    return std::make_unique<GaussiankCompressor>(density_, bound_);
+  }
+  std::size_t message_bytes(const Layout& layout) const override {
+    return sizeof(std::uint32_t) + count_for_density(density_, layout.size()) * entry_bytes;
+  }
+  bool has_variable_size() const override { return true; }
+  double contraction(const Layout& /*layout*/) const override { return topk_energy_fraction(density_); }
+
+ private:
+  double density_, bound_;
+};
+
+}  // namespace
+
+std::unique_ptr<Codec> make_gaussiank(Args& args) {
+  return make<Gaussiank>(args);
+}
+
+}  // namespace tacit::codec

@@ -1,0 +1,36 @@
+// The inner (local) optimizer of a command-line run: a stateless update of buffers that the node owns.
+#pragma once
+
+#include <memory>
+#include <span>
+
+#include "base/registry.h"
+#include "kernels/ops.h"
+
+namespace tacit {
+
+struct InnerStep {
+  Buffer x;
+  Buffer gradient;                // may be overwritten
+  std::span<const Buffer> state;  // `num_buffers()` buffers, initially zero
+  long step;                      // counts from 0; restarts when `optimizer_state` resets the state
+  double lr;
+};
+
+class InnerOptimizer {
+ public:
+  virtual ~InnerOptimizer() = default;
+  // Returns the number of state buffers (momentum, second moments), which a global average averages, resets
+  // or keeps.
+  [[nodiscard]] virtual int num_buffers() const { return 0; }
+  // Returns the learning rate at `step` of a run of length `steps`.
+  [[nodiscard]] virtual double lr(long step, long steps) const = 0;
+  // Returns the global norm to which gradients are clipped, or 0 for no clipping.
+  [[nodiscard]] virtual double max_grad_norm() const { return 0; }
+  // Applies one update. Weight decay affects only the tensors that enable it.
+  virtual void step(const Ops& ops, const Layout& layout, const InnerStep& context) const = 0;
+};
+
+const Registry<InnerOptimizer>& inner_optimizers();
+
+}  // namespace tacit

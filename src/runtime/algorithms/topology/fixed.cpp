@@ -1,0 +1,103 @@
+#include "algorithms/topology/fixed.h"
+
+#include <algorithm>
+#include <cassert>
+#include <tuple>
+
+namespace tacit::topology {
+namespace {
+
+class StaticGraph final : public Graph {
+ public:
+  StaticGraph(int nodes, std::vector<Link> links, Stochasticity stochasticity)
+      : stochasticity_(stochasticity), rows_(nodes) {
+    std::sort(links.begin(), links.end(),
+              [](const Link& a, const Link& b) { return std::tie(a.to, a.from) < std::tie(b.to, b.from); });
+    std::vector<double> self_weights(nodes, 1.0), rounded_self_weights = self_weights;
+    for (const auto& [to, from, weight] : links) {
+      assert(to != from);
+      Row& row = rows_[to];
+      row.peers.from.push_back(from);
+      row.peers.weights.push_back(static_cast<float>(weight));
+      row.exact.push_back(weight);
+      rows_[from].peers.to.push_back(to);
+      self_weights[from] -= weight;
+      rounded_self_weights[from] -= static_cast<float>(weight);
+    }
+    for (int i = 0; i < nodes; ++i) {
+      rows_[i].peers.self = static_cast<float>(rounded_self_weights[i]);
+      rows_[i].exact.push_back(self_weights[i]);
+    }
+  }
+
+  void at(long /*round*/, int node, Neighbors& out) const override { out = rows_[node].peers; }
+  std::vector<double> exact_weights(long /*round*/, int node) const override { return rows_[node].exact; }
+  Stochasticity stochasticity() const override { return stochasticity_; }
+
+ private:
+  struct Row {
+    Neighbors peers;
+    std::vector<double> exact;
+  };
+  Stochasticity stochasticity_;
+  std::vector<Row> rows_;
+};
+
+// Returns how many nodes are reachable from node 0 or, with `reverse`, can reach it.
+int count_reachable(const Graph& graph, int nodes, bool reverse) {
+  std::vector<bool> seen(nodes);
+  seen[0] = true;
+  std::vector<int> stack{0};
+  Neighbors row;
+  int count = 1;
+  while (!stack.empty()) {
+    graph.at(0, stack.back(), row);
+    stack.pop_back();
+    for (const int peer : reverse ? row.from : row.to) {
+      if (seen[peer]) continue;
+      seen[peer] = true;
+      stack.push_back(peer);
+      ++count;
+    }
+  }
+  return count;
+}
+
+}  // namespace
+
+std::unique_ptr<Graph> weighted_graph(int nodes, std::vector<Link> links, Stochasticity stochasticity) {
+  return std::make_unique<StaticGraph>(nodes, std::move(links), stochasticity);
+}
+
+std::unique_ptr<Graph> metropolis_graph(int nodes, std::vector<Edge> edges) {
+  for (Edge& edge : edges) edge = {std::min(edge.a, edge.b), std::max(edge.a, edge.b)};
+  std::erase_if(edges, [](const Edge& edge) { return edge.a == edge.b; });
+  std::sort(edges.begin(), edges.end());
+  edges.erase(std::unique(edges.begin(), edges.end()), edges.end());
+
+  std::vector<int> degree(nodes);
+  for (const Edge& edge : edges) {
+    ++degree[edge.a];
+    ++degree[edge.b];
+  }
+  std::vector<Link> links;
+  for (const auto& [a, b] : edges) {
+    const double weight = 1.0 / (1 + std::max(degree[a], degree[b]));
+    links.push_back({a, b, weight});
+    links.push_back({b, a, weight});
+  }
+  return weighted_graph(nodes, std::move(links));
+}
+
+bool is_connected(const Graph& graph, int nodes) {
+  return count_reachable(graph, nodes, false) == nodes && count_reachable(graph, nodes, true) == nodes;
+}
+
+Rectangle::Rectangle(int nodes) : rows(1) {
+  for (int i = 2; i <= nodes / i; ++i) {
+    if (nodes % i == 0) rows = i;
+  }
+  columns = nodes / rows;
+}
+
+}  // namespace tacit::topology

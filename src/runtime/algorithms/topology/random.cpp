@@ -1,0 +1,201 @@
+#include <algorithm>
+#include <mutex>
+
+#include "algorithms/topology/fixed.h"
+#include "base/key.h"
+
+namespace tacit::topology {
+namespace {
+
+bool contains(const std::vector<int>& peers, int peer) {
+  return std::find(peers.begin(), peers.end(), peer) != peers.end();
+}
+
+// A regular graph randomized by degree-preserving double edge swaps.
+class RandomRegularGraph {
+ public:
+  RandomRegularGraph(int nodes, int degree, Key key) : peers_(nodes), key_(key) {
+    for (int i = 0; i < nodes; ++i) {
+      for (int hop = 1; hop <= degree / 2; ++hop) add(i, (i + hop) % nodes);
+      if (degree % 2 == 1 && i < nodes / 2) add(i, i + nodes / 2);
+    }
+  }
+
+  // Replaces (a, b) and (c, d) with (a, d) and (c, b), unless that creates a self-loop or a duplicate edge.
+  void swap() {
+    Edge& one = sample_edge();
+    Edge& other = sample_edge();
+    if (key_.bits(counter_++) % 2 == 1) std::swap(other.a, other.b);
+    const auto [a, b] = one;
+    const auto [c, d] = other;
+    if (a == c || a == d || b == c || b == d || contains(peers_of(a), d) || contains(peers_of(c), b)) return;
+    replace(a, b, d);
+    replace(b, a, c);
+    replace(c, d, b);
+    replace(d, c, a);
+    one = {a, d};
+    other = {c, b};
+  }
+
+  [[nodiscard]] const std::vector<Edge>& edges() const { return edges_; }
+
+ private:
+  std::vector<int>& peers_of(int node) { return peers_[node]; }
+
+  void add(int a, int b) {
+    edges_.push_back({a, b});
+    peers_of(a).push_back(b);
+    peers_of(b).push_back(a);
+  }
+
+  void replace(int node, int before, int after) {
+    std::replace(peers_of(node).begin(), peers_of(node).end(), before, after);
+  }
+
+  Edge& sample_edge() { return edges_[key_.below(edges_.size(), counter_++)]; }
+
+  std::vector<Edge> edges_;
+  std::vector<std::vector<int>> peers_;
+  Key key_;
+  std::uint64_t counter_ = 0;
+};
+
+class Random final : public Topology {
+ public:
+  explicit Random(Args& args)
+      : degree_(args.integer("degree", 4, "Number of neighbors per node", between(1, 1e6))),
+        seed_(args.integer("seed", 0, "Random seed for the graph", at_least(0))) {}
+
+  std::optional<std::string> validate(int nodes) const override {
+    if (nodes <= 1) return Topology::validate(nodes);
+    if (degree_ == 1 && nodes > 2) {
+      return fmt::format("random: degree=1 can connect only 2 nodes, got {}; try a larger degree", nodes);
+    }
+    if (degree_ >= nodes) {
+      return fmt::format("random: degree={} needs at least {} nodes, got {}", degree_, degree_ + 1, nodes);
+    }
+    if (degree_ % 2 == 1 && nodes % 2 == 1) {
+      return fmt::format("random: an odd degree={} needs an even number of nodes, got {}; try {}", degree_,
+                         nodes, nodes + 1);
+    }
+    return std::nullopt;
+  }
+
+  std::unique_ptr<Graph> make_graph(int nodes) const override {
+    if (nodes == 1) return weighted_graph(1, {});
+    RandomRegularGraph regular(nodes, degree_, Key(seed_).at(Purpose::topology));
+    // Ten swaps per edge randomize the graph. Swapping continues while it is disconnected.
+    constexpr std::size_t swaps_per_edge = 10;
+    while (true) {
+      for (std::size_t i = 0; i < swaps_per_edge * regular.edges().size(); ++i) regular.swap();
+      auto graph = metropolis_graph(nodes, regular.edges());
+      if (is_connected(*graph, nodes)) return graph;
+    }
+  }
+
+ private:
+  long degree_, seed_;
+};
+
+// The edges of one round. The receivers of node j start at to[j * degree]; the senders to node i are
+// from[first[i]] up to from[first[i + 1]].
+struct Round {
+  long round = -1;
+  std::vector<int> to, from, first;
+};
+
+// Finding a node's senders requires sampling all nodes' receivers, so the latest round is cached.
+class PushGraph final : public Graph {
+ public:
+  PushGraph(int nodes, int degree, Key key)
+      : nodes_(nodes), degree_(degree), key_(key), weight_(1.0F / static_cast<float>(degree + 1)) {
+    const std::size_t links = static_cast<std::size_t>(nodes) * degree;
+    cached_.to.resize(links);
+    cached_.from.resize(links);
+    cached_.first.resize(nodes + 2);
+  }
+
+  void at(long round, int node, Neighbors& out) const override {
+    const std::lock_guard lock(mutex_);
+    if (cached_.round != round) sample_round(round);
+    const auto receivers = cached_.to.begin() + static_cast<long>(node) * degree_;
+    out.to.assign(receivers, receivers + degree_);
+    out.from.assign(cached_.from.begin() + cached_.first[node],
+                    cached_.from.begin() + cached_.first[node + 1]);
+    out.weights.assign(out.from.size(), weight_);
+    out.self = 1.0F - static_cast<float>(degree_) * weight_;
+  }
+
+  long period() const override { return 0; }
+  Stochasticity stochasticity() const override { return Stochasticity::columns; }
+
+ private:
+  void sample_round(long round) const {
+    const Key key = key_.at(round);
+    for (int sender = 0; sender < nodes_; ++sender) sample_receivers(key.at(sender), sender);
+    // Counting sort by receiver. The counts in `first` are shifted by two and advance as senders are placed.
+    auto& first = cached_.first;
+    std::fill(first.begin(), first.end(), 0);
+    for (const int receiver : cached_.to) ++first[receiver + 2];
+    for (std::size_t i = 1; i < first.size(); ++i) first[i] += first[i - 1];
+    for (std::size_t i = 0; i < cached_.to.size(); ++i) {
+      const int slot = first[cached_.to[i] + 1]++;
+      cached_.from[slot] = static_cast<int>(i) / degree_;
+    }
+    cached_.round = round;
+  }
+
+  // Samples `degree` distinct other nodes uniformly (Floyd's algorithm).
+  void sample_receivers(Key key, int sender) const {
+    const auto begin = cached_.to.begin() + static_cast<long>(sender) * degree_;
+    for (int k = 0; k < degree_; ++k) {
+      const int last = nodes_ - 1 - degree_ + k;
+      const int candidate = static_cast<int>(key.below(last + 1, k));
+      const bool taken = std::find(begin, begin + k, candidate) != begin + k;
+      begin[k] = taken ? last : candidate;
+    }
+    for (int k = 0; k < degree_; ++k) begin[k] += begin[k] >= sender ? 1 : 0;
+    std::sort(begin, begin + degree_);
+  }
+
+  int nodes_, degree_;
+  Key key_;
+  float weight_;
+  mutable std::mutex mutex_;
+  mutable Round cached_;
+};
+
+class Push final : public Topology {
+ public:
+  explicit Push(Args& args)
+      : degree_(
+            args.integer("degree", 1, "Number of peers that a node sends to in each round", between(1, 1e6))),
+        seed_(args.integer("seed", 0, "Random seed for the choice of peers", at_least(0))) {}
+
+  std::optional<std::string> validate(int nodes) const override {
+    if (nodes <= 1 || degree_ < nodes) return Topology::validate(nodes);
+    return fmt::format("push: degree={} needs at least {} nodes, got {}", degree_, degree_ + 1, nodes);
+  }
+
+  std::unique_ptr<Graph> make_graph(int nodes) const override {
+    const Key key = Key(seed_).at(Purpose::topology);
+    return std::make_unique<PushGraph>(nodes, nodes == 1 ? 0 : degree_, key);
+  }
+
+  bool is_static() const override { return false; }
+
+ private:
+  long degree_, seed_;
+};
+
+}  // namespace
+
+std::unique_ptr<Topology> make_random(Args& args) {
+  return make<Random>(args);
+}
+
+std::unique_ptr<Topology> make_push(Args& args) {
+  return make<Push>(args);
+}
+
+}  // namespace tacit::topology

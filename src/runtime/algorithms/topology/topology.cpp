@@ -1,0 +1,280 @@
+#include "algorithms/topology/topology.h"
+
+#include <bit>
+
+#include "algorithms/topology/fixed.h"
+#include "base/key.h"
+
+namespace tacit {
+
+std::vector<double> Graph::exact_weights(long round, int node) const {
+  Neighbors row;
+  at(round, node, row);
+  std::vector<double> weights(row.weights.begin(), row.weights.end());
+  weights.push_back(row.self);
+  return weights;
+}
+
+std::optional<std::string> Topology::validate(int nodes) const {
+  if (nodes >= 1) return std::nullopt;
+  return fmt::format("a topology needs at least 1 node, got {}", nodes);
+}
+
+std::optional<std::string> Topology::warning(int) const {
+  return std::nullopt;
+}
+
+std::unique_ptr<Graph> Topology::build(int nodes) const {
+  if (const auto reason = validate(nodes)) throw Error(*reason);
+  return make_graph(nodes);
+}
+
+namespace topology {
+
+// Factories defined in other files.
+std::unique_ptr<Topology> make_random(Args& args);
+std::unique_ptr<Topology> make_push(Args& args);
+std::unique_ptr<Topology> make_matcha(Args& args);
+std::unique_ptr<Topology> make_file(Args& args);
+
+namespace {
+
+using Edges = std::vector<Edge>;
+
+// A symmetric topology with Metropolis-Hastings weights.
+class Undirected : public Topology {
+  std::unique_ptr<Graph> make_graph(int nodes) const final { return metropolis_graph(nodes, edges(nodes)); }
+  [[nodiscard]] virtual Edges edges(int nodes) const = 0;
+};
+
+class None final : public Undirected {
+  Edges edges(int /*nodes*/) const override { return {}; }
+};
+
+class Ring final : public Undirected {
+  Edges edges(int nodes) const override {
+    Edges edges;
+    for (int i = 0; i < nodes; ++i) edges.push_back({i, (i + 1) % nodes});
+    return edges;
+  }
+};
+
+class Star final : public Undirected {
+  Edges edges(int nodes) const override {
+    Edges edges;
+    for (int leaf = 1; leaf < nodes; ++leaf) edges.push_back({0, leaf});
+    return edges;
+  }
+};
+
+// Returns a warning if a prime number of nodes reduces a grid to one row.
+std::optional<std::string> warn_if_prime(int nodes, const char* name, const char* line) {
+  if (nodes <= 2 || Rectangle(nodes).rows > 1) return std::nullopt;
+  return fmt::format(
+      "{}: {} is prime, so the {} degenerates to a {}, which mixes slowly; {} nodes would form a rectangle",
+      name, nodes, name, line, nodes + 1);
+}
+
+class Grid final : public Undirected {
+  std::optional<std::string> warning(int nodes) const override {
+    return warn_if_prime(nodes, "grid", "line");
+  }
+  Edges edges(int nodes) const override {
+    const Rectangle sides(nodes);
+    Edges edges;
+    for (int i = 0; i < nodes; ++i) {
+      if (i % sides.columns + 1 < sides.columns) edges.push_back({i, i + 1});
+      if (i / sides.columns + 1 < sides.rows) edges.push_back({i, i + sides.columns});
+    }
+    return edges;
+  }
+};
+
+// Along a side of length 2, both directions lead to the same node.
+class Torus final : public Undirected {
+  std::optional<std::string> warning(int nodes) const override {
+    return warn_if_prime(nodes, "torus", "ring");
+  }
+  Edges edges(int nodes) const override {
+    const Rectangle sides(nodes);
+    Edges edges;
+    for (int i = 0; i < nodes; ++i) {
+      const int row = i / sides.columns, column = i % sides.columns;
+      edges.push_back({i, row * sides.columns + (column + 1) % sides.columns});
+      edges.push_back({i, (row + 1) % sides.rows * sides.columns + column});
+    }
+    return edges;
+  }
+};
+
+class Hypercube final : public Undirected {
+  std::optional<std::string> validate(int nodes) const override {
+    if (nodes < 1 || std::has_single_bit(static_cast<unsigned>(nodes))) return Topology::validate(nodes);
+    const auto below = std::bit_floor(static_cast<unsigned>(nodes));
+    return fmt::format("hypercube: the number of nodes must be a power of two, got {}; try {} or {}", nodes,
+                       below, 2 * below);
+  }
+  Edges edges(int nodes) const override {
+    Edges edges;
+    for (int i = 0; i < nodes; ++i) {
+      for (int bit = 1; bit < nodes; bit *= 2) edges.push_back({i, i ^ bit});
+    }
+    return edges;
+  }
+};
+
+// Node i receives from i - 2^t for all 2^t < n. These nodes are distinct for every n.
+class Exponential final : public Topology {
+  std::unique_ptr<Graph> make_graph(int nodes) const override {
+    int hops = 0;
+    for (long hop = 1; hop < nodes; hop *= 2) ++hops;
+    std::vector<Link> links;
+    for (int i = 0; i < nodes; ++i) {
+      for (int t = 0; t < hops; ++t) {
+        const long to = (i + (1L << t)) % nodes;
+        links.push_back({static_cast<int>(to), i, 1.0 / (hops + 1)});
+      }
+    }
+    return weighted_graph(nodes, std::move(links));
+  }
+};
+
+// Generates its n * n links on demand.
+class CompleteGraph final : public Graph {
+ public:
+  explicit CompleteGraph(int nodes) : nodes_(nodes), weight_(static_cast<float>(1.0 / nodes)) {
+    self_ = static_cast<float>(1.0 - (nodes - 1) * static_cast<double>(weight_));
+  }
+
+  void at(long /*round*/, int node, Neighbors& out) const override {
+    out.clear();
+    for (int peer = 0; peer < nodes_; ++peer) {
+      if (peer != node) out.to.push_back(peer);
+    }
+    out.from = out.to;
+    out.weights.assign(out.from.size(), weight_);
+    out.self = self_;
+  }
+  std::vector<double> exact_weights(long /*round*/, int /*me*/) const override {
+    return std::vector<double>(nodes_, 1.0 / nodes_);
+  }
+
+ private:
+  int nodes_;
+  float weight_, self_;
+};
+
+class Complete final : public Topology {
+  std::unique_ptr<Graph> make_graph(int nodes) const override {
+    return std::make_unique<CompleteGraph>(nodes);
+  }
+};
+
+// In round k, node i receives from i - 2^(k mod L), where L = ceil(log2 n). If n is a power of two, the
+// product over one period is exactly J.
+class OnePeerGraph final : public Graph {
+ public:
+  explicit OnePeerGraph(int nodes) : nodes_(nodes) {
+    while ((1L << count_) < nodes) ++count_;
+  }
+
+  void at(long round, int node, Neighbors& out) const override {
+    out.clear();
+    if (count_ == 0) return;
+    const long hop = 1L << (round % count_);
+    out.to.push_back((node + hop) % nodes_);
+    out.from.push_back((node + nodes_ - hop) % nodes_);
+    out.weights.push_back(0.5F);
+    out.self = 0.5F;
+  }
+  long period() const override { return count_ == 0 ? 1 : count_; }
+
+ private:
+  int nodes_;
+  int count_ = 0;
+};
+
+class OnePeer final : public Topology {
+  bool is_static() const override { return false; }
+  std::unique_ptr<Graph> make_graph(int nodes) const override {
+    return std::make_unique<OnePeerGraph>(nodes);
+  }
+};
+
+// Each round samples one pairing from a round-robin tournament, padded with an idle seat if the number of
+// nodes is odd. Pairing k matches i and j if i + j = k modulo seats - 1; the last seat takes the unmatched
+// node.
+class PairsGraph final : public Graph {
+ public:
+  PairsGraph(int nodes, long seed)
+      : nodes_(nodes),
+        others_(nodes + nodes % 2 - 1),
+        key_(Key(static_cast<std::uint64_t>(seed)).at(Purpose::topology)) {}
+
+  void at(long round, int node, Neighbors& out) const override {
+    out.clear();
+    const int peer = nodes_ == 1 ? 0 : partner(round, node);
+    if (peer == node || peer >= nodes_) return;
+    out.to.push_back(peer);
+    out.from.push_back(peer);
+    out.weights.push_back(0.5F);
+    out.self = 0.5F;
+  }
+  long period() const override { return nodes_ <= 2 ? 1 : 0; }
+
+ private:
+  [[nodiscard]] int partner(long round, int node) const {
+    const auto pairing = static_cast<int>(
+        key_.at(static_cast<std::uint64_t>(round)).below(static_cast<std::uint64_t>(others_), 0));
+    const auto half =
+        static_cast<int>(static_cast<long>(pairing) * (others_ + 1) / 2 % others_);  // 2 * half = pairing
+    if (node == others_) return half;
+    return node == half ? others_ : (pairing - node + others_) % others_;
+  }
+
+  int nodes_, others_;
+  Key key_;
+};
+
+class Pairs final : public Topology {
+ public:
+  explicit Pairs(Args& args) : seed_(args.integer("seed", 0, "Random seed for the pairings", at_least(0))) {}
+
+  bool is_static() const override { return false; }
+
+ private:
+  std::unique_ptr<Graph> make_graph(int nodes) const override {
+    return std::make_unique<PairsGraph>(nodes, seed_);
+  }
+
+  long seed_;
+};
+
+}  // namespace
+}  // namespace topology
+
+const Registry<Topology>& topologies() {
+  using namespace topology;
+  static constexpr RegistryEntry<Topology> items[] = {
+      {"none", "No gossip", make<None>},
+      {"complete", "All-to-all; mixes in one round with n - 1 messages per node", make<Complete>},
+      {"ring", "The previous and the next node", make<Ring>},
+      {"grid", "Up to four neighbors on a grid that is as square as the number of nodes allows", make<Grid>},
+      {"torus", "A grid that wraps around", make<Torus>},
+      {"exponential", "The nodes at distances 1, 2, 4, ..., all in every round", make<Exponential>},
+      {"one_peer",
+       "The nodes at distances 1, 2, 4, ..., one per round; averages exactly in k rounds on 2^k nodes",
+       make<OnePeer>},
+      {"pairs", "One random partner per round", make<Pairs>},
+      {"hypercube", "The nodes whose rank differs in one bit", make<Hypercube>},
+      {"star", "Every node is connected to node 0", make<Star>},
+      {"random", "A static random regular graph", make_random},
+      {"push", "Random directed edges, resampled every round, with push-sum", make_push},
+      {"matcha", "Random matchings of a graph within a communication budget (MATCHA)", make_matcha},
+      {"file", "A weighted graph from a text file", make_file},
+  };
+  static constexpr Registry<Topology> registry("topology", items);
+  return registry;
+}
+
+}  // namespace tacit

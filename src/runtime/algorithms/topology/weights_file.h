@@ -1,0 +1,28 @@
+// Parser for user-defined mixing matrices.
+#pragma once
+
+#include <cstddef>
+#include <string_view>
+#include <vector>
+
+#include "algorithms/topology/fixed.h"
+
+namespace tacit::topology {
+
+inline constexpr std::size_t max_weights_bytes = std::size_t{64} << 20;
+
+struct Weights {
+  int nodes = 0;
+  std::vector<Link> links;  // nonzero off-diagonal entries; the diagonal completes each column to one
+  Stochasticity stochasticity = Stochasticity::doubly;
+};
+
+// Parses whitespace-separated weights in [0, 1], ignoring empty lines and # comments, in one of two formats:
+// * Dense: n lines of n weights. Row i holds the weights that node i applies to each node's model.
+// * Sparse: one line "i j weight" per nonzero entry, including the diagonal, with nodes numbered from 0.
+// Three lines of three values are dense. Columns, and for gossip also rows, must sum to one within 5e-6, so
+// six digits suffice. If only the columns do, W uses push-sum. Throws Error with `name` and the offending
+// line, row or column.
+Weights parse_weights(std::string_view text, std::string_view name);
+
+}  // namespace tacit::topology

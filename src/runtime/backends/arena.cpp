@@ -1,0 +1,66 @@
+#include "backends/arena.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace tacit {
+namespace {
+
+// Kept small so that a run with a few short vectors stays cheap.
+constexpr std::size_t min_chunk_bytes = std::size_t{1} << 16;
+
+}  // namespace
+
+std::span<std::byte> Arena::allocate(std::size_t bytes) {
+  const std::lock_guard lock(mutex_);
+  const std::size_t aligned_bytes = (bytes + 63) / 64 * 64;
+  if (aligned_bytes > free_bytes_) {
+    // Larger chunks keep the buffers of many nodes adjacent, on a few large pages.
+    const std::size_t blocks = chunks_.empty() ? 1 : static_cast<std::size_t>(std::min(64, nodes_));
+    const std::size_t chunk = std::max(min_chunk_bytes, blocks * aligned_bytes);
+    chunks_.push_back(ops_.allocate(chunk));
+    free_ = chunks_.back().get();
+    free_bytes_ = chunk;
+  }
+  const std::span<std::byte> block{free_, bytes};
+  free_ += aligned_bytes;
+  free_bytes_ -= aligned_bytes;
+  return block;
+}
+
+// Takes the smallest buffer that fits, or replaces the largest with a new one.
+ReceiveBufferPool::Block ReceiveBufferPool::acquire(std::size_t bytes) {
+  if (bytes == 0) return {};
+  Block buffer;
+  if (!free_.empty()) {
+    const auto fits = std::find_if(free_.begin(), free_.end(),
+                                   [&](const Block& candidate) { return candidate.capacity >= bytes; });
+    const auto chosen = fits == free_.end() ? free_.end() - 1 : fits;
+    buffer = std::move(*chosen);
+    free_.erase(chosen);
+  }
+  if (buffer.capacity < bytes) {
+    buffer.memory.reset();
+    buffer = {ops_.allocate(bytes), bytes};
+  }
+  return buffer;
+}
+
+void ReceiveBufferPool::release(Block& buffer) {
+  if (buffer.capacity == 0) return;
+  const auto larger = std::find_if(free_.begin(), free_.end(), [&](const Block& candidate) {
+    return candidate.capacity > buffer.capacity;
+  });
+  free_.insert(larger, std::exchange(buffer, {}));
+}
+
+std::span<std::byte> GrowingBuffer::resize(std::size_t bytes) {
+  if (bytes > capacity_) {
+    capacity_ = bytes + bytes / 4;  // some codecs produce variable-length messages
+    memory_.reset();
+    memory_ = allocate(capacity_);
+  }
+  return {memory_.get(), bytes};
+}
+
+}  // namespace tacit

@@ -1,0 +1,71 @@
+// Allocators for node buffers and receive buffers.
+#pragma once
+
+#include <cstddef>
+#include <memory>
+#include <mutex>
+#include <span>
+#include <vector>
+
+#include "base/system.h"
+#include "kernels/ops.h"
+
+namespace tacit {
+
+// A bump allocator over growing chunks. All memory is freed with the arena, which `ops` must outlive.
+class Arena {
+ public:
+  // `nodes` is the number of nodes that will request blocks of similar size.
+  Arena(const Ops& ops, int nodes) : ops_(ops), nodes_(nodes) {}
+
+  // Returns zeroed, 64-byte-aligned memory that lives as long as the arena. Thread-safe.
+  std::span<std::byte> allocate(std::size_t bytes);
+
+ private:
+  const Ops& ops_;
+  const int nodes_;
+  std::mutex mutex_;
+  std::vector<std::shared_ptr<std::byte>> chunks_;
+  std::byte* free_ = nullptr;
+  std::size_t free_bytes_ = 0;
+};
+
+// A pool of receive buffers shared by the rounds of all channels.
+class ReceiveBufferPool {
+ public:
+  struct Block {
+    std::shared_ptr<std::byte> memory;
+    std::size_t capacity = 0;
+
+    [[nodiscard]] std::span<std::byte> bytes(std::size_t first, std::size_t last) const {
+      return {memory.get() + first, last - first};
+    }
+    [[nodiscard]] float* floats() const { return reinterpret_cast<float*>(memory.get()); }
+  };
+
+  explicit ReceiveBufferPool(const Ops& ops) : ops_(ops) {}
+  Block acquire(std::size_t bytes);
+  // Returns the block to the pool and leaves it empty.
+  void release(Block& buffer);
+
+ private:
+  const Ops& ops_;
+  std::vector<Block> free_;  // sorted by increasing capacity
+};
+
+// A buffer that is reused across rounds and never zeroed.
+class GrowingBuffer {
+ public:
+  // Returns `bytes` bytes, aligned for a Buffer. Growing discards the contents.
+  std::span<std::byte> resize(std::size_t bytes);
+  [[nodiscard]] std::span<std::byte> bytes(std::size_t first, std::size_t last) const {
+    return {memory_.get() + first, last - first};
+  }
+  [[nodiscard]] float* floats() const { return reinterpret_cast<float*>(memory_.get()); }
+
+ private:
+  Memory memory_;
+  std::size_t capacity_ = 0;
+};
+
+}  // namespace tacit

@@ -1,0 +1,202 @@
+#include "backends/churn.h"
+
+#include <algorithm>
+#include <fstream>
+#include <map>
+#include <nlohmann/json.hpp>
+#include <numeric>
+
+#include "base/error.h"
+
+namespace tacit {
+namespace {
+
+int random_delay(const Key& key) {
+  return static_cast<int>(key.below(4, 1));
+}
+
+}  // namespace
+
+RecordedRun read_recorded_run(const std::string& file) {
+  std::ifstream lines(file);
+  RecordedRun run;
+  std::map<std::pair<long, int>, long> logged_progress;  // by generation and member
+  for (std::string line; std::getline(lines, line);) {
+    const auto object = nlohmann::json::parse(line, nullptr, false);
+    if (!object.is_object()) continue;
+    const std::string type = object.value("type", "");
+    if (type == "run" && object.value("format_version", 1) < 2)
+      fail("replay: {} has format version 1, which this version of tacit cannot read", file);
+    if (type == "run") run.nodes = object.value("nodes", 0);
+    if (type != "members") continue;
+    // The rank that logged a generation may have been the only one to complete it, and may have failed since.
+    const long interrupted_generation = object.value("interrupted_generation", 1L);
+    while (!run.generations.empty() && run.generations.back().generation > interrupted_generation)
+      run.generations.pop_back();
+    const auto int_list = [&](const char* key) { return object.value(key, std::vector<int>()); };
+    run.generations.push_back({int_list("members"), int_list("joined"),
+                               object.value("progress", std::vector<long>()),
+                               object.value("generation", 0L)});
+    // After such a rollback a member may no longer know its progress, so use the value that it logged
+    // earlier.
+    GenerationRecord& record = run.generations.back();
+    for (std::size_t k = 0; k < std::min(record.members.size(), record.progress.size()); ++k) {
+      long& logged = logged_progress[{interrupted_generation, record.members[k]}];
+      record.progress[k] = logged = record.progress[k] > 0 ? record.progress[k] : logged;
+    }
+  }
+  if (run.nodes < 1) fail("replay: {} is not a run log; pass the run's run.jsonl", file);
+  return run;
+}
+
+ChurnConfig parse_churn_config(Args& args, int nodes) {
+  ChurnConfig churn;
+  churn.failure_prob =
+      args.number("failure_prob", 0, "Probability that a node fails in each step", between(0, 1));
+  churn.rejoin_prob =
+      args.number("rejoin_prob", 0, "Probability that a failed node rejoins in each step", between(0, 1));
+  churn.min_ranks = static_cast<int>(args.integer(
+      "min_ranks", 0, "Minimum number of nodes needed to continue; 0 means a majority", between(0, 1 << 20)));
+  if (churn.min_ranks == 0) churn.min_ranks = nodes / 2 + 1;
+  return churn;
+}
+
+ChurnSimulator::ChurnSimulator(const ChurnConfig& churn, int nodes, const std::vector<int>& members,
+                               long generation)
+    : churn_(churn),
+      key_(churn.key.at(Purpose::membership).at(static_cast<std::uint64_t>(generation))),
+      members_(members),
+      total_nodes_(nodes),
+      nodes_(members.size()) {
+  const auto record_index = static_cast<std::size_t>(generation) - 1;
+  if (record_index < churn.replay.size()) load_record(churn.replay[record_index]);
+}
+
+void ChurnSimulator::load_record(const GenerationRecord& record_index) {
+  record_ = &record_index;
+  changed_ = true;
+  for (std::size_t rank = 0; rank < nodes_.size(); ++rank) {
+    const auto it = std::find(record_index.members.begin(), record_index.members.end(), members_[rank]);
+    const auto position = static_cast<std::size_t>(it - record_index.members.begin());
+    const bool restarted = std::find(record_index.joined.begin(), record_index.joined.end(),
+                                     members_[rank]) != record_index.joined.end();
+    nodes_[rank].interrupted_at =
+        !restarted && position < record_index.progress.size() ? record_index.progress[position] : -1;
+  }
+}
+
+void ChurnSimulator::begin_step(int rank) {
+  if (churn_.failure_prob == 0) return;
+  NodeState& node = at(rank);
+  const Key step_key = key_.at(static_cast<std::uint64_t>(rank)).at(static_cast<std::uint64_t>(node.steps++));
+  if (node.fails_in < 0 && step_key.uniform() < churn_.failure_prob)
+    node.fails_in = 1 + random_delay(step_key);
+  if (rank > 0) return;
+  for (int global_rank = 0; global_rank < total_nodes_; ++global_rank) {
+    const bool is_member = std::find(members_.begin(), members_.end(), global_rank) != members_.end();
+    if (!is_member && step_key.at(static_cast<std::uint64_t>(global_rank)).uniform() < churn_.rejoin_prob)
+      joining_.push_back(global_rank);
+  }
+}
+
+void ChurnSimulator::check_interrupted(int rank, long progress) const {
+  const long interrupted_at = at(rank).interrupted_at;
+  if (at(rank).detects_in == 0 || (interrupted_at >= 0 && progress >= interrupted_at))
+    throw MembershipChanged();
+}
+
+bool ChurnSimulator::advance(int rank, NodeProgram& program) {
+  NodeState& node = at(rank);
+  if (node.fails_in > 0 && --node.fails_in == 0)
+    return node.failed = true;  // the other nodes have yet to detect it
+  if (node.failed || node.interrupted) return false;
+  try {
+    return program.advance();
+  } catch (const MembershipChanged&) {
+    node.interrupted = true;
+    return false;
+  }
+}
+
+bool ChurnSimulator::should_stop(int rank) {
+  if (!may_change()) return false;
+  NodeState& node = at(rank);
+  node.failed = node.failed || (node.fails_in > 0 && --node.fails_in == 0);
+  return node.failed || (rank == 0 && !joining_.empty());
+}
+
+void ChurnSimulator::end_phase() {
+  const auto has_failed = [](const NodeState& node) { return node.failed; };
+  const bool change_starts =
+      !changed_ && (!joining_.empty() || std::any_of(nodes_.begin(), nodes_.end(), has_failed));
+  changed_ = changed_ || change_starts;
+  for (std::size_t rank = 0; rank < nodes_.size(); ++rank) {
+    NodeState& node = nodes_[rank];
+    if (change_starts) node.detects_in = random_delay(key_.at(rank));
+    if (!change_starts && node.detects_in > 0) --node.detects_in;
+  }
+  if (record_ == nullptr) return;
+  // Failed nodes keep running as long as the survivors may still need their messages.
+  const bool survivors_stopped = std::all_of(nodes_.begin(), nodes_.end(), [](const NodeState& node) {
+    return node.interrupted_at < 0 || node.interrupted;
+  });
+  for (NodeState& node : nodes_) node.failed = node.failed || (survivors_stopped && node.interrupted_at < 0);
+}
+
+GenerationRecord ChurnSimulator::next_generation() const {
+  if (record_ != nullptr) return *record_;
+  GenerationRecord next_generation;
+  for (std::size_t rank = 0; rank < nodes_.size(); ++rank) {
+    if (!nodes_[rank].failed) next_generation.members.push_back(members_[rank]);
+  }
+  if (next_generation.members.empty())
+    fail("all nodes failed at once and the model was lost; reduce `failure_prob`");
+  const auto contains = [](const std::vector<int>& int_list, int global_rank) {
+    return std::find(int_list.begin(), int_list.end(), global_rank) != int_list.end();
+  };
+  // Without a quorum, the remaining nodes wait for failed ones to rejoin.
+  const auto min_ranks = static_cast<std::size_t>(churn_.min_ranks);
+  for (int global_rank = 0; global_rank < total_nodes_; ++global_rank) {
+    const bool needed_for_quorum = churn_.rejoin_prob > 0 && next_generation.members.size() < min_ranks;
+    if (contains(next_generation.members, global_rank) ||
+        !(needed_for_quorum || contains(joining_, global_rank)))
+      continue;
+    next_generation.members.push_back(global_rank);
+    next_generation.joined.push_back(global_rank);
+  }
+  if (next_generation.members.size() < min_ranks) {
+    fail(
+        "only {} of {} nodes remain, but {} are required to continue; set `rejoin_prob` or lower `min_ranks`",
+        next_generation.members.size(), total_nodes_, min_ranks);
+  }
+  return next_generation;
+}
+
+LocalBackend::LocalBackend(int nodes, ChurnConfig churn) : total_nodes_(nodes), churn_(std::move(churn)) {
+  reset();
+}
+
+void LocalBackend::reset() {
+  generation_ = 0;
+  joined_ranks_.clear();
+  members_.resize(static_cast<std::size_t>(total_nodes_));
+  std::iota(members_.begin(), members_.end(), 0);
+}
+
+void LocalBackend::run(const NodeFactory& make) {
+  ChurnSimulator simulator(churn_, total_nodes_, members_, generation());
+  try {
+    run_generation(make, simulator);
+    if (!simulator.changed()) return reset();
+    const GenerationRecord next = simulator.next_generation();
+    members_ = next.members;
+    joined_ranks_ = next.joined;
+    ++generation_;
+  } catch (...) {
+    reset();
+    throw;
+  }
+  throw MembershipChanged();
+}
+
+}  // namespace tacit

@@ -1,0 +1,110 @@
+// Simulated membership changes: nodes fail and rejoin at random, or as recorded in a run log.
+#pragma once
+
+#include <string>
+#include <vector>
+
+#include "backends/backend.h"
+#include "base/args.h"
+#include "base/key.h"
+
+namespace tacit {
+
+// The recorded start of a generation: its members by global rank, and the progress at which each was
+// interrupted in the previous generation.
+struct GenerationRecord {
+  std::vector<int> members, joined;
+  std::vector<long> progress;
+  long generation = 0;
+};
+
+// Per-step failure and rejoin probabilities, or a recorded sequence of generations to replay.
+struct ChurnConfig {
+  double failure_prob = 0, rejoin_prob = 0;
+  int min_ranks = 1;  // quorum needed to continue
+  Key key{0};
+  std::vector<GenerationRecord> replay;
+
+  [[nodiscard]] bool enabled() const { return failure_prob > 0 || !replay.empty(); }
+};
+// Parses the spec arguments that control random membership changes.
+ChurnConfig parse_churn_config(Args& args, int nodes);
+
+struct RecordedRun {
+  int nodes = 0;
+  std::vector<GenerationRecord> generations;
+};
+// Reads the generations from a run.jsonl. Throws Error if the file is not a run log.
+RecordedRun read_recorded_run(const std::string& file);
+
+// Simulates membership changes during one generation. A node fails a few phases after its failure is sampled,
+// and each other node detects the failure after a further random delay. The nodes are thus interrupted at
+// different points, as on a real network.
+class ChurnSimulator {
+ public:
+  // `members` lists the initial members in rank order. Generations are numbered from 1.
+  ChurnSimulator(const ChurnConfig& churn, int nodes, const std::vector<int>& members, long generation);
+
+  [[nodiscard]] bool may_change() const { return churn_.enabled(); }
+  // Called by a node at the start of each step and at each point where it may wait, respectively.
+  void begin_step(int rank);
+  void check_interrupted(int rank, long progress) const;
+  // Advances a node's program by one phase. Returns false once the node is done.
+  bool advance(int rank, NodeProgram& program);
+  // Replaces advance() when each node has its own thread. Returns true if this node fails now or is the first
+  // to detect a joining node.
+  bool should_stop(int rank);
+  // Updates the state between two phases.
+  void end_phase();
+  // Returns true if a node has failed or is joining, in which case a missing peer is not an error.
+  [[nodiscard]] bool changed() const { return changed_; }
+  [[nodiscard]] bool is_replay() const { return record_ != nullptr; }
+  [[nodiscard]] bool survives(int rank) const { return !at(rank).failed; }
+  // Returns the members of the next generation, including those that join.
+  [[nodiscard]] GenerationRecord next_generation() const;
+
+ private:
+  struct NodeState {
+    long steps = 0;
+    int fails_in = -1, detects_in = -1;  // in phases; -1 means never
+    long interrupted_at = -1;            // recorded progress at the interruption
+    bool failed = false, interrupted = false;
+  };
+
+  [[nodiscard]] const NodeState& at(int rank) const { return nodes_[static_cast<std::size_t>(rank)]; }
+  NodeState& at(int rank) { return nodes_[static_cast<std::size_t>(rank)]; }
+  void load_record(const GenerationRecord& record);
+
+  const ChurnConfig& churn_;
+  const Key key_;
+  const std::vector<int> members_;
+  const GenerationRecord* record_ = nullptr;  // the next generation, when replaying
+  const int total_nodes_;
+  std::vector<int> joining_;
+  std::vector<NodeState> nodes_;
+  bool changed_ = false;
+};
+
+// Base class of backends that run all nodes in this process and simulate membership changes.
+class LocalBackend : public Backend {
+ public:
+  LocalBackend(int nodes, ChurnConfig churn);
+  int nodes() const final { return static_cast<int>(members_.size()); }
+  std::vector<int> members() const final { return members_; }
+  std::vector<int> joined_members() const final { return joined_ranks_; }
+  long generation() const final { return generation_ + 1; }
+  void run(const NodeFactory& make) final;
+
+ private:
+  // Runs one generation until all nodes finish or the membership changes. After a change, calls `leave` on
+  // the programs of the surviving nodes.
+  virtual void run_generation(const NodeFactory& make, ChurnSimulator& simulator) = 0;
+  void reset();
+
+  const int total_nodes_;
+  const ChurnConfig churn_;
+  std::vector<int> members_, joined_ranks_;
+  long generation_ = 0;  // number of completed generations
+};
+
+}  // namespace tacit

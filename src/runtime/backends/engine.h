@@ -1,0 +1,179 @@
+// The communication interface of one node. It is kept small so that a new backend fits in one file.
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <span>
+#include <utility>
+
+#include "backends/message.h"
+
+namespace tacit {
+
+// A node's sent traffic and wait time. All-reduces on the `measure` and `result` channels are not counted.
+struct Traffic {
+  double bytes = 0;
+  double messages = 0;
+  double waited_s = 0;
+  std::array<double, traffic_kinds> bytes_by_kind = {};  // `bytes` by traffic kind
+
+  void count(const Exchange& exchange) {
+    messages += static_cast<double>(exchange.to.size());
+    double sent = 0;
+    for (std::size_t k = 0; k < exchange.to.size(); ++k)
+      sent += static_cast<double>(exchange.message_for(k).size());
+    add(exchange.channel, sent);
+  }
+  // Reduce-scatter and all-gather: each node sends (n-1)/n of the vector twice, in 2 (n-1) messages.
+  void count(const AllReduceOp& reduction) {
+    if (reduction.channel == Channel::measure || reduction.channel == Channel::result) return;
+    const double others = reduction.group.count - 1;
+    messages += 2 * others;
+    add(reduction.channel, 2 * others / reduction.group.count * static_cast<double>(reduction.size()));
+  }
+
+ private:
+  void add(Channel channel, double sent) {
+    bytes += sent;
+    bytes_by_kind[static_cast<std::size_t>(traffic_kind(channel))] += sent;
+  }
+};
+
+class Engine;
+
+// A move-only handle to an open round. Call wait_sent() before overwriting the round's send buffers.
+class Request {
+ public:
+  Request() = default;
+  Request(Engine* engine, int id) : engine_(engine), id_(id) {}
+  Request(Request&& other) noexcept : engine_(std::exchange(other.engine_, nullptr)), id_(other.id_) {}
+  Request& operator=(Request&& other) noexcept {
+    engine_ = std::exchange(other.engine_, nullptr);
+    id_ = other.id_;
+    return *this;
+  }
+
+  [[nodiscard]] bool is_open() const { return engine_ != nullptr; }
+
+  // Blocks until the round completes. Returns the messages in the order of `from`, valid until release(). An
+  // all-reduce returns no messages and updates its buffer and scalars in place.
+  std::span<const Message> wait();
+  // Like wait(), but also waits until the send buffers can be reused.
+  std::span<const Message> wait_for_all();
+  // Returns the time at which the last member entered a completed all-reduce, by that member's clock.
+  [[nodiscard]] double last_arrival_s() const;
+  // Releases the received messages.
+  void release();
+  // Returns true if wait() is known not to block.
+  [[nodiscard]] bool is_complete() const;
+  // Blocks until the send buffers can be reused.
+  void wait_sent();
+  // Calls wait() and wait_sent(), for callers that do not need the messages.
+  void finish() {
+    wait();
+    wait_sent();
+  }
+  // Like finish(), for one part of a round. Does not advance Engine::progress(), because other backends may
+  // run the whole round as one operation.
+  void finish_part();
+
+ private:
+  Engine* engine_ = nullptr;
+  int id_ = 0;
+};
+
+class Engine {
+ public:
+  virtual ~Engine() = default;
+  [[nodiscard]] virtual int rank() const = 0;
+  [[nodiscard]] virtual int size() const = 0;
+  [[nodiscard]] virtual const Ops& ops() const = 0;
+  // Returns zeroed buffer memory that this backend can send from. It is valid until the run ends.
+  virtual std::span<std::byte> memory(std::size_t bytes) = 0;
+  // Returns per-thread buffer memory, initially zeroed. All nodes that run on a thread share the block
+  // returned for their n-th request.
+  virtual std::span<std::byte> scratch(std::size_t bytes) = 0;
+  // Like scratch(), but in host-accessible memory.
+  virtual std::span<std::byte> workspace(std::size_t bytes) = 0;
+
+  virtual Request exchange(const Exchange& exchange) = 0;
+  virtual Request all_reduce(const AllReduceOp& all_reduce) = 0;
+
+  // Returns true if peers receive copies of sent data and never read the send buffer directly.
+  [[nodiscard]] virtual bool sends_copies() const { return false; }
+  // Returns true if rounds make progress while this thread computes.
+  [[nodiscard]] virtual bool has_async_progress() const { return false; }
+  // Returns true if the membership may change. Request::wait() and begin_compute() may then throw
+  // MembershipChanged.
+  [[nodiscard]] virtual bool is_elastic() const { return false; }
+  // Returns the number of waits and steps that this node has begun. It identifies the point at which a
+  // membership change interrupted the node.
+  [[nodiscard]] long progress() const { return progress_; }
+  // Mark the start and end of a local step's computation, which advances a simulated clock.
+  virtual void begin_compute() = 0;
+  virtual void end_compute(long step) = 0;
+  // Returns the seconds since the start by this backend's clock.
+  [[nodiscard]] virtual double now() const = 0;
+  [[nodiscard]] virtual const Traffic& traffic() const = 0;
+
+ protected:
+  long progress_ = 0;
+
+ private:
+  friend class Request;
+  virtual std::span<const Message> wait(int id) = 0;
+  [[nodiscard]] virtual double last_arrival_s(int id) const = 0;
+  [[nodiscard]] virtual bool is_complete(int /*id*/) const { return false; }
+  virtual void release(int id) = 0;
+  virtual void wait_sent(int id) = 0;
+};
+
+// Assigns round IDs. A channel has at most two open rounds, which alternate between two slots.
+class RoundIds {
+ public:
+  static constexpr std::size_t count = 2 * channels;
+
+  // Returns the ID of the next round on `channel`.
+  int next(Channel channel) {
+    int& slot = slots_[static_cast<std::size_t>(channel)];
+    slot = 1 - slot;
+    return 2 * static_cast<int>(channel) + slot;
+  }
+
+ private:
+  std::array<int, channels> slots_{};
+};
+
+inline std::span<const Message> Request::wait() {
+  ++engine_->progress_;
+  return engine_->wait(id_);
+}
+inline std::span<const Message> Request::wait_for_all() {
+  ++engine_->progress_;
+  engine_->wait_sent(id_);
+  return wait();
+}
+inline void Request::finish_part() {
+  Engine* const engine = std::exchange(engine_, nullptr);
+  ++engine->progress_;
+  engine->wait(id_);
+  engine->wait_sent(id_);
+  --engine->progress_;
+}
+inline double Request::last_arrival_s() const {
+  return engine_->last_arrival_s(id_);
+}
+inline bool Request::is_complete() const {
+  return engine_->is_complete(id_);
+}
+inline void Request::release() {
+  engine_->release(id_);
+}
+inline void Request::wait_sent() {
+  Engine* const engine = std::exchange(engine_, nullptr);
+  if (engine == nullptr) return;
+  ++engine->progress_;
+  engine->wait_sent(id_);
+}
+
+}  // namespace tacit

@@ -1,0 +1,38 @@
+// Determines a process's rank and job from the launcher's environment and the user's settings.
+#pragma once
+
+#include <functional>
+#include <optional>
+#include <string>
+
+namespace tacit {
+
+struct Identity {
+  int rank = 0, size = 1;
+  int local_rank = 0, local_size = 1;  // among the processes on this host
+  std::string launcher;                // the source: "flags", "torchrun", "Open MPI", ...; empty if none
+  std::string master;                  // host name or address of rank 0; empty if unknown
+  int port = 29500;                    // port of rank 0
+  bool port_taken = false;             // `port` may be in use, so rank 0 uses one of the following ports
+  std::string job;                     // distinguishes jobs; empty for a standalone process
+  int allocated_tasks = 1;  // size of the batch allocation, if this process is not one of its tasks
+};
+
+// Values set explicitly by the user. They take precedence over the launcher's variables.
+struct IdentityOverrides {
+  std::optional<int> rank, size, port;
+  std::string master;
+};
+
+// Returns the value of an environment variable, or nullopt if it is unset.
+using Environment = std::function<std::optional<std::string>(const std::string& name)>;
+Environment process_environment();
+
+// Reads the launchers' variables in their documented order of precedence. Throws Error if two launchers
+// disagree or a number is invalid. With `needs_master` (false for MPI, which connects its own processes),
+// also throws if a multi-process job has no reachable master, or if the process was started alone in an
+// allocation for several.
+Identity resolve_identity(const IdentityOverrides& overrides, const Environment& environment,
+                          bool needs_master);
+
+}  // namespace tacit

@@ -1,0 +1,210 @@
+#include "backends/process_engine.h"
+
+#include <cassert>
+#include <optional>
+
+#include "base/error.h"
+
+namespace tacit {
+namespace {
+
+using Clock = std::chrono::steady_clock;
+
+Channel channel_of(int id) {
+  return static_cast<Channel>(id / 2);
+}
+
+// The transport of a single-node backend.
+class NullTransport final : public Transport {
+ public:
+  std::size_t chunk_size() const override { return std::size_t{1} << 20; }
+  void attach(TransportObserver* /*listener*/) override {}
+  void send(const SendOp& /*sending*/) override {}
+  void receive(const ReceiveOp& /*receiving*/) override {}
+  bool wait(const std::atomic<int>& pending, double /*seconds*/) override { return pending == 0; }
+  void publish(const Status& /*status*/) override {}
+  std::string describe_others() const override { return ""; }
+  double peer_bytes_transferred() const override { return 0; }
+  const Member& member(int /*rank*/) const override { return member_; }
+
+ private:
+  Member member_;
+};
+
+class SingleNodeBackend final : public ProcessBackend {
+ public:
+  int nodes() const override { return 1; }
+  Engine& open_engine() override { return engine_.emplace(transport_, RankContext{0, 1, 1, Clock::now()}); }
+  void close_engine() override { engine_.reset(); }
+
+ private:
+  void fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::exception& /*error*/) override {
+    engine_.reset();
+  }
+
+  NullTransport transport_;
+  std::optional<ProcessEngine> engine_;
+};
+
+}  // namespace
+
+std::unique_ptr<Backend> make_single_node_backend() {
+  return std::make_unique<SingleNodeBackend>();
+}
+
+ProcessEngine::ProcessEngine(Transport& transport, const RankContext& context)
+    : transport_(transport), context_(context), arena_(host_ops(), 1), pool_(host_ops()) {
+  for (auto& round : rounds_) round = std::make_unique<Round>(transport, pool_, context.rank);
+  transport_.attach(this);
+}
+
+double ProcessEngine::now() const {
+  return std::chrono::duration<double>(Clock::now() - context_.begin).count();
+}
+
+Request ProcessEngine::exchange(const Exchange& exchange) {
+  traffic_.count(exchange);
+  const int id = ids_.next(exchange.channel);
+  open(id, exchange);
+  return {this, id};
+}
+
+Request ProcessEngine::all_reduce(const AllReduceOp& mean) {
+  traffic_.count(mean);
+  const int id = ids_.next(mean.channel);
+  open(id, mean);
+  return {this, id};
+}
+
+void ProcessEngine::open(int id, const Exchange& exchange) {
+  Round& current = round(id);
+  current.is_all_reduce = false;
+  current.step = exchange.step;
+  current.exchange.open(exchange);
+}
+
+void ProcessEngine::open(int id, const AllReduceOp& mean) {
+  Round& current = round(id);
+  current.is_all_reduce = true;
+  current.step = mean.step;
+  current.all_reduce.open(mean, now());
+}
+
+std::span<const Message> ProcessEngine::wait(int id) {
+  Round& current = round(id);
+  if (current.is_all_reduce) {
+    await(id, current.all_reduce.pending_receives());
+    current.last_arrival_s = current.all_reduce.close();
+    return {};
+  }
+  await(id, current.exchange.pending_receives());
+  return current.exchange.messages();
+}
+
+bool ProcessEngine::is_complete(int id) const {
+  const Round& current = round(id);
+  return (current.is_all_reduce ? current.all_reduce.pending_receives()
+                                : current.exchange.pending_receives()) == 0;
+}
+
+void ProcessEngine::release(int id) {
+  round(id).exchange.release();
+}
+
+void ProcessEngine::wait_sent(int id) {
+  if (!round(id).is_all_reduce) await(id, round(id).exchange.pending_sends());
+}
+
+void ProcessEngine::await(int id, const std::atomic<int>& pending) {
+  if (pending == 0) return;
+  const double begin = now();
+  transport_.publish(status_ = waiting_status(id, begin));
+  const auto wait = [&](double seconds) {
+    return wait_and_poll(seconds, context_.poll,
+                         [&](double slice_s) { return transport_.wait(pending, slice_s); });
+  };
+  // Count progress anywhere: the awaited data may be queued behind another round, or its sender may be
+  // waiting for other ranks.
+  const auto total_bytes = [&] {
+    transport_.publish(status_ = waiting_status(id, begin));
+    return status_.bytes_transferred + transport_.peer_bytes_transferred();
+  };
+  const bool completed = wait_with_progress(wait, total_bytes, context_.timeout_s);
+  traffic_.waited_s += now() - begin;
+  if (!completed) fail_timeout(id, begin);
+}
+
+Status ProcessEngine::waiting_status(int id, double since) const {
+  const Round& current = round(id);
+  const ReceiveProgress received =
+      current.is_all_reduce ? current.all_reduce.receive_progress() : current.exchange.receive_progress();
+  Status status = status_;
+  status.since = since;
+  status.now = now();
+  status.activity = ProcessActivity::waiting;
+  status.channel = channel_of(id);
+  status.step = current.step;
+  status.phase = received.phase;
+  status.peer = received.missing;
+  status.bytes = received.bytes;
+  status.expected = received.expected;
+  status.bytes_transferred = static_cast<double>(bytes_transferred_);
+  return status;
+}
+
+void ProcessEngine::fail_timeout(int id, double since) const {
+  const Status status = waiting_status(id, since);
+  const std::string awaited =
+      status.peer < 0 ? "the other ranks to receive its message"
+                      : describe(transport_.global_rank(status.peer), transport_.member(status.peer));
+  fail<ErrorKind::timeout>(
+      "{}: timed out after {:.0f} s at step {} waiting for {} ({}, phase {}, {:.0f} of {:.0f} bytes "
+      "received, none for {:.3g} s); the peer is stuck or very slow (see `timeout_s`). Last known status of "
+      "the other ranks:\n{}",
+      describe(transport_.global_rank(context_.rank), transport_.member(context_.rank)), status.now - since,
+      status.step, awaited, name_of(status.channel), status.phase, status.bytes, status.expected,
+      context_.timeout_s, transport_.describe_others());
+}
+
+void ProcessEngine::begin_compute() {
+  ++progress_;
+  if (transport_.membership_changed()) throw MembershipChanged();
+  status_.activity = ProcessActivity::computing;
+  status_.since = status_.now = now();
+  ++status_.step;
+  status_.peer = -1;
+  transport_.publish(status_);
+}
+
+void ProcessEngine::end_compute(long step) {
+  status_.step = step;
+}
+
+ProcessEngine::Round& ProcessEngine::find_round(const Tag& tag) const {
+  const int first = 2 * static_cast<int>(tag.channel);
+  Round& even = round(first);
+  return even.step == tag.step ? even : round(first + 1);
+}
+
+void ProcessEngine::on_received(int peer, const Tag& tag, const ByteRange& bytes) {
+  Round& current = find_round(tag);
+  assert(current.step == tag.step);
+  bytes_transferred_ += bytes.last - bytes.first;
+  if (current.is_all_reduce) {
+    current.all_reduce.on_received(peer, tag, bytes.first, bytes.last);
+  } else {
+    current.exchange.on_received(peer, bytes);
+  }
+}
+
+void ProcessEngine::on_sent(int peer, const Tag& tag, std::size_t first, std::size_t last) {
+  Round& current = find_round(tag);
+  bytes_transferred_ += last - first;
+  if (current.is_all_reduce) {
+    current.all_reduce.on_sent(peer, tag, first, last);
+  } else {
+    current.exchange.on_sent(first, last);
+  }
+}
+
+}  // namespace tacit

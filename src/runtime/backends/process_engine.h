@@ -1,0 +1,97 @@
+// The engine of a node that runs in its own process and communicates through a Transport.
+#pragma once
+
+#include <array>
+#include <chrono>
+#include <memory>
+
+#include "backends/arena.h"
+#include "backends/collectives.h"
+#include "backends/engine.h"
+#include "backends/process_world.h"
+
+namespace tacit {
+
+// A rank's position in its job and the settings of its engine.
+struct RankContext {
+  int rank = 0, size = 1;
+  double timeout_s = 300;                       // maximum wait for another rank while no data arrives
+  std::chrono::steady_clock::time_point begin;  // start time of the run
+  bool elastic = false;                         // the membership may change
+  std::function<void()> poll = {};              // see `ProcessBackend::set_poll_callback`
+};
+
+class ProcessEngine : public Engine, private TransportObserver {
+ public:
+  ProcessEngine(Transport& transport, const RankContext& context);
+  ~ProcessEngine() override { transport_.attach(nullptr); }
+  ProcessEngine(const ProcessEngine&) = delete;
+  ProcessEngine& operator=(const ProcessEngine&) = delete;
+
+  int rank() const final { return context_.rank; }
+  int size() const final { return context_.size; }
+  const Ops& ops() const final { return host_ops(); }
+  std::span<std::byte> memory(std::size_t bytes) override { return arena_.allocate(bytes); }
+  std::span<std::byte> scratch(std::size_t bytes) final { return arena_.allocate(bytes); }
+  std::span<std::byte> workspace(std::size_t bytes) final { return arena_.allocate(bytes); }
+
+  Request exchange(const Exchange& exchange) override;
+  Request all_reduce(const AllReduceOp& mean) override;
+
+  bool sends_copies() const override { return true; }
+  bool has_async_progress() const final { return transport_.has_async_progress(); }
+  bool is_elastic() const final { return context_.elastic; }
+  void begin_compute() final;
+  void end_compute(long step) final;
+  double now() const final;
+  const Traffic& traffic() const final { return traffic_; }
+
+ protected:
+  // A channel has at most two open rounds.
+  struct Round {
+    Round(Transport& transport, ReceiveBufferPool& pool, int rank)
+        : exchange(transport, pool), all_reduce(transport, pool, host_ops(), rank) {}
+
+    std::atomic<long> step{-1};
+    bool is_all_reduce = false;
+    double last_arrival_s = 0;
+    TransportExchange exchange;
+    TransportAllReduce all_reduce;
+  };
+
+  std::span<const Message> wait(int id) override;
+  double last_arrival_s(int id) const override { return round(id).last_arrival_s; }
+  bool is_complete(int id) const override;
+  void release(int id) override;
+  void wait_sent(int id) override;
+
+  // Open round `id` on the transport.
+  void open(int id, const Exchange& exchange);
+  void open(int id, const AllReduceOp& mean);
+  [[nodiscard]] Round& round(int id) const { return *rounds_[static_cast<std::size_t>(id)]; }
+  // Blocks until `pending`, a counter of round `id`, is zero. Throws Error on timeout.
+  void await(int id, const std::atomic<int>& pending);
+
+  Transport& transport_;
+  const RankContext context_;
+  Traffic traffic_;
+  RoundIds ids_;
+
+ private:
+  void on_received(int peer, const Tag& tag, const ByteRange& bytes) final;
+  void on_sent(int peer, const Tag& tag, std::size_t first, std::size_t last) final;
+  [[nodiscard]] Round& find_round(const Tag& tag) const;
+  [[nodiscard]] Status waiting_status(int id, double since) const;
+  [[noreturn]] void fail_timeout(int id, double since) const;
+
+  Arena arena_;
+  ReceiveBufferPool pool_;
+  std::array<std::unique_ptr<Round>, RoundIds::count> rounds_;
+  std::atomic<std::size_t> bytes_transferred_{0};  // bytes sent and received
+  Status status_;
+};
+
+// Returns a backend with a single node and no communication.
+std::unique_ptr<Backend> make_single_node_backend();
+
+}  // namespace tacit

@@ -1,0 +1,42 @@
+// The simulator backend: all nodes run in one loop, each with its own simulated clock.
+#pragma once
+
+#include <memory>
+#include <vector>
+
+#include "backends/backend.h"
+#include "backends/churn.h"
+#include "backends/clock.h"
+#include "base/args.h"
+#include "base/key.h"
+
+namespace tacit {
+
+// Models the duration of a local step.
+struct ComputeModel {
+  double step_s = 0.001;
+  bool measured = false;  // use this thread's measured CPU time instead of `step_s`
+  double stragglers = 0;  // fraction of steps that take `slowdown` times as long
+  double slowdown = 4;
+  Key key{0};
+
+  [[nodiscard]] double seconds(int node, long step) const;
+};
+
+// Returns the CPU time of the calling thread.
+double thread_cpu_seconds();
+
+struct SimSettings {
+  int nodes = 16;
+  int threads = 1;
+  NetworkModel network;
+  ComputeModel compute;
+  ChurnConfig churn;
+};
+
+// Parses the arguments of `sim(...)`.
+SimSettings parse_sim_settings(Args& args);
+
+std::unique_ptr<Backend> make_sim_backend(const SimSettings& settings, const Ops& ops);
+
+}  // namespace tacit

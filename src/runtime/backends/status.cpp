@@ -1,0 +1,153 @@
+#include "backends/status.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <charconv>
+#include <chrono>
+
+namespace tacit {
+namespace {
+
+// Shorter gaps between heartbeats are normal and not reported.
+constexpr double min_reported_gap_s = 2;
+
+using Clock = std::chrono::steady_clock;
+using Row = std::array<std::string, 5>;
+
+std::string step_suffix(const Status& status) {
+  return status.step < 0 ? "" : fmt::format(" at step {}", status.step);
+}
+
+std::string describe_wait(const Status& status, double duration_s) {
+  std::string text = fmt::format("waiting {:.1f} s", duration_s);
+  if (status.peer >= 0) text += fmt::format(" for rank {}", status.peer);
+  text += fmt::format("{} ({}, phase {}", step_suffix(status), name_of(status.channel), status.phase);
+  if (status.expected > 0) text += fmt::format(", {:.0f} of {:.0f} bytes", status.bytes, status.expected);
+  return text + ")";
+}
+
+std::string describe_activity(const Status& status, double duration_s) {
+  switch (status.activity) {
+    case ProcessActivity::starting: return fmt::format("starting for {:.1f} s", duration_s);
+    case ProcessActivity::computing:
+      return fmt::format("computing for {:.1f} s{}", duration_s, step_suffix(status));
+    case ProcessActivity::waiting: return describe_wait(status, duration_s);
+    case ProcessActivity::finishing: return fmt::format("finishing for {:.1f} s", duration_s);
+    case ProcessActivity::ended: return "exited";
+  }
+  return "";
+}
+
+Row make_row(std::size_t rank, const Member& member) {
+  return {fmt::format("{}", rank), member.host, fmt::format("{}", member.pid), member.address,
+          member.interface};
+}
+
+// A signal handler can reach the status only through global variables.
+struct {
+  std::atomic<int> rank{-1}, peer{-1}, phase{0};
+  std::atomic<ProcessActivity> activity{ProcessActivity::starting};
+  std::atomic<Channel> channel{Channel::gradients};
+  std::atomic<long> step{-1};
+  std::atomic<Clock::rep> since{0};
+} last_status;
+
+// Appends strings and integers to a fixed buffer, truncating when it is full.
+class FixedWriter {
+ public:
+  explicit FixedWriter(std::span<char> out) : out_(out) {}
+
+  template <class... Parts>
+  void operator()(const Parts&... parts) {
+    (add(parts), ...);
+  }
+  [[nodiscard]] std::size_t used() const { return used_; }
+
+ private:
+  void add(std::string_view text) {
+    const std::size_t size = std::min(text.size(), out_.size() - used_);
+    std::copy_n(text.begin(), size, out_.begin() + static_cast<std::ptrdiff_t>(used_));
+    used_ += size;
+  }
+  void add(long number) {
+    char digits[24];
+    add(std::string_view(digits, std::to_chars(digits, digits + sizeof digits, number).ptr));
+  }
+
+  std::span<char> out_;
+  std::size_t used_ = 0;
+};
+
+}  // namespace
+
+std::string_view name_of(ProcessActivity activity) {
+  constexpr std::array<std::string_view, 5> names = {"starting", "computing", "waiting", "finishing",
+                                                     "ended"};
+  return names.at(static_cast<std::size_t>(activity));
+}
+
+std::string describe(int rank, const Member& member) {
+  return fmt::format("rank {} (host {}, pid {})", rank, member.host, member.pid);
+}
+
+std::string describe(int rank, const Member& member, const Status& status, double age_s) {
+  const double duration_s = std::max(0.0, status.now - status.since);
+  std::string text = fmt::format("{}: {}", describe(rank, member), describe_activity(status, duration_s));
+  if (age_s >= min_reported_gap_s && status.activity != ProcessActivity::ended)
+    text += fmt::format("; no heartbeat for {:.1f} s", age_s);
+  return text;
+}
+
+std::string format_members(const std::vector<Member>& members) {
+  const Row header = {"rank", "host", "pid", "address", "interface"};
+  std::vector<Row> rows;
+  for (std::size_t rank = 0; rank < members.size(); ++rank) rows.push_back(make_row(rank, members[rank]));
+  std::array<std::size_t, header.size()> widths{};
+  for (const Row& row : rows) {
+    for (std::size_t i = 0; i < row.size(); ++i) widths[i] = std::max(widths[i], row[i].size());
+  }
+  rows.insert(rows.begin(), header);
+  std::string text;
+  for (const Row& row : rows) {
+    std::string line;
+    for (std::size_t i = 0; i < row.size(); ++i) {
+      if (widths[i] > 0) line += fmt::format("{:<{}}  ", row[i], std::max(widths[i], header[i].size()));
+    }
+    text += line.substr(0, line.find_last_not_of(' ') + 1) + "\n";
+  }
+  return text;
+}
+
+void store_last_status(int rank, const Status& status) {
+  constexpr auto relaxed = std::memory_order_relaxed;
+  last_status.rank.store(rank, relaxed);
+  last_status.activity.store(status.activity, relaxed);
+  last_status.channel.store(status.channel, relaxed);
+  last_status.peer.store(status.peer, relaxed);
+  last_status.phase.store(status.phase, relaxed);
+  last_status.step.store(status.step, relaxed);
+  const std::chrono::duration<double> duration(status.now - status.since);
+  last_status.since.store(
+      (Clock::now() - std::chrono::duration_cast<Clock::duration>(duration)).time_since_epoch().count(),
+      relaxed);
+}
+
+std::size_t format_last_status(std::span<char> out) {
+  constexpr long tenths = 10;
+  FixedWriter write(out);
+  if (last_status.rank < 0) return 0;
+  const auto passed = Clock::now().time_since_epoch() - Clock::duration(last_status.since);
+  const long duration = std::chrono::duration_cast<std::chrono::milliseconds>(passed).count() / 100;
+  write("rank ", long{last_status.rank}, " was ", name_of(last_status.activity), " for ", duration / tenths,
+        ".", duration % tenths, " s");
+  const bool waits = last_status.activity == ProcessActivity::waiting;
+  if (waits && last_status.peer >= 0) write(" for rank ", long{last_status.peer});
+  if (waits || last_status.step >= 0) write(" at step ", long{last_status.step});
+  if (waits) write(" (", name_of(last_status.channel), ", phase ", long{last_status.phase}, ")");
+  return write.used();
+}
+
+}  // namespace tacit

@@ -1,0 +1,56 @@
+// Process status, published so that waiting ranks can report it without a request.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "backends/message.h"
+#include "backends/position.h"
+
+namespace tacit {
+
+enum class ProcessActivity : unsigned char { starting, computing, waiting, finishing, ended };
+std::string_view name_of(ProcessActivity activity);
+
+// Trivially copyable, so that it can be placed in shared memory or sent as raw bytes.
+struct Status {
+  long heartbeat = 0;  // increases while the process is alive
+  double since = 0;    // start of the activity, by the process's own clock
+  double now = 0;      // time of this report
+  ProcessActivity activity = ProcessActivity::starting;
+  Channel channel{};
+  int phase = 0;
+  int peer = -1;  // rank being waited for, or -1
+  long step = -1;
+  double bytes = 0, expected = 0;  // received and expected size of the awaited data
+  double bytes_transferred = 0;    // total bytes sent and received
+  Position position = {};          // of a training script; set by the TCP backend only
+};
+
+// The location of a process of the job.
+struct Member {
+  std::string host, address, interface;
+  long pid = 0;
+  std::uint64_t incarnation = 0;  // random; identifies the process, since containers often share a pid
+};
+
+// Returns, for example, "rank 3 (host b, pid 41): waiting 2.1 s for rank 1 at step 17 (gossip, phase 0, 512
+// of 4096 bytes)". `age_s` is the time since the last heartbeat.
+std::string describe(int rank, const Member& member, const Status& status, double age_s);
+// Returns, for example, "rank 3 (host b, pid 41)".
+std::string describe(int rank, const Member& member);
+// Formats the members as a table with one row each. Empty columns are omitted.
+std::string format_members(const std::vector<Member>& members);
+
+// Stores the status that format_last_status() reports when the process is killed by a signal. Thread-safe,
+// lock-free and allocation-free.
+void store_last_status(int rank, const Status& status);
+// Writes, for example, "rank 3 was waiting for 2.1 s for rank 1 at step 17 (gossip, phase 0)" to `out` and
+// returns its length, or 0 if no status was stored. Async-signal-safe.
+std::size_t format_last_status(std::span<char> out);
+
+}  // namespace tacit

@@ -1,0 +1,357 @@
+#include "backends/tcp/connect.h"
+
+#include <algorithm>
+#include <asio/ip/address.hpp>
+#include <utility>
+
+#include "backends/tcp/sockets.h"
+#include "base/error.h"
+
+namespace tacit::tcp {
+namespace {
+
+using asio::ip::tcp;
+
+// The host and pid are known only for an authenticated peer.
+std::string describe_client(const Hello& hello) {
+  const std::string more = hello.host.empty() ? "" : fmt::format(", host {}, pid {}", hello.host, hello.pid);
+  return fmt::format("claiming rank {}{}, ", hello.rank, more);
+}
+
+std::string describe_rejection(Rejection reason, const ClientHandshake& client) {
+  switch (reason) {
+    case Rejection::version:
+      return fmt::format(
+          "the peer uses protocol version {}, but this process uses version {}; run the same version of "
+          "tacit on all hosts",
+          client.version(), protocol_version);
+    case Rejection::job: return "the peer belongs to a different job";
+    case Rejection::secret:
+      return "the peer has a different secret; TACIT_SECRET, or the contents of TACIT_SECRET_FILE, must be "
+             "the same on all ranks";
+    case Rejection::unexpected: return "the peer does not expect a connection from this process";
+    case Rejection::garbage:
+    case Rejection::none: break;
+  }
+  return "the peer is not a tacit process, or uses TLS; `tls` must be the same on all ranks";
+}
+
+}  // namespace
+
+// Base class of a handshake in progress: a sequence of fixed-size messages with a deadline.
+class HandshakeSession {
+ public:
+  HandshakeSession() = default;
+  virtual ~HandshakeSession() = default;
+  HandshakeSession(const HandshakeSession&) = delete;
+  HandshakeSession& operator=(const HandshakeSession&) = delete;
+
+  // Once this is true, the owner destroys the object, but never from within one of its callbacks.
+  [[nodiscard]] bool is_done() const { return is_done_; }
+
+ protected:
+  using Continuation = std::function<void()>;
+
+  virtual void on_io_error(const std::error_code& error) = 0;
+
+  // Reads bytes [first, last) of a message.
+  void read(std::size_t first, std::size_t last, Continuation then) {
+    read_all(*stream_, std::span(buffer_).subspan(first, last - first),
+             [this, then = std::move(then)](const auto& error) { error ? on_io_error(error) : then(); });
+  }
+  void write(ByteSpan bytes, Continuation then) {
+    write_all(*stream_, bytes,
+              [this, then = std::move(then)](const auto& error) { error ? on_io_error(error) : then(); });
+  }
+  [[nodiscard]] ByteSpan received(std::size_t bytes) const { return ByteSpan(buffer_).first(bytes); }
+
+  Timer deadline_;
+  std::shared_ptr<void> opening_;
+  std::unique_ptr<Stream> stream_;
+  std::array<std::byte, response_bytes> buffer_{};
+  bool is_done_ = false;
+};
+
+// An accepted connection that has not been authenticated yet.
+class Listener::Pending final : public HandshakeSession {
+ public:
+  Pending(Listener& listener, std::string address)
+      : listener_(listener), address_(std::move(address)), server_(listener.options_.secret) {}
+
+  void start(tcp::socket socket) {
+    deadline_ = listener_.loop_.after(listener_.options_.deadline_s,
+                                      [this] { finish("timed out in the handshake"); });
+    opening_ =
+        open_stream(listener_.options_.tls, std::move(socket), true, [this](auto stream, const auto& error) {
+          if (error) return finish("failed the TLS handshake", error.message() + ", ");
+          stream_ = std::move(stream);
+          read(0, preamble_bytes, [this] { on_preamble(); });
+        });
+  }
+
+  [[nodiscard]] const std::string& address() const { return address_; }
+
+  // Records at most one reason per connection.
+  void record_rejection(const std::string& cause, const std::string& description = "") {
+    if (std::exchange(recorded_, true)) return;
+    RejectionStats& record_rejection = listener_.rejections_[cause];
+    ++record_rejection.count;
+    record_rejection.last = description + "from " + address_;
+  }
+
+ private:
+  void on_preamble() {
+    const Rejection reason = server_.on_preamble(received(preamble_bytes));
+    if (reason != Rejection::none) return reject(reason);
+    read(preamble_bytes, hello_bytes, [this] { on_hello(); });
+  }
+
+  void on_hello() {
+    const Rejection reason = server_.on_hello(received(hello_bytes), listener_.policy_.hello());
+    if (reason != Rejection::none) return reject(reason);
+    write(server_.response(), [this] { read(0, proof_bytes, [this] { on_proof(); }); });
+  }
+
+  void on_proof() {
+    const Hello& client = server_.peer();
+    if (server_.on_proof(received(proof_bytes)) != Rejection::none)
+      return finish("had a different secret", describe_client(client));
+    const bool expected = listener_.policy_.accepts(client);
+    verdict_ = server_.verdict(expected ? Rejection::none : Rejection::unexpected);
+    write(verdict_, [this, expected, &client] {
+      expected ? hand_off() : finish("were unexpected", describe_client(client));
+    });
+  }
+
+  // Any further bytes belong to the stream's new owner.
+  void hand_off() {
+    AuthenticatedPeer peer{std::move(stream_), server_.peer(), address_};
+    AcceptPolicy& policy = listener_.policy_;
+    finish();
+    policy.on_connected(std::move(peer));
+  }
+
+  // Sends the reason and waits until the client disconnects or the deadline passes.
+  void reject(Rejection reason) {
+    const ByteSpan response = server_.rejection(reason);
+    if (response.empty()) return on_io_error({});
+    if (reason == Rejection::version) {
+      record_rejection("used a different protocol version", fmt::format("version {}, ", server_.version()));
+    } else {
+      record_rejection("belonged to a different job", describe_client(server_.peer()));
+    }
+    write(response, [this] { stream_->read_some(buffer_, [this](const auto&, std::size_t) { finish(); }); });
+  }
+
+  void on_io_error(const std::error_code& /*error*/) override { finish("sent no valid handshake"); }
+
+  void finish(const std::string& cause, const std::string& description = "") {
+    record_rejection(cause, description);
+    finish();
+  }
+
+  void finish() {
+    deadline_ = nullptr;
+    is_done_ = true;
+    const std::weak_ptr<const bool> alive = listener_.alive_;
+    listener_.loop_.post([&listener = listener_, alive] {
+      if (!alive.expired()) listener.pending_.remove_if([](const auto& entry) { return entry->is_done(); });
+    });
+  }
+
+  Listener& listener_;
+  const std::string address_;
+  ServerHandshake server_;
+  std::array<std::byte, verdict_bytes> verdict_{};
+  bool recorded_ = false;
+};
+
+Listener::Listener(EventLoop& loop, const ListenerOptions& options, AcceptPolicy& policy)
+    : loop_(loop), options_(options), policy_(policy), acceptor_(loop.context()) {}
+
+Listener::~Listener() = default;
+
+bool Listener::listen(const tcp::endpoint& at) {
+  acceptor_.open(at.protocol());
+  close_in_children(acceptor_.native_handle());
+  acceptor_.set_option(tcp::acceptor::reuse_address(true));
+  std::error_code error;
+  acceptor_.bind(at, error);
+  if (!error) acceptor_.listen(tcp::acceptor::max_listen_connections, error);
+  if (!error) return true;
+  acceptor_.close();
+  if (error == asio::error::address_in_use) return false;
+  fail("cannot listen on {}, port {}: {}", at.address().to_string(), at.port(), error.message());
+}
+
+void Listener::open(const std::string& address, int first, int count) {
+  const auto where = asio::ip::make_address(address);
+  for (int k = 0; k < count; ++k) {
+    if (listen({where, static_cast<unsigned short>(first + k)})) return accept();
+  }
+  const std::string which = count == 1 ? fmt::format("port {} is", first)
+                                       : fmt::format("ports {} to {} are", first, first + count - 1);
+  fail(
+      "cannot listen on {}: {} in use by another process (see `ss -ltnp`); stop that process, or choose "
+      "another port with `port` or MASTER_PORT",
+      address, which);
+}
+
+int Listener::port() const {
+  return acceptor_.is_open() ? acceptor_.local_endpoint().port() : 0;
+}
+
+void Listener::accept() {
+  const std::weak_ptr<const bool> alive = alive_;
+  acceptor_.async_accept([this, alive](const std::error_code& error, tcp::socket socket) {
+    if (alive.expired() || !acceptor_.is_open()) return;
+    if (!error) {
+      on_accept(std::move(socket));
+      return accept();
+    }
+    // Out of file descriptors, or the client has already disconnected.
+    if (!pending_.empty()) evict_pending();
+    retry_timer_ = loop_.after(0.05, [this] { accept(); });
+  });
+}
+
+void Listener::on_accept(tcp::socket socket) {
+  close_in_children(socket.native_handle());
+  std::error_code error;
+  const auto from = socket.remote_endpoint(error);
+  if (error) return;
+  if (pending_.size() >= options_.max_pending) evict_pending();
+  pending_.push_back(std::make_unique<Pending>(*this, from.address().to_string()));
+  pending_.back()->start(std::move(socket));
+}
+
+// Evicts the oldest connection of the address that has the most, so that one address cannot crowd out the
+// others.
+void Listener::evict_pending() {
+  std::map<std::string_view, int> counts;
+  for (const auto& entry : pending_) ++counts[entry->address()];
+  const auto fewer = [](const auto& a, const auto& b) { return a.second < b.second; };
+  const int max_count = std::max_element(counts.begin(), counts.end(), fewer)->second;
+  const auto oldest = std::find_if(pending_.begin(), pending_.end(),
+                                   [&](const auto& entry) { return counts[entry->address()] == max_count; });
+  (*oldest)->record_rejection("were evicted by newer connections");
+  pending_.erase(oldest);
+}
+
+std::string Listener::rejection_summary() const {
+  std::string text;
+  for (const auto& [cause, stats] : rejections_) {
+    text +=
+        fmt::format("{}{} {} (most recent: {})", text.empty() ? "" : "; ", stats.count, cause, stats.last);
+  }
+  return text;
+}
+
+class Dialer::Attempt final : public HandshakeSession {
+ public:
+  Attempt(Dialer& dialer, const Target& target, const Hello& local, std::function<void(DialResult)> done)
+      : dialer_(dialer),
+        target_(target),
+        client_(dialer.secret_, local),
+        socket_(std::make_shared<tcp::socket>(dialer.loop_.context())),
+        done_(std::move(done)) {}
+  ~Attempt() override {
+    std::error_code ignored;
+    socket_->close(ignored);
+  }
+
+  void start() {
+    deadline_ = dialer_.loop_.after(target_.deadline_s, [this] {
+      abort(fmt::format("no {} within {:.0f} s", stream_ ? "response" : "connection", target_.deadline_s));
+    });
+    const tcp::endpoint endpoint(asio::ip::make_address(target_.address),
+                                 static_cast<unsigned short>(target_.port));
+    std::error_code ignored;  // async_connect() reports the error
+    socket_->open(endpoint.protocol(), ignored);
+    close_in_children(socket_->native_handle());
+    socket_->async_connect(endpoint, [this, socket = socket_](const std::error_code& error) {
+      if (!socket->is_open()) return;
+      error ? abort(error.message()) : connected();
+    });
+  }
+
+ private:
+  void connected() {
+    opening_ = open_stream(dialer_.tls_, std::move(*socket_), false, [this](auto stream, const auto& error) {
+      if (error)
+        return abort("TLS handshake failed (" + error.message() + "); `tls` must be the same on all ranks");
+      stream_ = std::move(stream);
+      write(client_.hello(), [this] { read(0, preamble_bytes, [this] { on_preamble(); }); });
+    });
+  }
+
+  void on_preamble() {
+    const Rejection reason = client_.on_preamble(received(preamble_bytes));
+    if (reason != Rejection::none) return reject(reason);
+    read(preamble_bytes, response_bytes, [this] { on_response(); });
+  }
+
+  void on_response() {
+    const Rejection reason = client_.on_response(buffer_);
+    if (reason == Rejection::none) {
+      return write(client_.proof(), [this] { read(0, verdict_bytes, [this] { on_verdict(); }); });
+    }
+    if (reason != Rejection::secret) return reject(reason);
+    write_all(*stream_, client_.proof(), [this, reason](const std::error_code&) { reject(reason); });
+  }
+
+  void on_verdict() {
+    const Rejection reason = client_.on_verdict(received(verdict_bytes));
+    if (reason != Rejection::none) return reject(reason);
+    const Hello& other = client_.peer();
+    if (target_.rank >= 0 && static_cast<int>(other.rank) != target_.rank) {
+      return abort(fmt::format("the peer is rank {} (host {}, pid {})", other.rank, other.host, other.pid));
+    }
+    end({std::move(stream_), other, target_.address, "", false});
+  }
+
+  void on_io_error(const std::error_code& error) override {
+    const bool responded = client_.version() != 0;
+    abort(responded ? "the peer closed the connection: " + error.message()
+                    : "the peer closed the connection without responding (" + error.message() +
+                          "); check that it is a tacit process and that `tls` is the same on all ranks");
+  }
+
+  // Another job may hold the port temporarily, but a version or secret mismatch is permanent.
+  void reject(Rejection reason) {
+    abort(describe_rejection(reason, client_), reason == Rejection::version || reason == Rejection::secret);
+  }
+
+  void abort(const std::string& reason, bool permanent = false) {
+    end({nullptr, client_.peer(), target_.address,
+         fmt::format("{}, port {}: {}", target_.address, target_.port, reason), permanent});
+  }
+
+  void end(DialResult result) {
+    deadline_ = nullptr;
+    if (std::exchange(is_done_, true)) return;
+    const auto callback = std::move(done_);
+    dialer_.loop_.post([&dialer = dialer_] {
+      dialer.attempts_.remove_if([](const auto& entry) { return entry->is_done(); });
+    });
+    callback(std::move(result));
+  }
+
+  Dialer& dialer_;
+  const Target target_;
+  ClientHandshake client_;
+  std::shared_ptr<tcp::socket> socket_;
+  std::function<void(DialResult)> done_;
+};
+
+Dialer::Dialer(EventLoop& loop, const Secret& secret, const Tls* tls)
+    : loop_(loop), secret_(secret), tls_(tls) {}
+
+Dialer::~Dialer() = default;
+
+void Dialer::dial(const Target& target, const Hello& local, std::function<void(DialResult)> done) {
+  attempts_.push_back(std::make_unique<Attempt>(*this, target, local, std::move(done)));
+  attempts_.back()->start();
+}
+
+}  // namespace tacit::tcp

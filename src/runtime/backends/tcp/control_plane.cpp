@@ -1,0 +1,116 @@
+#include "backends/tcp/control_plane.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace tacit::tcp {
+
+ControlPlane::ControlPlane(Scheduler& loop, Membership& members, const FailurePolicy& policy,
+                           DialFunction dial)
+    : loop_(loop), members_(members), policy_(policy), dial_(std::move(dial)) {}
+
+void ControlPlane::set_elastic(bool enabled) {
+  elastic_ = enabled;
+  controls_.back()->set_elastic(enabled);
+}
+
+void ControlPlane::use(std::unique_ptr<ControlEndpoint> control, int coordinator_rank) {
+  coordinator_ = nullptr;
+  coordinator_rank_ = coordinator_rank;
+  control->set_elastic(elastic_);
+  if (!controls_.empty()) controls_.back()->retire(coordinator_rank);
+  controls_.push_back(std::move(control));
+  control_ = controls_.back().get();
+}
+
+std::unique_ptr<Coordinator> ControlPlane::make_coordinator() {
+  return std::make_unique<Coordinator>(loop_, members_, policy_,
+                                       [this](std::vector<int> absent) { probe_ranks(std::move(absent)); });
+}
+
+Coordinator& ControlPlane::lead(std::unique_ptr<Coordinator> coordinator) {
+  Coordinator* const coordinator_rank = coordinator.get();
+  use(std::move(coordinator), members_.rank());
+  coordinator_ = coordinator_rank;
+  for (AuthenticatedPeer& peer : std::exchange(pending_peers_, {})) coordinator_->accept(std::move(peer));
+  return *coordinator_;
+}
+
+void ControlPlane::accept(AuthenticatedPeer peer) {
+  coordinator_ != nullptr ? coordinator_->accept(std::move(peer)) : pending_peers_.push_back(std::move(peer));
+}
+
+void ControlPlane::follow(DialResult coordinator_rank, bool joining) {
+  if (joining) elastic_ = true;  // several coordinators may fail before the caller enables this
+  const auto coordinator = static_cast<int>(coordinator_rank.hello.rank);
+  const auto on_lost = [this, coordinator, joining](const std::string& reason, int next) {
+    const Generation last = members_.generation();
+    // A rank that has not been a member yet has no model to continue with.
+    if (joining && last.number == 1) return members_.fail(evicted_prefix + ": " + reason);
+    std::vector<int> succession = last.members;
+    const auto it = std::find(succession.begin(), succession.end(), coordinator);
+    if (it != succession.end()) succession.erase(succession.begin(), it + 1);
+    if (next >= 0) {
+      // The redirect may point to a rank that has already failed, so keep its sender as a fallback.
+      if (std::exchange(redirected_by_, coordinator) != coordinator)
+        succession.insert(succession.begin(), coordinator);
+      succession.insert(succession.begin(), next);
+    }
+    find_coordinator(std::move(succession), reason);
+  };
+  const auto on_alive = [this, coordinator] {
+    for (AuthenticatedPeer& peer : std::exchange(pending_peers_, {}))
+      control()->reject(std::move(peer), "", coordinator);
+  };
+  use(make_client(loop_, members_, policy_,
+                  {coordinator, std::move(coordinator_rank.stream), on_lost, on_alive, joining}),
+      coordinator);
+}
+
+void ControlPlane::find_coordinator(std::vector<int> succession, const std::string& reason) {
+  if (succession.empty()) return members_.fail(evicted_prefix + ": " + reason);
+  const int next = succession.front();
+  if (next == members_.rank()) {
+    const Generation last = members_.started_generation();
+    if (std::exchange(failover_generation_, last.number) != last.number) failover_start_s_ = loop_.now();
+
+    auto coordinator = make_coordinator();
+    coordinator->take_over(reason, failover_start_s_);
+    return void(lead(std::move(coordinator)));
+  }
+  dial_(next, ConnectionKind::control,
+        [this, succession = std::move(succession), reason](DialResult result) mutable {
+          if (result.stream) return follow(std::move(result), false);
+          succession.erase(succession.begin());
+          find_coordinator(std::move(succession), reason);
+        });
+}
+
+// Probes the missing ranks when this coordinator has no quorum. They may have evicted this rank, or may
+// follow an older coordinator that was only briefly unreachable.
+void ControlPlane::probe_ranks(std::vector<int> others) {
+  if (others.empty() || std::exchange(probing_, true)) return;
+  const int next = others.front();
+  others.erase(others.begin());
+  const std::vector<int> all = members_.started_generation().members;
+  const bool is_older =
+      std::find(all.begin(), all.end(), next) < std::find(all.begin(), all.end(), members_.rank());
+  dial_(next, is_older ? ConnectionKind::control : ConnectionKind::probe,
+        [this, others = std::move(others), is_older,
+         coordinator_rank = coordinator_](DialResult result) mutable {
+          probing_ = false;
+          if (coordinator_rank == nullptr || coordinator_rank != coordinator_ ||
+              !coordinator_rank->is_recovering())
+            return;
+          const std::uint32_t started =
+              members_.started_generation().number;  // 0 if this rank has only just joined
+          if (result.stream && started > 0 && result.hello.epoch > started)
+            return coordinator_rank->fail_job(evicted_prefix);
+          // a restarted process with an older member's rank
+          const bool is_new = started > 0 && result.hello.epoch == 0;
+          if (result.stream && is_older && !is_new) return follow(std::move(result), false);
+          probe_ranks(std::move(others));
+        });
+}
+
+}  // namespace tacit::tcp

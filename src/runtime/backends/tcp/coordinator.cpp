@@ -1,0 +1,544 @@
+#include "backends/tcp/coordinator.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "base/error.h"
+#include "base/system.h"
+
+namespace tacit::tcp {
+namespace {
+
+constexpr std::size_t max_failure_bytes = 60000;
+// Budget for status digests, in bytes per tick.
+constexpr std::size_t digest_bytes = 250000;
+
+bool same_progress(const Status& a, const Status& b) {
+  return a.activity == b.activity && a.step == b.step && a.phase == b.phase && a.since == b.since &&
+         a.bytes == b.bytes;
+}
+
+}  // namespace
+
+// The coordinator's view of one rank.
+struct Coordinator::RankState {
+  [[nodiscard]] bool is_active() const { return channel && !left && !evicted; }
+
+  std::unique_ptr<ControlChannel> channel;  // null if not connected, and for the coordinator itself
+  int silent_ticks = 0;
+  bool left = false;     // has sent a goodbye
+  bool evicted = false;  // has been evicted
+  // Has restarted and is not a member yet. `join_request` holds its request once received.
+  bool joining = false;
+  std::optional<RoundMessage> join_request;
+  double reported_at_s = -1e9;
+  std::optional<RoundMessage> part;  // for the current round
+  Status status;                     // last reported status
+  int stalled_ticks = 0;             // ticks since the status last changed
+};
+
+Coordinator::Coordinator(Scheduler& loop, Membership& members, const FailurePolicy& policy,
+                         std::function<void(std::vector<int> absent)> probe)
+    : ControlEndpoint(loop, members, policy),
+      succession_(members.generation().members),
+      probe_(std::move(probe)) {
+  for (int rank = 0; rank < members.size(); ++rank) ranks_.push_back(std::make_unique<RankState>());
+}
+
+Coordinator::~Coordinator() = default;
+
+bool Coordinator::wait_for_ranks(double seconds) {
+  return members_.wait([this] { return connected_ == members_.size(); }, seconds);
+}
+
+std::vector<int> Coordinator::missing() const {
+  std::vector<int> ranks;
+  for (int rank = 0; rank < members_.size(); ++rank) {
+    if (rank != members_.rank() && !state(rank).evicted && !state(rank).channel) ranks.push_back(rank);
+  }
+  return ranks;
+}
+
+// Returns the reason for rejecting a client, or "" to accept it.
+std::string Coordinator::rejection_reason(const AuthenticatedPeer& peer) const {
+  const Hello& hello = peer.hello;
+  const std::string client = fmt::format("host {}, pid {}, at {}", hello.host, hello.pid, peer.address);
+  if (hello.size != ranks_.size() || hello.rank >= ranks_.size()) {
+    return fmt::format(
+        "rank 0 expects {} processes, but {} are expected by rank {} ({}); all ranks must be given the same "
+        "number",
+        ranks_.size(), hello.size, hello.rank, client);
+  }
+  const auto rank = static_cast<int>(hello.rank);
+  const bool is_join = hello.purpose == ConnectionKind::join;
+  if (is_join && !assembled_)
+    return fmt::format("rank {} ({}) was restarted before the rendezvous completed", rank, client);
+  if (is_join && !is_elastic()) {
+    return fmt::format("rank {} ({}) cannot join: the job is finishing or does not allow membership changes",
+                       rank, client);
+  }
+  const bool is_reconnect = assembled_ && !is_join && hello.incarnation == members_.member(rank).incarnation;
+  if (is_reconnect && policy_.min_ranks > 0 && !state(rank).evicted)
+    return is_elastic() ? "" : "the job is finishing";
+  if (!is_join && (state(rank).evicted || is_recovering()))
+    return fmt::format("{}, according to {}", evicted_prefix, members_.describe_rank(members_.rank()));
+  if (rank == members_.rank() || (state(rank).channel && (!is_join || is_alive(rank)))) {
+    return fmt::format("two processes claim rank {}: {} and {}; each process needs a unique rank", rank,
+                       members_.describe_rank(rank), client);
+  }
+  return "";
+}
+
+void Coordinator::accept(AuthenticatedPeer peer) {
+  const Hello& hello = peer.hello;
+  const bool is_join = hello.purpose == ConnectionKind::join;
+  if (goodbye_sent_ && is_elastic()) return reject(std::move(peer), "");  // it will find the next coordinator
+  if (const std::string reason = rejection_reason(peer); !reason.empty()) {
+    reject(std::move(peer), reason);
+    if (!assembled_ && !is_recovering()) fail_job(reason, ErrorKind::invalid_argument);
+    return;
+  }
+  const auto rank = static_cast<int>(hello.rank);
+  if (is_join) {
+    if (!state(rank).evicted) continue_without({rank}, members_.describe_rank(rank) + " was restarted");
+    connect(rank, std::move(peer.stream));
+    state(rank).evicted = state(rank).joining = true;
+    return;
+  }
+  if (!assembled_)
+    members_.set_member(rank,
+                        {hello.host, peer.address, "", static_cast<long>(hello.pid), hello.incarnation});
+  connect(rank, std::move(peer.stream));
+  if (const auto failure = members_.failure())
+    state(rank).channel->send(
+        MessageType::failed,
+        pack(FailureReport{.failed_rank = rank, .message = *failure, .kind = members_.failure_kind()}));
+  members_.update([this] { ++connected_; });
+  if (assembled_ && !is_recovering()) {
+    send_all_members_ = true;
+    return continue_without({}, members_.describe_rank(rank) + " reconnected after losing its connection");
+  }
+  if (is_recovering()) return await_members();
+  assembled_ = missing().empty();
+}
+
+void Coordinator::take_over(const std::string& reason, double since_s) {
+  const std::vector<int> newest = std::exchange(succession_, members_.started_generation().members);
+  succession_.erase(succession_.begin(), std::find(succession_.begin(), succession_.end(), members_.rank()));
+  for (const int rank : newest) {  // include ranks that have joined since
+    if (state(rank).is_active() &&
+        std::find(succession_.begin(), succession_.end(), rank) == succession_.end())
+      succession_.push_back(rank);
+  }
+  for (int rank = 0; rank < members_.size(); ++rank) {
+    if (state(rank).channel && !state(rank).channel->is_open()) drop(rank);
+    state(rank).evicted =
+        state(rank).joining || std::find(succession_.begin(), succession_.end(), rank) == succession_.end();
+  }
+  assembled_ = true;
+  generation_ = std::max(generation_, members_.generation().number);
+  send_all_members_ = true;
+  recovery_start_s_ = since_s;
+
+  set_elastic(true);
+  recovery_reason_ = reason;
+  recovery_timer_ = loop_.after(0, [this] { await_members(); });
+}
+
+// Evicts ranks that do not reconnect in time. Waits longer if the quorum depends on them or on newly started
+// ranks, since a missing rank may not have detected the old coordinator's failure yet, or may have connected
+// to a competing coordinator.
+void Coordinator::await_members() {
+  constexpr double grace_s = 1.5;
+  constexpr int max_timeouts = 4;
+  recovery_timer_ = nullptr;
+  const std::vector<int> missed = missing(), last = members_.generation().members;
+  const Generation next = next_generation(missed, "");
+  const auto present = std::ssize(next.members);
+  // Some ranks may have been evicted before a generation without them could start.
+  const bool all = std::find_first_of(missed.begin(), missed.end(), last.begin(), last.end()) == missed.end();
+  const bool has_quorum = present >= policy_.min_ranks;
+  const bool quorum_without_joiners = present - std::ssize(next.joined) >= policy_.min_ranks;
+  const double waited_s = loop_.now() - recovery_start_s_;
+  const double required_wait_s = quorum_without_joiners ? std::min(grace_s, policy_.heartbeat_timeout_s)
+                                                        : 1.5 * policy_.heartbeat_timeout_s;
+  if (has_quorum && (all || waited_s >= required_wait_s)) return continue_without(missed, recovery_reason_);
+  if (!has_quorum && waited_s > max_timeouts * policy_.heartbeat_timeout_s) {
+    return fail_job(
+        fmt::format("{}\nonly {} of {} ranks remain, but {} are required to continue; see `min_ranks`",
+                    recovery_reason_, present, members_.size(), policy_.min_ranks));
+  }
+  recovery_timer_ = loop_.after(tick_s_, [this] { await_members(); });
+  if (quorum_without_joiners || waited_s <= grace_s || !probe_) return;
+  std::vector<int> absent = members_.started_generation().members;
+  std::erase_if(absent, [this](int rank) { return rank == members_.rank() || state(rank).channel; });
+  probe_(absent);
+}
+
+// Each client closes its connection when it receives the redirect.
+void Coordinator::retire(int coordinator) {
+  ControlEndpoint::retire(coordinator);
+  report_timer_ = recovery_timer_ = nullptr;
+  retired_ = true;
+  broadcast(MessageType::bye, pack(coordinator));
+}
+
+// Discards the rank's connection. The rank may reconnect.
+void Coordinator::drop(int rank) {
+  state(rank).part.reset();
+  state(rank).join_request.reset();
+  state(rank).joining = false;
+  loop_.post([channel = std::shared_ptr<ControlChannel>(std::move(state(rank).channel))] {});
+}
+
+// A killed rank's connection closes before its replacement can connect.
+bool Coordinator::is_alive(int rank) const {
+  constexpr double recent_s = 1;
+  return !state(rank).evicted && state(rank).silent_ticks * tick_s_ < recent_s;
+}
+
+void Coordinator::connect(int rank, std::unique_ptr<Stream> stream) {
+  const ControlChannel::Callbacks callbacks{
+      [this, rank](MessageType type, std::string_view text) { on_message(rank, type, text); },
+      [this, rank](const std::string& end) { on_disconnect(rank, end); }, [this] { deliver_when_flushed(); }};
+  state(rank).channel = std::make_unique<ControlChannel>(std::move(stream), callbacks);
+  state(rank).left = state(rank).joining = false;
+  state(rank).join_request.reset();
+  state(rank).silent_ticks = 0;
+}
+
+// Admits a rank to a running job if its configuration matches.
+void Coordinator::admit(int rank, const RoundMessage& part) {
+  std::optional<std::string> rejection = members_.failure();
+  if (!is_elastic() || is_done()) rejection = "the job is finishing";
+  const JoinResponse response = members_.join_response();
+  std::vector<RankInfo> all = response.all;
+  for (RankInfo& item : all) item.config = response.config;
+  RankInfo& joining_rank = all[static_cast<std::size_t>(rank)];
+  joining_rank = unpack<RankInfo>(part.text);
+  joining_rank.rank = rank;
+  for (RankInfo& item : all)
+    std::erase_if(item.config, [](const ConfigEntry& config_entry) { return config_entry.name == "resume"; });
+  const ErrorKind kind = rejection ? ErrorKind::peer_lost : ErrorKind::invalid_argument;
+  if (!rejection) rejection = config_mismatch(all);
+  if (rejection)
+    return state(rank).channel->send(
+        MessageType::failed, pack(FailureReport{.failed_rank = rank, .message = *rejection, .kind = kind}));
+  members_.set_member(joining_rank);
+  state(rank).join_request = part;
+  continue_without({}, "");
+}
+
+void Coordinator::on_message(int rank, MessageType type, std::string_view text) {
+  if (retired_) return;
+  RankState& from = state(rank);
+  if (from.joining && type == MessageType::contribution) return admit(rank, unpack<RoundMessage>(text));
+  if (from.evicted) return;
+  from.silent_ticks = 0;
+  switch (type) {
+    case MessageType::heartbeat: {
+      const auto status = unpack<Status>(text);
+      if (!same_progress(status, from.status)) from.stalled_ticks = 0;
+      from.status = status;
+      return members_.record_status(rank, status, 0);
+    }
+    case MessageType::contribution: return add_contribution(rank, unpack<RoundMessage>(text));
+    case MessageType::failed: {
+      const auto failure = unpack<FailureReport>(text);
+      check_rank(failure.failed_rank);
+      return report(failure, rank);
+    }
+    case MessageType::bye:
+      if (std::exchange(from.left, true)) return;
+      if (!goodbye_sent_) from.channel->send(MessageType::bye, "");
+      if (is_elastic()) continue_without({rank}, members_.describe_rank(rank) + " has left");
+      return finish_if_drained();
+    case MessageType::digest:
+    case MessageType::members:
+    case MessageType::result: break;
+  }
+  tacit::fail("it sent a message type reserved for the coordinator");
+}
+
+// A client that has not contributed yet may have timed out and will reconnect.
+void Coordinator::on_disconnect(int rank, const std::string& reason) {
+  if (retired_) return drop(rank);
+  RankState& peer = state(rank);
+  if (!assembled_ && !peer.part) {
+    members_.update([this] { --connected_; });
+    drop(rank);
+  } else if (peer.joining) {
+    drop(rank);
+  } else if (!peer.left && !peer.evicted) {
+    continue_without({rank}, disconnect_message(rank, reason), last_status_suffix(rank));
+  }
+  finish_if_drained();
+}
+
+// A rank's own error is the most informative, so a rank reported by a peer gets a moment to send it. If the
+// rank is alive, the connection between the two may have been reset: a new generation reopens all
+// connections, and the rank is evicted only if it is reported again.
+void Coordinator::report(const FailureReport& failure, int reporter) {
+  RankState& suspect = state(failure.failed_rank);
+  if (reporter == failure.failed_rank)
+    return continue_without({reporter}, members_.describe_rank(reporter) + " failed: " + failure.message, "",
+                            failure.kind);
+  // Ignore reports from an earlier generation or during a membership change.
+  const bool earlier = failure.epoch < epoch_base(generation_) || suspect.evicted || is_recovering();
+  if (earlier || (std::exchange(failure_reported_, true) && !failure.certain)) return;
+  constexpr double report_delay_s = 0.5;
+  report_timer_ = loop_.after(failure.certain ? 0 : report_delay_s, [this, failure, reporter, &suspect] {
+    constexpr double repeat_window_s = 60;
+    const bool repeated = loop_.now() - std::exchange(suspect.reported_at_s, loop_.now()) < repeat_window_s;
+    const std::vector<int> lost(repeated || !is_elastic() ? 1 : 0, failure.failed_rank);
+    continue_without(lost,
+                     fmt::format("{}: {}, as reported by {}", members_.describe_rank(failure.failed_rank),
+                                 failure.message, members_.describe_rank(reporter)),
+                     last_status_suffix(failure.failed_rank));
+  });
+}
+
+// Returns the next generation: the surviving ranks followed by the joining ranks.
+Generation Coordinator::next_generation(const std::vector<int>& lost, const std::string& reason) const {
+  Generation next{generation_ + 1, {}, reason};
+  for (const int rank : succession_) {
+    const bool removed = std::find(lost.begin(), lost.end(), rank) != lost.end();
+    if (!removed && !state(rank).evicted) next.members.push_back(rank);
+  }
+  for (int rank = 0; rank < members_.size(); ++rank) {
+    if (!state(rank).join_request) continue;
+    next.members.push_back(rank);
+    next.joined.push_back(unpack<RankInfo>(state(rank).join_request->text));
+    next.joined.back().rank = rank;
+    next.joined.back().config.clear();
+    next.reason +=
+        fmt::format("{}{} has joined", next.reason.empty() ? "" : "; ", members_.describe_rank(rank));
+  }
+  return next;
+}
+
+// Starts a new generation without `lost` if a quorum remains. `details` is appended to the error if the job
+// fails.
+void Coordinator::continue_without(const std::vector<int>& lost, const std::string& reason,
+                                   const std::string& details, ErrorKind kind) {
+  // the others will replace this coordinator too
+  if (members_.failure() || (goodbye_sent_ && is_elastic())) return;
+  if (!is_elastic()) return fail_job(reason + details, kind);
+  if (is_recovering()) {
+    for (const int rank : lost) drop(rank);
+    return;
+  }
+  if (is_done()) {
+    for (const int rank : lost) state(rank).evicted = true;
+    return deliver_when_flushed();
+  }
+  const Generation next = next_generation(lost, reason);
+  if (next.members.empty() || next.members.front() != members_.rank()) {
+    return members_.fail(reason + details, kind);  // the others continue once this rank sends its goodbye
+  }
+  if (std::ssize(next.members) < policy_.min_ranks) {
+    for (const int rank : lost) drop(rank);
+    return take_over(reason + details, loop_.now());
+  }
+  for (const int rank : lost) {
+    state(rank).evicted = true;
+    const FailureReport eviction{rank, fmt::format("{}: {}", evicted_prefix, reason)};
+    if (state(rank).channel) state(rank).channel->send(MessageType::failed, pack(eviction));
+  }
+  start_generation(next);
+}
+
+void Coordinator::start_generation(const Generation& next) {
+  if (pending_result_)
+    deliver_result(*std::exchange(pending_result_, {}));  // the other ranks are about to receive it
+  generation_ = next.number;
+  succession_ = next.members;
+  const std::string response = pack(members_.join_response());
+  for (const RankInfo& item : next.joined) {
+    RankState& joining_rank = state(item.rank);
+    joining_rank.channel->send(
+        MessageType::result,
+        pack(RoundMessage{joining_rank.join_request->round, joining_rank.join_request->kind, response}));
+    joining_rank.join_request.reset();
+    joining_rank.joining = joining_rank.evicted = false;
+  }
+  failure_reported_ = false;
+  report_timer_ = nullptr;
+  recovery_timer_ = nullptr;
+  Generation announcement = next;
+  if (std::exchange(send_all_members_, false)) announcement.all = members_.join_response().all;
+  const std::string text = pack(announcement);
+  for (const auto& item : ranks_) {
+    item->part.reset();
+    item->stalled_ticks = 0;
+    if (item->is_active()) item->channel->send(MessageType::members, text);
+  }
+  members_.set_generation(next);
+}
+
+void Coordinator::fail_job(const std::string& error_message, ErrorKind kind) {
+  if (members_.failure()) return;
+  const std::string text = error_message.substr(0, max_failure_bytes);
+  members_.fail(text, kind);
+  broadcast(MessageType::digest, digest());
+  broadcast(MessageType::failed, pack(FailureReport{.message = text, .kind = kind}));
+}
+
+void Coordinator::contribute(const RoundMessage& part, const Combiner& combine) {
+  combine_ = combine;
+  add_contribution(members_.rank(), part);
+}
+
+void Coordinator::add_contribution(int rank, RoundMessage part) {
+  // Ignore contributions from an earlier generation or during a membership change.
+  if (is_recovering() || part.round <= std::max(round_base(generation_), completed_)) return;
+  for (int other = 0; other < members_.size(); ++other) {
+    const auto& pending = state(other).part;
+    if (!pending || (pending->round == part.round && pending->kind == part.kind)) continue;
+    return fail_job(
+        fmt::format("{} is waiting {} while {} is waiting {}; all ranks must run the same program",
+                    members_.describe_rank(rank), name_of(part.kind), members_.describe_rank(other),
+                    name_of(pending->kind)),
+        ErrorKind::other);
+  }
+  for (const auto& item : ranks_) item->stalled_ticks = 0;
+  state(rank).part = std::move(part);
+  if (std::all_of(ranks_.begin(), ranks_.end(), [](const auto& item) { return item->part || item->evicted; }))
+    complete_round();
+}
+
+void Coordinator::complete_round() {
+  RoundMessage result = *state(members_.rank()).part;
+  completed_ = result.round;
+  std::vector<std::string> parts;
+  for (const int rank : members_.generation().members) {
+    if (!state(rank).part) return fail_job(members_.describe_rank(rank) + " was lost at the end of the run");
+    parts.push_back(std::move(state(rank).part->text));
+    state(rank).part.reset();
+  }
+  try {
+    result.text = combine_(parts);
+    broadcast(MessageType::heartbeat, make_heartbeat());
+    broadcast(MessageType::result, pack(result));
+  } catch (const Error& error) {
+    return fail_job(error.what(), error.kind());
+  }
+  pending_result_ = std::move(result);
+  deliver_when_flushed();
+}
+
+// Sends first, because the coordinator's process may exit without a goodbye as soon as it has the result.
+void Coordinator::deliver_when_flushed() {
+  const auto flushed = [](const auto& item) {
+    return !item->is_active() || item->channel->unsent_bytes() == 0;
+  };
+  if (pending_result_ && std::all_of(ranks_.begin(), ranks_.end(), flushed))
+    deliver_result(*std::exchange(pending_result_, {}));
+}
+
+void Coordinator::send_goodbye() {
+  goodbye_sent_ = true;
+  for (const auto& item : ranks_) {
+    if (item->is_active()) item->channel->send(MessageType::bye, "");
+  }
+}
+
+// Stays available after a failed rendezvous, so that late ranks receive the error too.
+bool Coordinator::is_drained() const {
+  if (!assembled_ && members_.failure()) return false;
+  return std::none_of(ranks_.begin(), ranks_.end(),
+                      [](const auto& item) { return item->is_active() && item->channel->is_open(); }) &&
+         std::none_of(rejected_.begin(), rejected_.end(), [](const auto& item) { return item->is_open(); });
+}
+
+void Coordinator::tick() {
+  ++ticks_;
+  if (members_.failure() || goodbye_sent_) return;
+  const std::size_t total_bytes = ranks_.size() * ranks_.size() * sizeof(StatusReport);
+  const bool in_full = ticks_ % (1 + total_bytes / digest_bytes) == 0;
+  const std::string all = in_full ? digest() : "", heartbeat = make_heartbeat();
+  for (const auto& item : ranks_) {
+    if (!(item->is_active() || item->joining) || item->channel->unsent_bytes() > 0) continue;
+    item->channel->send(MessageType::heartbeat, heartbeat);
+    if (in_full) item->channel->send(MessageType::digest, all);
+  }
+  check_heartbeats();
+  check_round_timeout();
+}
+
+// If all peers time out at once, the coordinator assumes that it is the one that was partitioned and exits,
+// unless a single rank is a quorum.
+void Coordinator::check_heartbeats() {
+  std::vector<int> silent, timed_out;
+  int others = 0;
+  for (int rank = 0; rank < members_.size(); ++rank) {
+    RankState& item = state(rank);
+    if (!item.is_active()) continue;
+    ++others;
+    if (++item.silent_ticks > timeout_ticks()) timed_out.push_back(rank);
+    if (item.silent_ticks > timeout_ticks() / 2) silent.push_back(rank);
+  }
+  if (timed_out.empty()) return;
+  const bool may_run_alone = is_elastic() && policy_.min_ranks == 1;
+  const bool all = !may_run_alone && others > 1 && std::ssize(silent) == others;
+  if (is_elastic() && !all) silent = timed_out;  // the others may still respond
+  std::string lines = ". Last known status:";
+  for (const int rank : silent) lines += "\n" + members_.last_status(rank);
+  const std::string names = silent.size() == 1 ? members_.describe_rank(silent.front()) : name_of(silent);
+  const int own = members_.rank();
+  const std::string cut_off =
+      " receives no heartbeats from any other rank: it is disconnected from the network";
+  continue_without(all ? std::vector{own} : silent,
+                   all ? members_.describe_rank(own) + cut_off : names + ": " + timeout_message(),
+                   lines + elastic_hint());
+  for (const int rank : silent) state(rank).left = true;  // do not wait for its goodbye
+}
+
+// Late ranks do not time out as long as one of them makes progress.
+void Coordinator::check_round_timeout() {
+  const auto pending =
+      std::find_if(ranks_.begin(), ranks_.end(), [](const auto& item) { return item->part.has_value(); });
+  if (pending == ranks_.end()) return;
+  const std::string_view purpose = name_of((*pending)->part->kind);
+  std::vector<int> late;
+  bool progressing = false;
+  for (int rank = 0; rank < members_.size(); ++rank) {
+    RankState& item = state(rank);
+    if (item.part || item.evicted) continue;
+    if (item.left) {
+      return continue_without(
+          {rank},
+          fmt::format("{} left the job while other ranks were waiting {}; see its output for the reason",
+                      members_.describe_rank(rank), purpose));
+    }
+    late.push_back(rank);
+    const bool own = rank == members_.rank();
+    const Status status = own ? members_.local_status() : item.status;
+    if (own && !same_progress(status, std::exchange(item.status, status))) item.stalled_ticks = 0;
+    progressing = progressing || ++item.stalled_ticks <= policy_.timeout_s / tick_s_;
+  }
+  if (progressing || late.empty()) return;
+  std::string lines = ". Last known status:";
+  for (const int rank : late)
+    lines += "\n" + (rank == members_.rank() ? members_.describe_rank(rank) : members_.last_status(rank));
+  continue_without(late,
+                   fmt::format("timed out after {:.0f} s waiting for {} {}; see `timeout_s`",
+                               policy_.timeout_s, name_of(late), purpose),
+                   lines, ErrorKind::timeout);
+}
+
+void Coordinator::broadcast(MessageType type, const std::string& text) {
+  for (const auto& item : ranks_) {
+    if (item->channel) item->channel->send(type, text);
+  }
+}
+
+std::string Coordinator::digest() const {
+  std::vector<StatusReport> all;
+  for (int rank = 0; rank < members_.size(); ++rank) {
+    if (state(rank).channel && !state(rank).evicted) all.push_back(members_.last_report(rank));
+  }
+  return pack(all);
+}
+
+}  // namespace tacit::tcp

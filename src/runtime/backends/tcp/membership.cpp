@@ -1,0 +1,232 @@
+#include "backends/tcp/membership.h"
+
+#include <algorithm>
+#include <chrono>
+#include <numeric>
+#include <utility>
+
+#include "backends/process_world.h"
+#include "backends/status.h"
+#include "base/error.h"
+#include "base/system.h"
+
+namespace tacit::tcp {
+namespace {
+
+std::string format_rank(int rank, const Member& member) {
+  return member.host.empty() ? fmt::format("rank {}", rank) : describe(rank, member);
+}
+
+}  // namespace
+
+void throw_failure(const std::string& failure, ErrorKind kind) {
+  if (failure.starts_with(evicted_prefix)) throw LeftBehind(failure);
+  throw Error(failure, kind);
+}
+
+Membership::Membership(int rank, int size, std::function<void()> poll)
+    : rank_(rank), poll_(std::move(poll)), entries_(static_cast<std::size_t>(size)) {
+  for (Entry& item : entries_) item.member = &known_.front();
+  newest_.members.resize(entries_.size());
+  std::iota(newest_.members.begin(), newest_.members.end(), 0);
+  started_ = newest_;
+}
+
+void Membership::set_member(int rank, const Member& member, int port) {
+  const std::lock_guard lock(mutex_);
+  Entry& entry = entries_[static_cast<std::size_t>(rank)];
+  entry.member = &known_.emplace_back(member);
+  entry.port = port;
+  entry.reported_at_s = monotonic_seconds();
+}
+
+int Membership::port(int rank) const {
+  const std::lock_guard lock(mutex_);
+  return entry(rank).port;
+}
+
+void Membership::set_config(const std::vector<ConfigEntry>& config) {
+  const std::lock_guard lock(mutex_);
+  config_ = config;
+}
+
+void Membership::set_broadcast(const std::string& text) {
+  const std::lock_guard lock(mutex_);
+  last_broadcast_ = text;
+}
+
+JoinResponse Membership::join_response() const {
+  const std::lock_guard lock(mutex_);
+  JoinResponse all{{}, config_, last_broadcast_};
+  for (const Entry& item : entries_)
+    all.all.push_back(
+        {*item.member, static_cast<std::uint16_t>(item.port), {}, static_cast<int>(all.all.size())});
+  return all;
+}
+
+void Membership::adopt(const JoinResponse& join_response) {
+  update([this] { started_.number = 0; });
+  set_config(join_response.config);
+  set_broadcast(join_response.last_broadcast);
+  for (const RankInfo& item : join_response.all)
+    if (item.rank != rank_) set_member(item);
+}
+
+std::vector<Member> Membership::members() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<Member> result;
+  for (const Entry& entry : entries_) result.push_back(*entry.member);
+  return result;
+}
+
+std::string Membership::describe_rank(int rank) const {
+  const std::lock_guard lock(mutex_);
+  return format_rank(rank, member(rank));
+}
+
+void Membership::publish(const Status& status) {
+  store_last_status(rank_, status);
+  const std::lock_guard lock(mutex_);
+  Entry& local_status = entries_[static_cast<std::size_t>(rank_)];
+  local_status.status = status;
+  local_status.reported_at_s = monotonic_seconds();
+}
+
+void Membership::publish(const Position& position) {
+  const std::lock_guard lock(mutex_);
+  position_ = position;
+}
+
+Status Membership::local_status() const {
+  const std::lock_guard lock(mutex_);
+  Status status = entry(rank_).status;
+  status.now += monotonic_seconds() - entry(rank_).reported_at_s;
+  status.position = position_;
+  return status;
+}
+
+void Membership::record_status(int rank, const Status& status, double age_s) {
+  const std::lock_guard lock(mutex_);
+  Entry& entry = entries_[static_cast<std::size_t>(rank)];
+  entry.status = status;
+  entry.reported = true;
+  entry.reported_at_s = monotonic_seconds() - age_s;
+}
+
+StatusReport Membership::last_report(int rank) const {
+  const std::lock_guard lock(mutex_);
+  return {rank, monotonic_seconds() - entry(rank).reported_at_s, entry(rank).status};
+}
+
+std::string Membership::status_line(int rank) const {
+  const Entry& item = entry(rank);
+  if (!item.reported) return format_rank(rank, member(rank)) + ": no status reported yet";
+  return describe(rank, member(rank), item.status, monotonic_seconds() - item.reported_at_s);
+}
+
+std::string Membership::last_status(int rank) const {
+  const std::lock_guard lock(mutex_);
+  return status_line(rank);
+}
+
+std::string Membership::describe_others() const {
+  const std::lock_guard lock(mutex_);
+  std::string text;
+  for (int rank = 0; rank < size(); ++rank) {
+    if (rank != rank_) text += (text.empty() ? "" : "\n") + status_line(rank);
+  }
+  return text;
+}
+
+double Membership::peer_bytes_transferred() const {
+  const std::lock_guard lock(mutex_);
+  double bytes = 0;
+  for (int rank = 0; rank < size(); ++rank) bytes += rank == rank_ ? 0 : entry(rank).status.bytes_transferred;
+  return bytes;
+}
+
+void Membership::fail(const std::string& message, ErrorKind kind) {
+  {
+    const std::lock_guard lock(mutex_);
+    if (failure_) return;
+    failure_ = message;
+    failure_kind_ = kind;
+  }
+  changed_.notify_all();
+  const std::lock_guard lock(callback_mutex_);
+  if (on_failure_) on_failure_();
+}
+
+void Membership::set_generation(const Generation& next) {
+  update([&] {
+    const Generation before = std::exchange(newest_, next);
+    if (!change_pending_.exchange(true)) return;
+    newest_.joined.insert(newest_.joined.begin(), before.joined.begin(), before.joined.end());
+    newest_.reason = before.reason + "; " + next.reason;  // the node has not seen the previous change
+  });
+  const std::lock_guard lock(callback_mutex_);
+  if (on_failure_) on_failure_();
+}
+
+Generation Membership::take_change() {
+  const std::lock_guard lock(mutex_);
+  change_pending_ = false;
+  return newest_;
+}
+
+Generation Membership::generation() const {
+  const std::lock_guard lock(mutex_);
+  return newest_;
+}
+
+Generation Membership::started_generation() const {
+  const std::lock_guard lock(mutex_);
+  Generation last_status = started_.number == 0 ? newest_ : started_;
+  last_status.number = started_.number;
+  return last_status;
+}
+
+void Membership::mark_started(std::uint64_t round) {
+  const std::lock_guard lock(mutex_);
+  if (round > round_base(newest_.number)) started_ = newest_;
+  for (Entry& item : entries_) item.status.position = {};  // it may belong to an earlier run
+}
+
+std::optional<std::string> Membership::failure() const {
+  const std::lock_guard lock(mutex_);
+  return failure_;
+}
+
+void Membership::on_failure(std::function<void()> callback) {
+  const std::lock_guard lock(callback_mutex_);
+  on_failure_ = std::move(callback);
+  if (on_failure_ && failure()) on_failure_();
+}
+
+bool Membership::fails_within(double seconds) {
+  std::unique_lock lock(mutex_);
+  return changed_.wait_for(lock, to_duration(seconds), [&] { return failure_.has_value(); });
+}
+
+void Membership::update(const std::function<void()>& edit) {
+  {
+    const std::lock_guard lock(mutex_);
+    edit();
+  }
+  changed_.notify_all();
+}
+
+bool Membership::wait(const std::function<bool()>& ready, double seconds) {
+  const auto should_wake = [&] { return failure_.has_value() || change_pending_ || ready(); };
+  wait_and_poll(seconds, poll_, [&](double slice_s) {
+    std::unique_lock lock(mutex_);
+    return slice_s > 0 && changed_.wait_for(lock, to_duration(slice_s), should_wake);
+  });
+  const std::lock_guard lock(mutex_);
+  if (ready()) return true;  // a later failure does not invalidate a completed run
+  if (failure_) throw_failure(*failure_, failure_kind_);
+  if (change_pending_) throw MembershipChanged();
+  return false;
+}
+
+}  // namespace tacit::tcp

@@ -1,0 +1,28 @@
+// Socket options and queries that Asio does not provide.
+#pragma once
+
+namespace tacit::tcp {
+
+// Closes the socket in child processes after exec or fork, such as PyTorch data loader workers. An inherited
+// socket would hide this process's death from its peers and keep its port in use.
+void close_in_children(int socket);
+
+// Configures a connected TCP socket. Enables TCP_NODELAY, and keepalives so that firewalls do not drop an
+// idle connection.
+//
+// On a low-latency path, the kernel grows the send buffer far beyond the bandwidth-delay product, and data
+// leaves the CPU cache before it is received. Limiting the buffer to 128 KiB makes transfers about 25%
+// cheaper. It also shortens the queues that delay ACKs, since every round sends data both ways. CUBIC
+// mistakes that delay for congestion and keeps its window too small, so the socket uses Reno, which reacts
+// only to loss. High-latency paths are not tuned.
+//
+// The send buffer and the algorithm are changed only if the socket uses CUBIC and TACIT_SOCKET_TUNING is not
+// 0.
+void configure_socket(int socket);
+
+// See Stream::unacknowledged_s().
+double unacknowledged_s(int socket);
+// See Stream::all_acknowledged().
+bool all_acknowledged(int socket);
+
+}  // namespace tacit::tcp

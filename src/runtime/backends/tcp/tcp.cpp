@@ -1,0 +1,445 @@
+#include "backends/tcp/tcp.h"
+
+#include <algorithm>
+#include <numeric>
+
+#include "backends/process_engine.h"
+#include "backends/tcp/control_plane.h"
+#include "backends/tcp/rendezvous.h"
+#include "backends/tcp/tcp_transport.h"
+#include "base/error.h"
+#include "base/system.h"
+
+namespace tacit {
+namespace tcp {
+namespace {
+
+constexpr double report_timeout_s = 2, dial_timeout_s = 10;
+
+std::string empty_result(const std::vector<std::string>& /*parts*/) {
+  return "";
+}
+
+// Manages a process's rendezvous, connections and shutdown. Called from the node's thread. Nothing is
+// connected before the rendezvous.
+class TcpBackend final : public ProcessBackend,
+                         public PositionBoard,
+                         private ConnectionProvider,
+                         private AcceptPolicy {
+ public:
+  explicit TcpBackend(const JobSettings& settings);
+  ~TcpBackend() override;
+  TcpBackend(const TcpBackend&) = delete;
+  TcpBackend& operator=(const TcpBackend&) = delete;
+
+  int nodes() const override { return static_cast<int>(active_ranks_.size()); }
+  int first_rank() const override { return current_rank(); }
+  std::vector<int> members() const override { return active_ranks_; }
+  std::vector<int> joined_members() const override { return joined_ranks_; }
+  long generation() const override { return generation_; }
+  bool is_joining() const override { return joining_; }
+  bool writes_host_files() const override;
+  std::string process_table() const override {
+    return rendezvous_done_ ? tacit::format_members(members_.members()) : "";
+  }
+  void rendezvous(const std::vector<ConfigEntry>& entries) override;
+  std::string broadcast(const std::string& text) override;
+  Engine& open_engine() override;
+  void close_engine() override;
+  void set_elastic(bool enabled) override;
+  bool tolerates_loss_of(int nodes) const override {
+    return is_elastic() && this->nodes() - nodes >= settings_.min_ranks;
+  }
+  void leave() override { leaving_ = true; }
+  void interrupt(const std::string& reason) override { fail(rank_, reason); }
+  void publish_position(const Position& position) override { members_.publish(position); }
+  Position position_of(int rank) override { return members_.last_report(rank).status.position; }
+
+ private:
+  struct PendingDial;
+
+  void await_ranks();
+  [[noreturn]] void fail_missing_ranks(Coordinator& coordinator);
+  void join();
+
+  // Returns this process's rank among the current members.
+  [[nodiscard]] int current_rank() const {
+    return static_cast<int>(std::find(active_ranks_.begin(), active_ranks_.end(), rank_) -
+                            active_ranks_.begin());
+  }
+  [[nodiscard]] bool is_elastic() const { return elastic_ && settings_.min_ranks > 0; }
+  TcpTransport& begin_epoch();
+  void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) override;
+  std::string change_membership(std::unique_ptr<NodeProgram> program) override;
+  [[nodiscard]] std::string apply_membership_change();
+  [[nodiscard]] FailurePolicy failure_policy() const {
+    return {settings_.heartbeat_timeout_s, settings_.timeout_s, settings_.min_ranks};
+  }
+  void dial_member(int global_rank, ConnectionKind purpose, std::function<void(DialResult)> done);
+  void advertise() {
+    if (is_elastic()) rendezvous_.start_advertising([this] { return control_plane_.coordinator_rank(); });
+  }
+  void check_links();
+  void destroy_transport();
+  void report_own_failure(const std::exception& error);
+
+  // ConnectionProvider and AcceptPolicy. All but fail() run on the event loop thread.
+  void dial(int peer, int index) override;
+  void try_dial(const std::shared_ptr<PendingDial>& pending);
+  void fail(int failed_rank, const std::string& message) override;
+  [[nodiscard]] Hello hello() const override;
+  [[nodiscard]] bool accepts(const Hello& client) override;
+  void on_connected(AuthenticatedPeer peer) override;
+
+  const JobSettings settings_;
+  const int rank_ = settings_.identity.rank, size_ = settings_.identity.size;
+  const Secret secret_;
+  Membership members_;
+  EventLoop loop_;
+  bool rendezvous_done_ = false, joining_ = false, leaving_ = false;
+  std::vector<int> active_ranks_;  // global ranks of the current members
+  std::vector<int> joined_ranks_;
+  std::uint32_t epoch_ = 0, generation_ = 1;
+  bool elastic_ = false;
+  // The members below are accessed on the event loop thread.
+  Hello hello_;
+  std::unique_ptr<TcpTransport> transport_;
+  Timer link_check_timer_;
+  Rendezvous rendezvous_;
+  ControlPlane control_plane_;
+  std::optional<ProcessEngine> engine_;  // used on the caller's thread
+};
+
+TcpBackend::TcpBackend(const JobSettings& settings)
+    : settings_(settings),
+      secret_(secret_or_local(settings.environment)),
+      members_(settings.identity.rank, settings.identity.size, [this] { poll(); }),
+      loop_([this](const std::string& message) { fail(rank_, "I/O thread: " + message); }),
+      rendezvous_(settings_, secret_, loop_, members_, *this),
+      control_plane_(loop_, members_, failure_policy(),
+                     [this](int global_rank, ConnectionKind purpose, auto done) {
+                       dial_member(global_rank, purpose, std::move(done));
+                     }) {
+  active_ranks_.resize(static_cast<std::size_t>(size_));
+  std::iota(active_ranks_.begin(), active_ranks_.end(), 0);
+  hello_.rank = static_cast<std::uint32_t>(rank_);
+  hello_.size = static_cast<std::uint32_t>(size_);
+  hello_.pid = static_cast<std::uint64_t>(rendezvous_.self().pid);
+  hello_.incarnation = rendezvous_.self().incarnation;
+  hello_.host = rendezvous_.self().host;
+  hello_.job = sha256(settings.identity.job);
+  // A killed predecessor may still be considered alive, so probe longer if the launcher reports a restart. If
+  // no job is found, all ranks start from scratch.
+  constexpr double probe_s = 2, restart_probe_s = 5;
+  const bool should_probe =
+      settings.min_ranks > 0 && (settings.restarted || !settings.environment("TACIT_LAUNCH"));
+  joining_ = should_probe && rendezvous_.find_running_job(settings.restarted ? restart_probe_s : probe_s);
+  // a joining rank comes last
+  if (joining_)
+    std::rotate(active_ranks_.begin() + rank_, active_ranks_.begin() + rank_ + 1, active_ranks_.end());
+}
+
+TcpBackend::~TcpBackend() {
+  if (ControlEndpoint* const control = control_plane_.control()) control->leave();
+  loop_.stop();
+}
+
+void TcpBackend::rendezvous(const std::vector<ConfigEntry>& entries) {
+  if (joining_ && rendezvous_done_) return;
+  std::vector<ConfigEntry> config = entries;
+  config.push_back({"streams", fmt::format("{}", settings_.streams)});
+  config.push_back({"min_ranks", fmt::format("{}", settings_.min_ranks)});
+  loop_.run([&] { hello_.config_hash = sha256(pack(RankInfo{{}, 0, config})); });
+  if (control_plane_.control() == nullptr) {
+    members_.set_member(rank_, rendezvous_.self(), rendezvous_.endpoint().port);
+    rank_ == 0 && !joining_ ? await_ranks() : join();
+  }
+  const RankInfo local{rendezvous_.self(), static_cast<std::uint16_t>(rendezvous_.endpoint().port), config,
+                       rank_};
+  const std::string all =
+      control_plane_.control()->run_round(RoundKind::rendezvous, pack(local), combine_rank_infos);
+  if (joining_) {
+    loop_.run([&] { hello_.config_hash = sha256(pack(RankInfo{{}, 0, members_.join_response().config})); });
+  } else {
+    for (const RankInfo& info :
+         rendezvous_done_ ? std::vector<RankInfo>() : unpack<std::vector<RankInfo>>(all))
+      members_.set_member(info);
+    members_.set_config(config);
+  }
+  rendezvous_done_ = true;
+}
+
+// On rank 0, waits for all other ranks to connect.
+void TcpBackend::await_ranks() {
+  Coordinator* coordinator = nullptr;
+  loop_.run([&] { coordinator = &control_plane_.lead(); });
+  rendezvous_.open();
+  const double until_s = monotonic_seconds() + settings_.start_timeout_s;
+  while (!coordinator->wait_for_ranks(std::min(1.0, until_s - monotonic_seconds()))) {
+    if (monotonic_seconds() >= until_s) fail_missing_ranks(*coordinator);
+    rendezvous_.check_not_running();
+  }
+}
+
+void TcpBackend::fail_missing_ranks(Coordinator& coordinator) {
+  loop_.run([&] {
+    const std::vector<int> missing = coordinator.missing();
+    std::string connected;
+    for (int other = 1; other < size_; ++other) {
+      if (!std::binary_search(missing.begin(), missing.end(), other))
+        connected += ", " + members_.describe_rank(other);
+    }
+    const std::string rejections = rendezvous_.rejection_summary();
+    coordinator.fail_job(
+        fmt::format("{} timed out after {:.3g} s at {}, port {}, waiting for {} of {}{}{}{}. Check that they "
+                    "are running and use the same master, port and number of processes",
+                    members_.describe_rank(0), settings_.start_timeout_s, rendezvous_.endpoint().address,
+                    rendezvous_.endpoint().port, name_of(missing), size_,
+                    connected.empty() ? "; no rank connected" : "; connected: " + connected.substr(2),
+                    rejections.empty() ? "" : "; rejected connections: ", rejections),
+        ErrorKind::timeout);
+  });
+  throw Error(*members_.failure(), members_.failure_kind());
+}
+
+// Connects to the coordinator. Every rank also listens for connections from higher ranks.
+void TcpBackend::join() {
+  DialResult result = joining_ ? rendezvous_.connect_to_coordinator() : rendezvous_.connect_to_master();
+  loop_.run([&] {
+    const auto coordinator = static_cast<int>(result.hello.rank);
+    members_.set_member(coordinator, {result.hello.host, "", "", static_cast<long>(result.hello.pid),
+                                      result.hello.incarnation});
+    control_plane_.follow(std::move(result), joining_);
+  });
+}
+
+// This function and hello() run on the event loop thread.
+
+void TcpBackend::dial_member(int global_rank, ConnectionKind purpose, std::function<void(DialResult)> done) {
+  Hello local = hello_;
+  local.purpose = purpose;
+  local.epoch = members_.generation().number;
+  const Target target{members_.member(global_rank).address, members_.port(global_rank), global_rank,
+                      std::min(settings_.heartbeat_timeout_s, dial_timeout_s)};
+  rendezvous_.dial(target, local, std::move(done));
+}
+
+Hello TcpBackend::hello() const {
+  Hello local = hello_;
+  if (rendezvous_.is_probing()) local.purpose = ConnectionKind::probe;
+  if (!is_elastic()) return local;
+  const int coordinator = control_plane_.coordinator_rank();
+  local.purpose = ConnectionKind::join;
+  local.epoch = members_.started_generation().number;
+  local.coordinator = coordinator == rank_
+                          ? rendezvous_.endpoint()
+                          : Endpoint{members_.member(coordinator).address, members_.port(coordinator)};
+  return local;
+}
+
+// A process started by hand has no local rank, so host names decide after the rendezvous.
+bool TcpBackend::writes_host_files() const {
+  const bool all_present = std::ssize(active_ranks_) == size_;
+  if ((settings_.identity.launcher != "flags" && all_present) || !rendezvous_done_)
+    return settings_.identity.local_rank == 0;
+  const auto same = [&](int rank) { return members_.member(rank).host == rendezvous_.self().host; };
+  return *std::find_if(active_ranks_.begin(), active_ranks_.end(), same) == rank_;
+}
+
+std::string TcpBackend::broadcast(const std::string& text) {
+  if (!rendezvous_done_) rendezvous({});
+  if (joining_) return members_.join_response().last_broadcast;
+  const auto first = [](const std::vector<std::string>& parts) { return parts.front(); };
+  std::string result =
+      control_plane_.control()->run_round(RoundKind::broadcast, current_rank() == 0 ? text : "", first);
+  members_.set_broadcast(result);
+  return result;
+}
+
+// Creates the transport for one epoch and waits for all ranks to do the same.
+TcpTransport& TcpBackend::begin_epoch() {
+  loop_.run([&] {
+    TransportOptions settings;
+    settings.streams = settings_.streams;
+    settings.epoch = hello_.epoch = ++epoch_;
+    settings.members = active_ranks_;
+    settings.rank = current_rank();
+    ConnectionProvider& provider = *this;
+    transport_ = std::make_unique<TcpTransport>(loop_, members_, provider, settings);
+    check_links();
+  });
+  members_.on_failure([this] { transport_->wake(); });
+  control_plane_.control()->run_round(RoundKind::begin, "", empty_result);
+  return *transport_;
+}
+
+// Heartbeats pass through the coordinator, so they cannot detect a broken link between two other ranks.
+void TcpBackend::check_links() {
+  if (!transport_) return;
+  const double interval_s = settings_.heartbeat_timeout_s / TcpTransport::max_stalled_checks;
+  transport_->check_links(interval_s);
+  link_check_timer_ = loop_.after(interval_s, [this] { check_links(); });
+}
+
+Engine& TcpBackend::open_engine() {
+  if (!rendezvous_done_) rendezvous({});
+  TcpTransport& transport = begin_epoch();
+  return engine_.emplace(
+      transport, RankContext{current_rank(), nodes(), settings_.timeout_s, std::chrono::steady_clock::now(),
+                             is_elastic(), [this] { poll(); }});
+}
+
+// The engine lives until all ranks have finished, because its buffers may still be in transit.
+void TcpBackend::close_engine() {
+  Status status;
+  status.activity = ProcessActivity::finishing;
+  status.since = status.now = engine_->now();
+  transport_->publish(status);
+  transport_->close();
+  if (leaving_) {
+    // The departure is announced on the control plane and must not overtake this rank's last average.
+    const double until_s = monotonic_seconds() + settings_.heartbeat_timeout_s;
+    while (!transport_->all_acknowledged() && monotonic_seconds() < until_s)
+      std::this_thread::sleep_for(std::chrono::milliseconds(5));
+  } else {
+    control_plane_.control()->run_round(RoundKind::finish, "", empty_result);
+  }
+  engine_.reset();
+  destroy_transport();
+}
+
+void TcpBackend::fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::exception& error) {
+  engine_.reset();
+  if (rendezvous_done_) report_own_failure(error);
+  destroy_transport();
+}
+
+std::string TcpBackend::change_membership(std::unique_ptr<NodeProgram> program) {
+  try {
+    if (program) {
+      transport_->attach(nullptr);
+      program->save_for_resync();
+    }
+  } catch (const std::exception& error) {
+    fail_engine(std::move(program), error);
+    throw;
+  }
+  program = nullptr;
+  engine_.reset();
+  std::string reason = apply_membership_change();
+  destroy_transport();
+  return reason;
+}
+
+void TcpBackend::set_elastic(bool enabled) {
+  joining_ = joining_ && enabled;  // this rank is now a regular member
+  loop_.run([&] {
+    elastic_ = enabled;
+    control_plane_.set_elastic(enabled);
+    if (!enabled) return rendezvous_.stop_advertising();
+    advertise();
+  });
+}
+
+// Adopts the new membership and returns the reason for the change.
+std::string TcpBackend::apply_membership_change() {
+  const Generation next = members_.take_change();
+  active_ranks_ = next.members;
+  joined_ranks_.clear();
+  for (const RankInfo& info : next.joined) joined_ranks_.push_back(info.rank);
+  generation_ = next.number;
+  epoch_ = epoch_base(next.number);
+  control_plane_.control()->begin_generation(next.number);
+  loop_.run([this] { advertise(); });  // the rank that was listening may have failed and be restarting
+  return next.reason;
+}
+
+// Destroys the transport, which stops its connection attempts and callbacks.
+void TcpBackend::destroy_transport() {
+  members_.on_failure(nullptr);
+  loop_.run([&] { transport_ = nullptr; });
+}
+
+// Reports this rank's own failure and waits briefly for it to be broadcast.
+void TcpBackend::report_own_failure(const std::exception& error) {
+  if (members_.failure()) return;
+  control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
+  members_.fails_within(report_timeout_s);
+}
+
+void TcpBackend::fail(int failed_rank, const std::string& message) {
+  loop_.post([this, failed_rank, message] {
+    if (control_plane_.control() != nullptr)
+      control_plane_.control()->fail(failed_rank, message, hello_.epoch);
+  });
+}
+
+bool TcpBackend::accepts(const Hello& client) {
+  if (client.purpose != ConnectionKind::data)
+    return control_plane_.control() == nullptr ? client.purpose == ConnectionKind::probe
+                                               : control_plane_.is_coordinator() || is_elastic();
+  return transport_ && client.epoch == hello_.epoch && client.config_hash == hello_.config_hash &&
+         transport_->accepts_from(static_cast<int>(client.rank)) && client.index < settings_.streams;
+}
+
+void TcpBackend::on_connected(AuthenticatedPeer peer) {
+  const Hello& client = peer.hello;
+  if (client.purpose != ConnectionKind::data) {
+    rendezvous_.record_client(client);
+    return client.purpose == ConnectionKind::probe ? void() : control_plane_.accept(std::move(peer));
+  }
+  if (transport_)
+    transport_->adopt(static_cast<int>(peer.hello.rank), peer.hello.index, std::move(peer.stream));
+}
+
+// A data connection that is being established.
+struct TcpBackend::PendingDial {
+  Hello local;
+  int peer;
+  double until_s = monotonic_seconds() + dial_timeout_s;
+  Timer retry_timer = nullptr;
+  int attempts = 0;
+};
+
+void TcpBackend::dial(int peer, int index) {
+  Hello local = hello_;
+  local.purpose = ConnectionKind::data;
+  local.index = static_cast<std::uint16_t>(index);
+  try_dial(std::make_shared<PendingDial>(PendingDial{local, peer}));
+}
+
+// Retries for a while: heartbeats would reveal a dead peer, so its listener may just be overloaded.
+void TcpBackend::try_dial(const std::shared_ptr<PendingDial>& pending) {
+  const auto is_stale = [this, pending] { return !transport_ || pending->local.epoch != hello_.epoch; };
+  if (is_stale()) return;
+  const Target target{members_.member(pending->peer).address, members_.port(pending->peer), pending->peer,
+                      std::max(1.0, pending->until_s - monotonic_seconds())};
+  rendezvous_.dial(target, pending->local, [this, pending, is_stale](DialResult result) {
+    if (is_stale()) return;
+    if (result.stream)
+      return transport_->adopt(pending->peer, pending->local.index, std::move(result.stream));
+    if (result.permanent || monotonic_seconds() > pending->until_s) {
+      return fail(pending->peer, "cannot connect to it: " + result.error);
+    }
+    pending->retry_timer =
+        loop_.after(backoff_s(++pending->attempts, rank_), [this, pending] { try_dial(pending); });
+  });
+}
+
+}  // namespace
+
+std::unique_ptr<Backend> make_backend(const JobSettings& settings) {
+  if (settings.identity.size == 1) return make_single_node_backend();
+  return std::make_unique<TcpBackend>(settings);
+}
+
+}  // namespace tcp
+
+namespace backend {
+
+std::unique_ptr<Backend> make_tcp(Args& args) {
+  return tcp::make_backend(tcp::parse_job_settings(args));
+}
+
+}  // namespace backend
+}  // namespace tacit

@@ -1,0 +1,195 @@
+#include "base/args.h"
+
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <cmath>
+
+#include "base/error.h"
+
+namespace tacit {
+namespace {
+
+std::optional<double> as_number(const Value& value) {
+  if (const auto* integer = std::get_if<std::int64_t>(&value)) return static_cast<double>(*integer);
+  if (const auto* real = std::get_if<double>(&value)) return *real;
+  return std::nullopt;
+}
+
+double placeholder_value(Range range) {
+  if (!std::isfinite(range.low)) return std::isfinite(range.high) ? std::min(1.0, range.high) : 1.0;
+  return range.low_open ? range.low + (std::isfinite(range.high) ? (range.high - range.low) / 2 : 1.0)
+                        : range.low;
+}
+
+std::string print_list(const std::vector<double>& values) {
+  return "[" + fmt::format("{}", fmt::join(values, ", ")) + "]";
+}
+
+}  // namespace
+
+bool Range::contains(double value) const {
+  const bool low_ok = low_open ? value > low : value >= low;
+  const bool high_ok = high_open ? value < high : value <= high;
+  return low_ok && high_ok;
+}
+
+std::string Range::to_string() const {
+  if (!std::isfinite(high)) return fmt::format("{} {}", low_open ? "greater than" : "at least", low);
+  if (!std::isfinite(low)) return fmt::format("{} {}", high_open ? "less than" : "at most", high);
+  return fmt::format("in {}{}, {}{}", low_open ? '(' : '[', low, high, high_open ? ')' : ']');
+}
+
+Args::Args(const Spec& spec) : owner_(spec.name), remaining_(spec.args) {
+  bool named = false;
+  for (const Argument& arg : remaining_) {
+    if (arg.name.empty() && named) {
+      fail("{}: positional argument {} follows a keyword argument; pass it by name", print(spec),
+           print(arg.value));
+    }
+    named = named || !arg.name.empty();
+  }
+}
+
+Args Args::for_introspection(std::string owner) {
+  Args args;
+  args.owner_ = std::move(owner);
+  args.introspecting_ = true;
+  return args;
+}
+
+void Args::fail_invalid(const std::string& name, const std::string& constraint,
+                        const std::string& actual) const {
+  fail("{}: {} must be {}, got {}", owner_, name, constraint, actual);
+}
+
+std::optional<Value> Args::take(const std::string& name, Parameter parameter) {
+  parameters_.push_back(std::move(parameter));
+  const std::size_t position = next_position_++;
+  // Positional arguments precede keyword arguments and are consumed in order, so the next one is at the
+  // front.
+  auto found = !remaining_.empty() && remaining_.front().name.empty()
+                   ? remaining_.begin()
+                   : std::find_if(remaining_.begin(), remaining_.end(),
+                                  [&](const Argument& arg) { return arg.name == name; });
+  if (found == remaining_.end()) return std::nullopt;
+  Value value = std::move(found->value);
+  remaining_.erase(found);
+  if (std::any_of(remaining_.begin(), remaining_.end(),
+                  [&](const Argument& arg) { return arg.name == name; })) {
+    fail("{}: {} (parameter {}) is given twice", owner_, name, position + 1);
+  }
+  return value;
+}
+
+double Args::check_range(const std::string& name, double value, Range range) const {
+  if (!range.contains(value)) fail_invalid(name, range.to_string(), fmt::format("{}", value));
+  return value;
+}
+
+void Args::require(const std::string& name, bool has_default) const {
+  if (has_default || introspecting_) return;
+  const std::string& help = parameters_.back().help;
+  fail("{}: missing required argument {} ({}); write {}({}=...)", owner_, name, help, owner_, name);
+}
+
+double Args::number(const std::string& name, std::optional<double> default_value, const std::string& help,
+                    Range range) {
+  const auto actual =
+      take(name, {name, "number", default_value ? fmt::format("{}", *default_value) : "", help});
+  if (!actual) {
+    require(name, default_value.has_value());
+    return default_value.value_or(placeholder_value(range));
+  }
+  const auto value = as_number(*actual);
+  if (!value) fail_invalid(name, "a number", print(*actual));
+  return check_range(name, *value, range);
+}
+
+long Args::integer(const std::string& name, std::optional<long> default_value, const std::string& help,
+                   Range range) {
+  const auto actual =
+      take(name, {name, "integer", default_value ? fmt::format("{}", *default_value) : "", help});
+  if (!actual) {
+    require(name, default_value.has_value());
+    return default_value.value_or(static_cast<long>(std::ceil(placeholder_value(range))));
+  }
+  const auto value = as_number(*actual);
+  if (!value || *value != std::floor(*value) || std::abs(*value) > 0x1p53) {
+    fail_invalid(name, "an integer", print(*actual));
+  }
+  return static_cast<long>(check_range(name, *value, range));
+}
+
+bool Args::flag(const std::string& name, bool default_value, const std::string& help) {
+  const auto actual = take(name, {name, "true or false", default_value ? "true" : "false", help});
+  if (!actual) return default_value;
+  if (const auto* value = std::get_if<bool>(&*actual)) return *value;
+  fail_invalid(name, "true or false", print(*actual));
+}
+
+std::string Args::text(const std::string& name, const std::optional<std::string>& default_value,
+                       const std::string& help) {
+  const auto actual = take(name, {name, "string", default_value.value_or(""), help});
+  if (!actual) {
+    require(name, default_value.has_value());
+    return default_value.value_or("");
+  }
+  if (const auto* value = std::get_if<std::string>(&*actual)) return *value;
+  if (const auto* word = std::get_if<Spec>(&*actual); word && word->args.empty()) return word->name;
+  fail_invalid(name, "a string", print(*actual));
+}
+
+std::string Args::choice(const std::string& name, const std::vector<std::string>& choices,
+                         const std::string& help) {
+  std::string value = text(name, choices.front(), fmt::format("{} ({})", help, fmt::join(choices, " | ")));
+  if (std::find(choices.begin(), choices.end(), value) == choices.end()) {
+    fail("{}: '{}' is not a valid value for {}{}", owner_, value, name, suggestion(value, choices));
+  }
+  return value;
+}
+
+std::vector<double> Args::number_list(const std::string& name,
+                                      const std::optional<std::vector<double>>& default_value,
+                                      const std::string& help, Range range) {
+  const auto actual =
+      take(name, {name, "list of numbers", default_value ? print_list(*default_value) : "", help});
+  if (!actual) {
+    require(name, default_value.has_value());
+    return default_value.value_or(std::vector<double>{placeholder_value(range)});
+  }
+  const auto* list = std::get_if<List>(&*actual);
+  if (!list) fail_invalid(name, "a list like [1, 2]", print(*actual));
+  std::vector<double> values;
+  for (const Value& item : *list) {
+    const auto value = as_number(item);
+    if (!value) fail_invalid(name, "a list of numbers", print(*actual));
+    values.push_back(check_range(name, *value, range));
+  }
+  return values;
+}
+
+Spec Args::policy(const std::string& name, const std::optional<std::string>& default_value,
+                  const std::string& help) {
+  const auto actual = take(name, {name, "policy", default_value.value_or(""), help});
+  if (!actual) {
+    require(name, default_value.has_value());
+    return parse_spec(default_value.value_or("none"));
+  }
+  if (const auto* value = std::get_if<Spec>(&*actual)) return *value;
+  fail_invalid(name, "a policy like every(6)", print(*actual));
+}
+
+void Args::reject_unused() const {
+  if (remaining_.empty() || introspecting_) return;
+  const Argument& extra = remaining_.front();
+  if (extra.name.empty()) {
+    fail("{}: unexpected argument {} (takes at most {})", owner_, print(extra.value), parameters_.size());
+  }
+  std::vector<std::string> known;
+  for (const Parameter& parameter : parameters_) known.push_back(parameter.name);
+  if (known.empty()) fail("{}: takes no parameters, got {}", owner_, extra.name);
+  fail("{}: unknown parameter '{}'{}", owner_, extra.name, suggestion(extra.name, known));
+}
+
+}  // namespace tacit

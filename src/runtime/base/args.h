@@ -1,0 +1,98 @@
+// Argument parsing for spec strings. The same calls record the parameters shown by `tacit list`.
+#pragma once
+
+#include <limits>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/spec.h"
+
+namespace tacit {
+
+// The interval of values that a parameter accepts.
+struct Range {
+  double low = -std::numeric_limits<double>::infinity();
+  double high = std::numeric_limits<double>::infinity();
+  bool low_open = false;
+  bool high_open = false;
+
+  [[nodiscard]] bool contains(double value) const;
+  [[nodiscard]] std::string to_string() const;  // "in (0, 1]", "at least 1"
+};
+
+constexpr Range at_least(double low) {
+  return {.low = low};
+}
+constexpr Range greater_than(double low) {
+  return {.low = low, .low_open = true};
+}
+constexpr Range between(double low, double high) {
+  return {.low = low, .high = high};
+}  // [low, high]
+constexpr Range positive_fraction() {
+  return {.low = 0, .high = 1, .low_open = true};
+}  // (0, 1]
+constexpr Range proper_fraction() {
+  return {.low = 0, .high = 1, .high_open = true};
+}  // [0, 1)
+
+// The documentation of a parameter. An empty `default_value` marks it as required.
+struct Parameter {
+  std::string name, type, default_value, help;
+};
+
+// Passed in place of a default value to make a parameter required.
+inline constexpr std::nullopt_t required = std::nullopt;
+
+// The arguments of a spec. Each accessor finds its argument by name or position, validates it and consumes
+// it. Errors report the owner, the parameter, the constraint and the offending value.
+class Args {
+ public:
+  explicit Args(const Spec& spec);
+  // Returns an Args that only records parameters. Required ones evaluate to a small valid value.
+  static Args for_introspection(std::string owner);
+
+  double number(const std::string& name, std::optional<double> default_value, const std::string& help,
+                Range range = {});
+  long integer(const std::string& name, std::optional<long> default_value, const std::string& help,
+               Range range = {});
+  // Reads an integer in [1, max_value].
+  std::size_t size(const std::string& name, long default_value, const std::string& help,
+                   double max_value = 1e6) {
+    return static_cast<std::size_t>(integer(name, default_value, help, {1, max_value}));
+  }
+  bool flag(const std::string& name, bool default_value, const std::string& help);
+  std::string text(const std::string& name, const std::optional<std::string>& default_value,
+                   const std::string& help);
+  // Reads one of `choices`. The first is the default.
+  std::string choice(const std::string& name, const std::vector<std::string>& choices,
+                     const std::string& help);
+  std::vector<double> number_list(const std::string& name,
+                                  const std::optional<std::vector<double>>& default_value,
+                                  const std::string& help, Range range = {});
+  Spec policy(const std::string& name, const std::optional<std::string>& default_value,
+              const std::string& help);
+
+  void reject_unused() const;
+
+  [[nodiscard]] const std::string& owner() const { return owner_; }
+  [[nodiscard]] bool is_introspecting() const { return introspecting_; }
+  [[nodiscard]] const std::vector<Parameter>& parameters() const { return parameters_; }
+
+ private:
+  Args() = default;
+  std::optional<Value> take(const std::string& name, Parameter parameter);
+  [[noreturn]] void fail_invalid(const std::string& name, const std::string& constraint,
+                                 const std::string& actual) const;
+  double check_range(const std::string& name, double value, Range range) const;
+  void require(const std::string& name, bool has_default) const;
+
+  std::string owner_;
+  std::vector<Argument> remaining_;
+  std::size_t next_position_ = 0;
+  bool introspecting_ = false;
+  std::vector<Parameter> parameters_;
+};
+
+}  // namespace tacit

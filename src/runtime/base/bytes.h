@@ -1,0 +1,29 @@
+// Unaligned little-endian loads and stores for messages and files.
+#pragma once
+
+#include <bit>
+#include <cassert>
+#include <cstddef>
+#include <cstring>
+#include <span>
+
+namespace tacit {
+
+static_assert(std::endian::native == std::endian::little,
+              "message and file formats require a little-endian host");
+
+template <class T>
+T load_value(std::span<const std::byte> bytes, std::size_t offset) {
+  assert(offset + sizeof(T) <= bytes.size());
+  T value;
+  std::memcpy(&value, bytes.data() + offset, sizeof value);
+  return value;
+}
+
+template <class T>
+void store_value(T value, std::span<std::byte> bytes, std::size_t offset) {
+  assert(offset + sizeof value <= bytes.size());
+  std::memcpy(bytes.data() + offset, &value, sizeof value);
+}
+
+}  // namespace tacit

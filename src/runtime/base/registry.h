@@ -1,0 +1,75 @@
+// Registries of the components that a recipe can select by name.
+#pragma once
+
+#include <concepts>
+#include <memory>
+#include <span>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/args.h"
+#include "base/error.h"
+
+namespace tacit {
+
+// A registry entry. `make` reads the parameters and constructs the component. It is also called to list the
+// parameters, so it must not open files.
+template <class T>
+struct RegistryEntry {
+  std::string_view name;
+  std::string_view help;
+  std::unique_ptr<T> (*make)(Args&);
+};
+
+// The factory for a type that is constructible from Args or default-constructible.
+template <class Derived, class T = Derived>
+std::unique_ptr<T> make(Args& args) {
+  if constexpr (std::constructible_from<Derived, Args&>) {
+    return std::make_unique<Derived>(args);
+  } else {
+    return std::make_unique<Derived>();
+  }
+}
+
+template <class T>
+class Registry {
+ public:
+  constexpr Registry(std::string_view kind, std::span<const RegistryEntry<T>> items)
+      : kind_(kind), items_(items) {}
+
+  // Constructs the component that `spec` names. Throws Error, suggesting the closest name or parameter.
+  [[nodiscard]] std::unique_ptr<T> make(const Spec& spec) const {
+    for (const RegistryEntry<T>& item : items_) {
+      if (item.name != spec.name) continue;
+      Args args(spec);
+      auto component = item.make(args);
+      args.reject_unused();
+      return component;
+    }
+    fail("unknown {} '{}'{}", kind_, spec.name, suggestion(spec.name, names()));
+  }
+  [[nodiscard]] std::unique_ptr<T> make(std::string_view text) const { return make(parse_spec(text)); }
+
+  [[nodiscard]] std::vector<std::string> names() const {
+    std::vector<std::string> result;
+    for (const RegistryEntry<T>& item : items_) result.emplace_back(item.name);
+    return result;
+  }
+
+  // Returns the parameters of `item` in positional order.
+  [[nodiscard]] static std::vector<Parameter> parameters(const RegistryEntry<T>& item) {
+    Args args = Args::for_introspection(std::string(item.name));
+    (void)item.make(args);
+    return args.parameters();
+  }
+
+  [[nodiscard]] std::string_view kind() const { return kind_; }
+  [[nodiscard]] std::span<const RegistryEntry<T>> items() const { return items_; }
+
+ private:
+  std::string_view kind_;
+  std::span<const RegistryEntry<T>> items_;
+};
+
+}  // namespace tacit

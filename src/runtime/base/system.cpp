@@ -1,0 +1,50 @@
+#include "base/system.h"
+
+#include <fmt/format.h>
+#include <sys/mman.h>
+#include <sys/random.h>
+#include <unistd.h>
+
+#include <cerrno>
+#include <fstream>
+#include <iterator>
+#include <new>
+
+#include "base/error.h"
+
+namespace tacit {
+
+Memory allocate(std::size_t bytes) {
+  constexpr std::size_t cache_line = 64, huge_page = std::size_t{2} << 20;
+  const std::size_t alignment = bytes < huge_page ? cache_line : huge_page;
+  const std::size_t padded = (std::max<std::size_t>(bytes, 1) + alignment - 1) / alignment * alignment;
+  Memory memory(static_cast<std::byte*>(std::aligned_alloc(alignment, padded)));
+  if (!memory) throw std::bad_alloc();
+  if (alignment == huge_page) (void)madvise(memory.get(), padded, MADV_HUGEPAGE);
+  return memory;
+}
+
+std::optional<std::string> try_read_file(const std::filesystem::path& path) {
+  std::ifstream file(path, std::ios::binary);
+  if (!file) return std::nullopt;
+  if (std::filesystem::is_directory(path)) return errno = EISDIR, std::nullopt;
+  return std::string(std::istreambuf_iterator<char>(file), {});
+}
+
+std::string host_name() {
+  char name[256] = {};
+  return gethostname(name, sizeof name - 1) == 0 ? name : "localhost";
+}
+
+std::string random_hex(std::size_t bytes) {
+  std::string digits;
+  while (digits.size() < 2 * bytes) {
+    unsigned char byte = 0;
+    if (getrandom(&byte, 1, 0) != 1)
+      fail("cannot read from the system's random number generator (getrandom failed)");
+    digits += fmt::format("{:02x}", byte);
+  }
+  return digits;
+}
+
+}  // namespace tacit

@@ -1,0 +1,43 @@
+// Operating system services: memory, files, time and entropy.
+#pragma once
+
+#include <algorithm>
+#include <chrono>
+#include <cstdint>
+#include <cstdlib>
+#include <filesystem>
+#include <memory>
+#include <optional>
+#include <string>
+
+namespace tacit {
+
+struct FreeMemory {
+  void operator()(std::byte* memory) const { std::free(memory); }  // NOLINT(cppcoreguidelines-no-malloc)
+};
+using Memory = std::unique_ptr<std::byte, FreeMemory>;
+// Allocates uninitialized, cache-line-aligned memory. Blocks of 2 MiB or more use huge pages where available,
+// which reduces TLB misses on random reads.
+Memory allocate(std::size_t bytes);
+
+// Returns the contents of a file, or nullopt with `errno` set if it cannot be read.
+std::optional<std::string> try_read_file(const std::filesystem::path& path);
+
+std::string host_name();
+
+// Returns `bytes` cryptographically secure random bytes as two hex digits each.
+std::string random_hex(std::size_t bytes);
+
+// Converts seconds to a duration, clamped to between 0 and about 30 years so that adding it to a time point
+// cannot overflow.
+constexpr std::chrono::nanoseconds to_duration(double seconds) {
+  constexpr double max_seconds = 1e9, ns_per_second = 1e9;
+  return std::chrono::nanoseconds(
+      static_cast<std::int64_t>(ns_per_second * std::clamp(seconds, 0.0, max_seconds)));
+}
+// Returns the time of a monotonic clock in seconds.
+inline double monotonic_seconds() {
+  return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
+}
+
+}  // namespace tacit

@@ -1,0 +1,44 @@
+// String parsing, quoting and hashing.
+#pragma once
+
+#include <charconv>
+#include <cstdint>
+#include <optional>
+#include <string>
+#include <string_view>
+
+namespace tacit {
+
+// Parses the entire text as a number. Accepts "1e-3" but neither "1 m" nor "+1".
+template <class T>
+std::optional<T> parse_number(std::string_view text) {
+  T value{};
+  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), value);
+  return error == std::errc() && end == text.data() + text.size() ? std::optional(value) : std::nullopt;
+}
+
+// Removes the first line from `text` and returns it without the newline.
+std::string_view take_line(std::string_view& text);
+// Removes leading whitespace and the first word from `line`. Returns the word, or an empty view if there is
+// none.
+std::string_view take_word(std::string_view& line);
+
+// Quotes a word for a POSIX shell if necessary.
+std::string shell_quote(const std::string& word);
+
+struct HostPort {
+  std::string host;
+  std::optional<int> port;
+};
+// Parses HOST, HOST:PORT or [ADDRESS]:PORT. An IPv6 address without a port needs no brackets. Throws Error,
+// prefixed with `context`, if the port is invalid.
+HostPort parse_host_port(const std::string& context, const std::string& text, int min_port = 1);
+
+// Returns the 64-bit FNV-1a hash. Not cryptographically secure.
+constexpr std::uint64_t fnv1a(std::string_view bytes) {
+  std::uint64_t hash = 0xcbf29ce484222325ULL;
+  for (const char c : bytes) hash = (hash ^ static_cast<unsigned char>(c)) * 0x100000001b3ULL;
+  return hash;
+}
+
+}  // namespace tacit

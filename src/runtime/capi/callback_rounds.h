@@ -1,0 +1,76 @@
+// Neighbor exchange and all-reduce over the caller's network.
+#pragma once
+
+#include <memory>
+#include <vector>
+
+#include "backends/arena.h"
+#include "backends/message.h"
+#include "capi/network_callbacks.h"
+#include "kernels/ops.h"
+
+namespace tacit {
+
+class CallbackExchange {
+ public:
+  CallbackExchange(NetworkCallbacks& network, ReceiveBufferPool& inboxes, int tag)
+      : network_(network), inboxes_(inboxes), tag_(tag) {}
+
+  void open(const Exchange& exchange);
+  // Returns the messages, valid until `release`. Compressed payloads are sent only now, after their sizes
+  // have been exchanged.
+  std::span<const Message> wait();
+  void release() { inboxes_.release(inbox_); }
+
+ private:
+  struct Incoming {
+    std::vector<double> header;  // payload size if compressed, then the scalars
+    GrowingBuffer bytes;
+  };
+
+  void exchange_bytes();
+
+  NetworkCallbacks& network_;
+  ReceiveBufferPool& inboxes_;
+  const int tag_;
+  ReceiveBufferPool::Block inbox_;
+  bool encoded_ = false;
+  std::size_t max_bytes_ = 0;
+  std::vector<int> to_, from_;
+  std::vector<std::span<const std::byte>> bytes_;  // for each rank in `to_`
+  std::vector<std::vector<double>> headers_;       // likewise
+  std::vector<Incoming> incoming_;
+  std::vector<Message> messages_;
+};
+
+// Reduce-scatter and all-gather: each member averages one slice in rank order and sends it to the others.
+class CallbackAllReduce {
+ public:
+  CallbackAllReduce(NetworkCallbacks& network, const Ops& ops, ReceiveBufferPool& inboxes, int tag)
+      : network_(network), ops_(ops), inboxes_(inboxes), tag_(tag) {}
+
+  // `posted_s` is the current time on this member's clock.
+  void open(const AllReduceOp& mean, double posted_s);
+  // Completes the buffer and the scalars in place. Returns the latest `posted_s` of all members.
+  double wait();
+
+ private:
+  struct Member {
+    std::vector<double> header;  // weight, `posted_s`, scalars
+    Buffer contribution;         // its contribution to this rank's slice
+  };
+
+  [[nodiscard]] Buffer slice_of(int index) const { return slice(mean_.buffer, index, mean_.group.count); }
+
+  NetworkCallbacks& network_;
+  const Ops& ops_;
+  ReceiveBufferPool& inboxes_;
+  const int tag_;
+  ReceiveBufferPool::Block inbox_;
+  AllReduceOp mean_{};
+  int index_ = 0;                // this rank's index in the group
+  std::vector<Member> members_;  // by index in the group
+  Averager average_;
+};
+
+}  // namespace tacit

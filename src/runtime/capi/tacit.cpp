@@ -1,0 +1,422 @@
+// Implements the C API on top of ExternalLoop.
+#include "tacit/tacit.h"
+
+#include <unistd.h>
+
+#include <cstdlib>
+#include <exception>
+#include <filesystem>
+#include <nlohmann/json.hpp>
+#include <optional>
+#include <string>
+#include <type_traits>
+#include <utility>
+
+#include "base/error.h"
+#include "base/text.h"
+#include "capi/bound_tensors.h"
+#include "capi/callback_backend.h"
+#include "method/adjust.h"
+#include "session/external_loop.h"
+#include "session/host.h"
+#include "session/json.h"
+
+struct tacit_session {
+  std::shared_ptr<tacit::Backend> backend;
+  tacit::LoopSettings settings;
+  tacit::BoundStorage memory;
+  bool interrupted = false;  // the interrupt callback has returned nonzero
+  std::optional<tacit::ExternalLoop> loop;
+  std::string stats;
+  std::int64_t min_ranks = 0;  // 0: as set by the launcher
+  std::optional<double> timeout_s;
+  bool has_network = false;      // the caller has supplied a tacit_network
+  bool optimizer_reset = false;  // by the last step
+  pid_t owner = getpid();        // a forked child inherits the memory, but not the threads or peers
+};
+
+namespace {
+
+using tacit::ErrorKind;
+using tacit::ExternalLoop;
+using tacit::fail;
+
+thread_local std::string last_error;
+
+tacit_status status_of(ErrorKind kind, tacit_status fallback) {
+  switch (kind) {
+    case ErrorKind::invalid_argument: return TACIT_ERROR_INVALID_ARGUMENT;
+    case ErrorKind::call_order: return TACIT_ERROR_CALL_ORDER;
+    case ErrorKind::timeout: return TACIT_ERROR_TIMEOUT;
+    case ErrorKind::peer_lost: return TACIT_ERROR_PEER_LOST;
+    case ErrorKind::interrupted: return TACIT_ERROR_INTERRUPTED;
+    case ErrorKind::io: return TACIT_ERROR_IO;
+    case ErrorKind::callback: return TACIT_ERROR_CALLBACK;
+    case ErrorKind::other: return TACIT_ERROR_OTHER;
+    case ErrorKind::unspecified: break;
+  }
+  return fallback;
+}
+
+// Returns the result of `body`, or TACIT_OK if it has none, and converts exceptions to a status. An Error of
+// unspecified kind becomes `fallback`.
+template <class Body>
+int guarded(tacit_status fallback, const Body& body) {
+  try {
+    if constexpr (std::is_void_v<decltype(body())>) {
+      body();
+      return TACIT_OK;
+    } else {
+      return body();
+    }
+  } catch (const std::exception& error) {
+    last_error = error.what();
+    if (const auto* known = dynamic_cast<const tacit::Error*>(&error))
+      return status_of(known->kind(), fallback);
+    const bool is_io = dynamic_cast<const std::filesystem::filesystem_error*>(&error) != nullptr;
+    return is_io ? TACIT_ERROR_IO : TACIT_ERROR_OTHER;
+  }
+}
+
+// Like `guarded`, for calls that may block. An interrupt aborts the backend, which reports a failed rank.
+template <class Body>
+int interruptible(const tacit_session* session, tacit_status fallback, const Body& body) {
+  const int result = guarded(fallback, body);
+  return result == TACIT_ERROR_PEER_LOST && session->interrupted ? TACIT_ERROR_INTERRUPTED : result;
+}
+
+// Runs `body`, which must precede tacit_start. `name` identifies the call in the error message.
+template <class Body>
+int before_start(tacit_session* session, const char* name, const Body& body) {
+  return interruptible(session, TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    if (session->loop) fail<ErrorKind::call_order>("{}: the session has already been started", name);
+    return body();
+  });
+}
+
+bool is_inherited(const tacit_session* session) {
+  return session->owner != getpid();
+}
+
+// Runs `body` on the loop of a started session.
+template <class Body>
+int with_loop(tacit_session* session, const Body& body, tacit_status fallback = TACIT_ERROR_OTHER) {
+  return interruptible(session, fallback, [&] {
+    if (is_inherited(session))
+      fail<ErrorKind::call_order>("the session belongs to the parent process and cannot be used after fork");
+    if (!session->loop)
+      fail<ErrorKind::call_order>("the session has not been started; call tacit_start first");
+    return body(*session->loop);
+  });
+}
+
+template <class Integer>
+void parse_count(const std::string& key, const std::string& value, Integer& to) {
+  const auto number = tacit::parse_number<Integer>(value);
+  if (!number || *number < 0) fail("{} must be a non-negative integer, got '{}'", key, value);
+  to = *number;
+}
+
+void parse_flag(const std::string& key, const std::string& value, bool& to) {
+  if (value != "0" && value != "1") fail("{} must be 0 or 1, got '{}'", key, value);
+  to = value == "1";
+}
+
+void apply_setting(tacit_session& session, const std::string& key, const std::string& value) {
+  tacit::LoopSettings& settings = session.settings;
+  tacit::RunOptions& options = settings.options;
+  if (key == "backend") return void(settings.backend = value);
+  if (key == "output_dir") return void(options.output_dir = value);
+  if (key == "resume") return void(options.resume = value);
+  if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
+  if (key == "steps") return parse_count(key, value, options.steps);
+  if (key == "log_every") return parse_count(key, value, options.log_every);
+  if (key == "save_every") return parse_count(key, value, options.save_every);
+  if (key == "keep_checkpoints") return parse_count(key, value, options.keep_checkpoints);
+  if (key == "batch_size") return parse_count(key, value, settings.batch_size);
+  if (key == "steps_per_epoch") return parse_count(key, value, settings.steps_per_epoch);
+  if (key == "state_count") return parse_count(key, value, settings.optimizer_states);
+  if (key == "guard") return parse_flag(key, value, settings.guard);
+  if (key == "average_in_backward") return parse_flag(key, value, settings.average_in_backward);
+  if (key == "timeout_s") {
+    const auto seconds = tacit::parse_number<double>(value);
+    if (!seconds) fail("timeout_s must be a number of seconds, got '{}'", value);
+    return void(session.timeout_s = seconds);
+  }
+  tacit::set(settings.recipe, key, value);
+}
+
+tacit::Layout layout_of(const tacit::BoundTensors& tensors) {
+  tacit::Layout layout;
+  for (const tacit::BoundTensor& tensor : tensors) {
+    layout.add(tensor.name, tensor.rows, tensor.columns);
+    layout.tensors.back().is_embedding = tensor.name.find("embed") != std::string::npos;
+  }
+  return layout;
+}
+
+// The backend of the last session that ended successfully. The next session reuses its connections.
+struct IdleBackend {
+  pid_t owner;
+  std::string spec;
+  std::shared_ptr<tacit::Backend> backend;
+};
+
+// A forked child leaks its parent's instance, whose threads do not exist in the child.
+IdleBackend& idle() {
+  static IdleBackend* instance = nullptr;
+  if (instance == nullptr || instance->owner != getpid()) instance = new IdleBackend{getpid(), {}, {}};
+  return *instance;
+}
+
+void keep_idle(const tacit_session& session) {
+  idle().spec = session.settings.backend;
+  idle().backend = session.backend;
+  // The backend must disconnect before OpenSSL's exit handler runs, which this backend may have registered.
+  // Handlers run in reverse order, so register this one again each time.
+  (void)std::atexit([] { idle().backend = nullptr; });
+}
+
+// Returns the rank and size set by the launcher. tacit_start reports an invalid environment.
+tacit::Identity launcher_identity() {
+  try {
+    return tacit::resolve_identity({}, tacit::process_environment(), false);
+  } catch (const std::exception&) {
+    return {};
+  }
+}
+
+void create_backend(tacit_session& session) {
+  std::string& text = session.settings.backend;
+  if (session.has_network) {
+    if (!text.empty()) fail("backend={} cannot be combined with a process group or tacit_network", text);
+    if (session.min_ranks > 0) fail("min_ranks is not supported with a process group or tacit_network");
+    if (session.timeout_s)
+      fail("timeout_s has no effect with a process group; pass `timeout` to init_process_group or new_group");
+    text = "external";
+    return;
+  }
+  if (session.backend) return;  // created by tacit_is_joining
+  if (text.empty()) text = tacit::default_backend();
+  const auto set_parameter = [&](const char* name, tacit::Value value) {
+    tacit::Spec spec = tacit::parse_spec(text);
+    tacit::set_backend_argument(spec, name, std::move(value));
+    text = print(spec);
+  };
+  if (session.min_ranks > 0) set_parameter("min_ranks", tacit::Value(session.min_ranks));
+  if (session.timeout_s) set_parameter("timeout_s", tacit::Value(*session.timeout_s));
+  const auto previous = std::exchange(idle().backend, nullptr);
+  session.backend = previous && idle().spec == text ? previous : tacit::backends().make(text);
+}
+
+void start(tacit_session& session) {
+  constexpr const char* dtypes[] = {"float32", "float64", "float16", "bfloat16"};
+  tacit::LoopSettings& settings = session.settings;
+  const tacit::BoundTensors& parameters = session.memory.tensors(TACIT_PARAMETERS);
+  settings.layout = layout_of(parameters);
+  settings.statistics = layout_of(session.memory.tensors(TACIT_RUNNING_MEANS));
+  settings.config_entries.clear();
+  for (const tacit::BoundTensor& tensor : parameters)
+    settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
+  if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
+  settings.options.endless = true;
+  create_backend(session);
+  session.loop.emplace(settings, *session.backend, session.memory);
+}
+
+}  // namespace
+
+int tacit_abi(void) {
+  return TACIT_ABI;
+}
+
+const char* tacit_version(void) {
+  return TACIT_VERSION;
+}
+
+const char* tacit_last_error(void) {
+  return last_error.c_str();
+}
+
+int tacit_open(const char* method, tacit_session** session) {
+  *session = nullptr;
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    auto created = std::make_unique<tacit_session>();
+    const std::string text = method != nullptr ? method : "auto";
+    const bool is_toml = tacit::is_recipe_text(text);
+    created->settings.method = is_toml ? "recipe" : text;
+    created->settings.recipe = is_toml ? tacit::parse_recipe(text) : tacit::load_recipe(text);
+    created->settings.options.steps = 0;
+    *session = created.release();
+  });
+}
+
+int tacit_set(tacit_session* session, const char* key, const char* value) {
+  return before_start(session, key, [&] { apply_setting(*session, key, value); });
+}
+
+// NOLINTNEXTLINE(readability-function-size): the parameter list is part of the ABI
+int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* tensors, size_t count) {
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] { session->memory.bind(role, index, {tensors, count}); });
+}
+
+int tacit_set_storage(tacit_session* session, const tacit_storage* storage) {
+  return before_start(session, __func__, [&] { session->memory.set_callbacks(*storage); });
+}
+
+int tacit_set_network(tacit_session* session, const tacit_network* network, const tacit_device* device) {
+  return before_start(session, __func__, [&] {
+    session->backend = std::make_shared<tacit::CallbackBackend>(*network, device);
+    session->has_network = true;
+  });
+}
+
+int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user) {
+  return before_start(session, __func__, [&] {
+    session->settings.interrupted = [=] {
+      if (interrupted == nullptr || interrupted(user) == 0) return false;
+      session->interrupted = true;
+      return true;
+    };
+  });
+}
+
+int tacit_is_joining(tacit_session* session) {
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    if (idle().backend || session->has_network) return 0;  // already a member, or unable to join
+    create_backend(*session);
+    return session->backend->is_joining() ? 1 : 0;
+  });
+}
+
+int tacit_start(tacit_session* session) {
+  return before_start(session, __func__, [&] { start(*session); });
+}
+
+int tacit_rank(const tacit_session* session) {
+  return session->loop ? session->loop->rank() : launcher_identity().rank;
+}
+
+int tacit_size(const tacit_session* session) {
+  return session->loop ? session->loop->size() : launcher_identity().size;
+}
+
+int tacit_generation(const tacit_session* session) {
+  return session->loop ? static_cast<int>(session->loop->generation()) : 1;
+}
+
+int tacit_get_gradient_mode(const tacit_session* session) {
+  if (!session->loop || !session->loop->wants_gradients()) return TACIT_GRADIENT_MODE_UNUSED;
+  if (session->loop->averages_gradients()) return TACIT_GRADIENT_MODE_EXPLICIT;
+  return session->loop->shares_gradients_only() ? TACIT_GRADIENT_MODE_ONLY : TACIT_GRADIENT_MODE_MIXED;
+}
+
+int tacit_optimizer_state_count(const tacit_session* session) {
+  return session->loop ? session->loop->wants_state() : 0;
+}
+
+int tacit_uses_loss(const tacit_session* session) {
+  return session->loop && session->loop->wants_loss() ? 1 : 0;
+}
+
+int tacit_step_flags(const tacit_session* session) {
+  if (!session->loop) return 0;
+  return (session->loop->has_new_gradients() ? TACIT_STEP_NEW_GRADIENTS : 0) |
+         (session->loop->was_restored() ? TACIT_STEP_RESTORED : 0) |
+         (session->loop->all_finite() ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
+         (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0);
+}
+
+int tacit_stats(tacit_session* session, const char** json) {
+  *json = nullptr;
+  return with_loop(session, [&](ExternalLoop& loop) {
+    const tacit::Summary summary = loop.summary();
+    auto document = tacit::to_json_value(summary);
+    document["warnings"] = summary.info.warnings;
+    session->stats = tacit::dump_json(document);
+    *json = session->stats.c_str();
+  });
+}
+
+int tacit_warning_count(const tacit_session* session) {
+  return session->loop ? static_cast<int>(session->loop->num_warnings()) : 0;
+}
+
+int tacit_begin_step(tacit_session* session, double loss, double lr, int valid) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    session->optimizer_reset = false;
+    return loop.begin_step({lr, loss, valid != 0}) ? TACIT_UPDATE_APPLY : TACIT_UPDATE_SKIP;
+  });
+}
+
+int tacit_end_step(tacit_session* session) {
+  return with_loop(session, [&](ExternalLoop& loop) { session->optimizer_reset = loop.end_step(); });
+}
+
+int tacit_end_step_async(tacit_session* session) {
+  return with_loop(session, [](ExternalLoop& loop) { loop.leave_step(); });
+}
+
+int tacit_gradient_ready(tacit_session* session, size_t tensor, void* data) {
+  if (!session->memory.rebind_gradient(tensor, data)) return TACIT_OK;
+  return with_loop(session, [&](ExternalLoop& loop) { loop.complete_gradient(tensor); });
+}
+
+int tacit_average_gradients(tacit_session* session, int status, unsigned char* present) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    if (status < TACIT_GRADIENT_NORMAL || status > TACIT_GRADIENT_NOT_FINITE)
+      fail<ErrorKind::invalid_argument>("{} is not a tacit_gradient_status", status);
+    const std::span flags(present, present == nullptr ? 0 : session->settings.layout.tensors.size());
+    const bool averaged = loop.average_gradients(static_cast<tacit::GradientStatus>(status), flags);
+    return averaged ? TACIT_UPDATE_APPLY : TACIT_UPDATE_SKIP;
+  });
+}
+
+int tacit_fingerprint_batch(tacit_session* session, double fingerprint) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.mark(fingerprint); });
+}
+
+int tacit_average_model(tacit_session* session) {
+  return with_loop(session, [](ExternalLoop& loop) { loop.average(); });
+}
+
+int tacit_restore_model(tacit_session* session) {
+  return with_loop(session, [](ExternalLoop& loop) { loop.restore(); });
+}
+
+int tacit_replace_model(tacit_session* session, int changed) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.replace_model(changed != 0); });
+}
+
+int tacit_save(tacit_session* session, const char* path) {
+  return with_loop(
+      session, [&](ExternalLoop& loop) { loop.save(path); }, TACIT_ERROR_IO);
+}
+
+int tacit_load(tacit_session* session, const char* path) {
+  return with_loop(
+      session, [&](ExternalLoop& loop) { loop.load(path); }, TACIT_ERROR_IO);
+}
+
+int tacit_end(tacit_session* session) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    loop.end();
+    if (!session->has_network && session->backend) keep_idle(*session);
+  });
+}
+
+int tacit_request_leave(tacit_session* session) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    if (!loop.leave()) return 0;
+    session->backend = nullptr;  // disconnects, which notifies the other ranks
+    return 1;
+  });
+}
+
+int tacit_exit_barrier(tacit_session* session, double timeout_s) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.wait_at_exit(timeout_s); });
+}
+
+void tacit_close(tacit_session* session) {
+  if (session != nullptr && !is_inherited(session)) delete session;
+}

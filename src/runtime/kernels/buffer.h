@@ -1,0 +1,52 @@
+// Host spans, device-agnostic buffers and model layouts.
+#pragma once
+
+#include <cassert>
+#include <cstddef>
+#include <span>
+#include <string>
+#include <vector>
+
+namespace tacit {
+
+using Vec = std::span<float>;
+using ConstVec = std::span<const float>;
+
+// A non-owning view of a float vector. It may point to device memory, so access it through Ops.
+struct Buffer {
+  float* data = nullptr;
+  std::size_t size = 0;
+
+  [[nodiscard]] Buffer slice(std::size_t offset, std::size_t count) const {
+    assert(offset + count <= size);
+    return {data + offset, count};
+  }
+};
+
+// One tensor of the model. A tensor that is not a matrix has a single row.
+struct TensorInfo {
+  std::string name;
+  std::size_t rows = 1, cols = 0;
+  std::size_t offset = 0;
+  bool decay = true;                    // whether weight decay applies (false for biases and scales)
+  std::vector<std::size_t> shape = {};  // the full shape, if rows and cols do not describe it
+  bool is_embedding = false;            // whether rows are looked up instead of multiplied
+
+  [[nodiscard]] std::size_t size() const { return rows * cols; }
+};
+
+// The arrangement of a model's tensors in a flat buffer. Fixed when a node is created.
+struct Layout {
+  std::vector<TensorInfo> tensors;
+
+  // Appends a tensor.
+  void add(std::string name, std::size_t rows, std::size_t cols, bool decay = true) {
+    const std::size_t offset = size();
+    tensors.push_back({std::move(name), rows, cols, offset, decay});
+  }
+  [[nodiscard]] std::size_t size() const {
+    return tensors.empty() ? 0 : tensors.back().offset + tensors.back().size();
+  }
+};
+
+}  // namespace tacit

@@ -1,0 +1,215 @@
+#include "kernels/select.h"
+
+#include <algorithm>
+#include <cassert>
+#include <cmath>
+
+// Two targets besides the baseline are enough for memory-bound loops.
+#define HWY_DISABLED_TARGETS (HWY_SSSE3 | HWY_SSE4 | HWY_AVX3_DL)
+#undef HWY_TARGET_INCLUDE
+#define HWY_TARGET_INCLUDE "kernels/select.cpp"
+#include <hwy/foreach_target.h>
+#include <hwy/highway.h>
+
+#include "kernels/loops-inl.h"
+
+HWY_BEFORE_NAMESPACE();
+namespace tacit::kernels::HWY_NAMESPACE {
+namespace hn = hwy::HWY_NAMESPACE;
+
+using Floats = hn::CappedTag<float, 16>;
+
+// A read-only input.
+struct PlainInput {
+  const float* v;
+
+  template <class D>
+  HWY_INLINE hn::Vec<D> load(D d, std::size_t i) const {
+    return hn::LoadU(d, v + i);
+  }
+  template <class D>
+  HWY_INLINE void store_residual(D /*d*/, std::size_t /*i*/, hn::Vec<D> /*x*/, hn::Mask<D> /*picked*/) const {
+  }
+  HWY_INLINE void prefetch(std::size_t i) const { prefetch_ahead(v + i); }
+};
+
+// An input with error feedback: residual = input + decay * residual, with selected elements zeroed.
+struct FeedbackInput {
+  ErrorFeedback v;
+
+  template <class D>
+  HWY_INLINE hn::Vec<D> load(D d, std::size_t i) const {
+    const auto decayed = hn::Mul(hn::Set(d, v.decay), hn::LoadU(d, v.residual + i));
+    return hn::Add(hn::LoadU(d, v.input + i), decayed);
+  }
+  template <class D>
+  HWY_INLINE void store_residual(D d, std::size_t i, hn::Vec<D> x, hn::Mask<D> selected) const {
+    hn::StoreU(hn::IfThenZeroElse(selected, x), d, v.residual + i);
+  }
+  HWY_INLINE void prefetch(std::size_t /*i*/) const {}
+};
+
+template <class Source, class Predicate>
+HWY_INLINE void select_scalar(Source source, IndexRange range, Selection& selection, Predicate predicate) {
+  const hn::CappedTag<float, 1> d;
+  for (std::size_t i = range.begin; i < range.end; ++i) {
+    const auto x = source.load(d, i);
+    const auto selected = predicate(d, x);
+    source.store_residual(d, i, x, selected);
+    selection.values[selection.count] = hn::GetLane(x);
+    selection.indices[selection.count] = static_cast<std::uint32_t>(i);
+    selection.count += hn::CountTrue(d, selected);
+  }
+}
+
+// Appends the elements for which predicate(tag, values) holds. If matches are rare, skips four vectors at a
+// time.
+template <class Source, class Predicate>
+HWY_INLINE void select_where(Source source, IndexRange range, Selection& selection, Predicate predicate) {
+  const Floats d;
+  const hn::RebindToUnsigned<Floats> uints;
+  constexpr std::size_t lanes = hn::MaxLanes(Floats());
+  const auto lane_offsets = hn::Iota(uints, 0);
+  float* values = selection.values.data();
+  std::uint32_t* indices = selection.indices.data();
+  std::size_t count = selection.count;
+  const bool rare = count * 256 < range.begin;
+  const auto append = [&](std::size_t i, auto x, auto mask) HWY_ATTR {
+    const auto index = hn::Add(lane_offsets, hn::Set(uints, static_cast<std::uint32_t>(i)));
+    hn::StoreU(hn::Compress(x, mask), d, values + count);
+    hn::StoreU(hn::Compress(index, hn::RebindMask(uints, mask)), uints, indices + count);
+    count += hn::CountTrue(d, mask);
+  };
+  std::size_t i = range.begin;
+  for (; i + 4 * lanes <= range.end; i += 4 * lanes) {
+    for (std::size_t line = 0; line < 4 * lanes; line += 16) source.prefetch(i + line);
+    const std::size_t j = i + lanes, k = j + lanes, l = k + lanes;
+    const auto a = source.load(d, i), b = source.load(d, j);
+    const auto e = source.load(d, k), f = source.load(d, l);
+    const auto in_a = predicate(d, a), in_b = predicate(d, b), in_e = predicate(d, e), in_f = predicate(d, f);
+    source.store_residual(d, i, a, in_a);
+    source.store_residual(d, j, b, in_b);
+    source.store_residual(d, k, e, in_e);
+    source.store_residual(d, l, f, in_f);
+    if (rare && hn::AllFalse(d, hn::Or(hn::Or(in_a, in_b), hn::Or(in_e, in_f)))) continue;
+    append(i, a, in_a);
+    append(j, b, in_b);
+    append(k, e, in_e);
+    append(l, f, in_f);
+  }
+  selection.count = count;
+  select_scalar(source, {i, range.end}, selection, predicate);
+}
+
+struct Above {
+  Magnitude threshold;
+
+  template <class D>
+  HWY_INLINE hn::Mask<D> operator()(D d, hn::Vec<D> x) const {
+    const hn::RebindToSigned<D> bits;
+    return hn::RebindMask(d, hn::Gt(hn::BitCast(bits, hn::Abs(x)), hn::Set(bits, threshold)));
+  }
+};
+
+void SelectAbove(const float* v, IndexRange range, Magnitude threshold, Selection& selection) {
+  select_where(PlainInput{v}, range, selection, Above{threshold});
+}
+
+void ExtractAbove(const ErrorFeedback& v, IndexRange range, Magnitude threshold, Selection& selection) {
+  select_where(FeedbackInput{v}, range, selection, Above{threshold});
+}
+
+void AddMoments(const float* v, std::size_t size, Moments& moments) {
+  const WideTag d;
+  constexpr std::size_t lanes = hn::MaxLanes(WideTag());
+  const auto center = hn::Set(d, moments.center);
+  for (std::size_t i = 0; i < size;) {
+    const std::size_t end = std::min(size, i + TreeSum::block);
+    PartialSums sums = zero_partial_sums();
+    PartialSums squares = zero_partial_sums();
+    for (; i + num_partial_sums <= end; i += num_partial_sums) {
+      prefetch_ahead(v + i);
+      for (std::size_t s = 0; s < sums.size(); ++s) {
+        const auto x = hn::Sub(load_wide(d, v + i + s * lanes), center);
+        sums[s] = hn::Add(sums[s], x);
+        squares[s] = hn::Add(squares[s], hn::Mul(x, x));
+      }
+    }
+    const auto centered = [&](std::size_t s) { return static_cast<double>(v[i + s]) - moments.center; };
+    moments.sums.add(total(sums, end - i, centered));
+    moments.squares.add(total(squares, end - i, [&](std::size_t s) { return centered(s) * centered(s); }));
+    i = end;
+  }
+}
+
+}  // namespace tacit::kernels::HWY_NAMESPACE
+HWY_AFTER_NAMESPACE();
+
+#if HWY_ONCE
+namespace tacit::kernels {
+
+HWY_EXPORT(SelectAbove);
+HWY_EXPORT(ExtractAbove);
+HWY_EXPORT(AddMoments);
+
+void select_above(const float* v, IndexRange range, Magnitude threshold, Selection& selection) {
+  HWY_DYNAMIC_DISPATCH(SelectAbove)(v, range, threshold, selection);
+}
+void extract_above(const ErrorFeedback& v, IndexRange range, Magnitude threshold, Selection& selection) {
+  HWY_DYNAMIC_DISPATCH(ExtractAbove)(v, range, threshold, selection);
+}
+void add_moments(const float* v, std::size_t size, Moments& moments) {
+  assert(moments.count % TreeSum::block == 0);
+  HWY_DYNAMIC_DISPATCH(AddMoments)(v, size, moments);
+  moments.count += size;
+}
+
+void Selection::reserve(std::size_t capacity) {
+  constexpr std::size_t padding = 16;
+  if (indices.size() >= capacity + padding) return;
+  indices.resize(capacity + padding);
+  values.resize(capacity + padding);
+}
+
+double Moments::mean() const {
+  return center + sums.total() / static_cast<double>(count);
+}
+
+double Moments::stddev() const {
+  const auto n = static_cast<double>(count);
+  const double offset = sums.total() / n;
+  return std::sqrt(std::max(0.0, squares.total() / n - offset * offset));
+}
+
+// Radix select: builds a histogram of up to 4096 equal bins, then repeats within the bin that holds the n-th
+// largest.
+Cutoff nth_largest(std::span<const float> values, std::size_t n) {
+  assert(1 <= n && n <= values.size());
+  constexpr int max_digits = 12;
+  const int digits = std::min(
+      max_digits, 3 + static_cast<int>(std::bit_width(values.size())));  // fewer bins for small inputs
+  Magnitude smallest = magnitude(values[0]), largest = smallest;
+  for (const float x : values) {
+    smallest = std::min(smallest, magnitude(x));
+    largest = std::max(largest, magnitude(x));
+  }
+  auto low = static_cast<std::uint32_t>(smallest);
+  auto width = static_cast<std::uint32_t>(largest) - low;
+  std::array<std::uint32_t, 1U << max_digits> counts;
+  for (;;) {
+    const int shift = std::max(0, static_cast<int>(std::bit_width(width)) - digits);
+    std::uint32_t bin = width >> shift;
+    std::fill_n(counts.begin(), bin + 1, 0U);
+    for (const float x : values) {
+      const std::uint32_t at = (static_cast<std::uint32_t>(magnitude(x)) - low) >> shift;
+      if (at <= bin) ++counts[at];
+    }
+    while (counts[bin] < n) n -= counts[bin--];
+    low += bin << shift;
+    if (shift == 0) return {static_cast<Magnitude>(low), n};
+    width = (1U << shift) - 1;
+  }
+}
+
+}  // namespace tacit::kernels
+#endif

@@ -1,0 +1,214 @@
+#include "method/communication_plan.h"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "method/node_buffers.h"
+
+namespace tacit {
+namespace {
+
+constexpr double vote_bytes = 2 * sizeof(double);
+constexpr double backward_fraction = 2.0 / 3;  // fraction of a step's computation spent in the backward pass
+
+}  // namespace
+
+CommunicationPlan::CommunicationPlan(const Method& method, const Layout& layout,
+                                     const CommunicationPlanSettings& settings)
+    : method_(method),
+      layout_(layout),
+      settings_(settings),
+      fragments_(split_layout(layout, method.recipe.fragments)),
+      model_bytes_(static_cast<double>(layout.size() * sizeof(float))),
+      gradient_scalars_(static_cast<double>(method.gradient_scalars() * sizeof(double))),
+      round_schedule_(method, settings.horizon) {}
+
+// Adds an all-reduce with a codec. Messages that cannot be summed are gathered, in two passes if sliced.
+void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Codec& codec,
+                                       const Layout& layout, CommOp prototype) const {
+  const bool gathers = !codec.element_type() && !codec.is_summable();
+  if (gathers) prototype.scalar_bytes += sizeof(double);  // the weight
+  if (uses_slices(codec, prototype.members, prototype.is_delayed)) {
+    prototype.kind = CommOp::Kind::all_gather;
+    prototype.bytes = 0;
+    for (const Fragment& slice : split_layout(layout, prototype.members))
+      prototype.bytes += static_cast<double>(codec.message_bytes(slice.layout)) / prototype.members;
+    operations.push_back(prototype);
+    prototype.scalar_bytes = 0;
+    prototype.after_previous = true;
+    operations.push_back(prototype);
+    return;
+  }
+  prototype.kind = gathers ? CommOp::Kind::all_gather : CommOp::Kind::all_reduce;
+  prototype.bytes = static_cast<double>(codec.message_bytes(layout)) / codec.num_passes();
+  for (int pass = 0; pass < codec.num_passes(); ++pass) {
+    operations.push_back(prototype);
+    prototype.scalar_bytes = 0;
+  }
+}
+
+// Adds one all-reduce per gradient bucket, in the order of the backward pass.
+void CommunicationPlan::add_buckets(const Codec& codec) {
+  const std::size_t parts = (layout_.size() + codec.bucket_elements() - 1) / codec.bucket_elements();
+  const double whole = static_cast<double>(codec.message_bytes(layout_)), count = static_cast<double>(parts);
+  for (std::size_t k = 1; k <= parts; ++k) {
+    CommOp part{.bytes = whole / count, .members = settings_.horizon.nodes};
+    part.remaining_compute = backward_fraction * (1 - static_cast<double>(k) / count);
+    if (k == parts) part.scalar_bytes = gradient_scalars_;
+    current_.gradients.push_back(part);
+  }
+}
+
+void CommunicationPlan::add_gradients(SyncAction due) {
+  const int nodes = settings_.horizon.nodes, group = static_cast<int>(method_.recipe.group_size);
+  if (method_.all_reduces_gradients() || due == SyncAction::gradients) {
+    const Codec& codec = method_.gradient_codec(due);
+    if (settings_.overlaps_gradients && method_.all_reduces_gradients() && codec.bucket_elements() > 0)
+      return add_buckets(codec);
+    add_all_reduce(current_.gradients, codec, layout_, {.scalar_bytes = gradient_scalars_, .members = nodes});
+  } else if (group > 1) {
+    add_all_reduce(current_.gradients, *method_.exact, layout_,
+                   {.scalar_bytes = gradient_scalars_, .members = group});
+  }
+}
+
+void CommunicationPlan::add_average(const StepRounds& rounds) {
+  const int nodes = settings_.horizon.nodes;
+  const Codec& codec = rounds.due == SyncAction::exact ? *method_.exact : *method_.global_codec;
+  add_all_reduce(current_.models, codec, fragments_[rounds.fragment].layout,
+                 {.scalar_bytes = static_cast<double>(method_.average_scalars() * sizeof(double)),
+                  .members = nodes,
+                  .is_delayed = method_.recipe.delay > 0});
+  const int state_buffers =
+      method_.optimizer_state == OptimizerStatePolicy::average ? method_.inner->num_buffers() : 0;
+  if (state_buffers > 0) current_.models.push_back({.bytes = state_buffers * model_bytes_, .members = nodes});
+}
+
+void CommunicationPlan::add_gossip(long step) {
+  CommOp op{.kind = CommOp::Kind::gossip,
+            .bytes = static_cast<double>(method_.codec->message_bytes(layout_))};
+  if (settings_.push_sum) op.scalar_bytes = sizeof(double);
+  op.round = graph_round(method_.recipe, step);
+  current_.models.push_back(op);
+  if (method_.correction != Correction::tracking) return;
+  op.bytes = model_bytes_;
+  op.scalar_bytes = 0;
+  current_.models.push_back(op);
+}
+
+// Computes the times that AveragingRound::send() would report.
+void CommunicationPlan::read_clocks(const Clocks& clocks, long step) {
+  const double computed_s = clocks.computed_s - last_average_clocks_.computed_s;
+  reported_ = {computed_s / static_cast<double>(step - std::exchange(last_average_step_, step)),
+               clocks.waited_s - last_average_clocks_.waited_s, std::exchange(wait_fraction_, 0)};
+  last_average_clocks_ = clocks;
+}
+
+// Updates schedules that depend on the learning rate or on timing.
+void CommunicationPlan::learn(long step) {
+  if (method_.schedule->is_adaptive() && !method_.schedule->wants_times()) return;
+  const Horizon& horizon = settings_.horizon;
+  const double previous_lr = step > 0 ? method_.lr(step - 1, horizon) : 0;
+  round_schedule_.observe(step, reported_.wait_fraction);
+  round_schedule_.learn({step, std::nan(""), std::nan(""), method_.lr(step, horizon), previous_lr,
+                         reported_.computed_s, reported_.waited_s});
+}
+
+const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
+  current_ = {std::move(current_.gradients), false, std::move(current_.models)};
+  current_.gradients.clear();
+  current_.models.clear();
+  const StepRounds rounds = round_schedule_.at(step);
+  if (std::exchange(timed_, rounds.timed())) wait_fraction_ = clocks.wait_fraction;
+  add_gradients(rounds.due);
+  if (method_.all_reduces_gradients() || rounds.due == SyncAction::gradients)
+    round_schedule_.observe(step, std::exchange(wait_fraction_, 0));
+  current_.applies_delayed = rounds.applies_delayed;
+  if (rounds.applies_delayed && last_round_averaged_) learn(step);
+  if (rounds.opens == Opens::average) {
+    read_clocks(clocks, step);
+    add_average(rounds);
+  }
+  if (rounds.opens == Opens::gossip) add_gossip(step);
+  if (rounds.opens != Opens::nothing) last_round_averaged_ = rounds.opens == Opens::average;
+  if (rounds.opens == Opens::average && !rounds.is_delayed) learn(step);
+  for (CommOp& op : current_.models) op.is_delayed = rounds.is_delayed;
+  const bool votes_now = method_.has_global_rounds()
+                             ? method_.schedule->wants_drift() && rounds.opens != Opens::average
+                             : (step + 1) % method_.recipe.stop_check_every == 0;
+  if (votes_now) current_.models.push_back({.scalar_bytes = vote_bytes, .members = settings_.horizon.nodes});
+  return current_;
+}
+
+const StepOps& CommunicationPlan::end() {
+  current_ = {};
+  const StepRounds rounds = round_schedule_.end();
+  current_.applies_delayed = rounds.applies_delayed;
+  if (rounds.opens == Opens::average) add_average(rounds);
+  return current_;
+}
+
+namespace {
+
+constexpr long max_predicted_steps =
+    2000;  // covers every fixed period; adaptive ones cannot be predicted anyway
+
+// Returns the mean number of messages that a node sends in a gossip round.
+double mean_out_degree(const Graph& graph, int nodes, long round) {
+  Neighbors peers;
+  double sent = 0;
+  for (int node = 0; node < nodes; ++node) {
+    graph.at(round, node, peers);
+    sent += static_cast<double>(peers.to.size());
+  }
+  return sent / nodes;
+}
+
+void add(Footprint& cost, const CommOp& op, const Graph& graph, int group_count) {
+  const double others = op.members - 1;
+  double messages = others, bytes = others * op.bytes;
+  if (op.kind == CommOp::Kind::all_reduce) {  // reduce-scatter, then all-gather
+    messages = 2 * others;
+    bytes = 2 * others / op.members * op.bytes;
+  } else if (op.kind == CommOp::Kind::gossip) {
+    messages = mean_out_degree(graph, group_count, op.round);
+    bytes = messages * op.bytes;
+  }
+  cost.messages_per_step += messages;
+  cost.bytes_per_step += bytes;
+}
+
+}  // namespace
+
+Footprint footprint(const Method& method, const Layout& layout, int nodes, const Horizon& horizon) {
+  const int group_count = nodes / static_cast<int>(method.recipe.group_size);
+  const auto graph = method.topology->build(group_count);
+  const bool push_sum = graph->stochasticity() == Stochasticity::columns;
+  Footprint result;
+  for (const std::string& name : buffer_names(method, {.push_sum = push_sum})) {
+    result.buffers.emplace_back(name, layout.size() * sizeof(float));
+    result.bytes += result.buffers.back().second;
+  }
+  result.period = RoundSchedule(method, horizon).period();
+
+  CommunicationPlan plan(method, layout, {{horizon.steps, horizon.steps_per_epoch, nodes}, push_sum});
+  const long steps = std::clamp(horizon.steps, 1L, max_predicted_steps);
+  for (long step = 0; step < steps; ++step) {
+    const StepOps& operations = plan.at(step);
+    const auto& models = operations.models;
+    result.averaged_fraction +=
+        !models.empty() && models[0].kind != CommOp::Kind::gossip && models[0].bytes > 0 ? 1 : 0;
+    for (const auto* kind : {&operations.gradients, &operations.models}) {
+      for (const CommOp& op : *kind) {
+        if (op.bytes > 0) add(result, op, *graph, group_count);
+      }
+    }
+  }
+  result.messages_per_step /= static_cast<double>(steps);
+  result.bytes_per_step /= static_cast<double>(steps);
+  result.averaged_fraction /= static_cast<double>(steps * method.recipe.fragments);
+  return result;
+}
+
+}  // namespace tacit

@@ -1,0 +1,99 @@
+// Predicts the communication and memory cost of a method from its schedule, without allocating a model.
+#pragma once
+
+#include <cstddef>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "method/method.h"
+#include "method/round_schedule.h"
+
+namespace tacit {
+
+// One predicted communication operation.
+struct CommOp {
+  enum class Kind : unsigned char {
+    all_reduce,  // among consecutive ranks
+    all_gather,  // among consecutive ranks
+    gossip,      // between neighbors in the graph
+  };
+  Kind kind = Kind::all_reduce;
+  double bytes = 0;              // of the vector, or of one message
+  double scalar_bytes = 0;       // bytes of piggybacked scalars
+  int members = 1;               // of an all-reduce or all-gather
+  long round = 0;                // index of the graph
+  double remaining_compute = 0;  // fraction of the step's computation that remains when it is sent
+  bool is_delayed = false;       // completes in a later step
+  bool after_previous = false;   // starts after the preceding operations have completed
+};
+
+// The operations of one step, in order.
+struct StepOps {
+  std::vector<CommOp> gradients;  // sequential, before the update
+  bool applies_delayed = false;   // the round in flight completes before the next ones start
+  std::vector<CommOp> models;     // concurrent, after the update
+};
+
+struct CommunicationPlanSettings {
+  Horizon horizon;
+  bool push_sum = false;            // whether messages include a push-sum mass
+  bool overlaps_gradients = false;  // whether gradients are sent during the backward pass
+};
+
+// Cumulative times since the start of the run, averaged over nodes, for schedules that depend on them.
+struct Clocks {
+  double computed_s = 0, waited_s = 0;
+  double wait_fraction = 0;  // of the previous step only; see wait_fraction.h
+};
+
+class CommunicationPlan {
+ public:
+  // `method` must outlive this object.
+  CommunicationPlan(const Method& method, const Layout& layout, const CommunicationPlanSettings& settings);
+
+  // Returns the operations of a step, valid until the next call. Must be called once per step, in order,
+  // after the step's computation.
+  const StepOps& at(long step, const Clocks& clocks = {});
+  // Returns the operations that remain at the end of a run.
+  const StepOps& end();
+
+ private:
+  void add_all_reduce(std::vector<CommOp>& operations, const Codec& codec, const Layout& layout,
+                      CommOp prototype) const;
+  void add_buckets(const Codec& codec);
+  void add_gradients(SyncAction due);
+  void add_average(const StepRounds& rounds);
+  void add_gossip(long step);
+  void read_clocks(const Clocks& clocks, long step);
+  void learn(long step);
+
+  const Method& method_;
+  const Layout layout_;
+  const CommunicationPlanSettings settings_;
+  const std::vector<Fragment> fragments_;
+  const double model_bytes_, gradient_scalars_;  // bytes
+  RoundSchedule round_schedule_;
+  bool last_round_averaged_ = false;
+  long last_average_step_ = -1;
+  Clocks last_average_clocks_;
+  Clocks reported_;     // sent with that average: compute time per step, and wait time since the previous one
+  bool timed_ = false;  // whether the previous step measured the network
+  double wait_fraction_ = 0;  // the last measurement, until a round sends it
+  StepOps current_;
+};
+
+// The cost per node, averaged over nodes and over the first steps of a run. Excludes piggybacked scalars.
+struct Footprint {
+  std::vector<std::pair<std::string, std::size_t>> buffers;  // name, bytes
+  std::size_t bytes = 0;                                     // of all buffers
+  double messages_per_step = 0;
+  double bytes_per_step = 0;
+  double averaged_fraction = 0;  // fraction of the steps that end in a global model average
+  long period = 0;               // steps between global averages at the start; 0: none
+};
+
+// Computes the footprint by stepping through the schedule and the graph.
+Footprint footprint(const Method& method, const Layout& layout, int nodes, const Horizon& horizon);
+
+}  // namespace tacit

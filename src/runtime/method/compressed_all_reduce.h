@@ -1,0 +1,186 @@
+// Weighted averaging of a vector over nodes, with optional compression.
+#pragma once
+
+#include <array>
+#include <memory>
+#include <optional>
+#include <vector>
+
+#include "algorithms/compression/codec.h"
+#include "backends/engine.h"
+
+namespace tacit {
+
+// All-reduces a buffer without encoding it. A gradient can be sent in buckets, starting from its end, while
+// the backward pass is still computing the rest.
+class DenseAllReduce {
+ public:
+  // `max_bucket_size` is in elements; 0 means a single bucket.
+  DenseAllReduce(Engine& engine, std::size_t max_bucket_size)
+      : engine_(engine), max_bucket_size_(max_bucket_size) {}
+
+  // Returns the next bucket that can be sent if the elements from `first` on are final, or an empty buffer.
+  [[nodiscard]] Buffer ready_bucket(const AllReduceOp& whole, std::size_t first);
+  // Sends a bucket returned by ready_bucket() and records whether it is finite.
+  void send_bucket(const AllReduceOp& whole, Buffer next);
+  // Sends all remaining buckets. The scalars are sent with the last one.
+  void open(const AllReduceOp& whole);
+  void close();
+
+  // Return the elements that have not been sent yet, and whether those already sent were finite.
+  [[nodiscard]] Buffer unsent(Buffer buffer) const { return buffer.slice(0, buffer.size - sent_elements_); }
+  [[nodiscard]] bool finite() const { return finite_; }
+
+ private:
+  [[nodiscard]] std::size_t bucket_count(const AllReduceOp& whole) const;
+  // Buckets have equal sizes so that a later one cannot overtake an earlier one, which would deadlock.
+  [[nodiscard]] std::size_t bucket_size(const AllReduceOp& whole) const {
+    return (whole.buffer.size + bucket_count(whole) - 1) / bucket_count(whole);
+  }
+  Request& next_request(const AllReduceOp& whole) {
+    return requests_[(bucket_count(whole) - 1 - sent_buckets_) % 2];
+  }
+  [[nodiscard]] bool has_free_request(const AllReduceOp& whole);
+  void post(const AllReduceOp& whole, Buffer buffer);
+
+  Engine& engine_;
+  const std::size_t max_bucket_size_;
+  std::size_t sent_buckets_ = 0, sent_elements_ = 0;  // buckets, elements
+  bool finite_ = true;
+  std::array<Request, 2> requests_;  // on separate channels, each of which runs one round at a time
+};
+
+// One node's contribution to an all-reduce.
+struct AllReduceInput {
+  Channel channel;
+  Buffer buffer;              // replaced by the average
+  Buffer residual = {};       // error feedback of a biased codec
+  float residual_scale = 1;   // scales the residual before it is added
+  std::span<double> scalars;  // replaced by their sums after the first pass
+  Group group = {};
+  double weight = 1;  // 0: receive only
+  StepKeys keys = {};
+};
+
+// The two alternating send buffers of a channel. Receivers may still be reading the previous one.
+struct Outbox {
+  std::array<Bytes, 2> messages;
+  std::array<std::vector<double>, 2> scalars;
+  std::array<Request, 2> requests;
+  std::size_t slot = 0;
+  bool is_delayed = false;  // rounds complete in a later step
+
+  // Switches to the other buffer, waits until it is free, and returns it.
+  Bytes& next_buffer() {
+    slot = 1 - slot;
+    requests[slot].wait_sent();
+    return messages[slot];
+  }
+  // Releases the received messages. Receivers may still be reading the current slot.
+  void release(Request& request) {
+    request.release();
+    requests[slot] = std::move(request);
+  }
+};
+
+// Averages messages that cannot be summed, by reduce-scatter and all-gather. Each rank decodes and averages
+// one slice and encodes the result again, with a separate residual. A rank thus receives about two messages'
+// worth of data, regardless of the number of ranks.
+class SlicedAllReduce {
+ public:
+  SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
+
+  void open(const AllReduceInput& input);
+  // Completes the current pass. Returns true if it has sent the second pass.
+  bool next_pass();
+  // See CompressedAllReduce::roll_back().
+  void roll_back();
+  void serialize(Archive& archive);
+
+ private:
+  struct Slice {
+    std::size_t offset, size;
+    std::unique_ptr<Compressor> compressor;
+  };
+
+  [[nodiscard]] Slice& own_slice() { return slices_[static_cast<std::size_t>(engine_.rank())]; }
+  [[nodiscard]] static Vec of(const Slice& slice, Vec v) {
+    return v.empty() ? v : v.subspan(slice.offset, slice.size);
+  }
+  [[nodiscard]] StepKeys keys(std::size_t index) const;
+  void post(std::span<const std::size_t> ends, std::span<const double> scalars);
+  void send_slice_mean();
+
+  const Codec& codec_;
+  Engine& engine_;
+  const Ops& ops_;
+  Outbox& outbox_;
+  std::vector<Slice> slices_;             // by rank
+  std::vector<float> residual_;           // error feedback for the second pass
+  std::vector<float> previous_residual_;  // its value before this round
+  std::vector<float> mean_;               // of this rank's slice
+  AllReduceInput input_{};
+  int pass_ = 0;
+  Bytes encoded_slice_, own_message_, own_first_message_;  // scratch; own slice in this pass and in the first
+  std::vector<std::size_t> ends_;  // end offsets of the other ranks' slices in the message
+  std::vector<int> others_;
+  std::vector<float> stage_, residual_stage_;  // host copies of device buffers
+  Request request_;
+};
+
+// All-reduces one vector with a codec and holds the codec's state. All vectors on a channel share one outbox.
+// The buffers and scalars of an input must stay valid until the last pass has completed.
+class CompressedAllReduce {
+ public:
+  CompressedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
+
+  // For codecs that send the buffer itself; see DenseAllReduce.
+  [[nodiscard]] Buffer ready_bucket(const AllReduceInput& input, std::size_t first) {
+    return dense_.ready_bucket(to_mean(input), first);
+  }
+  void send_bucket(const AllReduceInput& input, Buffer next_pass) {
+    dense_.send_bucket(to_mean(input), next_pass);
+  }
+  [[nodiscard]] const DenseAllReduce& dense() const { return dense_; }
+  // Returns whether a node with an invalid vector can be excluded, leaving the average of the others.
+  [[nodiscard]] bool can_exclude_nodes() const { return can_exclude_nodes_; }
+  // Sends the first pass.
+  void open(const AllReduceInput& input);
+  // Completes the current pass. Returns true if it has sent another; otherwise the buffer holds the average.
+  bool next_pass();
+  // Adds the last message back to the residual, because no node has applied it. Also valid for an aborted
+  // round, which leaves the buffer unchanged unless the codec sends the buffer itself.
+  void roll_back();
+  void serialize(Archive& archive);
+  // Serialize the message of the open round; load that message and send it again.
+  void serialize_message(Archive& archive);
+  void resend_message(Archive& archive, const AllReduceInput& input);
+
+ private:
+  [[nodiscard]] Bytes& message() { return outbox_.messages[outbox_.slot]; }
+  [[nodiscard]] Vec sum();
+  [[nodiscard]] AllReduceOp to_mean(const AllReduceInput& input) const;
+  void encode();
+  void post();
+  void post_to_all(ByteView encoded);
+  void decode_gathered();
+  void decode_reduced();
+  [[nodiscard]] long round_id() const { return input_.keys.step * codec_.num_passes() + pass_; }
+
+  const Codec& codec_;
+  Engine& engine_;
+  const Ops& ops_;
+  Outbox& outbox_;
+  const bool can_exclude_nodes_;
+  DenseAllReduce dense_;
+  std::optional<SlicedAllReduce> sliced_;
+  std::unique_ptr<Compressor> compressor_;
+  AllReduceInput input_{};
+  int pass_ = 0;
+  std::vector<float> stage_, residual_stage_;  // host copies of device buffers
+  Request request_;
+  std::vector<int> others_;
+  Buffer summed_;  // reduction buffer for summable messages
+};
+
+}  // namespace tacit

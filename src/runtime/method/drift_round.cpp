@@ -1,0 +1,31 @@
+#include "method/drift_round.h"
+
+namespace tacit {
+
+// Sends the squared distance from the anchor and the displacement along the anchor's last move. The mean of
+// the former minus the squared mean of the latter bounds the consensus distance.
+void DriftRound::open() {
+  const Ops& ops = node_.ops;
+  const Buffer x = node_.buffers.x, delta = node_.buffers.anchor_delta, anchor = node_.buffers.anchor;
+  std::array products = {ops.dot(delta, delta), ops.dot(delta, x) - ops.dot(delta, anchor),
+                         ops.squared_distance(x, anchor)};
+  if (node_.storage != nullptr) node_.storage->sum_over_shards(products);
+  const auto [delta_squared, along, distance] = products;
+  round_.open(node_.engine, node_.batch.step, node_.phase,
+              {distance, delta_squared > 0 ? along / std::sqrt(delta_squared) : 0});
+}
+
+std::optional<Drift> DriftRound::close() {
+  if (!round_.close()) return std::nullopt;
+  const double projection = round_.scalars[1] / node_.engine.size();
+  return Drift{round_.scalars[0] / node_.engine.size() - projection * projection};
+}
+
+void DriftRound::serialize(Archive& archive) {
+  round_.wait();
+  archive.scalar("drift.open", round_.status.open);
+  archive.scalar("drift.squared_distance", round_.scalars[0]);
+  archive.scalar("drift.projection", round_.scalars[1]);
+}
+
+}  // namespace tacit

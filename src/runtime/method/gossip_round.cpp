@@ -1,0 +1,174 @@
+#include "method/gossip_round.h"
+
+namespace tacit {
+
+GossipRound::GossipRound(NodeContext& node, const Graph& graph)
+    : node_(node),
+      graph_(graph),
+      buffers_(node.buffers),
+      ops_(node.ops),
+      mode_(node.method.gossip_mode()),
+      step_size_(static_cast<float>(node.method.recipe.consensus_step_size)) {
+  if (node.method.gossips() && mode_ != GossipMode::exact)
+    compressor_ = node.method.codec->make_compressor(node.layout);
+}
+
+// Encoded messages alternate between the slots. Exact gossip sends the model buffer itself.
+void GossipRound::open() {
+  send(node_.batch.step, buffers_.x, node_.mass, mode_ == GossipMode::exact ? 0 : 1 - slot_);
+}
+
+void GossipRound::close() {
+  if (mode_ != GossipMode::exact) {
+    node_.mass = receive(buffers_.x, buffers_.x);
+  } else if (buffers_.mixed.size > 0) {
+    wait_sent(slot_);
+    node_.mass = receive(buffers_.x, buffers_.mixed);
+    std::swap(buffers_.x, buffers_.mixed);
+  } else {
+    const Messages messages = request_.wait_for_all();
+    node_.mass = mixed_mass(messages);
+    mix_exact(messages, buffers_.x, buffers_.x);
+    request_.release();
+  }
+  if (tracker_request_.is_open()) mix_trackers();
+  if (node_.method.outer_on == OuterOn::gossip)
+    node_.step_outer(node_.fragments[0], buffers_.x, buffers_.mixed);
+}
+
+// The graph connects groups. A node exchanges with the nodes at the same position in the neighboring groups.
+void GossipRound::find_peers(long step) {
+  const int group_size = static_cast<int>(node_.method.recipe.group_size), rank = node_.engine.rank();
+  graph_.at(graph_round(node_.method.recipe, step), rank / group_size, peers_);
+  const auto to_ranks = [&](const std::vector<int>& groups, std::vector<int>& ranks) {
+    ranks.clear();
+    for (const int group : groups) ranks.push_back(group * group_size + rank % group_size);
+  };
+  to_ranks(peers_.to, to_);
+  to_ranks(peers_.from, from_);
+}
+
+// A node without neighbors in this step still opens the round, or it would run ahead of its next receivers.
+void GossipRound::send(long step, Buffer model, double mass, std::size_t slot) {
+  slot_ = slot;
+  mass_ = mass;
+  find_peers(step);
+  Engine& engine = node_.engine;
+  request_ = engine.exchange(
+      {Channel::gossip, step, encode(step, model), to_, from_, max_message_bytes(model.size)});
+  if (node_.method.correction == Correction::tracking)
+    tracker_request_ = engine.exchange({Channel::tracking, step, {buffers_.tracker, {}, {}}, to_, from_});
+}
+
+Message GossipRound::encode(long step, Buffer model) {
+  const std::span<const double> scalars{&mass_, node_.config.push_sum ? std::size_t{1} : 0};
+  if (mode_ == GossipMode::exact) return {model, {}, scalars};
+  wait_sent(slot_);
+  Buffer values = model;
+  if (mode_ == GossipMode::choco) {
+    values = buffers_.mixed;
+    ops_.combine(values, std::array{Term{1, model}, Term{-1, buffers_.public_copy}});
+  }
+  compressor_->encode(0, node_.keys(Channel::gossip, step), {on_host(ops_, values, stage_)},
+                      messages_[slot_]);
+  return {{}, messages_[slot_], scalars};
+}
+
+double GossipRound::receive(Buffer own, Buffer out) {
+  const Messages messages = request_.wait();
+  const double mass = mixed_mass(messages);
+  if (node_.method.correction == Correction::d2) {
+    mix_d2(messages, own, out);
+  } else if (mode_ == GossipMode::exact) {
+    mix_exact(messages, own, out);
+  } else if (mode_ == GossipMode::quantized) {
+    mix_quantized(messages, own, out);
+  } else {
+    mix_choco(messages, out);
+  }
+  request_.release();
+  sent_[slot_] = std::move(request_);
+  return mass;
+}
+
+template <class Body>
+void GossipRound::in_rank_order(Body body) const {
+  std::size_t k = 0;
+  for (; k < from_.size() && from_[k] < node_.engine.rank(); ++k)
+    body(static_cast<int>(k), peers_.weights[k]);
+  body(-1, peers_.self);
+  for (; k < from_.size(); ++k) body(static_cast<int>(k), peers_.weights[k]);
+}
+
+double GossipRound::mixed_mass(Messages messages) const {
+  if (!node_.config.push_sum) return mass_;
+  double mass = peers_.self * mass_;
+  for (std::size_t k = 0; k < messages.size(); ++k)
+    mass += static_cast<double>(peers_.weights[k]) * messages[k].scalars[0];
+  return mass;
+}
+
+// x_i + step_size * (sum of w_ij x_j - x_i)
+void GossipRound::mix_exact(Messages messages, Buffer own, Buffer out) {
+  terms_.clear();
+  in_rank_order([&](int k, float weight) {
+    if (k < 0) {
+      terms_.push_back({(1 - step_size_) + step_size_ * weight, own});
+    } else {
+      terms_.push_back({step_size_ * weight, messages[static_cast<std::size_t>(k)].buffer});
+    }
+  });
+  ops_.combine(out, terms_);
+}
+
+// x_i + step_size * sum of w_ij (x_j - x_i). Rounding errors of the differences vanish as the models
+// converge, whereas rounding errors of the models would accumulate in the correction.
+void GossipRound::mix_d2(Messages messages, Buffer own, Buffer out) {
+  const Buffer difference = buffers_.gradient;  // free after the update
+  ops_.fill(out, 0);
+  for (std::size_t k = 0; k < messages.size(); ++k) {
+    ops_.combine(difference, std::array{Term{1, messages[k].buffer}, Term{-1, own}});
+    ops_.combine(out, std::array{Term{1, out}, Term{step_size_ * peers_.weights[k], difference}});
+  }
+  ops_.combine(buffers_.diffusion_correction,
+               std::array{Term{1, buffers_.diffusion_correction}, Term{1, out}});
+  ops_.combine(out, std::array{Term{1, own}, Term{1, out}});
+}
+
+// x_i + step_size * (sum over j != i of w_ij y_j - (1 - w_ii) y_i), where y is the decoded model. Gains and
+// losses cancel across nodes, which preserves the mean.
+void GossipRound::mix_quantized(Messages messages, Buffer own, Buffer out) {
+  if (out.data != own.data) ops_.copy(own, out);
+  const Vec values = on_host(ops_, out, stage_);
+  in_rank_order([&](int k, float weight) {
+    compressor_->decode(payload(messages, k), step_size_ * (k < 0 ? -(1 - weight) : weight), values);
+  });
+  write_back(ops_, values, out);
+}
+
+// CHOCO-SGD (Koloskova et al. 2019): public copies track the models through compressed differences.
+void GossipRound::mix_choco(Messages messages, Buffer x) {
+  const Vec public_copy = on_host(ops_, buffers_.public_copy, stage_);
+  compressor_->decode(messages_[slot_], 1, public_copy);
+  const Vec average = on_host(ops_, buffers_.neighbor_average, other_stage_);
+  in_rank_order([&](int k, float weight) { compressor_->decode(payload(messages, k), weight, average); });
+  write_back(ops_, public_copy, buffers_.public_copy);
+  write_back(ops_, average, buffers_.neighbor_average);
+  ops_.combine(x, std::array{Term{1, x}, Term{step_size_, buffers_.neighbor_average},
+                             Term{-step_size_, buffers_.public_copy}});
+}
+
+void GossipRound::mix_trackers() {
+  sent_tracker_.wait_sent();
+  mix_exact(tracker_request_.wait(), buffers_.tracker, buffers_.mixed_tracker);
+  std::swap(buffers_.tracker, buffers_.mixed_tracker);
+  tracker_request_.release();
+  sent_tracker_ = std::move(tracker_request_);
+}
+
+void GossipRound::serialize(Archive& archive) {
+  PrefixedArchive prefixed(archive, "gossip.");
+  if (compressor_) compressor_->serialize(prefixed);
+}
+
+}  // namespace tacit

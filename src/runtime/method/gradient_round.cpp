@@ -1,0 +1,135 @@
+#include "method/gradient_round.h"
+
+namespace tacit {
+
+GradientRound::GradientRound(NodeContext& node)
+    : node_(node),
+      compressed_(*node.method.gradients, node.layout, outbox_, node.engine),
+      exact_(*node.method.exact, node.layout, outbox_, node.engine) {}
+
+bool GradientRound::caller_averages() const {
+  return node_.storage != nullptr && node_.storage->averages_gradients();
+}
+
+// A training script validates its own gradient, unless that gradient is sent.
+bool GradientRound::reads_gradient() const {
+  if (caller_averages()) return false;
+  return node_.storage == nullptr || is_global_ || node_.method.recipe.group_size > 1 ||
+         node_.method.correction == Correction::tracking;
+}
+
+CompressedAllReduce& GradientRound::all_reduce() {
+  const bool compresses = &node_.method.gradient_codec(node_.rounds.due) == node_.method.gradients.get();
+  return is_global_ && !caller_averages() && compresses ? compressed_ : exact_;
+}
+
+AllReduceInput GradientRound::input(double weight) {
+  const int size = static_cast<int>(node_.method.recipe.group_size);
+  const Group group{node_.engine.rank() / size * size, 1, size};
+  // The residual is in gradient units. Rescaling it when the learning rate changes lets old gradients move
+  // the model as far as they originally would have.
+  const double residual_scale = residual_lr_ > 0 ? residual_lr_ / lr_ : 1;
+  return {is_global_ ? Channel::gradients : Channel::group,
+          caller_averages() ? Buffer{} : node_.buffers.gradient,
+          is_global_ ? node_.buffers.gradient_residual : Buffer{},
+          static_cast<float>(residual_scale),
+          {scalars_.data(), node_.method.gradient_scalars()},
+          is_global_ ? node_.all_nodes() : group,
+          weight,
+          node_.keys(Channel::gradients, node_.batch.step)};
+}
+
+bool GradientRound::overlaps() const {
+  return node_.engine.has_async_progress() && node_.method.all_reduces_gradients() && !caller_averages() &&
+         node_.method.gradients->bucket_elements() > 0;
+}
+
+void GradientRound::send_ready(long step, std::size_t first) {
+  node_.batch.step = step;
+  is_global_ = true;
+  const AllReduceInput whole = input(node_.batch_size);
+  for (Buffer bucket = compressed_.ready_bucket(whole, first); bucket.size > 0;
+       bucket = compressed_.ready_bucket(whole, first)) {
+    if (node_.storage != nullptr) node_.storage->fetch_gradient(unsent().size - bucket.size, bucket);
+    compressed_.send_bucket(whole, bucket);
+  }
+}
+
+void GradientRound::check() {
+  const Batch& batch = node_.batch;
+  ModelStorage* const storage = node_.storage;
+  // Dividing by a vanishing learning rate would blow up the residual, and momentum would preserve the damage
+  // until the learning rate rises again.
+  lr_ = std::max(node_.lr(), node_.peak_lr / 10);
+  is_global_ = node_.method.all_reduces_gradients() || node_.rounds.due == SyncAction::gradients;
+  if (storage != nullptr && reads_gradient() && !batch.out_of_data) storage->fetch_gradient(0, unsent());
+  const bool valid = !batch.out_of_data && std::isfinite(batch.loss) && compressed_.dense().finite() &&
+                     (!reads_gradient() || node_.ops.all_finite(unsent()));
+  double invalid_shards = valid ? 0 : 1;  // a gradient is used only if all its shards are valid
+  if (caller_averages() && !storage->commit_gradients()) invalid_shards = 1;
+  if (storage != nullptr && (reads_gradient() || caller_averages()))
+    storage->sum_over_shards({&invalid_shards, 1});
+  usable_ = invalid_shards == 0;
+  node_.votes.out_of_data = batch.out_of_data ? 1 : 0;
+  // Running out of data after some buckets were sent also invalidates the gradient.
+  const bool sends_nothing = batch.out_of_data && unsent().size == node_.buffers.gradient.size;
+  node_.votes.not_finite = usable_ || sends_nothing ? 0 : 1;
+  if (node_.votes.not_finite > 0) ++dropped_steps_;
+  if (!usable_ && !caller_averages()) node_.ops.fill(unsent(), 0);
+}
+
+void GradientRound::open() {
+  if (!is_global_ && node_.method.recipe.group_size == 1) return;
+  const auto [first, second] = node_.votes.pack();
+  scalars_ = {usable_ ? 1.0 : 0.0, first, second, is_global_ ? std::exchange(node_.wait_term, 0) : 0};
+  awaits_result_ = true;
+  all_reduce().open(input(usable_ ? node_.batch_size : 0));
+  if (is_global_ && usable_) residual_lr_ = lr_;
+  status_.mark_sent(node_.phase);
+}
+
+bool GradientRound::close() {
+  if (!status_.open) return true;
+  if (all_reduce().next_pass()) {
+    status_.mark_sent(node_.phase);
+    return false;
+  }
+  status_.open = awaits_result_ = false;
+  usable_ = scalars_[0] > 0;
+  if (!is_global_) return true;
+  if (!node_.batch.out_of_data) ++node_.global_rounds;  // a node without data falls behind
+  node_.vote_totals = Votes::unpack(scalars_[1], scalars_[2]);
+  node_.observe_wait_fraction(scalars_[3]);
+  const bool all_finite = node_.vote_totals.not_finite == 0;
+  if (node_.storage != nullptr) node_.storage->report_gradients_finite(all_finite);
+  // If the invalid gradient cannot be excluded, all nodes skip the step and keep theirs in the residual.
+  if (!all_finite && (caller_averages() || !compressed_.can_exclude_nodes())) {
+    if (node_.votes.not_finite == 0) ++dropped_steps_;
+    usable_ = false;
+    compressed_.roll_back();
+  }
+  return true;
+}
+
+// A training script cannot recompute its gradient, which survives only in the residual, if there is one.
+bool GradientRound::abort() {
+  const bool recompute = awaits_result_ && node_.storage == nullptr;
+  if (!status_.open) return recompute;
+  all_reduce().roll_back();
+  const Buffer residual = node_.buffers.gradient_residual;
+  if (recompute && residual.size > 0)
+    node_.ops.combine(residual, std::array{Term{1, residual}, Term{-1, node_.buffers.gradient}});
+  return recompute;
+}
+
+void GradientRound::serialize_lr(Archive& archive) {
+  archive.scalar("residual_lr", residual_lr_);
+  archive.scalar("peak_lr", node_.peak_lr);
+}
+
+void GradientRound::serialize_compressor(Archive& archive) {
+  PrefixedArchive prefixed(archive, "gradients.");
+  compressed_.serialize(prefixed);
+}
+
+}  // namespace tacit

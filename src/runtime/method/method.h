@@ -1,0 +1,100 @@
+// A recipe with its policies constructed. It is immutable and shared by all nodes.
+#pragma once
+
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "algorithms/compression/codec.h"
+#include "algorithms/optimizer/inner_optimizer.h"
+#include "algorithms/optimizer/outer_optimizer.h"
+#include "algorithms/schedule/schedule.h"
+#include "algorithms/topology/topology.h"
+#include "method/recipe.h"
+
+namespace tacit {
+
+class TaskTraits;
+
+// What gossip messages contain.
+enum class GossipMode : unsigned char {
+  exact,      // the model itself
+  quantized,  // the model in a narrower type; precision is lost, but the mean is preserved
+  choco,      // compressed differences from public copies of the models (CHOCO-SGD)
+};
+
+// The parsed values of a recipe's enumerated keys.
+enum class Correction : unsigned char { none, d2, tracking };
+enum class OptimizerStatePolicy : unsigned char { keep, average, reset };
+enum class LrScale : unsigned char { none, linear, root };
+enum class OuterOn : unsigned char { averages, gossip };
+
+struct Method {
+  Recipe recipe;
+  std::unique_ptr<Codec> gradients;  // if the recipe has none: global_codec if it only rounds, else dense
+  std::unique_ptr<Topology> topology;
+  std::unique_ptr<Schedule> schedule;
+  std::unique_ptr<Codec> codec, global_codec;
+  std::unique_ptr<Codec> exact;  // dense fp32, used within groups and for exact averages
+  std::unique_ptr<OuterOptimizer> outer;
+  std::unique_ptr<InnerOptimizer> inner;
+  Correction correction = Correction::none;
+  OptimizerStatePolicy optimizer_state = OptimizerStatePolicy::keep;
+  LrScale lr_scale = LrScale::none;
+  OuterOn outer_on = OuterOn::averages;
+
+  // Returns the inner learning rate, scaled for the number of nodes.
+  [[nodiscard]] double lr(long step, const Horizon& horizon) const;
+  // Returns whether nodes mix parameters with neighbors between global averages.
+  [[nodiscard]] bool gossips() const { return recipe.topology.name != "none"; }
+  // Returns whether the method has rounds that involve all nodes, on which votes can be piggybacked.
+  [[nodiscard]] bool has_global_rounds() const {
+    return all_reduces_gradients() || schedule->averages_parameters();
+  }
+  // Returns whether gradients are averaged over all nodes in every step.
+  [[nodiscard]] bool all_reduces_gradients() const { return recipe.gradients.name != "none"; }
+  // Returns whether the models are bitwise identical after every step. Gossip rules this out, because each
+  // node rounds its sum differently.
+  [[nodiscard]] bool keeps_models_equal() const {
+    return all_reduces_gradients() && !gradients->decodes_correction() && !gossips();
+  }
+  // Returns the codec for a gradient average. A warm-up must keep the models equal, so it bypasses a codec
+  // that only corrects local gradients.
+  [[nodiscard]] const Codec& gradient_codec(SyncAction due) const;
+  [[nodiscard]] GossipMode gossip_mode() const;
+  // Returns whether a global average sends the difference from the anchor instead of the model.
+  [[nodiscard]] bool averages_differences() const { return global_codec->element_type() != DType::float32; }
+  // Returns the number of scalars that are sent with a global average.
+  [[nodiscard]] std::size_t average_scalars() const {
+    return schedule->wants_wait_fraction() ? 8 : schedule->wants_times() ? 7 : 5;
+  }
+  // Returns the number of scalars that are sent with a gradient.
+  [[nodiscard]] std::size_t gradient_scalars() const { return schedule->wants_wait_fraction() ? 4 : 3; }
+};
+
+// Returns whether an all-reduce uses SlicedAllReduce. With two nodes, or in a delayed round, each node
+// gathers the whole messages of the others instead.
+inline bool uses_slices(const Codec& codec, int nodes, bool is_delayed) {
+  return !codec.element_type() && !codec.is_summable() && nodes > 2 && !is_delayed;
+}
+
+// Throws Error for an unknown policy or argument.
+Method make_method(const Recipe& recipe);
+// Validates a method. Throws Error, with a suggested fix, for combinations that cannot work, and returns
+// warnings for those that rarely work well.
+std::vector<std::string> check(const Method& method, const TaskTraits& task, int nodes);
+
+// The parts of a checkpoint that remain valid when a run resumes with a different recipe.
+struct ReusableState {
+  bool inner = false, outer = false, residual = false;  // optimizer states; gradient residual
+
+  // Returns a phrase such as "the state of `inner`", or an empty string.
+  [[nodiscard]] std::string describe() const;
+};
+
+ReusableState reusable_state(const Recipe& old_recipe, const Recipe& new_recipe);
+
+// Returns the keys in which two recipes differ, ignoring `description`.
+std::vector<std::string> differing_keys(const Recipe& old_recipe, const Recipe& new_recipe);
+
+}  // namespace tacit

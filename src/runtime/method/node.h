@@ -1,0 +1,118 @@
+#pragma once
+
+#include "method/delayed_round.h"
+#include "method/drift_round.h"
+#include "method/gradient_round.h"
+
+namespace tacit {
+
+// One worker's side of a method: it sequences the rounds of each step. It owns no thread, socket or clock.
+//
+// The caller computes gradient() at model() and then calls, in order:
+//   open_gradients | close_gradients, begin_update, step_optimizer, end_update, open_round | close_round
+// A step is divided into phases so that one thread can drive many nodes. If the matching *_must_wait()
+// returns true, the next call needs data sent in the current phase and must be deferred to the next one.
+class Node {
+ public:
+  Node(const NodeSettings& settings, Engine& engine);
+  Node(const Node&) = delete;
+  Node& operator=(const Node&) = delete;
+
+  // Returns the model to train and evaluate: the parameters, divided by the mass under push-sum.
+  Buffer model();
+  [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
+  [[nodiscard]] Buffer gradient() const { return context_.buffers.gradient; }
+  // Copy the model from and to its ModelStorage, if it has one. `check` validates the local update.
+  UpdateCheck fetch_model(bool check = false);
+  void store_model();
+  // Starts training at `step` with fresh state. The parameters must be initialized.
+  void begin(long step = 0);
+  // Takes the training script's current model as the shared one and drops updates that refer to the previous
+  // one. Called between steps on all ranks, which must hold the same model.
+  void rebase();
+
+  // Returns whether gradient buckets can be sent during the backward pass.
+  [[nodiscard]] bool overlaps_gradients() const { return gradients_.overlaps(); }
+  // Reports that the gradient elements from `first` to the end are final, and sends complete buckets.
+  void gradients_ready(long step, std::size_t first) { gradients_.send_ready(step, first); }
+  void open_gradients(const Batch& batch);
+  // Returns false if the codec has sent another pass; call it again in the next phase.
+  bool close_gradients() { return gradients_.close(); }
+  // Prepares gradient() for the optimizer. Returns false if the optimizer must skip this step.
+  bool begin_update();
+  // Runs the method's inner optimizer. A training script runs its own optimizer instead.
+  void step_optimizer();
+  // Follows every begin_update(). Throws Error if the parameters are no longer finite.
+  void end_update();
+  // Applies a delayed round that is due, then opens the parameter rounds of this step.
+  void open_round();
+  // Completes the blocking rounds of this step. Returns false if it must be called again in the next phase.
+  bool close_round();
+  // Ends a run: applies the round in flight and opens a pending average, which close_round() completes.
+  void finish();
+
+  void begin_phase() { ++context_.phase; }
+  [[nodiscard]] bool gradients_must_wait() const { return gradients_.must_wait(); }
+  [[nodiscard]] bool open_must_wait() const {
+    return (delayed_.must_wait() && context_.rounds.applies_delayed) || drift_.must_wait();
+  }
+  [[nodiscard]] bool close_must_wait() const {
+    return blocking_.sent_in(context_.phase) || voting_.status.sent_in(context_.phase);
+  }
+  [[nodiscard]] bool finish_must_wait() const { return delayed_.must_wait() || drift_.must_wait(); }
+
+  // Votes to stop the run in all later rounds.
+  void vote_stop() { context_.votes.stop = 1; }
+  // Returns the votes of all nodes that were received in this step.
+  [[nodiscard]] const Votes& vote_totals() const { return context_.vote_totals; }
+  [[nodiscard]] long average_count() const { return averaging_.count(); }
+  [[nodiscard]] const PeriodStep& period_change() const { return context_.schedule.change(); }
+  [[nodiscard]] long dropped_steps() const { return gradients_.dropped_steps(); }
+  [[nodiscard]] long period() const { return context_.schedule.period(); }
+  [[nodiscard]] double lr() const { return context_.lr(); }
+  [[nodiscard]] double mass() const { return context_.mass; }
+
+  // Checkpoints (node_state.cpp).
+
+  // Saves or loads the full state between steps. Saving does not affect the results of the run.
+  void serialize(Archive& archive);
+  // Loads the parts of another recipe's state that `reusable` selects. Call it after begin().
+  void load_reusable_state(Archive& archive, const ReusableState& reusable);
+  // Loads the rank-independent state of a run with a different node count. Does not load the parameters.
+  void load_shared_state(Archive& archive);
+
+  // Membership changes (node_state.cpp).
+
+  // Aborts all open rounds. Returns true if a step had begun and counts as completed.
+  bool abort_rounds();
+  // Serialize the state that the node's successor inherits: the part that differs between nodes, and the part
+  // that is identical on all nodes with the same global_rounds().
+  void serialize_local(Archive& archive);
+  void serialize_common(Archive& archive);
+  [[nodiscard]] long global_rounds() const { return context_.global_rounds; }
+  // Returns the buffers that the members average to resynchronize.
+  [[nodiscard]] std::vector<Buffer> resync_buffers();
+  // Completes a resynchronization. `rounds` is the largest global_rounds() of any member.
+  void finish_resync(long rounds);
+  void optimizers_diverged() { context_.schedule.optimizers_diverged(); }
+
+ private:
+  // Returns whether the rounds of this step read or write the parameters.
+  [[nodiscard]] bool touches_model() const;
+  void open_blocking_round();
+  [[nodiscard]] bool is_resynchronized(BufferKind kind) const;
+
+  NodeContext context_;
+  GossipRound gossip_;
+  GradientRound gradients_;
+  AveragingRound averaging_;
+  DelayedRound delayed_;
+  DriftRound drift_;
+  ScalarRound voting_;    // for methods without a global round to piggyback votes on
+  RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
+  bool in_step_ = false;
+  bool must_store_model_ = false;  // the model was fetched from its storage for this step's rounds
+  double waited_before_s_ = 0;     // the engine's total wait time when this step began
+};
+
+}  // namespace tacit

@@ -1,0 +1,71 @@
+#include "method/node_context.h"
+
+#include "base/error.h"
+#include "method/wait_fraction.h"
+
+namespace tacit {
+
+NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
+    : method(settings.method),
+      layout(settings.layout),
+      horizon(settings.horizon),
+      engine(node_engine),
+      ops(engine.ops()),
+      storage(settings.storage),
+      batch_size(static_cast<double>(settings.batch_size)),
+      config(make_buffer_config(settings, engine)),
+      fragments(split_layout(layout, method.recipe.fragments)),
+      buffers(allocate_buffers(method, config, layout.size(), engine)),
+      schedule(method, horizon),
+      outer_state_(buffers.outer.size()) {}
+
+void NodeContext::step_outer(const Fragment& fragment, Buffer average, Buffer sent) {
+  const Buffer anchor = fragment.of(buffers.anchor);
+  for (std::size_t k = 0; k < outer_state_.size(); ++k) outer_state_[k] = fragment.of(buffers.outer[k]);
+  // The outer optimizer may divide by the inner learning rate, so a vanishing one is clamped.
+  const double inner_lr = lr() > 0 ? std::max(lr(), 1e-3 * peak_lr) : 0;
+  method.outer->step(ops, {anchor, average, outer_state_, inner_lr, sent});
+  if (!ops.all_finite(anchor)) {
+    fail("node {}: the parameters are not finite after `outer` at step {}; lower its learning rate",
+         engine.rank(), batch.step);
+  }
+  ops.copy(anchor, average);
+}
+
+void NodeContext::reset_inner_state() {
+  for (const Buffer& buffer : buffers.inner) ops.fill(buffer, 0);
+  inner_start_step = batch.step + 1;
+}
+
+void NodeContext::clear_residuals() const {
+  for (const Buffer& residual : {buffers.gradient_residual, buffers.model_residual}) {
+    if (residual.size > 0) ops.fill(residual, 0);
+  }
+}
+
+void NodeContext::reset_public_copies(Buffer model) const {
+  if (buffers.public_copy.size == 0) return;
+  ops.copy(model, buffers.public_copy);
+  ops.copy(model, buffers.neighbor_average);
+}
+
+void NodeContext::observe_wait_fraction(double sum_of_terms) {
+  if (!method.schedule->wants_wait_fraction()) return;
+  std::array sums = {sum_of_terms, static_cast<double>(engine.size()),
+                     storage != nullptr ? vote_totals.out_of_data : 0};
+  if (storage != nullptr) storage->sum_over_shards(sums);
+  const auto [terms, ranks, out_of_data] = sums;
+  // A training script that is out of data has a stale model, so the schedule keeps its phase from then on.
+  if (out_of_data == 0) schedule.observe(batch.step, wait_fraction(terms, ranks));
+}
+
+void NodeContext::fail_not_finite(std::string_view subject) const {
+  const char* advice = storage != nullptr ? "the learning rate or clip gradients"
+                       : method.recipe.consensus_step_size < 1
+                           ? "`consensus_step_size` or the learning rate of `inner`"
+                           : "the learning rate of `inner`";
+  fail("{} {}: {} not finite after step {} at learning rate {}; lower {}",
+       storage != nullptr ? "rank" : "node", engine.rank(), subject, batch.step, lr(), advice);
+}
+
+}  // namespace tacit

@@ -1,0 +1,56 @@
+// The configuration and state that the rounds of one node share.
+#pragma once
+
+#include "method/node_buffers.h"
+#include "method/round.h"
+#include "method/round_schedule.h"
+
+namespace tacit {
+
+struct NodeContext {
+  NodeContext(const NodeSettings& settings, Engine& node_engine);
+
+  [[nodiscard]] double lr() const { return method.lr(batch.step, horizon); }
+  [[nodiscard]] Group all_nodes() const { return {0, 1, engine.size()}; }
+  [[nodiscard]] StepKeys keys(Channel channel, long step) const {
+    return compressor_keys(method.recipe.seed, engine.rank(), step, channel);
+  }
+  void for_each_buffer(const BufferVisitor& visit) { visit_buffers(method, config, buffers, visit); }
+  // Steps the outer optimizer on one fragment. The new model replaces both the anchor and `average`.
+  void step_outer(const Fragment& fragment, Buffer average, Buffer sent = {});
+  void reset_inner_state();
+  void clear_residuals() const;
+  // Resets the public copies of CHOCO-SGD to a model that all nodes hold.
+  void reset_public_copies(Buffer model) const;
+  // Reports the all-reduced sum of wait_fraction_term() to the schedule.
+  void observe_wait_fraction(double sum_of_terms);
+  [[noreturn]] void fail_not_finite(std::string_view subject) const;
+
+  const Method& method;
+  const Layout& layout;
+  const Horizon horizon;
+  Engine& engine;
+  const Ops& ops;
+  ModelStorage* const storage;  // null unless a training script owns the model
+  const double batch_size;
+  const BufferConfig config;
+  const std::vector<Fragment> fragments;
+  NodeBuffers buffers;
+  RoundSchedule schedule;
+
+  Batch batch;                   // of the current step
+  StepRounds rounds;             // of the current step
+  Votes votes, vote_totals;      // this node's votes; the sums received in the current step
+  bool update_rejected = false;  // the storage discarded the current step's update
+  long phase = 0;
+  long inner_start_step = 0;  // the step at which the inner optimizer's state was last reset
+  long global_rounds = 0;     // completed rounds that involved all nodes
+  double mass = 1;            // push-sum weight
+  double peak_lr = 0;         // the highest learning rate so far
+  double wait_term = 0;       // wait_fraction_term() of the last timed step, until a round sends it
+
+ private:
+  std::vector<Buffer> outer_state_;  // scratch for step_outer()
+};
+
+}  // namespace tacit

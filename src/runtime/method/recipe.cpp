@@ -1,0 +1,244 @@
+#include "method/recipe.h"
+
+#include <algorithm>
+#include <filesystem>
+#include <system_error>
+
+#define TOML_EXCEPTIONS 0
+// toml++ 3.3 asserts that a key does not begin with "{". Without the assertion it reports a proper error.
+#define TOML_ASSERT(condition) static_assert(true)
+#include <toml++/toml.h>
+
+#include "base/error.h"
+#include "base/system.h"
+#include "base/text.h"
+#include "method/utf8.h"
+
+namespace tacit {
+namespace {
+
+const RecipeKey& find_key(std::string_view name) {
+  std::vector<std::string> known;
+  for (const RecipeKey& key : recipe_keys()) {
+    if (key.name == name) return key;
+    known.emplace_back(key.name);
+  }
+  fail("unknown recipe key '{}'{}", name, suggestion(std::string(name), known));
+}
+
+// Parses text into one field. Errors name the key.
+struct Setter {
+  Recipe& recipe;
+  const RecipeKey& key;
+  std::string_view text;
+
+  void operator()(Spec Recipe::*field) const {
+    try {
+      recipe.*field = parse_spec(text);
+    } catch (const Error& error) {
+      fail("{}: {}; expected a spec string such as {} = \"{}\"", key.name, error.what(), key.name,
+           get(Recipe{}, key));
+    }
+  }
+  void operator()(long Recipe::*field) const {
+    const auto value = parse_number<long>(text);
+    if (!value || *value < key.minimum)
+      fail("{} must be an integer of at least {}, got {}", key.name, key.minimum, text);
+    recipe.*field = *value;
+  }
+  void operator()(double Recipe::*field) const {
+    const auto value = parse_number<double>(text);
+    if (!value || !(*value >= 0 && *value <= 1))
+      fail("{} must be a number from 0 to 1, got {}", key.name, text);
+    recipe.*field = *value;
+  }
+  void operator()(std::string Recipe::*field) const {
+    std::string choice(text);
+    if (!key.choices.empty() &&
+        std::find(key.choices.begin(), key.choices.end(), choice) == key.choices.end()) {
+      fail("{}: invalid choice '{}'{}", key.name, text, suggestion(choice, key.choices));
+    }
+    recipe.*field = std::move(choice);
+  }
+};
+
+struct Getter {
+  const Recipe& recipe;
+
+  std::string operator()(Spec Recipe::*field) const { return print(recipe.*field); }
+  std::string operator()(long Recipe::*field) const { return std::to_string(recipe.*field); }
+  std::string operator()(double Recipe::*field) const { return fmt::format("{}", recipe.*field); }
+  std::string operator()(std::string Recipe::*field) const { return recipe.*field; }
+};
+
+std::string quoted(const std::string& text) {
+  std::string result = "\"";
+  for (const char c : text) {
+    if (c == '"' || c == '\\') result += '\\';
+    if (c == '\n') {
+      result += "\\n";
+    } else if (static_cast<unsigned char>(c) < 0x20 || c == 0x7f) {
+      result += fmt::format("\\u{:04X}", static_cast<unsigned char>(c));
+    } else {
+      result += c;
+    }
+  }
+  return result + '"';
+}
+
+bool is_integer_key(const RecipeKey& key) {
+  return std::holds_alternative<long Recipe::*>(key.field);
+}
+bool is_fraction_key(const RecipeKey& key) {
+  return std::holds_alternative<double Recipe::*>(key.field);
+}
+
+// Returns a TOML value as text. Throws Error if its type does not match the key.
+std::string text_of(const toml::node& node, const RecipeKey& key) {
+  const bool number = is_integer_key(key) || is_fraction_key(key);
+  if (const auto* integer = node.as_integer(); integer != nullptr && number)
+    return std::to_string(integer->get());
+  if (const auto* real = node.as_floating_point(); real != nullptr && is_fraction_key(key)) {
+    return fmt::format("{}", real->get());
+  }
+  if (const auto* text = node.as_string(); text != nullptr && !number) {
+    std::string plain = unescape_utf8(text->get());
+    if (!is_utf8(plain)) fail("{} must be UTF-8", key.name);
+    return plain;
+  }
+  fail("{} must be {}", key.name,
+       is_integer_key(key)    ? "an integer"
+       : is_fraction_key(key) ? "a number from 0 to 1"
+                              : "a quoted string");
+}
+
+}  // namespace
+
+const std::vector<RecipeKey>& recipe_keys() {
+  static const std::vector<RecipeKey> keys = {
+      {"description", "One-line description, shown by `tacit list`", &Recipe::description},
+      {"gradients", "Codec for the gradient all-reduce before every update; none disables it",
+       &Recipe::gradients},
+      {"topology", "Graph over which nodes gossip between global averages; none disables gossip",
+       &Recipe::topology},
+      {"schedule", "Schedule of global parameter averages; an average replaces that step's gossip",
+       &Recipe::schedule},
+      {"codec", "Codec for gossip messages", &Recipe::codec},
+      {"consensus_step_size", "Step size of gossip toward the neighbors' models (gamma in CHOCO-SGD)",
+       &Recipe::consensus_step_size},
+      {"gossip_every", "Steps between gossip rounds", &Recipe::gossip_every, 1},
+      {"global_codec",
+       "Codec for global averages; compresses the change since the last one, with error feedback if biased",
+       &Recipe::global_codec},
+      {"outer", "Outer optimizer, applied to each global average", &Recipe::outer},
+      {"outer_every", "Apply the outer optimizer at every n-th global average and plain averaging otherwise",
+       &Recipe::outer_every, 1},
+      {"outer_on",
+       "Rounds after which the outer optimizer steps",
+       &Recipe::outer_on,
+       0,
+       {"averages", "gossip"}},
+      {"correction",
+       "Correction of gossip's bias on non-IID data: exact diffusion (d2) or gradient tracking",
+       &Recipe::correction,
+       0,
+       {"none", "d2", "tracking"}},
+      {"group_size",
+       "Nodes per group; a group averages gradients at every step, and gossip connects the groups",
+       &Recipe::group_size, 1},
+      {"fragments", "Number of model fragments; one is averaged every period / fragments steps",
+       &Recipe::fragments, 1},
+      {"merge", "Weight of the local model when a global average is applied", &Recipe::merge},
+      {"delay", "Local steps that overlap with a parameter round; 0 makes rounds blocking", &Recipe::delay},
+      {"inner", "Inner (local) optimizer", &Recipe::inner},
+      {"lr_scale",
+       "Scale the learning rate by the node count (linear) or by its square root (root)",
+       &Recipe::lr_scale,
+       0,
+       {"none", "linear", "root"}},
+      {"optimizer_state",
+       "Treatment of the inner optimizer's state at a global average",
+       &Recipe::optimizer_state,
+       0,
+       {"keep", "reset", "average"}},
+      {"stop_check_every", "Steps between checks for a stop request, in recipes without global rounds",
+       &Recipe::stop_check_every, 1},
+      {"seed", "Random seed", &Recipe::seed},
+  };
+  return keys;
+}
+
+void set(Recipe& recipe, std::string_view name, std::string_view text) {
+  const RecipeKey& key = find_key(name);
+  std::visit(Setter{recipe, key, text}, key.field);
+}
+
+Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string>> keys) {
+  Recipe recipe;
+  for (const auto& [name, text] : keys) set(recipe, name, text);
+  return recipe;
+}
+
+std::string get(const Recipe& recipe, const RecipeKey& key) {
+  return std::visit(Getter{recipe}, key.field);
+}
+
+Recipe parse_recipe(std::string_view text, std::string_view origin) {
+  const toml::parse_result parsed = toml::parse(escape_utf8(text), origin);
+  if (!parsed) {
+    const auto& error = parsed.error();
+    const bool is_non_ascii = unescape_utf8(error.description()) != error.description();
+    fail("{}, line {}: {}", origin, error.source().begin.line,
+         is_non_ascii ? "non-ASCII characters must be quoted" : error.description());
+  }
+  Recipe recipe;
+  for (const auto& [name, node] : parsed.table()) {
+    try {
+      const RecipeKey& key = find_key(unescape_utf8(name.str()));
+      set(recipe, key.name, text_of(node, key));
+    } catch (const Error& error) {
+      fail("{}, line {}: {}", origin, node.source().begin.line, error.what());
+    }
+  }
+  return recipe;
+}
+
+std::string print(const Recipe& recipe) {
+  std::string result;
+  for (const RecipeKey& key : recipe_keys()) {
+    const std::string value = get(recipe, key);
+    result += fmt::format("{} = {}\n", key.name,
+                          is_integer_key(key) || is_fraction_key(key) ? value : quoted(value));
+  }
+  return result;
+}
+
+bool is_recommended(std::string_view recipe_name) {
+  constexpr std::string_view names[] = {"auto",   "parallel",         "bf16",       "local",
+                                        "diloco", "streaming-diloco", "sparseloco", "gossip-pga"};
+  return std::ranges::find(names, recipe_name) != std::end(names);
+}
+
+bool is_recipe_text(const std::string& text) {
+  if (text.find('=') == std::string::npos) return false;
+  std::error_code too_long;
+  const bool is_path = text.ends_with(".toml") && text.find('\n') == std::string::npos;
+  return !is_path && !std::filesystem::exists(text, too_long);
+}
+
+Recipe load_recipe(const std::string& name_or_path) {
+  std::vector<std::string> known;
+  for (const BuiltinRecipe& recipe : library()) {
+    if (recipe.name == name_or_path) return parse_recipe(recipe.text, recipe.name);
+    known.emplace_back(recipe.name);
+  }
+  if (!name_or_path.ends_with(".toml")) {
+    fail("unknown recipe '{}' (a recipe file must end in .toml){}", name_or_path,
+         suggestion(name_or_path, known));
+  }
+  const auto text = try_read_file(name_or_path);
+  if (!text) fail("{}: cannot be opened; see `tacit list recipes` for the built-in recipes", name_or_path);
+  return parse_recipe(*text, name_or_path);
+}
+
+}  // namespace tacit

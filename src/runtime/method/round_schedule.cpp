@@ -1,0 +1,125 @@
+#include "method/round_schedule.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace tacit {
+namespace {
+
+// Returns the last valid fragment boundary at or before `end`. A single row can be split anywhere.
+std::size_t boundary(const Layout& layout, std::size_t end) {
+  for (const TensorInfo& part : layout.tensors) {
+    if (end >= part.offset + part.size()) continue;
+    return part.rows == 1 ? end : end - (end - part.offset) % part.cols;
+  }
+  return layout.size();
+}
+
+Fragment make_fragment(const Layout& layout, std::size_t begin, std::size_t end) {
+  Fragment fragment{begin, {}};
+  for (const TensorInfo& part : layout.tensors) {
+    const std::size_t from = std::max(begin, part.offset);
+    const std::size_t to = std::min(end, part.offset + part.size());
+    if (from >= to) continue;
+    const std::size_t cols = part.rows == 1 ? to - from : part.cols;
+    fragment.layout.add(part.name, (to - from) / cols, cols, part.decay);
+    fragment.layout.tensors.back().is_embedding = part.is_embedding;
+  }
+  return fragment;
+}
+
+}  // namespace
+
+std::vector<Fragment> split_layout(const Layout& layout, long count) {
+  std::vector<Fragment> fragments;
+  const auto fragment_count = static_cast<std::size_t>(count);
+  std::size_t begin = 0;
+  for (std::size_t k = 1; k <= fragment_count; ++k) {
+    const std::size_t end = std::max(begin, boundary(layout, layout.size() * k / fragment_count));
+    fragments.push_back(make_fragment(layout, begin, end));
+    begin = end;
+  }
+  return fragments;
+}
+
+RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)
+    : method_(method),
+      horizon_(horizon),
+      fragments_(method.recipe.fragments),
+      spacing_(method.schedule->min_period() / fragments_),
+      state_(method.schedule->start(horizon)),
+      period_(state_->period()) {}
+
+void RoundSchedule::begin(long step) {
+  start_step_ = step;
+  state_ = method_.schedule->start({horizon_.steps - step, horizon_.steps_per_epoch, horizon_.nodes});
+  period_ = period();
+}
+
+// Fragments take turns, so that each is averaged once per period.
+SyncAction RoundSchedule::due(long step) {
+  step -= start_step_;
+  if (fragments_ == 1) return state_->at(step);
+  if ((step + 1) % spacing_ != 0) return SyncAction::none;
+  fragment_ = static_cast<std::size_t>(((step + 1) / spacing_ - 1) % fragments_);
+  return SyncAction::parameters;
+}
+
+// A longer delay would hold up gossip or, with streaming, discard more local progress.
+bool RoundSchedule::schedule_sets_delay() const {
+  return !method_.gossips() && !is_streaming(method_.recipe);
+}
+
+StepRounds RoundSchedule::at(long step) {
+  StepRounds rounds;
+  rounds.due = due(step);
+  const bool blocks = rounds.due == SyncAction::blocking || rounds.due == SyncAction::exact;
+  rounds.applies_delayed = delay_timing_.open && (delay_timing_.due_step <= step || blocks);
+  if (rounds.applies_delayed) {
+    delay_timing_.open = false;
+    last_delay_ = schedule_sets_delay() ? step - delay_timing_.sent_step : 0;
+  }
+  if (rounds.due == SyncAction::parameters || blocks) delay_timing_.average_pending = true;
+  const bool gossips =
+      method_.gossips() && rounds.due == SyncAction::none && (step + 1) % method_.recipe.gossip_every == 0;
+  if (delay_timing_.open || !(delay_timing_.average_pending || gossips)) return rounds;
+  rounds.opens = std::exchange(delay_timing_.average_pending, false) ? Opens::average : Opens::gossip;
+  rounds.fragment = fragment_;
+  rounds.is_delayed = method_.recipe.delay > 0 && !blocks;
+  if (rounds.is_delayed) {
+    delay_timing_.open = true;
+    delay_timing_.sent_step = step;
+    delay_timing_.due_step =
+        step + (schedule_sets_delay() ? state_->in_flight_steps(method_.recipe.delay) : method_.recipe.delay);
+  }
+  return rounds;
+}
+
+StepRounds RoundSchedule::end() {
+  StepRounds rounds;
+  rounds.applies_delayed = std::exchange(delay_timing_.open, false);
+  if (std::exchange(delay_timing_.average_pending, false)) rounds.opens = Opens::average;
+  rounds.fragment = fragment_;
+  return rounds;
+}
+
+void RoundSchedule::close(long step) {
+  const long current = period();
+  const Reason reason = state_->reason();
+  if (current == period_ && reason.label == reason_) return;
+  change_ = {step + 1, period_, current, reason};
+  period_ = current;
+  reason_ = reason.label;
+}
+
+void RoundSchedule::serialize(Archive& archive) {
+  archive.scalar("average_pending", delay_timing_.average_pending);
+  long start_step = start_step_;
+  archive.scalar("schedule_start_step", start_step);
+  if (start_step != start_step_) begin(start_step);
+  state_->serialize(archive);
+  period_ = period();
+  reason_ = state_->reason().label;
+}
+
+}  // namespace tacit

@@ -1,0 +1,118 @@
+#include "session/atomic_file.h"
+
+#include <fcntl.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstring>
+#include <fstream>
+#include <random>
+#include <system_error>
+
+namespace tacit {
+namespace {
+
+// Writes as much as possible and removes it from the front of `text`. Returns 0, or errno on failure.
+int write_some(std::FILE* file, std::string_view& text) {
+  while (!text.empty()) {
+    const ssize_t written = ::write(fileno(file), text.data(), text.size());
+    if (written < 0 && errno != EINTR) return errno;
+    text.remove_prefix(written < 0 ? 0 : static_cast<std::size_t>(written));
+  }
+  return 0;
+}
+
+}  // namespace
+
+AtomicFile::AtomicFile(std::filesystem::path path, Mode file_mode)
+    : path_(std::move(path)), partial_(path_.string() + ".partial"), mode_(file_mode) {
+  if (file_mode == Mode::durable) partial_ += fmt::format("-{:08x}", std::random_device()());
+  if (file_mode == Mode::in_place) partial_ = path_;
+  open(file_mode == Mode::in_place ? "abe" : "wbe");
+}
+
+AtomicFile::AtomicFile(std::filesystem::path path, const LineFilter& keep_line)
+    : path_(std::move(path)), partial_(path_.string() + ".partial") {
+  std::error_code error;
+  if (!std::filesystem::exists(partial_) && std::filesystem::exists(path_))
+    std::filesystem::rename(path_, partial_, error);
+  std::uintmax_t size = 0;
+  std::ifstream existing(partial_);
+  for (std::string line; std::getline(existing, line) && !existing.eof() && keep_line(line);)
+    size += line.size() + 1;
+  if (size > 0) std::filesystem::resize_file(partial_, size, error);
+  if (error) fail("cannot append to {}: {}", partial_.string(), error.message());
+  resumed_ = size > 0;
+  open(resumed_ ? "abe" : "wbe");
+}
+
+AtomicFile::~AtomicFile() {
+  std::error_code ignored;
+  if (file_ != nullptr && mode_ == Mode::durable) std::filesystem::remove(partial_, ignored);
+}
+
+void AtomicFile::open(const char* mode) {
+  file_.reset(std::fopen(partial_.c_str(), mode));
+  if (file_ == nullptr) {
+    throw WriteError(fmt::format("cannot write {}: {}; choose another directory with --out", path_.string(),
+                                 std::strerror(errno)));
+  }
+  // Always append: a suspended process may wake up after another has taken over its file, and must not
+  // overwrite the newer data.
+  fcntl(fileno(file_.get()), F_SETFL, O_APPEND);
+}
+
+// Unbuffered, so that readers can follow a run through its files.
+void AtomicFile::write(std::string_view text) {
+  std::string_view backlog = pending_;
+  int error = write_some(file_.get(), backlog);
+  pending_.erase(0, pending_.size() - backlog.size());
+  if (error == 0) error = write_some(file_.get(), text);
+  if (error == 0) return;
+  if (mode_ != Mode::durable) pending_ += text;
+  throw WriteError(
+      fmt::format("cannot write {}: {}; free some disk space or choose another directory with --out",
+                  path_.string(), std::strerror(error)));
+}
+
+void AtomicFile::commit() {
+  write("");
+  std::error_code error;
+  const bool durable = mode_ == Mode::durable;
+  if ((durable && fsync(fileno(file_.get())) != 0) || std::fclose(file_.release()) != 0) {
+    error.assign(errno, std::generic_category());
+  } else if (durable) {
+    error = rename_durably(partial_, path_);
+  } else {
+    std::filesystem::rename(partial_, path_, error);
+  }
+  if (error) throw WriteError(fmt::format("cannot finish writing {}: {}", path_.string(), error.message()));
+}
+
+std::error_code rename_durably(const std::filesystem::path& from, const std::filesystem::path& to) {
+  std::error_code error;
+  std::filesystem::rename(from, to, error);
+  if (error) return error;
+  const std::filesystem::path parent = to.parent_path();
+  const int directory = ::open(parent.empty() ? "." : parent.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+  if (directory < 0 || fsync(directory) != 0) error.assign(errno, std::generic_category());
+  if (directory >= 0) close(directory);
+  return error;
+}
+
+std::string read_file(const std::filesystem::path& path) {
+  std::ifstream file(path, std::ios::binary | std::ios::ate);
+  const std::streamoff size = file ? static_cast<std::streamoff>(file.tellg()) : 0;
+  std::string bytes(static_cast<std::size_t>(std::max<std::streamoff>(0, size)), '\0');
+  if (!file.seekg(0).read(bytes.data(), size)) fail<ErrorKind::io>("cannot read {}", path.string());
+  return bytes;
+}
+
+void write_file(const std::filesystem::path& path, std::string_view text, AtomicFile::Mode file_mode) {
+  AtomicFile file(path, file_mode);
+  file.write(text);
+  file.commit();
+}
+
+}  // namespace tacit

@@ -1,0 +1,336 @@
+// The steps of an ExternalLoop.
+#include "session/external_loop.h"
+
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+#include <utility>
+
+#include "base/error.h"
+#include "base/key.h"
+
+namespace tacit {
+namespace {
+
+constexpr long compared_batches = 8;
+constexpr int max_compared_ranks = 4096;
+
+// Returns a warning about the ranks with equal hashes, or an empty string. A hash of 0 is unknown.
+std::string duplicate_data_warning(std::span<const double> hashes) {
+  std::vector<std::size_t> ranks;
+  for (std::size_t rank = 0; rank < hashes.size(); ++rank) {
+    if (hashes[rank] != 0 && std::ranges::count(hashes, hashes[rank]) > 1) ranks.push_back(rank);
+  }
+  if (ranks.empty()) return "";
+  return fmt::format(
+      "ranks {} train on the same batches, which wastes most of their work; give each rank its own data. "
+      "With PyTorch: DataLoader(data, batch_size, sampler=tacit.torch.Sampler(data))",
+      fmt::join(ranks, ", "));
+}
+
+}  // namespace
+
+bool ExternalLoop::begin_step(const LoopBatch& batch) {
+  if (failure_) std::rethrow_exception(failure_);
+  if (stage_ == Stage::ended) {
+    if (summary_.stop_reason == StopReason::left)
+      fail<ErrorKind::call_order>("this rank has left the run and cannot make more steps");
+    if (summary_.stop_reason == StopReason::stopped)
+      fail<ErrorKind::peer_lost>(
+          "the run has stopped because a rank left; set `min_ranks` to continue with fewer ranks");
+    fail<ErrorKind::call_order>("the run has ended after {} steps and cannot make more", summary_.last.step);
+  }
+  if (stage_ != Stage::between_steps) fail<ErrorKind::call_order>("a step has begun already; end it first");
+  if (method_.schedule->wants_loss() && batch.usable && std::isnan(batch.loss)) {
+    fail<ErrorKind::invalid_argument>(
+        "schedule: {} adapts to the loss, but this step has none; pass the loss of each batch",
+        print(settings_.recipe.schedule));
+  }
+  agree_on_model();
+  // A skipped step may have no learning rate, but schedules and outer steps need the same one on all ranks.
+  const double lr = batch.usable || batch.lr > 0 ? batch.lr : batch_.lr;
+  previous_lr_ = batch_.lr > 0 ? batch_.lr : lr;
+  batch_ = {lr, batch.loss, batch.usable};
+  mark(batch.loss);
+  all_finite_ = true;
+  has_new_gradients_ = was_restored_ = false;
+  is_final_.clear();
+  if (stage_ == Stage::ended) return false;
+
+  if (script_step_++ >= step_) {
+    try_on_engine([this] { submit_batch(); });
+    run_until_script();
+  } else {
+    // After a membership change the other ranks may be some steps ahead. Skip batches to catch up.
+    try_on_engine([this] {
+      if (replica_->has_snapshot()) replica_->restore();
+      if (!is_behind()) publish_membership();
+    });
+  }
+  return stage_ == Stage::updating;
+}
+
+void ExternalLoop::leave_step() {
+  if (stage_ != Stage::updating)
+    fail<ErrorKind::call_order>("no step has begun, or its round has been started already");
+  stage_ = Stage::round_started;
+  try_on_engine([this] { trainer_->submit_update(); });
+}
+
+bool ExternalLoop::end_step() {
+  if (failure_) std::rethrow_exception(failure_);
+  if (stage_ == Stage::updating) leave_step();
+  if (stage_ != Stage::round_started) fail<ErrorKind::call_order>("no step has begun; call begin_step first");
+  run_until_script();
+  return std::exchange(state_was_reset_, false);
+}
+
+const Summary& ExternalLoop::end() {
+  if (stage_ == Stage::updating || stage_ == Stage::round_started)
+    fail<ErrorKind::call_order>("a step has begun; end it first");
+  if (stage_ == Stage::between_steps && !exiting_) agree_on_model();
+  out_of_data_ = true;
+  if (stage_ != Stage::ended) {
+    collectives_.end();
+    try_on_engine([this] { trainer_->submit_batch({.out_of_data = true}); });
+    run_until_script();
+  }
+  if (failure_) std::rethrow_exception(failure_);
+  return summary_;
+}
+
+bool ExternalLoop::leave() {
+  stop_.raise();
+  return stage_ == Stage::ended;
+}
+
+// Runs `action` and returns true. On a membership change, drops the engine and the trainer and returns false.
+// Any other exception ends the run on all ranks and is rethrown.
+bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
+  const BlockingScope scope(*this);
+  try {
+    try {
+      action();
+      return true;
+    } catch (...) {
+      if (!std::exchange(has_engine_, false)) throw;
+      try {
+        backend_.abandon_engine(std::move(trainer_));
+      } catch (const MembershipChanged& change) {
+        run_->change_membership(change.reason());
+      }
+      return false;
+    }
+  } catch (...) {
+    stage_ = Stage::ended;
+    failure_ = std::current_exception();
+    files_.reset();
+    throw;
+  }
+}
+
+// Continues the run, through any membership changes, until it needs the script or has ended.
+void ExternalLoop::run_until_script() {
+  while (!try_on_engine([this] { run_trainer(); })) {
+  }
+}
+
+void ExternalLoop::run_trainer() {
+  if (!std::exchange(has_engine_, true)) {
+    connect(backend_.open_engine());
+    trainer_ = run_->make_trainer(*engine_, nullptr);
+  }
+  for (;;) {
+    while (trainer_->advance()) {
+    }
+    switch (trainer_->pause()) {
+      case Trainer::Pause::needs_batch:
+        prepare_batch();
+        stage_ = Stage::between_steps;
+        if (!out_of_data_) return;
+        poll_interrupt();
+        trainer_->submit_batch({.out_of_data = true});
+        break;
+      case Trainer::Pause::needs_update:
+        has_new_gradients_ = has_fetched_gradient_ && !out_of_data_;
+        if (has_new_gradients_) storage_.put(Role::gradient, 0, trainer_->node().gradient());
+        stage_ = Stage::updating;
+        if (!out_of_data_) return;
+        trainer_->submit_update();
+        break;
+      case Trainer::Pause::finished:
+        backend_.close_engine();
+        has_engine_ = false;
+        trainer_ = nullptr;
+        return finish_run();
+    }
+  }
+}
+
+// A joining rank starts one step behind the others, so that its script's calls between steps line up with
+// theirs.
+void ExternalLoop::prepare_batch() {
+  step_ = trainer_->step();
+  if (std::exchange(has_loaded_, false)) script_step_ = step_;
+  const bool is_first = script_step_ < 0;
+  if (is_first) {
+    script_step_ = backend_.generation() == 1 ? step_ : std::max(step_ - 1, 0L);
+    summary_.last.step = std::max(summary_.last.step, script_step_);
+  }
+  if (is_first || !is_behind()) publish_membership();
+  if (is_first && is_behind())
+    replica_->snapshot();  // the script may load older weights before its first step
+  if (std::exchange(needs_repair_, false)) repair(!batch_.usable);
+  if (backend_.generation() == 1 && steps_++ == compared_batches) compare_batches();
+  has_fetched_gradient_ = false;
+}
+
+// The gradient stays in the script's tensors until the Node fetches it.
+void ExternalLoop::submit_batch() {
+  ++batches_;
+  if (!std::exchange(step_counted_, false)) collectives_.count_step();
+  const bool has_loss = !std::isnan(batch_.loss);
+  trainer_->submit_batch({!batch_.usable ? unknown : has_loss ? batch_.loss : 0, has_loss});
+}
+
+// All scripts see a new membership after the same number of batches, so they can reshard their data together.
+void ExternalLoop::publish_membership() {
+  rank_ = engine_->rank();
+  size_ = engine_->size();
+  generation_ = backend_.generation();
+}
+
+void ExternalLoop::poll_interrupt() {
+  if (settings_.interrupted && settings_.interrupted())
+    backend_.interrupt("its training script was interrupted");
+}
+
+void ExternalLoop::mark(double value) {
+  if (batches_ < compared_batches && !std::isnan(value))
+    batch_hash_ = Key(batch_hash_).at(std::bit_cast<std::uint64_t>(value)).bits();
+}
+
+void ExternalLoop::compare_batches() {
+  if (size() == 1 || size() > max_compared_ranks) return;
+  std::vector<double> hashes(static_cast<std::size_t>(size()));
+  constexpr int mantissa_bits = 53;
+  if (batches_ == compared_batches)
+    hashes[static_cast<std::size_t>(rank())] = static_cast<double>(batch_hash_ >> (64 - mantissa_bits));
+  replica_->all_reduce({}, hashes);
+  std::string text = rank() == 0 ? duplicate_data_warning(hashes) : "";
+  if (!text.empty()) warn(std::move(text));
+}
+
+void ExternalLoop::complete_gradient(std::size_t tensor) {
+  if (stage_ != Stage::between_steps || !trainer_->node().overlaps_gradients() || all_check_model_ ||
+      model_loaded_)
+    return;
+  const std::vector<TensorInfo>& tensors = settings_.layout.tensors;
+  if (is_final_.empty()) {
+    is_final_.resize(tensors.size());
+    all_final_from_ = tensors.size();
+  }
+  if (tensor >= tensors.size())
+    fail<ErrorKind::invalid_argument>("there is no tensor {}; only {} are bound", tensor, tensors.size());
+  if (is_final_[tensor]) {
+    fail<ErrorKind::call_order>(
+        "the gradient of {} was completed a second time in one step, and may have been sent already; "
+        "gradients cannot be sent early with gradient accumulation",
+        tensors[tensor].name);
+  }
+  is_final_[tensor] = true;
+  const std::size_t previous = all_final_from_;
+  while (all_final_from_ > 0 && is_final_[all_final_from_ - 1]) --all_final_from_;
+  if (all_final_from_ < previous)
+    trainer_->node().gradients_ready(trainer_->step(), tensors[all_final_from_].offset);
+}
+
+void ExternalLoop::connect(Engine& engine) {
+  collectives_.begin_generation();
+  member_ = backend_.members()[static_cast<std::size_t>(backend_.first_rank())];
+  engine_ = &engine;
+  storage_.connect(engine);
+  needs_repair_ = step_counted_ = false;
+  replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()});
+  if (exchanges_models_ && (settings_.guard || replica_->has_16_bit_tensors())) replica_->keep_reference();
+  if (exchanges_models_ && settings_.guard)
+    guard_.emplace(engine, backend_.members(), [this](std::string text) { warn(std::move(text)); });
+  if (!gradient_format_) return;
+  const auto weight = static_cast<double>(std::max(1L, settings_.batch_size));
+  averager_.emplace(
+      storage_, engine,
+      GradientAverager::Settings{settings_.layout, *gradient_format_, weight, backend_.generation() > 1,
+                                 [this](bool suspect) { return repair(suspect); }});
+}
+
+void ExternalLoop::fetch(Role role, std::size_t index, Buffer to) {
+  has_fetched_gradient_ = has_fetched_gradient_ || role == Role::gradient;
+  storage_.fetch(role, index, to);
+  if (role == Role::parameters && !exact_values_) replica_->add_rounding_residual(to);
+}
+
+void ExternalLoop::fetch_gradient(std::size_t first, Buffer to) {
+  has_fetched_gradient_ = true;
+  storage_.fetch_gradient(first, to);
+}
+
+void ExternalLoop::put(Role role, std::size_t index, Buffer from) {
+  if (role == Role::state && method_.optimizer_state == OptimizerStatePolicy::reset) state_was_reset_ = true;
+  storage_.put(role, index, from);
+}
+
+void ExternalLoop::report_gradients_finite(bool finite) {
+  all_finite_ = finite;
+  needs_repair_ = !finite && !averager_;  // the averager has repaired already
+}
+
+// Replicas that share only gradients never overwrite each other, so a corrupt one would stay corrupt.
+bool ExternalLoop::repair(bool suspect) {
+  // A method that does not share gradients gets here only during a synchronous warm-up.
+  const bool replicas_are_equal = method_.keeps_models_equal() || !method_.all_reduces_gradients();
+  if (!settings_.guard || !replicas_are_equal) return false;
+  using Health = Replica::Health;
+  const std::vector<int> repaired = replica_->repair(out_of_data_ ? Health::out_of_data
+                                                     : suspect    ? Health::suspect
+                                                                  : Health::healthy);
+  for (const int rank : repaired) {
+    if (engine_->rank() != 0 && engine_->rank() != rank) continue;
+    warn(fmt::format(
+        "the model of rank {} was corrupt near step {}. Its gradient was discarded and its model "
+        "was restored from another rank. Check that rank's hardware, and code that writes to weights",
+        backend_.members()[static_cast<std::size_t>(rank)], step_));
+  }
+  return !repaired.empty();
+}
+
+UpdateCheck ExternalLoop::check_update(Buffer model) {
+  if (!guard_) return UpdateCheck::not_checked;
+  const auto sum_over_shards = [this](double value) {
+    storage_.sum_over_shards({&value, 1});
+    return value;
+  };
+  if (!guard_->accepts(step_, model, replica_->reference(), sum_over_shards)) {
+    engine_->ops().copy(replica_->reference(), model);
+    was_restored_ = true;
+    return UpdateCheck::rejected;
+  }
+  constexpr long patience = 32;  // steps
+  const bool trains = !out_of_data_ && batch_.usable && batch_.lr > 0 && backend_.generation() == 1;
+  if (trains && batches_ >= patience && !guard_->has_seen_update() &&
+      !std::exchange(warned_of_no_updates_, true)) {
+    warn(fmt::format(
+        "the parameters of rank {} have not changed in {} steps. tacit synchronizes the tensors it "
+        "was given, so update them in place (`w -= ...`, not `w = w - ...`)",
+        engine_->rank(), batches_));
+  }
+  return UpdateCheck::accepted;
+}
+
+void ExternalLoop::finish(double weight) {
+  final_weight_ = weight;
+  if (guard_) guard_->finish();
+}
+
+}  // namespace tacit

@@ -1,0 +1,251 @@
+// Makes a training script, with its own batches and optimizer, one rank of a run.
+#pragma once
+
+#include <exception>
+#include <functional>
+#include <optional>
+
+#include "backends/process_world.h"
+#include "session/collective_monitor.h"
+#include "session/gradient_averager.h"
+#include "session/replica.h"
+#include "session/run_directory.h"
+#include "session/run_state.h"
+#include "session/update_guard.h"
+
+namespace tacit {
+
+struct LoopSettings {
+  std::string method;   // name of the recipe
+  Recipe recipe;        // its `inner` is ignored
+  std::string backend;  // spec of the backend
+  RunOptions options;   // `steps` is 0 if unknown
+  Layout layout;
+  Layout statistics;         // one tensor for each layer with running means and variances
+  int optimizer_states = 0;  // number of optimizer state vectors, for recipes that average or reset them
+  long batch_size = 0, steps_per_epoch = 0;  // examples per step and steps per epoch; 0: unknown
+  // Polled on the caller's thread while it blocks in the TCP backend. Returning true fails the run.
+  std::function<bool()> interrupted = {};
+  std::vector<ConfigEntry> config_entries = {};  // further settings that must be equal on all processes
+  bool guard = true;                             // reject non-finite and outsized updates; see UpdateGuard
+  bool average_in_backward = false;  // the script calls `average_gradients` if the recipe allows it
+};
+
+struct LoopBatch {
+  double lr = 0;
+  double loss = unknown;  // optional
+  bool usable = true;     // false if the gradient must be discarded, e.g. because it is not finite
+};
+
+// Drives a Trainer on the caller's thread, which also runs all storage callbacks. Not thread-safe. A failure
+// in a step ends the run on all ranks; later steps throw the same exception.
+class ExternalLoop final : private ModelStorage {
+ public:
+  // Collective: connects the processes and broadcasts the model of rank 0. `backend` must run one rank per
+  // process. It and `storage` must outlive the loop.
+  ExternalLoop(const LoopSettings& settings, Backend& backend, ModelStorage& storage);
+  // Fails the run on the other ranks if it has not ended.
+  ~ExternalLoop() override;
+  ExternalLoop(const ExternalLoop&) = delete;
+  ExternalLoop& operator=(const ExternalLoop&) = delete;
+
+  // The rank and the size may change whenever the generation increases.
+  [[nodiscard]] int rank() const { return rank_; }
+  [[nodiscard]] int size() const { return size_; }
+  [[nodiscard]] long generation() const { return generation_; }
+
+  // Records a value that identifies the next batch, to detect ranks with equal data. The loss is used too.
+  void mark(double value);
+  // Reports during the backward pass that a tensor's gradient is final, so that it can be sent early. At most
+  // once per tensor and step.
+  void complete_gradient(std::size_t tensor);
+  // Returns whether the script must call `average_gradients` before each step.
+  [[nodiscard]] bool averages_gradients() const override { return gradient_format_.has_value(); }
+  // Averages the gradients now; see GradientAverager::average. Collective, between steps.
+  bool average_gradients(GradientStatus status, std::span<unsigned char> present);
+  // Notes that the script has loaded weights. If they have `changed` on any rank, they become the shared
+  // model before the next step. Before the first step and after `load` any subset of ranks may call this;
+  // otherwise all must.
+  void replace_model(bool changed) {
+    model_loaded_ = true;
+    model_replaced_ = model_replaced_ || changed;
+  }
+
+  // Runs a step up to the optimizer update. If it returns true, the script must apply its update and call
+  // `end_step`. If it returns false, the step was skipped and is over.
+  bool begin_step(const LoopBatch& batch);
+  // Optional, after the update: starts the step's round. The script must not touch its tensors until
+  // `end_step`.
+  void leave_step();
+  // Completes the round, logs and saves checkpoints. Returns true if the optimizer state has been reset.
+  bool end_step();
+  // Returns whether all ranks' gradients were finite, if the current step has exchanged them.
+  [[nodiscard]] bool all_finite() const { return all_finite_; }
+  // Returns whether the current step has replaced the script's gradients.
+  [[nodiscard]] bool has_new_gradients() const { return has_new_gradients_; }
+  // Returns whether the last step has discarded this rank's update and restored its model.
+  [[nodiscard]] bool was_restored() const { return was_restored_; }
+
+  // Collective, between steps: replaces the parameters and running statistics with their averages.
+  void average();
+  // Undoes `average` on this rank.
+  void restore();
+  // Writes this rank's state, including its parameters. Between steps.
+  void save(const std::filesystem::path& file);
+  // Collective, between steps. If any rank loads another rank's file, all reset their rank-specific state.
+  void load(const std::filesystem::path& file);
+
+  // Returns whether the method ever reads the gradients.
+  [[nodiscard]] bool wants_gradients() const { return wants_gradients_; }
+  // Returns whether ranks exchange nothing but gradients.
+  [[nodiscard]] bool shares_gradients_only() const { return shares_gradients_only_; }
+  // Returns whether the schedule or the log uses the loss.
+  [[nodiscard]] bool wants_loss() const {
+    return method_.schedule->wants_loss() || config_->options.log_every != RunOptions::never;
+  }
+  // Returns the number of optimizer state vectors that the method accesses.
+  [[nodiscard]] int wants_state() const { return method_.inner->num_buffers(); }
+
+  // Takes part in the other ranks' rounds until all are out of data. All ranks then hold the same model.
+  const Summary& end();
+  // Waits until all ranks exit after the same step without having called `end`. Throws Error, and gives up
+  // the run, if a rank trains on, or none makes a step for `timeout_s`.
+  void wait_at_exit(double timeout_s);
+  // Asks to leave a run that may continue without this rank. Returns true once the other ranks have received
+  // its updates; until then the script must keep making steps.
+  bool leave();
+  // Returns the latest log record and all warnings. Other ranks than rank 0 only get their initial step.
+  [[nodiscard]] const Summary& summary() const { return summary_; }
+  [[nodiscard]] std::size_t num_warnings() const { return summary_.info.warnings.size(); }
+
+ private:
+  enum class Stage : unsigned char { between_steps, updating, round_started, ended };
+  class BlockingScope;
+  class ScriptOptimizer;
+
+  // Keeps `summary_` up to date.
+  class SummarySink final : public Sink {
+   public:
+    explicit SummarySink(ExternalLoop& loop) : loop_(loop) {}
+    void on_start(const RunInfo& info) override;
+    void on_metrics(const LogRecord& record) override { loop_.summary_.last = record; }
+    void on_warning(const Warning& warning) override { loop_.warn(warning.text); }
+    void on_membership_change(const MembershipChange& change) override { loop_.warn(describe(change)); }
+    void on_finish(const Summary& summary) override;
+
+   private:
+    ExternalLoop& loop_;
+  };
+
+  // Steps (external_loop.cpp).
+  bool try_on_engine(const std::function<void()>& action);
+  void run_until_script();
+  void run_trainer();
+  void prepare_batch();
+  void submit_batch();
+  void publish_membership();
+  void poll_interrupt();
+  void compare_batches();
+  bool repair(bool suspect);
+  void warn(std::string text) { summary_.info.warnings.push_back(std::move(text)); }
+
+  // The script's storage as the Node sees it.
+  void connect(Engine& engine) override;
+  void adapt(Method& method) override;
+  Buffer contiguous_parameters(std::size_t size) override { return storage_.contiguous_parameters(size); }
+  void fetch(Role role, std::size_t index, Buffer to) override;
+  void fetch_gradient(std::size_t first, Buffer to) override;
+  void put(Role role, std::size_t index, Buffer from) override;
+  void sum_over_shards(std::span<double> values) override { storage_.sum_over_shards(values); }
+  void report_gradients_finite(bool finite) override;
+  void synchronized(Buffer model) override { replica_->remember(model); }
+  UpdateCheck check_update(Buffer model) override;
+  bool commit_gradients() override { return averager_->commit(out_of_data_); }
+  void finish(double weight) override;
+
+  // Start and end of the run, and calls between steps (external_loop_calls.cpp).
+  void start_run();
+  void finish_run();
+  void with_replica(const std::function<void(Replica&)>& body);
+  void call_between_steps(const std::function<void()>& call);
+  void expect_no_gradients() const;
+  // Starts a collective call of the script; see CollectiveMonitor.
+  void expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit = {});
+  // Returns the error that the other ranks get if this one exits too early.
+  [[nodiscard]] std::string exited_early() const;
+  void agree_on_model();
+  void serialize(Archive& archive, bool shared);
+  // Returns whether the script is behind the run, so that it must skip steps and collective calls.
+  [[nodiscard]] bool is_behind() const { return script_step_ < step_; }
+
+  const LoopSettings settings_;
+  ProcessBackend& backend_;
+  ModelStorage& storage_;
+  CollectiveMonitor collectives_{backend_};
+  Method method_;
+  bool shares_gradients_only_ = false, wants_gradients_ = false, exchanges_models_ = false;
+  std::optional<DType> gradient_format_;  // set if the script calls `average_gradients`
+
+  StopFlag stop_;
+  Summary summary_;
+  SummarySink summary_sink_{*this};
+  std::optional<RunDirectory> files_;
+  std::vector<Sink*> sinks_ = {&summary_sink_};
+  std::optional<RunConfig> config_;
+  std::optional<RunState> run_;
+
+  // Rebuilt in each generation.
+  bool has_engine_ = false;  // from the attempt to open it until it is closed or abandoned
+  Engine* engine_ = nullptr;
+  std::unique_ptr<Trainer> trainer_;
+  std::optional<Replica> replica_;
+  std::optional<UpdateGuard> guard_;
+  std::optional<GradientAverager> averager_;
+
+  Stage stage_ = Stage::between_steps;
+  std::exception_ptr failure_;  // that has ended the run
+  int rank_, size_;             // as the script knows them
+  long generation_ = 1;
+  int member_;                    // this rank's number under its launcher
+  long step_ = 0;                 // of the run
+  long script_step_ = -1;         // steps that the script has begun; -1 before the start
+  long batches_ = 0, steps_ = 0;  // of this session
+  std::uint64_t batch_hash_ = 0;  // of the first batches
+  bool out_of_data_ = false, exiting_ = false;
+  bool has_loaded_ = false;  // a state, possibly of another step
+  bool model_loaded_ = false, model_replaced_ = false;
+  bool all_check_model_ = false;  // all ranks ask for replaced weights before their next step
+  bool exact_values_ = false;     // fetch parameters without their rounding residual
+  bool needs_repair_ = false;     // some rank's gradient was unusable in the last step
+  bool warned_of_no_updates_ = false;
+  double final_weight_ = 0;
+
+  // The current step.
+  LoopBatch batch_;
+  double previous_lr_ = 0;
+  std::vector<bool> is_final_;      // whether each tensor's gradient is; empty until the first one
+  std::size_t all_final_from_ = 0;  // index of a tensor
+  bool step_counted_ = false;       // by a gradient average ahead of it
+  bool has_fetched_gradient_ = false, has_new_gradients_ = false, all_finite_ = true;
+  bool was_restored_ = false, state_was_reset_ = false;
+};
+
+// Enables the interrupt callback and the collective monitor while the script is blocked in the library.
+class ExternalLoop::BlockingScope {
+ public:
+  explicit BlockingScope(ExternalLoop& loop) : loop_(loop) {
+    loop.backend_.set_poll_callback([&loop] { loop.poll_interrupt(); });
+    loop.collectives_.set_blocked(true);
+  }
+  ~BlockingScope() {
+    loop_.collectives_.set_blocked(false);
+    loop_.backend_.set_poll_callback({});
+  }
+  BlockingScope(const BlockingScope&) = delete;
+  BlockingScope& operator=(const BlockingScope&) = delete;
+
+ private:
+  ExternalLoop& loop_;
+};
+
+}  // namespace tacit

@@ -1,0 +1,348 @@
+// The start and end of an ExternalLoop's run, and the calls that a script makes between steps.
+#include <algorithm>
+#include <array>
+#include <utility>
+
+#include "base/error.h"
+#include "method/node_buffers.h"
+#include "session/external_loop.h"
+#include "session/state_file.h"
+
+namespace tacit {
+namespace {
+
+ProcessBackend& as_process_backend(Backend& backend, const std::string& spec) {
+  auto* const result = dynamic_cast<ProcessBackend*>(&backend);
+  if (result == nullptr)
+    fail("backend: {} runs all nodes in one process, but a training script is one rank; use tcp or mpi",
+         spec);
+  return *result;
+}
+
+// Returns the settings that must be equal on all processes before the model is broadcast.
+std::vector<ConfigEntry> config_entries(const LoopSettings& settings) {
+  std::vector<ConfigEntry> entries = settings.config_entries;
+  entries.push_back({"guard", fmt::format("{}", settings.guard)});
+  entries.push_back({"average_in_backward", fmt::format("{}", settings.average_in_backward)});
+  entries.push_back({"tensors", fmt::format("{}", settings.layout.tensors.size())});
+  for (const TensorInfo& tensor : settings.layout.tensors) {
+    entries.push_back({"shape of " + tensor.name, fmt::format("{}x{}", tensor.rows, tensor.cols)});
+  }
+  return entries;
+}
+
+// Resolves `options.resume` to a checkpoint. Returns its step if the run continues in the same directory.
+std::optional<long> resolve_resume(RunOptions& options, Backend& backend) {
+  const std::filesystem::path& directory = options.output_dir;
+  if (backend.is_joining()) {  // a joining rank gets its state from the others
+    options.resume.clear();
+    return std::nullopt;
+  }
+  if (options.resume == "auto" && directory.empty())
+    fail("resume: auto needs output_dir, the directory of the run to resume");
+  const std::optional<Checkpoint> checkpoint = checkpoint_to_resume(backend, options.resume, directory);
+  options.resume = checkpoint ? checkpoint->directory : "";
+  if (directory.empty()) return std::nullopt;
+  const bool in_place = checkpoint && checkpoint->belongs_to(directory);
+  if (in_place) remove_later_checkpoints(*checkpoint);
+  if (!in_place && newest_checkpoint(directory)) {
+    fail(
+        "output_dir: {} holds checkpoints of another run; continue it with resume=auto, or use another "
+        "directory",
+        directory.string());
+  }
+  prepare_output_directory(directory, ExistingRun::resume);
+  return in_place ? std::optional(checkpoint->step) : std::nullopt;
+}
+
+// Fills in the defaults for a script, which need not know its number of steps.
+void resolve_length(RunOptions& options, const RunConfig& run) {
+  constexpr long unbounded_steps = 1'000'000'000'000, default_log_every = 100;
+  if (options.output_dir.empty() && options.log_every == 0) options.log_every = RunOptions::never;
+  if (options.steps > 0) return;
+  if (run.method.schedule->depends_on_run_length({0, run.model.steps_per_epoch, run.backend.nodes()}))
+    fail("steps: {} needs the total number of steps; pass steps=...", print(run.method.recipe.schedule));
+  options.endless = true;
+  options.steps = unbounded_steps;
+  if (options.log_every == 0) options.log_every = default_log_every;
+}
+
+}  // namespace
+
+// Gives the method the learning rate and the state size of the script's optimizer.
+class ExternalLoop::ScriptOptimizer final : public InnerOptimizer {
+ public:
+  explicit ScriptOptimizer(const ExternalLoop& loop) : loop_(loop) {}
+
+  int num_buffers() const override {
+    return loop_.method_.optimizer_state == OptimizerStatePolicy::keep ? 0 : loop_.settings_.optimizer_states;
+  }
+  double lr(long step, long /*steps*/) const override {
+    return step < loop_.step_ ? loop_.previous_lr_ : loop_.batch_.lr;
+  }
+  // Never called: the Trainer pauses for the script instead.
+  void step(const Ops& /*ops*/, const Layout& /*layout*/, const InnerStep& /*now*/) const override {}
+
+ private:
+  const ExternalLoop& loop_;
+};
+
+void ExternalLoop::adapt(Method& method) {
+  method.inner = std::make_unique<ScriptOptimizer>(*this);
+}
+
+void ExternalLoop::SummarySink::on_start(const RunInfo& info) {
+  loop_.summary_.info = info;
+  if (loop_.generation_ > 1) loop_.summary_.info.warnings.clear();  // another rank has reported them
+}
+
+void ExternalLoop::SummarySink::on_finish(const Summary& summary) {
+  std::vector<std::string> warnings = std::move(loop_.summary_.info.warnings);
+  loop_.summary_ = summary;
+  loop_.summary_.info.warnings = std::move(warnings);
+}
+
+ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, ModelStorage& storage)
+    : settings_(settings),
+      backend_(as_process_backend(backend, settings.backend)),
+      storage_(storage),
+      method_(make_method(settings.recipe)),
+      rank_(backend.first_rank()),
+      size_(backend.nodes()),
+      member_(backend.first_rank()) {
+  if (method_.lr_scale != LrScale::none)
+    fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
+  adapt(method_);
+  exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters();
+  wants_gradients_ = exchanges_gradients(method_) || method_.correction == Correction::tracking;
+  shares_gradients_only_ = exchanges_gradients(method_) && !exchanges_models_;
+  // Other codecs keep state or clip values, and must see each step's unscaled gradient exactly once.
+  const std::optional<DType> format = method_.gradients->element_type();
+  if (settings_.average_in_backward && shares_gradients_only_ && format != DType::fp16)
+    gradient_format_ = format;
+  start_run();
+  run_until_script();
+}
+
+ExternalLoop::~ExternalLoop() {
+  try {
+    if (stage_ == Stage::round_started) run_until_script();  // the other ranks need this step's round
+    if (stage_ != Stage::ended) try_on_engine([this] { throw Error(exited_early()); });
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the other ranks have been notified
+  }
+}
+
+void ExternalLoop::start_run() {
+  const BlockingScope scope(*this);
+  if (!backend_.is_joining()) {
+    collectives_.rendezvous(config_entries(settings_));
+    with_replica([](Replica& replica) { replica.broadcast(0); });
+    all_check_model_ = true;
+  }
+  const ModelInfo model{TaskTraits(settings_.layout),
+                        {settings_.statistics, 0},
+                        settings_.batch_size,
+                        settings_.steps_per_epoch};
+  RunConfig& config = config_.emplace(method_, backend_, model);
+  config.info.name = settings_.method;
+  config.info.task = "program";
+  config.info.backend = settings_.backend;
+  config.storage = this;
+  RunOptions options = settings_.options;
+  const std::optional<long> resumed_step = resolve_resume(options, backend_);
+  if (!options.resume.empty()) summary_.last.step = find_checkpoint(options.resume).step;
+  resolve_length(options, config);
+  config.set_options(options);
+  const auto start_time = std::filesystem::file_time_type::clock::now();
+  const bool starts_as_primary = backend_.first_rank() == 0;
+  const auto make_sinks = [=, this, directory = options.output_dir]() -> std::span<Sink* const> {
+    if (directory.empty()) return sinks_;
+    sinks_.push_back(&files_.emplace(
+        directory, starts_as_primary ? resumed_step : last_logged_step(directory, start_time)));
+    return sinks_;
+  };
+  run_.emplace(config, make_sinks, stop_);
+}
+
+void ExternalLoop::finish_run() {
+  stage_ = Stage::ended;
+  const Summary summary = run_->finish();
+  files_.reset();
+  if (backend_.first_rank() > 0 || summary.stop_reason == StopReason::left) summary_sink_.on_finish(summary);
+  if (summary.stop_reason == (config_->options.endless ? StopReason::finished : StopReason::out_of_data))
+    with_replica([this](Replica& replica) { replica.reconcile(final_weight_); });
+}
+
+// Runs `body` before or after the run, on an engine of its own.
+void ExternalLoop::with_replica(const std::function<void(Replica&)>& body) {
+  try {
+    Engine& engine = backend_.open_engine();
+    storage_.connect(engine);
+    body(replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()}));
+    backend_.close_engine();
+  } catch (...) {
+    backend_.abandon_engine(nullptr);
+  }
+}
+
+// Runs `call`, and repeats it if a membership change interrupts it. Its errors do not end the run.
+void ExternalLoop::call_between_steps(const std::function<void()>& call) {
+  if (stage_ != Stage::between_steps)
+    fail<ErrorKind::call_order>("this must be called between steps, before end()");
+  std::exception_ptr error;
+  const auto action = [&] {
+    try {
+      call();
+    } catch (const MembershipChanged&) {
+      throw;
+    } catch (...) {
+      error = std::current_exception();
+    }
+  };
+  while (stage_ != Stage::ended && !try_on_engine(action)) run_until_script();
+  if (error) std::rethrow_exception(error);
+}
+
+void ExternalLoop::expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit) {
+  const auto sum = [this](std::span<double> values) { replica_->all_reduce({}, values); };
+  collectives_.expect_all_ranks(call, script_step_, sum, limit);
+}
+
+void ExternalLoop::expect_no_gradients() const {
+  if (!is_final_.empty())
+    fail<ErrorKind::call_order>(
+        "gradients of the next step may have been sent already; call this after the step");
+}
+
+// A joining rank skips collectives until it has reached the others' step: they have completed them before.
+bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned char> present) {
+  if (!averages_gradients())
+    fail<ErrorKind::call_order>("this session averages gradients in the step; see tacit_get_gradient_mode");
+  agree_on_model();
+  bool usable = true;
+  call_between_steps([&] {
+    if (is_behind()) return;
+    // A rank that blocks here has moved past the previous step.
+    if (!std::exchange(step_counted_, true)) collectives_.count_step();
+    usable = averager_->average(status, present);
+  });
+  return usable;
+}
+
+// Without this, replaced weights would count as one huge update, or stay different between ranks.
+void ExternalLoop::agree_on_model() {
+  const bool replaced = std::exchange(model_replaced_, false);
+  const bool all_check = std::exchange(all_check_model_, false);
+  if (!std::exchange(model_loaded_, false) && !all_check) return;
+  const long generation = generation_;
+  call_between_steps([&] {
+    if (is_behind()) return;
+    if (backend_.generation() != generation) {
+      if (replaced) fail("the membership changed while weights were loaded; load them again on all ranks");
+      return;
+    }
+    expect_all_ranks(all_check ? "the first step" : "model.load_state_dict()");
+    const auto ranks = replica_->all_gather(std::array{replaced ? 1.0 : 0.0});
+    const auto source = std::ranges::find(ranks, std::array{1.0});
+    if (source == ranks.end()) return;
+    replica_->forget_reference();
+    replica_->broadcast(static_cast<int>(source - ranks.begin()));
+    trainer_->node().rebase();
+  });
+}
+
+// `shared`: the state is another rank's, so its rank-specific parts are reset.
+void ExternalLoop::serialize(Archive& archive, bool shared) {
+  ForeignRankArchive shared_part(archive);
+  exact_values_ = true;
+  try {
+    trainer_->serialize(shared ? shared_part : archive);
+  } catch (...) {
+    exact_values_ = false;
+    throw;
+  }
+  exact_values_ = false;
+  replica_->serialize(archive);
+}
+
+void ExternalLoop::save(const std::filesystem::path& file) {
+  call_between_steps([&] {
+    write_state(file, [this](Archive& archive) {
+      int rank = engine_->rank(), size = engine_->size();
+      archive.scalar("rank", rank);
+      archive.scalar("ranks", size);
+      serialize(archive, false);
+    });
+  });
+}
+
+// No rank changes its state unless all ranks could read theirs.
+void ExternalLoop::load(const std::filesystem::path& file) {
+  expect_no_gradients();
+  enum Field : std::size_t { unreadable, foreign };
+  bool has_voted = false;
+  const auto vote = [&](bool is_unreadable, bool is_foreign) {
+    has_voted = true;
+    expect_all_ranks("load_state_dict()");
+    return replica_->all_gather(std::array{is_unreadable ? 1.0 : 0.0, is_foreign ? 1.0 : 0.0});
+  };
+  const StateVisitor load = [&](Archive& archive) {
+    int rank = 0, size = 0;
+    archive.scalar("rank", rank);
+    archive.scalar("ranks", size);
+    if (is_behind()) return;  // the other ranks' state is newer
+    const auto votes = vote(false, rank != engine_->rank() || size != engine_->size());
+    for (std::size_t other = 0; other < votes.size(); ++other) {
+      if (votes[other][unreadable] > 0)
+        fail("rank {} could not read its state, so no rank has loaded one", backend_.members()[other]);
+    }
+    serialize(archive, std::ranges::any_of(votes, [](const auto& row) { return row[foreign] > 0; }));
+    all_check_model_ = true;
+  };
+  call_between_steps([&] {
+    try {
+      read_state(file, load);
+      has_loaded_ = true;
+      model_loaded_ = model_replaced_ = false;
+    } catch (const MembershipChanged&) {
+      fail("the membership changed while a state was loaded; load it again on all ranks");
+    } catch (const Error&) {
+      if (!has_voted && !is_behind()) vote(true, false);
+      throw;
+    }
+  });
+}
+
+// After the end all ranks hold the average already, and a rank that has left has no part in it.
+void ExternalLoop::average() {
+  expect_no_gradients();
+  if (stage_ == Stage::ended && !failure_) return;
+  call_between_steps([&] {
+    if (!is_behind()) expect_all_ranks("averaged()");
+    replica_->snapshot();
+    if (!is_behind()) replica_->average();
+  });
+}
+
+void ExternalLoop::restore() {
+  if (stage_ == Stage::ended && !failure_) return;
+  call_between_steps([&] {
+    if (!replica_->has_snapshot())
+      fail<ErrorKind::call_order>("restore: the model has not been averaged, so there is nothing to restore");
+    replica_->restore();
+  });
+}
+
+void ExternalLoop::wait_at_exit(double timeout_s) {
+  exiting_ = true;
+  call_between_steps([&] { expect_all_ranks("exit", {timeout_s, exited_early()}); });
+}
+
+std::string ExternalLoop::exited_early() const {
+  return fmt::format(
+      "rank {} exited or closed its session without calling end(). If it failed, see its output. If it only "
+      "ran out of data, call end() there, which serves the other ranks until they finish",
+      member_);
+}
+
+}  // namespace tacit

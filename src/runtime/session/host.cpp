@@ -1,0 +1,112 @@
+#include "session/host.h"
+
+#include <fmt/chrono.h>
+#include <hwy/targets.h>
+#include <sched.h>
+#include <sys/utsname.h>
+#include <unistd.h>
+
+#include <cstdlib>
+#include <ctime>
+#include <fstream>
+#include <thread>
+
+#include "backends/backend.h"
+#include "base/text.h"
+
+namespace tacit {
+namespace {
+
+// Returns the value of `key` in a file of "KEY : VALUE" lines.
+std::string read_proc_value(const char* path, const std::string& key) {
+  std::ifstream file(path);
+  for (std::string line; std::getline(file, line);) {
+    const auto colon = line.find(':');
+    if (line.compare(0, key.size(), key) != 0 || colon == std::string::npos) continue;
+    const auto first = line.find_first_not_of(" \t", colon + 1);
+    if (first != std::string::npos) return line.substr(first);
+  }
+  return "unknown";
+}
+
+int usable_cores() {
+  cpu_set_t set;
+  if (sched_getaffinity(0, sizeof set, &set) == 0) return CPU_COUNT(&set);
+  return static_cast<int>(std::thread::hardware_concurrency());
+}
+
+std::string best_simd_target() {
+  const auto targets = hwy::SupportedTargets();
+  // In Highway, better targets have lower bits.
+  return hwy::TargetName(targets & -targets);
+}
+
+std::string huge_pages() {
+  std::ifstream file("/sys/kernel/mm/transparent_hugepage/enabled");
+  std::string line;
+  std::getline(file, line);
+  const auto open = line.find('['), close = line.find(']');
+  return open == std::string::npos || close == std::string::npos ? "unknown"
+                                                                 : line.substr(open + 1, close - open - 1);
+}
+
+std::string time_now() {
+  timespec now{};
+  clock_gettime(CLOCK_REALTIME, &now);
+  return fmt::format("{:%FT%T}.{:03}Z", fmt::gmtime(now.tv_sec), now.tv_nsec / 1000000);
+}
+
+std::string command() {
+  std::ifstream file("/proc/self/cmdline");
+  std::string text;
+  for (std::string argument; std::getline(file, argument, '\0');)
+    text += (text.empty() ? "" : " ") + shell_quote(argument);
+  return text;
+}
+
+std::string compiler() {
+#ifdef __clang__
+  return fmt::format("clang {}.{}.{}", __clang_major__, __clang_minor__, __clang_patchlevel__);
+#else
+  return fmt::format("gcc {}.{}.{}", __GNUC__, __GNUC_MINOR__, __GNUC_PATCHLEVEL__);
+#endif
+}
+
+}  // namespace
+
+HostInfo query_host_info() {
+  HostInfo host;
+  host.version = TACIT_VERSION;
+  host.compiler = compiler();
+  host.processor = read_proc_value("/proc/cpuinfo", "model name");
+  host.simd = best_simd_target();
+  utsname names{};
+  if (uname(&names) == 0) {
+    host.system = fmt::format("{} {} {}", names.sysname, names.release, names.machine);
+    host.name = names.nodename;
+  }
+  host.command = command();
+  host.time = time_now();
+  host.cores = usable_cores();
+  host.memory_bytes =
+      static_cast<std::size_t>(sysconf(_SC_PHYS_PAGES)) * static_cast<std::size_t>(sysconf(_SC_PAGE_SIZE));
+  host.huge_pages = huge_pages();
+  return host;
+}
+
+std::size_t available_memory() {
+  const std::string kibibytes = read_proc_value("/proc/meminfo", "MemAvailable");
+  return std::strtoull(kibibytes.c_str(), nullptr, 10) * 1024;
+}
+
+std::string default_backend_for(const Identity& identity) {
+  const bool is_mpi =
+      identity.launcher == "Open MPI" || identity.launcher == "MPICH" || identity.launcher == "PMIx";
+  return is_mpi && has_mpi() ? "mpi" : "tcp";
+}
+
+std::string default_backend() {
+  return default_backend_for(resolve_identity({}, process_environment(), false));
+}
+
+}  // namespace tacit

@@ -1,0 +1,133 @@
+// Measures the state of a run in three phases, after which all nodes hold the same log record.
+#pragma once
+
+#include <span>
+#include <utility>
+#include <vector>
+
+#include "session/local_task.h"
+#include "session/run_config.h"
+
+namespace tacit {
+
+// Convert running statistics (means, then variances) to and from a form that can be averaged. The pooled
+// variance includes the spread of the nodes' means, so mean squares are averaged instead of variances.
+void to_mean_squares(Vec statistics);
+void to_variances(Vec statistics);
+
+// Collects one node's rank stats and encodes them as scalars that can be summed over nodes.
+class StatsCollector {
+ public:
+  static constexpr int max_listed_nodes = 256;
+
+  StatsCollector(int rank, int nodes) : rank_(rank), nodes_(nodes) {}
+
+  void add_compute_time(double seconds) { own_.compute_s += seconds; }
+  void add_mixing_time(double seconds) { own_.mixing_s += seconds; }
+  void add_step_time(double seconds);
+  [[nodiscard]] std::size_t scalars() const;
+  // Writes the stats since the last call to `scalars`, which must be zero.
+  void write(const Traffic& total, std::span<double> scalars);
+  // Decodes the sum of all nodes' scalars.
+  [[nodiscard]] RankStats read(long step, std::span<const double> scalars) const;
+
+ private:
+  int rank_, nodes_;
+  RankStats::Node own_;  // only the times are used
+  RankStats steps_;
+  Traffic previous_;
+};
+
+class Measurement {
+ public:
+  // `task` is null for a training script. `model_buffers` are this node's own.
+  Measurement(const RunConfig& run, Node& node, Engine& engine, const LocalTask* task, Vec model_buffers);
+
+  // Adds a batch's loss to the next log record.
+  void add_loss(double loss);
+  // Add the time spent on gradients and in the method.
+  void add_compute_time(double seconds);
+  void add_mixing_time(double seconds);
+  void add_step_time(double seconds) { stats_.add_step_time(seconds); }
+
+  // The result of writing a checkpoint, for one node or summed over all.
+  struct SaveResult {
+    double failures = 0;  // nodes that failed
+    double ranks = 0;     // the sum of their ranks
+    double hosts = 0;     // nodes that write their host's shared files
+  };
+
+  // The phases, in order. Each waits for the round that the previous one has posted.
+  void open(long step);
+  void receive();  // waits for the averaged model
+  struct Options {
+    bool log = true;  // if false, the losses so far are kept for the next record
+    bool evaluate = true;
+    bool stop = false;
+    SaveResult save_result = {};
+  };
+  void evaluate(const Options& options);
+  LogRecord close();
+
+  // Sums scalars over all ranks and blocks until that is done. Must not be called during a measurement.
+  void sum(long step, std::span<double> scalars);
+
+  // Return the averaged model and its buffers, valid from `receive` until the next `open`.
+  [[nodiscard]] ConstVec average() { return on_host(ops_, average_, staged_); }
+  [[nodiscard]] ConstVec averaged_buffers() const { return averaged_buffers_; }
+
+  // Returns the rank stats since the previous measurement. Valid until the next `open`.
+  [[nodiscard]] RankStats rank_stats() const;
+
+  // Copy running statistics from a training script's storage to this node's buffers, and back.
+  void fetch_model_buffers();
+  void put_model_buffers();
+
+  // Return the number of stop votes and the checkpoint result of the last measurement.
+  [[nodiscard]] double stop_votes() const;
+  [[nodiscard]] SaveResult save_result() const;
+  // Returns each node's squared distance from the average if the method keeps all models equal, else nothing.
+  [[nodiscard]] std::span<const double> distances() const;
+  void serialize(Archive& archive);
+  void serialize_time(Archive& archive);  // only the elapsed time
+
+ private:
+  [[nodiscard]] Traffic total_traffic() const;
+  [[nodiscard]] std::span<double> stats_scalars() { return std::span(scalars_).last(stats_.scalars()); }
+  void write_moments();
+  void read_moments();
+  void add_evaluation();
+  void add_errors(Buffer model);
+  void read_errors(LogRecord& sample) const;
+  void read_times(LogRecord& sample);
+
+  const RunConfig& run_;
+  Node& node_;
+  Engine& engine_;
+  const Ops& ops_;
+  const LocalTask* const task_;
+  const Vec model_buffers_;
+  const std::size_t num_means_;          // number of running means
+  const std::size_t num_equal_models_;   // nodes that must hold the same model, or 0
+  std::size_t copies_ = 0;               // task copies with a known optimum
+  Buffer average_;                       // of the parameters
+  Buffer moments_;                       // running means and mean squares
+  std::vector<float> averaged_buffers_;  // of the averaged model
+  Buffer optimum_;                       // the optimum, if known
+  std::vector<float> staged_;            // host copy of a device buffer
+  std::vector<double> scalars_;
+  StatsCollector stats_;
+
+  Request request_;
+  long step_ = 0;
+  long tag_ = -1;  // tag of the last round; strictly increasing
+  double time_s_ = 0;
+  double loss_sum_ = 0, loss_count_ = 0;
+  double computed_s_ = 0, mixed_s_ = 0;
+  LogRecord previous_;
+  double train_loss_ = unknown;
+  Traffic earlier_;  // of earlier generations and resumed runs
+  double earlier_s_ = 0;
+};
+
+}  // namespace tacit

@@ -1,0 +1,234 @@
+#include "session/trainer.h"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "base/error.h"
+
+namespace tacit {
+
+Trainer::Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask> task, const StopFlag& stop,
+                 MemberState* saved)
+    : run_(run),
+      layout_(run.model.traits.layout()),
+      engine_(engine),
+      task_(std::move(task)),
+      stop_(stop),
+      saved_(saved),
+      node_({run.method, *run.graph, layout_, run.horizon(), run.storage,
+             std::max(1L, run.model.batch_size) * (task_ ? task_->batches_per_step() : 1)},
+            engine),
+      model_buffers_(run.model.buffers.initial_values()),
+      measurement_(run, node_, engine, task_.get(), model_buffers_) {
+  if (follows_membership_change()) {
+    begin_resync();
+    return;
+  }
+  initialize();
+  if (!run.options.resume.empty() && step_ >= run.options.steps && !run.options.endless) {
+    fail("{} has already completed {} steps, and this run has only {}; increase steps",
+         run.options.resume.string(), step_, run.options.steps);
+  }
+}
+
+void Trainer::set_outputs(std::span<Sink* const> sinks, Summary* summary) {
+  sinks_ = sinks;
+  summary_ = summary;
+}
+
+bool Trainer::advance() {
+  node_.begin_phase();
+  has_posted_ = false;
+  while (!is_paused()) {
+    if (must_wait()) return true;
+    run_phase();
+  }
+  return false;
+}
+
+bool Trainer::is_paused() const {
+  return phase_ == Phase::script_batch || phase_ == Phase::script_update || phase_ == Phase::done;
+}
+
+Trainer::Pause Trainer::pause() const {
+  if (phase_ == Phase::script_batch) return Pause::needs_batch;
+  return phase_ == Phase::script_update ? Pause::needs_update : Pause::finished;
+}
+
+void Trainer::submit_batch(const BatchResult& result) {
+  end_batch(result);
+  record_phase_time();
+}
+
+void Trainer::submit_update() {
+  end_update();
+  record_phase_time();
+  run_phase();
+}
+
+// Returns whether the next phase needs messages that other nodes send in this call of advance().
+bool Trainer::must_wait() const {
+  switch (phase_) {
+    case Phase::update: return node_.gradients_must_wait();
+    case Phase::open_round: return node_.open_must_wait();
+    case Phase::close_round:
+    case Phase::close_final_round: return node_.close_must_wait();
+    case Phase::save:
+    case Phase::open_final_round: return node_.finish_must_wait();
+    case Phase::evaluate:
+    case Phase::log:
+    case Phase::resync: return has_posted_;
+    default: return false;
+  }
+}
+
+// A phase that pauses for the script is timed until the script resumes it.
+void Trainer::run_phase() {
+  phase_start_ = {phase_, step_, node_.average_count(), engine_.now(), engine_.traffic().waited_s};
+  dispatch();
+  if (phase_ != Phase::script_batch && phase_ != Phase::script_update) record_phase_time();
+}
+
+// A phase that does not set `phase_` runs again.
+void Trainer::dispatch() {
+  switch (phase_) {
+    case Phase::batch: return begin_batch();
+    case Phase::update: return update();
+    case Phase::open_round:
+      node_.open_round();
+      phase_ = Phase::close_round;
+      return;
+    case Phase::close_round:
+      if (node_.close_round()) end_step();
+      return;
+    case Phase::save: return save();
+    case Phase::open_final_round:
+      node_.finish();
+      phase_ = Phase::close_final_round;
+      return;
+    case Phase::close_final_round:
+      if (node_.close_round()) phase_ = Phase::measure;
+      return;
+    case Phase::measure:
+      measurement_.open(step_);
+      has_posted_ = true;
+      phase_ = Phase::evaluate;
+      return;
+    case Phase::evaluate: return evaluate();
+    case Phase::log: return log();
+    case Phase::resync: return resync();
+    case Phase::script_batch:
+    case Phase::script_update:
+    case Phase::done: return;
+  }
+}
+
+// Charges the time of the phase, less its waits, to the gradient or to the method.
+void Trainer::record_phase_time() {
+  constexpr double resolution_s = 1e-9;  // anything shorter is rounding error
+  const PhaseStart& start = phase_start_;
+  const double now_s = engine_.now(), waited_s = engine_.traffic().waited_s - start.waited_s;
+  const double rest_s = now_s - start.time_s - waited_s, busy_s = rest_s > resolution_s ? rest_s : 0;
+  Activity activity = node_.average_count() > start.averages ? Activity::averaging : Activity::mixing;
+  if (start.phase == Phase::batch) activity = Activity::gradient;
+  if (start.phase == Phase::update) activity = Activity::update;
+  if (start.phase == Phase::save) activity = Activity::saving;
+  if (start.phase >= Phase::measure) activity = Activity::measuring;
+  if (activity == Activity::gradient) {
+    measurement_.add_compute_time(busy_s);
+  } else if (activity < Activity::measuring) {
+    measurement_.add_mixing_time(busy_s);
+  }
+  if (tracer_) tracer_(start.step, activity, start.time_s, waited_s, now_s);
+}
+
+void Trainer::begin_batch() {
+  step_start_s_ = phase_start_.time_s;
+  if (!task_) compare_batch_times();
+  batch_start_s_ = engine_.now();
+  waited_before_batch_s_ = engine_.traffic().waited_s;
+  engine_.begin_compute();
+  if (task_) return end_batch(task_->compute_gradient(node_, step_, model_buffers_));
+  phase_ = Phase::script_batch;
+}
+
+void Trainer::end_batch(const BatchResult& result) {
+  if (!result.out_of_data && result.has_loss) measurement_.add_loss(result.loss);
+  engine_.end_compute(step_);
+  Batch batch{step_, result.loss, result.out_of_data, engine_.now() - batch_start_s_};
+  if (!task_) {
+    batch.computed_s -= engine_.traffic().waited_s - waited_before_batch_s_;  // the script's collective calls
+    batch_times_s_.push_back(result.out_of_data ? unknown : batch.computed_s);
+  }
+  if (stop_.raised()) {  // checked as late as possible, since other ranks may get the same signal
+    node_.vote_stop();
+    if (std::isnan(stop_voted_s_)) stop_voted_s_ = engine_.now();
+  }
+  node_.open_gradients(batch);
+  phase_ = Phase::update;
+}
+
+void Trainer::update() {
+  if (!node_.close_gradients()) return;
+  if (node_.begin_update()) {
+    if (!task_) {
+      phase_ = Phase::script_update;
+      return;
+    }
+    node_.step_optimizer();
+  }
+  end_update();
+}
+
+void Trainer::end_update() {
+  node_.end_update();
+  phase_ = Phase::open_round;
+}
+
+void Trainer::end_step() {
+  const RunOptions& options = run_.options;
+  ++step_;
+  measurement_.add_step_time(engine_.now() - step_start_s_);
+  report_period_change();
+  const Votes& votes = node_.vote_totals();
+  if (step_ == options.steps && !options.endless) is_ending_ = true;
+  if (votes.out_of_data == engine_.size()) {
+    is_ending_ = true;
+    ending_ = options.endless ? StopReason::finished : StopReason::out_of_data;
+  }
+  if (must_stop(votes.stop)) {
+    is_ending_ = true;
+    ending_ = StopReason::stopped;
+  }
+  if (!is_ending_ && try_to_leave()) return;
+  const bool saves = options.save_every > 0 && step_ % options.save_every == 0 && !options.output_dir.empty();
+  phase_ = is_ending_ ? final_phase() : saves ? Phase::save : is_log_step() ? Phase::measure : Phase::batch;
+}
+
+// Returns whether the run cannot continue without the nodes that have voted to stop.
+bool Trainer::must_stop(double stop_votes) const {
+  return stop_votes > 0 && !run_.backend.tolerates_loss_of(static_cast<int>(stop_votes));
+}
+
+// A node that was asked to stop leaves once a round has delivered its vote, and with it its updates. The
+// grace period lets all nodes stop together if they receive a signal at slightly different times.
+bool Trainer::try_to_leave() {
+  constexpr double grace_s = 1;
+  const bool grace_is_over = engine_.now() >= stop_voted_s_ + grace_s;  // false without a vote
+  if (node_.vote_totals().stop == 0 || !grace_is_over) return false;
+  run_.backend.leave();
+  summary_->stop_reason = ending_ = StopReason::left;
+  summary_->last.step = step_;
+  phase_ = Phase::done;
+  return true;
+}
+
+// Returns the first phase of the shutdown. A stopped run saves a checkpoint unless it has just done so.
+Trainer::Phase Trainer::final_phase() const {
+  const bool saves =
+      ending_ == StopReason::stopped && !run_.options.output_dir.empty() && committed_step_ != step_;
+  return saves ? Phase::save : Phase::open_final_round;
+}
+
+}  // namespace tacit

@@ -1,0 +1,170 @@
+// The training loop of one node, as a state machine.
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <string>
+#include <type_traits>
+#include <vector>
+
+#include "session/checkpoint.h"
+#include "session/measurement.h"
+#include "session/resync.h"
+
+namespace tacit {
+
+// The categories of work in a trace.
+enum class Activity : std::uint8_t { gradient, update, mixing, averaging, measuring, saving };
+
+// Takes each rank's distance from the average of models that must be identical. Returns a warning that names
+// the ranks that differ, or an empty string.
+std::string replica_mismatch_warning(std::span<const double> distances);
+
+// Runs a Node through the phases of each step, and logs, saves checkpoints and resynchronizes between steps.
+// With a LocalTask it runs to the end on its own. Without one it pauses whenever it needs a batch or an
+// optimizer step from the training script.
+class Trainer final : public NodeProgram {
+ public:
+  // The reason why advance() has returned false.
+  enum class Pause : unsigned char { needs_batch, needs_update, finished };
+  using Tracer = std::function<void(long step, Activity, double start_s, double waited_s, double end_s)>;
+
+  // `task` is null if and only if `run.storage` is set. `saved` takes the node's state across membership
+  // changes and may be null. All references must outlive the trainer.
+  Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask> task, const StopFlag& stop,
+          MemberState* saved = nullptr);
+  // Makes this trainer fill `summary` and write to `sinks`. Call it on one trainer per process.
+  void set_outputs(std::span<Sink* const> sinks, Summary* summary);
+  // Sets a function that is called after each phase.
+  void set_tracer(Tracer tracer) { tracer_ = std::move(tracer); }
+
+  // Runs phases until it must wait for other nodes (true) or pauses (false).
+  bool advance() override;
+  void save_for_resync() override;
+
+  [[nodiscard]] Pause pause() const;
+  // Ends Pause::needs_batch and starts the gradient exchange, if the step has one.
+  void submit_batch(const BatchResult& result);
+  // Ends Pause::needs_update and starts the step's round without waiting for it.
+  void submit_update();
+
+  // Adds a warning to the summary and the sinks, if this trainer has them.
+  void warn(const std::string& text);
+  // Saves or loads the node's complete state. Must be called between steps.
+  void serialize(Archive& archive);
+  [[nodiscard]] Node& node() { return node_; }
+  // Returns whether this node has left a run that continues without it.
+  [[nodiscard]] bool has_left() const { return ending_ == StopReason::left; }
+  // Returns the number of completed steps.
+  [[nodiscard]] long step() const { return step_; }
+
+ private:
+  enum class Phase : unsigned char {
+    // A step.
+    batch,
+    script_batch,  // paused
+    update,
+    script_update,  // paused
+    open_round,
+    close_round,
+    // Between steps and at the end of the run.
+    save,
+    open_final_round,
+    close_final_round,
+    measure,
+    evaluate,
+    log,
+    resync,  // after a membership change
+    done,
+  };
+
+  // The state at the start of the current phase.
+  struct PhaseStart {
+    Phase phase = Phase::batch;
+    long step = 0, averages = 0;
+    double time_s = 0, waited_s = 0;
+  };
+
+  // Steps (trainer.cpp).
+  [[nodiscard]] bool is_paused() const;
+  [[nodiscard]] bool must_wait() const;
+  void run_phase();
+  void dispatch();
+  void record_phase_time();
+  void begin_batch();
+  void end_batch(const BatchResult& result);
+  void update();
+  void end_update();
+  void end_step();
+  [[nodiscard]] bool must_stop(double stop_votes) const;
+  bool try_to_leave();
+  [[nodiscard]] Phase final_phase() const;
+
+  // Logging (trainer_logging.cpp).
+  [[nodiscard]] bool is_log_step() const;
+  void evaluate();
+  void log();
+  void check_stop_conditions(const LogRecord& record);
+  void check_replicas();
+  void check_stragglers(const RankStats& stats);
+  void compare_batch_times();
+  void report_period_change();
+  template <class Event>
+  void emit(void (Sink::*method)(const Event&), const std::type_identity_t<Event>& event);
+  void report_membership(const Resync& resync, long step);
+
+  // Initialization, checkpoints and membership changes (trainer_state.cpp).
+  void initialize();
+  void resume(const Checkpoint& checkpoint);
+  void check_hash(Archive& archive, const char* key, const std::string& text, const char* what) const;
+  void check_task(Archive& archive) const;
+  [[nodiscard]] bool writes_host_files() const;
+  void save();
+  void try_write(const std::function<void()>& write);
+  void save_averaged_model();
+  void commit_checkpoint();
+  void write_averaged_model(const std::filesystem::path& file);
+  [[nodiscard]] bool follows_membership_change() const { return saved_ != nullptr && saved_->log != nullptr; }
+  void begin_resync();
+  void resync();
+  void serialize_for_resync(Archive& archive);
+  void serialize_common(Archive& archive);
+
+  const RunConfig& run_;
+  const Layout& layout_;
+  Engine& engine_;
+  const std::unique_ptr<LocalTask> task_;
+  const StopFlag& stop_;
+  MemberState* const saved_;
+  Node node_;
+  std::vector<float> model_buffers_;
+  Measurement measurement_;
+  std::span<Sink* const> sinks_;
+  Summary* summary_ = nullptr;
+  Tracer tracer_;
+
+  Phase phase_ = Phase::measure;  // the next one to run
+  PhaseStart phase_start_;
+  bool has_posted_ = false;  // a measurement or resynchronization round, in this call of advance()
+  long step_ = 0;
+  double step_start_s_ = 0;
+  double batch_start_s_ = 0, waited_before_batch_s_ = 0;
+  double stop_voted_s_ = unknown;  // when this node first voted to stop
+  bool is_ending_ = false;         // the next log record is the last
+  StopReason ending_ = StopReason::finished;
+  std::optional<Resync> resync_;
+
+  long log_records_ = 0;
+  long logged_step_ = -1;
+  long reported_period_step_ = -1;
+  RankStats pending_stats_, total_stats_;  // since the last log record, and since the start
+  std::vector<double> batch_times_s_;      // of a script, since `batch_times_start_s_`
+  double batch_times_start_s_ = 0;
+  bool warned_of_replicas_ = false, warned_of_write_error_ = false, warned_of_straggler_ = false;
+
+  std::optional<Checkpoint> checkpoint_;  // being written and not yet committed
+  std::string write_error_;               // why this node could not write its part of it
+  long committed_step_ = -1;
+};
+
+}  // namespace tacit

@@ -1,0 +1,121 @@
+#include "session/update_guard.h"
+
+#include <algorithm>
+#include <cmath>
+#include <limits>
+#include <utility>
+
+#include "base/error.h"
+
+namespace tacit {
+namespace {
+
+constexpr double outlier_ratio = 30;
+constexpr double harmless_fraction = 0.1;  // of the model's norm: smaller updates are always accepted
+// A rank's first update has no recent ones to compare with, so it must stand out more.
+constexpr double first_outlier_ratio = 300, first_harmless_fraction = 10;
+constexpr double decay_per_step = 0.99;
+constexpr int max_rejections_in_a_row = 10;
+constexpr int peers_per_side = 4;  // on a ring of the ranks, so that a check costs O(1) messages
+
+}  // namespace
+
+UpdateGuard::UpdateGuard(Engine& engine, std::vector<int> members, Warn warn)
+    : engine_(engine), members_(std::move(members)), warn_(std::move(warn)) {
+  for (int rank = 0; rank < engine.size(); ++rank) {
+    const int distance = std::abs(rank - engine.rank());
+    if (distance > 0 && std::min(distance, engine.size() - distance) <= peers_per_side)
+      peers_.push_back(rank);
+  }
+  reports_.resize(peers_.size() + 1);
+}
+
+bool UpdateGuard::accepts(long step, Buffer model, Buffer reference,
+                          const std::function<double(double)>& sum_over_shards) {
+  finish();
+  const Ops& ops = engine_.ops();
+  const double norm = std::sqrt(sum_over_shards(ops.squared_distance(model, reference)));
+  double limit = outlier_ratio * recent_norm_;
+  if (norm > limit) {
+    const double model_norm = std::sqrt(sum_over_shards(ops.dot(reference, reference)));
+    limit = std::max(limit, (recent_norm_ > 0 ? harmless_fraction : first_harmless_fraction) * model_norm);
+    if (limit == 0) limit = std::numeric_limits<double>::infinity();  // a model of zeros gives no scale
+  }
+  const std::size_t own = peers_.size();
+  const double growth = recent_norm_ > 0 ? norm / recent_norm_ : 0;
+  reports_[own] = {norm, limit, growth};
+  sent_ = {norm, limit, growth};
+  request_ = engine_.exchange({Channel::guard, ++checks_, {{}, {}, sent_}, peers_, peers_});
+  received_ = false;
+  const long steps = step - std::exchange(step_, step);
+
+  if (!(norm <= limit)) receive();
+  if (!is_outlier(own)) {
+    if (norm > 0) recent_norm_ = std::max(norm, recent_norm_ * std::pow(decay_per_step, std::abs(steps)));
+    rejections_in_a_row_ = 0;
+    return true;
+  }
+  if (++rejections_in_a_row_ == max_rejections_in_a_row) {
+    fail(
+        "rank {}: its last {} updates were all non-finite or outsized. Check this rank's learning rate, data "
+        "and hardware. If such updates are intended, set guard=False",
+        members_[static_cast<std::size_t>(engine_.rank())], max_rejections_in_a_row);
+  }
+  warn_(describe(own));
+  return false;
+}
+
+void UpdateGuard::finish() {
+  if (!request_.is_open()) return;
+  receive();
+  request_.wait_sent();
+  // Rank 0 reports for the whole job if it has the same norms as the rejected rank had.
+  if (engine_.rank() != 0 || std::ssize(reports_) != engine_.size()) return;
+  for (std::size_t peer = 0; peer < peers_.size(); ++peer) {
+    if (is_outlier(peer)) warn_(describe(peer));
+  }
+}
+
+void UpdateGuard::receive() {
+  if (std::exchange(received_, true)) return;
+  const std::span<const Message> messages = request_.wait();
+  for (std::size_t peer = 0; peer < messages.size(); ++peer)
+    reports_[peer] = {messages[peer].scalars[0], messages[peer].scalars[1], messages[peer].scalars[2]};
+  request_.release();
+}
+
+// Leaves out ranks that made no update or a non-finite one. Returns infinity if none is left.
+double UpdateGuard::median_of_others(std::size_t index, double Report::*field) const {
+  std::vector<double> values;
+  for (std::size_t other = 0; other < reports_.size(); ++other) {
+    const double value = reports_[other].*field;
+    if (other != index && value > 0 && std::isfinite(value)) values.push_back(value);
+  }
+  std::sort(values.begin(), values.end());
+  return values.empty() ? std::numeric_limits<double>::infinity() : values[values.size() / 2];
+}
+
+bool UpdateGuard::is_outlier(std::size_t index) const {
+  const auto [norm, limit, growth] = reports_[index];
+  if (!std::isfinite(norm)) return true;
+  if (norm <= limit) return false;
+  const double usual_norm = median_of_others(index, &Report::norm);
+  if (growth == 0) return norm > first_outlier_ratio * usual_norm;
+  return norm > outlier_ratio * usual_norm &&
+         growth > outlier_ratio * median_of_others(index, &Report::growth);
+}
+
+std::string UpdateGuard::describe(std::size_t index) const {
+  const double norm = reports_[index].norm;
+  const int rank = index < peers_.size() ? peers_[index] : engine_.rank();
+  const std::string problem =
+      std::isfinite(norm)
+          ? fmt::format("has norm {:.3g}, over {} times that of the other ranks", norm, outlier_ratio)
+          : "is not finite";
+  return fmt::format(
+      "the update of rank {} at step {} {}. It was discarded, and that rank continues from the last "
+      "synchronized model. Check its learning rate, data and hardware",
+      members_[static_cast<std::size_t>(rank)], step_ + 1, problem);
+}
+
+}  // namespace tacit

@@ -1,0 +1,45 @@
+// Flags shared by `plan` and `simulate` that describe the task, the nodes and the network.
+#pragma once
+
+#include <map>
+#include <optional>
+
+#include "planner/timing.h"
+#include "tasks/task.h"
+
+namespace CLI {
+class App;
+}
+
+namespace tacit::cli {
+
+struct ClusterFlags {
+  std::vector<std::string> recipes;  // empty means all built-in recipes
+  std::string task = "mlp";
+  std::optional<double> parameters;  // model size, for a model that is not a built-in task
+  std::string backend = "sim", network;
+  std::optional<int> nodes;
+  std::optional<double> step_ms, gbit_per_s, latency_us;
+  std::string inner;
+  long steps = 1000;
+  bool json = false;
+};
+
+void add_cluster_flags(CLI::App& app, ClusterFlags& flags);
+
+struct ClusterSetup {
+  std::unique_ptr<Task> task;
+  Cluster cluster;
+  bool has_step_time = false;  // whether the step time was specified
+  std::vector<std::pair<std::string, Method>> methods;
+  std::map<std::string, std::string> skipped;  // inapplicable recipes, with the reason
+};
+
+// Throws Error for invalid flags. An inapplicable recipe is an error only if it was named; otherwise it is
+// skipped.
+ClusterSetup resolve_cluster_flags(const ClusterFlags& flags);
+
+// Returns a description such as "16 nodes, links of 1 Gbit/s and 50 us".
+std::string cluster_text(const Cluster& cluster);
+
+}  // namespace tacit::cli

@@ -1,0 +1,381 @@
+#include <fmt/core.h>
+
+#include <CLI/CLI.hpp>
+#include <algorithm>
+#include <cmath>
+#include <nlohmann/json.hpp>
+
+#include "cli/command.h"
+#include "cli/dry_run.h"
+#include "cli/flags.h"
+#include "cli/reproduce.h"
+#include "cli/signals.h"
+#include "method/adjust.h"
+#include "report/chart.h"
+#include "report/report.h"
+#include "runner/progress.h"
+#include "runner/run.h"
+#include "runner/table.h"
+#include "runner/tuning.h"
+#include "session/atomic_file.h"
+#include "session/checkpoint.h"
+#include "session/json.h"
+#include "session/run_directory.h"
+
+namespace tacit::cli {
+namespace {
+
+struct CompareFlags : RunFlags {
+  std::vector<std::string> methods = {"parallel", "local", "gossip", "gossip-pga"};
+  std::string tune;
+  long seeds = 1;
+};
+
+struct Candidate {
+  std::string name;
+  Recipe recipe;
+  bool has_target = false;  // whether time() is the time to reach a target
+  std::optional<TuningResult> tuned = {};
+  std::vector<Summary> runs = {};     // one per seed, except runs that diverged
+  std::vector<LogRecord> curve = {};  // log records of the first run
+
+  template <class Get>
+  [[nodiscard]] MeanStd over_runs(const Get& get) const {
+    std::vector<double> values;
+    for (const Summary& run : runs) values.push_back(get(run));
+    return mean_std(values);
+  }
+  [[nodiscard]] MeanStd loss() const {
+    return over_runs([](const Summary& run) { return run.last.loss; });
+  }
+  [[nodiscard]] MeanStd accuracy() const {
+    return over_runs([](const Summary& run) { return run.last.accuracy; });
+  }
+  // Returns the time to reach the target if there is one, otherwise the total run time.
+  [[nodiscard]] MeanStd time() const {
+    return over_runs([this](const Summary& run) { return has_target ? run.reached_s : run.last.time_s; });
+  }
+  [[nodiscard]] double speedup_over(const Candidate& baseline) const {
+    return baseline.time().mean / time().mean;
+  }
+};
+
+// Runs several methods on the same data, optionally with tuning and several seeds.
+class Comparison {
+ public:
+  // Validates all methods before any of them runs.
+  explicit Comparison(const CompareFlags& flags) : flags_(flags), options_(resolve_options(flags)) {
+    if (!flags.tune.empty()) grid_ = parse_grid(flags.tune);
+    for (const std::string& method : flags.methods) {
+      candidates_.push_back(
+          {unique_name(method_name(method)), resolve_recipe(flags, method), options_.until.has_value()});
+      if (grid_) adjust(candidates_.back().recipe, grid_->key, grid_->low);
+    }
+    workload_ = make_workload(flags.task, resolve_backend(flags), {}, candidates_.front().recipe.seed);
+    if (workload_.backend->is_joining())
+      fail("compare: cannot join a job that is already running; only `tacit run` supports joining");
+    for (const Candidate& candidate : candidates_) {
+      const Run run(workload_, candidate.name, candidate.recipe, options_);
+      if (is_primary()) warn(run.info);
+    }
+  }
+
+  // Returns whether this is the primary process, which writes files and prints.
+  [[nodiscard]] bool is_primary() const { return workload_.is_primary(); }
+  // Returns a note on the step time if it had to be measured first.
+  [[nodiscard]] const std::string& step_time_note() const { return step_time_note_; }
+
+  // Runs all methods, each in its own directory, and reports progress on standard error. Returns early on a
+  // signal.
+  const std::vector<Candidate>& run_all(const std::filesystem::path& directory) {
+    step_time_note_ = calibrate_step_time(workload_);
+    rendezvous();
+    for (long k = 0; k < flags_.seeds; ++k) {
+      if (k > 0) {
+        for (Candidate& candidate : candidates_) ++candidate.recipe.seed;
+        reseed(workload_, candidates_.front().recipe.seed);
+      }
+      for (Candidate& candidate : candidates_) {
+        if (grid_ && k == 0) tune_candidate(candidate);
+        const std::string seed = flags_.seeds > 1 ? fmt::format("seed-{}", candidate.recipe.seed) : "";
+        if (!run_candidate(candidate, directory / candidate.name / seed)) return candidates_;
+      }
+    }
+    const auto failed = [](const Candidate& candidate) { return candidate.runs.empty(); };
+    if (std::all_of(candidates_.begin(), candidates_.end(), failed)) {
+      fail("compare: no method finished its run");
+    }
+    return candidates_;
+  }
+
+ private:
+  // Appends a number to a name that is already in use.
+  [[nodiscard]] std::string unique_name(const std::string& name) const {
+    const auto count = std::count_if(candidates_.begin(), candidates_.end(), [&](const Candidate& candidate) {
+      return method_name(candidate.name) == name;
+    });
+    return count == 0 ? name : fmt::format("{}-{}", name, count + 1);
+  }
+
+  void rendezvous() const {
+    const ExitOnSignal exit_on_signal;
+    Run(workload_, candidates_.front().name, candidates_.front().recipe, options_).rendezvous();
+    if (is_primary()) fmt::print(stderr, "{}", workload_.backend->process_table());
+  }
+
+  // Returns whether to stop. The result is the same on all processes.
+  [[nodiscard]] bool should_stop(const Run& run) const {
+    run.rendezvous();
+    return workload_.backend->broadcast(stop_flag().raised() ? "stop" : "continue") == "stop";
+  }
+
+  void tune_candidate(Candidate& candidate) const {
+    RunOptions quiet = options_;
+    quiet.eval_every = 0;
+    quiet.until.reset();  // compare losses after equal step counts
+    candidate.tuned = tune(*grid_, [&](double value) {
+      Recipe recipe = candidate.recipe;
+      adjust(recipe, grid_->key, value);
+      const Run run(workload_, candidate.name, recipe, quiet);
+      if (should_stop(run)) return unknown;
+      double loss = unknown;
+      try {
+        loss = run.train(std::span<Sink* const>(), stop_flag()).last.loss;
+      } catch (const Error& error) {
+        fmt::print(stderr, "{}: {}\n", candidate.name, error.what());
+      }
+      if (is_primary()) {
+        fmt::print(stderr, "{:<16} {} = {:.4g}: loss {:.4g}\n", candidate.name, grid_->key, value, loss);
+      }
+      return loss;
+    });
+    adjust(candidate.recipe, grid_->key, candidate.tuned->value);
+    if (!is_primary()) return;
+    fmt::print(
+        stderr, "{:<16} best {} = {:.4g}{}{}\n", candidate.name, grid_->key, candidate.tuned->value,
+        candidate.tuned->extended > 0 ? fmt::format(", grid extended by {}", candidate.tuned->extended) : "",
+        candidate.tuned->at_boundary ? "; still at the boundary of the grid, so try a wider range" : "");
+  }
+
+  // Returns false if a signal arrived before the run started.
+  bool run_candidate(Candidate& candidate, const std::filesystem::path& directory) const {
+    const Run run(workload_, candidate.name, candidate.recipe, options_);
+    if (should_stop(run)) return false;
+    try {
+      if (is_primary()) {
+        train_with_logging(run, candidate, directory);
+      } else {
+        candidate.runs.push_back(run.train(std::span<Sink* const>(), stop_flag()));
+      }
+    } catch (const Error& error) {
+      fmt::print(stderr, "{} did not finish: {}\n", candidate.name, error.what());
+    }
+    return true;
+  }
+
+  static void train_with_logging(const Run& run, Candidate& candidate,
+                                 const std::filesystem::path& directory) {
+    prepare_output_directory(directory, ExistingRun::overwrite);
+    RunDirectory files(directory);
+    ProgressPrinter progress;
+    MemorySink curve;
+    Sink* const sinks[] = {&files, &progress, &curve};
+    candidate.runs.push_back(run.train(sinks, stop_flag()));
+    warn(candidate.runs.back());
+    if (candidate.runs.size() == 1) candidate.curve = curve.records();
+  }
+
+  const CompareFlags& flags_;
+  RunOptions options_;
+  std::optional<Grid> grid_;
+  std::vector<Candidate> candidates_;
+  Workload workload_;  // initially for the first seed
+  std::string step_time_note_;
+};
+
+// Returns the candidate with the lowest loss, or null if none has a loss.
+const Candidate* lowest_loss(const std::vector<Candidate>& candidates) {
+  const Candidate* best = nullptr;
+  for (const Candidate& candidate : candidates) {
+    if (std::isnan(candidate.loss().mean)) continue;
+    if (best == nullptr || candidate.loss().mean < best->loss().mean) best = &candidate;
+  }
+  return best;
+}
+
+nlohmann::ordered_json json_of(const TuningResult& tuned) {
+  nlohmann::ordered_json document = {{"value", tuned.value}, {"at_boundary", tuned.at_boundary}};
+  for (const Trial& trial : tuned.trials) {
+    nlohmann::ordered_json trial_json = {{"value", trial.value}};
+    set_if_finite(trial_json, "loss", trial.loss);
+    document["trials"].push_back(trial_json);
+  }
+  return document;
+}
+
+// Returns the summary of the first seed, with loss and accuracy replaced by means over all seeds.
+nlohmann::ordered_json json_of(const Candidate& candidate, const Candidate& first) {
+  nlohmann::ordered_json entry = {{"method", candidate.name}};
+  if (!candidate.runs.empty()) entry = tacit::to_json_value(candidate.runs.front());
+  set_if_finite(entry, "loss", candidate.loss().mean);
+  set_if_finite(entry, "accuracy", candidate.accuracy().mean);
+  set_if_finite(entry, "speedup", candidate.speedup_over(first));
+  entry["runs"] = candidate.runs.size();
+  if (candidate.runs.size() > 1) {
+    set_if_finite(entry, "loss_sd", candidate.loss().stddev);
+    set_if_finite(entry, "accuracy_sd", candidate.accuracy().stddev);
+  }
+  if (candidate.tuned) entry["tuned"] = json_of(*candidate.tuned);
+  entry["recipe_toml"] = print(candidate.recipe);
+  return entry;
+}
+
+nlohmann::ordered_json json_of(const std::vector<Candidate>& candidates,
+                               const std::filesystem::path& directory) {
+  nlohmann::ordered_json document = {{"output_dir", directory.string()}};
+  for (const Candidate& candidate : candidates) {
+    if (candidate.runs.empty()) continue;
+    const RunInfo& info = candidate.runs.front().info;
+    document.update(
+        {{"task", info.task}, {"backend", info.backend}, {"nodes", info.nodes}, {"steps", info.steps}});
+    break;
+  }
+  for (const Candidate& candidate : candidates)
+    document["methods"].push_back(json_of(candidate, candidates.front()));
+  if (const Candidate* best = lowest_loss(candidates)) document["best"] = best->name;
+  return document;
+}
+
+// Plots loss against time, with one line per method.
+Chart loss_chart(const std::vector<Candidate>& candidates) {
+  Chart chart{"", "", "loss of the averaged model", true, {Panel{}}};
+  for (const Candidate& candidate : candidates) {
+    if (candidate.runs.empty()) continue;
+    const RunInfo& info = candidate.runs.front().info;
+    chart.title = fmt::format("{} on {} nodes", info.task, info.nodes);
+    chart.x_label = info.simulated_time ? "simulated time, s" : "time, s";
+    Series series{candidate.name, {}, {}};
+    for (const LogRecord& record : candidate.curve) {
+      series.x.push_back(record.time_s);
+      series.y.push_back(record.loss);
+    }
+    chart.panels.front().series.push_back(std::move(series));
+  }
+  return chart;
+}
+
+void print_table(const std::vector<Candidate>& candidates, const CompareFlags& flags,
+                 const std::string& step_time_note) {
+  const bool simulated = std::any_of(candidates.begin(), candidates.end(), [](const Candidate& candidate) {
+    return !candidate.runs.empty() && candidate.runs.front().info.simulated_time;
+  });
+  std::string time = flags.until.empty() ? "time s" : "s to " + flags.until;
+  if (simulated) time = "simulated " + time;
+  // The label names the quantity, because the report's speedup is measured to a loss threshold of its own.
+  const std::string speedup_label = flags.until.empty() ? "run-time speedup" : "speedup to " + flags.until;
+  Table table{{"method", "loss", "accuracy", "averaged", "MB sent/node", time, speedup_label}, {}};
+  if (!flags.tune.empty()) table.header.push_back(parse_grid(flags.tune).key);
+  for (const Candidate& candidate : candidates) {
+    const double speedup = candidate.speedup_over(candidates.front());
+    const MeanStd averaged =
+        candidate.over_runs([](const Summary& run) { return averaged_fraction(run.last); });
+    const MeanStd megabytes = candidate.over_runs([](const Summary& run) { return run.last.bytes / 1e6; });
+    table.rows.push_back({candidate.name, format_cell(candidate.loss()), format_cell(candidate.accuracy()),
+                          format_percent(averaged.mean), format_cell(megabytes.mean),
+                          format_cell(candidate.time().mean),
+                          std::isnan(speedup) ? "-" : fmt::format("{:.2f}x", speedup)});
+    if (candidate.tuned) table.rows.back().push_back(format_cell(candidate.tuned->value));
+    table.rows.back().resize(table.header.size(), "-");
+  }
+  fmt::print("{}{}\n", print(table), step_time_note);
+  if (const Candidate* best = lowest_loss(candidates)) {
+    fmt::print("best loss: {} ({}), {} {:.2f}x over {}\n", best->name, format_cell(best->loss()),
+               speedup_label, best->speedup_over(candidates.front()), candidates.front().name);
+  }
+}
+
+void dry_run(const CompareFlags& flags) {
+  auto documents = nlohmann::ordered_json::array();
+  for (const std::string& method : flags.methods) {
+    const Recipe recipe = resolve_recipe(flags, method);
+    const Workload workload = make_workload(flags.task, resolve_backend(flags), {}, recipe.seed);
+    if (!workload.is_primary()) return;
+    const Run run(workload, method_name(method), recipe, resolve_options(flags));
+    warn(run.info);
+    if (flags.json) {
+      documents.push_back(dry_run_json(workload, run));
+    } else {
+      print_dry_run(workload, run, false);
+      fmt::print("\n");
+    }
+  }
+  if (flags.json) fmt::print("{}\n", dump_json(documents, 2));
+}
+
+void execute(const CompareFlags& flags) {
+  if (flags.dry_run) return dry_run(flags);
+  Comparison comparison(flags);
+  if (!comparison.is_primary()) return void(comparison.run_all({}));
+  const auto directory =
+      flags.out.empty()
+          ? create_numbered_directory("runs", "compare")
+          : prepare_output_directory(flags.out, flags.force ? ExistingRun::overwrite : ExistingRun::protect);
+  const std::vector<Candidate>& candidates = comparison.run_all(directory);
+  if (stop_flag().raised()) {
+    return fmt::print(stderr, "stopped before all methods had run; partial results are in {}\n",
+                      directory.string());
+  }
+  const auto document = json_of(candidates, directory);
+  write_file(directory / "compare.svg", svg(loss_chart(candidates)));
+  write_report(find_run_directories({directory.string()}), directory / "report.html");
+  write_file(directory / "summary.json", dump_json(document, 2) + '\n');
+  if (flags.json) return fmt::print("{}\n", dump_json(document, 2));
+  print_table(candidates, flags, comparison.step_time_note());
+  fmt::print("results: {0}, report: {0}/report.html\n", directory.string());
+}
+
+// Runs an experiment file. Flags may override only the run length, repetitions, backend and output.
+void run_experiment_file(const CLI::App& app, const CompareFlags& flags) {
+  const std::string& file = flags.methods.front();
+  const std::vector<std::string> allowed_flags = {"methods", "nodes", "steps", "seeds", "seed",
+                                                  "backend", "out",   "force", "json"};
+  for (const CLI::Option* option : app.get_options()) {
+    const std::string name = option->get_single_name();
+    if (option->count() > 0 &&
+        std::find(allowed_flags.begin(), allowed_flags.end(), name) == allowed_flags.end()) {
+      fail("compare: --{} cannot be used with an experiment file; set it in {}", name, file);
+    }
+  }
+  study::ExperimentOptions choices;
+  if (flags.nodes) choices.nodes = {static_cast<int>(*flags.nodes)};
+  if (app.count("--steps") > 0) choices.steps = flags.options.steps;
+  if (app.count("--seeds") > 0) choices.trials = flags.seeds;
+  choices.seed = resolve_recipe(flags, "parallel").seed;
+  choices.backend = flags.backend;
+  run_experiment(study::parse_experiment(read_file(file), file), choices,
+                 {method_name(file), flags.out, flags.force, flags.json});
+}
+
+}  // namespace
+
+Command compare_command(CLI::App& program) {
+  CLI::App* app =
+      program.add_subcommand("compare", "Train several methods on the same data and compare them");
+  auto flags = std::make_shared<CompareFlags>();
+  app->add_option("methods", flags->methods,
+                  "Recipe names (see tacit list recipes) or TOML files, or a single experiment file")
+      ->capture_default_str();
+  app->add_option("--tune", flags->tune,
+                  "Tune one parameter of every method on the grid KEY=LOW..HIGHxCOUNT, such as lr=0.01..1x7");
+  app->add_option("--seeds", flags->seeds, "Number of seeds; reports the mean and standard deviation")
+      ->capture_default_str()
+      ->check(AtLeast(1));
+  add_run_flags(*app, *flags);
+  return {app, [app, flags] {
+            const bool is_experiment_file =
+                flags->methods.size() == 1 && study::is_experiment(flags->methods.front());
+            is_experiment_file ? run_experiment_file(*app, *flags) : execute(*flags);
+          }};
+}
+
+}  // namespace tacit::cli

@@ -1,0 +1,256 @@
+#include "launcher/launch.h"
+
+#include <fcntl.h>
+#include <fmt/core.h>
+#include <unistd.h>
+
+#include <CLI/CLI.hpp>
+#include <algorithm>
+#include <cstring>
+#include <filesystem>
+#include <memory>
+#include <sstream>
+
+#include "backends/interface.h"
+#include "base/error.h"
+#include "base/system.h"
+#include "base/text.h"
+#include "cli/command.h"
+#include "cli/flags.h"
+#include "launcher/agent.h"
+
+namespace tacit::cli {
+namespace {
+
+struct LaunchFlags {
+  launch::Settings settings;
+  std::string hosts, hostfile, ssh, endpoint, interface;
+  std::vector<std::string> variables;  // NAME or NAME=VALUE
+  std::optional<int> min_ranks;
+  bool agent = false;
+};
+
+std::vector<launch::Host> resolve_hosts(const LaunchFlags& flags) {
+  if (!flags.hosts.empty() && !flags.hostfile.empty()) fail("launch: pass either -H or --hostfile, not both");
+  if (!flags.hosts.empty()) return launch::parse_hosts(flags.hosts);
+  if (flags.hostfile.empty()) return {};
+  const auto text = try_read_file(flags.hostfile);
+  if (!text) fail("launch: cannot read hostfile {}: {}", flags.hostfile, std::strerror(errno));
+  return launch::parse_hostfile(*text, flags.hostfile);
+}
+
+// Returns the environment to forward to other hosts: the TACIT_* variables and those named with -x.
+launch::Variables forwarded_variables(const LaunchFlags& flags) {
+  launch::Variables result;
+  const Environment environment = process_environment();
+  for (char** variable = environ; *variable != nullptr; ++variable) {
+    const std::string entry = *variable;
+    const std::size_t end = entry.find('=');
+    if (entry.starts_with("TACIT_") && !entry.starts_with("TACIT_SSH="))
+      result[entry.substr(0, end)] = entry.substr(end + 1);
+  }
+  for (const std::string& assignment : flags.variables) {
+    const std::size_t end = assignment.find('=');
+    const std::string name = assignment.substr(0, end);
+    if (name.empty()) fail("launch: -x: missing variable name in '{}'", assignment);
+    if (end == std::string::npos && !environment(name)) fail("launch: -x {}: the variable is not set", name);
+    result[name] = end == std::string::npos ? *environment(name) : assignment.substr(end + 1);
+  }
+  if (!flags.interface.empty()) {
+    for (const char* name : interface_variables) result[name] = flags.interface;
+  }
+  if (flags.settings.respawns > 0) result["TACIT_RESPAWNS"] = std::to_string(flags.settings.respawns);
+  return result;
+}
+
+std::vector<std::string> split_words(const std::string& text) {
+  std::istringstream stream(text);
+  return {std::istream_iterator<std::string>(stream), std::istream_iterator<std::string>()};
+}
+
+// --rdzv-endpoint HOST:PORT sets both --master-addr and --master-port.
+void apply_endpoint(LaunchFlags& flags) {
+  if (flags.endpoint.empty()) return;
+  const HostPort endpoint = parse_host_port("--rdzv-endpoint", flags.endpoint);
+  flags.settings.master_address = endpoint.host;
+  if (endpoint.port) flags.settings.master_port = *endpoint.port;
+}
+
+// Returns the command that follows the flags. A leading flag here is a misspelled launcher flag.
+std::vector<std::string> remaining_command(const CLI::App& app) {
+  std::vector<std::string> args = app.remaining();
+  if (args.empty()) fail("launch: missing command; for example: tacit launch -n 4 -- tacit run");
+  if (!args.front().starts_with('-')) return args;
+  reject_unknown_flag(app, "launch", args.front());
+}
+
+// Returns an address of the first host, where rank 0 runs, that all other hosts can reach.
+std::string master_address(const launch::Plan& plan, const LaunchFlags& flags) {
+  if (flags.settings.machines > 1)
+    fail("launch: --nnodes {} requires --master-addr, the address of the first machine",
+         flags.settings.machines);
+  if (plan.groups == 1) return "127.0.0.1";
+  if (!plan.hosts[0].local) return plan.hosts[0].address();
+  if (!flags.interface.empty()) return choose_external_interface(flags.interface).address;
+  try {
+    return choose_interface("", plan.hosts[1].address()).address;
+  } catch (const Error&) {
+    return flags.settings.local_host_name;  // the other host's name may be an ssh alias
+  }
+}
+
+void complete_settings(LaunchFlags& flags, const CLI::App& app) {
+  launch::Settings& settings = flags.settings;
+  settings.command = remaining_command(app);
+  settings.local_host_name = host_name();
+  settings.hosts = resolve_hosts(flags);
+  apply_endpoint(flags);
+  settings.variables = forwarded_variables(flags);
+  if (settings.remote_path.empty()) settings.remote_path = std::filesystem::read_symlink("/proc/self/exe");
+  settings.ssh =
+      split_words(flags.ssh.empty() ? process_environment()("TACIT_SSH").value_or("ssh") : flags.ssh);
+  if (settings.ssh.empty()) fail("launch: --ssh must name a program");
+  if (settings.working_directory.empty()) settings.working_directory = std::filesystem::current_path();
+}
+
+// Returns the quorum. By default, `tacit run` with three or more ranks continues with a majority. Other
+// commands require all ranks, because they may not support membership changes.
+int resolve_min_ranks(const LaunchFlags& flags, int size) {
+  if (flags.min_ranks) return *flags.min_ranks;
+  if (const auto from_env = process_environment()("TACIT_MIN_RANKS"))
+    return parse_number<int>(*from_env).value_or(0);
+  const std::vector<std::string>& args = flags.settings.command;
+  if (args.size() < 2 || args[1] != "run" || std::filesystem::path(args[0]).filename() != "tacit") return 0;
+  const auto flag = std::find(args.begin(), args.end(), "--min-ranks");
+  if (args.end() - flag > 1) return parse_number<int>(*(flag + 1)).value_or(0);
+  return size > 2 && flags.settings.max_restarts == 0 ? size / 2 + 1 : 0;
+}
+
+// Opens /dev/null for each closed standard stream. Otherwise a pipe could reuse the descriptor and receive
+// everything that is printed.
+void ensure_standard_streams() {
+  int fd = 0;
+  do {
+    fd = open("/dev/null", O_RDWR);
+  } while (fd >= 0 && fd <= STDERR_FILENO);
+  close(fd);
+}
+
+void execute(LaunchFlags& flags, const CLI::App& app) {
+  ensure_standard_streams();
+  if (flags.agent) return launch::run_agent();
+  complete_settings(flags, app);
+  const launch::Plan plan = launch::make_plan(flags.settings);
+  flags.settings.min_ranks = resolve_min_ranks(flags, plan.size);
+  flags.settings.variables["TACIT_MIN_RANKS"] = std::to_string(flags.settings.min_ranks);
+  if (flags.settings.master_address.empty()) flags.settings.master_address = master_address(plan, flags);
+  // Exit with the code of the first rank that failed.
+  std::exit(launch::launch(flags.settings, plan));
+}
+
+void add_process_flags(CLI::App& app, LaunchFlags& flags) {
+  launch::Settings& settings = flags.settings;
+  app.add_option("-n,--np", settings.processes, "Total number of processes (default: all slots)")
+      ->check(AtLeast(1));
+  app.add_option("-H,--hosts", flags.hosts, "Hosts and their slots, such as a:2,b:2 (default: this machine)");
+  app.add_option("--hostfile", flags.hostfile, "File with one host per line, such as: a slots=2");
+  app.add_option("--nproc-per-node,--nproc_per_node", settings.per_machine, "Number of processes per machine")
+      ->check(AtLeast(1));
+  app.add_option("--nnodes", settings.machines, "Number of machines, each running its own `tacit launch`")
+      ->check(AtLeast(1))
+      ->capture_default_str();
+  app.add_option("--node-rank,--node_rank", settings.machine, "Index of this machine, from 0 to NNODES - 1")
+      ->capture_default_str();
+  app.add_option("--max-restarts,--max_restarts", settings.max_restarts,
+                 "Maximum number of times to restart the whole job after a failure")
+      ->check(AtLeast(0))
+      ->capture_default_str();
+}
+
+void add_fault_tolerance_flags(CLI::App& app, LaunchFlags& flags) {
+  app.add_option("--min-ranks", flags.min_ranks, "Minimum number of ranks needed to continue; 0 means all")
+      ->check(AtLeast(0))
+      ->default_str("a majority for `tacit run` with three or more ranks, otherwise 0");
+  app.add_option(
+         "--respawn", flags.settings.respawns,
+         "Maximum number of times to restart each failed rank on its host; requires --min-ranks above 0")
+      ->check(AtLeast(0))
+      ->capture_default_str();
+}
+
+void add_network_flags(CLI::App& app, LaunchFlags& flags) {
+  launch::Settings& settings = flags.settings;
+  app.add_option("--master-addr,--master_addr", settings.master_address,
+                 "Address of rank 0 (default: the first host)");
+  app.add_option("--master-port,--master_port", settings.master_port, "Port of rank 0 (default: a free port)")
+      ->check(CLI::Range(1, 65535));
+  app.add_option("--rdzv-endpoint,--rdzv_endpoint", flags.endpoint,
+                 "Address and port of rank 0, such as a:29500");
+  app.add_option("--network-interface", flags.interface, "Network interface for the ranks to use");
+  app.add_option("--ssh", flags.ssh, "Remote shell, invoked as SSH HOST COMMAND (default: TACIT_SSH or ssh)");
+  app.add_option("--ssh-port", settings.ssh_port, "SSH port")->check(CLI::Range(1, 65535));
+  app.add_option("--remote-tacit", settings.remote_path,
+                 "Path of tacit on remote hosts (default: the local path)");
+}
+
+void add_timeout_flags(CLI::App& app, launch::Settings& settings) {
+  const auto seconds = [&app](const char* name, double& value, const char* help) {
+    app.add_option(name, value, help)->check(AtLeast(0))->capture_default_str();
+  };
+  seconds("--start-timeout", settings.start_timeout_s,
+          "Seconds to wait for all hosts to start their processes");
+  seconds("--grace", settings.grace_s,
+          "Seconds that the remaining ranks get to exit after a failure, and again after SIGTERM");
+  seconds("--stop-timeout", settings.stop_timeout_s,
+          "Seconds between the first Ctrl-C or SIGTERM and killing all ranks");
+  seconds("--lost-timeout", settings.heartbeat_timeout_s,
+          "Seconds without a heartbeat before a host is considered lost");
+}
+
+void add_environment_flags(CLI::App& app, LaunchFlags& flags) {
+  app.add_option("-x", flags.variables, "Environment variable to pass to all hosts: NAME or NAME=VALUE")
+      ->allow_extra_args(false);
+  app.add_option("--workdir", flags.settings.working_directory,
+                 "Working directory on all hosts (default: the current one)");
+  app.add_option("--output-filename", flags.settings.output_directory,
+                 "Directory for rank.N.out and rank.N.err");
+  app.add_flag("--no-prefix", flags.settings.no_prefix, "Do not prefix output lines with the rank");
+  app.add_flag("--verbose", flags.settings.verbose, "Log process starts and exits");
+  // Internal: the launcher passes this flag when it starts its agent on each host (see launcher/agent.h).
+  app.add_flag("--agent", flags.agent, "")->group("");
+}
+
+}  // namespace
+
+int normalize_launch_args(const CLI::App& program, int argc, char** argv) {
+  static char long_form[] = "--np";
+  if (argc < 2 || std::string_view(argv[1]) != "launch") return argc;
+  const CLI::App& app = *program.get_subcommand("launch");
+  for (int i = 2; i < argc; ++i) {
+    if (std::string_view(argv[i]) == "-np") argv[i] = long_form;
+    const std::string arg = argv[i];
+    if (!arg.starts_with('-')) return argc;
+    if (arg == "--") {
+      std::copy(argv + i + 1, argv + argc + 1, argv + i);
+      return argc - 1;
+    }
+    const CLI::Option* flag = app.get_option_no_throw(arg);
+    if (flag != nullptr && flag->get_items_expected_max() > 0) ++i;  // skip the flag's value
+  }
+  return argc;
+}
+
+Command launch_command(CLI::App& program) {
+  CLI::App* app = program.add_subcommand("launch", "Start a job on local and remote hosts");
+  auto flags = std::make_shared<LaunchFlags>();
+  app->prefix_command();
+  app->footer("Put the command after the flags: tacit launch -n 4 -- tacit run --backend tcp");
+  add_process_flags(*app, *flags);
+  add_fault_tolerance_flags(*app, *flags);
+  add_network_flags(*app, *flags);
+  add_timeout_flags(*app, flags->settings);
+  add_environment_flags(*app, *flags);
+  return {app, [flags, app] { execute(*flags, *app); }};
+}
+
+}  // namespace tacit::cli

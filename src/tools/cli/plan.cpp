@@ -1,0 +1,358 @@
+#include <fmt/format.h>
+
+#include <CLI/CLI.hpp>
+#include <algorithm>
+#include <chrono>
+#include <cmath>
+#include <nlohmann/json.hpp>
+#include <numbers>
+
+#include "base/error.h"
+#include "cli/cluster.h"
+#include "cli/command.h"
+#include "cli/command_output.h"
+#include "cli/flags.h"
+#include "cli/signals.h"
+#include "planner/pilot.h"
+#include "planner/planner.h"
+#include "report/chart.h"
+#include "runner/table.h"
+#include "session/checkpoint.h"
+#include "session/json.h"
+
+namespace tacit::cli {
+namespace {
+
+using Methods = std::vector<std::pair<std::string, Method>>;
+
+constexpr std::size_t max_chart_lines = 6;  // per chart, in addition to parallel SGD
+constexpr int max_chart_nodes = 10'000;
+constexpr std::chrono::milliseconds max_simulation_time{100};
+
+// Returns a range such as "1000-1043", or "-" if the step count is unknown.
+std::string steps_text(const Estimate& estimate, long baseline_steps) {
+  if (!estimate.steps) return "-";
+  const auto steps = static_cast<double>(baseline_steps);
+  const auto bound = [&](double factor) {
+    return std::isinf(factor) ? "?" : fmt::format("{:.0f}", steps * factor);
+  };
+  const std::string low = bound(estimate.steps->low), high = bound(estimate.steps->high);
+  return low == high ? low : low + "-" + high;
+}
+
+std::vector<std::string> table_row(const Estimate& estimate, long steps) {
+  const double time_s = estimate.time_s(steps);
+  return {estimate.name,
+          format_cell(estimate.traffic.bytes_per_step / 1e6),
+          format_cell(estimate.traffic.messages_per_step, 3),
+          format_percent(estimate.traffic.averaged_fraction),
+          format_cell(1e3 * estimate.step_s),
+          format_cell(1e3 * estimate.comm_s),
+          format_cell(1e3 * estimate.exposed_s),
+          steps_text(estimate, steps),
+          std::isinf(time_s) ? "?" : format_cell(time_s),
+          estimate.faster_range ? estimate.faster_range->text() : "?"};
+}
+
+const Method* find_method(const Methods& methods, const std::string& name) {
+  const auto found = std::find_if(methods.begin(), methods.end(),
+                                  [&](const auto& estimate) { return estimate.first == name; });
+  return found == methods.end() ? nullptr : &found->second;
+}
+
+// Returns the time to reach parallel SGD's loss at each bandwidth, with marks at the break-even points.
+Series time_vs_bandwidth(const Planner& planner, const Method& method, const Estimate& estimate) {
+  Series series{estimate.name, {}, {}};
+  const double steps = estimate.time_s(planner.scenario().steps) / estimate.step_s;
+  const auto time_at = [&](double gbit_per_s) {
+    return steps * planner.step_s(method, with_bandwidth(planner.scenario().cluster, gbit_per_s));
+  };
+  for (const double gbit_per_s : bandwidths()) {
+    series.x.push_back(gbit_per_s);
+    series.y.push_back(time_at(gbit_per_s));
+  }
+  if (!estimate.faster_range) return series;
+  for (const double break_even : {estimate.faster_range->from, estimate.faster_range->to}) {
+    if (!(break_even > 0) || std::isinf(break_even)) continue;
+    series.marks.push_back({break_even, time_at(break_even),
+                            fmt::format("{} is faster {}", estimate.name, estimate.faster_range->text())});
+  }
+  return series;
+}
+
+Cluster with_nodes(Cluster cluster, int nodes) {
+  cluster.backend.nodes = nodes;
+  return cluster;
+}
+
+// Returns the step time in milliseconds on 2, 4, 8, ... nodes, stopping once the simulation gets slow.
+template <class StepOn>
+Series step_time_vs_nodes(const std::string& name, const StepOn& step_time_on) {
+  Series series{name, {}, {}};
+  for (int nodes = 2; nodes <= max_chart_nodes; nodes *= 2) {
+    const auto begin = std::chrono::steady_clock::now();
+    series.x.push_back(nodes);
+    series.y.push_back(1e3 * step_time_on(nodes));
+    if (std::chrono::steady_clock::now() - begin > max_simulation_time) break;
+  }
+  return series;
+}
+
+// Returns NaN if the recipe does not support this node count.
+double step_time_on(const Planner& planner, const Method& method, int nodes) {
+  const int groups = static_cast<int>(method.recipe.group_size);
+  if (nodes % groups != 0 || method.topology->validate(nodes / groups)) return std::nan("");
+  return planner.step_s(method, with_nodes(planner.scenario().cluster, nodes));
+}
+
+Series baseline_time_vs_bandwidth(const Planner& planner) {
+  Series series{planner.parallel().name, bandwidths(), planner.parallel_steps()};
+  for (double& seconds : series.y) seconds *= static_cast<double>(planner.scenario().steps);
+  return series;
+}
+
+nlohmann::ordered_json json_of(const Estimate& estimate, long steps) {
+  nlohmann::ordered_json document = {{"method", estimate.name},
+                                     {"bytes_per_step", estimate.traffic.bytes_per_step},
+                                     {"messages_per_step", estimate.traffic.messages_per_step},
+                                     {"averaged_fraction", estimate.traffic.averaged_fraction},
+                                     {"step_s", estimate.step_s},
+                                     {"comm_s", estimate.comm_s},
+                                     {"exposed_s", estimate.exposed_s}};
+  set_if_finite(document, "time_s", estimate.time_s(steps));
+  if (estimate.steps) {
+    set_if_finite(document, "steps_min", estimate.steps->low * static_cast<double>(steps));
+    set_if_finite(document, "steps_max", estimate.steps->high * static_cast<double>(steps));
+  }
+  if (!estimate.flags.empty()) document["flags"] = estimate.flags;
+  if (estimate.faster_range && !estimate.faster_range->empty()) {
+    document["faster_from_gbit_per_s"] = estimate.faster_range->from;
+    set_if_finite(document, "faster_to_gbit_per_s", estimate.faster_range->to);
+  }
+  return document;
+}
+
+Table estimate_table(const Planner& planner, const std::vector<Estimate>& estimates) {
+  Table table{{"method", "MB/step", "messages", "averaged", "ms/step", "comm ms", "waiting ms", "steps", "s",
+               "faster"},
+              {}};
+  table.rows.push_back(table_row(planner.parallel(), planner.scenario().steps));
+  table.rows.back().back() = "";
+  for (const Estimate& estimate : estimates)
+    table.rows.push_back(table_row(estimate, planner.scenario().steps));
+  return table;
+}
+
+// Explains the columns and their assumptions.
+std::string table_legend(const Planner& planner) {
+  const std::string target = fmt::format("the loss of parallel SGD after {} steps", planner.scenario().steps);
+  if (!planner.scenario().estimate_steps) {
+    return fmt::format("s: time to reach {}, assuming that no extra steps are needed (not verified)", target);
+  }
+  return fmt::format(
+      "steps: needed to reach {}, predicted from short pilot runs (-: not tried, because its steps are no "
+      "faster here); s: worst-case time to that loss; faster: bandwidths at which the method beats tuned "
+      "parallel SGD, assuming that untried methods need no extra steps",
+      target);
+}
+
+nlohmann::ordered_json json_of(const Planner& planner, const std::vector<Estimate>& estimates) {
+  const Scenario& scenario = planner.scenario();
+  nlohmann::ordered_json document = {{"nodes", scenario.cluster.backend.nodes},
+                                     {"parameters", scenario.layout.size()},
+                                     {"steps", scenario.steps},
+                                     {"gbit_per_s", bandwidth_of(scenario.cluster)},
+                                     {"latency_s", scenario.cluster.backend.network.inter_host.latency_s},
+                                     {"computed_s", scenario.cluster.backend.compute.step_s}};
+  document["parallel"] = json_of(planner.parallel(), scenario.steps);
+  for (const Estimate& estimate : estimates) document["methods"].push_back(json_of(estimate, scenario.steps));
+  return document;
+}
+
+// Plots time against bandwidth and against node count for the best few methods.
+std::vector<Chart> plan_charts(const Planner& planner, const Methods& methods,
+                               const std::vector<Estimate>& estimates) {
+  Chart bandwidth_chart{"Time to equal loss", "link bandwidth per node, Gbit/s", "s", true, {Panel{}}, true};
+  Chart nodes{"Step time by node count", "nodes", "ms", true, {Panel{}}, true};
+  bandwidth_chart.panels.front().series.push_back(baseline_time_vs_bandwidth(planner));
+  nodes.panels.front().series.push_back(step_time_vs_nodes(planner.parallel().name, [&](int count) {
+    return planner.parallel_s(with_nodes(planner.scenario().cluster, count));
+  }));
+  for (const Estimate& estimate : estimates) {
+    if (bandwidth_chart.panels.front().series.size() > max_chart_lines) break;
+    const Method* method = find_method(methods, estimate.name);
+    if (method == nullptr || !std::isfinite(estimate.time_s(1))) continue;
+    bandwidth_chart.panels.front().series.push_back(time_vs_bandwidth(planner, *method, estimate));
+    nodes.panels.front().series.push_back(
+        step_time_vs_nodes(estimate.name, [&](int count) { return step_time_on(planner, *method, count); }));
+  }
+  return {bandwidth_chart, nodes};
+}
+
+constexpr int max_pilot_nodes = 16;
+
+struct PlanFlags : ClusterFlags {
+  long pilot = 200, seed = 0;
+  std::string out;
+  bool force = false;
+};
+
+Spec inner_optimizer_spec(const PlanFlags& flags) {
+  return flags.inner.empty() ? Recipe{}.inner : parse_spec(flags.inner);
+}
+
+// Returns the node count of the pilot run: the planned count, or fewer nodes in whole hosts.
+int pilot_nodes(const SimSettings& backend) {
+  const int nodes_per_host = backend.network.nodes_per_host;
+  return backend.nodes <= max_pilot_nodes ? backend.nodes
+                                          : std::max(1, max_pilot_nodes / nodes_per_host) * nodes_per_host;
+}
+
+std::optional<Pilot> run_pilot(const PlanFlags& flags, const SimSettings& backend) {
+  if (flags.pilot == 0 || flags.parameters) return std::nullopt;
+  fmt::print(stderr, "pilot: {} steps of {} on {} nodes\n", flags.pilot, flags.task, pilot_nodes(backend));
+  return std::optional<Pilot>(
+      std::in_place,
+      PilotSettings{flags.task, pilot_nodes(backend), flags.pilot, inner_optimizer_spec(flags), flags.seed},
+      stop_flag());
+}
+
+Scenario make_scenario(const PlanFlags& flags, const ClusterSetup& setup, const std::optional<Pilot>& pilot) {
+  Scenario scenario{setup.task->layout(), setup.cluster, flags.steps};
+  if (pilot) {
+    scenario.estimate_steps = [&pilot](const std::string& name, const Recipe& recipe, double max_ratio) {
+      fmt::print(stderr, "trying {}\n", name);
+      return pilot->estimate_steps(name, recipe, max_ratio);
+    };
+  }
+  if (!setup.has_step_time) scenario.cluster.backend.compute.step_s = pilot->step_s();
+  return scenario;
+}
+
+void check(const PlanFlags& flags, const ClusterSetup& setup) {
+  if (setup.cluster.backend.nodes < 2) fail("plan: at least two nodes are required; set --nodes");
+  if (setup.has_step_time || flags.pilot > 0) return;
+  fail("plan: the step time of {} is unknown; set --step-ms, or use --pilot to measure it", flags.task);
+}
+
+std::vector<Estimate> estimate_all(const Planner& planner, const ClusterSetup& setup) {
+  std::vector<Estimate> estimates;
+  for (const auto& [name, method] : setup.methods) estimates.push_back(planner.evaluate(name, method));
+  const long steps = planner.scenario().steps;
+  std::stable_sort(estimates.begin(), estimates.end(), [&](const Estimate& a, const Estimate& b) {
+    const bool same_kind = a.steps.has_value() == b.steps.has_value();  // unknown step counts sort last
+    return same_kind ? a.time_s(steps) < b.time_s(steps) : a.steps.has_value();
+  });
+  return estimates;
+}
+
+// Prints the order of methods implied by the convergence bounds, which do not predict step counts. Returns
+// the pilot's measurements as JSON.
+nlohmann::ordered_json report_theory(const Pilot& pilot, const Scenario& scenario, CommandOutput& output) {
+  using theory::Algorithm;
+  const ProblemConstants constants = problem_constants(pilot);
+  nlohmann::ordered_json document = {
+      {"nodes", pilot.settings().nodes},          {"loss", pilot.last_loss()},
+      {"grad_norm_sq", constants.grad_norm_sq},   {"noise", constants.noise},
+      {"heterogeneity", constants.heterogeneity}, {"smoothness", constants.smoothness}};
+  if (!(constants.noise > 0) || !(constants.smoothness > 0)) return document;
+  const SimSettings& backend = scenario.cluster.backend;
+  const double ring = backend.nodes < 3 ? 0 : (1 + 2 * std::cos(2 * std::numbers::pi / backend.nodes)) / 3;
+  const theory::Setting setting = constants.to_setting(backend.nodes, ring, 16);
+  const theory::MessageCosts costs{backend.network.inter_host.latency_s,
+                                   sizeof(float) * backend.network.inter_host.s_per_byte,
+                                   static_cast<double>(scenario.layout.size()), 3};
+  std::vector<std::pair<double, std::string>> order;
+  for (const auto& [algorithm, name] : {std::pair{Algorithm::gossip, "gossip on a ring"},
+                                        {Algorithm::local, "averaging every 16 steps"},
+                                        {Algorithm::pga, "gossip with averaging"}}) {
+    const double step_s = backend.compute.step_s + theory::comm_s(algorithm, setting, costs);
+    order.emplace_back(transient_steps_from_bound(algorithm, setting) * step_s, name);
+    document["transient_s"][name] = order.back().first;
+  }
+  std::sort(order.begin(), order.end());
+  output.add_text(
+      fmt::format("By the bounds in the Gossip-PGA paper, the methods catch up with parallel SGD in this "
+                  "order: {}, {}, {}.",
+                  order[0].second, order[1].second, order[2].second));
+  return document;
+}
+
+// Returns the `tacit run` command line for a built-in task.
+std::string run_command_line(const PlanFlags& flags, const Recommendation& recommendation, int nodes) {
+  return fmt::format("tacit run --task '{}' -n {} --method {}{}{}", flags.task, nodes, recommendation.recipe,
+                     recommendation.flags.empty() ? "" : " " + recommendation.flags,
+                     flags.inner.empty() ? "" : fmt::format(" --inner '{}'", flags.inner));
+}
+
+// Prints the recommendation and returns it as JSON.
+nlohmann::ordered_json report_recommendation(const Planner& planner, std::vector<Estimate> estimates,
+                                             const PlanFlags& flags, CommandOutput& output) {
+  if (planner.scenario().estimate_steps) {
+    if (auto tuned = tune_recipe(planner, inner_optimizer_spec(flags)))
+      estimates.push_back(std::move(*tuned));
+  }
+  const Recommendation recommendation = recommend(planner, estimates);
+  const std::string recipe =
+      recommendation.recipe + (recommendation.flags.empty() ? "" : " " + recommendation.flags);
+  output.add_text(fmt::format("Use {}: {}.", recipe, recommendation.reason));
+  nlohmann::ordered_json fields = {{"recipe", recommendation.recipe},
+                                   {"flags", recommendation.flags},
+                                   {"predicted_speedup", recommendation.speedup},
+                                   {"reason", recommendation.reason}};
+  if (!flags.parameters) {
+    fields["command"] = run_command_line(flags, recommendation, planner.scenario().cluster.backend.nodes);
+    output.add_text(fields["command"].get<std::string>());
+  }
+  return fields;
+}
+
+void execute(const PlanFlags& flags) {
+  const ExitOnSignal exit_on_signal;
+  const ClusterSetup setup = resolve_cluster_flags(flags);
+  check(flags, setup);
+  const std::optional<Pilot> pilot = run_pilot(flags, setup.cluster.backend);
+  const Planner planner(make_scenario(flags, setup, pilot));
+  const std::vector<Estimate> estimates = estimate_all(planner, setup);
+  const Scenario& scenario = planner.scenario();
+
+  CommandOutput output("Predicted performance", flags.json);
+  output.add_heading(fmt::format(
+      "{}, {} parameters, {}; {:.4g} ms of compute per step", flags.parameters ? "custom model" : flags.task,
+      scenario.layout.size(), cluster_text(scenario.cluster), 1e3 * scenario.cluster.backend.compute.step_s));
+  output.add_table(estimate_table(planner, estimates));
+  output.add_text(table_legend(planner));
+  nlohmann::ordered_json document = cli::json_of(planner, estimates);
+  if (pilot) document["pilot"] = report_theory(*pilot, scenario, output);
+  document["recommendation"] = report_recommendation(planner, estimates, flags, output);
+  for (const auto& [name, reason] : setup.skipped) {
+    output.add_text(fmt::format("Skipped {}: {}", name, reason));
+    document["skipped"][name] = reason;
+  }
+  for (const Chart& chart : plan_charts(planner, setup.methods, estimates)) output.add_chart(chart);
+  output.finish(flags.out.empty() ? create_numbered_directory("runs", "plan")
+                                  : prepare_output_directory(flags.out, flags.force ? ExistingRun::overwrite
+                                                                                    : ExistingRun::protect),
+                document);
+}
+
+}  // namespace
+
+Command plan_command(CLI::App& program) {
+  CLI::App* app = program.add_subcommand("plan", "Predict which recipe is fastest on a given network");
+  auto flags = std::make_shared<PlanFlags>();
+  add_cluster_flags(*app, *flags);
+  app->add_option("--pilot", flags->pilot,
+                  "Steps of a local pilot run that measures gradient noise, heterogeneity and step time; 0 "
+                  "disables it")
+      ->capture_default_str()
+      ->check(AtLeast(0));
+  app->add_option("--seed", flags->seed, "Random seed of the pilot run")
+      ->capture_default_str()
+      ->check(AtLeast(0));
+  app->add_option("--out", flags->out, "Output directory (default: a new directory under runs/)");
+  app->add_flag("--force", flags->force, "Overwrite the contents of --out");
+  return {app, [flags] { execute(*flags); }};
+}
+
+}  // namespace tacit::cli

@@ -1,0 +1,290 @@
+#include <cmath>
+#include <nlohmann/json.hpp>
+#include <optional>
+
+#include "experiments/experiment.h"
+#include "method/adjust.h"
+#include "method/method.h"
+#include "runner/tuning.h"
+#include "session/json.h"
+
+namespace tacit::study {
+namespace {
+
+// Wraps a schedule and records the consensus distance before each global average. All nodes must run on one
+// thread; the first to reach a step records it.
+class RecordingSchedule final : public ForwardingSchedule {
+ public:
+  RecordingSchedule(std::unique_ptr<Schedule> schedule, std::vector<AverageStats>& consensus)
+      : consensus_(consensus) {
+    then_ = std::move(schedule);
+  }
+
+  std::unique_ptr<ScheduleState> start(const Horizon& horizon) const override {
+    return std::make_unique<RecordingState>(then_->start(horizon), consensus_);
+  }
+  bool wants_consensus_distance() const override { return true; }
+
+ private:
+  class RecordingState final : public ScheduleState {
+   public:
+    RecordingState(std::unique_ptr<ScheduleState> state, std::vector<AverageStats>& consensus)
+        : state_(std::move(state)), consensus_(consensus) {}
+
+    SyncAction at(long step) override { return state_->at(step); }
+    void on_average(const AverageStats& agreed) override {
+      if (consensus_.empty() || consensus_.back().step < agreed.step) consensus_.push_back(agreed);
+      state_->on_average(agreed);
+    }
+    void on_drift(const Drift& drift) override { state_->on_drift(drift); }
+    long period() const override { return state_->period(); }
+    Reason reason() const override { return state_->reason(); }
+
+   private:
+    std::unique_ptr<ScheduleState> state_;
+    std::vector<AverageStats>& consensus_;
+  };
+
+  std::vector<AverageStats>& consensus_;
+};
+
+using nlohmann::ordered_json;
+
+ordered_json json_of(const Run& run) {
+  ordered_json json = {{"metrics", ordered_json::array()}, {"consensus_distances", ordered_json::array()}};
+  for (const LogRecord& record : run.records) json["metrics"].push_back(tacit::to_json_value(record));
+  for (const AverageStats& agreed : run.consensus)
+    json["consensus_distances"].push_back({agreed.step, agreed.consensus_distance});
+  set_if_finite(json, "reached_s", run.reached_s);
+  return json;
+}
+
+Run run_from_json(const ordered_json& json) {
+  Run run;
+  for (const ordered_json& record : json["metrics"]) run.records.push_back(parse_log_record(record));
+  for (const ordered_json& item : json["consensus_distances"]) {
+    run.consensus.push_back(
+        {item[0].get<long>(), unknown, item[1].is_null() ? unknown : item[1].get<double>(), unknown});
+  }
+  run.reached_s = json.value("reached_s", unknown);
+  return run;
+}
+
+// A workload shared by all rows with the same task. Its data is regenerated for each seed.
+struct SharedWorkload {
+  std::string task;
+  long seed;
+  Workload workload;
+};
+
+// Trains the most recently added row.
+class RowRunner {
+ public:
+  RowRunner(Panel& panel, std::optional<SharedWorkload>& shared, const StopFlag& stop)
+      : panel_(panel),
+        row_(panel.rows.back()),
+        context_{&panel, panel.rows.size() - 1},
+        stop_(stop),
+        shared_(workload_for_row(shared)),
+        workload_(shared_.workload) {
+    panel_.by_accuracy = workload_.task->has_accuracy() && !workload_.task->has_perplexity();
+    const Layout layout = workload_.task->layout();
+    row_.parameters = static_cast<double>(layout.size());
+    const Method method = make_method(row_.recipe);
+    if (method.all_reduces_gradients())
+      row_.message_bytes = static_cast<double>(method.gradients->message_bytes(layout));
+  }
+
+  void run() {
+    const std::string grid = context_.text("tune");
+    if (grid.empty()) {
+      row_.runs = run_seeds(row_.recipe);
+    } else if (context_.find("until") != nullptr) {
+      tune_by_time(parse_grid(grid));
+    } else {
+      row_.tuned_value = tune_by_loss(parse_grid(grid));
+      row_.runs = run_seeds(with_value(row_.recipe, parse_grid(grid), row_.tuned_value));
+    }
+  }
+
+ private:
+  SharedWorkload& workload_for_row(std::optional<SharedWorkload>& shared) const {
+    const std::string task = task_spec(context_);
+    const long seed = panel_.options.seed;
+    if (shared && shared->task == task) return *shared;
+    shared.reset();  // both workloads may not fit in memory
+    return shared.emplace(
+        SharedWorkload{task, seed, make_workload(task, panel_.backend, panel_.nodes, seed)});
+  }
+
+  static Recipe with_value(Recipe recipe, const Grid& grid, double value) {
+    adjust(recipe, grid.key, value);
+    return recipe;
+  }
+
+  // Returns the grid value with the lowest final loss on the first seed. Rows that differ only in length
+  // share it.
+  double tune_by_loss(const Grid& grid) {
+    for (const Row& row : panel_.rows) {
+      if (row.base_recipe == row_.base_recipe && !std::isnan(row.tuned_value)) return row.tuned_value;
+    }
+    RunOptions options;
+    options.steps = panel_.steps;
+    options.eval_every = 0;
+    return tune(grid,
+                [&](double value) {
+                  if (stop_.raised()) return unknown;
+                  const Recipe recipe = with_value(parse_recipe(row_.base_recipe), grid, value);
+                  return run_cached(recipe, panel_.options.seed, options, nullptr).records.back().loss;
+                })
+        .value;
+  }
+
+  // Keeps the runs for the grid value that minimizes the total time to the target over all seeds.
+  void tune_by_time(const Grid& grid) {
+    double best_s = unknown;
+    for (const double value : grid.values()) {
+      std::vector<Run> runs = run_seeds(with_value(row_.recipe, grid, value));
+      double sum_s = 0;
+      for (const Run& run : runs) sum_s += run.reached_s;
+      if (std::isnan(sum_s) || sum_s >= best_s) continue;
+      best_s = sum_s;
+      row_.tuned_value = value;
+      row_.runs = std::move(runs);
+    }
+  }
+
+  std::vector<Run> run_seeds(const Recipe& recipe) {
+    RunOptions options;
+    options.steps = row_.steps;
+    options.log_every = std::lround(context_.number("log_every", 0));
+    options.eval_every = std::lround(context_.number("eval_every", 1));
+    if (context_.find("until") != nullptr) options.until = parse_target(context_.text("until"));
+    const long seeds = std::lround(context_.number("seeds", static_cast<double>(panel_.trials)));
+    std::vector<Run> runs;
+    for (long k = 0; k < seeds && !stop_.raised(); ++k) {
+      runs.push_back(run_cached(recipe, panel_.options.seed + k, options, panel_.options.observer));
+      if (options.until && std::isnan(runs.back().reached_s)) break;
+    }
+    return runs;
+  }
+
+  // Trains unless the result is cached.
+  Run run_cached(Recipe recipe, long seed, const RunOptions& options, Sink* observer) {
+    recipe.seed = seed;
+    ResultCache* const cache = panel_.options.cache;
+    if (cache == nullptr) return train(recipe, options, observer);
+    const std::string until = options.until ? context_.text("until") : "";
+    const std::string key =
+        fmt::format("{} on {} with {} nodes, {} steps, log every {}, eval every {}, until [{}]\n{}",
+                    print(workload_.task_spec), print(workload_.backend_spec), panel_.nodes, options.steps,
+                    options.log_every, options.eval_every, until, print(recipe));
+    Run result;
+    const ordered_json cached = cache->get_or_compute(key, [&] {
+      result = train(recipe, options, observer);
+      return stop_.raised() ? ordered_json() : json_of(result);
+    });
+    return cached.is_null() ? result : run_from_json(cached);
+  }
+
+  // A run that fails ends with a NaN loss.
+  Run train(const Recipe& recipe, const RunOptions& options, Sink* observer) {
+    if (recipe.seed != shared_.seed) reseed(workload_, shared_.seed = recipe.seed);
+    Run result;
+    Method method = make_method(recipe);
+    if (context_.find("record_consensus") != nullptr) {
+      method.schedule = std::make_unique<RecordingSchedule>(std::move(method.schedule), result.consensus);
+    }
+    tacit::Run run(method, *workload_.task, *workload_.shards, *workload_.backend);
+    run.info.name = row_.name;
+    run.info.task = print(workload_.task_spec);
+    run.info.backend = print(workload_.backend_spec);
+    run.info.steps = options.steps;
+    run.options = options;
+    MemorySink curve;
+    std::vector<Sink*> sinks = {&curve};
+    if (observer != nullptr) sinks.push_back(observer);
+    try {
+      result.reached_s = run.train(sinks, stop_).reached_s;
+      result.records = curve.records();
+    } catch (const Error&) {
+      result.records = curve.records();
+      result.records.emplace_back(result.records.empty() ? LogRecord{} : result.records.back());
+      result.records.back().loss = result.records.back().accuracy = unknown;
+    }
+    return result;
+  }
+
+  Panel& panel_;
+  Row& row_;
+  const FormulaContext context_;
+  const StopFlag& stop_;
+  SharedWorkload& shared_;
+  Workload& workload_;
+};
+
+}  // namespace
+
+std::string task_spec(const FormulaContext& context) {
+  const bool full = context.panel->options.full && context.find("full.task") != nullptr;
+  return context.text(full ? "full.task" : "task", "mlp");
+}
+
+void prepare(Panel& panel) {
+  std::unique_ptr<Task> task;
+  std::string known;
+  for (const Settings& keys : panel.part.rows) {
+    const FormulaContext context{&panel, panel.rows.size()};
+    const Setting* const setting = context.find("task");
+    with_location(setting == nullptr ? keys.at("name") : *setting, [&] {
+      if (known != task_spec(context)) task = tasks().make(known = task_spec(context));
+    });
+    add_row(panel, keys);
+    with_location(keys.at("name"),
+                  [&] { check(make_method(panel.rows.back().recipe), task->traits(), panel.nodes); });
+  }
+  evaluate_claims(panel);
+  const FormulaContext first{&panel};
+  for (const char* key : {"columns", "chart.x", "chart.y"}) {
+    const Setting* const shown = first.find(key);
+    for (std::size_t k = 0; shown != nullptr && k < shown->items.size(); ++k) {
+      if (!shown->items[k].empty())
+        with_location(*shown, [&] { parse_column(shown->items[k]).formula(first); });
+    }
+  }
+  if (first.find("full.task") != nullptr)
+    panel.paper_layout = tasks().make(first.text("full.task"))->layout();
+}
+
+void measure_step_time(Panel& panel) {
+  const std::string task = task_spec({&panel});
+  if (!tasks().make(task)->reports_gradient_progress()) return;
+  const auto time_step_now = [&] {
+    Workload workload = make_workload(task, panel.backend, panel.nodes, panel.options.seed);
+    calibrate_step_time(workload);
+    RunInfo info;
+    info.backend = print(workload.backend_spec);
+    info.simulated_time = workload.backend->simulated();
+    ordered_json cached = {{"backend", info.backend}};
+    set_if_finite(cached, "step_s", 1e-3 * step_ms_of(info));
+    return cached;
+  };
+  ResultCache* const cache = panel.options.cache;
+  const std::string key =
+      fmt::format("step time of {} on {} with {} nodes", task, panel.backend, panel.nodes);
+  const ordered_json cached = cache == nullptr ? time_step_now() : cache->get_or_compute(key, time_step_now);
+  panel.backend = cached["backend"];
+  panel.step_s = cached.value("step_s", unknown);
+}
+
+void run_panel(Panel& panel, const StopFlag& stop) {
+  panel.rows.clear();
+  std::optional<SharedWorkload> shared;
+  for (const Settings& keys : panel.part.rows) {
+    if (stop.raised()) return;
+    add_row(panel, keys);
+    RowRunner(panel, shared, stop).run();
+  }
+}
+
+}  // namespace tacit::study

@@ -1,0 +1,213 @@
+#include "planner/pilot.h"
+
+#include <algorithm>
+#include <cmath>
+#include <limits>
+
+#include "base/error.h"
+#include "kernels/kernels.h"
+#include "runner/run.h"
+#include "session/log_record.h"
+#include "session/trainer.h"
+
+namespace tacit {
+namespace {
+
+constexpr long pilot_records = 40;  // log records per pilot run
+// Error margin in both directions: losses are noisy, and the real run is longer than the pilot.
+constexpr double error_margin = 1.25;
+constexpr double never = std::numeric_limits<double>::infinity();
+
+// Returns the interpolated index at which the loss reaches the target, or infinity if it never does.
+double crossing_index(const std::vector<double>& losses, double target) {
+  const auto first_below =
+      std::find_if(losses.begin(), losses.end(), [&](double loss) { return loss <= target; });
+  if (first_below == losses.end()) return never;
+  const auto index = static_cast<double>(first_below - losses.begin());
+  if (first_below == losses.begin() || !(*(first_below - 1) > *first_below)) return index;
+  return index - (target - *first_below) / (*(first_below - 1) - *first_below);
+}
+
+// Runs a node and saves its final parameters.
+class ModelSaver final : public NodeProgram {
+ public:
+  ModelSaver(std::unique_ptr<Trainer> trainer, Engine& engine, std::vector<float>& model)
+      : trainer_(std::move(trainer)), engine_(engine), model_(model) {}
+
+  bool advance() override {
+    if (trainer_->advance()) return true;
+    const Buffer x = trainer_->node().parameters();
+    model_.resize(x.size);
+    engine_.ops().read(x, model_);
+    return false;
+  }
+
+ private:
+  std::unique_ptr<Trainer> trainer_;
+  Engine& engine_;
+  std::vector<float>& model_;
+};
+
+// Returns the running minimum of the loss.
+std::vector<double> running_min_loss(const std::vector<LogRecord>& curve) {
+  std::vector<double> losses;
+  for (const LogRecord& record : curve) {
+    const double before = losses.empty() ? never : losses.back();
+    losses.push_back(std::isnan(record.loss) ? before : std::min(before, record.loss));
+  }
+  return losses;
+}
+
+constexpr int batches = 8;             // per node
+constexpr double perturbation = 0.01;  // finite-difference step, relative to the parameter norm
+
+using FloatVector = std::vector<float>;
+
+double squared_norm(const FloatVector& x) {
+  return kernels::dot(x.data(), x.data(), x.size());
+}
+
+// x += factor * y
+void add(FloatVector& x, double factor, FloatVector& y) {
+  const Term terms[] = {{1, {x.data(), x.size()}}, {static_cast<float>(factor), {y.data(), y.size()}}};
+  kernels::combine(x.data(), x.size(), terms);
+}
+
+class GradientProbe {
+ public:
+  explicit GradientProbe(const Pilot& pilot)
+      : pilot_(pilot),
+        nodes_(pilot.workload().nodes),
+        scratch_(pilot.workload().task->scratch_bytes()),
+        initial_buffers_(pilot.workload().task->buffers().initial_values()),
+        gradient_(pilot.model().size()) {}
+
+  // The mean gradient at a point, and the mean squared norms of the batch gradients and per-node gradients.
+  struct GradientStats {
+    FloatVector mean;
+    double batch_norm_sq = 0, node_norm_sq = 0;
+  };
+  GradientStats measure(ConstVec x) {
+    GradientStats stats{FloatVector(x.size())};
+    for (int node = 0; node < nodes_; ++node) {
+      FloatVector node_mean(x.size());
+      for (int batch = 0; batch < batches; ++batch) {
+        compute_gradient(node, batch, x);
+        stats.batch_norm_sq += squared_norm(gradient_) / (nodes_ * batches);
+        add(node_mean, 1.0 / batches, gradient_);
+      }
+      stats.node_norm_sq += squared_norm(node_mean) / nodes_;
+      add(stats.mean, 1.0 / nodes_, node_mean);
+    }
+    return stats;
+  }
+
+ private:
+  // Computes the gradient of a batch that follows those used by the pilot run.
+  void compute_gradient(int node, int batch, ConstVec x) {
+    const PilotSettings& settings = pilot_.settings();
+    const long step = settings.steps + batch;
+    const Key key = Key(static_cast<std::uint64_t>(settings.seed))
+                        .at(static_cast<std::uint64_t>(node))
+                        .at(static_cast<std::uint64_t>(step));
+    std::fill(gradient_.begin(), gradient_.end(), 0.0f);
+    buffers_ = initial_buffers_;
+    pilot_.workload().shards->gradient({node, nodes_, step, key}, x, gradient_, {scratch_, buffers_});
+  }
+
+  const Pilot& pilot_;
+  const int nodes_;
+  std::vector<std::byte> scratch_;
+  const FloatVector initial_buffers_;
+  FloatVector buffers_, gradient_;
+};
+
+}  // namespace
+
+Pilot::Pilot(const PilotSettings& settings, const StopFlag& stop)
+    : settings_(settings),
+      stop_(stop),
+      workload_(make_workload(settings.task, "sim", settings.nodes, settings.seed)),
+      log_every_(std::max(1L, settings.steps / pilot_records)) {
+  Recipe recipe = recipe_with({{"gradients", "dense"}, {"seed", std::to_string(settings.seed)}});
+  recipe.inner = settings.inner;
+  const Method method = make_method(recipe);
+  Run run(method, *workload_.task, *workload_.shards, *workload_.backend);
+  run.options = {.steps = settings.steps, .log_every = log_every_};
+  MemorySink curve;
+  Sink* const sinks[] = {&curve};
+  Summary summary;
+  workload_.backend->run([&](Engine& engine) -> std::unique_ptr<NodeProgram> {
+    auto trainer = make_trainer(run, engine, stop_);
+    if (engine.rank() > 0) return trainer;
+    trainer->set_outputs(sinks, &summary);
+    return std::make_unique<ModelSaver>(std::move(trainer), engine, model_);
+  });
+  losses_ = running_min_loss(curve.records());
+  if (!(last_loss() < first_loss())) {
+    fail(
+        "plan: the loss did not decrease in {} pilot steps; increase --pilot, change --inner, or disable the "
+        "pilot with --pilot 0",
+        settings.steps);
+  }
+}
+
+double Pilot::step_s() const {
+  return measure_step_time(*workload_.task, *workload_.shards, workload_.nodes);
+}
+
+std::optional<StepRatio> Pilot::estimate_steps(const std::string& name, const Recipe& recipe,
+                                               double max_ratio) const {
+  RunOptions options{.steps = std::lround(max_ratio * static_cast<double>(settings_.steps)),
+                     .log_every = log_every_};
+  options.until = StopTarget{"loss", last_loss()};
+  std::optional<Run> run;
+  try {
+    Recipe seeded = recipe;
+    seeded.seed = settings_.seed;  // use the same batches as the baseline
+    run.emplace(workload_, name, seeded, options);
+  } catch (const Error&) {
+    return std::nullopt;
+  }
+  MemorySink curve;
+  Sink* const sinks[] = {&curve};
+  try {
+    run->train(sinks, stop_);
+  } catch (const Error&) {  // the run diverged
+    return StepRatio{max_ratio, never};
+  }
+  const std::vector<double> losses = running_min_loss(curve.records());
+  const std::size_t middle = losses_.size() / 2;
+  const double early = crossing_index(losses, losses_[middle]) / static_cast<double>(middle);
+  const double late = crossing_index(losses, last_loss()) / static_cast<double>(losses_.size() - 1);
+  if (std::isinf(late)) return StepRatio{std::max(max_ratio, 1.0), never};
+  return StepRatio{std::min(early, late) / error_margin, std::max(early, late) * error_margin};
+}
+
+theory::Setting ProblemConstants::to_setting(double nodes, double beta, double period) const {
+  const double scale = std::max(smoothness * loss_decrease, 1e-30);
+  return {nodes, beta, period, std::sqrt(noise / scale), std::sqrt(heterogeneity / scale)};
+}
+
+ProblemConstants problem_constants(const Pilot& pilot) {
+  GradientProbe probe(pilot);
+  const double nodes = pilot.workload().nodes;
+  FloatVector x(pilot.model().begin(), pilot.model().end());
+  GradientProbe::GradientStats base = probe.measure(x);
+  const double mean_norm_sq = squared_norm(base.mean);
+  ProblemConstants constants;
+  constants.loss_decrease = pilot.first_loss() - pilot.last_loss();
+  constants.noise = std::max(0.0, (base.batch_norm_sq - base.node_norm_sq) * batches / (batches - 1));
+  constants.grad_norm_sq = std::max(0.0, mean_norm_sq - constants.noise / (nodes * batches));
+  constants.heterogeneity =
+      std::max(0.0, base.node_norm_sq - constants.noise / batches - constants.grad_norm_sq);
+
+  const double step = perturbation * std::sqrt(squared_norm(x) / std::max(mean_norm_sq, 1e-30));
+  add(x, -step, base.mean);
+  GradientProbe::GradientStats perturbed = probe.measure(x);
+  add(perturbed.mean, -1, base.mean);
+  constants.smoothness = std::sqrt(squared_norm(perturbed.mean) / std::max(mean_norm_sq, 1e-30)) / step;
+  return constants;
+}
+
+}  // namespace tacit

@@ -1,0 +1,273 @@
+#include "planner/planner.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <limits>
+
+#include "base/error.h"
+
+namespace tacit {
+namespace {
+
+constexpr double min_bandwidth = 0.01, max_bandwidth = 400;  // Gbit/s
+constexpr int bandwidths_per_decade = 10;
+constexpr std::size_t stride = 6;                         // of the coarse search over bandwidths
+constexpr long min_simulated_steps = 96;                  // covers several periods of most schedules
+constexpr double table_budget = 1e7, sweep_budget = 2e5;  // simulation budgets, in nodes times steps
+
+constexpr double min_bucket_mb = 0.1;  // MB; smaller buckets are not used in practice
+constexpr double max_step_ratio = 4;   // relative to the steps of parallel SGD
+
+constexpr double to_gbit_per_s(double s_per_byte) {
+  return 8e-9 / s_per_byte;
+}
+
+void slow_down(Link& link, double factor) {
+  link.s_per_byte *= factor;
+  for (TransferTime& time : link.transfer_times) time.busy_s *= factor;
+}
+
+// Returns whether the method all-reduces full gradients (32-bit or 16-bit), so it converges like parallel
+// SGD.
+bool converges_like_parallel(const Method& method) {
+  return method.all_reduces_gradients() && method.gradients->element_type() && !method.gossips() &&
+         !method.schedule->averages_parameters();
+}
+
+Cluster with_overlap(Cluster cluster) {
+  cluster.overlap_gradients = true;
+  return cluster;
+}
+
+std::string explain_baseline(const Planner& planner, std::span<const Estimate> estimates) {
+  BandwidthRange slower;  // slower networks on which some method wins
+  for (const Estimate& candidate : estimates) {
+    const double to = candidate.faster_range ? candidate.faster_range->to : 0;
+    if (to < bandwidth_of(planner.scenario().cluster)) slower.to = std::max(slower.to, to);
+  }
+  if (slower.empty()) return "no method considered is at least 5 % faster here";
+  return fmt::format("no method is faster here, but some are {}", slower.text());
+}
+
+std::string explain_recommendation(const Planner& planner, const Estimate& best, double speedup) {
+  const Estimate& parallel = planner.parallel();
+  return fmt::format(
+      "it reaches the same loss {:.2g} times as fast as parallel SGD, which spends {:.0f} % of its time "
+      "waiting for the network; it is faster {}",
+      speedup, 100 * parallel.exposed_s / parallel.step_s,
+      best.faster_range ? best.faster_range->text() : "here");
+}
+
+// A built-in recipe with some keys overridden.
+struct Candidate {
+  std::string name, flags;
+  Recipe recipe;
+};
+
+Candidate with_overrides(const char* name,
+                         std::initializer_list<std::pair<std::string_view, std::string>> keys) {
+  Candidate candidate{name, "", load_recipe(name)};
+  for (const auto& [key, value] : keys) {
+    set(candidate.recipe, key, value);
+    std::string flag(key);
+    std::replace(flag.begin(), flag.end(), '_', '-');
+    const char* quote = value.find('(') == std::string::npos ? "" : "'";
+    candidate.flags +=
+        fmt::format("{}--{} {}{}{}", candidate.flags.empty() ? "" : " ", flag, quote, value, quote);
+  }
+  return candidate;
+}
+
+// Returns candidates from most to least communication: gossip between averages, or asynchronous averages.
+// Adds grouped variants if hosts have several nodes.
+std::vector<Candidate> candidates(int nodes_per_host) {
+  std::vector<Candidate> all = {
+      with_overrides("local", {{"schedule", "every(2)"}, {"delay", "2"}, {"global_codec", "bf16"}})};
+  for (const char* period : {"every(4)", "every(16)", "every(64)"}) {
+    all.push_back(with_overrides("gossip-pga", {{"schedule", period}}));
+    if (nodes_per_host > 1)
+      all.push_back(with_overrides("gossip-pga",
+                                   {{"schedule", period}, {"group_size", std::to_string(nodes_per_host)}}));
+    all.push_back(with_overrides("local", {{"schedule", period}, {"delay", "3"}, {"global_codec", "bf16"}}));
+  }
+  return all;
+}
+
+}  // namespace
+
+const std::vector<double>& bandwidths() {
+  static const std::vector<double> all = [] {
+    std::vector<double> values;
+    for (double at = min_bandwidth; at < max_bandwidth; at *= std::pow(10, 1.0 / bandwidths_per_decade))
+      values.push_back(at);
+    values.push_back(max_bandwidth);
+    return values;
+  }();
+  return all;
+}
+
+double bandwidth_of(const Cluster& cluster) {
+  return to_gbit_per_s(cluster.backend.network.inter_host.s_per_byte);
+}
+
+Cluster with_bandwidth(const Cluster& cluster, double gbit_per_s) {
+  Cluster other = cluster;
+  const double factor = bandwidth_of(cluster) / gbit_per_s;
+  slow_down(other.backend.network.inter_host, factor);
+  if (other.backend.network.all_reduce_link) slow_down(*other.backend.network.all_reduce_link, factor);
+  return other;
+}
+
+Planner::Planner(Scenario scenario) : scenario_(std::move(scenario)) {
+  const double megabytes = 2e-6 * static_cast<double>(scenario_.layout.size());
+  for (const double buckets : {0.0, 4.0, 16.0, 64.0}) {
+    const std::string gradients =
+        fmt::format("bf16(bucket={:.3g})", buckets > 0 ? std::max(min_bucket_mb, megabytes / buckets) : 0);
+    tuned_.push_back(make_method(recipe_with({{"gradients", gradients}})));
+  }
+  for (const double bandwidth : bandwidths())
+    parallel_steps_.push_back(parallel_s(with_bandwidth(scenario_.cluster, bandwidth)));
+  const Cluster overlapped = with_overlap(scenario_.cluster);
+  const auto best = std::min_element(tuned_.begin(), tuned_.end(), [&](const Method& a, const Method& b) {
+    return step_s(a, overlapped) < step_s(b, overlapped);
+  });
+  parallel_ = estimate_cost("parallel SGD, tuned", *best, overlapped);
+  parallel_.flags = fmt::format("--gradients '{}'", print(best->recipe.gradients));
+  parallel_.steps = StepRatio{};
+}
+
+long Planner::steps_within_budget(const Cluster& cluster, double nodes_times_steps) const {
+  const auto steps = static_cast<long>(nodes_times_steps / cluster.backend.nodes);
+  return std::min(scenario_.steps, std::max(steps, min_simulated_steps));
+}
+
+double Planner::step_s(const Method& method, const Cluster& cluster) const {
+  return simulate_timing(method, scenario_.layout, cluster, steps_within_budget(cluster, sweep_budget))
+      .step_s();
+}
+
+double Planner::parallel_s(const Cluster& cluster) const {
+  const Cluster overlapped = with_overlap(cluster);
+  double best_s = std::numeric_limits<double>::infinity();
+  const long steps = std::min(min_simulated_steps, scenario_.steps);  // all steps take the same time
+  for (const Method& method : tuned_) {
+    best_s = std::min(best_s, simulate_timing(method, scenario_.layout, overlapped, steps).step_s());
+  }
+  return best_s;
+}
+
+Estimate Planner::estimate_cost(const std::string& name, const Method& method, const Cluster& cluster) const {
+  const int nodes = cluster.backend.nodes;
+  const Timing timing =
+      simulate_timing(method, scenario_.layout, cluster, steps_within_budget(cluster, table_budget));
+  Estimate estimate;
+  estimate.name = name;
+  estimate.traffic = footprint(method, scenario_.layout, nodes, {scenario_.steps, 0, nodes});
+  estimate.step_s = timing.step_s();
+  estimate.comm_s = timing.comm_s / static_cast<double>(timing.steps);
+  estimate.exposed_s = timing.exposed_s();
+  return estimate;
+}
+
+Estimate Planner::evaluate(const std::string& name, const Method& method,
+                           std::optional<double> rival_s) const {
+  Estimate estimate = estimate_cost(name, method, scenario_.cluster);
+  const double advantage = rival_s.value_or(parallel_.step_s) / estimate.step_s;
+  if (converges_like_parallel(method)) {
+    estimate.steps = StepRatio{};
+  } else if (scenario_.estimate_steps && advantage > 1) {
+    estimate.steps = scenario_.estimate_steps(name, method.recipe,
+                                              rival_s ? std::min(max_step_ratio, advantage) : max_step_ratio);
+  }
+  const bool reaches_target = !estimate.steps || std::isfinite(estimate.steps->high);
+  if (reaches_target) estimate.faster_range = find_faster_range(estimate, method);
+  return estimate;
+}
+
+// Scans the bandwidths coarsely, then bisects to find the break-even points.
+BandwidthRange Planner::find_faster_range(const Estimate& estimate, const Method& method) const {
+  const double steps = estimate.steps ? estimate.steps->high : 1;
+  const auto advantage = [&](std::size_t k) {
+    return std::log(
+        parallel_steps_[k] /
+        (min_useful_speedup * steps * step_s(method, with_bandwidth(scenario_.cluster, bandwidths()[k]))));
+  };
+  const auto crossing = [&](std::size_t ahead, std::size_t behind) {
+    while (std::max(ahead, behind) - std::min(ahead, behind) > 1) {
+      const std::size_t middle = (ahead + behind) / 2;
+      (advantage(middle) > 0 ? ahead : behind) = middle;
+    }
+    const double best = advantage(ahead), fraction = best / (best - advantage(behind));
+    return bandwidths()[ahead] *
+           std::pow(bandwidths()[behind] / bandwidths()[ahead], std::isfinite(fraction) ? fraction : 0);
+  };
+  std::optional<std::size_t> first, last;
+  const std::size_t end = bandwidths().size() - 1;
+  for (std::size_t k = 0; k <= end; k = k == end ? end + 1 : std::min(k + stride, end)) {
+    if (!(advantage(k) > 0)) continue;
+    if (!first) first = k;
+    last = k;
+  }
+  if (!first) return {};
+  return {*first == 0 ? 0 : crossing(*first, *first - std::min(*first, stride)),
+          *last == end ? std::numeric_limits<double>::infinity()
+                       : crossing(*last, std::min(*last + stride, end))};
+}
+
+std::string BandwidthRange::text() const {
+  const auto format_bandwidth = [](double gbit_per_s) {
+    return gbit_per_s < 1 ? fmt::format("{:.0f} Mbit/s", 1000 * gbit_per_s)
+                          : fmt::format("{:.2g} Gbit/s", gbit_per_s);
+  };
+  if (empty()) return "never";
+  if (from > 0 && std::isfinite(to))
+    return fmt::format("from {} to {}", format_bandwidth(from), format_bandwidth(to));
+  if (from > 0) return "above " + format_bandwidth(from);
+  return std::isfinite(to) ? "below " + format_bandwidth(to) : "on any network";
+}
+
+Recommendation recommend(const Planner& planner, std::span<const Estimate> estimates) {
+  const long steps = planner.scenario().steps;
+  std::vector<const Estimate*> eligible;
+  for (const Estimate& candidate : estimates) {
+    if (candidate.steps || !planner.scenario().estimate_steps) eligible.push_back(&candidate);
+  }
+  const auto best = std::min_element(
+      eligible.begin(), eligible.end(),
+      [&](const Estimate* a, const Estimate* b) { return a->time_s(steps) < b->time_s(steps); });
+  if (best == eligible.end())
+    return {"parallel", planner.parallel().flags, 1, "no other method could be evaluated"};
+  const double speedup = planner.parallel().time_s(steps) / (*best)->time_s(steps);
+  if (!(speedup > min_useful_speedup))
+    return {"parallel", planner.parallel().flags, 1, explain_baseline(planner, estimates)};
+  Recommendation recommendation{(*best)->name, (*best)->flags, speedup,
+                                explain_recommendation(planner, **best, speedup)};
+  if (!planner.scenario().estimate_steps) {
+    recommendation.reason +=
+        "; this assumes that it needs no extra steps, which only a pilot run on a task can verify";
+  }
+  return recommendation;
+}
+
+std::optional<Estimate> tune_recipe(const Planner& planner, const Spec& inner) {
+  const Cluster& cluster = planner.scenario().cluster;
+  std::optional<Estimate> best;
+  double best_s = planner.parallel().step_s;  // time for the progress of one parallel SGD step
+  for (Candidate& candidate : candidates(cluster.backend.network.nodes_per_host)) {
+    candidate.recipe.inner = inner;
+    const Method method = make_method(candidate.recipe);
+    const int groups = static_cast<int>(candidate.recipe.group_size);
+    if (cluster.backend.nodes % groups != 0 || method.topology->validate(cluster.backend.nodes / groups))
+      continue;
+    Estimate estimate = planner.evaluate(candidate.name, method, best_s);
+    if (!estimate.steps || !(estimate.time_s(1) < best_s)) continue;
+    best_s = estimate.time_s(1);
+    estimate.flags = candidate.flags;
+    best = std::move(estimate);
+  }
+  return best;
+}
+
+}  // namespace tacit

@@ -1,0 +1,106 @@
+// Predicts the cost of recipes on a network relative to tuned parallel SGD, finds the bandwidths at which
+// they are faster, and recommends one, which may be parallel SGD itself.
+#pragma once
+
+#include <functional>
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "method/communication_plan.h"
+#include "planner/pilot.h"
+#include "planner/timing.h"
+
+namespace tacit {
+
+// Estimates the steps that a recipe needs, giving up at `max_ratio` times the steps of parallel SGD.
+using StepEstimator =
+    std::function<std::optional<StepRatio>(const std::string& name, const Recipe& recipe, double max_ratio)>;
+
+struct Scenario {
+  Layout layout;
+  Cluster cluster;
+  long steps = 1000;                  // steps that parallel SGD needs to reach the target
+  StepEstimator estimate_steps = {};  // empty if there is no pilot run
+};
+
+// Smallest speedup over parallel SGD that exceeds the error of the prediction.
+inline constexpr double min_useful_speedup = 1.05;
+
+// A range of link bandwidths in Gbit/s. [0, infinity] contains all bandwidths, and [0, 0] is empty.
+struct BandwidthRange {
+  double from = 0, to = 0;
+
+  [[nodiscard]] bool empty() const { return !(to > 0); }
+  // Returns text such as "below 5.3 Gbit/s" or "on any network".
+  [[nodiscard]] std::string text() const;
+};
+
+struct Estimate {
+  std::string name, flags;  // arguments for `tacit run --method`
+  Footprint traffic;
+  // Per step: total time, communication time, and the part of it spent waiting.
+  double step_s = 0, comm_s = 0, exposed_s = 0;
+  std::optional<StepRatio> steps;  // set if the step count was estimated
+  // Bandwidths at which the method beats tuned parallel SGD. Unset if it never reached the target loss.
+  std::optional<BandwidthRange> faster_range;
+
+  // Returns the worst-case time to reach the loss of parallel SGD after `baseline_steps`. Assumes equal step
+  // counts if there is no estimate.
+  [[nodiscard]] double time_s(long baseline_steps) const {
+    return step_s * static_cast<double>(baseline_steps) * (steps ? steps->high : 1);
+  }
+};
+
+// Returns the bandwidths to evaluate, from 10 Mbit/s to 400 Gbit/s.
+const std::vector<double>& bandwidths();
+// Returns a copy of the cluster with a different bandwidth between hosts.
+Cluster with_bandwidth(const Cluster& cluster, double gbit_per_s);
+double bandwidth_of(const Cluster& cluster);
+
+class Planner {
+ public:
+  explicit Planner(Scenario scenario);
+
+  [[nodiscard]] const Scenario& scenario() const { return scenario_; }
+  // Returns the baseline: parallel SGD with bf16 gradients, overlapped with the backward pass, at the best
+  // bucket size.
+  [[nodiscard]] const Estimate& parallel() const { return parallel_; }
+  [[nodiscard]] double parallel_s(const Cluster& cluster) const;
+  // Returns the baseline's step time in seconds at each of bandwidths().
+  [[nodiscard]] const std::vector<double>& parallel_steps() const { return parallel_steps_; }
+  // Estimates a method. The step count is estimated only if its steps are faster than the baseline's (or than
+  // `rival_s`), and with a rival only for as long as the method could still win.
+  [[nodiscard]] Estimate evaluate(const std::string& name, const Method& method,
+                                  std::optional<double> rival_s = {}) const;
+  [[nodiscard]] double step_s(const Method& method, const Cluster& cluster) const;
+
+ private:
+  [[nodiscard]] long steps_within_budget(const Cluster& cluster, double nodes_times_steps) const;
+  // Estimates the traffic and the step time.
+  [[nodiscard]] Estimate estimate_cost(const std::string& name, const Method& method,
+                                       const Cluster& cluster) const;
+  [[nodiscard]] BandwidthRange find_faster_range(const Estimate& estimate, const Method& method) const;
+
+  const Scenario scenario_;
+  std::vector<Method> tuned_;  // parallel SGD with several bucket sizes
+  std::vector<double> parallel_steps_;
+  Estimate parallel_;
+};
+
+struct Recommendation {
+  std::string recipe, flags;  // "parallel" if no other recipe is faster
+  double speedup = 1;         // predicted time-to-loss speedup over tuned parallel SGD
+  std::string reason;         // one sentence
+};
+
+// Picks the fastest method that has a step estimate. Without a step estimator, considers all methods and
+// notes this in the reason.
+Recommendation recommend(const Planner& planner, std::span<const Estimate> estimates);
+
+// Searches Gossip-PGA and asynchronous averaging for the fastest period and group size. Returns nullopt if
+// parallel SGD is faster. Requires a step estimator.
+std::optional<Estimate> tune_recipe(const Planner& planner, const Spec& inner);
+
+}  // namespace tacit

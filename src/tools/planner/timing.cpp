@@ -1,0 +1,302 @@
+#include "planner/timing.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "method/communication_plan.h"
+#include "method/wait_fraction.h"
+#include "planner/network_profile.h"
+
+namespace tacit {
+namespace {
+
+constexpr int max_pairwise_members = 256;  // a round costs the square of this to simulate
+
+// A round in progress: its end time on each node, or the messages in flight to each node.
+struct PendingRound {
+  CommOp exchange;
+  std::vector<double> ends_s;
+  std::vector<std::vector<Arrival>> arrivals;
+};
+
+class ClockSimulator {
+ public:
+  ClockSimulator(const SimSettings& backend, const Graph& graph, int groups)
+      : backend_(backend),
+        graph_(graph),
+        groups_(groups),
+        clocks_(static_cast<std::size_t>(backend.nodes)),
+        computed_s_(clocks_.size()),
+        waited_s_(clocks_.size()) {}
+
+  void compute(long step) {
+    for (std::size_t k = 0; k < clocks_.size(); ++k) {
+      computed_s_[k] = backend_.compute.seconds(static_cast<int>(k), step);
+      waited_s_[k] = 0;
+      clocks_[k].now_s += computed_s_[k];
+      total_.computed_s += computed_s_[k];
+    }
+  }
+
+  void open(const CommOp& exchange) {
+    std::vector<PendingRound>& pending = exchange.is_delayed ? in_flight_ : pending_;
+    if (spare_.empty()) spare_.emplace_back();
+    pending.push_back(std::move(spare_.back()));
+    spare_.pop_back();
+    pending.back().exchange = exchange;
+    is_pairwise(exchange) ? start_pairwise(pending.back()) : start_collective(pending.back());
+  }
+
+  void finish_pending() { complete_all(pending_); }
+  void finish_in_flight() { complete_all(in_flight_); }
+
+  // Returns what the ranks of a real run would estimate for this step.
+  [[nodiscard]] double measured_wait_fraction() const {
+    double sum = 0;
+    for (std::size_t k = 0; k < clocks_.size(); ++k) sum += wait_fraction_term(waited_s_[k], computed_s_[k]);
+    return wait_fraction(sum, backend_.nodes);
+  }
+
+  Timing result(long steps) const {
+    Timing result = total_;
+    result.steps = steps;
+    const auto count = static_cast<double>(clocks_.size());
+    result.computed_s /= count;
+    result.comm_s /= count;
+    result.waited_s /= count;
+    for (const NodeClock& clock : clocks_) result.time_s = std::max(result.time_s, clock.now_s);
+    return result;
+  }
+
+ private:
+  // Simulates a collective over consecutive ranks, which starts once all have arrived and their links are
+  // free.
+  void start_collective(PendingRound& round) {
+    round.ends_s.resize(clocks_.size());
+    const auto members = static_cast<std::size_t>(round.exchange.members);
+    for (std::size_t first = 0; first < clocks_.size(); first += members) {
+      double begin_s = 0;
+      for (std::size_t k = first; k < first + members; ++k) {
+        const NodeClock& clock = clocks_[k];
+        const double arrival_s = clock.now_s - round.exchange.remaining_compute * computed_s_[k];
+        begin_s = std::max({begin_s, arrival_s, clock.sends_until_s, clock.receives_until_s});
+      }
+      const double duration_s = collective_s(round.exchange, static_cast<int>(first)),
+                   end_s = begin_s + duration_s;
+      total_.comm_s += round.exchange.members * duration_s;
+      for (std::size_t k = first; k < first + members; ++k) {
+        clocks_[k].sends_until_s = clocks_[k].receives_until_s = round.ends_s[k] = end_s;
+      }
+    }
+  }
+
+  [[nodiscard]] double collective_s(const CommOp& exchange, int first) const {
+    const Group group{first, 1, exchange.members};
+    const double bytes = exchange.bytes + exchange.scalar_bytes;
+    if (exchange.kind == CommOp::Kind::all_reduce) return backend_.network.all_reduce_s(group, bytes);
+    const Link& link = backend_.network.link(group);
+    return exchange.members == 1 ? 0 : (exchange.members - 1) * link.busy_s(bytes) + link.latency_s;
+  }
+
+  // Returns whether messages must be simulated individually. On uniform links, an all-gather ends on all
+  // nodes at once.
+  [[nodiscard]] bool is_pairwise(const CommOp& exchange) const {
+    const bool uneven = backend_.network.nodes_per_host > 1 && exchange.members <= max_pairwise_members;
+    return exchange.kind == CommOp::Kind::gossip || (exchange.kind == CommOp::Kind::all_gather && uneven);
+  }
+
+  void start_pairwise(PendingRound& round) {
+    round.arrivals.resize(clocks_.size());
+    for (int rank = 0; rank < backend_.nodes; ++rank) {
+      find_peers(round.exchange, rank);
+      send(round, rank);
+    }
+  }
+
+  void find_peers(const CommOp& exchange, int rank) {
+    to_.clear();
+    if (exchange.kind == CommOp::Kind::gossip) {
+      graph_.at(exchange.round, rank / groups_, peers_);
+      for (const int peer : peers_.to) to_.push_back(peer * groups_ + rank % groups_);
+      return;
+    }
+    const int first = rank / exchange.members * exchange.members;
+    for (int peer = first; peer < first + exchange.members; ++peer) {
+      if (peer != rank) to_.push_back(peer);
+    }
+  }
+
+  // Each node sends to the next higher rank first, as in `sim`.
+  void send(PendingRound& round, int rank) {
+    const double bytes = round.exchange.bytes + round.exchange.scalar_bytes;
+    const auto first_higher = std::upper_bound(to_.begin(), to_.end(), rank) - to_.begin();
+    std::rotate(to_.begin(), to_.begin() + first_higher, to_.end());
+    for (const int peer : to_) {
+      const Link& link = backend_.network.link(rank, peer);
+      const double busy_s = link.busy_s(bytes);
+      total_.comm_s += busy_s;
+      const double departure_s = clocks_[static_cast<std::size_t>(rank)].send(busy_s);
+      round.arrivals[static_cast<std::size_t>(peer)].push_back({departure_s + link.latency_s, busy_s});
+    }
+  }
+
+  void complete_all(std::vector<PendingRound>& rounds) {
+    for (PendingRound& round : rounds) {
+      complete(round);
+      spare_.push_back(std::move(round));
+    }
+    rounds.clear();
+  }
+
+  void complete(PendingRound& round) {
+    for (std::size_t k = 0; k < clocks_.size(); ++k) {
+      NodeClock& clock = clocks_[k];
+      const double before_s = clock.now_s;
+      if (is_pairwise(round.exchange)) {
+        clock.receive(round.arrivals[k]);
+        round.arrivals[k].clear();
+      } else {
+        clock.now_s = std::max(clock.now_s, round.ends_s[k]);
+      }
+      waited_s_[k] += clock.now_s - before_s;
+      total_.waited_s += clock.now_s - before_s;
+    }
+  }
+
+  const SimSettings& backend_;
+  const Graph& graph_;
+  const int groups_;
+  std::vector<NodeClock> clocks_;
+  std::vector<double> computed_s_, waited_s_;              // in this step
+  std::vector<PendingRound> pending_, in_flight_, spare_;  // `spare_` recycles allocations
+  Neighbors peers_;
+  std::vector<int> to_;  // destination ranks
+  Timing total_;         // sums over nodes
+};
+
+void simulate(const std::vector<CommOp>& exchanges, ClockSimulator& nodes) {
+  for (const CommOp& exchange : exchanges) {
+    if (exchange.after_previous) nodes.finish_pending();
+    nodes.open(exchange);
+  }
+  nodes.finish_pending();
+}
+
+void simulate(const StepOps& exchanges, ClockSimulator& nodes) {
+  simulate(exchanges.gradients, nodes);
+  if (exchanges.applies_delayed) nodes.finish_in_flight();
+  simulate(exchanges.models, nodes);
+}
+
+constexpr double negligible_fraction = 0.1;  // differences below this fraction of a step need no explanation
+constexpr double max_simulated_steps = 1e7;  // nodes times steps; later steps are assumed to be similar
+
+// Returns nullopt if the network is too slow to measure at least two sizes in time.
+std::optional<Cluster> measure_cluster(Backend& backend) {
+  NetworkBenchmarkSettings settings;
+  settings.min_bytes = 1 << 12;
+  settings.max_bytes = 1 << 18;
+  settings.iterations = 3;
+  settings.seconds = 0.3;
+  settings.topologies = {"none"};
+  settings.edges = false;
+  const NetworkProfile profile = benchmark_network(backend, settings);
+  if (backend.first_rank() != 0 || profile.operations.front().sizes.size() < 2) return std::nullopt;
+  Cluster cluster;
+  cluster.backend.nodes = backend.nodes();
+  cluster.backend.network = to_fabric(profile);
+  return cluster;
+}
+
+// Returns how much longer than the mean the slowest node computed, in seconds per step.
+double unevenness(const RankStats& stats) {
+  double sum = 0, upper = 0;
+  for (const RankStats::Node& node : stats.nodes) {
+    sum += node.compute_s;
+    upper = std::max(upper, node.compute_s);
+  }
+  const auto nodes = static_cast<double>(stats.nodes.size());
+  return nodes == 0 ? 0 : (upper - sum / nodes) * nodes / stats.num_steps();
+}
+
+std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, double uneven_s) {
+  const double excess_s = breakdown.waited_s - breakdown.predicted_s;
+  if (std::abs(excess_s) < negligible_fraction * breakdown.step_s) return "";
+  if (run.method.schedule->is_adaptive()) return "the schedule changed its period during the run";
+  if (run.info.simulated_time) return "";
+  if (excess_s < 0) return "the network was faster than when it was measured";
+  if (uneven_s > excess_s / 2) return "some nodes compute longer, and the others wait for them";
+  return "nodes were delayed intermittently, or the network was slower than when it was measured";
+}
+
+}  // namespace
+
+Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps) {
+  const int groups = static_cast<int>(method.recipe.group_size);
+  const auto graph = method.topology->build(cluster.backend.nodes / groups);
+  CommunicationPlan timetable(method, layout,
+                              {{steps, 0, cluster.backend.nodes},
+                               graph->stochasticity() == Stochasticity::columns,
+                               cluster.overlap_gradients});
+  ClockSimulator nodes(cluster.backend, *graph, groups);
+  for (long step = 0; step < steps; ++step) {
+    const double wait_fraction = method.schedule->wants_wait_fraction() ? nodes.measured_wait_fraction() : 0;
+    nodes.compute(step);
+    const Timing so_far = nodes.result(step);
+    simulate(timetable.at(step, {so_far.computed_s, so_far.waited_s, wait_fraction}), nodes);
+  }
+  simulate(timetable.end(), nodes);
+  return nodes.result(steps);
+}
+
+std::optional<Cluster> probe_cluster(const Workload& workload) {
+  if (workload.nodes < 2) return std::nullopt;
+  if (workload.backend->simulated()) {
+    Args args(workload.backend_spec);
+    return Cluster{parse_sim_settings(args)};
+  }
+  std::optional<Cluster> cluster = measure_cluster(*workload.backend);
+  if (cluster)
+    cluster->overlap_gradients =
+        workload.backend_spec.name == "tcp" && workload.task->reports_gradient_progress();
+  return cluster;
+}
+
+TimeBreakdown time_breakdown(const Run& run, const Cluster& cluster, const Summary& summary,
+                             const RankStats& stats) {
+  // Count only the steps of this session, excluding the time spent on logging.
+  TimeBreakdown result;
+  result.step_s = stats.total_step_s / stats.num_steps();
+  for (const RankStats::Node& node : stats.nodes) {
+    result.computed_s += node.compute_s / stats.num_steps();
+    result.mixed_s += node.mixing_s / stats.num_steps();
+  }
+  if (stats.nodes.empty()) {  // too many nodes for per-rank stats
+    const auto steps = static_cast<double>(summary.last.step);
+    result.computed_s = summary.last.compute_s / steps;
+    result.mixed_s = summary.last.mixing_s / steps;
+  }
+  result.waited_s = std::max(0.0, result.step_s - result.computed_s - result.mixed_s);
+  Cluster calibrated = cluster;
+  const bool simulated = summary.info.simulated_time && !calibrated.backend.compute.measured;
+  if (!simulated) calibrated.backend.compute = {.step_s = result.computed_s + result.mixed_s};
+  const long upper = std::max(1000L, static_cast<long>(max_simulated_steps / calibrated.backend.nodes));
+  result.predicted_s =
+      simulate_timing(run.method, run.task.layout(), calibrated, std::min(summary.last.step, upper))
+          .exposed_s();
+  result.reason = explain_difference(result, run, unevenness(stats));
+  return result;
+}
+
+std::string text_of(const TimeBreakdown& breakdown) {
+  const auto& [step_s, computed_s, mixed_s, waited_s, predicted_s, reason] = breakdown;
+  return fmt::format(
+      "step time {:.3g} ms: {:.3g} computing, {:.3g} mixing, {:.3g} waiting ({:.3g} predicted){}{}",
+      1e3 * step_s, 1e3 * computed_s, 1e3 * mixed_s, 1e3 * waited_s, 1e3 * predicted_s,
+      reason.empty() ? "" : "; ", reason);
+}
+
+}  // namespace tacit

@@ -1,0 +1,46 @@
+// Predicts the run time of a method by replaying its message pattern on the clocks of the `sim` backend,
+// without any tensors. The times equal those of a `sim` run, but this scales to thousands of nodes.
+#pragma once
+
+#include "backends/sim.h"
+#include "method/method.h"
+#include "runner/run.h"
+
+namespace tacit {
+
+struct Cluster {
+  SimSettings backend;
+  bool overlap_gradients = false;  // whether bucketed gradients overlap with the backward pass
+};
+
+// All times except `time_s` are means over nodes.
+struct Timing {
+  long steps = 0;
+  double time_s = 0;      // total time of the slowest node
+  double computed_s = 0;  // in local steps
+  double comm_s = 0;      // with messages or an all-reduce in flight
+  double waited_s = 0;    // exposed waiting for other nodes and the network
+
+  [[nodiscard]] double step_s() const { return time_s / static_cast<double>(steps); }
+  [[nodiscard]] double exposed_s() const { return waited_s / static_cast<double>(steps); }
+};
+
+// Assumes that loss-adaptive schedules keep their initial period.
+Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps);
+
+// Returns the simulated cluster, or measures the real one in a few tens of milliseconds. All processes must
+// call this. Returns nullopt for a single node and on all but the primary process.
+std::optional<Cluster> probe_cluster(const Workload& workload);
+
+// Measured and predicted seconds per step, averaged over nodes.
+struct TimeBreakdown {
+  double step_s = 0, computed_s = 0, mixed_s = 0, waited_s = 0;
+  double predicted_s = 0;  // predicted waiting time, given the measured compute and mixing times
+  std::string reason;      // why the prediction differs; empty if it is close
+};
+TimeBreakdown time_breakdown(const Run& run, const Cluster& cluster, const Summary& summary,
+                             const RankStats& stats);
+
+std::string text_of(const TimeBreakdown& breakdown);
+
+}  // namespace tacit

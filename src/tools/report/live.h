@@ -1,0 +1,29 @@
+// HTTP server for the report and Prometheus metrics of running jobs. It only reads the runs' log files.
+#pragma once
+
+#include <future>
+#include <memory>
+#include <string>
+#include <vector>
+
+namespace tacit {
+
+class LiveReport {
+ public:
+  // Serves the runs in `paths`, including runs that start later. `address` is PORT (loopback only) or
+  // ADDRESS:PORT, in which case clients need the token in url(). Throws Error if it cannot listen.
+  LiveReport(const std::string& address, std::vector<std::string> paths);
+  // Sends the final report to connected browsers. Waits at most two seconds for slow clients.
+  ~LiveReport();
+
+  [[nodiscard]] const std::string& url() const { return url_; }
+
+ private:
+  class Site;
+
+  std::shared_ptr<Site> site_;  // shared with the server's threads, which a stalled client may keep alive
+  std::future<void> stopped_;
+  std::string url_;
+};
+
+}  // namespace tacit

@@ -1,0 +1,500 @@
+#include "report/report.h"
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <cmath>
+#include <deque>
+#include <limits>
+#include <map>
+#include <numbers>
+#include <numeric>
+#include <set>
+#include <string_view>
+
+#include "algorithms/topology/analysis.h"
+#include "algorithms/topology/fixed.h"
+#include "base/error.h"
+#include "report/page.h"
+#include "report/run_group.h"
+#include "session/atomic_file.h"
+
+namespace tacit {
+namespace {
+
+constexpr const char* megabytes = "MB sent";
+constexpr std::size_t max_total_rows = 24000, max_rows_per_line = 2000;  // keeps a page below a few megabytes
+constexpr std::size_t max_marks = 60;                                    // per line
+
+struct PlotInfo {
+  std::string_view field;
+  const char* title;
+  const char* help;
+  bool may_be_log;
+};
+
+constexpr PlotInfo plot_infos[] = {
+    {"train/loss", "Training loss", "Mean over nodes and over the batches since the previous log record",
+     true},
+    {"val/loss", "Loss of the averaged model", "On the evaluation set", true},
+    {"perplexity", "Perplexity of the averaged model", "On the evaluation set", true},
+    {"val/accuracy", "Accuracy of the averaged model", "On the evaluation set", false},
+    {"val/mse", "Distance from the optimum", "Squared distance, mean over nodes", true},
+    {"comm/consensus_distance", "Consensus distance",
+     "Mean squared distance of the nodes from their average (moving average)", true},
+    {"comm/period", "Global averaging period", "In steps; dots mark schedule changes", false},
+    {megabytes, "Data sent", "Megabytes, mean over nodes", false},
+    {"perf/samples_per_sec", "Throughput", "Samples per second, summed over nodes (moving average)", false},
+};
+
+void scale(std::vector<double>& values, double unit) {
+  for (double& value : values) value *= unit;
+}
+
+// Returns the plotted columns of a group, including derived ones.
+Line plotted_line(const RunGroup& group, std::size_t limit) {
+  std::vector<std::string_view> names = {"step", "time_s", "comm/bytes"};
+  for (const PlotInfo& item : plot_infos) names.push_back(item.field);
+  // These metrics jump at every global average, which would draw a sawtooth.
+  constexpr std::string_view smoothed[] = {"comm/consensus_distance", "perf/samples_per_sec"};
+  Line line = aggregate_columns(group, names, limit, smoothed);
+  for (Column& column : line.columns) {
+    if (column.name == "comm/bytes") {
+      column.name = megabytes;
+      scale(column.mean, 1e-6);
+      scale(column.deviation, 1e-6);
+    }
+    if (column.name != "comm/period") continue;
+    for (double& period : column.mean) {
+      if (period == 0) period = unknown;  // no averaging is scheduled
+    }
+    column.deviation.clear();
+  }
+  if (const Column* loss = line.column("val/loss"); loss != nullptr && group.first().has_perplexity) {
+    Column perplexity{"perplexity", {}, {}};
+    for (const double value : loss->mean) perplexity.mean.push_back(std::exp(value));
+    line.columns.push_back(std::move(perplexity));
+  }
+  return line;
+}
+
+// Returns whether a column spans too wide a range for a linear axis.
+bool spans_decades(const std::vector<Line>& lines, const std::string& name) {
+  double low = std::numeric_limits<double>::infinity(), high = 0;
+  for (const Line& line : lines) {
+    const Column* column = line.column(name);
+    if (column == nullptr) continue;
+    for (const double value : column->mean) {
+      if (!(value > 0) || std::isinf(value)) continue;
+      low = std::min(low, value);
+      high = std::max(high, value);
+    }
+  }
+  return high > 10 * low;
+}
+
+// Returns marks for the period changes, evenly subsampled if there are too many.
+std::vector<Mark> period_marks(const RunLog& run) {
+  std::vector<Mark> marks;
+  const std::size_t count = run.changes.size(), shown = std::min(count, max_marks);
+  for (std::size_t k = 0; k < shown; ++k) {
+    const PeriodChange& change = run.changes[k * count / shown];
+    marks.push_back({static_cast<double>(change.step), static_cast<double>(change.to), describe(change)});
+  }
+  return marks;
+}
+
+std::string time_label(std::span<const RunGroup> groups) {
+  const auto simulated = std::count_if(groups.begin(), groups.end(),
+                                       [](const RunGroup& item) { return item.first().simulated_time; });
+  if (simulated == 0) return "seconds";
+  return static_cast<std::size_t>(simulated) == groups.size() ? "simulated seconds"
+                                                              : "seconds (simulated for sim)";
+}
+
+}  // namespace
+
+ChartSet make_curves(std::span<const RunGroup> groups) {
+  ChartSet charts;
+  const std::size_t limit =
+      std::min(max_rows_per_line, max_total_rows / std::max<std::size_t>(1, groups.size()));
+  for (const RunGroup& group : groups) charts.lines.push_back(plotted_line(group, limit));
+  charts.x_axes = {{"time_s", time_label(groups)}, {"step", "steps"}, {megabytes, "megabytes sent per node"}};
+  if (groups.size() == 1) std::swap(charts.x_axes[0], charts.x_axes[1]);
+  for (const PlotInfo& item : plot_infos) {
+    const std::string name(item.field);
+    const auto has = [&](const Line& line) { return line.column(name) != nullptr; };
+    if (std::none_of(charts.lines.begin(), charts.lines.end(), has)) continue;
+    Plot plot{item.title, item.help, name, item.may_be_log && spans_decades(charts.lines, name), {}, {}};
+    if (name == "comm/period") {
+      for (const RunGroup& group : groups) plot.marks.push_back(period_marks(group.first()));
+    }
+    charts.plots.push_back(std::move(plot));
+  }
+  return charts;
+}
+
+namespace {
+
+struct TimePart {
+  const char* style;
+  const char* name;
+  const char* field;
+};
+
+constexpr TimePart time_parts[] = {{"compute", "gradients", "perf/compute_seconds"},
+                                   {"mixing", "optimizer, codecs, mixing", "perf/mixing_seconds"},
+                                   {"waiting", "waiting", "comm/exposed_seconds"}};
+
+constexpr double bars_width = 300, bars_height = 80, bars_baseline = 100;
+constexpr std::size_t max_figures = 24;
+
+double total_seconds(const RunGroup& group) {
+  double sum = 0;
+  for (const TimePart& part : time_parts) {
+    const double seconds = group.last(part.field).mean;
+    if (std::isfinite(seconds)) sum += seconds;
+  }
+  return sum;
+}
+
+std::string legend() {
+  std::string out = "<p class=\"key\">";
+  for (const TimePart& part : time_parts)
+    out += fmt::format("<span class=\"{}\"></span>{} ", part.style, part.name);
+  return out + "</p>\n";
+}
+
+std::string bar_row(const RunGroup& group, double longest_s) {
+  const double total_s = total_seconds(group);
+  std::string bars, cells;
+  for (const TimePart& part : time_parts) {
+    const double seconds = group.last(part.field).mean;
+    bars += fmt::format("<span class=\"{}\" style=\"width:{:.2f}%\"></span>", part.style,
+                        std::isfinite(seconds) ? 100 * seconds / longest_s : 0);
+    cells += fmt::format("<td>{}</td>", format_cell(seconds, 3));
+  }
+  const double waited = group.last("comm/exposed_seconds").mean;
+  return fmt::format(
+      "<tr><th scope=\"row\" class=\"left\">{}<small>{}</small></th><td "
+      "class=\"bar\">{}</td>{}<td>{}</td></tr>\n",
+      escape_html(group.name), group.first().simulated_time ? "simulated" : "measured", bars, cells,
+      total_s > 0 ? format_percent(waited / total_s) : "-");
+}
+
+// A node's working and waiting time per step, in milliseconds.
+struct NodeStep {
+  double work_ms, wait_ms;
+};
+
+std::vector<NodeStep> node_steps(const RankStats& stats) {
+  std::vector<NodeStep> all;
+  const double steps = stats.num_steps() / static_cast<double>(std::max<std::size_t>(1, stats.nodes.size()));
+  if (!(steps > 0)) return all;
+  for (const RankStats::Node& node : stats.nodes) {
+    all.push_back({1e3 * (node.compute_s + node.mixing_s) / steps, 1e3 * node.wait_s / steps});
+  }
+  return all;
+}
+
+std::string describe_straggler(const std::vector<NodeStep>& nodes) {
+  std::vector<std::size_t> order(nodes.size());
+  std::iota(order.begin(), order.end(), 0);
+  std::sort(order.begin(), order.end(), [&](auto a, auto b) { return nodes[a].work_ms < nodes[b].work_ms; });
+  const double median_ms = nodes[order[order.size() / 2]].work_ms, worst_ms = nodes[order.back()].work_ms;
+  if (worst_ms <= 1.1 * median_ms) return "No node works more than 10 % longer than the median.";
+  return fmt::format("Rank {} is a straggler: it works {:.3g} ms per step, and the median is {:.3g} ms.",
+                     order.back(), worst_ms, median_ms);
+}
+
+// Draws one stacked bar per node: working time below, waiting time above.
+std::string node_bars(const std::vector<NodeStep>& nodes, double longest_ms) {
+  const double slot_width = bars_width / static_cast<double>(nodes.size()),
+               bar = std::min(slot_width * 0.8, 40.0);
+  std::string work_path, wait_path;
+  for (std::size_t k = 0; k < nodes.size(); ++k) {
+    const double x = slot_width * (static_cast<double>(k) + 0.5) - bar / 2;
+    const double work = bars_height * nodes[k].work_ms / longest_ms;
+    const double wait = bars_height * nodes[k].wait_ms / longest_ms;
+    work_path += fmt::format("M{:.1f} {:.0f}h{:.1f}v{:.1f}h-{:.1f}z", x, bars_baseline, bar, -work, bar);
+    wait_path +=
+        fmt::format("M{:.1f} {:.1f}h{:.1f}v{:.1f}h-{:.1f}z", x, bars_baseline - work, bar, -wait, bar);
+  }
+  return fmt::format("<path class=\"compute\" d=\"{}\"/><path class=\"waiting\" d=\"{}\"/>", work_path,
+                     wait_path);
+}
+
+std::string node_figure(const RunGroup& group) {
+  const std::vector<NodeStep> nodes = node_steps(group.first().rank_stats);
+  double longest_ms = 0;
+  for (const NodeStep& node : nodes) longest_ms = std::max(longest_ms, node.work_ms + node.wait_ms);
+  if (nodes.size() < 2 || !(longest_ms > 0)) return "";
+  const std::string name = escape_html(group.name), caption = describe_straggler(nodes);
+  const double below = bars_baseline + 16;
+  return fmt::format(
+      "<figure><figcaption><h3>{0}</h3><p>{1}</p></figcaption><svg viewBox=\"0 0 {2} {3}\" role=\"img\" "
+      "aria-label=\"{0}: {1}\">{4}<text class=\"tick\" y=\"12\">{5:.3g} ms per step</text>"
+      "<text class=\"tick\" y=\"{6}\">rank 0</text>"
+      "<text class=\"tick\" x=\"{2}\" y=\"{6}\" text-anchor=\"end\">rank {7}</text></svg></figure>\n",
+      name, caption, bars_width, below + 4, node_bars(nodes, longest_ms), longest_ms, below,
+      nodes.size() - 1);
+}
+
+}  // namespace
+
+std::string time_section(std::span<const RunGroup> groups) {
+  double longest_s = 0;
+  for (const RunGroup& group : groups) longest_s = std::max(longest_s, total_seconds(group));
+  if (!(longest_s > 0)) return "";
+  std::string out = "<section><h2>Time breakdown</h2>\n" + legend() +
+                    "<div class=\"wide\"><table><caption>Seconds, mean over nodes</caption><thead><tr>"
+                    "<th scope=\"col\" class=\"left\">method</th>"
+                    "<th scope=\"col\" class=\"left\">relative to the slowest</th>";
+  for (const TimePart& part : time_parts) out += fmt::format("<th scope=\"col\">{}</th>", part.name);
+  out += "<th scope=\"col\">waiting fraction</th></tr></thead><tbody>\n";
+  for (const RunGroup& group : groups) out += bar_row(group, longest_s);
+  return out + "</tbody></table></div></section>\n";
+}
+
+std::string node_section(std::span<const RunGroup> groups) {
+  std::string figures;
+  for (const RunGroup& group : groups.first(std::min(groups.size(), max_figures)))
+    figures += node_figure(group);
+  if (figures.empty()) return "";
+  return "<section><h2>Step time per node</h2>\n<p class=\"key\"><span class=\"compute\"></span>working "
+         "<span class=\"waiting\"></span>waiting</p>\n<div class=\"grid graphs\">" +
+         figures + "</div></section>\n";
+}
+
+namespace {
+
+constexpr int max_drawn_nodes = 128, max_analyzed_nodes = 512;
+constexpr long max_rounds = 16;
+constexpr double side = 240, margin = 14;
+
+struct Point {
+  double x, y;
+};
+
+// Lays out grids and tori as rectangles and all other topologies as circles.
+Point node_position(const std::string& topology, int node, int nodes) {
+  const double extent = side - 2 * margin;
+  if (topology.starts_with("grid") || topology.starts_with("torus")) {
+    const topology::Rectangle sides(nodes);
+    const double step = extent / std::max(sides.columns - 1, 1);
+    const double top = side / 2 - step * (sides.rows - 1) / 2;
+    const int row = node / sides.columns, column = node % sides.columns;
+    return {margin + step * column, top + step * row};
+  }
+  const double angle = 2 * std::numbers::pi * node / nodes - std::numbers::pi / 2;
+  return {side / 2 + extent / 2 * std::cos(angle), side / 2 + extent / 2 * std::sin(angle)};
+}
+
+// Returns the mean number of messages per round between each pair of nodes.
+std::map<std::pair<int, int>, double> edge_frequencies(const Graph& graph, int nodes) {
+  const long rounds = graph.period() > 0 ? std::min(graph.period(), max_rounds) : max_rounds;
+  std::map<std::pair<int, int>, double> edges;
+  Neighbors row;
+  for (long round = 0; round < rounds; ++round) {
+    for (int node = 0; node < nodes; ++node) {
+      graph.at(round, node, row);
+      for (const int from : row.from) edges[std::minmax(node, from)] += 1.0 / static_cast<double>(rounds);
+    }
+  }
+  return edges;
+}
+
+std::string draw_graph(const std::string& topology, const Graph& graph, int nodes) {
+  std::string out = fmt::format(
+      "<svg viewBox=\"0 0 {0} {0}\" class=\"graph\" role=\"img\" aria-label=\"{1}, {2} nodes\">\n", side,
+      escape_html(topology), nodes);
+  for (const auto& [ends, frequency] : edge_frequencies(graph, nodes)) {
+    const Point a = node_position(topology, ends.first, nodes),
+                b = node_position(topology, ends.second, nodes);
+    out += fmt::format("<path class=\"edge\" opacity=\"{:.2f}\" d=\"M{:.1f} {:.1f}L{:.1f} {:.1f}\"/>",
+                       0.25 + 0.75 * std::min(1.0, frequency / 2), a.x, a.y, b.x, b.y);
+  }
+  const double radius = nodes > 40 ? 2.5 : 5;
+  for (int node = 0; node < nodes; ++node) {
+    const Point at = node_position(topology, node, nodes);
+    out += fmt::format(
+        "<circle class=\"node\" cx=\"{:.1f}\" cy=\"{:.1f}\" r=\"{}\"><title>rank {}</title></circle>\n", at.x,
+        at.y, radius, node);
+  }
+  return out + "</svg>";
+}
+
+}  // namespace
+
+std::string graph_figure(const std::string& topology, int nodes) {
+  try {
+    const auto graph = topologies().make(topology)->build(nodes);
+    std::string caption = fmt::format("{} nodes", nodes);
+    if (nodes <= max_analyzed_nodes) {
+      const Analysis analysis = analyze(*graph, nodes);
+      const std::string rounds =
+          analysis.period > 1 ? fmt::format("its {} rounds leave", analysis.period) : "one round leaves";
+      caption += fmt::format(
+          "; β = {:.3g}: {} at most {:.3g} % of the disagreement. Each node sends {:.3g} message{} per step.",
+          analysis.beta, rounds, 100 * analysis.beta, analysis.messages_per_step,
+          analysis.messages_per_step == 1 ? "" : "s");
+    }
+    return fmt::format("<figure>{}<figcaption><h3>{}</h3><p>{}</p></figcaption></figure>\n",
+                       nodes <= max_drawn_nodes ? draw_graph(topology, *graph, nodes) : "",
+                       escape_html(topology), caption);
+  } catch (const Error&) {
+    return "";
+  }
+}
+
+namespace {
+
+std::string row(std::string_view name, std::string_view value) {
+  if (value.empty()) return "";
+  return fmt::format("<dt>{}</dt><dd>{}</dd>\n", escape_html(name), escape_html(value));
+}
+
+std::string details(const RunGroup& group) {
+  const RunLog& run = group.first();
+  std::vector<long> seeds;
+  std::vector<std::string> directories;
+  for (const RunLog* item : group.runs) {
+    seeds.push_back(item->seed);
+    directories.push_back(item->directory.string());
+  }
+  std::string out = fmt::format("<details><summary>{}</summary>\n<dl>\n", escape_html(group.name));
+  out += row("command", run.host_property("command"));
+  out += row("task", run.task) + row("backend", run.backend) + row("nodes", std::to_string(run.nodes));
+  out += row("steps", std::to_string(run.steps)) +
+         row(seeds.size() > 1 ? "seeds" : "seed", fmt::format("{}", fmt::join(seeds, ", ")));
+  out += row("started", run.host_property("time")) + row("version", run.host_property("version"));
+  out += row("compiler", run.host_property("compiler"));
+  out += row("machine",
+             fmt::format("{}: {}, {} cores, {}", run.host_property("name"), run.host_property("processor"),
+                         run.host_property("cores"), run.host_property("system")));
+  out += row("directory", fmt::format("{}", fmt::join(directories, ", ")));
+  return out + fmt::format("</dl>\n<pre>{}</pre></details>\n", escape_html(run.recipe));
+}
+
+}  // namespace
+
+std::string reproduction_section(std::span<const RunGroup> groups) {
+  std::string out =
+      "<section><h2>Reproducing these runs</h2>\n<p>Save a recipe as <code>recipe.toml</code> and run "
+      "<code>tacit run --method recipe.toml</code> with the task, backend and steps below.</p>\n";
+  for (const RunGroup& group : groups) out += details(group);
+  return out + "</section>\n";
+}
+
+namespace {
+
+std::string report_title(std::span<const RunGroup> groups) {
+  const RunLog& first = groups.front().first();
+  const auto same = [&](const auto& get) {
+    return std::all_of(groups.begin(), groups.end(),
+                       [&](const RunGroup& item) { return get(item.first()) == get(first); });
+  };
+  std::string title = groups.size() == 1 ? groups.front().name : fmt::format("{} methods", groups.size());
+  if (same([](const RunLog& run) { return run.task; })) title += " on " + first.task;
+  if (same([](const RunLog& run) { return run.nodes; })) title += fmt::format(", {} nodes", first.nodes);
+  return title;
+}
+
+std::string result_table(std::span<const RunGroup> groups, const TimeToLoss& comparison) {
+  const bool has_threshold = groups.size() > 1 && !std::isnan(comparison.threshold);
+  Table table{{"method"}, {}};
+  if (has_threshold) {
+    const std::string target =
+        fmt::format("{} {:.3g}", comparison.field == "val/mse" ? "error" : "loss", comparison.threshold);
+    table.header.push_back("s to " + target);
+    table.header.push_back("speedup to " + target);
+  }
+  struct TableColumn {
+    const char* field;
+    const char* name;
+    double unit;
+  };
+  constexpr TableColumn shown[] = {{"val/loss", "loss", 1},        {"val/accuracy", "accuracy", 1},
+                                   {"val/mse", "error", 1},        {"step", "steps", 1},
+                                   {"time_s", "total s", 1},       {"comm/bytes", "MB sent", 1e-6},
+                                   {"train/dropped", "dropped", 1}};
+  std::vector<TableColumn> columns;
+  for (const TableColumn& item : shown) {
+    const auto has = [&](const RunGroup& group) { return group.last(item.field).mean > 0; };
+    if (std::any_of(groups.begin(), groups.end(), has)) columns.push_back(item);
+  }
+  for (const TableColumn& item : columns) table.header.emplace_back(item.name);
+  for (std::size_t k = 0; k < groups.size(); ++k) {
+    std::vector<std::string> row = {groups[k].name};
+    if (has_threshold) {
+      row.push_back(format_cell(comparison.seconds[k], 3));
+      row.push_back(std::isnan(comparison.speedup(k)) ? "-" : fmt::format("{:.2f}x", comparison.speedup(k)));
+    }
+    for (const TableColumn& item : columns) {
+      const MeanStd last = groups[k].last(item.field);
+      const bool is_integer = std::string_view(item.field) == "step" && last.stddev == 0;
+      row.push_back(is_integer ? fmt::format("{:.0f}", last.mean)
+                               : format_cell(MeanStd{last.mean * item.unit, last.stddev * item.unit}));
+    }
+    table.rows.push_back(std::move(row));
+  }
+  return html_table(table, "At the end of each run");
+}
+
+std::string caveats(std::span<const RunGroup> groups) {
+  std::string items;
+  const auto add = [&](const RunGroup& group, const std::string& text) {
+    items += fmt::format("<li><strong>{}</strong> {}</li>\n", escape_html(group.name), escape_html(text));
+  };
+  for (const RunGroup& group : groups) {
+    for (const RunLog* run : group.runs) {
+      if (const std::string text = run->caveat(); !text.empty()) add(group, text);
+    }
+    for (const std::string& warning : group.first().warnings) add(group, warning);
+  }
+  return items.empty() ? "" : "<ul class=\"caveats\">\n" + items + "</ul>\n";
+}
+
+std::string graphs(std::span<const RunGroup> groups) {
+  constexpr std::size_t limit = 12;
+  std::set<std::pair<std::string, long>> seen;
+  std::string figures;
+  for (const RunGroup& group : groups) {
+    const RunLog& run = group.first();
+    if (run.topology.empty() || run.topology == "none" || run.nodes < 2 || seen.size() == limit) continue;
+    if (!seen.emplace(run.topology, run.nodes).second) continue;
+    figures += graph_figure(run.topology, static_cast<int>(std::min(run.nodes, 4096L)));
+  }
+  if (figures.empty()) return "";
+  return "<section><h2>Topologies</h2>\n<div class=\"grid graphs\">" + figures + "</div></section>\n";
+}
+
+}  // namespace
+
+Report make_report(std::span<const RunLog* const> runs) {
+  const std::vector<RunGroup> groups = group_runs(runs);
+  const TimeToLoss comparison = time_to_loss(groups);
+  const std::string title = report_title(groups);
+  std::string body = fmt::format("<header><h1>{}</h1>\n<p class=\"lead\">{}</p></header>\n",
+                                 escape_html(title), escape_html(comparison.conclusion(groups)));
+  body += caveats(groups) + "<section><h2>Results</h2>\n" + result_table(groups, comparison) + "</section>\n";
+  body += chart_section(make_curves(groups), "Curves") + time_section(groups) + node_section(groups) +
+          graphs(groups);
+  return {title, body + reproduction_section(groups)};
+}
+
+void write_report(const std::vector<std::filesystem::path>& directories, const std::filesystem::path& file) {
+  std::deque<RunLogReader> files;
+  std::vector<const RunLog*> runs;
+  for (const auto& directory : directories) {
+    files.emplace_back(directory);
+    files.back().read_new_records();
+    runs.push_back(&files.back().log());
+  }
+  sort_by_start(runs);
+  const Report report = make_report(runs);
+  write_file(file, html_page(report.title, report.body));
+}
+
+}  // namespace tacit

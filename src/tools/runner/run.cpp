@@ -1,0 +1,210 @@
+#include "runner/run.h"
+
+#include <algorithm>
+#include <cmath>
+
+#include "backends/sim.h"
+#include "base/error.h"
+#include "base/median.h"
+#include "base/text.h"
+#include "method/adjust.h"
+#include "method/node_buffers.h"
+#include "runner/trace.h"
+
+namespace tacit {
+namespace {
+
+Key seed_key(const RunConfig& run) {
+  return Key(static_cast<std::uint64_t>(run.method.recipe.seed));
+}
+
+class TaskShard final : public LocalTask {
+ public:
+  TaskShard(const Run& run, const ShardedTask& shards, Engine& engine)
+      : task_(run.task),
+        shards_(shards),
+        engine_(engine),
+        key_(seed_key(run)),
+        scratch_(engine.workspace(task_.scratch_bytes())) {}
+
+  void initialize(Vec parameters) const override { task_.initialize(key_.at(Purpose::start), parameters); }
+
+  BatchResult compute_gradient(Node& node, long step, Vec buffers) override {
+    const int rank = engine_.rank();
+    if (!shards_.has_data(rank, step)) return {.out_of_data = true};
+    const Ops& ops = engine_.ops();
+    const Key key = key_.at(static_cast<std::uint64_t>(rank)).at(static_cast<std::uint64_t>(step));
+    const Vec parameters = on_host(ops, node.model(), staged_parameters_);
+    const Vec gradient = on_host(ops, node.gradient(), staged_gradient_);
+    const GradientReadyCallback send_early = [&node, step](std::size_t first) {
+      node.gradients_ready(step, first);
+    };
+    const bool is_staged = !staged_gradient_.empty();
+    const Workspace workspace{scratch_, buffers,
+                              node.overlaps_gradients() && !is_staged ? &send_early : nullptr};
+    const double loss = shards_.gradient({rank, engine_.size(), step, key}, parameters, gradient, workspace);
+    if (is_staged) ops.write(gradient, node.gradient());
+    return {loss};
+  }
+
+  Totals evaluate(ConstVec parameters, Vec buffers) const override {
+    const Score score = shards_.evaluate(parameters, engine_.rank(), engine_.size(), {scratch_, buffers});
+    return {score.loss, score.correct, score.count};
+  }
+
+  ConstVec optimum() const override { return shards_.optimum(); }
+  int batches_per_step() const override { return shards_.batches_per_step(engine_.rank()); }
+
+ private:
+  const Task& task_;
+  const ShardedTask& shards_;
+  Engine& engine_;
+  const Key key_;
+  const std::span<std::byte> scratch_;
+  std::vector<float> staged_parameters_, staged_gradient_;  // host copies of device buffers
+};
+
+// Only neural models report partial gradients, and only their steps are slow enough to need timing.
+bool needs_step_time(const Workload& workload) {
+  if (!workload.backend->simulated() || !workload.task->reports_gradient_progress()) return false;
+  Args args(workload.backend_spec);
+  return !has_backend_argument(workload.backend_spec, "step_ms") &&
+         !parse_sim_settings(args).compute.measured;
+}
+
+}  // namespace
+
+StopTarget parse_target(const std::string& text) {
+  const std::size_t equals = text.find('=');
+  const std::string metric = text.substr(0, equals);
+  if (metric != "loss" && metric != "accuracy") {
+    fail("until: expected loss=0.2 or accuracy=0.9; unknown metric '{}'{}", metric,
+         suggestion(metric, {"loss", "accuracy"}));
+  }
+  const std::string value = equals == std::string::npos ? "" : text.substr(equals + 1);
+  const auto number = parse_number<double>(value);
+  if (!number || !std::isfinite(*number))
+    fail("until: {} must be a number, got '{}'; write loss=0.2 or accuracy=0.9", metric, value);
+  return {metric, *number};
+}
+
+StepRange parse_step_range(const std::string& text) {
+  const std::size_t dots = std::min(text.find(".."), text.size());
+  const auto first = parse_number<long>(std::string_view(text).substr(0, dots));
+  const auto last = parse_number<long>(std::string_view(text).substr(std::min(dots + 2, text.size())));
+  if (!first || !last || *first < 0 || *last < *first)
+    fail("trace: expected the first and the last step, as in 100..120, got '{}'", text);
+  return {*first, *last};
+}
+
+Workload make_workload(const std::string& task, const std::string& backend, std::optional<long> nodes,
+                       long seed) {
+  Workload workload;
+  workload.task_spec = parse_spec(task);
+  workload.backend_spec = parse_spec(backend);
+  if (nodes) set_backend_argument(workload.backend_spec, "nodes", Value(static_cast<std::int64_t>(*nodes)));
+  workload.task = tasks().make(workload.task_spec);
+  workload.backend = backends().make(workload.backend_spec);
+  workload.nodes = workload.backend->nodes();
+  reseed(workload, seed);
+  return workload;
+}
+
+void reseed(Workload& workload, long seed) {
+  workload.shards = workload.task->shard(workload.nodes, Key(static_cast<std::uint64_t>(seed)));
+}
+
+Run::Run(const Method& run_method, const Task& run_task, const ShardedTask& shards, Backend& backend)
+    : RunConfig(run_method, backend,
+                {run_task.traits(), run_task.buffers(), shards.batch_size(), shards.steps_per_epoch(),
+                 run_task.has_accuracy()}),
+      task(run_task),
+      work(shards) {
+  info.has_perplexity = task.has_perplexity();
+  if (const std::string warning = task.warning(); !warning.empty()) info.warnings.push_back(warning);
+}
+
+Run::Run(const std::shared_ptr<const Method>& owned_method, const Workload& workload)
+    : Run(*owned_method, *workload.task, *workload.shards, *workload.backend) {
+  owned_method_ = owned_method;
+}
+
+Run::Run(const Workload& workload, const std::string& name, const Recipe& recipe, const RunOptions& requested)
+    : Run(std::make_shared<const Method>(make_method(recipe)), workload) {
+  info.name = name;
+  info.task = print(workload.task_spec);
+  info.backend = print(workload.backend_spec);
+  set_options(requested);
+}
+
+Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop) const {
+  RunState state(*this, make_sinks, stop);
+  std::unique_ptr<const ShardedTask> resharded;  // after a membership change
+  const auto make_node = [&](Engine& engine) -> std::unique_ptr<NodeProgram> {
+    auto trainer =
+        state.make_trainer(engine, std::make_unique<TaskShard>(*this, resharded ? *resharded : work, engine));
+    if (options.trace.empty()) return trainer;
+    return with_tracing(std::move(trainer), *this, engine);
+  };
+  for (;;) {
+    try {
+      backend.run(make_node);
+      return state.finish();
+    } catch (const MembershipChanged& change) {
+      state.change_membership(change.reason());
+      resharded = task.shard_for_members(backend.members(), seed_key(*this));
+      state.config().model.batch_size = resharded->batch_size();
+      state.config().model.steps_per_epoch = resharded->steps_per_epoch();
+    }
+  }
+}
+
+std::unique_ptr<Trainer> make_trainer(const Run& run, Engine& engine, const StopFlag& stop) {
+  return std::make_unique<Trainer>(run, engine, std::make_unique<TaskShard>(run, run.work, engine), stop);
+}
+
+std::string divergence_warning(const Summary& summary) {
+  const LogRecord& last = summary.last;
+  const std::string advice = summary.info.recipe.consensus_step_size < 1
+                                 ? "lower `consensus_step_size`, or the learning rate of `inner`"
+                                 : "lower the learning rate of `inner`";
+  if (!std::isfinite(last.loss)) return "the final loss is not finite; " + advice;
+  if (last.dropped == 0) return "";
+  return fmt::format("{} updates were not finite and were dropped; {}", last.dropped, advice);
+}
+
+double measure_step_time(const Task& task, const ShardedTask& shards, int nodes) {
+  constexpr std::size_t max_samples = 9;
+  constexpr double time_limit_s = 1;
+  const Key key(0);
+  std::vector<float> x(task.layout().size()), gradient(x.size()), carried = task.buffers().initial_values();
+  std::vector<std::byte> scratch(task.scratch_bytes());
+  task.initialize(key, x);
+  std::vector<double> times_s;
+  const double start_s = thread_cpu_seconds();
+  for (long step = 0; times_s.size() < max_samples; ++step) {
+    const double before_s = thread_cpu_seconds();
+    shards.gradient({0, nodes, step, key.at(static_cast<std::uint64_t>(step))}, x, gradient,
+                    {scratch, carried});
+    const double now_s = thread_cpu_seconds();
+    if (step == 0) continue;  // warm-up
+    times_s.push_back(now_s - before_s);
+    if (now_s - start_s > time_limit_s) break;
+  }
+  return median(std::move(times_s));
+}
+
+std::string calibrate_step_time(Workload& workload, double earlier_ms) {
+  if (!needs_step_time(workload)) return "";
+  const bool known = !std::isnan(earlier_ms);
+  const std::string text =
+      known ? fmt::format("{}", earlier_ms)
+            : fmt::format("{:.3g}", 1e3 * measure_step_time(*workload.task, *workload.shards,
+                                                            workload.nodes));  // easy to retype
+  set_backend_argument(workload.backend_spec, "step_ms", Value(std::stod(text)));
+  workload.backend = backends().make(workload.backend_spec);
+  return fmt::format("step {} ms, {}; to reproduce: --backend '{}'\n", text, known ? "as before" : "measured",
+                     print(workload.backend_spec));
+}
+
+}  // namespace tacit

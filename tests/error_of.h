@@ -1,0 +1,20 @@
+// Returns the message of the Error that `action` throws, or "no error".
+#pragma once
+
+#include <string>
+
+#include "base/error.h"
+
+namespace tacit::test {
+
+template <class Action>
+std::string error_of(const Action& action) {
+  try {
+    static_cast<void>(action());
+  } catch (const Error& error) {
+    return error.what();
+  }
+  return "no error";
+}
+
+}  // namespace tacit::test

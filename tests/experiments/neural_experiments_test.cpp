@@ -1,0 +1,73 @@
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <cmath>
+#include <nlohmann/json.hpp>
+
+#include "experiment_run.h"
+#include "models/model.h"
+#include "program.h"
+
+namespace tacit::study_networks_test {
+namespace {
+
+using nlohmann::json;
+using testing::HasSubstr;
+
+// Predicts the hours in Table 7 from each recipe's fraction of averaged steps.
+TEST(PaperMachine, MatchesPublishedHours) {
+  ExperimentRun table("table7", {});
+  study::Panel& panel = table.panel();
+  for (const study::Settings& keys : panel.part.rows) add_row(panel, keys);
+  int compared = 0;
+  for (const study::Row& row : panel.rows) {
+    const study::FormulaContext context = study::FormulaContext{&panel}.select_row(row.name);
+    const double hours = study::parse_formula("hours / paper.hours")(context);
+    if (std::isnan(hours) || row.name == "AGA" || row.recipe.delay > 0) continue;
+    EXPECT_NEAR(hours, 1, row.length > 1 ? 0.06 : 0.03) << row.name;  // the paper rounds longer runs to hours
+    ++compared;
+  }
+  EXPECT_EQ(compared, 6);
+}
+
+// Models are laptop-sized by default, and as large as in the papers with --full.
+TEST(NeuralExperiments, AreSmallUnlessFullSizeIsRequested) {
+  if (!has_model_library()) GTEST_SKIP() << model_library();
+  int models = 0;
+  for (const auto& builtin : study::builtin_experiments()) {
+    ExperimentRun small(builtin.name, {}), full(builtin.name, {.full = true});
+    for (std::size_t k = 0; k < small.panels().size(); ++k) {
+      const study::FormulaContext context{&small.panels()[k]};
+      if (context.find("full.task") == nullptr) continue;
+      EXPECT_LE(tasks().make(context.text("task"))->layout().size(), 50000U) << builtin.name;
+      EXPECT_GT(full.panels()[k].steps, 5 * small.panels()[k].steps) << builtin.name;
+      ++models;
+    }
+  }
+  EXPECT_EQ(models, 15);
+}
+
+TEST(NeuralExperiments, RejectEmptyDataDirectory) {
+  const TempDirectory directory;
+  EXPECT_THROW(study::data_spec("images", {.data = directory.path().string()}), Error);
+}
+
+TEST(NeuralExperiments, PrintPaperValuesAndWriteAllCurves) {
+  if (!has_model_library()) GTEST_SKIP() << model_library();
+  const Program tacit;
+  const ProcessResult result =
+      tacit({"reproduce", "table9", "--trials", "2", "--steps", "4", "--nodes", "4"});
+  ASSERT_EQ(result.code, 0) << result.err;
+  EXPECT_THAT(result.out, HasSubstr("PGA: hours on the paper's machine"));
+  const auto directory = tacit.directory().path() / "runs/table9-1";
+  const json summary = json::parse(TempDirectory::read(directory / "summary.json"));
+  const json& rows = summary["results"][0]["rows"];
+  ASSERT_EQ(rows.size(), 3U);
+  EXPECT_EQ(rows[2]["paper_score"], 75.94);
+  EXPECT_GT(rows[2]["score"], 0);
+  EXPECT_THAT(TempDirectory::read(directory / "curves.csv"), HasSubstr("\"PGA\",1,4,"));
+  EXPECT_THAT(TempDirectory::read(directory / "curves.svg"), HasSubstr("<svg"));
+}
+
+}  // namespace
+}  // namespace tacit::study_networks_test

@@ -1,0 +1,117 @@
+// End-to-end tests of `tacit plan` and `tacit simulate`.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <nlohmann/json.hpp>
+
+#include "program.h"
+
+namespace tacit::plan_test {
+namespace {
+
+using nlohmann::json;
+using testing::HasSubstr;
+
+json run_plan(const std::vector<std::string>& args) {
+  const Program tacit;
+  std::vector<std::string> all = {"plan", "--json"};
+  all.insert(all.end(), args.begin(), args.end());
+  const ProcessResult result = tacit(all);
+  EXPECT_EQ(result.code, 0) << result.err;
+  return json::parse(result.out);
+}
+
+TEST(Plan, RecommendsParallelSgdOnlyOnFastNetwork) {
+  const json slow =
+      run_plan({"local", "gossip", "--gbit", "0.1", "-n", "8", "--step-ms", "0.5", "--pilot", "60"});
+  EXPECT_NE(slow["recommendation"]["recipe"], "parallel");
+  EXPECT_GT(slow["recommendation"]["predicted_speedup"], 1.5);
+  const json fast = run_plan({"local", "--gbit", "100", "-n", "8", "--step-ms", "50", "--pilot", "60"});
+  EXPECT_EQ(fast["recommendation"]["recipe"], "parallel");
+  EXPECT_THAT(fast["recommendation"]["flags"], HasSubstr("--gradients 'bf16"));
+}
+
+TEST(Plan, ConsidersAllApplicableRecipesByDefault) {
+  const json plan = run_plan({"-n", "6", "--step-ms", "5", "--pilot", "0"});
+  EXPECT_GT(plan["methods"].size(), 25U);
+  EXPECT_TRUE(plan["skipped"].contains("hierarchical"));
+}
+
+TEST(Plan, AcceptsParameterCountInsteadOfTask) {
+  const json plan =
+      run_plan({"parallel", "local", "--parameters", "25e6", "--step-ms", "150", "--gbit", "1"});
+  EXPECT_NEAR(plan["parameters"].get<double>(), 25e6, 1e4);
+  EXPECT_EQ(plan["recommendation"]["recipe"], "local");
+  EXPECT_THAT(plan["recommendation"]["reason"], HasSubstr("only a pilot run on a task can verify"));
+}
+
+TEST(Plan, PilotUsesWholeHosts) {
+  const json plan =
+      run_plan({"local", "--backend", "sim(nodes=18, nodes_per_host=3, gbit_per_s=0.1)", "--pilot", "50"});
+  EXPECT_EQ(plan["pilot"]["nodes"], 15);
+  EXPECT_THAT(plan["recommendation"]["command"], HasSubstr("tacit run --task 'mlp' -n 18"));
+}
+
+TEST(Plan, ReadsBenchNetOutput) {
+  const Program tacit;
+  const ProcessResult measured = tacit({"bench", "net", "--backend", "sim(nodes=4, gbit_per_s=0.2)",
+                                        "--sizes", "4..1M", "--topology", "one_peer", "--json", "net.json"});
+  ASSERT_EQ(measured.code, 0) << measured.err;
+  const ProcessResult result = tacit({"simulate", "parallel", "--network", "net.json", "--json"});
+  ASSERT_EQ(result.code, 0) << result.err;
+  const json found = json::parse(result.out);
+  EXPECT_EQ(found["nodes"], 4);
+  const ProcessResult trained =
+      tacit({"run", "--method", "parallel", "--backend", "sim(nodes=4, gbit_per_s=0.2)", "--json"});
+  const json run = json::parse(trained.out);
+  EXPECT_NEAR(found["methods"][0]["time_s"].get<double>() / run["time_s"].get<double>(), 1, 0.02);
+}
+
+// On the `sim` backend, the waiting time is exactly predictable.
+TEST(Plan, RunComparesMeasuredAndPredictedWaiting) {
+  const Program tacit;
+  const ProcessResult result = tacit({"run", "--steps", "50", "--nodes", "4", "--json"});
+  ASSERT_EQ(result.code, 0) << result.err;
+  const json step = json::parse(result.out)["step_time"];
+  EXPECT_GT(step["waited_s"], 0);
+  EXPECT_NEAR(step["predicted_s"].get<double>() / step["waited_s"].get<double>(), 1, 1e-3);
+  EXPECT_FALSE(step.contains("reason"));
+  const ProcessResult threads = tacit({"run", "--steps", "50", "--backend", "threads(nodes=2)"});
+  EXPECT_THAT(threads.out, HasSubstr("predicted"));
+}
+
+TEST(Plan, RejectsInvalidArguments) {
+  const auto expect_rejected = [](const std::vector<std::string>& args, const std::string& part) {
+    const Program tacit;
+    const ProcessResult result = tacit(args);
+    EXPECT_EQ(result.code, 2) << result.out;
+    EXPECT_THAT(result.err, HasSubstr(part));
+  };
+  expect_rejected({"plan", "--gbit", "0"}, "--gbit");
+  expect_rejected({"plan", "--network", "none.json"}, "tacit bench net --json");
+  expect_rejected({"plan", "--parameters", "1000"}, "--step-ms");
+  expect_rejected({"plan", "--gbit", "nan"}, "above 0");
+  expect_rejected({"plan", "-n", "1"}, "at least two nodes");
+  expect_rejected({"plan", "local", "--inner", "sgd(lr=0)"}, "did not decrease");
+  expect_rejected({"plan", "--backend", "tcp"}, "--network FILE");
+  expect_rejected({"plan", "gosip"}, "did you mean 'gossip'?");
+  expect_rejected({"simulate", "hierarchical", "-n", "7"}, "group");
+}
+
+TEST(ReproduceHours, PredictsPublishedTrainingTimes) {
+  const Program tacit;
+  const ProcessResult result = tacit({"reproduce", "hours", "--json"});
+  ASSERT_EQ(result.code, 0) << result.err;
+  int as_expected = 0;
+  const json document = json::parse(result.out);
+  for (const json& part : document["results"]) {
+    for (const json& claim : part["claims"]) {
+      as_expected += claim["as_expected"].get<bool>() ? 1 : 0;
+      EXPECT_TRUE(claim["as_expected"].get<bool>() || claim.contains("remark")) << claim;
+    }
+  }
+  EXPECT_GT(as_expected, 25);
+}
+
+}  // namespace
+}  // namespace tacit::plan_test

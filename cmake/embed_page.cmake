@@ -1,4 +1,4 @@
-# Writes OUTPUT, a C++ file that holds the STYLES and the SCRIPTS of pages, each joined in order.
+# Writes OUTPUT, a C++ file that embeds the HTML report's STYLES and SCRIPTS. Each list of files is concatenated in order.
 function(joined result)
   set(all "")
   foreach(file IN LISTS ARGN)

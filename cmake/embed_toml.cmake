@@ -1,4 +1,4 @@
-# Writes OUTPUT, a C++ file that holds the text of FILES: a span of TYPE, which FUNCTION returns as HEADER declares it.
+# Writes OUTPUT, a C++ file that embeds FILES. It defines FUNCTION, declared in HEADER, which returns them as a span of TYPE.
 set(rows "")
 foreach(file IN LISTS FILES)
   get_filename_component(name "${file}" NAME_WE)

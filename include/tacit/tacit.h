@@ -155,8 +155,8 @@ int tacit_set(tacit_session* session, const char* key, const char* value);
 int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* tensors, size_t count);
 
 /* Registers a function that is polled on the calling thread, about every 0.1 s, while a call on this session
- * waits. A nonzero result aborts the run on all ranks, and the call fails with TACIT_ERROR_INTERRUPTED. The
- * mpi backend, and a tacit_network without `abort`, cannot be interrupted. Must be called before tacit_start.
+ * waits. A nonzero result aborts the run on all ranks, and the call fails with TACIT_ERROR_INTERRUPTED. Only
+ * the tcp backend polls it. It must not use the session. Must be called before tacit_start.
  * Returns a tacit_status. */
 int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user);
 

@@ -202,6 +202,24 @@ TEST(CapiStatusOverTcp, InterruptIsALostPeerForTheOtherRanks) {
   EXPECT_THAT(run_job({3, "", 2}, body), ElementsAre(TACIT_ERROR_PEER_LOST, TACIT_ERROR_INTERRUPTED));
 }
 
+TEST(CapiStatusOverTcp, InterruptCallbackCannotReenterTheSession) {
+  const auto body = [](CapiRank& run, int rank) {
+    static tacit_session* training = nullptr;
+    const auto restore_is_rejected = [](void* /*user*/) {
+      return training != nullptr && tacit_restore_model(training) == TACIT_ERROR_CALL_ORDER &&
+                     std::string_view(tacit_last_error()).starts_with("a signal handler")
+                 ? 1
+                 : 0;
+    };
+    if (rank == 1) tacit_set_interrupt_callback(run.session, restore_is_rejected, nullptr);
+    if (const int status = tacit_start(run.session); status != TACIT_OK) return status;
+    training = run.session;
+    if (rank == 2) pause();
+    return run.step(30);
+  };
+  EXPECT_THAT(run_job({3, "", 2}, body), ElementsAre(TACIT_ERROR_PEER_LOST, TACIT_ERROR_INTERRUPTED));
+}
+
 TEST(CapiStatusOverTcp, MismatchedCollectiveIsAnOtherError) {
   const auto body = [](CapiRank& run, int rank) {
     if (const int status = tacit_start(run.session); status != TACIT_OK) return status;

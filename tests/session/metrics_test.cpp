@@ -36,7 +36,7 @@ void expect_keys(const std::string& section, const nlohmann::ordered_json& objec
 }
 
 TEST(Metrics, DocsListEveryMetric) {
-  const auto rows = rows_of("Samples");
+  const auto rows = rows_of("Log records");
   ASSERT_EQ(rows.size(), metric_fields().size());
   for (std::size_t k = 0; k < rows.size(); ++k) {
     const MetricField& field = metric_fields()[k];
@@ -52,15 +52,15 @@ TEST(Metrics, DocsListSummaryAndPeriodChangeKeys) {
   summary.last.loss = summary.last.accuracy = summary.reached_s = 0.5;
   summary.reached_step = 40;
   expect_keys("Summary", to_json_value(summary));
-  expect_keys("Changes of the period", to_json_value(PeriodChange{372, 4, 7, "loss ratio", 0.31}));
+  expect_keys("Period changes", to_json_value(PeriodChange{372, 4, 7, "loss ratio", 0.31}));
 }
 
 TEST(Metrics, DocsListRankStatsAndPrometheusMetrics) {
-  expect_keys("What nodes spent", to_json_value(RankStats{}));
+  expect_keys("Rank statistics", to_json_value(RankStats{}));
   std::vector<std::string> expected;
   for (const Metric& metric : metrics())
     expected.push_back(fmt::format("| `{}` | {} | {} |", metric.name, metric.type, metric.help));
-  EXPECT_EQ(rows_of("For Prometheus"), expected);
+  EXPECT_EQ(rows_of("Prometheus"), expected);
 }
 
 TEST(Metrics, AveragedFractionIsAveragesPerStep) {

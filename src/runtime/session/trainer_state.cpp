@@ -145,7 +145,7 @@ void Trainer::commit_checkpoint() {
     warn(failed_save_warning(checkpoint_->step, saved, write_error_));
   } else {
     committed_step_ = step_;
-    if (writes_host_files()) try_write([&] { commit_checkpoint(*checkpoint_, keep); });
+    if (writes_host_files()) try_write([&] { tacit::commit_checkpoint(*checkpoint_, keep); });
     if (!write_error_.empty()) warn(write_error_);
   }
   checkpoint_.reset();

@@ -94,7 +94,7 @@ class Packages(Tree):
     def test_skips_optional_packages_that_the_release_lacks(self):
         arguments, output = self.installed("python3-numpy", "--peers")
         self.assertNotIn("python3-torch", arguments)
-        self.assertIn("this release has no python3-torch", output)
+        self.assertIn("python3-torch is not available", output)
 
 
 if __name__ == "__main__":

@@ -84,7 +84,7 @@ class Network(_Callbacks):
 
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
-_deferred: list[tuple[Callable[[int, FrameType | None], object], int]] = []
+_deferred: dict[int, Callable[[int, FrameType | None], object]] = {}  # repeated signals coalesce, as in the kernel
 
 
 @contextlib.contextmanager
@@ -98,7 +98,7 @@ def deferring_signals() -> Iterator[None]:
     handlers = {int(number): handler for number in numbers if callable(handler := signal.getsignal(number))}
     try:
         for number in handlers:
-            signal.signal(number, lambda received, _: _deferred.append((handlers[received], received)))
+            signal.signal(number, lambda received, _: _deferred.setdefault(received, handlers[received]))
         yield
     finally:
         for number, handler in handlers.items():
@@ -107,9 +107,12 @@ def deferring_signals() -> Iterator[None]:
 
 
 def _run_deferred_handlers() -> None:
-    while _deferred and threading.current_thread() is threading.main_thread():
-        handler, number = _deferred.pop(0)
-        handler(number, None)
+    if _deferred and threading.current_thread() is threading.main_thread():
+        number, handler = _deferred.popitem()
+        try:
+            handler(number, None)
+        finally:  # a handler left pending would run in an unrelated later call
+            _run_deferred_handlers()
 
 
 def _poll_signals() -> Generator[int, object, None]:

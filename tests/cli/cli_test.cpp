@@ -312,11 +312,21 @@ TEST(BadInput, UnwritableDirectoryIsRejectedBeforeTraining) {
   expect_rejected({"reproduce", "figure1", "--out", "/proc/none/here"}, "--out");
 }
 
+TEST(Evaluate, ReadsEachReplicaFromTheCheckpoint) {
+  const Program tacit;
+  ASSERT_EQ(
+      tacit({"run", "--method", "sgp-push", "-n", "4", "--steps", "20", "--save-every", "10", "--out", "run"})
+          .code,
+      0);
+  const ProcessResult result = tacit({"evaluate", "run", "--replicas"});
+  EXPECT_EQ(result.code, 0) << result.err;
+}
+
 TEST(BadInput, RunLogWithOldFormatVersionIsRejected) {
   const Program tacit;
-  tacit.directory().write("old/run.jsonl", "{\"type\":\"run\",\"method\":\"local\",\"task\":\"mlp\"}\n");
+  tacit.directory().write("run.jsonl", "{\"type\":\"run\",\"method\":\"local\",\"task\":\"mlp\"}\n");
   for (const char* command : {"report", "watch", "evaluate"}) {
-    const ProcessResult result = tacit({command, "old"});
+    const ProcessResult result = tacit({command, "."});
     EXPECT_EQ(result.code, 2) << command;
     EXPECT_THAT(result.err, HasSubstr("has format version 1")) << command;
   }

@@ -147,7 +147,7 @@ TEST(Experiments, ReportInvalidLineBeforeTraining) {
            {with("steps = 40", "stepps = 40"),
             "rings.toml, line 4: unknown key 'stepps', did you mean 'steps'?"},
            {with("distance[ring]", "distance[rings]"), "line 19: unknown row 'rings', did you mean 'ring'?"},
-           {with("steps / 10", "stops / 10"), "line 15: no number 'stops'"},
+           {with("steps / 10", "stops / 10"), "line 15: unknown variable 'stops'"},
            {with("gossip-ring", "gosip-ring"), "line 9: "},
            {with("nodes = 4", "nodes = "), "line 3: "},
            {with("\"quadratic\"", "\"quadratc\""), "did you mean 'quadratic'?"},

@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 import job
 import tacit.torch
-from tacit import _arrays, _binder, _methods, _native
+from tacit import _arrays, _binder, _callbacks, _methods, _native
 from training import default_group, loss_of, make_model, make_optimizer, recorded_warnings, values_of
 
 # Each class with its recipe and another value for each of its fields.
@@ -240,6 +240,8 @@ def test_a_signal_cannot_skip_a_callback(monkeypatch):
     optimizer.session.close()
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     assert any(writes)
+    with _callbacks.deferring_signals():  # no second interrupt is left pending
+        pass
 
 
 def evaluate_in_inference_mode():

@@ -171,7 +171,7 @@ std::vector<double> Args::number_list(const std::string& name,
 
 Spec Args::policy(const std::string& name, const std::optional<std::string>& default_value,
                   const std::string& help) {
-  const auto actual = take(name, {name, "policy", default_value.value_or(""), help});
+  const auto actual = take(name, {name, "spec", default_value.value_or(""), help});
   if (!actual) {
     require(name, default_value.has_value());
     return parse_spec(default_value.value_or("none"));

@@ -231,7 +231,7 @@ void read_replica(const Checkpoint& checkpoint, int rank, Vec x, Vec buffers) {
   double mass = 1;
   load_state(checkpoint, rank, [&](Archive& archive) {
     archive.buffer("parameters", x);
-    archive.scalar("mass", mass);
+    archive.scalar("push_sum_mass", mass);
     if (!buffers.empty()) archive.buffer("carried", buffers);
   });
   for (float& value : x) value = static_cast<float>(value / mass);

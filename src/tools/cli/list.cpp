@@ -58,7 +58,7 @@ Kind keys() {
     const bool is_integer = std::holds_alternative<long Recipe::*>(key.field);
     const bool is_real = std::holds_alternative<double Recipe::*>(key.field);
     const bool is_policy = std::holds_alternative<Spec Recipe::*>(key.field);
-    const char* type_name = is_integer ? "integer" : is_real ? "number" : is_policy ? "policy" : "string";
+    const char* type_name = is_integer ? "integer" : is_real ? "number" : is_policy ? "spec" : "string";
     const Parameter value{"", type_name, get(Recipe{}, key), ""};
     kind.entries.push_back({std::string(key.name), std::string(key.help), {value}, ""});
   }

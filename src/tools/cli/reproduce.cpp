@@ -93,7 +93,7 @@ std::string panel_name(const study::Panel& panel) {
 // and the paper's value follows the column of the same name.
 void show_rows(const study::Panel& panel, Results& results, CommandOutput& out) {
   const study::Setting* const setting = panel.part.keys.setting("columns");
-  std::vector<std::string> columns = {"steps", "loss", "+- = deviation(loss)", "accuracy", "time_s"};
+  std::vector<std::string> columns = {"steps", "loss", "+- = stddev(loss)", "accuracy", "time_s"};
   if (setting != nullptr) columns = setting->items;
   columns.emplace_back();
   nlohmann::ordered_json& rows = results.document["results"].back()["rows"];

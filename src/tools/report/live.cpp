@@ -185,7 +185,7 @@ class LiveReport::Site {
       const bool running = runs.empty() || std::ranges::any_of(runs, [](const RunLog* run) {
                              return run->stop_reason.empty();
                            });
-      event_ = fmt::format("event: page\ndata: {{\"runs\":{},\"body\":{}}}\n\n", running,
+      event_ = fmt::format("event: page\ndata: {{\"running\":{},\"body\":{}}}\n\n", running,
                            script_literal(report_.body));
       ++version_;
     }

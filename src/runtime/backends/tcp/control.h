@@ -89,7 +89,7 @@ class ControlEndpoint {
   // Deactivates this endpoint after its replacement has connected to `coordinator`. It then ignores incoming
   // messages and only redirects its own clients. Call on the event loop thread, outside this object's
   // callbacks.
-  virtual void retire(int /*centre*/) { tick_timer_ = nullptr; }
+  virtual void retire(int /*coordinator*/) { tick_timer_ = nullptr; }
   // Rejects a client, sending it the reason and the actual coordinator if given, and ignores its messages.
   // Call on the event loop thread.
   void reject(AuthenticatedPeer peer, const std::string& reason, int coordinator = -1);

@@ -112,11 +112,11 @@ TEST(Experiments, ResumeAfterInterruption) {
 TEST(Experiments, RejectCachedResultsWithOldFormatVersion) {
   const Program tacit;
   tacit.directory().write("rings.toml", rings);
-  tacit.directory().write("old/findings.jsonl.partial", "{\"key\":\"a\",\"found\":{}}\n");
-  const ProcessResult result = tacit({"compare", "rings.toml", "--out", "old"});
+  tacit.directory().write("findings.jsonl.partial", "{\"key\":\"a\",\"found\":{}}\n");
+  const ProcessResult result = tacit({"compare", "rings.toml", "--out", "."});
   EXPECT_EQ(result.code, 2);
   EXPECT_THAT(result.err, HasSubstr("has format version 1"));
-  EXPECT_EQ(tacit({"compare", "rings.toml", "--out", "old", "--force"}).code, 0);
+  EXPECT_EQ(tacit({"compare", "rings.toml", "--out", ".", "--force"}).code, 0);
 }
 
 TEST(Experiments, RunFromFileAndCheckClaims) {

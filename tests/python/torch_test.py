@@ -323,13 +323,13 @@ class TestElasticMembership:
         assert ranks[1][0] >= 19  # one step behind the others, which have reached step 20
         for _, model, size, sampler_size, _ in ranks:
             assert (model, size, sampler_size) == (ranks[0][1], 3, 3)
-        assert re.search(r"\b2 .* joined.*\b3 ", " ".join(ranks[0][4]))
+        assert re.search(r"continuing with 2 .* joined; continuing with 3", " ".join(ranks[0][4]))
 
     def test_a_rank_can_leave(self):
         first, left, last = job.run("edge_cases.train_elastic", 3, flags=("--min-ranks", "2"), method="local", failure="leave")
         assert left == ["left"]
         assert first[1:4] == last[1:4] and first[2:4] == [2, 2]
-        assert re.search(r" left.*\b2 ", first[4][0])
+        assert re.search(r" left; continuing with 2", first[4][0])
 
 
 def test_library_work_is_ordered_with_the_scripts_cuda_streams():

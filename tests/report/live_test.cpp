@@ -39,6 +39,17 @@ std::string received(const RawSocket& socket, double seconds = 10) {
   return {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
 }
 
+// Receives from an event stream until `text` has arrived or the stream stalls.
+std::string received_until(const RawSocket& socket, const std::string& text) {
+  std::string events;
+  while (events.find(text) == std::string::npos) {
+    const auto first = socket.receive(1);
+    if (first.empty()) break;
+    events += static_cast<char>(first[0]) + received(socket, 0.05);
+  }
+  return events;
+}
+
 class LivePage : public testing::Test {
  protected:
   LivePage() : path_(directory_.write("run.jsonl.partial", header + metrics_line(10))) {
@@ -65,11 +76,11 @@ TEST_F(LivePage, ShowsLatestRecords) {
 
 TEST_F(LivePage, StreamsUpdatesAndEndEvent) {
   const RawSocket subscriber = send_request(*live_, "/events");
-  const std::string first = received(subscriber, 0.3);
+  const std::string first = received_until(subscriber, "step 10 of 100");
   EXPECT_NE(first.find("text/event-stream"), std::string::npos);
   EXPECT_NE(first.find("step 10 of 100"), std::string::npos);
   append(metrics_line(20));
-  EXPECT_NE(received(subscriber, 1.5).find("step 20 of 100"), std::string::npos);
+  EXPECT_NE(received_until(subscriber, "step 20 of 100").find("step 20 of 100"), std::string::npos);
   append("{\"type\":\"summary\",\"stop_reason\":\"finished\"}\n");
   live_.reset();
   const std::string last = received(subscriber);
@@ -79,10 +90,10 @@ TEST_F(LivePage, StreamsUpdatesAndEndEvent) {
 
 TEST_F(LivePage, StreamsUpdatesRenderedForAnotherClient) {
   const RawSocket subscriber = send_request(*live_, "/events");
-  received(subscriber, 0.3);
+  received_until(subscriber, "step 10 of 100");
   append(metrics_line(20));
   for (int tries = 0; tries < 20; ++tries) received(send_request(*live_, "/"));
-  EXPECT_NE(received(subscriber, 1.5).find("step 20 of 100"), std::string::npos);
+  EXPECT_NE(received_until(subscriber, "step 20 of 100").find("step 20 of 100"), std::string::npos);
 }
 
 TEST_F(LivePage, RejectsNonLocalHostHeader) {

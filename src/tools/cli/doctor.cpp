@@ -181,7 +181,8 @@ void execute(bool as_json) {
   fmt::print("memory     {:.1f} GB, huge pages: {}{}\n", static_cast<double>(host.memory_bytes) / 1e9,
              host.huge_pages,
              host.huge_pages == "never" ? " (large models run faster with madvise or always)" : "");
-  fmt::print("backends   {}\n", fmt::join(backends().names(), ", "));
+  fmt::print("backends   {}{}\n", fmt::join(backends().names(), ", "),
+             has_mpi() ? "" : " (mpi is not built in)");
   fmt::print("models     {}\n", model_library());
   if (const std::string error = model_library_warning(); !error.empty()) fmt::print("           {}\n", error);
   fmt::print("{}", network_text(network));

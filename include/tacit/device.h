@@ -38,9 +38,9 @@ typedef struct tacit_storage {
   /* Copy the concatenation of the tensors bound to `role` and `index` to or from a buffer. Required. */
   int (*read)(void* user, int role, int index, const tacit_buffer* to);
   int (*write)(void* user, int role, int index, const tacit_buffer* from);
-  /* Replaces `values` with their sums over all shards of this replica. In a sharded model, each shard has its
-   * own session with the same shard of the other replicas, and these sums make the sessions take the same
-   * decisions. Null if the model is not sharded. */
+  /* Replaces `values` with their sums over all shards of this replica. Corresponding shards of all replicas
+   * form one job, and these sums keep the decisions of those jobs consistent.
+   * Null if the model is not sharded. */
   int (*sum_over_shards)(void* user, double* values, size_t count);
   /* Returns the device address of all `size` parameters if they are contiguous for the whole run, which saves
    * a copy per round, and null otherwise. Called once, in tacit_start. Optional. */

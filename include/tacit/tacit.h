@@ -95,7 +95,8 @@ typedef enum tacit_gradient_mode {
 /* The caller's assessment of its local gradient, for tacit_average_gradients. */
 typedef enum tacit_gradient_status {
   TACIT_GRADIENT_NORMAL = 0,
-  TACIT_GRADIENT_OUTLIER = 1, /* far larger than before; this rank's model is checked against the others' */
+  TACIT_GRADIENT_OUTLIER =
+      1, /* its norm is far too large; this rank's model is checked against the others' */
   TACIT_GRADIENT_NOT_FINITE = 2
 } tacit_gradient_status;
 
@@ -143,8 +144,8 @@ int tacit_open(const char* method, tacit_session** session);
  *   batch_size           Samples per step on this rank, which is its weight in averages.
  *   steps_per_epoch      For schedules that are defined in epochs.
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
- *   guard                0 disables the rejection of non-finite and outlier updates, saving a model copy.
- *   average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
+ *   guard                0 disables the rejection of non-finite and outlier updates, which avoids a model
+ * copy. average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
  */
 int tacit_set(tacit_session* session, const char* key, const char* value);
 
@@ -268,7 +269,7 @@ int tacit_end(tacit_session* session);
 int tacit_request_leave(tacit_session* session);
 
 /* Checks whether all ranks are exiting after the same step. It is meant for exit handlers, which cannot tell
- * whether training succeeded. After TACIT_OK no rank needs this one, and tacit_end may follow. Fails if a
+ * whether training succeeded. After TACIT_OK this rank can exit, and tacit_end may follow. Fails if a
  * rank continues training, or if no rank takes a step for `timeout_s` seconds; ranks that need this one then
  * fail with an error that names it. */
 int tacit_exit_barrier(tacit_session* session, double timeout_s);

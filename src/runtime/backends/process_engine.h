@@ -8,7 +8,7 @@
 #include "backends/arena.h"
 #include "backends/collectives.h"
 #include "backends/engine.h"
-#include "backends/process_world.h"
+#include "backends/process_backend.h"
 
 namespace tacit {
 

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "backends/position.h"
-#include "backends/process_world.h"
+#include "backends/process_backend.h"
 #include "capi/device.h"
 #include "capi/network_callbacks.h"
 

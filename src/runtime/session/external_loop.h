@@ -5,7 +5,7 @@
 #include <functional>
 #include <optional>
 
-#include "backends/process_world.h"
+#include "backends/process_backend.h"
 #include "session/collective_monitor.h"
 #include "session/gradient_averager.h"
 #include "session/replica.h"

@@ -214,7 +214,7 @@ void ExternalLoop::expect_no_gradients() const {
         "gradients of the next step may have been sent already; call this after the step");
 }
 
-// A joining rank skips collectives until it has reached the others' step: they have completed them before.
+// A joining rank skips collectives until it catches up, because the other ranks have completed them.
 bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned char> present) {
   if (!averages_gradients())
     fail<ErrorKind::call_order>("this session averages gradients in the step; see tacit_get_gradient_mode");
@@ -305,7 +305,7 @@ void ExternalLoop::load(const std::filesystem::path& file) {
       has_loaded_ = true;
       model_loaded_ = model_replaced_ = false;
     } catch (const MembershipChanged&) {
-      fail("the membership changed while a state was loaded; load it again on all ranks");
+      fail("the membership changed while loading the state; load it again on all ranks");
     } catch (const Error&) {
       if (!has_voted && !is_behind()) vote(true, false);
       throw;
@@ -313,7 +313,7 @@ void ExternalLoop::load(const std::filesystem::path& file) {
   });
 }
 
-// After the end all ranks hold the average already, and a rank that has left has no part in it.
+// Does nothing after end(), when all ranks hold the average, or after this rank has left the job.
 void ExternalLoop::average() {
   expect_no_gradients();
   if (stage_ == Stage::ended && !failure_) return;
@@ -341,7 +341,7 @@ void ExternalLoop::wait_at_exit(double timeout_s) {
 std::string ExternalLoop::exited_early() const {
   return fmt::format(
       "rank {} exited or closed its session without calling end(). If it failed, see its output. If it only "
-      "ran out of data, call end() there, which serves the other ranks until they finish",
+      "ran out of data, call end() there, which joins the remaining collectives",
       member_);
 }
 

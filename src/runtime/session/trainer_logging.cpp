@@ -32,20 +32,22 @@ std::string straggler_warning(const RankStats& stats, const RunConfig& run) {
       "rank {} takes {:.1f} times as long for a batch as the other ranks, which wait for it {:.0f} % of the "
       "time: {}",
       rank, slowest_s / typical_s, 100 * lost_fraction,
-      run.storage != nullptr ? "give it smaller batches, and set `batch_size` on each rank"
-                             : "give them more batches, as in --task 'unequal(TASK, batches=[2, 2, 1])'");
+      run.storage != nullptr
+          ? "give it smaller batches, and set `batch_size` on each rank"
+          : "give the faster ranks more batches, as in --task 'unequal(TASK, batches=[2, 2, 1])'");
 }
 
 }  // namespace
 
-// Identical models are equally far from their rounded average. The average of two identical models is exact.
+// Returns a warning if the replicas differ. Identical replicas have equal distances from their rounded
+// average, and that distance is zero for two ranks.
 std::string replica_mismatch_warning(std::span<const double> distances) {
   const auto is_finite = [](double distance) { return std::isfinite(distance); };
   if (!std::ranges::all_of(distances, is_finite)) return "";  // training has diverged
   constexpr const char* advice =
       "although this method keeps them identical. This points to a hardware fault or to processors that "
       "round "
-      "differently. Test the machine, and resume without it from an earlier checkpoint";
+      "differently. Test the machine, and resume on the other hosts from an earlier checkpoint";
   if (distances.size() == 2 && distances[0] + distances[1] > 0)
     return fmt::format("the models of ranks 0 and 1 differ, {}", advice);
   if (distances.size() <= 2) return "";

@@ -39,10 +39,10 @@ void add_run_flags(CLI::App& app, RunFlags& flags) {
       ->default_str("sim(nodes=16); mpi or tcp under a launcher");
   app.add_option("-n,--nodes", flags.nodes, "Number of nodes (overrides the backend spec)");
   app.add_option("--rank", flags.rank, "Rank of this process, without a launcher (tcp backend)");
-  app.add_option(
-      "--min-ranks", flags.min_ranks,
-      "Minimum number of ranks needed to continue after a failure; 0 means all. Default: a majority for "
-      "three or more ranks started manually or by tacit launch, and for sim and threads");
+  app.add_option("--min-ranks", flags.min_ranks,
+                 "Minimum number of ranks needed to continue after a failure; 0 disables fault tolerance. "
+                 "Default: a majority for "
+                 "three or more ranks started manually or by tacit launch, and for sim and threads");
   app.add_option("--master", flags.master, "HOST[:PORT] of rank 0, without a launcher (tcp backend)");
   auto* const steps = app.add_option("--steps", flags.options.steps, "Number of local steps per node")
                           ->capture_default_str()

@@ -64,7 +64,8 @@ void print_table(const std::vector<AnalyzedTopology>& results, const TopologyFla
                           a.stochasticity == Stochasticity::doubly ? "rows and columns" : "columns"});
   }
   fmt::print(
-      "{} nodes, {:.6g} parameters; beta is the fraction of disagreement that remains after one period\n\n{}",
+      "{} nodes, {:.6g} parameters; beta is the fraction of consensus distance that remains after one "
+      "period\n\n{}",
       flags.nodes, flags.parameters, print(table));
 }
 

@@ -1,6 +1,6 @@
 // The MPI backend: one process per node, started by mpirun or srun.
 #include "backends/mpi/mpi_engine.h"
-#include "backends/process_world.h"
+#include "backends/process_backend.h"
 #include "backends/tcp/messages.h"
 #include "base/error.h"
 

@@ -5,7 +5,7 @@
 #include <numeric>
 #include <utility>
 
-#include "backends/process_world.h"
+#include "backends/process_backend.h"
 #include "backends/status.h"
 #include "base/error.h"
 #include "base/system.h"

@@ -1,4 +1,4 @@
-#include "backends/process_world.h"
+#include "backends/process_backend.h"
 
 namespace tacit {
 

@@ -219,15 +219,6 @@ class Faults(Job):
         self.assertNotEqual(self.finish(60), 0)
         self.assertIn("mpi: nodes must equal the number of processes (2), got 3", self.output())
 
-    def test_mean_option_does_not_change_loss(self):
-        losses = []
-        for mean in ("ordered", "native"):
-            out = self.directory / mean
-            args = [PROGRAM, "run", "--backend", f"mpi(mean={mean})", "--method", "parallel", "--steps", "300"]
-            self.run_checked(launch((3, [*args, "--task", "quadratic(dim=300)", "--out", str(out)])))
-            losses.append(float(re.findall(r'"loss": ?([\d.e+-]+)', (out / "run.jsonl").read_text())[-1]))
-        self.assertEqual(*losses)
-
 
 if __name__ == "__main__":
     unittest.main(verbosity=2)

@@ -26,7 +26,7 @@ int main(int argc, char** argv) {
   nn::Sequential model(nn::Linear(2, 64), nn::ReLU(), nn::Linear(64, 64), nn::ReLU(), nn::Linear(64, 2));
   torch::optim::Adam optimizer(model->parameters(), torch::optim::AdamOptions(0.01));
 
-  tacit::Session session(argc > 1 ? argv[1] : "auto", {{"steps", "400"}});
+  tacit::Session session(argc > 1 ? argv[1] : "gossip-pga", {{"steps", "400"}});
   std::vector<tacit_tensor> parameters, gradients;
   const auto named = model->named_parameters();
   for (const auto& parameter : named) {

@@ -82,7 +82,7 @@ typedef struct tacit_message {
  * each pair of ranks match in number, order, kind and size.
  *
  * `post` and `wait` may return TACIT_ERROR_TIMEOUT, TACIT_ERROR_PEER_LOST or TACIT_ERROR_INTERRUPTED, which
- * the session's function then returns. */
+ * the session's function then returns. The last of these also aborts the run on the other ranks. */
 typedef struct tacit_network {
   size_t struct_size; /* sizeof(tacit_network) */
   void* user;
@@ -90,8 +90,8 @@ typedef struct tacit_network {
   /* Starts the sends and receives without blocking. `id` identifies them until `wait` returns. */
   int (*post)(void* user, int id, const tacit_message* sends, size_t send_count,
               const tacit_message* receives, size_t receive_count);
-  /* Blocks until all messages posted under `id` have been sent and received. If the run fails before it
-   * waits, their memory remains valid until tacit_close. */
+  /* Blocks until all messages posted under `id` have been sent and received. After a failure, `wait`
+   * may never be called for them; their memory then remains valid until tacit_close. */
   int (*wait)(void* user, int id);
 
   /* The remaining callbacks are optional; provide all three or none. They let the library report collective

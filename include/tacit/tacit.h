@@ -143,8 +143,8 @@ int tacit_open(const char* method, tacit_session** session);
  *   batch_size           Samples per step on this rank, which is its weight in averages.
  *   steps_per_epoch      For schedules that are defined in epochs.
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
- *   guard                0 disables the rejection of non-finite and outlier updates, which avoids a model
- * copy. average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
+ *   guard                0 accepts non-finite and outlier updates, which saves a copy of the model.
+ *   average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
  */
 int tacit_set(tacit_session* session, const char* key, const char* value);
 
@@ -155,9 +155,9 @@ int tacit_set(tacit_session* session, const char* key, const char* value);
 int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* tensors, size_t count);
 
 /* Registers a function that is polled on the calling thread, about every 0.1 s, while a call on this session
- * waits. A nonzero result aborts the run on all ranks, and the call fails with TACIT_ERROR_INTERRUPTED. Only
- * the tcp backend polls it. It must not use the session. Must be called before tacit_start.
- * Returns a tacit_status. */
+ * waits. A nonzero result aborts the run on all ranks, and the call fails with TACIT_ERROR_INTERRUPTED. It
+ * is not polled with MPI, or while a tacit_network blocks in `wait`, which can return that status itself. It
+ * must not use the session. Must be called before tacit_start. Returns a tacit_status. */
 int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user);
 
 /* Returns 1 if tacit_start will join a job that is already training (see min_ranks), 0 if not, or an error.

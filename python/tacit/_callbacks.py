@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import queue
 import signal
 import threading
+import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from types import FrameType
@@ -57,7 +59,7 @@ def _guarded(function: Callable[..., object], returns_status: bool, context: Con
             return Status.OK if returns_status else result
         except BaseException as error:
             _native.callback_errors.append(error)
-            statuses = {TimeoutError: Status.TIMEOUT, PeerLostError: Status.PEER_LOST}
+            statuses = {TimeoutError: Status.TIMEOUT, PeerLostError: Status.PEER_LOST, InterruptedError: Status.INTERRUPTED}
             return statuses.get(type(error), Status.CALLBACK) if returns_status else None  # type: ignore[arg-type]
     return call
 
@@ -133,3 +135,38 @@ def _poll_signals() -> Generator[int, object, None]:
 _poller = _poll_signals()
 next(_poller)
 interrupt_callback = _native.InterruptCallback(_poller.send)
+
+
+class InterruptibleCalls:
+    """Runs blocking calls on a helper thread, so that the caller can run signal handlers while it waits for them."""
+
+    def __init__(self) -> None:
+        self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._errors: queue.SimpleQueue[Exception | None] = queue.SimpleQueue()
+        # Unlike a ThreadPoolExecutor, a daemon thread still works in exit handlers.
+        threading.Thread(target=self._serve, args=(self._calls, self._errors), name="tacit-wait", daemon=True).start()
+        weakref.finalize(self, self._calls.put, None).atexit = False
+
+    def run(self, call: Callable[[], object]) -> None:
+        """Wait for `call` and raise its exception, if any. Raise InterruptedError as soon as a signal handler raises."""
+        self._calls.put(call)
+        while True:
+            try:
+                error = self._errors.get(timeout=0.1)
+            except queue.Empty:
+                if threading.current_thread() is threading.main_thread() and next(_poller):
+                    raise InterruptedError from None
+            else:
+                if error is not None:
+                    raise error
+                return
+
+    @staticmethod
+    def _serve(calls: queue.SimpleQueue[Callable[[], object] | None], errors: queue.SimpleQueue[Exception | None]) -> None:
+        while call := calls.get():
+            try:
+                call()
+                del call  # releases its tensors
+                errors.put(None)
+            except Exception as error:
+                errors.put(error)

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from . import _native
-from ._callbacks import Buffer, Message, Term
+from ._callbacks import Buffer, InterruptibleCalls, Message, Term
 from ._errors import Error, PeerLostError, TimeoutError
 
 if TYPE_CHECKING:
@@ -140,6 +140,7 @@ class Network:
         self._staging = torch.device("cpu") if dist.get_backend(group) == "gloo" else device.device
         # By id: the requests, the (staging, destination) pairs to copy, and the operations, which keep their tensors alive.
         self._pending: dict[int, tuple[list[dist.Work], list[tuple[torch.Tensor, torch.Tensor]], object]] = {}
+        self._waiter = InterruptibleCalls()
 
     def is_connected(self) -> bool:
         """Return False after `destroy_process_group`."""
@@ -165,12 +166,18 @@ class Network:
         self._pending[tag] = requests, copies, operations
 
     def wait(self, tag: int) -> None:
+        requests, copies, _operations = self._pending.pop(tag)
+        stream = torch.cuda.current_stream(self._device.device) if self._device.device.type == "cuda" else None
+
+        def complete() -> None:  # with NCCL, it is the copies to the host that block
+            with torch.cuda.stream(stream) if stream else contextlib.nullcontext():
+                for request in requests:
+                    request.wait()
+                for staged, destination in copies:
+                    destination.copy_(staged)
+
         with self._communicating():
-            requests, copies, _operations = self._pending.pop(tag)
-            for request in requests:
-                request.wait()
-        for staged, destination in copies:
-            destination.copy_(staged)
+            self._waiter.run(complete)
 
     # The store serves diagnostics only, and its host may already have exited: its errors must not end a run.
     def store(self, key: bytes, value: bytes) -> None:

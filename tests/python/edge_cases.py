@@ -143,10 +143,10 @@ def error_message(case):
     return "none"
 
 
-def interrupted():
+def interrupted(group):
     """Press Ctrl-C on rank 0 while it waits for rank 1. Return the exception and the elapsed time."""
     model = make_model()
-    wrapper = tacit.torch.Optimizer(make_optimizer(model), model, "parallel")
+    wrapper = tacit.torch.Optimizer(make_optimizer(model), model, "parallel", process_group=default_group() if group else None)
     start = time.monotonic()
     if rank() == 0:
         threading.Timer(0.5, signal.raise_signal, [signal.SIGINT]).start()

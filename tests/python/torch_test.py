@@ -489,8 +489,9 @@ for uneven in (True, True, False):
             assert set(rank[7][1:]) == {0.0}
             assert rank[10][0] in (-1, 3)  # Adam's step count
 
-    def test_ctrl_c_interrupts_a_waiting_rank(self):
-        (first, _, seconds), (second, message, _) = job.run("edge_cases.interrupted", ranks=2)
+    @pytest.mark.parametrize("group", [False, True])
+    def test_ctrl_c_interrupts_a_waiting_rank(self, group):
+        (first, _, seconds), (second, message, _) = job.run("edge_cases.interrupted", ranks=2, group=group)
         assert (first, second) == ("KeyboardInterrupt", "PeerLostError") and seconds < 1.4
         assert re.search("rank 0.*interrupted", message)
 

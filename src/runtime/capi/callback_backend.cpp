@@ -37,11 +37,11 @@ class CallbackEngine final : public Engine {
     round(id).exchange.open(exchange);
     return {this, id};
   }
-  Request all_reduce(const AllReduceOp& mean) override {
-    traffic_.count(mean);
-    const int id = ids_.next(mean.channel);
+  Request all_reduce(const AllReduceOp& operation) override {
+    traffic_.count(operation);
+    const int id = ids_.next(operation.channel);
     round(id).averages = true;
-    round(id).mean.open(mean, now());
+    round(id).all_reduce.open(operation, now());
     return {this, id};
   }
 
@@ -60,12 +60,12 @@ class CallbackEngine final : public Engine {
   // Each channel has at most two open rounds. Waiting for a round also completes its sends.
   struct Round {
     Round(NetworkCallbacks& network, const Ops& ops, ReceiveBufferPool& inboxes, int id)
-        : exchange(network, inboxes, 2 * id), mean(network, ops, inboxes, 2 * id) {}
+        : exchange(network, inboxes, 2 * id), all_reduce(network, ops, inboxes, 2 * id) {}
 
     bool averages = false;
     double last_arrival_s = 0;
     CallbackExchange exchange;
-    CallbackAllReduce mean;
+    CallbackAllReduce all_reduce;
   };
 
   [[nodiscard]] Round& round(int id) const { return *rounds_[static_cast<std::size_t>(id)]; }
@@ -73,7 +73,7 @@ class CallbackEngine final : public Engine {
     const double begin_s = now();
     std::span<const Message> messages;
     if (round(id).averages) {
-      round(id).last_arrival_s = round(id).mean.wait();
+      round(id).last_arrival_s = round(id).all_reduce.wait();
     } else {
       messages = round(id).exchange.wait();
     }

@@ -25,7 +25,7 @@ class CallbackBackend final : public ProcessBackend, public PositionBoard {
   std::string broadcast(const std::string& text) override;
   Engine& open_engine() override;
   void close_engine() override { engine_ = nullptr; }
-  void interrupt(const std::string& why) override { network_.abort(why); }
+  void interrupt(const std::string& reason) override { network_.abort(reason); }
   [[nodiscard]] bool shares_positions() const override { return network_.has_store(); }
   void publish_position(const Position& position) override;
   Position position_of(int rank) override;

@@ -65,27 +65,27 @@ void CallbackExchange::exchange_bytes() {
   network_.wait(tag_ + 1);
 }
 
-void CallbackAllReduce::open(const AllReduceOp& mean, double posted_s) {
-  mean_ = mean;
-  index_ = (network_.rank() - mean.group.first) / mean.group.stride;
-  members_.resize(static_cast<std::size_t>(mean.group.count));
+void CallbackAllReduce::open(const AllReduceOp& operation, double posted_s) {
+  operation_ = operation;
+  index_ = (network_.rank() - operation.group.first) / operation.group.stride;
+  members_.resize(static_cast<std::size_t>(operation.group.count));
   Member& self = members_[static_cast<std::size_t>(index_)];
-  self.header.assign({mean.weight, posted_s});
-  self.header.insert(self.header.end(), mean.scalars.begin(), mean.scalars.end());
+  self.header.assign({operation.weight, posted_s});
+  self.header.insert(self.header.end(), operation.scalars.begin(), operation.scalars.end());
   self.contribution = slice_of(index_);
   inbox_ = inboxes_.acquire((members_.size() - 1) * self.contribution.size * sizeof(float));
   float* next = inbox_.floats();
-  for (int index = 0; index < mean.group.count; ++index) {
+  for (int index = 0; index < operation.group.count; ++index) {
     if (index == index_) continue;
     Member& peer = members_[static_cast<std::size_t>(index)];
-    const int rank = mean.group.member(index);
+    const int rank = operation.group.member(index);
     peer.header.resize(self.header.size());
     peer.contribution = {next, self.contribution.size};
     next += self.contribution.size;
     network_.send(rank, std::as_bytes(std::span(self.header)));
-    network_.send(rank, slice_of(index), mean.dtype);
+    network_.send(rank, slice_of(index), operation.dtype);
     network_.receive(rank, std::as_writable_bytes(std::span(peer.header)));
-    network_.receive(rank, peer.contribution, mean.dtype);
+    network_.receive(rank, peer.contribution, operation.dtype);
   }
   network_.post(tag_);
 }
@@ -95,22 +95,23 @@ double CallbackAllReduce::wait() {
   const Buffer own = slice_of(index_);
   average_.clear();
   for (const Member& peer : members_) average_.add(peer.contribution, peer.header[weight]);
-  if (own.size > 0 && members_.size() > 1) average_.write(ops_, {&own, 1}, mean_.dtype);
+  if (own.size > 0 && members_.size() > 1) average_.write(ops_, {&own, 1}, operation_.dtype);
   inboxes_.release(inbox_);
-  if (mean_.buffer.size > 0) {
-    for (int index = 0; index < mean_.group.count; ++index) {
+  if (operation_.buffer.size > 0) {
+    for (int index = 0; index < operation_.group.count; ++index) {
       if (index == index_) continue;
-      network_.send(mean_.group.member(index), own, mean_.dtype);
-      network_.receive(mean_.group.member(index), slice_of(index), mean_.dtype);
+      network_.send(operation_.group.member(index), own, operation_.dtype);
+      network_.receive(operation_.group.member(index), slice_of(index), operation_.dtype);
     }
     network_.post(tag_ + 1);
     network_.wait(tag_ + 1);
   }
-  std::fill(mean_.scalars.begin(), mean_.scalars.end(), 0.0);
+  std::fill(operation_.scalars.begin(), operation_.scalars.end(), 0.0);
   double last_s = 0;
   for (const Member& peer : members_) {
     last_s = std::max(last_s, peer.header[posted_at]);
-    for (std::size_t r = 0; r < mean_.scalars.size(); ++r) mean_.scalars[r] += peer.header[first_scalar + r];
+    for (std::size_t r = 0; r < operation_.scalars.size(); ++r)
+      operation_.scalars[r] += peer.header[first_scalar + r];
   }
   return last_s;
 }

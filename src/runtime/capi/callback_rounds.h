@@ -50,7 +50,7 @@ class CallbackAllReduce {
       : network_(network), ops_(ops), inboxes_(inboxes), tag_(tag) {}
 
   // `posted_s` is the current time on this member's clock.
-  void open(const AllReduceOp& mean, double posted_s);
+  void open(const AllReduceOp& operation, double posted_s);
   // Completes the buffer and the scalars in place. Returns the latest `posted_s` of all members.
   double wait();
 
@@ -60,14 +60,16 @@ class CallbackAllReduce {
     Buffer contribution;         // its contribution to this rank's slice
   };
 
-  [[nodiscard]] Buffer slice_of(int index) const { return slice(mean_.buffer, index, mean_.group.count); }
+  [[nodiscard]] Buffer slice_of(int index) const {
+    return slice(operation_.buffer, index, operation_.group.count);
+  }
 
   NetworkCallbacks& network_;
   const Ops& ops_;
   ReceiveBufferPool& inboxes_;
   const int tag_;
   ReceiveBufferPool::Block inbox_;
-  AllReduceOp mean_{};
+  AllReduceOp operation_{};
   int index_ = 0;                // this rank's index in the group
   std::vector<Member> members_;  // by index in the group
   Averager average_;

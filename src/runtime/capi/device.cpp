@@ -41,15 +41,6 @@ class HostCopies {
 
 }  // namespace
 
-void throw_network_error(int result, const char* callback) {
-  switch (result) {
-    case TACIT_ERROR_TIMEOUT: fail<ErrorKind::timeout>("tacit_network.{} timed out", callback);
-    case TACIT_ERROR_PEER_LOST: fail<ErrorKind::peer_lost>("tacit_network.{} lost a peer", callback);
-    case TACIT_ERROR_INTERRUPTED: fail<ErrorKind::interrupted>("tacit_network.{} was interrupted", callback);
-    default: fail<ErrorKind::callback>("tacit_network.{} returned error {}", callback, result);
-  }
-}
-
 CallbackDevice::CallbackDevice(const tacit_device& device) : device_(copy_versioned(device)) {
   if (device_.allocate == nullptr || device_.deallocate == nullptr || device_.copy_to_host == nullptr ||
       device_.copy_from_host == nullptr)

@@ -27,9 +27,6 @@ inline tacit_buffer to_c_buffer(Buffer buffer) {
   return {buffer.data, buffer.size};
 }
 
-// Throws the Error for a nonzero `result` of the tacit_network callback with the given name.
-[[noreturn]] void throw_network_error(int result, const char* callback);
-
 // Ops on the caller's device. Operations without a callback run on host copies.
 class CallbackDevice final : public Ops {
  public:

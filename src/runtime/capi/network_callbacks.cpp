@@ -74,10 +74,17 @@ void NetworkCallbacks::abort(const std::string& reason) const {
 }
 
 void NetworkCallbacks::throw_failure(int result, const char* action) const {
-  const std::string reason = lookup(abort_key);
-  if (reason.empty()) throw_network_error(result, action);
-  network_.abort(network_.user);  // other ranks may be waiting for this one
-  throw Error(reason, ErrorKind::peer_lost);
+  if (result == TACIT_ERROR_INTERRUPTED) {
+    abort("its training script was interrupted");
+    fail<ErrorKind::interrupted>("tacit_network.{} was interrupted", action);
+  }
+  if (const std::string reason = lookup(abort_key); !reason.empty()) {
+    network_.abort(network_.user);  // other ranks may be waiting for this one
+    throw Error(reason, ErrorKind::peer_lost);
+  }
+  if (result == TACIT_ERROR_TIMEOUT) fail<ErrorKind::timeout>("tacit_network.{} timed out", action);
+  if (result == TACIT_ERROR_PEER_LOST) fail<ErrorKind::peer_lost>("tacit_network.{} lost a peer", action);
+  fail<ErrorKind::callback>("tacit_network.{} returned error {}", action, result);
 }
 
 }  // namespace tacit

@@ -26,7 +26,7 @@ struct tacit_session {
   tacit::LoopSettings settings;
   tacit::BoundStorage memory;
   bool interrupted = false;  // the interrupt callback has returned nonzero
-  bool in_interrupt_callback = false;
+  bool in_call = false;      // a callback may be running
   std::optional<tacit::ExternalLoop> loop;
   std::string stats;
   std::int64_t min_ranks = 0;  // 0: as set by the launcher
@@ -105,11 +105,13 @@ int with_loop(tacit_session* session, const Body& body, tacit_status fallback = 
   return interruptible(session, fallback, [&] {
     if (is_inherited(session))
       fail<ErrorKind::call_order>("the session belongs to the parent process and cannot be used after fork");
-    if (session->in_interrupt_callback)  // the state is inconsistent in the middle of a round
+    if (session->in_call)  // the state is inconsistent in the middle of a round
       fail<ErrorKind::call_order>(
-          "a signal handler or interrupt callback cannot use the session; set a flag and act after the step");
+          "a signal handler or callback cannot use the session; set a flag and act after the step");
     if (!session->loop)
       fail<ErrorKind::call_order>("the session has not been started; call tacit_start first");
+    session->in_call = true;
+    const std::unique_ptr<bool, void (*)(bool*)> reset(&session->in_call, [](bool* flag) { *flag = false; });
     return body(*session->loop);
   });
 }
@@ -278,11 +280,7 @@ int tacit_set_network(tacit_session* session, const tacit_network* network, cons
 int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user) {
   return before_start(session, __func__, [&] {
     session->settings.interrupted = [=] {
-      if (interrupted == nullptr) return false;
-      session->in_interrupt_callback = true;
-      const int result = interrupted(user);
-      session->in_interrupt_callback = false;
-      if (result == 0) return false;
+      if (interrupted == nullptr || interrupted(user) == 0) return false;
       session->interrupted = true;
       return true;
     };

@@ -191,8 +191,8 @@ void CollectiveMonitor::abort_run(const std::string& reason) {
           ? wait_->limit.message
           : fmt::format(
                 "{} after step {} on rank {} cannot complete: {}. Call it on all ranks after the same step. "
-                "To save or "
-                "evaluate on one rank only, call end() on all ranks first: they then hold the same model",
+                "To save or evaluate on one rank only, call end() on all ranks first: they then hold the "
+                "same model",
                 wait_->call, wait_->step, rank_, reason);
   backend_.interrupt(failure_);
 }

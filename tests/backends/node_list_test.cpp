@@ -1,7 +1,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "backends/launchers.h"
+#include "backends/identity.h"
 #include "base/error.h"
 
 namespace tacit::node_list_test {

@@ -43,7 +43,6 @@ TEST(Registry, RejectsUnknownNamesAndSuggestsClosest) {
 }
 
 TEST(Registry, ListsNamesAndParameters) {
-  EXPECT_EQ(fruits.kind(), "fruit");
   EXPECT_EQ(fruits.names(), (std::vector<std::string>{"apple", "melon"}));
   const auto parameters = Registry<Fruit>::parameters(fruits.items()[1]);
   ASSERT_EQ(parameters.size(), 1u);

@@ -16,7 +16,6 @@ namespace {
 
 template <class T>
 void expect_described(const Registry<T>& registry) {
-  SCOPED_TRACE(registry.kind());
   EXPECT_FALSE(registry.items().empty());
   std::set<std::string_view> names;
   for (const RegistryEntry<T>& item : registry.items()) {

@@ -61,7 +61,6 @@ class GrowingBuffer {
   [[nodiscard]] std::span<std::byte> bytes(std::size_t first, std::size_t last) const {
     return {memory_.get() + first, last - first};
   }
-  [[nodiscard]] float* floats() const { return reinterpret_cast<float*>(memory_.get()); }
 
  private:
   Memory memory_;

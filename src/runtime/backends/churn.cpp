@@ -15,6 +15,10 @@ int random_delay(const Key& key) {
   return static_cast<int>(key.below(4, 1));
 }
 
+bool contains(const std::vector<int>& members, int member) {
+  return std::ranges::find(members, member) != members.end();
+}
+
 }  // namespace
 
 RecordedRun read_recorded_run(const std::string& file) {
@@ -37,8 +41,7 @@ RecordedRun read_recorded_run(const std::string& file) {
     run.generations.push_back({int_list("members"), int_list("joined"),
                                object.value("progress", std::vector<long>()),
                                object.value("generation", 0L)});
-    // After such a rollback a member may no longer know its progress, so use the value that it logged
-    // earlier.
+    // After such a rollback a member may no longer know its progress, so use the value logged earlier.
     GenerationRecord& record = run.generations.back();
     for (std::size_t k = 0; k < std::min(record.members.size(), record.progress.size()); ++k) {
       long& logged = logged_progress[{interrupted_generation, record.members[k]}];
@@ -68,20 +71,13 @@ ChurnSimulator::ChurnSimulator(const ChurnConfig& churn, int nodes, const std::v
       members_(members),
       total_nodes_(nodes),
       nodes_(members.size()) {
-  const auto record_index = static_cast<std::size_t>(generation) - 1;
-  if (record_index < churn.replay.size()) load_record(churn.replay[record_index]);
-}
-
-void ChurnSimulator::load_record(const GenerationRecord& record_index) {
-  record_ = &record_index;
+  if (generation > std::ssize(churn.replay)) return;
+  record_ = &churn.replay[static_cast<std::size_t>(generation) - 1];
   changed_ = true;
   for (std::size_t rank = 0; rank < nodes_.size(); ++rank) {
-    const auto it = std::find(record_index.members.begin(), record_index.members.end(), members_[rank]);
-    const auto position = static_cast<std::size_t>(it - record_index.members.begin());
-    const bool restarted = std::find(record_index.joined.begin(), record_index.joined.end(),
-                                     members_[rank]) != record_index.joined.end();
-    nodes_[rank].interrupted_at =
-        !restarted && position < record_index.progress.size() ? record_index.progress[position] : -1;
+    const auto position = std::ranges::find(record_->members, members_[rank]) - record_->members.begin();
+    if (!contains(record_->joined, members_[rank]) && position < std::ssize(record_->progress))
+      nodes_[rank].interrupted_at = record_->progress[static_cast<std::size_t>(position)];
   }
 }
 
@@ -92,10 +88,10 @@ void ChurnSimulator::begin_step(int rank) {
   if (node.fails_in < 0 && step_key.uniform() < churn_.failure_prob)
     node.fails_in = 1 + random_delay(step_key);
   if (rank > 0) return;
-  for (int global_rank = 0; global_rank < total_nodes_; ++global_rank) {
-    const bool is_member = std::find(members_.begin(), members_.end(), global_rank) != members_.end();
-    if (!is_member && step_key.at(static_cast<std::uint64_t>(global_rank)).uniform() < churn_.rejoin_prob)
-      joining_.push_back(global_rank);
+  for (int member = 0; member < total_nodes_; ++member) {
+    if (contains(members_, member)) continue;
+    if (step_key.at(static_cast<std::uint64_t>(member)).uniform() < churn_.rejoin_prob)
+      joining_.push_back(member);
   }
 }
 
@@ -126,9 +122,8 @@ bool ChurnSimulator::should_stop(int rank) {
 }
 
 void ChurnSimulator::end_phase() {
-  const auto has_failed = [](const NodeState& node) { return node.failed; };
   const bool change_starts =
-      !changed_ && (!joining_.empty() || std::any_of(nodes_.begin(), nodes_.end(), has_failed));
+      !changed_ && (!joining_.empty() || std::ranges::any_of(nodes_, &NodeState::failed));
   changed_ = changed_ || change_starts;
   for (std::size_t rank = 0; rank < nodes_.size(); ++rank) {
     NodeState& node = nodes_[rank];
@@ -137,39 +132,39 @@ void ChurnSimulator::end_phase() {
   }
   if (record_ == nullptr) return;
   // Failed nodes keep running as long as the survivors may still need their messages.
-  const bool survivors_stopped = std::all_of(nodes_.begin(), nodes_.end(), [](const NodeState& node) {
-    return node.interrupted_at < 0 || node.interrupted;
-  });
+  const bool survivors_stopped = std::ranges::all_of(
+      nodes_, [](const NodeState& node) { return node.interrupted_at < 0 || node.interrupted; });
   for (NodeState& node : nodes_) node.failed = node.failed || (survivors_stopped && node.interrupted_at < 0);
+}
+
+void ChurnSimulator::save_survivors(const std::vector<std::unique_ptr<NodeProgram>>& programs) const {
+  if (!changed_) return;
+  for (std::size_t rank = 0; rank < nodes_.size(); ++rank) {
+    if (!nodes_[rank].failed) programs[rank]->save_for_resync();
+  }
 }
 
 GenerationRecord ChurnSimulator::next_generation() const {
   if (record_ != nullptr) return *record_;
-  GenerationRecord next_generation;
+  GenerationRecord next;
   for (std::size_t rank = 0; rank < nodes_.size(); ++rank) {
-    if (!nodes_[rank].failed) next_generation.members.push_back(members_[rank]);
+    if (!nodes_[rank].failed) next.members.push_back(members_[rank]);
   }
-  if (next_generation.members.empty())
-    fail("all nodes failed at once and the model was lost; reduce `failure_prob`");
-  const auto contains = [](const std::vector<int>& int_list, int global_rank) {
-    return std::find(int_list.begin(), int_list.end(), global_rank) != int_list.end();
-  };
+  if (next.members.empty()) fail("all nodes failed at once and the model was lost; reduce `failure_prob`");
   // Without a quorum, the remaining nodes wait for failed ones to rejoin.
   const auto min_ranks = static_cast<std::size_t>(churn_.min_ranks);
-  for (int global_rank = 0; global_rank < total_nodes_; ++global_rank) {
-    const bool needed_for_quorum = churn_.rejoin_prob > 0 && next_generation.members.size() < min_ranks;
-    if (contains(next_generation.members, global_rank) ||
-        !(needed_for_quorum || contains(joining_, global_rank)))
-      continue;
-    next_generation.members.push_back(global_rank);
-    next_generation.joined.push_back(global_rank);
+  for (int member = 0; member < total_nodes_; ++member) {
+    const bool needed_for_quorum = churn_.rejoin_prob > 0 && next.members.size() < min_ranks;
+    if (contains(next.members, member) || !(needed_for_quorum || contains(joining_, member))) continue;
+    next.members.push_back(member);
+    next.joined.push_back(member);
   }
-  if (next_generation.members.size() < min_ranks) {
+  if (next.members.size() < min_ranks) {
     fail(
         "only {} of {} nodes remain, but {} are required to continue; set `rejoin_prob` or lower `min_ranks`",
-        next_generation.members.size(), total_nodes_, min_ranks);
+        next.members.size(), total_nodes_, min_ranks);
   }
-  return next_generation;
+  return next;
 }
 
 LocalBackend::LocalBackend(int nodes, ChurnConfig churn) : total_nodes_(nodes), churn_(std::move(churn)) {
@@ -177,8 +172,8 @@ LocalBackend::LocalBackend(int nodes, ChurnConfig churn) : total_nodes_(nodes), 
 }
 
 void LocalBackend::reset() {
-  generation_ = 0;
-  joined_ranks_.clear();
+  generation_ = 1;
+  joined_.clear();
   members_.resize(static_cast<std::size_t>(total_nodes_));
   std::iota(members_.begin(), members_.end(), 0);
 }
@@ -190,7 +185,7 @@ void LocalBackend::run(const NodeFactory& make) {
     if (!simulator.changed()) return reset();
     const GenerationRecord next = simulator.next_generation();
     members_ = next.members;
-    joined_ranks_ = next.joined;
+    joined_ = next.joined;
     ++generation_;
   } catch (...) {
     reset();

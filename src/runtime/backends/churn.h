@@ -46,8 +46,9 @@ class ChurnSimulator {
   ChurnSimulator(const ChurnConfig& churn, int nodes, const std::vector<int>& members, long generation);
 
   [[nodiscard]] bool may_change() const { return churn_.enabled(); }
-  // Called by a node at the start of each step and at each point where it may wait, respectively.
+  // Samples the failures and rejoins of a step.
   void begin_step(int rank);
+  // Throws MembershipChanged if the node detects the change now. Called wherever it may wait.
   void check_interrupted(int rank, long progress) const;
   // Advances a node's program by one phase. Returns false once the node is done.
   bool advance(int rank, NodeProgram& program);
@@ -59,7 +60,8 @@ class ChurnSimulator {
   // Returns true if a node has failed or is joining, in which case a missing peer is not an error.
   [[nodiscard]] bool changed() const { return changed_; }
   [[nodiscard]] bool is_replay() const { return record_ != nullptr; }
-  [[nodiscard]] bool survives(int rank) const { return !at(rank).failed; }
+  // Saves the state of the surviving nodes if the membership has changed. `programs` is indexed by rank.
+  void save_survivors(const std::vector<std::unique_ptr<NodeProgram>>& programs) const;
   // Returns the members of the next generation, including those that join.
   [[nodiscard]] GenerationRecord next_generation() const;
 
@@ -73,7 +75,6 @@ class ChurnSimulator {
 
   [[nodiscard]] const NodeState& at(int rank) const { return nodes_[static_cast<std::size_t>(rank)]; }
   NodeState& at(int rank) { return nodes_[static_cast<std::size_t>(rank)]; }
-  void load_record(const GenerationRecord& record);
 
   const ChurnConfig& churn_;
   const Key key_;
@@ -91,20 +92,19 @@ class LocalBackend : public Backend {
   LocalBackend(int nodes, ChurnConfig churn);
   int nodes() const final { return static_cast<int>(members_.size()); }
   std::vector<int> members() const final { return members_; }
-  std::vector<int> joined_members() const final { return joined_ranks_; }
-  long generation() const final { return generation_ + 1; }
+  std::vector<int> joined_members() const final { return joined_; }
+  long generation() const final { return generation_; }
   void run(const NodeFactory& make) final;
 
  private:
-  // Runs one generation until all nodes finish or the membership changes. After a change, calls `leave` on
-  // the programs of the surviving nodes.
+  // Runs one generation until all nodes finish or the membership changes, then calls save_survivors().
   virtual void run_generation(const NodeFactory& make, ChurnSimulator& simulator) = 0;
   void reset();
 
   const int total_nodes_;
   const ChurnConfig churn_;
-  std::vector<int> members_, joined_ranks_;
-  long generation_ = 0;  // number of completed generations
+  std::vector<int> members_, joined_;
+  long generation_ = 1;
 };
 
 }  // namespace tacit

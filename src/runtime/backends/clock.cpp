@@ -8,17 +8,11 @@ namespace tacit {
 
 double Link::busy_s(double bytes) const {
   if (transfer_times.empty()) return bytes * s_per_byte;
-  const auto above =
-      std::lower_bound(transfer_times.begin(), transfer_times.end(), bytes,
-                       [](const TransferTime& time, double size) { return time.bytes < size; });
+  const auto above = std::ranges::lower_bound(transfer_times, bytes, {}, &TransferTime::bytes);
   if (above == transfer_times.end())
     return bytes / transfer_times.back().bytes * transfer_times.back().busy_s;
   const TransferTime below = above == transfer_times.begin() ? TransferTime{} : *(above - 1);
   return std::lerp(below.busy_s, above->busy_s, (bytes - below.bytes) / (above->bytes - below.bytes));
-}
-
-const Link& NetworkModel::link(const Group& group) const {
-  return link(group.first, group.member(group.count - 1));
 }
 
 double NetworkModel::all_reduce_s(const Group& group, double bytes) const {

@@ -3,7 +3,6 @@
 
 #include <optional>
 #include <span>
-#include <string>
 #include <vector>
 
 #include "backends/engine.h"
@@ -18,8 +17,8 @@ struct TransferTime {
 struct Link {
   double latency_s = 0;
   double s_per_byte = 0;
-  std::vector<TransferTime> transfer_times =
-      {};  // sorted by size and interpolated linearly; if empty, bytes * s_per_byte
+  // Sorted by size and interpolated linearly. If empty, a message takes bytes * s_per_byte.
+  std::vector<TransferTime> transfer_times = {};
 
   [[nodiscard]] double busy_s(double bytes) const;
 };
@@ -42,7 +41,9 @@ struct NetworkModel {
   [[nodiscard]] const Link& link(int a, int b) const {
     return a / nodes_per_host == b / nodes_per_host ? intra_host : inter_host;
   }
-  [[nodiscard]] const Link& link(const Group& group) const;
+  [[nodiscard]] const Link& link(const Group& group) const {
+    return link(group.first, group.member(group.count - 1));
+  }
   // Returns the duration of an all-reduce of `bytes` bytes after all members have arrived.
   [[nodiscard]] double all_reduce_s(const Group& group, double bytes) const;
 };
@@ -61,8 +62,7 @@ struct NodeClock {
   double sends_until_s = 0;
   double receives_until_s = 0;
 
-  // Queues a message that takes `busy_s` on the outgoing link. Returns the time at which its last byte is
-  // sent.
+  // Queues a message that takes `busy_s` on the outgoing link. Returns the send time of its last byte.
   double send(double busy_s);
   // Receives the messages one at a time, in the order in which they start to arrive. Sorts `arrivals`.
   void receive(std::span<Arrival> arrivals);

@@ -9,10 +9,10 @@
 namespace tacit {
 namespace {
 
-constexpr std::size_t weight_index = 0, arrival_index = 1,
-                      first_scalar = 2;  // indices into an all-reduce's scalars
-constexpr std::size_t short_slice_divisor =
-    16;  // below chunk_size() / 16, latency matters more than send order
+// Indices into an all-reduce's scalars.
+constexpr std::size_t weight_index = 0, arrival_index = 1, first_scalar = 2;
+// For slices below chunk_size() / 16, latency matters more than send order.
+constexpr std::size_t short_slice_divisor = 16;
 
 // An empty payload counts as one byte, so that its completion is tracked.
 std::size_t at_least_one(std::size_t bytes) {
@@ -35,15 +35,15 @@ void TransportExchange::open(const Exchange& exchange) {
   assert((outgoing.buffer.size == 0 || outgoing.bytes.empty()) &&
          "a message has either a buffer or encoded bytes");
   release();
-  exchange_ = exchange;
+  buffer_size_ = outgoing.buffer.size;
   source_count_ = exchange.from.size();
   while (incoming_.size() < source_count_) incoming_.push_back(std::make_unique<Incoming>());
-  const bool buffer = outgoing.buffer.size > 0;
+  const bool dense = buffer_size_ > 0;
   const auto body = [&](std::size_t k) {
-    return buffer ? std::as_bytes(std::span<const float>(outgoing.buffer.data, outgoing.buffer.size))
-                  : exchange.message_for(k).bytes;
+    return dense ? std::as_bytes(std::span(outgoing.buffer.data, buffer_size_))
+                 : exchange.message_for(k).bytes;
   };
-  const std::size_t max_bytes = buffer ? outgoing.buffer.size * sizeof(float) : exchange.max_bytes;
+  const std::size_t max_bytes = dense ? buffer_size_ * sizeof(float) : exchange.max_bytes;
   std::size_t unsent = 0;
   for (std::size_t k = 0; k < exchange.to.size(); ++k) unsent += at_least_one(body(k).size());
   unsent_bytes_ = unsent;
@@ -55,23 +55,21 @@ void TransportExchange::open(const Exchange& exchange) {
     incoming_[k]->expect(exchange.from[k], outgoing.scalars.size(), pool_.acquire(max_bytes), max_bytes);
   for (std::size_t k = 0; k < source_count_; ++k) {
     Incoming& state = *incoming_[k];
-    transport_.receive({state.peer, tag, state.scalars, state.payload.bytes(0, max_bytes), buffer});
+    transport_.receive({state.peer, tag, state.scalars, state.payload.bytes(0, max_bytes), dense});
   }
   for (std::size_t k = 0; k < exchange.to.size(); ++k)
     transport_.send({exchange.to[k], tag, outgoing.scalars, body(k), 0, body(k).size()});
 }
 
-void TransportExchange::on_received(int peer, const ByteRange& bytes) {
-  const auto from =
-      std::find_if(incoming_.begin(), incoming_.end(), [&](auto& state) { return state->peer == peer; });
-  Incoming& state = **from;
+void TransportExchange::on_received(int peer, const Tag& /*tag*/, const ByteRange& bytes) {
+  Incoming& state = **std::ranges::find(incoming_, peer, &Incoming::peer);
   state.expected = bytes.total;
   state.bytes += bytes.last - bytes.first;
   if (bytes.first == 0) state.scalars_received = true;
   if (state.has_received(bytes.total)) --pending_receives_;
 }
 
-void TransportExchange::on_sent(std::size_t first, std::size_t last) {
+void TransportExchange::on_sent(int /*peer*/, const Tag& /*tag*/, std::size_t first, std::size_t last) {
   const std::size_t bytes = at_least_one(last - first);
   if (unsent_bytes_.fetch_sub(bytes) == bytes) pending_sends_ = 0;
 }
@@ -81,8 +79,8 @@ std::span<const Message> TransportExchange::messages() {
   for (std::size_t k = 0; k < source_count_; ++k) {
     const Incoming& state = *incoming_[k];
     Message message{{}, {}, state.scalars};
-    if (exchange_.message.buffer.size > 0) {
-      message.buffer = {state.payload.floats(), exchange_.message.buffer.size};
+    if (buffer_size_ > 0) {
+      message.buffer = {state.payload.floats(), buffer_size_};
     } else {
       message.bytes = state.payload.bytes(0, state.bytes);
     }
@@ -95,13 +93,13 @@ void TransportExchange::release() {
   for (const auto& state : incoming_) pool_.release(state->payload);
 }
 
-ReceiveProgress TransportExchange::receive_progress() const {
-  ReceiveProgress result;
+Status TransportExchange::receive_progress() const {
+  Status result;
   for (std::size_t k = 0; k < source_count_; ++k) {
     const Incoming& state = *incoming_[k];
     result.bytes += static_cast<double>(state.bytes);
     result.expected += static_cast<double>(state.expected);
-    if (result.missing < 0 && !state.has_received(state.expected)) result.missing = state.peer;
+    if (result.peer < 0 && !state.has_received(state.expected)) result.peer = state.peer;
   }
   return result;
 }
@@ -125,9 +123,9 @@ Buffer TransportAllReduce::elements(int index, std::size_t first, std::size_t la
   return slice(op_.buffer, index, op_.group.count).slice(first / width, (last - first) / width);
 }
 
-void TransportAllReduce::open(const AllReduceOp& op, double posted_s) {
+void TransportAllReduce::open(const AllReduceOp& op, int rank, double posted_s) {
   op_ = op;
-  index_ = index_of(rank_);
+  index_ = index_of(rank);
   const int count = op.group.count;
   while (peers_.size() < static_cast<std::size_t>(count)) peers_.push_back(std::make_unique<Peer>());
   scalars_.assign({op.weight, posted_s});
@@ -141,8 +139,8 @@ void TransportAllReduce::open(const AllReduceOp& op, double posted_s) {
   local_slice_ = wire_slice(index_);
   arrived_.assign((local_slice_.size() + transport_.chunk_size() - 1) / transport_.chunk_size(), 0);
   scalars_received_ = 0;
-  pending_receives_ =
-      local_slice_.empty() ? 1 : count;  // one for all scatter receives, plus one per gather send
+  // One for all scatter receives, plus one per gather send.
+  pending_receives_ = local_slice_.empty() ? 1 : count;
   for (int index = 0; index < count; ++index) {
     if (index != index_) expect(index);
   }
@@ -207,7 +205,8 @@ void TransportAllReduce::start_sends() {
   }
 }
 
-void TransportAllReduce::on_received(int peer, const Tag& tag, std::size_t first, std::size_t last) {
+void TransportAllReduce::on_received(int peer, const Tag& tag, const ByteRange& bytes) {
+  const std::size_t first = bytes.first, last = bytes.last;
   const int index = index_of(peer);
   Peer& state = *peers_[static_cast<std::size_t>(index)];
   state.bytes += last - first;
@@ -260,8 +259,8 @@ void TransportAllReduce::on_sent(int peer, const Tag& tag, std::size_t first, st
 // Averages one chunk of the local slice and sends it to the peers whose gather message has started.
 void TransportAllReduce::average(std::size_t chunk) {
   const int others = op_.group.count - 1;
-  const std::size_t first = chunk * transport_.chunk_size(),
-                    last = std::min(local_slice_.size(), first + transport_.chunk_size());
+  const std::size_t first = chunk * transport_.chunk_size();
+  const std::size_t last = std::min(local_slice_.size(), first + transport_.chunk_size());
   const Buffer out = elements(index_, first, last);
   average_.clear();
   for (int index = 0; index <= others; ++index) {
@@ -276,7 +275,7 @@ void TransportAllReduce::average(std::size_t chunk) {
       average_.add({state.unpacked.data(), out.size}, state.scalars[weight_index]);
     }
   }
-  average_.write(ops_, std::span(&out, 1), op_.dtype);
+  average_.write(host_ops(), std::span(&out, 1), op_.dtype);
   if (op_.dtype != DType::float32) kernels::pack(op_.dtype, out.data, out.size, local_slice_.data() + first);
   arrived_[chunk] = others + 1;
   for (int k = 1; k <= sends_started_ - others; ++k) send_gather(peer_at(k), chunk);
@@ -284,21 +283,17 @@ void TransportAllReduce::average(std::size_t chunk) {
 
 void TransportAllReduce::send_gather(const Peer& state, std::size_t chunk) {
   const std::size_t first = chunk * transport_.chunk_size();
-  transport_.send({state.peer,
-                   tag(1),
-                   {},
-                   local_slice_,
-                   first,
-                   std::min(local_slice_.size(), first + transport_.chunk_size())});
+  const std::size_t last = std::min(local_slice_.size(), first + transport_.chunk_size());
+  transport_.send({state.peer, tag(1), {}, local_slice_, first, last});
 }
 
 double TransportAllReduce::close() {
   double last_s = scalars_[arrival_index];
   std::fill(op_.scalars.begin(), op_.scalars.end(), 0.0);
   for (int k = 0; k < op_.group.count; ++k) {
-    const auto& head = k == index_ ? scalars_ : peers_[static_cast<std::size_t>(k)]->scalars;
-    last_s = std::max(last_s, head[arrival_index]);
-    for (std::size_t r = 0; r < op_.scalars.size(); ++r) op_.scalars[r] += head[first_scalar + r];
+    const auto& scalars = k == index_ ? scalars_ : peers_[static_cast<std::size_t>(k)]->scalars;
+    last_s = std::max(last_s, scalars[arrival_index]);
+    for (std::size_t r = 0; r < op_.scalars.size(); ++r) op_.scalars[r] += scalars[first_scalar + r];
   }
   for (const auto& state : peers_) pool_.release(state->payload);
   return last_s;
@@ -306,8 +301,8 @@ double TransportAllReduce::close() {
 
 // Reports a peer with an incomplete contribution before any peer that only waits for it. Picks the first in
 // receive order, since it may be delaying the later ones.
-ReceiveProgress TransportAllReduce::receive_progress() const {
-  ReceiveProgress result;
+Status TransportAllReduce::receive_progress() const {
+  Status result;
   result.phase = 1;
   int late = -1;
   for (int k = 1; k < op_.group.count; ++k) {
@@ -316,10 +311,10 @@ ReceiveProgress TransportAllReduce::receive_progress() const {
     result.expected += static_cast<double>(state.expected);
     const bool contributed = state.has_received(local_slice_.size());
     if (!contributed) result.phase = 0;
-    if (!contributed && result.missing < 0) result.missing = state.peer;
+    if (!contributed && result.peer < 0) result.peer = state.peer;
     if (contributed && late < 0 && state.bytes < state.expected) late = state.peer;
   }
-  if (result.missing < 0) result.missing = late;
+  if (result.peer < 0) result.peer = late;
   return result;
 }
 

@@ -9,13 +9,6 @@
 
 namespace tacit {
 
-// The receive progress of a round, for status reports.
-struct ReceiveProgress {
-  double bytes = 0, expected = 0;
-  int missing = -1;  // a rank whose data is incomplete, or -1
-  int phase = 0;     // all-reduce: 1 once all contributions have arrived
-};
-
 // The receive state for one peer.
 struct Incoming {
   void expect(int from, std::size_t scalar_count, ReceiveBufferPool::Block buffer, std::size_t size);
@@ -28,32 +21,43 @@ struct Incoming {
   std::atomic<bool> scalars_received = false;
 };
 
-// An exchange over a transport. Send buffers must stay valid until pending_sends() is zero.
-class TransportExchange {
+// A round over a transport. It advances as the engine forwards the transport's events to it.
+class TransportRound : public TransportObserver {
  public:
-  TransportExchange(Transport& transport, ReceiveBufferPool& pool) : transport_(transport), pool_(pool) {}
+  TransportRound(Transport& transport, ReceiveBufferPool& pool) : transport_(transport), pool_(pool) {}
+
+  [[nodiscard]] const std::atomic<int>& pending_receives() const { return pending_receives_; }
+  // Returns a status in which only `peer`, `phase`, `bytes` and `expected` are set.
+  [[nodiscard]] virtual Status receive_progress() const = 0;
+
+ protected:
+  Transport& transport_;
+  ReceiveBufferPool& pool_;
+  std::atomic<int> pending_receives_ = 0;
+};
+
+// An exchange. Send buffers must stay valid until pending_sends() is zero.
+class TransportExchange final : public TransportRound {
+ public:
+  using TransportRound::TransportRound;
 
   void open(const Exchange& exchange);
-  // The counters are decremented by on_received() and on_sent(), which the transport's observer forwards.
-  [[nodiscard]] const std::atomic<int>& pending_receives() const { return pending_receives_; }
   [[nodiscard]] const std::atomic<int>& pending_sends() const { return pending_sends_; }
-  void on_received(int peer, const ByteRange& bytes);
-  void on_sent(std::size_t first, std::size_t last);
-
   // Returns the messages in the order of `from` once pending_receives() is zero. Valid until release().
   std::span<const Message> messages();
   void release();
-  [[nodiscard]] ReceiveProgress receive_progress() const;
 
  private:
-  Transport& transport_;
-  ReceiveBufferPool& pool_;
-  Exchange exchange_{};
-  std::vector<std::unique_ptr<Incoming>> incoming_;  // only the first `from.size()` are in use
+  void on_received(int peer, const Tag& tag, const ByteRange& bytes) override;
+  void on_sent(int peer, const Tag& tag, std::size_t first, std::size_t last) override;
+  Status receive_progress() const override;
+
+  std::size_t buffer_size_ = 0;                      // elements per message; 0 if the messages are encoded
+  std::vector<std::unique_ptr<Incoming>> incoming_;  // only the first `source_count_` are in use
   std::vector<Message> messages_;
   std::size_t source_count_ = 0;
   std::atomic<std::size_t> unsent_bytes_ = 0;
-  std::atomic<int> pending_receives_ = 0, pending_sends_ = 0;
+  std::atomic<int> pending_sends_ = 0;
 };
 
 // An all-reduce as a direct reduce-scatter and all-gather. Each member sends every peer that peer's slice,
@@ -61,20 +65,14 @@ class TransportExchange {
 // in ring order, to the next member first, and each waits for the concurrent receive, so that every link
 // carries one message in each direction. Once pending_receives() is zero, the buffer and scalars hold the
 // result and may be reused.
-class TransportAllReduce {
+class TransportAllReduce final : public TransportRound {
  public:
-  TransportAllReduce(Transport& transport, ReceiveBufferPool& pool, const Ops& ops, int rank)
-      : transport_(transport), pool_(pool), ops_(ops), rank_(rank) {}
+  using TransportRound::TransportRound;
 
-  // `posted_s` is this member's arrival time by its own clock.
-  void open(const AllReduceOp& op, double posted_s);
-  [[nodiscard]] const std::atomic<int>& pending_receives() const { return pending_receives_; }
-  void on_received(int peer, const Tag& tag, std::size_t first, std::size_t last);
-  void on_sent(int peer, const Tag& tag, std::size_t first, std::size_t last);
-
+  // `posted_s` is the arrival time of this member, `rank`, by its own clock.
+  void open(const AllReduceOp& op, int rank, double posted_s);
   // Sums the scalars once pending_receives() is zero. Returns the last member's arrival time, by its clock.
   double close();
-  [[nodiscard]] ReceiveProgress receive_progress() const;
 
  private:
   // The state for one peer. `payload` receives its contribution to the local slice. The counters hold the
@@ -84,6 +82,10 @@ class TransportAllReduce {
     std::vector<float> unpacked;
     std::size_t scatter_unsent = 0, gather_unsent = 0, scatter_unreceived = 0, gather_unreceived = 0;
   };
+
+  void on_received(int peer, const Tag& tag, const ByteRange& bytes) override;
+  void on_sent(int peer, const Tag& tag, std::size_t first, std::size_t last) override;
+  Status receive_progress() const override;
 
   [[nodiscard]] int index_of(int rank) const { return (rank - op_.group.first) / op_.group.stride; }
   [[nodiscard]] Tag tag(int phase) const { return {op_.channel, phase, op_.step}; }
@@ -95,15 +97,11 @@ class TransportAllReduce {
   void post();
   [[nodiscard]] bool can_start_next_send() const;
   void start_sends();
-  void send_scatter(const Peer& other);
-  int on_scatter_received(Peer& other, std::size_t first, std::size_t last);
+  void send_scatter(const Peer& state);
+  int on_scatter_received(Peer& state, std::size_t first, std::size_t last);
   void average(std::size_t chunk);
-  void send_gather(const Peer& other, std::size_t chunk);
+  void send_gather(const Peer& state, std::size_t chunk);
 
-  Transport& transport_;
-  ReceiveBufferPool& pool_;
-  const Ops& ops_;
-  const int rank_;
   AllReduceOp op_{};
   int index_ = 0;                             // index of this member in the group
   std::vector<std::unique_ptr<Peer>> peers_;  // by group index; the local entry is unused
@@ -114,7 +112,6 @@ class TransportAllReduce {
   int sends_started_ = 0;     // sends started: the scatter and then the gather messages, each in ring order
   GrowingBuffer packed_;      // the buffer in wire format, if that is narrower than float32
   Averager average_;
-  std::atomic<int> pending_receives_ = 0;
 };
 
 }  // namespace tacit

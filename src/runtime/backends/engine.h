@@ -10,7 +10,7 @@
 
 namespace tacit {
 
-// A node's sent traffic and wait time. All-reduces on the `measure` and `result` channels are not counted.
+// A node's sent traffic and wait time.
 struct Traffic {
   double bytes = 0;
   double messages = 0;
@@ -26,7 +26,7 @@ struct Traffic {
   }
   // Reduce-scatter and all-gather: each node sends (n-1)/n of the vector twice, in 2 (n-1) messages.
   void count(const AllReduceOp& reduction) {
-    if (reduction.channel == Channel::measure || reduction.channel == Channel::result) return;
+    if (reduction.is_diagnostic()) return;
     const double others = reduction.group.count - 1;
     messages += 2 * others;
     add(reduction.channel, 2 * others / reduction.group.count * static_cast<double>(reduction.size()));
@@ -39,48 +39,7 @@ struct Traffic {
   }
 };
 
-class Engine;
-
-// A move-only handle to an open round. Call wait_sent() before overwriting the round's send buffers.
-class Request {
- public:
-  Request() = default;
-  Request(Engine* engine, int id) : engine_(engine), id_(id) {}
-  Request(Request&& other) noexcept : engine_(std::exchange(other.engine_, nullptr)), id_(other.id_) {}
-  Request& operator=(Request&& other) noexcept {
-    engine_ = std::exchange(other.engine_, nullptr);
-    id_ = other.id_;
-    return *this;
-  }
-
-  [[nodiscard]] bool is_open() const { return engine_ != nullptr; }
-
-  // Blocks until the round completes. Returns the messages in the order of `from`, valid until release(). An
-  // all-reduce returns no messages and updates its buffer and scalars in place.
-  std::span<const Message> wait();
-  // Like wait(), but also waits until the send buffers can be reused.
-  std::span<const Message> wait_for_all();
-  // Returns the time at which the last member entered a completed all-reduce, by that member's clock.
-  [[nodiscard]] double last_arrival_s() const;
-  // Releases the received messages.
-  void release();
-  // Returns true if wait() is known not to block.
-  [[nodiscard]] bool is_complete() const;
-  // Blocks until the send buffers can be reused.
-  void wait_sent();
-  // Calls wait() and wait_sent(), for callers that do not need the messages.
-  void finish() {
-    wait();
-    wait_sent();
-  }
-  // Like finish(), for one part of a round. Does not advance Engine::progress(), because other backends may
-  // run the whole round as one operation.
-  void finish_part();
-
- private:
-  Engine* engine_ = nullptr;
-  int id_ = 0;
-};
+class Request;
 
 class Engine {
  public:
@@ -128,6 +87,65 @@ class Engine {
   virtual void wait_sent(int id) = 0;
 };
 
+// A move-only handle to an open round. Call wait_sent() before overwriting the round's send buffers.
+class Request {
+ public:
+  Request() = default;
+  Request(Engine* engine, int id) : engine_(engine), id_(id) {}
+  Request(Request&& other) noexcept : engine_(std::exchange(other.engine_, nullptr)), id_(other.id_) {}
+  Request& operator=(Request&& other) noexcept {
+    engine_ = std::exchange(other.engine_, nullptr);
+    id_ = other.id_;
+    return *this;
+  }
+
+  [[nodiscard]] bool is_open() const { return engine_ != nullptr; }
+
+  // Blocks until the round completes. Returns the messages in the order of `from`, valid until release(). An
+  // all-reduce returns no messages and updates its buffer and scalars in place.
+  std::span<const Message> wait() {
+    ++engine_->progress_;
+    return engine_->wait(id_);
+  }
+  // Like wait(), but also waits until the send buffers can be reused.
+  std::span<const Message> wait_for_all() {
+    ++engine_->progress_;
+    engine_->wait_sent(id_);
+    return wait();
+  }
+  // Returns the time at which the last member entered a completed all-reduce, by that member's clock.
+  [[nodiscard]] double last_arrival_s() const { return engine_->last_arrival_s(id_); }
+  // Releases the received messages.
+  void release() { engine_->release(id_); }
+  // Returns true if wait() is known not to block.
+  [[nodiscard]] bool is_complete() const { return engine_->is_complete(id_); }
+  // Blocks until the send buffers can be reused.
+  void wait_sent() {
+    Engine* const engine = std::exchange(engine_, nullptr);
+    if (engine == nullptr) return;
+    ++engine->progress_;
+    engine->wait_sent(id_);
+  }
+  // Calls wait() and wait_sent(), for callers that do not need the messages.
+  void finish() {
+    wait();
+    wait_sent();
+  }
+  // Like finish(), for one part of a round. Does not advance Engine::progress(), because other backends may
+  // run the whole round as one operation.
+  void finish_part() {
+    Engine* const engine = std::exchange(engine_, nullptr);
+    ++engine->progress_;
+    engine->wait(id_);
+    engine->wait_sent(id_);
+    --engine->progress_;
+  }
+
+ private:
+  Engine* engine_ = nullptr;
+  int id_ = 0;
+};
+
 // Assigns round IDs. A channel has at most two open rounds, which alternate between two slots.
 class RoundIds {
  public:
@@ -143,37 +161,5 @@ class RoundIds {
  private:
   std::array<int, channels> slots_{};
 };
-
-inline std::span<const Message> Request::wait() {
-  ++engine_->progress_;
-  return engine_->wait(id_);
-}
-inline std::span<const Message> Request::wait_for_all() {
-  ++engine_->progress_;
-  engine_->wait_sent(id_);
-  return wait();
-}
-inline void Request::finish_part() {
-  Engine* const engine = std::exchange(engine_, nullptr);
-  ++engine->progress_;
-  engine->wait(id_);
-  engine->wait_sent(id_);
-  --engine->progress_;
-}
-inline double Request::last_arrival_s() const {
-  return engine_->last_arrival_s(id_);
-}
-inline bool Request::is_complete() const {
-  return engine_->is_complete(id_);
-}
-inline void Request::release() {
-  engine_->release(id_);
-}
-inline void Request::wait_sent() {
-  Engine* const engine = std::exchange(engine_, nullptr);
-  if (engine == nullptr) return;
-  ++engine->progress_;
-  engine->wait_sent(id_);
-}
 
 }  // namespace tacit

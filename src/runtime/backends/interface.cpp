@@ -1,6 +1,5 @@
 #include "backends/interface.h"
 
-#include <arpa/inet.h>
 #include <fmt/format.h>
 #include <ifaddrs.h>
 #include <net/if.h>
@@ -11,32 +10,22 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <map>
 #include <memory>
-#include <optional>
 #include <system_error>
 #include <tuple>
 
-#include "backends/launchers.h"
 #include "base/error.h"
 
 namespace tacit {
 namespace {
 
-// A destination used to query the routing table. No datagram is ever sent.
-struct Target {
-  sockaddr_storage address{};
-  socklen_t size = 0;
-};
+using AddressInfo = std::unique_ptr<addrinfo, decltype(&freeaddrinfo)>;
 
-std::string format_address(const sockaddr* address, socklen_t size) {
-  std::string text(NI_MAXHOST, '\0');
-  const int failed = getnameinfo(address, size, text.data(), NI_MAXHOST, nullptr, 0, NI_NUMERICHOST);
-  text.resize(failed != 0 ? 0 : text.find('\0'));
-  return text;
-}
-
-socklen_t address_size(const sockaddr* address) {
-  return address->sa_family == AF_INET ? sizeof(sockaddr_in) : sizeof(sockaddr_in6);
+std::string format_address(const sockaddr* address) {
+  const socklen_t size = address->sa_family == AF_INET ? sizeof(sockaddr_in) : sizeof(sockaddr_in6);
+  char text[NI_MAXHOST];
+  return getnameinfo(address, size, text, sizeof text, nullptr, 0, NI_NUMERICHOST) == 0 ? text : "";
 }
 
 bool is_loopback(const std::string& address) {
@@ -51,38 +40,39 @@ bool is_link_local(const std::string& address) {
   return address.starts_with("fe80:") || address.starts_with("169.254.");
 }
 
-std::vector<Target> resolve(const std::string& name) {
+AddressInfo look_up(const std::string& host) {
   addrinfo hints{};
   hints.ai_socktype = SOCK_DGRAM;
   addrinfo* first = nullptr;
-  const int failed = getaddrinfo(name.c_str(), "9", &hints, &first);
+  const int failed = getaddrinfo(host.c_str(), "9", &hints, &first);
   if (failed != 0) {
-    fail("cannot resolve the master '{}': {}; use an address or a host name that this host can resolve", name,
+    fail("cannot resolve the master '{}': {}; use an address or a host name that this host can resolve", host,
          gai_strerror(failed));
   }
-  const std::unique_ptr<addrinfo, decltype(&freeaddrinfo)> all(first, &freeaddrinfo);
-  std::vector<Target> targets;
-  for (const addrinfo* found = first; found != nullptr; found = found->ai_next) {
-    Target target;
-    target.size = found->ai_addrlen;
-    std::copy_n(reinterpret_cast<const char*>(found->ai_addr), found->ai_addrlen,
-                reinterpret_cast<char*>(&target.address));
-    targets.push_back(target);
-  }
-  return targets;
+  return {first, &freeaddrinfo};
 }
 
-// Returns the local address from which `target` is reached.
-std::optional<std::string> source_address_for(const Target& target) {
-  const int handle = socket(target.address.ss_family, SOCK_DGRAM | SOCK_CLOEXEC, 0);
-  if (handle < 0) return {};
-  sockaddr_storage local{};
-  socklen_t size = sizeof local;
-  auto* const self = reinterpret_cast<sockaddr*>(&local);
-  const bool known = connect(handle, reinterpret_cast<const sockaddr*>(&target.address), target.size) == 0 &&
-                     getsockname(handle, self, &size) == 0;
+// Returns the numeric addresses of `host`.
+std::vector<std::string> resolve(const std::string& host) {
+  const AddressInfo all = look_up(host);
+  std::vector<std::string> addresses;
+  for (const addrinfo* found = all.get(); found != nullptr; found = found->ai_next)
+    addresses.push_back(format_address(found->ai_addr));
+  return addresses;
+}
+
+// Returns the local address on the route to `address`, or "" if there is no route. Sends no datagram.
+std::string source_address_for(const std::string& address) {
+  const AddressInfo target = look_up(address);
+  const int handle = socket(target->ai_family, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+  if (handle < 0) return "";
+  sockaddr_storage storage{};
+  socklen_t size = sizeof storage;
+  auto* const local = reinterpret_cast<sockaddr*>(&storage);
+  const bool routed =
+      connect(handle, target->ai_addr, target->ai_addrlen) == 0 && getsockname(handle, local, &size) == 0;
   close(handle);
-  return known ? std::optional<std::string>(format_address(self, size)) : std::nullopt;
+  return routed ? format_address(local) : "";
 }
 
 std::string format_interfaces(const std::vector<Interface>& all) {
@@ -93,82 +83,43 @@ std::string format_interfaces(const std::vector<Interface>& all) {
   return list.empty() ? "none" : list;
 }
 
-const Interface* find_by_address(const std::vector<Interface>& all, const std::string& address) {
-  const auto found =
-      std::find_if(all.begin(), all.end(), [&](const Interface& iface) { return iface.address == address; });
-  return found == all.end() ? nullptr : &*found;
-}
-
-std::string format_address(const Target& target) {
-  return format_address(reinterpret_cast<const sockaddr*>(&target.address), target.size);
-}
-
-// True for this machine's own host name on Debian, which maps it to 127.0.1.1.
-bool all_loopback(const std::vector<Target>& targets) {
-  return std::all_of(targets.begin(), targets.end(),
-                     [](const Target& target) { return is_loopback(format_address(target)); });
-}
-
-// Returns unassigned documentation addresses (RFC 5737, RFC 3849), which select the default route.
-std::vector<Target> external_targets() {
-  std::vector<Target> targets = resolve("198.51.100.1");
-  const std::vector<Target> more = resolve("2001:db8::1");
-  targets.insert(targets.end(), more.begin(), more.end());
-  return targets;
-}
-
-// Returns the first interface in `all` with a route to one of the targets.
-const Interface* find_route(const std::vector<Interface>& all, const std::vector<Target>& targets) {
-  for (const Target& target : targets) {
-    const auto source = source_address_for(target);
-    const Interface* found = source && !is_loopback(*source) ? find_by_address(all, *source) : nullptr;
-    if (found != nullptr) return found;
+// Returns the first interface in `all` with a route to one of the addresses, or null.
+const Interface* find_route(const std::vector<Interface>& all, const std::vector<std::string>& addresses) {
+  for (const std::string& address : addresses) {
+    const std::string source = source_address_for(address);
+    const auto found = std::ranges::find(all, source, &Interface::address);
+    if (found != all.end() && !source.empty() && !is_loopback(source)) return &*found;
   }
   return nullptr;
 }
 
-// Returns the first interface with the same address family as the targets.
-const Interface& first_of_same_family(const std::vector<Interface>& all, const std::vector<Target>& targets) {
-  const bool ipv6 = !targets.empty() &&
-                    std::none_of(targets.begin(), targets.end(),
-                                 [](const Target& target) { return target.address.ss_family == AF_INET; });
-  const auto found = std::find_if(all.begin(), all.end(),
-                                  [&](const Interface& iface) { return is_ipv4(iface.address) != ipv6; });
+// Returns the first IPv4 or IPv6 interface, or else the first of all.
+const Interface& first_of_family(const std::vector<Interface>& all, bool ipv4) {
+  const auto found =
+      std::ranges::find_if(all, [&](const Interface& iface) { return is_ipv4(iface.address) == ipv4; });
   return found == all.end() ? all.front() : *found;
-}
-
-const Interface* find_first(const std::vector<Interface>& all, bool loopback) {
-  const auto found = std::find_if(all.begin(), all.end(),
-                                  [&](const Interface& iface) { return iface.loopback == loopback; });
-  return found == all.end() ? nullptr : &*found;
 }
 
 // Prefers the default route, which not every network has.
 Interface external_interface(const std::vector<Interface>& all) {
-  const Interface* found = find_route(all, external_targets());
-  if (found == nullptr) found = find_first(all, false);
-  return found != nullptr ? *found : all.front();
+  // Unassigned documentation addresses (RFC 5737, RFC 3849) select the default route.
+  if (const Interface* routed = find_route(all, {"198.51.100.1", "2001:db8::1"})) return *routed;
+  const auto found = std::ranges::find(all, false, &Interface::loopback);
+  return found == all.end() ? all.front() : *found;
 }
 
-struct Filter {
-  std::string source, names;
-};
-
-Filter find_filter(const std::string& requested, const Environment& environment) {
-  if (!requested.empty()) return {"interface", requested};
-  for (const char* name : interface_variables) {
-    if (const auto found = env_string(environment, name)) return {name, *found};
-  }
-  return {};
-}
-
-// Returns the interfaces allowed by `requested` or the environment.
-std::vector<Interface> allowed_interfaces(const std::string& requested, const Environment& environment,
+// Returns the interfaces allowed by `filter` or, if it is empty, by the environment.
+std::vector<Interface> allowed_interfaces(std::string filter, const Environment& environment,
                                           const std::vector<Interface>& all) {
-  const Filter filter = find_filter(requested, environment);
-  std::vector<Interface> candidates = filter.names.empty() ? all : filter_interfaces(all, filter.names);
+  std::string source = "interface";
+  for (const char* name : interface_variables) {
+    if (!filter.empty()) break;
+    source = name;
+    filter = environment(name).value_or("");
+  }
+  std::vector<Interface> candidates = filter.empty() ? all : filter_interfaces(all, filter);
   if (!candidates.empty()) return candidates;
-  fail("{}={}: no active network interface matches; available interfaces: {}", filter.source, filter.names,
+  fail("{}={}: no active network interface matches; available interfaces: {}", source, filter,
        format_interfaces(all));
 }
 
@@ -180,20 +131,16 @@ std::vector<Interface> list_interfaces() {
     fail("cannot list the network interfaces: {}", std::generic_category().message(errno));
   }
   const std::unique_ptr<ifaddrs, decltype(&freeifaddrs)> all(first, &freeifaddrs);
-  std::vector<std::tuple<unsigned, bool, bool, Interface>> found;
+  std::multimap<std::tuple<unsigned, bool, bool>, Interface> found;
   for (const ifaddrs* iface = first; iface != nullptr; iface = iface->ifa_next) {
     if (iface->ifa_addr == nullptr || (iface->ifa_flags & IFF_UP) == 0) continue;
     if (iface->ifa_addr->sa_family != AF_INET && iface->ifa_addr->sa_family != AF_INET6) continue;
-    const std::string address = format_address(iface->ifa_addr, address_size(iface->ifa_addr));
-    const Interface item{iface->ifa_name, address, (iface->ifa_flags & IFF_LOOPBACK) != 0};
-    found.emplace_back(if_nametoindex(iface->ifa_name), is_link_local(address), !is_ipv4(address), item);
+    const std::string address = format_address(iface->ifa_addr);
+    found.emplace(std::tuple(if_nametoindex(iface->ifa_name), is_link_local(address), !is_ipv4(address)),
+                  Interface{iface->ifa_name, address, (iface->ifa_flags & IFF_LOOPBACK) != 0});
   }
-  std::stable_sort(found.begin(), found.end(), [](const auto& a, const auto& b) {
-    return std::tie(std::get<0>(a), std::get<1>(a), std::get<2>(a)) <
-           std::tie(std::get<0>(b), std::get<1>(b), std::get<2>(b));
-  });
   std::vector<Interface> sorted;
-  for (auto& entry : found) sorted.push_back(std::move(std::get<3>(entry)));
+  for (const auto& [order, iface] : found) sorted.push_back(iface);
   return sorted;
 }
 
@@ -210,8 +157,8 @@ std::vector<Interface> filter_interfaces(const std::vector<Interface>& all, cons
     const auto is_named = [&](const Interface& iface) {
       return !name.empty() && (exact ? iface.name == name : iface.name.starts_with(name));
     };
-    std::copy_if(others.begin(), others.end(), std::back_inserter(named), is_named);
-    others.erase(std::remove_if(others.begin(), others.end(), is_named), others.end());
+    std::ranges::copy_if(others, std::back_inserter(named), is_named);
+    std::erase_if(others, is_named);
   }
   return exclude ? others : named;
 }
@@ -220,15 +167,16 @@ Interface choose_interface(const std::string& filter, const std::string& master,
                            const Environment& environment) {
   const std::vector<Interface> all = list_interfaces();
   const std::vector<Interface> candidates = allowed_interfaces(filter, environment, all);
-  const Interface* const loopback = find_first(all, true);
-  if (is_loopback_host(master) && loopback != nullptr) return *loopback;
-  if (master.empty())
-    return candidates.size() == all.size() && loopback != nullptr ? *loopback
-                                                                  : first_of_same_family(candidates, {});
-  const std::vector<Target> targets = resolve(master);
-  if (all_loopback(targets)) return external_interface(candidates);
-  if (const Interface* found = find_route(candidates, targets)) return *found;
-  if (candidates.size() < all.size()) return first_of_same_family(candidates, targets);
+  const bool filtered = candidates.size() < all.size();
+  const bool single_host = is_loopback_host(master) || (master.empty() && !filtered);
+  const auto loopback = std::ranges::find(all, true, &Interface::loopback);
+  if (single_host && loopback != all.end()) return *loopback;
+  if (master.empty()) return first_of_family(candidates, /*ipv4=*/true);
+  const std::vector<std::string> addresses = resolve(master);
+  // Debian maps this machine's own host name to 127.0.1.1.
+  if (std::ranges::all_of(addresses, is_loopback)) return external_interface(candidates);
+  if (const Interface* found = find_route(candidates, addresses)) return *found;
+  if (filtered) return first_of_family(candidates, std::ranges::any_of(addresses, is_ipv4));
   fail("no route to the master {}; available interfaces: {}", master, format_interfaces(all));
 }
 
@@ -243,11 +191,9 @@ bool is_loopback_host(const std::string& host) {
 
 std::vector<std::string> master_addresses(const std::string& master, const Interface& chosen) {
   std::vector<std::string> addresses;
-  for (const Target& target : resolve(master)) {
-    const std::string address = format_address(target);
+  for (const std::string& address : resolve(master)) {
     const std::string& candidate = is_loopback_host(address) ? chosen.address : address;
-    if (std::find(addresses.begin(), addresses.end(), candidate) == addresses.end())
-      addresses.push_back(candidate);
+    if (std::ranges::find(addresses, candidate) == addresses.end()) addresses.push_back(candidate);
   }
   return addresses;
 }

@@ -7,10 +7,12 @@
 #include "base/system.h"
 
 namespace tacit {
+
 Mailboxes::Mailboxes(int nodes, const Ops& ops, bool blocking)
     : ops_(ops), blocking_(blocking), mailboxes_(static_cast<std::size_t>(nodes)), arena_(ops, nodes) {}
 
-bool Mailboxes::has_occurred(const Slot& slot, Event event, long step) {
+bool Mailboxes::has_occurred(int rank, Channel channel, long step, Event event) {
+  const Slot& slot = this->slot(rank, channel, step);
   switch (event) {
     case Event::posted: return slot.step.load(std::memory_order_acquire) == step;
     case Event::reduced: return slot.reduced.load(std::memory_order_acquire) == step;
@@ -39,12 +41,10 @@ void Mailboxes::release(int rank, Slot& slot) {
   box.changed.notify_all();
 }
 
-bool Mailboxes::wait(const WaitTarget& target, double seconds) {
-  const auto done = [&] {
-    return has_occurred(slot(target.rank, target.channel, target.step), target.event, target.step);
-  };
+bool Mailboxes::wait(int rank, Channel channel, long step, Event event, double seconds) {
+  const auto done = [&] { return has_occurred(rank, channel, step, event); };
   if (done()) return true;
-  Mailbox& box = mailboxes_[static_cast<std::size_t>(target.rank)];
+  Mailbox& box = mailboxes_[static_cast<std::size_t>(rank)];
   std::unique_lock lock(box.mutex);
   box.changed.wait_for(lock, to_duration(seconds), [&] { return failed_.load() || done(); });
   lock.unlock();
@@ -92,12 +92,10 @@ void Mailboxes::throw_if_failed() {
 }
 
 int MailboxEngine::open_round(Channel channel, long step) {
-  int id = 0;
-  while (id < static_cast<int>(rounds_.size()) && rounds_[static_cast<std::size_t>(id)].used) ++id;
-  if (id == static_cast<int>(rounds_.size())) {
-    fail("node {}: too many open rounds ({}) at step {}", rank_, id, step);
-  }
-  Round& round = rounds_[static_cast<std::size_t>(id)];
+  const auto unused = std::ranges::find(rounds_, false, &Round::used);
+  const auto id = static_cast<int>(unused - rounds_.begin());
+  if (unused == rounds_.end()) fail("node {}: too many open rounds ({}) at step {}", rank_, id, step);
+  Round& round = *unused;
   round.used = true;
   round.channel = channel;
   round.step = step;

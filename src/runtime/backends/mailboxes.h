@@ -8,10 +8,10 @@
 #include <condition_variable>
 #include <exception>
 #include <mutex>
-#include <string>
 #include <vector>
 
 #include "backends/arena.h"
+#include "backends/churn.h"
 #include "backends/engine.h"
 
 namespace tacit {
@@ -38,14 +38,6 @@ struct Slot {
 };
 
 enum class Event : unsigned char { posted, reduced, released };
-
-// An event of the slot that `rank` posts for `step`.
-struct WaitTarget {
-  int rank;
-  Channel channel;
-  long step;
-  Event event;
-};
 
 class Mailboxes {
   struct Mailbox {
@@ -74,14 +66,14 @@ class Mailboxes {
     next = 1 - next;
     return box.slots[static_cast<std::size_t>(channel)][next];
   }
-  [[nodiscard]] static bool has_occurred(const Slot& slot, Event event, long step);
+  [[nodiscard]] bool has_occurred(int rank, Channel channel, long step, Event event);
 
   // Publishes an event of a slot of `rank` and wakes its waiters.
   void publish(int rank, std::atomic<long>& mark, long step);
   void release(int rank, Slot& slot);
 
-  // Blocks until the event occurs. Returns false on timeout and throws if another node has failed.
-  bool wait(const WaitTarget& target, double seconds);
+  // Blocks until `event` occurs on a slot of `rank`. Returns false on timeout. Throws if a node has failed.
+  bool wait(int rank, Channel channel, long step, Event event, double seconds);
 
   // Averages one of `parts` slices of the members' posted buffers and writes the result into each buffer.
   void average(const AllReduceOp& reduction, int part, int parts, Averager& average);
@@ -90,10 +82,10 @@ class Mailboxes {
 
   // Wakes all nodes. Any wait that would block then throws the first error passed here.
   void fail(const std::exception_ptr& error);
-
- private:
+  [[nodiscard]] bool failed() const { return failed_.load(); }
   void throw_if_failed();
 
+ private:
   const Ops& ops_;
   const bool blocking_;
   std::vector<Mailbox> mailboxes_;
@@ -106,7 +98,8 @@ class Mailboxes {
 // The engine of a node whose peers run in the same process. Subclasses provide waiting and a clock.
 class MailboxEngine : public Engine {
  public:
-  MailboxEngine(Mailboxes& mailboxes, int rank) : mailboxes_(mailboxes), rank_(rank) {}
+  MailboxEngine(Mailboxes& mailboxes, ChurnSimulator& churn, int rank)
+      : mailboxes_(mailboxes), churn_(churn), rank_(rank) {}
 
   int rank() const final { return rank_; }
   int size() const final { return mailboxes_.nodes(); }
@@ -115,6 +108,7 @@ class MailboxEngine : public Engine {
 
   Request exchange(const Exchange& exchange) final;
   Request all_reduce(const AllReduceOp& reduction) final;
+  bool is_elastic() const final { return churn_.may_change(); }
   const Traffic& traffic() const final { return traffic_; }
 
  protected:
@@ -133,18 +127,19 @@ class MailboxEngine : public Engine {
   };
 
   // Called at each wait. May throw MembershipChanged.
-  virtual void check_interrupted() {}
+  virtual void check_interrupted() = 0;
   // Blocks until `event` occurs on the slot of `peer`. Throws Error on deadlock or timeout.
   virtual void await(int peer, const Round& round, Event event) = 0;
   // Called before a slot is posted, to account for the network cost.
-  virtual void on_exchange(const Exchange& /*exchange*/, Slot& /*posting*/) {}
-  virtual void on_all_reduce(const AllReduceOp& /*mean*/, Slot& /*posting*/) {}
+  virtual void on_exchange(const Exchange& /*exchange*/, Slot& /*slot*/) {}
+  virtual void on_all_reduce(const AllReduceOp& /*reduction*/, Slot& /*slot*/) {}
   // Called once all messages of the round have arrived.
   virtual void on_received(const Round& /*round*/) {}
   // Completes an all-reduce, updating its buffer and scalars in place.
   virtual void reduce(Round& round) = 0;
 
   Mailboxes& mailboxes_;
+  ChurnSimulator& churn_;
   int rank_;
   Traffic traffic_;
 

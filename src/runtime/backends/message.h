@@ -90,6 +90,11 @@ struct AllReduceOp {
   double weight = 1;
   DType dtype = DType::float32;
 
+  // Returns true if the all-reduce is not part of training, so it counts as neither traffic nor simulated
+  // time.
+  [[nodiscard]] bool is_diagnostic() const {
+    return channel == Channel::measure || channel == Channel::result;
+  }
   [[nodiscard]] std::size_t size() const {
     return buffer.size * element_size(dtype) + scalars.size() * sizeof(double);
   }

@@ -1,4 +1,4 @@
-// How far each rank's training script has advanced, readable without that rank's cooperation.
+// How far each rank's training script has advanced, readable even while that rank is blocked.
 #pragma once
 
 #include <cstdint>

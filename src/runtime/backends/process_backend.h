@@ -15,7 +15,17 @@ namespace tacit {
 // successful close_engine() or by abandon_engine(). All three are called on one thread.
 class ProcessBackend : public Backend {
  public:
-  void run(const NodeFactory& factory) final;
+  void run(const NodeFactory& factory) final {
+    std::unique_ptr<NodeProgram> program;
+    try {
+      program = factory(open_engine());
+      while (program->advance()) {
+      }
+      close_engine();
+    } catch (...) {
+      abandon_engine(std::move(program));
+    }
+  }
 
   // Collective: returns this rank's engine for the current generation.
   virtual Engine& open_engine() = 0;
@@ -24,7 +34,16 @@ class ProcessBackend : public Backend {
   // Destroys the engine and `program`, which may be null, after an exception. Must be called in the catch
   // handler. Throws MembershipChanged once the backend has adopted the new membership. Reports any other
   // exception to the other ranks and rethrows it.
-  [[noreturn]] void abandon_engine(std::unique_ptr<NodeProgram> program);
+  [[noreturn]] void abandon_engine(std::unique_ptr<NodeProgram> program) {
+    try {
+      throw;
+    } catch (const MembershipChanged&) {
+      throw MembershipChanged(change_membership(std::move(program)));
+    } catch (const std::exception& error) {
+      fail_engine(std::move(program), error);
+      throw;
+    }
+  }
 
   // Sets a function that is called about every 100 ms on a thread that blocks in this backend. It may be
   // empty. Backends that cannot interrupt a wait ignore it.
@@ -38,7 +57,7 @@ class ProcessBackend : public Backend {
  private:
   // Fails the job. Pending transfers may use `program` and the engine, so they are freed only when safe.
   virtual void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) = 0;
-  // Cancels all transfers, calls NodeProgram::leave and adopts the new membership. Returns why it changed.
+  // Cancels all transfers, calls save_for_resync() and adopts the new membership. Returns why it changed.
   virtual std::string change_membership(std::unique_ptr<NodeProgram> /*program*/) { return ""; }
 
   std::function<void()> poll_callback_;

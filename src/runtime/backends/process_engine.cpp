@@ -10,17 +10,13 @@ namespace {
 
 using Clock = std::chrono::steady_clock;
 
-Channel channel_of(int id) {
-  return static_cast<Channel>(id / 2);
-}
-
 // The transport of a single-node backend.
 class NullTransport final : public Transport {
  public:
   std::size_t chunk_size() const override { return std::size_t{1} << 20; }
-  void attach(TransportObserver* /*listener*/) override {}
-  void send(const SendOp& /*sending*/) override {}
-  void receive(const ReceiveOp& /*receiving*/) override {}
+  void attach(TransportObserver* /*observer*/) override {}
+  void send(const SendOp& /*op*/) override {}
+  void receive(const ReceiveOp& /*op*/) override {}
   bool wait(const std::atomic<int>& pending, double /*seconds*/) override { return pending == 0; }
   void publish(const Status& /*status*/) override {}
   std::string describe_others() const override { return ""; }
@@ -54,7 +50,7 @@ std::unique_ptr<Backend> make_single_node_backend() {
 
 ProcessEngine::ProcessEngine(Transport& transport, const RankContext& context)
     : transport_(transport), context_(context), arena_(host_ops(), 1), pool_(host_ops()) {
-  for (auto& round : rounds_) round = std::make_unique<Round>(transport, pool_, context.rank);
+  for (auto& round : rounds_) round = std::make_unique<Round>(transport, pool_);
   transport_.attach(this);
 }
 
@@ -69,50 +65,38 @@ Request ProcessEngine::exchange(const Exchange& exchange) {
   return {this, id};
 }
 
-Request ProcessEngine::all_reduce(const AllReduceOp& mean) {
-  traffic_.count(mean);
-  const int id = ids_.next(mean.channel);
-  open(id, mean);
+Request ProcessEngine::all_reduce(const AllReduceOp& op) {
+  traffic_.count(op);
+  const int id = ids_.next(op.channel);
+  open(id, op);
   return {this, id};
 }
 
 void ProcessEngine::open(int id, const Exchange& exchange) {
   Round& current = round(id);
-  current.is_all_reduce = false;
+  current.active = &current.exchange;
   current.step = exchange.step;
   current.exchange.open(exchange);
 }
 
-void ProcessEngine::open(int id, const AllReduceOp& mean) {
+void ProcessEngine::open(int id, const AllReduceOp& op) {
   Round& current = round(id);
-  current.is_all_reduce = true;
-  current.step = mean.step;
-  current.all_reduce.open(mean, now());
+  current.active = &current.all_reduce;
+  current.step = op.step;
+  current.all_reduce.open(op, rank(), now());
 }
 
 std::span<const Message> ProcessEngine::wait(int id) {
   Round& current = round(id);
-  if (current.is_all_reduce) {
-    await(id, current.all_reduce.pending_receives());
-    current.last_arrival_s = current.all_reduce.close();
-    return {};
-  }
-  await(id, current.exchange.pending_receives());
-  return current.exchange.messages();
-}
-
-bool ProcessEngine::is_complete(int id) const {
-  const Round& current = round(id);
-  return (current.is_all_reduce ? current.all_reduce.pending_receives()
-                                : current.exchange.pending_receives()) == 0;
-}
-
-void ProcessEngine::release(int id) {
-  round(id).exchange.release();
+  await(id, current.active->pending_receives());
+  if (current.active == &current.exchange) return current.exchange.messages();
+  current.last_arrival_s = current.all_reduce.close();
+  return {};
 }
 
 void ProcessEngine::wait_sent(int id) {
-  if (!round(id).is_all_reduce) await(id, round(id).exchange.pending_sends());
+  const Round& current = round(id);
+  if (current.active == &current.exchange) await(id, current.exchange.pending_sends());
 }
 
 void ProcessEngine::await(int id, const std::atomic<int>& pending) {
@@ -135,19 +119,12 @@ void ProcessEngine::await(int id, const std::atomic<int>& pending) {
 }
 
 Status ProcessEngine::waiting_status(int id, double since) const {
-  const Round& current = round(id);
-  const ReceiveProgress received =
-      current.is_all_reduce ? current.all_reduce.receive_progress() : current.exchange.receive_progress();
-  Status status = status_;
+  Status status = round(id).active->receive_progress();
   status.since = since;
   status.now = now();
   status.activity = ProcessActivity::waiting;
-  status.channel = channel_of(id);
-  status.step = current.step;
-  status.phase = received.phase;
-  status.peer = received.missing;
-  status.bytes = received.bytes;
-  status.expected = received.expected;
+  status.channel = static_cast<Channel>(id / 2);
+  status.step = round(id).step;
   status.bytes_transferred = static_cast<double>(bytes_transferred_);
   return status;
 }
@@ -176,10 +153,6 @@ void ProcessEngine::begin_compute() {
   transport_.publish(status_);
 }
 
-void ProcessEngine::end_compute(long step) {
-  status_.step = step;
-}
-
 ProcessEngine::Round& ProcessEngine::find_round(const Tag& tag) const {
   const int first = 2 * static_cast<int>(tag.channel);
   Round& even = round(first);
@@ -190,21 +163,12 @@ void ProcessEngine::on_received(int peer, const Tag& tag, const ByteRange& bytes
   Round& current = find_round(tag);
   assert(current.step == tag.step);
   bytes_transferred_ += bytes.last - bytes.first;
-  if (current.is_all_reduce) {
-    current.all_reduce.on_received(peer, tag, bytes.first, bytes.last);
-  } else {
-    current.exchange.on_received(peer, bytes);
-  }
+  current.active->on_received(peer, tag, bytes);
 }
 
 void ProcessEngine::on_sent(int peer, const Tag& tag, std::size_t first, std::size_t last) {
-  Round& current = find_round(tag);
   bytes_transferred_ += last - first;
-  if (current.is_all_reduce) {
-    current.all_reduce.on_sent(peer, tag, first, last);
-  } else {
-    current.exchange.on_sent(first, last);
-  }
+  find_round(tag).active->on_sent(peer, tag, first, last);
 }
 
 }  // namespace tacit

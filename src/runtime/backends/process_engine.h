@@ -36,38 +36,37 @@ class ProcessEngine : public Engine, private TransportObserver {
   std::span<std::byte> workspace(std::size_t bytes) final { return arena_.allocate(bytes); }
 
   Request exchange(const Exchange& exchange) override;
-  Request all_reduce(const AllReduceOp& mean) override;
+  Request all_reduce(const AllReduceOp& op) override;
 
   bool sends_copies() const override { return true; }
   bool has_async_progress() const final { return transport_.has_async_progress(); }
   bool is_elastic() const final { return context_.elastic; }
   void begin_compute() final;
-  void end_compute(long step) final;
+  void end_compute(long step) final { status_.step = step; }
   double now() const final;
   const Traffic& traffic() const final { return traffic_; }
 
  protected:
-  // A channel has at most two open rounds.
   struct Round {
-    Round(Transport& transport, ReceiveBufferPool& pool, int rank)
-        : exchange(transport, pool), all_reduce(transport, pool, host_ops(), rank) {}
+    Round(Transport& transport, ReceiveBufferPool& pool)
+        : exchange(transport, pool), all_reduce(transport, pool) {}
 
     std::atomic<long> step{-1};
-    bool is_all_reduce = false;
     double last_arrival_s = 0;
     TransportExchange exchange;
     TransportAllReduce all_reduce;
+    TransportRound* active = &exchange;  // whichever of the two was opened last
   };
 
   std::span<const Message> wait(int id) override;
   double last_arrival_s(int id) const override { return round(id).last_arrival_s; }
-  bool is_complete(int id) const override;
-  void release(int id) override;
+  bool is_complete(int id) const override { return round(id).active->pending_receives() == 0; }
+  void release(int id) override { round(id).exchange.release(); }
   void wait_sent(int id) override;
 
   // Open round `id` on the transport.
   void open(int id, const Exchange& exchange);
-  void open(int id, const AllReduceOp& mean);
+  void open(int id, const AllReduceOp& op);
   [[nodiscard]] Round& round(int id) const { return *rounds_[static_cast<std::size_t>(id)]; }
   // Blocks until `pending`, a counter of round `id`, is zero. Throws Error on timeout.
   void await(int id, const std::atomic<int>& pending);

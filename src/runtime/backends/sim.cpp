@@ -5,7 +5,6 @@
 #include <ctime>
 #include <exception>
 #include <mutex>
-#include <numeric>
 #include <thread>
 
 #include "backends/mailboxes.h"
@@ -40,137 +39,116 @@ class Barrier {
   std::atomic<long> round_{0};
 };
 
-// Scratch memory of one worker thread. Its nodes run in turn and share one block per purpose.
-class Scratch {
- public:
-  explicit Scratch(const Ops& ops) : ops_(ops) {}
-
-  std::span<std::byte> block(std::size_t index, std::size_t bytes) {
-    if (index >= blocks_.size()) blocks_.resize(index + 1);
-    auto& [memory, size] = blocks_[index];
-    if (size < bytes) {
-      memory = ops_.allocate(bytes);
-      size = bytes;
-    }
-    return {memory.get(), bytes};
-  }
-
- private:
-  const Ops& ops_;
-  std::vector<std::pair<std::shared_ptr<std::byte>, std::size_t>> blocks_;
-};
-
-struct Worker {
-  explicit Worker(const Ops& ops) : buffers(ops), host(host_ops()) {}
-
-  Scratch buffers, host;
+// The state of one worker thread. Its nodes run in turn and share the scratch blocks.
+struct alignas(64) Worker {
+  std::vector<ReceiveBufferPool::Block> scratch, workspace;
   Averager average;
 };
 
-bool is_free(Channel channel) {
-  return channel == Channel::measure || channel == Channel::result;
+// Returns `bytes` bytes of blocks[index], which grows if necessary.
+std::span<std::byte> shared_block(std::vector<ReceiveBufferPool::Block>& blocks, std::size_t index,
+                                  std::size_t bytes, const Ops& ops) {
+  if (index >= blocks.size()) blocks.resize(index + 1);
+  if (blocks[index].capacity < bytes) blocks[index] = {ops.allocate(bytes), bytes};
+  return blocks[index].bytes(0, bytes);
 }
 
-// The all-reduces posted in a phase. After the phase, each worker reduces one slice of each, and complete()
-// finishes them.
-class PendingAllReduces {
+// The mailboxes and clocks of all nodes, and their open all-reduces. After a phase, each worker averages one
+// slice of every all-reduce that all members have posted, and complete_all_reduces() finishes them.
+class SimNetwork : public Mailboxes {
  public:
-  PendingAllReduces(Mailboxes& mailboxes, const NetworkModel& network, std::vector<NodeClock>& clocks)
-      : mailboxes_(mailboxes), network_(network), clocks_(clocks) {}
+  SimNetwork(const NetworkModel& model, int nodes, const Ops& ops)
+      : Mailboxes(nodes, ops, /*blocking=*/false), model_(model), clocks_(static_cast<std::size_t>(nodes)) {}
+
+  NodeClock& clock(int rank) { return clocks_[static_cast<std::size_t>(rank)]; }
 
   // Called by the first member of each group.
-  void add(const AllReduceOp& mean) {
+  void add_all_reduce(const AllReduceOp& op) {
     const std::lock_guard lock(mutex_);
-    posted_.push_back(mean);
+    all_reduces_.push_back(op);
   }
-  [[nodiscard]] bool any() const { return !posted_.empty(); }
-  void reduce(int worker, int workers, Averager& average) {
-    for (const AllReduceOp& mean : posted_) {
-      if (all_posted(mean)) mailboxes_.average(mean, worker, workers, average);
+  [[nodiscard]] bool has_all_reduces() const { return !all_reduces_.empty(); }
+  void average_slices(int worker, int workers, Averager& averager) {
+    for (const AllReduceOp& op : all_reduces_) {
+      if (all_posted(op)) average(op, worker, workers, averager);
     }
   }
-  void complete() {
-    std::erase_if(posted_, [&](const AllReduceOp& mean) {
-      if (!all_posted(mean)) return false;
-      complete(mean);
+  void complete_all_reduces() {
+    std::erase_if(all_reduces_, [&](const AllReduceOp& op) {
+      if (!all_posted(op)) return false;
+      complete(op);
       return true;
     });
   }
 
  private:
-  [[nodiscard]] Slot& slot(const AllReduceOp& mean, int k) const {
-    return mailboxes_.slot(mean.group.member(k), mean.channel, mean.step);
-  }
-  [[nodiscard]] bool all_posted(const AllReduceOp& mean) const {
-    for (int k = 0; k < mean.group.count; ++k) {
-      if (!Mailboxes::has_occurred(slot(mean, k), Event::posted, mean.step)) return false;
+  [[nodiscard]] bool all_posted(const AllReduceOp& op) {
+    for (int k = 0; k < op.group.count; ++k) {
+      if (!has_occurred(op.group.member(k), op.channel, op.step, Event::posted)) return false;
     }
     return true;
   }
-  void complete(const AllReduceOp& mean);
 
-  Mailboxes& mailboxes_;
-  const NetworkModel& network_;
-  std::vector<NodeClock>& clocks_;  // by rank
+  // Returns the scalars through each member's own slot. All members finish at the same simulated time.
+  void complete(const AllReduceOp& op) {
+    sums_.resize(op.scalars.size());
+    const double last_arrival_s = sum_scalars(op, sums_);
+    double end_s = 0;
+    if (!op.is_diagnostic()) {
+      double begin_s = last_arrival_s;
+      for (int k = 0; k < op.group.count; ++k) {
+        const NodeClock& member_clock = clock(op.group.member(k));
+        begin_s = std::max({begin_s, member_clock.sends_until_s, member_clock.receives_until_s});
+      }
+      end_s = begin_s + model_.all_reduce_s(op.group, static_cast<double>(op.size()));
+    }
+    for (int k = 0; k < op.group.count; ++k) {
+      const int member = op.group.member(k);
+      Slot& member_slot = slot(member, op.channel, op.step);
+      member_slot.scalars = sums_;
+      member_slot.posted_s = last_arrival_s;
+      member_slot.arrival_s.front() = end_s;
+      if (!op.is_diagnostic()) clock(member).sends_until_s = clock(member).receives_until_s = end_s;
+      member_slot.reduced.store(op.step, std::memory_order_release);
+    }
+  }
+
+  const NetworkModel& model_;
+  std::vector<NodeClock> clocks_;
   std::mutex mutex_;
-  std::vector<AllReduceOp> posted_;
+  std::vector<AllReduceOp> all_reduces_;
   std::vector<double> sums_;
 };
 
-// Returns the scalars through each member's own slot. All members finish at the same simulated time.
-void PendingAllReduces::complete(const AllReduceOp& mean) {
-  sums_.resize(mean.scalars.size());
-  const double last_arrival_s = mailboxes_.sum_scalars(mean, sums_);
-  double end_s = 0;
-  if (!is_free(mean.channel)) {
-    double begin_s = last_arrival_s;
-    for (int k = 0; k < mean.group.count; ++k) {
-      const NodeClock& clock = clocks_[static_cast<std::size_t>(mean.group.member(k))];
-      begin_s = std::max({begin_s, clock.sends_until_s, clock.receives_until_s});
-    }
-    end_s = begin_s + network_.all_reduce_s(mean.group, static_cast<double>(mean.size()));
-  }
-  for (int k = 0; k < mean.group.count; ++k) {
-    Slot& member_slot = slot(mean, k);
-    member_slot.scalars = sums_;
-    member_slot.posted_s = last_arrival_s;
-    member_slot.arrival_s.front() = end_s;
-    NodeClock& clock = clocks_[static_cast<std::size_t>(mean.group.member(k))];
-    if (!is_free(mean.channel)) clock.sends_until_s = clock.receives_until_s = end_s;
-    member_slot.reduced.store(mean.step, std::memory_order_release);
-  }
-}
-
 class SimEngine final : public MailboxEngine {
  public:
-  SimEngine(Mailboxes& mailboxes, int rank, const SimSettings& settings, ChurnSimulator& churn,
-            PendingAllReduces& all_reduces, Worker& worker, NodeClock& clock)
-      : MailboxEngine(mailboxes, rank),
+  SimEngine(SimNetwork& network, ChurnSimulator& churn, int rank, const SimSettings& settings, Worker& worker)
+      : MailboxEngine(network, churn, rank),
         settings_(settings),
-        churn_(churn),
-        all_reduces_(all_reduces),
+        network_(network),
         worker_(worker),
-        clock_(clock) {}
+        clock_(network.clock(rank)) {}
 
-  std::span<std::byte> scratch(std::size_t bytes) override { return worker_.buffers.block(blocks_++, bytes); }
+  std::span<std::byte> scratch(std::size_t bytes) override {
+    return shared_block(worker_.scratch, scratch_blocks_++, bytes, ops());
+  }
   std::span<std::byte> workspace(std::size_t bytes) override {
-    return worker_.host.block(host_blocks_++, bytes);
+    return shared_block(worker_.workspace, workspace_blocks_++, bytes, host_ops());
   }
   double now() const override { return clock_.now_s; }
-  bool is_elastic() const override { return churn_.may_change(); }
 
   void begin_compute() override {
     ++progress_;
     check_interrupted();
     churn_.begin_step(rank_);
-    if (settings_.compute.measured) thread_began_s_ = thread_cpu_seconds();
+    if (settings_.compute.measured) cpu_begin_s_ = thread_cpu_seconds();
   }
 
   void end_compute(long step) override {
     if (settings_.compute.measured) {
       const double now_s = thread_cpu_seconds();
-      clock_.now_s += now_s - thread_began_s_;
-      thread_began_s_ = now_s;
+      clock_.now_s += now_s - cpu_begin_s_;
+      cpu_begin_s_ = now_s;
     } else {
       clock_.now_s += settings_.compute.seconds(rank_, step);
     }
@@ -184,21 +162,20 @@ class SimEngine final : public MailboxEngine {
     for (std::size_t k = 0; k < slot.to.size(); ++k) {
       const std::size_t index = (static_cast<std::size_t>(successor) + k) % slot.to.size();
       const Link& link = settings_.network.link(rank_, slot.to[index]);
-      const double left_s = clock_.send(link.busy_s(static_cast<double>(exchange.message_for(index).size())));
-      slot.arrival_s[index] = left_s + link.latency_s;
+      const double sent_s = clock_.send(link.busy_s(static_cast<double>(exchange.message_for(index).size())));
+      slot.arrival_s[index] = sent_s + link.latency_s;
     }
   }
 
-  void on_all_reduce(const AllReduceOp& mean, Slot& slot) override {
+  void on_all_reduce(const AllReduceOp& op, Slot& slot) override {
     slot.arrival_s.assign(1, clock_.now_s);
-    if (mean.group.first == rank_) all_reduces_.add(mean);
+    if (op.group.first == rank_) network_.add_all_reduce(op);
   }
 
   void check_interrupted() override { churn_.check_interrupted(rank_, progress_); }
 
   void await(int peer, const Round& round, Event event) override {
-    const Slot& slot = mailboxes_.slot(peer, round.channel, round.step);
-    if (Mailboxes::has_occurred(slot, event, round.step)) return;
+    if (mailboxes_.has_occurred(peer, round.channel, round.step, event)) return;
     // As on a real network, a sender does not wait for failed nodes to read its messages.
     if (event == Event::released && churn_.is_replay()) return;
     if (churn_.changed()) throw MembershipChanged();
@@ -215,8 +192,7 @@ class SimEngine final : public MailboxEngine {
            round.step, name_of(round.channel));
     }
     round.last_arrival_s = round.own_slot->posted_s;
-    std::copy(round.own_slot->scalars.begin(), round.own_slot->scalars.end(),
-              round.reduction.scalars.begin());
+    std::ranges::copy(round.own_slot->scalars, round.reduction.scalars.begin());
   }
 
   void on_received(const Round& round) override {
@@ -237,75 +213,65 @@ class SimEngine final : public MailboxEngine {
   }
 
   const SimSettings& settings_;
-  ChurnSimulator& churn_;
-  PendingAllReduces& all_reduces_;
+  SimNetwork& network_;
   Worker& worker_;
   NodeClock& clock_;
-  std::size_t blocks_ = 0, host_blocks_ = 0;
-  double thread_began_s_ = 0;
+  std::size_t scratch_blocks_ = 0, workspace_blocks_ = 0;  // requested so far
+  double cpu_begin_s_ = 0;
   std::vector<Arrival> arrivals_;
 };
 
-// One simulated generation: the mailboxes, the engines, and the workers that advance them phase by phase.
+// One simulated generation: the network, the engines, and the workers that advance them phase by phase.
 class Simulation {
  public:
-  Simulation(const SimSettings& settings, const Ops& ops, ChurnSimulator& churn)
-      : settings_(settings),
+  Simulation(const SimSettings& settings, int nodes, const Ops& ops, ChurnSimulator& churn)
+      : threads_(std::min(settings.threads, nodes)),
         churn_(churn),
-        mailboxes_(settings.nodes, ops, false),
-        clocks_(static_cast<std::size_t>(settings.nodes)),
-        all_reduces_(mailboxes_, settings_.network, clocks_),
-        barrier_(settings.threads) {
-    for (int worker = 0; worker < settings.threads; ++worker)
-      workers_.push_back(std::make_unique<Worker>(ops));
-    for (int rank = 0; rank < settings.nodes; ++rank) {
-      engines_.push_back(std::make_unique<SimEngine>(mailboxes_, rank, settings_, churn_, all_reduces_,
-                                                     *workers_[worker_of(rank)],
-                                                     clocks_[static_cast<std::size_t>(rank)]));
-    }
+        network_(settings.network, nodes, ops),
+        barrier_(threads_),
+        workers_(static_cast<std::size_t>(threads_)) {
+    for (int rank = 0; rank < nodes; ++rank)
+      engines_.push_back(
+          std::make_unique<SimEngine>(network_, churn, rank, settings, workers_[worker_of(rank)]));
   }
 
   void run(const NodeFactory& make) {
     for (auto& engine : engines_) programs_.push_back(make(*engine));
     std::vector<std::jthread> others;
-    for (int worker = 1; worker < settings_.threads; ++worker) {
+    for (int worker = 1; worker < threads_; ++worker) {
       others.emplace_back([this, worker] { worker_loop(worker); });
     }
     worker_loop(0);
     others.clear();
-    if (failure_) std::rethrow_exception(failure_);
-    if (!churn_.changed()) return;
-    for (std::size_t rank = 0; rank < programs_.size(); ++rank) {
-      if (churn_.survives(static_cast<int>(rank))) programs_[rank]->save_for_resync();
-    }
+    network_.throw_if_failed();
+    churn_.save_survivors(programs_);
   }
 
  private:
   std::size_t worker_of(int rank) const {
-    return static_cast<std::size_t>(static_cast<long>(rank) * settings_.threads / settings_.nodes);
+    return static_cast<std::size_t>(static_cast<long>(rank) * threads_ / network_.nodes());
   }
 
-  // The main loop of every worker. Each runs its own nodes and averages its own slices.
+  // Runs the worker's own nodes and averages its own slices until the generation ends.
   void worker_loop(int worker) {
+    Averager& average = workers_[static_cast<std::size_t>(worker)].average;
     do {
       guarded([&] { run_phase(worker); });
       barrier_.arrive_and_wait([this] {
-        running_ = !failure_ && unfinished_.exchange(false);
+        running_ = !network_.failed() && unfinished_.exchange(false);
         if (churn_.may_change()) churn_.end_phase();
-        averaging_ = running_ && all_reduces_.any();
+        averaging_ = running_ && network_.has_all_reduces();
       });
       if (averaging_) {
-        guarded([&] {
-          all_reduces_.reduce(worker, settings_.threads, workers_[static_cast<std::size_t>(worker)]->average);
-        });
-        barrier_.arrive_and_wait([this] { all_reduces_.complete(); });
+        guarded([&] { network_.average_slices(worker, threads_, average); });
+        barrier_.arrive_and_wait([this] { network_.complete_all_reduces(); });
       }
     } while (running_);
   }
 
   void run_phase(int worker) {
     bool unfinished = false;
-    for (int rank = 0; rank < settings_.nodes; ++rank) {
+    for (int rank = 0; rank < network_.nodes(); ++rank) {
       if (worker_of(rank) != static_cast<std::size_t>(worker)) continue;
       unfinished = churn_.advance(rank, *programs_[static_cast<std::size_t>(rank)]) || unfinished;
     }
@@ -317,24 +283,19 @@ class Simulation {
     try {
       body();
     } catch (...) {
-      const std::lock_guard lock(failure_mutex_);
-      if (!failure_) failure_ = std::current_exception();
+      network_.fail(std::current_exception());
     }
   }
 
-  const SimSettings settings_;
+  const int threads_;
   ChurnSimulator& churn_;
-  Mailboxes mailboxes_;
-  std::vector<NodeClock> clocks_;
-  PendingAllReduces all_reduces_;
+  SimNetwork network_;
   Barrier barrier_;
-  std::vector<std::unique_ptr<Worker>> workers_;
+  std::vector<Worker> workers_;
   std::vector<std::unique_ptr<SimEngine>> engines_;
   std::vector<std::unique_ptr<NodeProgram>> programs_;
   std::atomic<bool> unfinished_{false};      // at least one program has not finished
   bool running_ = true, averaging_ = false;  // written only inside the barrier
-  std::mutex failure_mutex_;
-  std::exception_ptr failure_;
 };
 
 class SimBackend final : public LocalBackend {
@@ -346,10 +307,7 @@ class SimBackend final : public LocalBackend {
 
  private:
   void run_generation(const NodeFactory& make, ChurnSimulator& churn) override {
-    SimSettings current = settings_;
-    current.nodes = nodes();
-    current.threads = std::min(current.threads, current.nodes);
-    Simulation(current, ops_, churn).run(make);
+    Simulation(settings_, nodes(), ops_, churn).run(make);
   }
 
   const SimSettings settings_;
@@ -403,23 +361,20 @@ SimSettings parse_sim_settings(Args& args) {
   const std::vector<std::string> algorithms = {"direct", "ring", "halving", "tree"};
   const std::string algorithm =
       args.choice("all_reduce", algorithms, "All-reduce algorithm of the cost model");
-  sim.network.all_reduce = static_cast<AllReduceAlgorithm>(
-      std::find(algorithms.begin(), algorithms.end(), algorithm) - algorithms.begin());
+  sim.network.all_reduce =
+      static_cast<AllReduceAlgorithm>(std::ranges::find(algorithms, algorithm) - algorithms.begin());
   sim.network.nodes_per_host =
       static_cast<int>(args.integer("nodes_per_host", 1, "Number of nodes per host", at_least(1)));
   sim.network.intra_host = parse_link("host_", 5, 100, "within a host");
   sim.compute.key = Key(static_cast<std::uint64_t>(
       args.integer("seed", 0, "Random seed for stragglers and failures", at_least(0))));
-  std::vector<GenerationRecord> record;
-  if (const std::string file =
-          args.text("replay", "", "Path to a run.jsonl whose membership changes are replayed");
-      !file.empty() && !args.is_introspecting()) {
-    RecordedRun run = read_recorded_run(file);
-    sim.nodes = run.nodes;
-    record = std::move(run.generations);
-  }
+  const std::string replay_file =
+      args.text("replay", "", "Path to a run.jsonl whose membership changes are replayed");
+  RecordedRun recorded{sim.nodes, {}};
+  if (!replay_file.empty()) recorded = read_recorded_run(replay_file);
+  sim.nodes = recorded.nodes;
   sim.churn = parse_churn_config(args, sim.nodes);
-  sim.churn.replay = std::move(record);
+  sim.churn.replay = std::move(recorded.generations);
   sim.churn.key = sim.compute.key;
   sim.threads = std::min(sim.threads, sim.nodes);
   return sim;

@@ -2,7 +2,6 @@
 #pragma once
 
 #include <memory>
-#include <vector>
 
 #include "backends/backend.h"
 #include "backends/churn.h"

@@ -5,7 +5,6 @@
 #include <algorithm>
 #include <array>
 #include <atomic>
-#include <charconv>
 #include <chrono>
 
 namespace tacit {
@@ -41,11 +40,6 @@ std::string describe_activity(const Status& status, double duration_s) {
   return "";
 }
 
-Row make_row(std::size_t rank, const Member& member) {
-  return {fmt::format("{}", rank), member.host, fmt::format("{}", member.pid), member.address,
-          member.interface};
-}
-
 // A signal handler can reach the status only through global variables.
 struct {
   std::atomic<int> rank{-1}, peer{-1}, phase{0};
@@ -54,32 +48,6 @@ struct {
   std::atomic<long> step{-1};
   std::atomic<Clock::rep> since{0};
 } last_status;
-
-// Appends strings and integers to a fixed buffer, truncating when it is full.
-class FixedWriter {
- public:
-  explicit FixedWriter(std::span<char> out) : out_(out) {}
-
-  template <class... Parts>
-  void operator()(const Parts&... parts) {
-    (add(parts), ...);
-  }
-  [[nodiscard]] std::size_t used() const { return used_; }
-
- private:
-  void add(std::string_view text) {
-    const std::size_t size = std::min(text.size(), out_.size() - used_);
-    std::copy_n(text.begin(), size, out_.begin() + static_cast<std::ptrdiff_t>(used_));
-    used_ += size;
-  }
-  void add(long number) {
-    char digits[24];
-    add(std::string_view(digits, std::to_chars(digits, digits + sizeof digits, number).ptr));
-  }
-
-  std::span<char> out_;
-  std::size_t used_ = 0;
-};
 
 }  // namespace
 
@@ -104,9 +72,12 @@ std::string describe(int rank, const Member& member, const Status& status, doubl
 std::string format_members(const std::vector<Member>& members) {
   const Row header = {"rank", "host", "pid", "address", "interface"};
   std::vector<Row> rows;
-  for (std::size_t rank = 0; rank < members.size(); ++rank) rows.push_back(make_row(rank, members[rank]));
   std::array<std::size_t, header.size()> widths{};
-  for (const Row& row : rows) {
+  for (std::size_t rank = 0; rank < members.size(); ++rank) {
+    const Member& member = members[rank];
+    const Row row = {std::to_string(rank), member.host, std::to_string(member.pid), member.address,
+                     member.interface};
+    rows.push_back(row);
     for (std::size_t i = 0; i < row.size(); ++i) widths[i] = std::max(widths[i], row[i].size());
   }
   rows.insert(rows.begin(), header);
@@ -136,18 +107,19 @@ void store_last_status(int rank, const Status& status) {
 }
 
 std::size_t format_last_status(std::span<char> out) {
-  constexpr long tenths = 10;
-  FixedWriter write(out);
   if (last_status.rank < 0) return 0;
-  const auto passed = Clock::now().time_since_epoch() - Clock::duration(last_status.since);
-  const long duration = std::chrono::duration_cast<std::chrono::milliseconds>(passed).count() / 100;
-  write("rank ", long{last_status.rank}, " was ", name_of(last_status.activity), " for ", duration / tenths,
-        ".", duration % tenths, " s");
+  const auto elapsed = Clock::now().time_since_epoch() - Clock::duration(last_status.since);
+  const long tenths = elapsed / std::chrono::milliseconds(100);
+  // The line fits in the buffer's inline storage, and fmt formats integers and strings without allocating.
+  fmt::memory_buffer line;
+  const fmt::appender end(line);
+  fmt::format_to(end, "rank {} was {} for {}.{} s", last_status.rank.load(), name_of(last_status.activity),
+                 tenths / 10, tenths % 10);
   const bool waits = last_status.activity == ProcessActivity::waiting;
-  if (waits && last_status.peer >= 0) write(" for rank ", long{last_status.peer});
-  if (waits || last_status.step >= 0) write(" at step ", long{last_status.step});
-  if (waits) write(" (", name_of(last_status.channel), ", phase ", long{last_status.phase}, ")");
-  return write.used();
+  if (waits && last_status.peer >= 0) fmt::format_to(end, " for rank {}", last_status.peer.load());
+  if (waits || last_status.step >= 0) fmt::format_to(end, " at step {}", last_status.step.load());
+  if (waits) fmt::format_to(end, " ({}, phase {})", name_of(last_status.channel), last_status.phase.load());
+  return std::string_view(line.data(), line.size()).copy(out.data(), out.size());
 }
 
 }  // namespace tacit

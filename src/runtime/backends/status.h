@@ -1,4 +1,4 @@
-// Process status, published so that waiting ranks can report it without a request.
+// The status that each process publishes, so that a timeout can report what the other ranks were doing.
 #pragma once
 
 #include <cstddef>
@@ -28,7 +28,7 @@ struct Status {
   long step = -1;
   double bytes = 0, expected = 0;  // received and expected size of the awaited data
   double bytes_transferred = 0;    // total bytes sent and received
-  Position position = {};          // of a training script; set by the TCP backend only
+  Position position = {};          // how far the training script has advanced; set only by the TCP backend
 };
 
 // The location of a process of the job.

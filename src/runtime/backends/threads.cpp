@@ -1,5 +1,4 @@
 // The threads backend: one thread per node, with shared memory and real time.
-#include <chrono>
 #include <exception>
 #include <optional>
 #include <system_error>
@@ -8,32 +7,25 @@
 #include "backends/churn.h"
 #include "backends/mailboxes.h"
 #include "base/error.h"
+#include "base/system.h"
 
 namespace tacit::backend {
 namespace {
 
-using Clock = std::chrono::steady_clock;
-
-double seconds_since(Clock::time_point begin) {
-  return std::chrono::duration<double>(Clock::now() - begin).count();
-}
-
 class ThreadEngine final : public MailboxEngine {
  public:
-  ThreadEngine(Mailboxes& mailboxes, int rank, ChurnSimulator& churn, double timeout_s,
-               Clock::time_point begin)
-      : MailboxEngine(mailboxes, rank), churn_(churn), timeout_s_(timeout_s), begin_(begin) {}
+  ThreadEngine(Mailboxes& mailboxes, ChurnSimulator& churn, int rank, double timeout_s, double begin_s)
+      : MailboxEngine(mailboxes, churn, rank), timeout_s_(timeout_s), begin_s_(begin_s) {}
 
   std::span<std::byte> scratch(std::size_t bytes) override { return memory(bytes); }
   std::span<std::byte> workspace(std::size_t bytes) override { return memory(bytes); }
-  bool is_elastic() const override { return churn_.may_change(); }
   void begin_compute() override {
     ++progress_;
     churn_.begin_step(rank_);
     check_interrupted();
   }
   void end_compute(long /*step*/) override {}
-  double now() const override { return seconds_since(begin_); }
+  double now() const override { return monotonic_seconds() - begin_s_; }
 
  private:
   void check_interrupted() override {
@@ -41,15 +33,15 @@ class ThreadEngine final : public MailboxEngine {
   }
 
   void await(int peer, const Round& round, Event event) override {
-    const auto begin = Clock::now();
-    if (!mailboxes_.wait({peer, round.channel, round.step, event}, timeout_s_)) {
+    const double before_s = now();
+    if (!mailboxes_.wait(peer, round.channel, round.step, event, timeout_s_)) {
       fail(
           "node {}: timed out after {:.0f} s at step {} waiting for node {} ({}, {}); the peer is stuck or "
           "very slow (see `timeout_s`)",
           rank_, timeout_s_, round.step, peer, name_of(round.channel),
           event == Event::released ? "to finish reading" : "to send");
     }
-    traffic_.waited_s += seconds_since(begin);
+    traffic_.waited_s += now() - before_s;
   }
 
   // Reduce-scatter and all-gather in one pass: each member averages its slice and writes it into every
@@ -63,16 +55,9 @@ class ThreadEngine final : public MailboxEngine {
     round.last_arrival_s = mailboxes_.sum_scalars(round.reduction, round.reduction.scalars);
   }
 
-  ChurnSimulator& churn_;
   double timeout_s_;
-  Clock::time_point begin_;
+  double begin_s_;
   Averager average_;
-};
-
-// The engine and program of one node.
-struct NodeState {
-  std::optional<ThreadEngine> engine;
-  std::unique_ptr<NodeProgram> program;
 };
 
 class ThreadsBackend final : public LocalBackend {
@@ -83,27 +68,28 @@ class ThreadsBackend final : public LocalBackend {
  private:
   void run_generation(const NodeFactory& make, ChurnSimulator& churn) override {
     Mailboxes mailboxes(nodes(), host_ops(), true);
-    const auto begin = Clock::now();
-    std::exception_ptr first;
+    const double begin_s = monotonic_seconds();
+    std::exception_ptr failure;
     std::mutex mutex;
     // Keeps the first failure. mailboxes.fail() wakes the nodes that are waiting for the failed one.
     const auto on_failure = [&](int rank, const char* message) {
       {
         const std::lock_guard lock(mutex);
-        if (!first) first = std::current_exception();
+        if (!failure) failure = std::current_exception();
       }
       mailboxes.fail(std::make_exception_ptr(Error(fmt::format("node {} failed: {}", rank, message))));
     };
     // Destroyed only after all threads have ended, since peers may still read a failed node's buffers.
-    std::vector<NodeState> states(static_cast<std::size_t>(nodes()));
+    std::vector<std::optional<ThreadEngine>> engines(static_cast<std::size_t>(nodes()));
+    std::vector<std::unique_ptr<NodeProgram>> programs(engines.size());
     std::vector<std::jthread> threads;
     for (int rank = 0; rank < nodes(); ++rank) {
       try {
         threads.emplace_back([&, rank] {
           try {
-            NodeState& state = states[static_cast<std::size_t>(rank)];
-            state.program = make(state.engine.emplace(mailboxes, rank, churn, timeout_s_, begin));
-            while (state.program->advance()) {
+            const auto index = static_cast<std::size_t>(rank);
+            programs[index] = make(engines[index].emplace(mailboxes, churn, rank, timeout_s_, begin_s));
+            while (programs[index]->advance()) {
             }
           } catch (const MembershipChanged&) {  // the other nodes throw it at their next blocking wait
             mailboxes.fail(std::current_exception());
@@ -117,11 +103,9 @@ class ThreadsBackend final : public LocalBackend {
       }
     }
     threads.clear();
-    if (first) std::rethrow_exception(first);
+    if (failure) std::rethrow_exception(failure);
     churn.end_phase();
-    for (int rank = 0; churn.changed() && rank < nodes(); ++rank) {
-      if (churn.survives(rank)) states[static_cast<std::size_t>(rank)].program->save_for_resync();
-    }
+    churn.save_survivors(programs);
   }
 
   const double timeout_s_;

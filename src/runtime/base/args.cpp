@@ -22,10 +22,6 @@ double placeholder_value(Range range) {
                         : range.low;
 }
 
-std::string print_list(const std::vector<double>& values) {
-  return "[" + fmt::format("{}", fmt::join(values, ", ")) + "]";
-}
-
 }  // namespace
 
 bool Range::contains(double value) const {
@@ -52,8 +48,7 @@ Args::Args(const Spec& spec) : owner_(spec.name), remaining_(spec.args) {
 }
 
 Args Args::for_introspection(std::string owner) {
-  Args args;
-  args.owner_ = std::move(owner);
+  Args args(Spec{std::move(owner), {}});
   args.introspecting_ = true;
   return args;
 }
@@ -63,21 +58,22 @@ void Args::fail_invalid(const std::string& name, const std::string& constraint,
   fail("{}: {} must be {}, got {}", owner_, name, constraint, actual);
 }
 
-std::optional<Value> Args::take(const std::string& name, Parameter parameter) {
-  parameters_.push_back(std::move(parameter));
-  const std::size_t position = next_position_++;
-  // Positional arguments precede keyword arguments and are consumed in order, so the next one is at the
-  // front.
-  auto found = !remaining_.empty() && remaining_.front().name.empty()
-                   ? remaining_.begin()
-                   : std::find_if(remaining_.begin(), remaining_.end(),
-                                  [&](const Argument& arg) { return arg.name == name; });
-  if (found == remaining_.end()) return std::nullopt;
+std::optional<Value> Args::take(const Parameter& parameter, bool has_default) {
+  parameters_.push_back(parameter);
+  const std::string& name = parameter.name;
+  const auto find_keyword = [&] { return std::ranges::find(remaining_, name, &Argument::name); };
+  // Positional arguments come first and are consumed in order.
+  const bool positional = !remaining_.empty() && remaining_.front().name.empty();
+  const auto found = positional ? remaining_.begin() : find_keyword();
+  if (found == remaining_.end()) {
+    if (has_default || introspecting_) return std::nullopt;
+    fail("{}: missing required argument {} ({}); write {}({}=...)", owner_, name, parameter.help, owner_,
+         name);
+  }
   Value value = std::move(found->value);
   remaining_.erase(found);
-  if (std::any_of(remaining_.begin(), remaining_.end(),
-                  [&](const Argument& arg) { return arg.name == name; })) {
-    fail("{}: {} (parameter {}) is given twice", owner_, name, position + 1);
+  if (find_keyword() != remaining_.end()) {
+    fail("{}: {} (parameter {}) is given twice", owner_, name, parameters_.size());
   }
   return value;
 }
@@ -87,20 +83,11 @@ double Args::check_range(const std::string& name, double value, Range range) con
   return value;
 }
 
-void Args::require(const std::string& name, bool has_default) const {
-  if (has_default || introspecting_) return;
-  const std::string& help = parameters_.back().help;
-  fail("{}: missing required argument {} ({}); write {}({}=...)", owner_, name, help, owner_, name);
-}
-
 double Args::number(const std::string& name, std::optional<double> default_value, const std::string& help,
                     Range range) {
-  const auto actual =
-      take(name, {name, "number", default_value ? fmt::format("{}", *default_value) : "", help});
-  if (!actual) {
-    require(name, default_value.has_value());
-    return default_value.value_or(placeholder_value(range));
-  }
+  const auto actual = take({name, "number", default_value ? fmt::format("{}", *default_value) : "", help},
+                           default_value.has_value());
+  if (!actual) return default_value.value_or(placeholder_value(range));
   const auto value = as_number(*actual);
   if (!value) fail_invalid(name, "a number", print(*actual));
   return check_range(name, *value, range);
@@ -108,12 +95,9 @@ double Args::number(const std::string& name, std::optional<double> default_value
 
 long Args::integer(const std::string& name, std::optional<long> default_value, const std::string& help,
                    Range range) {
-  const auto actual =
-      take(name, {name, "integer", default_value ? fmt::format("{}", *default_value) : "", help});
-  if (!actual) {
-    require(name, default_value.has_value());
-    return default_value.value_or(static_cast<long>(std::ceil(placeholder_value(range))));
-  }
+  const auto actual = take({name, "integer", default_value ? fmt::format("{}", *default_value) : "", help},
+                           default_value.has_value());
+  if (!actual) return default_value.value_or(static_cast<long>(std::ceil(placeholder_value(range))));
   const auto value = as_number(*actual);
   if (!value || *value != std::floor(*value) || std::abs(*value) > 0x1p53) {
     fail_invalid(name, "an integer", print(*actual));
@@ -122,7 +106,7 @@ long Args::integer(const std::string& name, std::optional<long> default_value, c
 }
 
 bool Args::flag(const std::string& name, bool default_value, const std::string& help) {
-  const auto actual = take(name, {name, "true or false", default_value ? "true" : "false", help});
+  const auto actual = take({name, "true or false", default_value ? "true" : "false", help}, true);
   if (!actual) return default_value;
   if (const auto* value = std::get_if<bool>(&*actual)) return *value;
   fail_invalid(name, "true or false", print(*actual));
@@ -130,11 +114,8 @@ bool Args::flag(const std::string& name, bool default_value, const std::string& 
 
 std::string Args::text(const std::string& name, const std::optional<std::string>& default_value,
                        const std::string& help) {
-  const auto actual = take(name, {name, "string", default_value.value_or(""), help});
-  if (!actual) {
-    require(name, default_value.has_value());
-    return default_value.value_or("");
-  }
+  const auto actual = take({name, "string", default_value.value_or(""), help}, default_value.has_value());
+  if (!actual) return default_value.value_or("");
   if (const auto* value = std::get_if<std::string>(&*actual)) return *value;
   if (const auto* word = std::get_if<Spec>(&*actual); word && word->args.empty()) return word->name;
   fail_invalid(name, "a string", print(*actual));
@@ -143,7 +124,7 @@ std::string Args::text(const std::string& name, const std::optional<std::string>
 std::string Args::choice(const std::string& name, const std::vector<std::string>& choices,
                          const std::string& help) {
   std::string value = text(name, choices.front(), fmt::format("{} ({})", help, fmt::join(choices, " | ")));
-  if (std::find(choices.begin(), choices.end(), value) == choices.end()) {
+  if (std::ranges::find(choices, value) == choices.end()) {
     fail("{}: '{}' is not a valid value for {}{}", owner_, value, name, suggestion(value, choices));
   }
   return value;
@@ -152,12 +133,9 @@ std::string Args::choice(const std::string& name, const std::vector<std::string>
 std::vector<double> Args::number_list(const std::string& name,
                                       const std::optional<std::vector<double>>& default_value,
                                       const std::string& help, Range range) {
-  const auto actual =
-      take(name, {name, "list of numbers", default_value ? print_list(*default_value) : "", help});
-  if (!actual) {
-    require(name, default_value.has_value());
-    return default_value.value_or(std::vector<double>{placeholder_value(range)});
-  }
+  const std::string default_text = default_value ? fmt::format("[{}]", fmt::join(*default_value, ", ")) : "";
+  const auto actual = take({name, "list of numbers", default_text, help}, default_value.has_value());
+  if (!actual) return default_value.value_or(std::vector<double>{placeholder_value(range)});
   const auto* list = std::get_if<List>(&*actual);
   if (!list) fail_invalid(name, "a list like [1, 2]", print(*actual));
   std::vector<double> values;
@@ -171,11 +149,8 @@ std::vector<double> Args::number_list(const std::string& name,
 
 Spec Args::policy(const std::string& name, const std::optional<std::string>& default_value,
                   const std::string& help) {
-  const auto actual = take(name, {name, "spec", default_value.value_or(""), help});
-  if (!actual) {
-    require(name, default_value.has_value());
-    return parse_spec(default_value.value_or("none"));
-  }
+  const auto actual = take({name, "spec", default_value.value_or(""), help}, default_value.has_value());
+  if (!actual) return parse_spec(default_value.value_or("none"));
   if (const auto* value = std::get_if<Spec>(&*actual)) return *value;
   fail_invalid(name, "a policy like every(6)", print(*actual));
 }

@@ -27,15 +27,18 @@ constexpr Range at_least(double low) {
 constexpr Range greater_than(double low) {
   return {.low = low, .low_open = true};
 }
+// [low, high]
 constexpr Range between(double low, double high) {
   return {.low = low, .high = high};
-}  // [low, high]
+}
+// (0, 1]
 constexpr Range positive_fraction() {
   return {.low = 0, .high = 1, .low_open = true};
-}  // (0, 1]
+}
+// [0, 1)
 constexpr Range proper_fraction() {
   return {.low = 0, .high = 1, .high_open = true};
-}  // [0, 1)
+}
 
 // The documentation of a parameter. An empty `default_value` marks it as required.
 struct Parameter {
@@ -71,9 +74,11 @@ class Args {
   std::vector<double> number_list(const std::string& name,
                                   const std::optional<std::vector<double>>& default_value,
                                   const std::string& help, Range range = {});
+  // Reads a nested spec.
   Spec policy(const std::string& name, const std::optional<std::string>& default_value,
               const std::string& help);
 
+  // Throws Error if an argument has not been consumed.
   void reject_unused() const;
 
   [[nodiscard]] const std::string& owner() const { return owner_; }
@@ -81,16 +86,14 @@ class Args {
   [[nodiscard]] const std::vector<Parameter>& parameters() const { return parameters_; }
 
  private:
-  Args() = default;
-  std::optional<Value> take(const std::string& name, Parameter parameter);
+  // Records the parameter and consumes its argument. Throws Error if a required one is missing.
+  std::optional<Value> take(const Parameter& parameter, bool has_default);
   [[noreturn]] void fail_invalid(const std::string& name, const std::string& constraint,
                                  const std::string& actual) const;
   double check_range(const std::string& name, double value, Range range) const;
-  void require(const std::string& name, bool has_default) const;
 
   std::string owner_;
   std::vector<Argument> remaining_;
-  std::size_t next_position_ = 0;
   bool introspecting_ = false;
   std::vector<Parameter> parameters_;
 };

@@ -58,7 +58,7 @@ class Key {
     return radius * std::cos(2.0 * std::numbers::pi * uniform(2 * i + 1));
   }
 
-  friend constexpr bool operator==(const Key& a, const Key& b) { return a.state_ == b.state_; }
+  friend constexpr bool operator==(const Key&, const Key&) = default;
 
   // Exposed for vectorized generators: bits(i) is mix(state() + i * gamma).
   [[nodiscard]] constexpr std::uint64_t state() const { return state_; }

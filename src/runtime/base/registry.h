@@ -64,11 +64,10 @@ class Registry {
     return args.parameters();
   }
 
-  [[nodiscard]] std::string_view kind() const { return kind_; }
   [[nodiscard]] std::span<const RegistryEntry<T>> items() const { return items_; }
 
  private:
-  std::string_view kind_;
+  std::string_view kind_;  // for error messages: "codec"
   std::span<const RegistryEntry<T>> items_;
 };
 

@@ -1,11 +1,11 @@
 #include "base/spec.h"
 
 #include <algorithm>
-#include <charconv>
 #include <cmath>
 #include <optional>
 
 #include "base/error.h"
+#include "base/text.h"
 
 namespace tacit {
 namespace {
@@ -19,10 +19,16 @@ bool is_word_char(char c) {
   return is_word_start(c) || (c >= '0' && c <= '9') || c == '-';
 }
 
-// Matches an IPv4 address such as "10.0.0.1".
-bool is_ipv4_address(std::string_view token) {
-  return token.find_first_not_of("0123456789.") == std::string_view::npos &&
-         std::count(token.begin(), token.end(), '.') == 3;
+// Returns the integer, finite real number or IPv4 address (as a string) that `token` denotes.
+std::optional<Value> numeric_value(std::string_view token) {
+  const std::string_view number =
+      token.starts_with('+') && !token.starts_with("+-") ? token.substr(1) : token;
+  if (const auto integer = parse_number<std::int64_t>(number)) return *integer;
+  if (const auto real = parse_number<double>(number); real && std::isfinite(*real)) return *real;
+  const bool is_ipv4_address =
+      token.find_first_not_of("0123456789.") == std::string_view::npos && std::ranges::count(token, '.') == 3;
+  if (is_ipv4_address) return std::string(token);
+  return std::nullopt;
 }
 
 class Parser {
@@ -78,19 +84,19 @@ class Parser {
     const std::size_t begin = pos_;
     if (pos_ < text_.size() && is_word_start(text_[pos_])) {
       std::string name = parse_word();
-      if (consume('=')) return {std::move(name), value(depth)};
+      if (consume('=')) return {std::move(name), parse_value(depth)};
       pos_ = begin;
     }
-    return {"", value(depth)};
+    return {"", parse_value(depth)};
   }
 
-  Value value(int depth) {
+  Value parse_value(int depth) {
     skip_space();
     if (pos_ >= text_.size()) fail_expected("a value");
     const char c = text_[pos_];
     if (c == '"') return parse_string();
     if (c == '[') return parse_list(depth);
-    if (auto number = parse_number()) return *number;
+    if (auto number = parse_numeric_token()) return *number;
     Spec inner = parse_call(depth + 1);
     if (inner.args.empty() && inner.name == "true") return true;
     if (inner.args.empty() && inner.name == "false") return false;
@@ -103,7 +109,7 @@ class Parser {
     List result;
     if (consume(']')) return result;
     do {
-      result.push_back(value(depth + 1));
+      result.push_back(parse_value(depth + 1));
     } while (consume(','));
     if (!consume(']')) fail_expected("',' or ']'");
     return result;
@@ -122,32 +128,16 @@ class Parser {
     fail_expected("a closing '\"'");
   }
 
-  std::optional<Value> parse_number() {
+  // Parses a number or an IPv4 address. Returns nullopt and consumes nothing if the next value is neither.
+  std::optional<Value> parse_numeric_token() {
     const char c = text_[pos_];
     if (c != '-' && c != '+' && c != '.' && (c < '0' || c > '9')) return std::nullopt;
-    const std::size_t skip = c == '+' ? 1 : 0;
-    if (skip == 1 && pos_ + 1 < text_.size() && text_[pos_ + 1] == '-') fail_expected("a finite number");
-    std::size_t end = pos_ + skip;
+    std::size_t end = pos_;
     while (end < text_.size() && (is_word_char(text_[end]) || text_[end] == '+')) ++end;
-    const char* first = text_.data() + pos_ + skip;
-    const char* last = text_.data() + end;
-    std::int64_t parse = 0;
-    if (auto [stop, error] = std::from_chars(first, last, parse); error == std::errc() && stop == last) {
-      pos_ = end;
-      return parse;
-    }
-    double real = 0;
-    if (auto [stop, error] = std::from_chars(first, last, real);
-        error == std::errc() && stop == last && std::isfinite(real)) {
-      pos_ = end;
-      return real;
-    }
-    if (const std::string_view token = text_.substr(pos_, end - pos_); is_ipv4_address(token)) {
-      pos_ = end;
-      return std::string(token);
-    }
-    if (c == '.') return std::nullopt;  // a relative path such as ./a/path
-    fail_expected("a finite number");
+    const std::optional<Value> value = numeric_value(text_.substr(pos_, end - pos_));
+    if (!value && c != '.') fail_expected("a finite number");  // '.' may start a relative path
+    if (value) pos_ = end;
+    return value;
   }
 
   std::string_view text_;
@@ -169,19 +159,6 @@ std::string print_real(double value) {
   return text;
 }
 
-struct Printer {
-  std::string operator()(bool value) const { return value ? "true" : "false"; }
-  std::string operator()(std::int64_t value) const { return std::to_string(value); }
-  std::string operator()(double value) const { return print_real(value); }
-  std::string operator()(const std::string& value) const { return quote(value); }
-  std::string operator()(const Spec& value) const { return print(value); }
-  std::string operator()(const List& values) const {
-    std::string result;
-    for (const Value& value : values) result += (result.empty() ? "" : ", ") + print(value);
-    return "[" + result + "]";
-  }
-};
-
 }  // namespace
 
 Spec parse_spec(std::string_view text) {
@@ -189,9 +166,14 @@ Spec parse_spec(std::string_view text) {
 }
 
 std::string print(const Value& value) {
-  return std::visit(
-      Printer{},
-      static_cast<const std::variant<bool, std::int64_t, double, std::string, List, Spec>&>(value));
+  if (const auto* flag = std::get_if<bool>(&value)) return *flag ? "true" : "false";
+  if (const auto* integer = std::get_if<std::int64_t>(&value)) return std::to_string(*integer);
+  if (const auto* real = std::get_if<double>(&value)) return print_real(*real);
+  if (const auto* text = std::get_if<std::string>(&value)) return quote(*text);
+  if (const auto* spec = std::get_if<Spec>(&value)) return print(*spec);
+  std::string joined;
+  for (const Value& item : std::get<List>(value)) joined += (joined.empty() ? "" : ", ") + print(item);
+  return "[" + joined + "]";
 }
 
 std::string print(const Spec& spec) {

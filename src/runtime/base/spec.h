@@ -1,5 +1,4 @@
-// Spec strings, which select and configure a component: topk(density=0.01), warmup(steps=1000,
-// then=every(16)).
+// Spec strings select and configure a component: topk(density=0.01), warmup(steps=1000, then=every(16)).
 #pragma once
 
 #include <cstdint>

@@ -19,8 +19,7 @@ std::optional<T> parse_number(std::string_view text) {
 
 // Removes the first line from `text` and returns it without the newline.
 std::string_view take_line(std::string_view& text);
-// Removes leading whitespace and the first word from `line`. Returns the word, or an empty view if there is
-// none.
+// Removes leading whitespace and the first word from `line`. Returns the word, which may be empty.
 std::string_view take_word(std::string_view& line);
 
 // Quotes a word for a POSIX shell if necessary.

@@ -4,14 +4,9 @@
 #include <utility>
 
 namespace tacit {
-namespace {
-
-// Kept small so that a run with a few short vectors stays cheap.
-constexpr std::size_t min_chunk_bytes = std::size_t{1} << 16;
-
-}  // namespace
 
 std::span<std::byte> Arena::allocate(std::size_t bytes) {
+  constexpr std::size_t min_chunk_bytes = 1 << 16;  // small, so that a run with a few short vectors is cheap
   const std::lock_guard lock(mutex_);
   const std::size_t aligned_bytes = (bytes + 63) / 64 * 64;
   if (aligned_bytes > free_bytes_) {
@@ -33,8 +28,7 @@ ReceiveBufferPool::Block ReceiveBufferPool::acquire(std::size_t bytes) {
   if (bytes == 0) return {};
   Block buffer;
   if (!free_.empty()) {
-    const auto fits = std::find_if(free_.begin(), free_.end(),
-                                   [&](const Block& candidate) { return candidate.capacity >= bytes; });
+    const auto fits = std::ranges::lower_bound(free_, bytes, {}, &Block::capacity);
     const auto chosen = fits == free_.end() ? free_.end() - 1 : fits;
     buffer = std::move(*chosen);
     free_.erase(chosen);
@@ -48,9 +42,7 @@ ReceiveBufferPool::Block ReceiveBufferPool::acquire(std::size_t bytes) {
 
 void ReceiveBufferPool::release(Block& buffer) {
   if (buffer.capacity == 0) return;
-  const auto larger = std::find_if(free_.begin(), free_.end(), [&](const Block& candidate) {
-    return candidate.capacity > buffer.capacity;
-  });
+  const auto larger = std::ranges::upper_bound(free_, buffer.capacity, {}, &Block::capacity);
   free_.insert(larger, std::exchange(buffer, {}));
 }
 

@@ -24,8 +24,6 @@ struct ChurnConfig {
   int min_ranks = 1;  // quorum needed to continue
   Key key{0};
   std::vector<GenerationRecord> replay;
-
-  [[nodiscard]] bool enabled() const { return failure_prob > 0 || !replay.empty(); }
 };
 // Parses the spec arguments that control random membership changes.
 ChurnConfig parse_churn_config(Args& args, int nodes);
@@ -45,7 +43,7 @@ class ChurnSimulator {
   // `members` lists the initial members in rank order. Generations are numbered from 1.
   ChurnSimulator(const ChurnConfig& churn, int nodes, const std::vector<int>& members, long generation);
 
-  [[nodiscard]] bool may_change() const { return churn_.enabled(); }
+  [[nodiscard]] bool may_change() const { return churn_.failure_prob > 0 || !churn_.replay.empty(); }
   // Samples the failures and rejoins of a step.
   void begin_step(int rank);
   // Throws MembershipChanged if the node detects the change now. Called wherever it may wait.

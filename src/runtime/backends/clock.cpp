@@ -42,8 +42,7 @@ double NodeClock::send(double busy_s) {
 }
 
 void NodeClock::receive(std::span<Arrival> arrivals) {
-  std::sort(arrivals.begin(), arrivals.end(),
-            [](const Arrival& a, const Arrival& b) { return a.first_s() < b.first_s(); });
+  std::ranges::sort(arrivals, {}, &Arrival::first_s);
   for (const Arrival& message : arrivals) {
     receives_until_s =
         std::max(message.last_s, std::max(receives_until_s, message.first_s()) + message.busy_s);

@@ -24,21 +24,20 @@ bool Mailboxes::has_occurred(int rank, Channel channel, long step, Event event) 
   return false;
 }
 
-void Mailboxes::publish(int rank, std::atomic<long>& mark, long step) {
-  if (!blocking_) return mark.store(step, std::memory_order_release);
+void Mailboxes::wake_waiters(int rank) {
+  if (!blocking_) return;
   Mailbox& box = mailboxes_[static_cast<std::size_t>(rank)];
-  {
-    const std::lock_guard lock(box.mutex);
-    mark.store(step, std::memory_order_release);
-  }
+  { const std::lock_guard lock(box.mutex); }  // a waiter has either not checked yet or is already asleep
   box.changed.notify_all();
 }
 
+void Mailboxes::publish(int rank, std::atomic<long>& mark, long step) {
+  mark.store(step, std::memory_order_release);
+  wake_waiters(rank);
+}
+
 void Mailboxes::release(int rank, Slot& slot) {
-  if (slot.readers.fetch_sub(1, std::memory_order_acq_rel) != 1 || !blocking_) return;
-  Mailbox& box = mailboxes_[static_cast<std::size_t>(rank)];
-  { const std::lock_guard lock(box.mutex); }  // the owner has not checked yet or is already waiting
-  box.changed.notify_all();
+  if (slot.readers.fetch_sub(1, std::memory_order_acq_rel) == 1) wake_waiters(rank);
 }
 
 bool Mailboxes::wait(int rank, Channel channel, long step, Event event, double seconds) {
@@ -79,10 +78,7 @@ void Mailboxes::fail(const std::exception_ptr& error) {
     if (!failure_) failure_ = error;
   }
   failed_.store(true);
-  for (Mailbox& box : mailboxes_) {
-    { const std::lock_guard lock(box.mutex); }
-    box.changed.notify_all();
-  }
+  for (int rank = 0; rank < nodes(); ++rank) wake_waiters(rank);
 }
 
 void Mailboxes::throw_if_failed() {

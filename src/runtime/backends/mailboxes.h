@@ -86,6 +86,8 @@ class Mailboxes {
   void throw_if_failed();
 
  private:
+  void wake_waiters(int rank);
+
   const Ops& ops_;
   const bool blocking_;
   std::vector<Mailbox> mailboxes_;

@@ -90,8 +90,7 @@ struct AllReduceOp {
   double weight = 1;
   DType dtype = DType::float32;
 
-  // Returns true if the all-reduce is not part of training, so it counts as neither traffic nor simulated
-  // time.
+  // Returns true if the all-reduce is not part of training and costs no traffic or simulated time.
   [[nodiscard]] bool is_diagnostic() const {
     return channel == Channel::measure || channel == Channel::result;
   }

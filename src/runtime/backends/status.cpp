@@ -16,24 +16,18 @@ constexpr double min_reported_gap_s = 2;
 using Clock = std::chrono::steady_clock;
 using Row = std::array<std::string, 5>;
 
-std::string step_suffix(const Status& status) {
-  return status.step < 0 ? "" : fmt::format(" at step {}", status.step);
-}
-
-std::string describe_wait(const Status& status, double duration_s) {
-  std::string text = fmt::format("waiting {:.1f} s", duration_s);
-  if (status.peer >= 0) text += fmt::format(" for rank {}", status.peer);
-  text += fmt::format("{} ({}, phase {}", step_suffix(status), name_of(status.channel), status.phase);
-  if (status.expected > 0) text += fmt::format(", {:.0f} of {:.0f} bytes", status.bytes, status.expected);
-  return text + ")";
-}
-
 std::string describe_activity(const Status& status, double duration_s) {
+  const std::string step = status.step < 0 ? "" : fmt::format(" at step {}", status.step);
   switch (status.activity) {
     case ProcessActivity::starting: return fmt::format("starting for {:.1f} s", duration_s);
-    case ProcessActivity::computing:
-      return fmt::format("computing for {:.1f} s{}", duration_s, step_suffix(status));
-    case ProcessActivity::waiting: return describe_wait(status, duration_s);
+    case ProcessActivity::computing: return fmt::format("computing for {:.1f} s{}", duration_s, step);
+    case ProcessActivity::waiting: {
+      const std::string peer = status.peer < 0 ? "" : fmt::format(" for rank {}", status.peer);
+      const std::string bytes =
+          status.expected > 0 ? fmt::format(", {:.0f} of {:.0f} bytes", status.bytes, status.expected) : "";
+      return fmt::format("waiting {:.1f} s{}{} ({}, phase {}{})", duration_s, peer, step,
+                         name_of(status.channel), status.phase, bytes);
+    }
     case ProcessActivity::finishing: return fmt::format("finishing for {:.1f} s", duration_s);
     case ProcessActivity::ended: return "exited";
   }

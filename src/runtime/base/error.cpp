@@ -37,11 +37,10 @@ ErrorKind kind_for_peers(const std::exception& error) {
 
 std::string suggestion(const std::string& name, const std::vector<std::string>& known) {
   if (known.empty()) return "";
-  const auto nearest = std::min_element(known.begin(), known.end(), [&](const auto& a, const auto& b) {
-    return edit_distance(name, a) < edit_distance(name, b);
-  });
-  if (edit_distance(name, *nearest) <= std::max<std::size_t>(1, name.size() / 3)) {
-    return fmt::format(", did you mean '{}'?", *nearest);
+  const auto distance = [&](const std::string& candidate) { return edit_distance(name, candidate); };
+  const std::string& nearest = *std::ranges::min_element(known, {}, distance);
+  if (distance(nearest) <= std::max<std::size_t>(1, name.size() / 3)) {
+    return fmt::format(", did you mean '{}'?", nearest);
   }
   return fmt::format("; known: {}", fmt::join(known, ", "));
 }

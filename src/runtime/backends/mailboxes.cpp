@@ -7,10 +7,12 @@
 #include "base/system.h"
 
 namespace tacit {
+
 Mailboxes::Mailboxes(int nodes, const Ops& ops, bool blocking)
     : ops_(ops), blocking_(blocking), mailboxes_(static_cast<std::size_t>(nodes)), arena_(ops, nodes) {}
 
-bool Mailboxes::has_occurred(const Slot& slot, Event event, long step) {
+bool Mailboxes::has_occurred(int rank, Channel channel, long step, Event event) {
+  const Slot& slot = this->slot(rank, channel, step);
   switch (event) {
     case Event::posted: return slot.step.load(std::memory_order_acquire) == step;
     case Event::reduced: return slot.reduced.load(std::memory_order_acquire) == step;
@@ -22,29 +24,26 @@ bool Mailboxes::has_occurred(const Slot& slot, Event event, long step) {
   return false;
 }
 
-void Mailboxes::publish(int rank, std::atomic<long>& mark, long step) {
-  if (!blocking_) return mark.store(step, std::memory_order_release);
+void Mailboxes::wake_waiters(int rank) {
+  if (!blocking_) return;
   Mailbox& box = mailboxes_[static_cast<std::size_t>(rank)];
-  {
-    const std::lock_guard lock(box.mutex);
-    mark.store(step, std::memory_order_release);
-  }
+  { const std::lock_guard lock(box.mutex); }  // a waiter has either not checked yet or is already asleep
   box.changed.notify_all();
+}
+
+void Mailboxes::publish(int rank, std::atomic<long>& mark, long step) {
+  mark.store(step, std::memory_order_release);
+  wake_waiters(rank);
 }
 
 void Mailboxes::release(int rank, Slot& slot) {
-  if (slot.readers.fetch_sub(1, std::memory_order_acq_rel) != 1 || !blocking_) return;
-  Mailbox& box = mailboxes_[static_cast<std::size_t>(rank)];
-  { const std::lock_guard lock(box.mutex); }  // the owner has not checked yet or is already waiting
-  box.changed.notify_all();
+  if (slot.readers.fetch_sub(1, std::memory_order_acq_rel) == 1) wake_waiters(rank);
 }
 
-bool Mailboxes::wait(const WaitTarget& target, double seconds) {
-  const auto done = [&] {
-    return has_occurred(slot(target.rank, target.channel, target.step), target.event, target.step);
-  };
+bool Mailboxes::wait(int rank, Channel channel, long step, Event event, double seconds) {
+  const auto done = [&] { return has_occurred(rank, channel, step, event); };
   if (done()) return true;
-  Mailbox& box = mailboxes_[static_cast<std::size_t>(target.rank)];
+  Mailbox& box = mailboxes_[static_cast<std::size_t>(rank)];
   std::unique_lock lock(box.mutex);
   box.changed.wait_for(lock, to_duration(seconds), [&] { return failed_.load() || done(); });
   lock.unlock();
@@ -79,10 +78,7 @@ void Mailboxes::fail(const std::exception_ptr& error) {
     if (!failure_) failure_ = error;
   }
   failed_.store(true);
-  for (Mailbox& box : mailboxes_) {
-    { const std::lock_guard lock(box.mutex); }
-    box.changed.notify_all();
-  }
+  for (int rank = 0; rank < nodes(); ++rank) wake_waiters(rank);
 }
 
 void Mailboxes::throw_if_failed() {
@@ -92,12 +88,10 @@ void Mailboxes::throw_if_failed() {
 }
 
 int MailboxEngine::open_round(Channel channel, long step) {
-  int id = 0;
-  while (id < static_cast<int>(rounds_.size()) && rounds_[static_cast<std::size_t>(id)].used) ++id;
-  if (id == static_cast<int>(rounds_.size())) {
-    fail("node {}: too many open rounds ({}) at step {}", rank_, id, step);
-  }
-  Round& round = rounds_[static_cast<std::size_t>(id)];
+  const auto unused = std::ranges::find(rounds_, false, &Round::used);
+  const auto id = static_cast<int>(unused - rounds_.begin());
+  if (unused == rounds_.end()) fail("node {}: too many open rounds ({}) at step {}", rank_, id, step);
+  Round& round = *unused;
   round.used = true;
   round.channel = channel;
   round.step = step;

@@ -7,7 +7,6 @@
 #include "kernels/matmul.h"
 
 namespace tacit {
-namespace inner {
 namespace {
 
 // Parses the arguments common to all optimizers: the learning rate, its schedule and gradient clipping.
@@ -221,8 +220,8 @@ class Lamb final : public Adam {
   void step(const Ops& ops, const Layout& layout, const InnerStep& context) const override {
     compute_direction(ops, context);
     for (const TensorInfo& tensor : layout.tensors) {
-      const Buffer x = context.x.slice(tensor.offset, tensor.size()),
-                   r = context.gradient.slice(tensor.offset, tensor.size());
+      const Buffer x = context.x.slice(tensor.offset, tensor.size());
+      const Buffer r = context.gradient.slice(tensor.offset, tensor.size());
       if (tensor.decay && weight_decay() != 0) {
         ops.combine(r, std::array{Term{static_cast<float>(weight_decay()), x}, Term{1, r}});
       }
@@ -234,10 +233,8 @@ class Lamb final : public Adam {
 };
 
 }  // namespace
-}  // namespace inner
 
 const Registry<InnerOptimizer>& inner_optimizers() {
-  using namespace inner;
   static constexpr RegistryEntry<InnerOptimizer> items[] = {
       {"sgd", "SGD with optional momentum and weight decay", make<Sgd>},
       {"adamw", "Adam with decoupled weight decay", make<AdamW>},

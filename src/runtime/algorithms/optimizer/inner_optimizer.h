@@ -1,7 +1,6 @@
 // The inner (local) optimizer of a command-line run: a stateless update of buffers that the node owns.
 #pragma once
 
-#include <memory>
 #include <span>
 
 #include "base/registry.h"

@@ -1,7 +1,7 @@
 // Learning rate schedules.
 #pragma once
 
-#include <memory>
+#include <functional>
 
 #include "base/registry.h"
 
@@ -10,9 +10,18 @@ namespace tacit {
 // A multiplier on the peak learning rate, with an optional linear warmup.
 class LrSchedule {
  public:
-  virtual ~LrSchedule() = default;
+  // Returns the decay at `step` of a run of length `steps`, of which the first `warmup` are the warmup.
+  using Decay = std::function<double(long step, long steps, long warmup)>;
+
+  // Parses the arguments of the warmup.
+  LrSchedule(Args& args, Decay decay);
   // Returns the multiplier at `step` of a run of length `steps`.
-  [[nodiscard]] virtual double factor(long step, long steps) const = 0;
+  [[nodiscard]] double factor(long step, long steps) const;
+
+ private:
+  Decay decay_;
+  long warmup_;
+  double start_factor_;
 };
 
 const Registry<LrSchedule>& lr_schedules();

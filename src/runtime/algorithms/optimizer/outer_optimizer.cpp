@@ -3,7 +3,6 @@
 #include <array>
 
 namespace tacit {
-namespace outer {
 namespace {
 
 class Average final : public OuterOptimizer {
@@ -44,8 +43,8 @@ class SlowMo final : public OuterOptimizer {
   double momentum_, lr_;
 };
 
-// DiLoCo (Douillard et al. 2023), with PyTorch's Nesterov update: D = anchor - averaged; m = momentum * m +
-// D; anchor -= lr * (D + momentum * m). Independent of the inner learning rate.
+// DiLoCo (Douillard et al. 2023), with PyTorch's Nesterov update. Independent of the inner learning rate:
+// D = anchor - averaged; m = momentum * m + D; anchor -= lr * (D + momentum * m).
 class Nesterov final : public OuterOptimizer {
  public:
   explicit Nesterov(Args& args)
@@ -66,8 +65,8 @@ class Nesterov final : public OuterOptimizer {
   double lr_, momentum_;
 };
 
-// NoLoCo (Kolehmainen et al. 2025), heavy-ball momentum: m = momentum * m + lr * (averaged - anchor); anchor
-// += m.
+// NoLoCo (Kolehmainen et al. 2025), heavy-ball momentum:
+// m = momentum * m + lr * (averaged - anchor); anchor += m.
 class HeavyBall final : public OuterOptimizer {
  public:
   explicit HeavyBall(Args& args)
@@ -110,10 +109,8 @@ class Velocity final : public OuterOptimizer {
 };
 
 }  // namespace
-}  // namespace outer
 
 const Registry<OuterOptimizer>& outer_optimizers() {
-  using namespace outer;
   static constexpr RegistryEntry<OuterOptimizer> items[] = {
       {"average", "Use the average as the new model", make<Average>},
       {"slowmo", "Slow momentum on the averaged update, in units of gradients (SlowMo)", make<SlowMo>},

@@ -1,7 +1,6 @@
 // The outer optimizer, which turns the result of a global average or gossip round into the next model.
 #pragma once
 
-#include <memory>
 #include <span>
 
 #include "base/registry.h"
@@ -11,7 +10,7 @@ namespace tacit {
 
 struct OuterStep {
   Buffer anchor;                  // the model after the previous outer step; receives the new model
-  Buffer averaged;                // the global average
+  Buffer averaged;                // the result of the global average or gossip round
   std::span<const Buffer> state;  // `num_buffers()` buffers, initially zero
   double inner_lr;                // the inner learning rate, at least 1/1000 of its peak so far
   Buffer sent = {};               // the model that this node sent, if `wants_sent`
@@ -20,8 +19,7 @@ struct OuterStep {
 class OuterOptimizer {
  public:
   virtual ~OuterOptimizer() = default;
-  // Returns whether an anchor is needed. If not, the average becomes the new model and `step` is never
-  // called.
+  // Returns whether an anchor is needed. If not, nodes skip `step` and use the average as the new model.
   [[nodiscard]] virtual bool needs_anchor() const { return true; }
   [[nodiscard]] virtual int num_buffers() const { return 0; }
   // Returns whether `step` uses the model that this node sent, which is available only with gossip.

@@ -31,7 +31,7 @@ void expect_same(const nlohmann::json& trace) {
       state->on_average(agreed);
       ASSERT_EQ(state->period(), event->back().get<long>()) << name << ", after step " << step;
     }
-    if (trace.contains("drifts")) state->on_drift({trace["drifts"].at(static_cast<std::size_t>(step))});
+    if (trace.contains("drifts")) state->on_drift(trace["drifts"].at(static_cast<std::size_t>(step)));
   }
   EXPECT_EQ(due, trace.at("due").get<std::vector<long>>()) << name;
 }

@@ -36,7 +36,7 @@ TEST_P(Timings, PredictionMatchesSimulatedRun) {
     const Method method = make_method(parse_recipe(recipe));
     const bool varies = method.gradients->has_variable_size() || method.codec->has_variable_size() ||
                         method.global_codec->has_variable_size();
-    const bool adapts = method.schedule->is_adaptive() && !method.schedule->wants_times();
+    const bool adapts = method.schedule->is_adaptive && !method.schedule->wants_times;
     const double tolerance = adapts ? 0.5 : varies ? 0.2 : 1e-9;
     const LogRecord& last = result.records.back();
     EXPECT_NEAR(predicted.time_s, last.time_s, tolerance * last.time_s) << backend;

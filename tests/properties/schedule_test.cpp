@@ -74,7 +74,7 @@ void run_until(ScheduleState& state, long to, long late, std::vector<SyncAction>
   for (long step = static_cast<long>(answers.size()); step < to; ++step) {
     answers.push_back(state.at(step));
     report_wait(state, answers.back(), step);
-    state.on_drift({0.1 * static_cast<double>(step % 31)});
+    state.on_drift(0.1 * static_cast<double>(step % 31));
     if (step < late || answers[static_cast<std::size_t>(step - late)] != SyncAction::parameters) continue;
     state.on_average(synthetic_stats(step));
   }
@@ -133,7 +133,7 @@ TEST(Schedules, ResumeExactlyFromCheckpointAtAnyStep) {
 
 TEST(Schedules, AdaptiveSchedulesAverageOnLastStep) {
   for (const auto& [name, schedule] : all_registered(schedules(), specs)) {
-    if (!schedule->is_adaptive() || name.ends_with("then=every(5))")) continue;
+    if (!schedule->is_adaptive || name.ends_with("then=every(5))")) continue;
     const SyncAction last = run_range(*schedule->start(horizon()), 0, steps).back();
     EXPECT_TRUE(name.starts_with("trial") ? last != SyncAction::none : last == SyncAction::parameters)
         << name;
@@ -143,11 +143,11 @@ TEST(Schedules, AdaptiveSchedulesAverageOnLastStep) {
 TEST(Schedules, RespectMinPeriodWithDelayedStatistics) {
   for (const auto& [name, schedule] : all_registered(schedules(), specs)) {
     std::vector<SyncAction> answers;
-    run_until(*schedule->start(horizon()), steps - 1, schedule->min_period(), answers);
+    run_until(*schedule->start(horizon()), steps - 1, schedule->min_period, answers);
     long last = -1;
     for (long step = 0; step < steps - 1; ++step) {
       if (answers[static_cast<std::size_t>(step)] != SyncAction::parameters) continue;
-      EXPECT_GE(step - last, schedule->min_period()) << name << " at step " << step;
+      EXPECT_GE(step - last, schedule->min_period) << name << " at step " << step;
       last = step;
     }
   }
@@ -160,12 +160,12 @@ TEST(Schedules, MatchTheirDeclaredProperties) {
     for (long step = 0; step < steps; ++step) {
       const SyncAction action = state->at(step);
       if (action == SyncAction::gradients) {
-        EXPECT_TRUE(schedule->averages_gradients()) << name;
+        EXPECT_TRUE(schedule->averages_gradients) << name;
       }
       report_stats(*state, action, step);
       if (action != SyncAction::parameters) continue;
-      EXPECT_TRUE(schedule->averages_parameters()) << name;
-      EXPECT_GE(step + 1 - last, schedule->min_period()) << name << " at step " << step;
+      EXPECT_TRUE(schedule->averages_parameters) << name;
+      EXPECT_GE(step + 1 - last, schedule->min_period) << name << " at step " << step;
       last = step + 1;
     }
   }

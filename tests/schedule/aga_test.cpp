@@ -79,8 +79,8 @@ TEST(Aga, RejectsInitialPeriodAboveMaxPeriod) {
 }
 
 TEST(Aga, WantsLastLossOnlyIfConfigured) {
-  EXPECT_FALSE(schedules().make("aga")->wants_last_loss());
-  EXPECT_TRUE(schedules().make("aga(loss=batch)")->wants_last_loss());
+  EXPECT_FALSE(schedules().make("aga")->wants_last_loss);
+  EXPECT_TRUE(schedules().make("aga(loss=batch)")->wants_last_loss);
 }
 
 }  // namespace

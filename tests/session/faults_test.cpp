@@ -84,28 +84,15 @@ TEST(Faults, ConvergesToOptimumOfRemainingNodes) {
 }
 
 // Averages at every step and records the last consensus distance reported to it.
-class RecordingSchedule final : public Schedule {
+class RecordingState final : public ScheduleState {
  public:
-  explicit RecordingSchedule(std::atomic<double>& consensus_distance)
+  RecordingState(const Horizon&, std::atomic<double>& consensus_distance)
       : consensus_distance_(consensus_distance) {}
-  std::unique_ptr<ScheduleState> start(const Horizon&) const override {
-    return std::make_unique<RecordingState>(consensus_distance_);
-  }
-  bool wants_consensus_distance() const override { return true; }
+  SyncAction at(long) override { return SyncAction::parameters; }
+  void on_average(const AverageStats& stats) override { consensus_distance_ = stats.consensus_distance; }
+  long period() const override { return 1; }
 
  private:
-  class RecordingState final : public ScheduleState {
-   public:
-    explicit RecordingState(std::atomic<double>& consensus_distance)
-        : consensus_distance_(consensus_distance) {}
-    SyncAction at(long) override { return SyncAction::parameters; }
-    void on_average(const AverageStats& agreed) override { consensus_distance_ = agreed.consensus_distance; }
-    long period() const override { return 1; }
-
-   private:
-    std::atomic<double>& consensus_distance_;
-  };
-
   std::atomic<double>& consensus_distance_;
 };
 
@@ -114,7 +101,8 @@ class RecordingSchedule final : public Schedule {
 TEST(Faults, ConsensusDistanceExcludesExhaustedNodes) {
   std::atomic<double> consensus_distance = 0;
   Method method = make_method(parse_recipe("schedule = \"variance\""));
-  method.schedule = std::make_unique<RecordingSchedule>(consensus_distance);
+  method.schedule = make_schedule<RecordingState>({.is_adaptive = true, .wants_consensus_distance = true},
+                                                  std::ref(consensus_distance));
   run_faulty(method, 30);
   EXPECT_NEAR(consensus_distance, 0.01 * 5 * 14 / 9, 1e-6);
 }

@@ -10,7 +10,7 @@ AveragingRound::AveragingRound(NodeContext& node)
 }
 
 void AveragingRound::record_loss(double loss) {
-  const bool last_only = node_.method.schedule->wants_last_loss();
+  const bool last_only = node_.method.schedule->wants_last_loss;
   loss_sum_ = last_only ? loss : loss_sum_ + loss;
   loss_count_ = last_only ? 1 : loss_count_ + 1;
 }
@@ -28,7 +28,7 @@ double AveragingRound::weight() const {
   const bool may_abstain = (node_.batch.out_of_data || node_.update_rejected) && !node_.config.push_sum;
   const long long samples = std::max(samples_, may_abstain ? 0LL : 1LL);
   const bool uniform =
-      method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance();
+      method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance;
   return static_cast<double>(uniform ? std::min(samples, 1LL) : samples);
 }
 
@@ -63,7 +63,7 @@ void AveragingRound::send(Buffer model) {
   Votes votes = node_.votes;
   votes.abstained = weight_ > 0 ? 0 : 1;
   const auto [first, second] = votes.pack();
-  const bool measures = node_.method.schedule->wants_consensus_distance() && weight_ > 0;
+  const bool measures = node_.method.schedule->wants_consensus_distance && weight_ > 0;
   sums_ = {first,
            second,
            loss_sum_,
@@ -143,16 +143,16 @@ AverageStats AveragingRound::statistics(Buffer average) const {
   const long step = node_.batch.step;
   const int nodes = node_.engine.size();
   double drift = std::nan("");
-  if (schedule.wants_consensus_distance()) {
+  if (schedule.wants_consensus_distance) {
     const double contributors = nodes - node_.vote_totals.abstained;
     drift = sums_[distance] / contributors - node_.ops.squared_distance(average, node_.buffers.anchor);
   }
   std::array values = {sums_[losses], sums_[batches], drift, sums_[compute_s] / nodes, sums_[wait_s] / nodes};
-  if (node_.storage != nullptr && schedule.is_adaptive()) node_.storage->sum_over_shards(values);
+  if (node_.storage != nullptr && schedule.is_adaptive) node_.storage->sum_over_shards(values);
   const auto [loss_sum, loss_count, consensus_distance, computed_s, waited_s] = values;
   const double previous_lr = step > 0 ? node_.method.lr(step - 1, node_.horizon) : 0;
   AverageStats stats{step, loss_sum / loss_count, consensus_distance, node_.lr(), previous_lr};
-  if (schedule.wants_times()) {
+  if (schedule.wants_times) {
     stats.compute_s = computed_s;
     stats.wait_s = waited_s;
   }
@@ -203,7 +203,7 @@ void AveragingRound::serialize(Archive& archive) {
   prefixed.scalar("samples", samples_);
   prefixed.scalar("loss_sum", loss_sum_);
   prefixed.scalar("loss_count", loss_count_);
-  if (node_.method.schedule->wants_times()) {
+  if (node_.method.schedule->wants_times) {
     prefixed.scalar("compute_s", computed_s_);
     prefixed.scalar("timed_steps", timed_steps_);
     prefixed.scalar("wait_s", waited_s_);

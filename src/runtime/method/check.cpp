@@ -33,12 +33,12 @@ void check_nodes(const CheckContext& ctx) {
 void check_delay(const CheckContext& ctx) {
   const long delay = ctx.recipe().delay;
   if (delay == 0) return;
-  if (!ctx.method.gossips() && !ctx.method.schedule->averages_parameters()) {
+  if (!ctx.method.gossips() && !ctx.method.schedule->averages_parameters) {
     fail("delay: there is no parameter round to delay; set a topology or a schedule, or delay = 0");
   }
-  if (ctx.method.schedule->averages_parameters() && ctx.method.schedule->min_period() < delay) {
+  if (ctx.method.schedule->averages_parameters && ctx.method.schedule->min_period < delay) {
     fail("delay: {} steps exceed the shortest period, {}; use delay <= {}", delay,
-         ctx.method.schedule->min_period(), ctx.method.schedule->min_period());
+         ctx.method.schedule->min_period, ctx.method.schedule->min_period);
   }
   if (ctx.recipe().optimizer_state == "average") {
     fail("optimizer_state: \"average\" cannot be delayed; use \"keep\" or \"reset\", or delay = 0");
@@ -54,11 +54,11 @@ void check_gossip_every(const CheckContext& ctx) {
          every, every);
   }
   const Schedule& schedule = *ctx.method.schedule;
-  if (schedule.averages_parameters() && !schedule.is_adaptive() && every % schedule.min_period() == 0) {
+  if (schedule.averages_parameters && !schedule.is_adaptive && every % schedule.min_period == 0) {
     ctx.warn(
         fmt::format("gossip_every: a global average every {} steps replaces every gossip round; use a "
                     "smaller gossip_every",
-                    schedule.min_period()));
+                    schedule.min_period));
   }
 }
 
@@ -77,25 +77,25 @@ void check_outer_on_gossip(const CheckContext& ctx) {
     reject("every round must be applied in full", "use merge = 0, outer_every = 1");
   if (method.averages_differences())
     reject("nodes have no common anchor to compute differences from", "use global_codec = \"dense\"");
-  if (method.schedule->wants_consensus_distance())
+  if (method.schedule->wants_consensus_distance)
     reject("nodes have no common anchor to measure consensus distance from", "use schedule = \"every\"");
   if (method.outer->wants_sent() && method.gossip_mode() != GossipMode::exact)
     reject("this outer optimizer needs exact messages", "use codec = \"dense\"");
   if (method.topology->build(ctx.group_count())->stochasticity() == Stochasticity::columns)
     reject("push-sum topologies are not supported", "use topology = \"one_peer\"");
   const bool regular =
-      recipe.schedule.name == "every" && method.schedule->min_period() % recipe.gossip_every == 0;
-  if (method.schedule->averages_parameters() && !regular) {
+      recipe.schedule.name == "every" && method.schedule->min_period % recipe.gossip_every == 0;
+  if (method.schedule->averages_parameters && !regular) {
     fail(
         "schedule: an average after {} steps would interrupt the {} steps between gossip rounds; use "
         "schedule = \"every({})\"",
-        method.schedule->min_period(), recipe.gossip_every, 10 * recipe.gossip_every);
+        method.schedule->min_period, recipe.gossip_every, 10 * recipe.gossip_every);
   }
 }
 
 void check_outer(const CheckContext& ctx) {
   const Recipe& recipe = ctx.recipe();
-  const bool averages = ctx.method.schedule->averages_parameters();
+  const bool averages = ctx.method.schedule->averages_parameters;
   if (ctx.method.outer_on == OuterOn::gossip) {
     check_outer_on_gossip(ctx);
   } else if (ctx.method.outer->wants_sent()) {
@@ -115,13 +115,13 @@ void check_outer(const CheckContext& ctx) {
     ctx.warn(
         fmt::format("optimizer_state: {} has no state to {}", recipe.inner.name, recipe.optimizer_state));
   }
-  if (ctx.method.outer->num_buffers() > 0 && ctx.method.schedule->is_adaptive()) {
+  if (ctx.method.outer->num_buffers() > 0 && ctx.method.schedule->is_adaptive) {
     ctx.warn(fmt::format(
         "outer: {} assumes a constant period, but {} changes it; use a fixed period, or momentum=0",
         recipe.outer.name, recipe.schedule.name));
   }
   const long outer_period = ctx.method.outer_on == OuterOn::gossip ? recipe.gossip_every
-                            : averages ? ctx.method.schedule->min_period() * recipe.outer_every
+                            : averages ? ctx.method.schedule->min_period * recipe.outer_every
                                        : 0;
   if (ctx.method.outer->num_buffers() > 0 && outer_period > 0 && outer_period <= 6) {
     ctx.warn(
@@ -132,7 +132,7 @@ void check_outer(const CheckContext& ctx) {
 }
 
 void check_gradients(const CheckContext& ctx) {
-  if (ctx.method.schedule->averages_gradients() && !ctx.method.schedule->averages_parameters() &&
+  if (ctx.method.schedule->averages_gradients && !ctx.method.schedule->averages_parameters &&
       !ctx.method.all_reduces_gradients() && !ctx.method.gossips()) {
     ctx.warn(
         "schedule: nothing is averaged after the warm-up, so the models drift apart; use then=every(16)");
@@ -147,8 +147,7 @@ void check_gradients(const CheckContext& ctx) {
         "gradients are averaged over all nodes, so the models are already identical and the topology only "
         "adds traffic");
   }
-  const bool averages =
-      ctx.method.schedule->averages_parameters() || ctx.method.schedule->averages_gradients();
+  const bool averages = ctx.method.schedule->averages_parameters || ctx.method.schedule->averages_gradients;
   if (averages && !ctx.method.outer->needs_anchor()) {
     ctx.warn(
         "gradients are averaged over all nodes, so the models are already identical and the schedule only "
@@ -158,11 +157,11 @@ void check_gradients(const CheckContext& ctx) {
 
 void check_schedule(const CheckContext& ctx) {
   const std::string& name = ctx.recipe().schedule.name;
-  if (ctx.task.copies() > 1 && ctx.method.schedule->is_adaptive()) {
+  if (ctx.task.copies() > 1 && ctx.method.schedule->is_adaptive) {
     fail("schedule: {} adapts to the run, so {} stacked trials would influence each other; use trials=1",
          name, ctx.task.copies());
   }
-  if (ctx.method.schedule->wants_consensus_distance() && ctx.method.gossips()) {
+  if (ctx.method.schedule->wants_consensus_distance && ctx.method.gossips()) {
     ctx.warn(
         fmt::format("schedule: {} attributes the consensus distance to local steps alone, but gossip reduces "
                     "it; periods will be longer than without a topology",
@@ -172,12 +171,12 @@ void check_schedule(const CheckContext& ctx) {
 
 void check_communication(const CheckContext& ctx) {
   const bool communicates =
-      ctx.method.has_global_rounds() || ctx.method.gossips() || ctx.method.schedule->averages_gradients();
+      ctx.method.has_global_rounds() || ctx.method.gossips() || ctx.method.schedule->averages_gradients;
   if (ctx.nodes > 1 && !communicates) {
     ctx.warn("nothing is communicated, so every node trains alone; set gradients, a topology or a schedule");
   }
   const std::string& name = ctx.recipe().topology.name;
-  if (ctx.nodes >= 64 && (name == "ring" || name == "grid") && !ctx.method.schedule->averages_parameters()) {
+  if (ctx.nodes >= 64 && (name == "ring" || name == "grid") && !ctx.method.schedule->averages_parameters) {
     ctx.warn(fmt::format(
         "topology: {} nodes on a {} reach consensus very slowly; add schedule = \"every({})\" (Gossip-PGA)",
         ctx.nodes, name, 16));
@@ -192,7 +191,7 @@ bool is_dense(const Codec& codec) {
 
 void check_two_means(const CheckContext& ctx) {
   const std::string& name = ctx.recipe().gradients.name;
-  const bool models_mix = ctx.method.schedule->averages_parameters() || ctx.method.gossips();
+  const bool models_mix = ctx.method.schedule->averages_parameters || ctx.method.gossips();
   if (ctx.nodes > 1 && !models_mix) {
     ctx.warn(
         fmt::format("gradients: {} corrects each gradient by only a few means, so the models drift apart as "
@@ -297,7 +296,7 @@ void check_global_codec(const CheckContext& ctx) {
   const Codec& codec = *ctx.method.global_codec;
   if (is_dense(codec)) return;
   const std::string& name = recipe.global_codec.name;
-  if (!ctx.method.schedule->averages_parameters()) {
+  if (!ctx.method.schedule->averages_parameters) {
     fail(
         "global_codec: {} compresses global averages, but the schedule has none; add schedule = "
         "\"every(16)\"",
@@ -305,7 +304,7 @@ void check_global_codec(const CheckContext& ctx) {
   }
   const bool exact =
       codec.element_type() || (!codec.is_summable() && codec.contraction(ctx.task.layout()) >= 0.99);
-  if (ctx.method.schedule->wants_consensus_distance() && !exact) {
+  if (ctx.method.schedule->wants_consensus_distance && !exact) {
     fail(
         "global_codec: {} needs nearly exact averages to measure consensus distance, and {} is too lossy; "
         "use int8, bf16 or dense",
@@ -376,14 +375,14 @@ void check_correction(const CheckContext& ctx) {
 void check_fragments(const CheckContext& ctx) {
   const Recipe& recipe = ctx.recipe();
   const long count = recipe.fragments;
-  if (recipe.merge > 0 && !ctx.method.schedule->averages_parameters()) {
+  if (recipe.merge > 0 && !ctx.method.schedule->averages_parameters) {
     fail("merge: applies at global averages, but the schedule has none; add schedule = \"every(16)\"");
   }
   if (recipe.merge == 1) fail("merge: 1 would discard every average; use a value below 1");
   if (count == 1) return;
   const auto reject = [](const char* problem, const char* fix) { fail("fragments: {}; {}", problem, fix); };
   if (recipe.schedule.name != "every") reject("a fixed period is required", "use schedule = \"every(16)\"");
-  const long period = ctx.method.schedule->min_period();
+  const long period = ctx.method.schedule->min_period;
   if (period % count != 0) {
     fail("fragments: {} does not divide the period {}; use schedule = \"every({})\"", count, period,
          (period / count + 1) * count);

@@ -107,7 +107,7 @@ void CommunicationPlan::read_clocks(const Clocks& clocks, long step) {
 
 // Updates schedules that depend on the learning rate or on timing.
 void CommunicationPlan::learn(long step) {
-  if (method_.schedule->is_adaptive() && !method_.schedule->wants_times()) return;
+  if (method_.schedule->is_adaptive && !method_.schedule->wants_times) return;
   const Horizon& horizon = settings_.horizon;
   const double previous_lr = step > 0 ? method_.lr(step - 1, horizon) : 0;
   round_schedule_.observe(step, reported_.wait_fraction);
@@ -135,7 +135,7 @@ const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
   if (rounds.opens == Opens::average && !rounds.is_delayed) learn(step);
   for (CommOp& op : current_.models) op.is_delayed = rounds.is_delayed;
   const bool votes_now = method_.has_global_rounds()
-                             ? method_.schedule->wants_drift() && rounds.opens != Opens::average
+                             ? method_.schedule->wants_drift && rounds.opens != Opens::average
                              : (step + 1) % method_.recipe.stop_check_every == 0;
   if (votes_now) current_.models.push_back({.scalar_bytes = vote_bytes, .members = settings_.horizon.nodes});
   return current_;

@@ -49,7 +49,7 @@ struct Method {
   [[nodiscard]] bool gossips() const { return recipe.topology.name != "none"; }
   // Returns whether the method has rounds that involve all nodes, on which votes can be piggybacked.
   [[nodiscard]] bool has_global_rounds() const {
-    return all_reduces_gradients() || schedule->averages_parameters();
+    return all_reduces_gradients() || schedule->averages_parameters;
   }
   // Returns whether gradients are averaged over all nodes in every step.
   [[nodiscard]] bool all_reduces_gradients() const { return recipe.gradients.name != "none"; }
@@ -66,10 +66,10 @@ struct Method {
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type() != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
-    return schedule->wants_wait_fraction() ? 8 : schedule->wants_times() ? 7 : 5;
+    return schedule->wants_wait_fraction ? 8 : schedule->wants_times ? 7 : 5;
   }
   // Returns the number of scalars that are sent with a gradient.
-  [[nodiscard]] std::size_t gradient_scalars() const { return schedule->wants_wait_fraction() ? 4 : 3; }
+  [[nodiscard]] std::size_t gradient_scalars() const { return schedule->wants_wait_fraction ? 4 : 3; }
 };
 
 // Returns whether an all-reduce uses SlicedAllReduce. With two nodes, or in a delayed round, each node

@@ -127,7 +127,7 @@ void Node::end_update() {
 
 bool Node::touches_model() const {
   const StepRounds& rounds = context_.rounds;
-  return rounds.applies_delayed || rounds.opens != Opens::nothing || context_.method.schedule->wants_drift();
+  return rounds.applies_delayed || rounds.opens != Opens::nothing || context_.method.schedule->wants_drift;
 }
 
 void Node::open_round() {
@@ -144,7 +144,7 @@ void Node::open_round() {
       context_.step_outer(context_.fragments[0], parameters(), parameters());
     open_blocking_round();
   }
-  if (method.schedule->wants_drift() && !averages_now) drift_.open();
+  if (method.schedule->wants_drift && !averages_now) drift_.open();
   if (!method.has_global_rounds() && (context_.batch.step + 1) % method.recipe.stop_check_every == 0)
     voting_.open(context_.engine, context_.batch.step, context_.phase, context_.votes.pack());
 }

@@ -23,7 +23,7 @@ bool swaps_buffers(const Method& method, BufferConfig config) {
 
 void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit) {
-  const bool anchored = method.outer->needs_anchor() || method.schedule->wants_consensus_distance() ||
+  const bool anchored = method.outer->needs_anchor() || method.schedule->wants_consensus_distance ||
                         method.averages_differences();
   const Recipe& recipe = method.recipe;
   using enum BufferKind;
@@ -38,13 +38,13 @@ void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffe
     visit("mixed", scratch, buffers.mixed);
   if (config.push_sum) visit("debiased", scratch, buffers.debiased);
   if (anchored) visit("anchor", model, buffers.anchor);
-  if (method.schedule->wants_drift()) visit("anchor_delta", model, buffers.anchor_delta);
+  if (method.schedule->wants_drift) visit("anchor_delta", model, buffers.anchor_delta);
   visit_each("inner", inner_state, buffers.inner, method.inner->num_buffers());
   visit_each("outer", outer_state, buffers.outer, method.outer->num_buffers());
   visit_each("snapshot", delayed_round, buffers.snapshots, recipe.delay > 0 ? 2 : 0);
   if (recipe.delay > 0 || recipe.merge > 0) {
     visit("received", delayed_round, buffers.received);
-  } else if (config.elastic && method.schedule->averages_parameters()) {
+  } else if (config.elastic && method.schedule->averages_parameters) {
     visit("averaged", scratch, buffers.received);
   }
   if (method.gradients->needs_error_feedback())
@@ -83,7 +83,7 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
 }
 
 bool exchanges_gradients(const Method& method) {
-  return method.all_reduces_gradients() || method.schedule->averages_gradients() ||
+  return method.all_reduces_gradients() || method.schedule->averages_gradients ||
          method.recipe.group_size > 1;
 }
 

@@ -50,7 +50,7 @@ void NodeContext::reset_public_copies(Buffer model) const {
 }
 
 void NodeContext::observe_wait_fraction(double sum_of_terms) {
-  if (!method.schedule->wants_wait_fraction()) return;
+  if (!method.schedule->wants_wait_fraction) return;
   std::array sums = {sum_of_terms, static_cast<double>(engine.size()),
                      storage != nullptr ? vote_totals.out_of_data : 0};
   if (storage != nullptr) storage->sum_over_shards(sums);

@@ -16,8 +16,8 @@ void Node::serialize(Archive& archive) {
   });
   serialize_common(archive);
   archive.scalar("push_sum_mass", context_.mass);
-  if (context_.method.schedule->wants_wait_fraction()) archive.scalar("wait_term", context_.wait_term);
-  if (context_.method.schedule->wants_drift()) drift_.serialize(archive);
+  if (context_.method.schedule->wants_wait_fraction) archive.scalar("wait_term", context_.wait_term);
+  if (context_.method.schedule->wants_drift) drift_.serialize(archive);
   delayed_.serialize(archive);
   gossip_.serialize(archive);
   gradients_.serialize_dropped_steps(archive);

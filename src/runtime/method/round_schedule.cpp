@@ -46,7 +46,7 @@ RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)
     : method_(method),
       horizon_(horizon),
       fragments_(method.recipe.fragments),
-      spacing_(method.schedule->min_period() / fragments_),
+      spacing_(method.schedule->min_period / fragments_),
       state_(method.schedule->start(horizon)),
       period_(state_->period()) {}
 

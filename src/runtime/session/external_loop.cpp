@@ -43,7 +43,7 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
     fail<ErrorKind::call_order>("the run has ended after {} steps and cannot make more", summary_.last.step);
   }
   if (stage_ != Stage::between_steps) fail<ErrorKind::call_order>("a step has begun already; end it first");
-  if (method_.schedule->wants_loss() && batch.usable && std::isnan(batch.loss)) {
+  if (method_.schedule->wants_loss && batch.usable && std::isnan(batch.loss)) {
     fail<ErrorKind::invalid_argument>(
         "schedule: {} adapts to the loss, but this step has none; pass the loss of each batch",
         print(settings_.recipe.schedule));

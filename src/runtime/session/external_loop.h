@@ -101,7 +101,7 @@ class ExternalLoop final : private ModelStorage {
   [[nodiscard]] bool shares_gradients_only() const { return shares_gradients_only_; }
   // Returns whether the schedule or the log uses the loss.
   [[nodiscard]] bool wants_loss() const {
-    return method_.schedule->wants_loss() || config_->options.log_every != RunOptions::never;
+    return method_.schedule->wants_loss || config_->options.log_every != RunOptions::never;
   }
   // Returns the number of optimizer state vectors that the method accesses.
   [[nodiscard]] int wants_state() const { return method_.inner->num_buffers(); }

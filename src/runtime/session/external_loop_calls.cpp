@@ -113,7 +113,7 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
   if (method_.lr_scale != LrScale::none)
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
   adapt(method_);
-  exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters();
+  exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters;
   wants_gradients_ = exchanges_gradients(method_) || method_.correction == Correction::tracking;
   shares_gradients_only_ = exchanges_gradients(method_) && !exchanges_models_;
   // Other codecs keep state or clip values, and must see each step's unscaled gradient exactly once.

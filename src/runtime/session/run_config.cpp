@@ -38,10 +38,9 @@ std::string changed_nodes_warning(const RunConfig& run, const Checkpoint& checkp
 
 std::string log_interval_warning(const RunConfig& run) {
   const Schedule& schedule = *run.method.schedule;
-  const long period =
-      schedule.averages_parameters() ? schedule.start({run.options.steps, 0, 1})->period() : 0;
+  const long period = schedule.averages_parameters ? schedule.start({run.options.steps, 0, 1})->period() : 0;
   const long every = run.options.effective_log_every();
-  if (schedule.is_adaptive() || run.method.recipe.delay > 0 || period < 2 || every % period != 0) return "";
+  if (schedule.is_adaptive || run.method.recipe.delay > 0 || period < 2 || every % period != 0) return "";
   if (every > run.options.steps) return "";
   return fmt::format(
       "every log record directly follows a global average, which hides the consensus distance; log every {} "

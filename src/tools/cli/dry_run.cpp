@@ -44,7 +44,7 @@ void print_dry_run(const Workload& workload, const Run& run, bool as_json) {
   fmt::print("messages/step/node  {}\n", format_cell(cost.messages_per_step));
   fmt::print("bytes/step/node     {}\n", format_cell(cost.bytes_per_step, 6));
   const char* note =
-      run.method.schedule->is_adaptive() ? " (initial value; assumed constant in this estimate)" : "";
+      run.method.schedule->is_adaptive ? " (initial value; assumed constant in this estimate)" : "";
   fmt::print("period              {}{}\n\n",
              cost.period > 0 ? std::to_string(cost.period) : "no global averages", note);
   fmt::print("{}", print(info.recipe));

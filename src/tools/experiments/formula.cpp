@@ -40,7 +40,7 @@ double averaged(const Formulas& /*none*/, FormulaContext context) {
   const Row* const row = context.current_row();
   if (row == nullptr || !row->runs.empty()) return context.mean_of_field(averaged_fraction);
   const Method method = make_method(row->recipe);
-  if (method.schedule->is_adaptive()) return context.number("paper.averaged");
+  if (method.schedule->is_adaptive) return context.number("paper.averaged");
   Layout any;
   any.add("model", 1, 1000);
   return footprint(method, any, context.panel->nodes, {960, 0, context.panel->nodes}).averaged_fraction;
@@ -197,7 +197,7 @@ double comm_cost(const Formulas& arguments, FormulaContext context) {
   const Method method = make_method(context.current_row()->recipe);
   const int nodes = static_cast<int>(arguments[0](context));
   const Footprint sent = footprint(method, layout, nodes, {steps, 0, nodes});
-  const bool adapts = method.schedule->is_adaptive() && !method.gossips() && sent.period > 0;
+  const bool adapts = method.schedule->is_adaptive && !method.gossips() && sent.period > 0;
   const double factor = adapts ? averaged_after_first_epoch(context) * static_cast<double>(sent.period) : 1;
   return factor *
          (sent.messages_per_step * arguments[1](context) + sent.bytes_per_step * arguments[2](context));

@@ -13,38 +13,22 @@ namespace {
 
 // Wraps a schedule and records the consensus distance before each global average. All nodes must run on one
 // thread; the first to reach a step records it.
-class RecordingSchedule final : public ForwardingSchedule {
+class RecordingState final : public ScheduleState {
  public:
-  RecordingSchedule(std::unique_ptr<Schedule> schedule, std::vector<AverageStats>& consensus)
-      : consensus_(consensus) {
-    then_ = std::move(schedule);
-  }
+  RecordingState(const Horizon& horizon, const Schedule& schedule, std::vector<AverageStats>& consensus)
+      : state_(schedule.start(horizon)), consensus_(consensus) {}
 
-  std::unique_ptr<ScheduleState> start(const Horizon& horizon) const override {
-    return std::make_unique<RecordingState>(then_->start(horizon), consensus_);
+  SyncAction at(long step) override { return state_->at(step); }
+  void on_average(const AverageStats& stats) override {
+    if (consensus_.empty() || consensus_.back().step < stats.step) consensus_.push_back(stats);
+    state_->on_average(stats);
   }
-  bool wants_consensus_distance() const override { return true; }
+  void on_drift(double bound) override { state_->on_drift(bound); }
+  long period() const override { return state_->period(); }
+  Reason reason() const override { return state_->reason(); }
 
  private:
-  class RecordingState final : public ScheduleState {
-   public:
-    RecordingState(std::unique_ptr<ScheduleState> state, std::vector<AverageStats>& consensus)
-        : state_(std::move(state)), consensus_(consensus) {}
-
-    SyncAction at(long step) override { return state_->at(step); }
-    void on_average(const AverageStats& agreed) override {
-      if (consensus_.empty() || consensus_.back().step < agreed.step) consensus_.push_back(agreed);
-      state_->on_average(agreed);
-    }
-    void on_drift(const Drift& drift) override { state_->on_drift(drift); }
-    long period() const override { return state_->period(); }
-    Reason reason() const override { return state_->reason(); }
-
-   private:
-    std::unique_ptr<ScheduleState> state_;
-    std::vector<AverageStats>& consensus_;
-  };
-
+  std::unique_ptr<ScheduleState> state_;
   std::vector<AverageStats>& consensus_;
 };
 
@@ -193,7 +177,9 @@ class RowRunner {
     Run result;
     Method method = make_method(recipe);
     if (context_.find("record_consensus") != nullptr) {
-      method.schedule = std::make_unique<RecordingSchedule>(std::move(method.schedule), result.consensus);
+      const Schedule recorded = *method.schedule;
+      method.schedule = make_schedule<RecordingState>(recorded, recorded, std::ref(result.consensus));
+      method.schedule->wants_consensus_distance = true;
     }
     tacit::Run run(method, *workload_.task, *workload_.shards, *workload_.backend);
     run.info.name = row_.name;

@@ -33,7 +33,7 @@ void slow_down(Link& link, double factor) {
 // SGD.
 bool converges_like_parallel(const Method& method) {
   return method.all_reduces_gradients() && method.gradients->element_type() && !method.gossips() &&
-         !method.schedule->averages_parameters();
+         !method.schedule->averages_parameters;
 }
 
 Cluster with_overlap(Cluster cluster) {

@@ -225,7 +225,7 @@ double unevenness(const RankStats& stats) {
 std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, double uneven_s) {
   const double excess_s = breakdown.waited_s - breakdown.predicted_s;
   if (std::abs(excess_s) < negligible_fraction * breakdown.step_s) return "";
-  if (run.method.schedule->is_adaptive()) return "the schedule changed its period during the run";
+  if (run.method.schedule->is_adaptive) return "the schedule changed its period during the run";
   if (run.info.simulated_time) return "";
   if (excess_s < 0) return "the network was faster than when it was measured";
   if (uneven_s > excess_s / 2) return "some nodes compute longer, and the others wait for them";
@@ -243,7 +243,7 @@ Timing simulate_timing(const Method& method, const Layout& layout, const Cluster
                                cluster.overlap_gradients});
   ClockSimulator nodes(cluster.backend, *graph, groups);
   for (long step = 0; step < steps; ++step) {
-    const double wait_fraction = method.schedule->wants_wait_fraction() ? nodes.measured_wait_fraction() : 0;
+    const double wait_fraction = method.schedule->wants_wait_fraction ? nodes.measured_wait_fraction() : 0;
     nodes.compute(step);
     const Timing so_far = nodes.result(step);
     simulate(timetable.at(step, {so_far.computed_s, so_far.waited_s, wait_fraction}), nodes);

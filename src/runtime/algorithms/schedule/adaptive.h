@@ -5,7 +5,12 @@
 
 namespace tacit::schedule {
 
-using Factory = std::unique_ptr<Schedule> (*)(Args&);
-extern const Factory lupa, aga, variance, adacomm, qsr, fda, budget;
+std::unique_ptr<Schedule> lupa(Args& args);
+std::unique_ptr<Schedule> aga(Args& args);
+std::unique_ptr<Schedule> adacomm(Args& args);
+std::unique_ptr<Schedule> variance(Args& args);
+std::unique_ptr<Schedule> qsr(Args& args);
+std::unique_ptr<Schedule> fda(Args& args);
+std::unique_ptr<Schedule> budget(Args& args);
 
 }  // namespace tacit::schedule

@@ -11,26 +11,19 @@ namespace tacit {
 namespace schedule {
 namespace {
 
-class Never final : public Schedule {
- public:
-  std::unique_ptr<ScheduleState> start(const Horizon& /*horizon*/) const override {
-    return std::make_unique<State>();
-  }
-  bool averages_parameters() const override { return false; }
+// Returns the horizon of a schedule that starts after `steps` steps.
+Horizon after(Horizon horizon, long steps) {
+  horizon.steps = std::max(0L, horizon.steps - steps);
+  return horizon;
+}
 
- private:
-  struct State final : ScheduleState {
-    SyncAction at(long /*step*/) override { return SyncAction::none; }
-    long period() const override { return 0; }
-  };
-};
-
+// Averages at a fixed period, or never if it is 0.
 class EveryState final : public ScheduleState {
  public:
-  explicit EveryState(long period) : period_(period) {}
+  EveryState(const Horizon& /*horizon*/, long period) : period_(period) {}
 
   SyncAction at(long step) override {
-    return (step + 1) % period_ == 0 ? SyncAction::parameters : SyncAction::none;
+    return period_ > 0 && (step + 1) % period_ == 0 ? SyncAction::parameters : SyncAction::none;
   }
   long period() const override { return period_; }
 
@@ -38,24 +31,21 @@ class EveryState final : public ScheduleState {
   long period_;
 };
 
-class Every final : public Schedule {
- public:
-  explicit Every(Args& args)
-      : period_(args.integer("period", required, "Number of steps between global averages", at_least(1))) {}
+std::unique_ptr<Schedule> never(Args& /*args*/) {
+  return make_schedule<EveryState>({.averages_parameters = false}, 0L);
+}
 
-  std::unique_ptr<ScheduleState> start(const Horizon& /*horizon*/) const override {
-    return std::make_unique<EveryState>(period_);
-  }
-  long min_period() const override { return period_; }
-
- private:
-  long period_;
-};
+std::unique_ptr<Schedule> every(Args& args) {
+  const long period =
+      args.integer("period", required, "Number of steps between global averages", at_least(1));
+  return make_schedule<EveryState>({.min_period = period}, period);
+}
 
 // The next schedule counts its steps from the end of the warmup.
 class WarmupState final : public ScheduleState {
  public:
-  WarmupState(long steps, std::unique_ptr<ScheduleState> then) : steps_(steps), then_(std::move(then)) {}
+  WarmupState(const Horizon& horizon, long steps, const Schedule& then)
+      : steps_(steps), then_(then.start(after(horizon, steps))) {}
 
   SyncAction at(long step) override {
     return step < steps_ ? SyncAction::gradients : then_->at(step - steps_);
@@ -65,7 +55,7 @@ class WarmupState final : public ScheduleState {
     shifted.step -= steps_;
     then_->on_average(shifted);
   }
-  void on_drift(const Drift& drift) override { then_->on_drift(drift); }
+  void on_drift(double bound) override { then_->on_drift(bound); }
   void on_wait_fraction(long step, double wait_fraction) override {
     if (step >= steps_) then_->on_wait_fraction(step - steps_, wait_fraction);
   }
@@ -80,29 +70,14 @@ class WarmupState final : public ScheduleState {
   std::unique_ptr<ScheduleState> then_;
 };
 
-class Warmup final : public ForwardingSchedule {
- public:
-  explicit Warmup(Args& args)
-      : steps_(
-            args.integer("steps", required, "Number of initial steps that average gradients", at_least(0))) {
-    then_ = schedules().make(args.policy("then", "every(16)", "Schedule to use after the warmup"));
-  }
-
-  std::unique_ptr<ScheduleState> start(const Horizon& horizon) const override {
-    Horizon rest = horizon;
-    rest.steps = std::max(0L, horizon.steps - steps_);
-    return std::make_unique<WarmupState>(steps_, then_->start(rest));
-  }
-  bool averages_gradients() const override { return steps_ > 0 || then_->averages_gradients(); }
-
- private:
-  long steps_;
-};
-
-struct TrialRule {
-  long steps;
-  double wait_fraction;
-};
+std::unique_ptr<Schedule> warmup(Args& args) {
+  const long steps =
+      args.integer("steps", required, "Number of initial steps that average gradients", at_least(0));
+  const auto then = schedules().make(args.policy("then", "every(16)", "Schedule to use after the warmup"));
+  auto schedule = make_schedule<WarmupState>(*then, steps, *then);
+  if (steps > 0) schedule->averages_gradients = true;
+  return schedule;
+}
 
 // Trains synchronously while the network is fast, and follows another schedule while it is slow.
 //
@@ -110,8 +85,12 @@ struct TrialRule {
 // equal gradients no longer give equal models, so a later synchronous phase averages models in every step.
 class TrialState final : public ScheduleState {
  public:
-  TrialState(const TrialRule& rule, const Schedule& then, const Horizon& horizon)
-      : rule_(rule), schedule_(then), horizon_(horizon), window_{.last_step = rule.steps - 1} {}
+  TrialState(const Horizon& horizon, long first_window, double threshold, Schedule then)
+      : first_window_(first_window),
+        threshold_(threshold),
+        schedule_(std::move(then)),
+        horizon_(horizon),
+        window_{.last_step = first_window - 1} {}
 
   SyncAction at(long step) override {
     if (!diverged_) return SyncAction::gradients;
@@ -135,8 +114,8 @@ class TrialState final : public ScheduleState {
     shifted.step -= local_start_;
     then_->on_average(shifted);
   }
-  void on_drift(const Drift& drift) override {
-    if (then_ != nullptr) then_->on_drift(drift);
+  void on_drift(double bound) override {
+    if (then_ != nullptr) then_->on_drift(bound);
   }
   long period() const override { return then_ == nullptr ? 1 : then_->period(); }
   long in_flight_steps(long delay) const override {
@@ -185,14 +164,14 @@ class TrialState final : public ScheduleState {
 
   // Switches to the other schedule if most steps of a window were slow.
   void observe_synchronous(long step, double wait_fraction) {
-    Window::Tally& tally = wait_fraction < rule_.wait_fraction ? window_.fast : window_.slow;
+    Window::Tally& tally = wait_fraction < threshold_ ? window_.fast : window_.slow;
     ++tally.steps;
     tally.sum += wait_fraction;
     if (step < window_.last_step) return;
     const bool slow = window_.slow.steps > window_.fast.steps;
     const Window::Tally majority = slow ? window_.slow : window_.fast;
     wait_fraction_ = majority.sum / static_cast<double>(majority.steps);
-    window_ = {.last_step = step + later_window * rule_.steps};
+    window_ = {.last_step = step + later_window * first_window_};
     if (!slow) return;
     start_local(step + (anchored_ ? 1 : 2));
     diverged_ = true;
@@ -203,24 +182,23 @@ class TrialState final : public ScheduleState {
   // Returns to synchronous training after consecutive fast probes. The lower threshold prevents oscillation.
   void observe_probe(long step, double wait_fraction) {
     probe_step_ = step;
-    fast_probes_ = wait_fraction < rule_.wait_fraction / 2 ? fast_probes_ + 1 : 0;
+    fast_probes_ = wait_fraction < threshold_ / 2 ? fast_probes_ + 1 : 0;
     if (fast_probes_ > 0) until_probe_ = 1;
     if (fast_probes_ < probes_to_return) return;
     then_.reset();
     local_start_ = 0;
     wait_fraction_ = wait_fraction;
-    window_ = {.last_step = step + later_window * rule_.steps};
+    window_ = {.last_step = step + later_window * first_window_};
   }
 
   void start_local(long step) {
     local_start_ = step;
-    Horizon rest = horizon_;
-    rest.steps = std::max(0L, horizon_.steps - step);
-    then_ = schedule_.start(rest);
+    then_ = schedule_.start(after(horizon_, step));
   }
 
-  TrialRule rule_;
-  const Schedule& schedule_;
+  long first_window_;  // steps
+  double threshold_;   // the wait fraction from which a step counts as slow
+  Schedule schedule_;
   Horizon horizon_;
   Window window_;
   double wait_fraction_ = 0;  // the wait fraction behind the last decision
@@ -233,36 +211,45 @@ class TrialState final : public ScheduleState {
   std::unique_ptr<ScheduleState> then_;
 };
 
-// Uses parallel SGD unless it spends too much time waiting for the network.
-class Trial final : public ForwardingSchedule {
- public:
-  explicit Trial(Args& args) {
-    rule_.steps =
-        args.integer("steps", 20, "Number of initial steps that average gradients and measure the network",
-                     between(2, 1e9));
-    rule_.wait_fraction = args.number(
-        "wait_fraction", 0.2, "Fraction of a step spent waiting for the network at which `then` takes over",
-        between(0, 1));
-    then_ = schedules().make(args.policy("then", "budget(initial_period=4, min_period=4)",
-                                         "Schedule to use while the network is slow"));
-  }
+std::unique_ptr<Schedule> trial(Args& args) {
+  const long steps = args.integer(
+      "steps", 20, "Number of initial steps that average gradients and measure the network", between(2, 1e9));
+  const double wait_fraction = args.number(
+      "wait_fraction", 0.2, "Fraction of a step spent waiting for the network at which `then` takes over",
+      between(0, 1));
+  const auto then = schedules().make(args.policy("then", "budget(initial_period=4, min_period=4)",
+                                                 "Schedule to use while the network is slow"));
+  auto schedule = make_schedule<TrialState>(*then, steps, wait_fraction, *then);
+  schedule->min_period = std::min(then->min_period, steps);
+  schedule->averages_gradients = true;
+  schedule->is_adaptive = true;
+  schedule->wants_times = true;
+  schedule->wants_wait_fraction = true;
+  return schedule;
+}
 
-  std::unique_ptr<ScheduleState> start(const Horizon& horizon) const override {
-    return std::make_unique<TrialState>(rule_, *then_, horizon);
-  }
-  long min_period() const override { return std::min(then_->min_period(), rule_.steps); }
-  bool averages_gradients() const override { return true; }
-  bool wants_times() const override { return true; }
-  bool wants_wait_fraction() const override { return true; }
-  bool is_adaptive() const override { return true; }
-
- private:
-  TrialRule rule_{};
-};
-
+// LUPA-SGD (Haddadpour et al. 2019): period i is initial_period * (1 + i * growth). The cumulative sums are
+// rounded, so errors do not accumulate.
 class GrowingState final : public ScheduleState {
  public:
-  explicit GrowingState(std::vector<long> ends) : ends_(std::move(ends)) {}
+  GrowingState(const Horizon& horizon, long initial_period, double growth, long rounds) {
+    const long steps = horizon.steps;
+    if (growth == 0 && rounds > 1) {
+      // Solves sum over i < rounds of initial_period * (1 + i * growth) = steps for a nonnegative growth.
+      const double constant = static_cast<double>(initial_period) * static_cast<double>(rounds);
+      growth =
+          std::max(0.0, 2 * (static_cast<double>(steps) / constant - 1) / static_cast<double>(rounds - 1));
+    }
+    // The last period extends to the end of the run and absorbs a remainder shorter than the initial period.
+    double sum = 0;
+    for (long i = 0; i < rounds; ++i) {
+      sum += static_cast<double>(initial_period) * (1 + static_cast<double>(i) * growth);
+      const long end = std::lround(sum);
+      const bool is_last = steps > 0 && (i + 1 == rounds || steps - end < initial_period);
+      ends_.push_back(is_last ? steps : end);
+      if (is_last) break;
+    }
+  }
 
   SyncAction at(long step) override {
     while (round_ < ends_.size() && ends_[round_] <= step) ++round_;
@@ -287,57 +274,24 @@ class GrowingState final : public ScheduleState {
   std::size_t round_ = 0;
 };
 
-// LUPA-SGD (Haddadpour et al. 2019): period i is initial_period * (1 + i * growth). The cumulative sums are
-// rounded, so errors do not accumulate.
-class Growing final : public Schedule {
- public:
-  explicit Growing(Args& args)
-      : initial_period_(args.integer("initial_period", 91, "Initial period in steps", between(1, 1e9))),
-        growth_(args.number("growth", 0,
-                            "Increase per period, as a multiple of the initial period; 0 chooses it so that "
-                            "the rounds fill the run",
-                            between(0, 1e3))),
-        rounds_(args.integer("rounds", 10, "Number of global averages; the last is at the end of the run",
-                             between(1, 1e3))) {}
+std::unique_ptr<Schedule> growing(Args& args) {
+  const long initial_period = args.integer("initial_period", 91, "Initial period in steps", between(1, 1e9));
+  const double growth =
+      args.number("growth", 0,
+                  "Increase per period, as a multiple of the initial period; 0 chooses it so that "
+                  "the rounds fill the run",
+                  between(0, 1e3));
+  const long rounds = args.integer(
+      "rounds", 10, "Number of global averages; the last is at the end of the run", between(1, 1e3));
+  return make_schedule<GrowingState>({.min_period = initial_period, .needs_run_length = true}, initial_period,
+                                     growth, rounds);
+}
 
-  std::unique_ptr<ScheduleState> start(const Horizon& horizon) const override {
-    return std::make_unique<GrowingState>(ends(horizon.steps));
-  }
-  long min_period() const override { return initial_period_; }
-  bool depends_on_run_length(const Horizon& /*known*/) const override { return true; }
-
- private:
-  // Solves sum over i < rounds of initial_period * (1 + i * growth) = steps for a nonnegative growth.
-  double growth(long steps) const {
-    if (growth_ > 0 || rounds_ == 1) return growth_;
-    const double constant = static_cast<double>(initial_period_) * static_cast<double>(rounds_);
-    return std::max(0.0, 2 * (static_cast<double>(steps) / constant - 1) / static_cast<double>(rounds_ - 1));
-  }
-
-  // The last period extends to the end of the run and absorbs any remainder shorter than the initial period.
-  std::vector<long> ends(long steps) const {
-    const double slope = growth(steps);
-    std::vector<long> result;
-    double sum = 0;
-    for (long i = 0; i < rounds_; ++i) {
-      sum += static_cast<double>(initial_period_) * (1 + static_cast<double>(i) * slope);
-      const long end = std::lround(sum);
-      const bool last = i + 1 == rounds_ || steps - end < initial_period_;
-      result.push_back(steps > 0 && last ? steps : end);
-      if (steps > 0 && last) break;
-    }
-    return result;
-  }
-
-  long initial_period_;
-  double growth_;
-  long rounds_;
-};
-
+// A piecewise constant period, which can replay the decisions of an adaptive schedule.
 class StagesState final : public ScheduleState {
  public:
-  StagesState(const std::vector<double>& steps, const std::vector<double>& periods)
-      : steps_(steps), periods_(periods) {}
+  StagesState(const Horizon& /*horizon*/, std::vector<double> steps, std::vector<double> periods)
+      : steps_(std::move(steps)), periods_(std::move(periods)) {}
 
   SyncAction at(long step) override {
     while (stage_ + 1 < steps_.size() && static_cast<double>(step) >= steps_[stage_ + 1]) ++stage_;
@@ -354,50 +308,37 @@ class StagesState final : public ScheduleState {
   }
 
  private:
-  const std::vector<double>&steps_, &periods_;
+  std::vector<double> steps_, periods_;
   std::size_t stage_ = 0;
   long last_average_step_ = -1;
 };
 
-// A piecewise constant period, which can replay the decisions of an adaptive schedule.
-class Stages final : public Schedule {
- public:
-  explicit Stages(Args& args)
-      : steps_(args.number_list("steps", std::vector<double>{0}, "First step of each stage, starting with 0",
-                                at_least(0))),
-        periods_(args.number_list("periods", std::vector<double>{16}, "Period of each stage in steps",
-                                  at_least(1))) {
-    const bool increasing =
-        std::adjacent_find(steps_.begin(), steps_.end(), std::greater_equal<>()) == steps_.end();
-    if (steps_.size() != periods_.size() || steps_.empty() || steps_.front() != 0 || !increasing) {
-      fail(
-          "stages: steps must start at 0, increase, and have the same length as periods, got lengths {} and "
-          "{}; write stages(steps=[0, 1000], periods=[4, 16])",
-          steps_.size(), periods_.size());
-    }
+std::unique_ptr<Schedule> stages(Args& args) {
+  const auto steps = args.number_list("steps", std::vector<double>{0},
+                                      "First step of each stage, starting with 0", at_least(0));
+  const auto periods =
+      args.number_list("periods", std::vector<double>{16}, "Period of each stage in steps", at_least(1));
+  const bool increasing = std::ranges::adjacent_find(steps, std::greater_equal<>()) == steps.end();
+  if (steps.size() != periods.size() || steps.empty() || steps.front() != 0 || !increasing) {
+    fail(
+        "stages: steps must start at 0, increase, and have the same length as periods, got lengths {} and "
+        "{}; write stages(steps=[0, 1000], periods=[4, 16])",
+        steps.size(), periods.size());
   }
-
-  std::unique_ptr<ScheduleState> start(const Horizon& /*horizon*/) const override {
-    return std::make_unique<StagesState>(steps_, periods_);
-  }
-  long min_period() const override {
-    return static_cast<long>(*std::min_element(periods_.begin(), periods_.end()));
-  }
-
- private:
-  std::vector<double> steps_, periods_;
-};
+  const auto min_period = static_cast<long>(std::ranges::min(periods));
+  return make_schedule<StagesState>({.min_period = min_period}, steps, periods);
+}
 
 }  // namespace
 }  // namespace schedule
 
 const Registry<Schedule>& schedules() {
   using namespace schedule;
-  static const RegistryEntry<Schedule> items[] = {
-      {"never", "No global averaging", make<Never>},
-      {"every", "Global averaging with a fixed period", make<Every>},
-      {"warmup", "Gradient averaging at first, then another schedule", make<Warmup>},
-      {"growing", "Linearly growing periods that fill the run (LUPA-SGD)", make<Growing>},
+  static constexpr RegistryEntry<Schedule> items[] = {
+      {"never", "No global averaging", never},
+      {"every", "Global averaging with a fixed period", every},
+      {"warmup", "Gradient averaging at first, then another schedule", warmup},
+      {"growing", "Linearly growing periods that fill the run (LUPA-SGD)", growing},
       {"lupa", "The period grows as the loss decreases, with exponent 1/3 (adaptive LUPA-SGD)", lupa},
       {"aga", "The period grows as the loss decreases, with exponent 1/4 (Gossip-AGA)", aga},
       {"variance", "The period adapts to keep the consensus distance at a sampled level (ADPSGD)", variance},
@@ -405,8 +346,8 @@ const Registry<Schedule>& schedules() {
       {"qsr", "The period grows with the inverse square of the learning rate (QSR)", qsr},
       {"fda", "Global averaging whenever the drift exceeds a threshold (FDA)", fda},
       {"budget", "The period adapts to limit the fraction of time spent waiting for averages", budget},
-      {"trial", "Parallel SGD while the network is fast, otherwise another schedule", make<Trial>},
-      {"stages", "A given period for each range of steps", make<Stages>},
+      {"trial", "Parallel SGD while the network is fast, otherwise another schedule", trial},
+      {"stages", "A given period for each range of steps", stages},
   };
   static constexpr Registry<Schedule> registry("schedule", items);
   return registry;

@@ -2,8 +2,8 @@
 // state of a run, which is identical on all nodes.
 #pragma once
 
+#include <functional>
 #include <memory>
-#include <optional>
 #include <string_view>
 
 #include "base/archive.h"
@@ -33,16 +33,11 @@ struct AverageStats {
   // Mean of |x_i - mean x|^2 over the contributing nodes before averaging. NaN unless
   // `wants_consensus_distance`.
   double consensus_distance;
-  double lr;                // current learning rate
-  double previous_lr = lr;  // learning rate of the previous step, or 0 if there was none
-  double compute_s = 0,
-         wait_s = 0;         // per step, and total since the previous average; 0 unless `wants_times`
+  double lr;                 // current learning rate
+  double previous_lr = lr;   // learning rate of the previous step, or 0 if there was none
+  double compute_s = 0;      // per step; 0 unless `wants_times`
+  double wait_s = 0;         // total since the previous average; 0 unless `wants_times`
   long in_flight_steps = 0;  // 0 for a blocking average
-};
-
-// An upper bound on the consensus distance, the mean of |x_i - mean x|^2. It is reported one step late.
-struct Drift {
-  double bound;
 };
 
 // The reason for the current period, such as {"loss ratio", 0.31}.
@@ -57,9 +52,9 @@ class ScheduleState {
   virtual ~ScheduleState() = default;
   // Returns the synchronization for `step`. Called once per step, in order.
   virtual SyncAction at(long step) = 0;
-  virtual void on_average(const AverageStats& /*agreed*/) {}
-  // Called at every step if the schedule `wants_drift`.
-  virtual void on_drift(const Drift& /*drift*/) {}
+  virtual void on_average(const AverageStats& /*stats*/) {}
+  // Receives an upper bound on the previous step's consensus distance, if the schedule `wants_drift`.
+  virtual void on_drift(double /*bound*/) {}
   // Receives the fraction of an earlier `gradients` or `blocking` step spent on the network. Called in the
   // step whose round delivers the measurement, before `on_average`, if the schedule `wants_wait_fraction`.
   virtual void on_wait_fraction(long /*step*/, double /*wait_fraction*/) {}
@@ -74,48 +69,38 @@ class ScheduleState {
   virtual void serialize(Archive& /*archive*/) {}
 };
 
-class Schedule {
- public:
-  virtual ~Schedule() = default;
-  [[nodiscard]] virtual std::unique_ptr<ScheduleState> start(const Horizon& horizon) const = 0;
-  // Returns whether the schedule ever averages parameters.
-  [[nodiscard]] virtual bool averages_parameters() const { return true; }
-  [[nodiscard]] virtual long min_period() const { return 1; }
-  [[nodiscard]] virtual bool averages_gradients() const { return false; }
-  [[nodiscard]] virtual bool wants_consensus_distance() const { return false; }
-  [[nodiscard]] virtual bool wants_times() const { return false; }
-  [[nodiscard]] virtual bool wants_wait_fraction() const { return false; }
-  [[nodiscard]] virtual bool wants_drift() const { return false; }
-  [[nodiscard]] virtual bool wants_loss() const { return false; }
-  // Returns whether AverageStats::loss should cover only the last batch.
-  [[nodiscard]] virtual bool wants_last_loss() const { return false; }
-  // Returns whether decisions depend on measurements, in which case runs stacked into one vector would
-  // interfere.
-  [[nodiscard]] virtual bool is_adaptive() const { return wants_consensus_distance(); }
+struct Schedule {
+  long min_period = 1;
+  // Whether the schedule ever requests these averages.
+  bool averages_parameters = true;
+  bool averages_gradients = false;
+  // Whether decisions depend on measurements, in which case runs stacked into one vector would interfere.
+  bool is_adaptive = false;
+  // The measurements that nodes must provide.
+  bool wants_consensus_distance = false;
+  bool wants_times = false;
+  bool wants_wait_fraction = false;
+  bool wants_drift = false;
+  bool wants_loss = false;
+  bool wants_last_loss = false;  // AverageStats::loss covers only the last batch
+  // The parts of the Horizon that must be known.
+  bool needs_run_length = false;
+  bool needs_run_length_or_epochs = false;
+  // Creates the state of a run.
+  std::function<std::unique_ptr<ScheduleState>(const Horizon&)> start = nullptr;
+
   // Returns whether the schedule depends on the length of the run, given the rest of `known`.
-  [[nodiscard]] virtual bool depends_on_run_length(const Horizon& /*known*/) const { return false; }
-};
-
-// A schedule that eventually delegates to another one and inherits its requirements.
-class ForwardingSchedule : public Schedule {
- public:
-  [[nodiscard]] bool averages_parameters() const override { return then_->averages_parameters(); }
-  [[nodiscard]] long min_period() const override { return then_->min_period(); }
-  [[nodiscard]] bool averages_gradients() const override { return then_->averages_gradients(); }
-  [[nodiscard]] bool wants_consensus_distance() const override { return then_->wants_consensus_distance(); }
-  [[nodiscard]] bool wants_times() const override { return then_->wants_times(); }
-  [[nodiscard]] bool wants_wait_fraction() const override { return then_->wants_wait_fraction(); }
-  [[nodiscard]] bool wants_drift() const override { return then_->wants_drift(); }
-  [[nodiscard]] bool wants_loss() const override { return then_->wants_loss(); }
-  [[nodiscard]] bool wants_last_loss() const override { return then_->wants_last_loss(); }
-  [[nodiscard]] bool is_adaptive() const override { return then_->is_adaptive(); }
-  [[nodiscard]] bool depends_on_run_length(const Horizon& known) const override {
-    return then_->depends_on_run_length(known);
+  [[nodiscard]] bool depends_on_run_length(const Horizon& known) const {
+    return needs_run_length || (needs_run_length_or_epochs && known.steps_per_epoch == 0);
   }
-
- protected:
-  std::unique_ptr<Schedule> then_;
 };
+
+// Returns `schedule` with a `start` function that constructs State(horizon, config...).
+template <class State, class... Config>
+std::unique_ptr<Schedule> make_schedule(Schedule schedule, Config... config) {
+  schedule.start = [=](const Horizon& horizon) { return std::make_unique<State>(horizon, config...); };
+  return std::make_unique<Schedule>(std::move(schedule));
+}
 
 const Registry<Schedule>& schedules();
 

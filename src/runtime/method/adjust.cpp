@@ -1,6 +1,5 @@
 #include "method/adjust.h"
 
-#include <algorithm>
 #include <cmath>
 
 #include "backends/backend.h"

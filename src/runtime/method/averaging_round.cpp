@@ -9,24 +9,13 @@ AveragingRound::AveragingRound(NodeContext& node)
     compressed_.emplace_back(*node.method.global_codec, fragment.layout, outbox_, node.engine);
 }
 
-void AveragingRound::record_loss(double loss) {
-  const bool last_only = node_.method.schedule->wants_last_loss;
-  loss_sum_ = last_only ? loss : loss_sum_ + loss;
-  loss_count_ = last_only ? 1 : loss_count_ + 1;
-}
-
-void AveragingRound::record_compute_time(double seconds) {
-  computed_s_ += seconds;
-  ++timed_steps_;
-}
-
 // The weight is the number of samples since the last round. Weights are uniform if models already mix through
 // gossip or groups, or if the schedule measures consensus distance. A node without new samples has weight
 // zero, except under push-sum, where no mass may be left out.
 double AveragingRound::weight() const {
   const Method& method = node_.method;
   const bool may_abstain = (node_.batch.out_of_data || node_.update_rejected) && !node_.config.push_sum;
-  const long long samples = std::max(samples_, may_abstain ? 0LL : 1LL);
+  const long long samples = std::max(node_.stats.samples, may_abstain ? 0LL : 1LL);
   const bool uniform =
       method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance;
   return static_cast<double>(uniform ? std::min(samples, 1LL) : samples);
@@ -64,17 +53,16 @@ void AveragingRound::send(Buffer model) {
   votes.abstained = weight_ > 0 ? 0 : 1;
   const auto [first, second] = votes.pack();
   const bool measures = node_.method.schedule->wants_consensus_distance && weight_ > 0;
+  const PeriodStats stats = std::exchange(node_.stats, {});
   sums_ = {first,
            second,
-           loss_sum_,
-           loss_count_,
+           stats.loss_sum,
+           stats.loss_count,
            measures ? node_.ops.squared_distance(model, node_.buffers.anchor) : 0.0,
-           timed_steps_ > 0 ? computed_s_ / timed_steps_ : 0.0,
-           waited_s_,
+           stats.timed_steps > 0 ? stats.computed_s / stats.timed_steps : 0.0,
+           stats.waited_s,
            std::exchange(node_.wait_term, 0)};
   sent_scalars_ = sums_;
-  samples_ = 0;
-  loss_sum_ = loss_count_ = computed_s_ = timed_steps_ = waited_s_ = 0;
   track_displacement(-1);
   all_reduce().open(prepare_input(model, node_.batch.step));
   if (node_.method.optimizer_state == OptimizerStatePolicy::average && !node_.buffers.inner.empty())
@@ -126,7 +114,7 @@ void AveragingRound::apply(Buffer average) {
   const Buffer part = fragment().of(average);
   if (sends_difference())
     node_.ops.combine(part, std::array{Term{1, fragment().of(node_.buffers.anchor)}, Term{1, part}});
-  if (fragment_ + 1 == node_.fragments.size()) ++count_;
+  if (fragment_ + 1 == node_.fragments.size()) ++node_.average_count;
   ++node_.global_rounds;
   const Votes totals = node_.vote_totals = Votes::unpack(sums_[votes_a], sums_[votes_b]);
   const AverageStats stats = statistics(average);
@@ -135,7 +123,7 @@ void AveragingRound::apply(Buffer average) {
   if (node_.storage == nullptr || totals.out_of_data < nodes || totals.abstained < nodes) apply_outer(part);
   node_.observe_wait_fraction(sums_[wait_term]);
   // A training script that is out of data does not know the current learning rate, so the period is frozen.
-  if (node_.storage == nullptr || totals.out_of_data == 0) node_.schedule.learn(stats);
+  if (node_.storage == nullptr || totals.out_of_data == 0) node_.schedule.on_average(stats);
 }
 
 AverageStats AveragingRound::statistics(Buffer average) const {
@@ -172,7 +160,7 @@ void AveragingRound::apply_outer(Buffer average) {
   }
   if (restarts || !node_.method.outer->needs_anchor()) {
     ops.copy(average, anchor);
-  } else if (count_ % node_.method.recipe.outer_every == 0) {
+  } else if (node_.average_count % node_.method.recipe.outer_every == 0) {
     node_.step_outer(fragment(), average);
   }
   if (buffers.anchor_delta.size > 0)
@@ -200,13 +188,13 @@ void AveragingRound::abort_inner_state() {
 
 void AveragingRound::serialize(Archive& archive) {
   PrefixedArchive prefixed(archive, "averaging.");
-  prefixed.scalar("samples", samples_);
-  prefixed.scalar("loss_sum", loss_sum_);
-  prefixed.scalar("loss_count", loss_count_);
+  prefixed.scalar("samples", node_.stats.samples);
+  prefixed.scalar("loss_sum", node_.stats.loss_sum);
+  prefixed.scalar("loss_count", node_.stats.loss_count);
   if (node_.method.schedule->wants_times) {
-    prefixed.scalar("compute_s", computed_s_);
-    prefixed.scalar("timed_steps", timed_steps_);
-    prefixed.scalar("wait_s", waited_s_);
+    prefixed.scalar("compute_s", node_.stats.computed_s);
+    prefixed.scalar("timed_steps", node_.stats.timed_steps);
+    prefixed.scalar("wait_s", node_.stats.waited_s);
   }
   for (std::size_t k = 0; k < compressed_.size(); ++k) {
     PrefixedArchive compressor(prefixed, fmt::format("{}.", k));

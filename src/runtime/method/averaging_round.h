@@ -12,16 +12,8 @@ class AveragingRound {
  public:
   explicit AveragingRound(NodeContext& node);
 
-  // Accumulate the statistics that the next round sends.
-  void record_loss(double loss);
-  void record_compute_time(double seconds);
-  void record_wait_time(double seconds) { waited_s_ += seconds; }
-  void record_samples() { samples_ += std::llround(node_.batch_size); }
-  void forget_samples() { samples_ = 0; }
   // Returns this node's weight in the next round.
   [[nodiscard]] double weight() const;
-  // Returns the number of completed averages of the whole model.
-  [[nodiscard]] long count() const { return count_; }
 
   void open();
   // Returns false if the codec has sent another pass; call it again in the next phase.
@@ -42,7 +34,6 @@ class AveragingRound {
   void abort_inner_state();
 
   void serialize(Archive& archive);
-  void serialize_count(Archive& archive) { archive.scalar("average_count", count_); }
   // Serializes a delayed round, or placeholders unless `in_flight`.
   void serialize_round(Archive& archive, bool in_flight, bool received);
   // Saves the message of a round that was sent in `step` but not received, or loads it and sends it again.
@@ -68,11 +59,6 @@ class AveragingRound {
   Outbox outbox_;
   CompressedAllReduce exact_;
   std::vector<CompressedAllReduce> compressed_;  // by fragment
-  long count_ = 0;
-
-  // Accumulated since the last round.
-  long long samples_ = 0;
-  double loss_sum_ = 0, loss_count_ = 0, computed_s_ = 0, timed_steps_ = 0, waited_s_ = 0;
 
   // The open round.
   std::size_t fragment_ = 0;

@@ -11,6 +11,32 @@ namespace {
 
 constexpr double vote_bytes = 2 * sizeof(double);
 constexpr double backward_fraction = 2.0 / 3;  // fraction of a step's computation spent in the backward pass
+constexpr long max_predicted_steps = 2000;     // covers typical fixed periods
+
+// Returns the mean number of messages that a node sends in a gossip round.
+double mean_out_degree(const Graph& graph, int nodes, long round) {
+  Neighbors peers;
+  double sent = 0;
+  for (int node = 0; node < nodes; ++node) {
+    graph.at(round, node, peers);
+    sent += static_cast<double>(peers.to.size());
+  }
+  return sent / nodes;
+}
+
+void add_traffic(Footprint& cost, const CommOp& op, const Graph& graph, int group_count) {
+  const double others = op.members - 1;
+  double messages = others, bytes = others * op.bytes;
+  if (op.kind == CommOp::Kind::all_reduce) {  // reduce-scatter, then all-gather
+    messages = 2 * others;
+    bytes = 2 * others / op.members * op.bytes;
+  } else if (op.kind == CommOp::Kind::gossip) {
+    messages = mean_out_degree(graph, group_count, op.round);
+    bytes = messages * op.bytes;
+  }
+  cost.messages_per_step += messages;
+  cost.bytes_per_step += bytes;
+}
 
 }  // namespace
 
@@ -21,7 +47,7 @@ CommunicationPlan::CommunicationPlan(const Method& method, const Layout& layout,
       settings_(settings),
       fragments_(split_layout(layout, method.recipe.fragments)),
       model_bytes_(static_cast<double>(layout.size() * sizeof(float))),
-      gradient_scalars_(static_cast<double>(method.gradient_scalars() * sizeof(double))),
+      gradient_scalar_bytes_(static_cast<double>(method.gradient_scalars() * sizeof(double))),
       round_schedule_(method, settings.horizon) {}
 
 // Adds an all-reduce with a codec. Messages that cannot be summed are gathered, in two passes if sliced.
@@ -55,7 +81,7 @@ void CommunicationPlan::add_buckets(const Codec& codec) {
   for (std::size_t k = 1; k <= parts; ++k) {
     CommOp part{.bytes = whole / count, .members = settings_.horizon.nodes};
     part.remaining_compute = backward_fraction * (1 - static_cast<double>(k) / count);
-    if (k == parts) part.scalar_bytes = gradient_scalars_;
+    if (k == parts) part.scalar_bytes = gradient_scalar_bytes_;
     current_.gradients.push_back(part);
   }
 }
@@ -66,10 +92,11 @@ void CommunicationPlan::add_gradients(SyncAction due) {
     const Codec& codec = method_.gradient_codec(due);
     if (settings_.overlaps_gradients && method_.all_reduces_gradients() && codec.bucket_elements() > 0)
       return add_buckets(codec);
-    add_all_reduce(current_.gradients, codec, layout_, {.scalar_bytes = gradient_scalars_, .members = nodes});
+    add_all_reduce(current_.gradients, codec, layout_,
+                   {.scalar_bytes = gradient_scalar_bytes_, .members = nodes});
   } else if (group > 1) {
     add_all_reduce(current_.gradients, *method_.exact, layout_,
-                   {.scalar_bytes = gradient_scalars_, .members = group});
+                   {.scalar_bytes = gradient_scalar_bytes_, .members = group});
   }
 }
 
@@ -106,33 +133,32 @@ void CommunicationPlan::read_clocks(const Clocks& clocks, long step) {
 }
 
 // Updates schedules that depend on the learning rate or on timing.
-void CommunicationPlan::learn(long step) {
+void CommunicationPlan::update_schedule(long step) {
   if (method_.schedule->is_adaptive && !method_.schedule->wants_times) return;
   const Horizon& horizon = settings_.horizon;
   const double previous_lr = step > 0 ? method_.lr(step - 1, horizon) : 0;
-  round_schedule_.observe(step, reported_.wait_fraction);
-  round_schedule_.learn({step, std::nan(""), std::nan(""), method_.lr(step, horizon), previous_lr,
-                         reported_.computed_s, reported_.waited_s});
+  round_schedule_.on_wait_fraction(step, reported_.wait_fraction);
+  round_schedule_.on_average({step, std::nan(""), std::nan(""), method_.lr(step, horizon), previous_lr,
+                              reported_.computed_s, reported_.waited_s});
 }
 
 const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
-  current_ = {std::move(current_.gradients), false, std::move(current_.models)};
   current_.gradients.clear();
   current_.models.clear();
   const StepRounds rounds = round_schedule_.at(step);
   if (std::exchange(timed_, rounds.timed())) wait_fraction_ = clocks.wait_fraction;
   add_gradients(rounds.due);
   if (method_.all_reduces_gradients() || rounds.due == SyncAction::gradients)
-    round_schedule_.observe(step, std::exchange(wait_fraction_, 0));
+    round_schedule_.on_wait_fraction(step, std::exchange(wait_fraction_, 0));
   current_.applies_delayed = rounds.applies_delayed;
-  if (rounds.applies_delayed && last_round_averaged_) learn(step);
+  if (rounds.applies_delayed && last_round_averaged_) update_schedule(step);
   if (rounds.opens == Opens::average) {
     read_clocks(clocks, step);
     add_average(rounds);
   }
   if (rounds.opens == Opens::gossip) add_gossip(step);
   if (rounds.opens != Opens::nothing) last_round_averaged_ = rounds.opens == Opens::average;
-  if (rounds.opens == Opens::average && !rounds.is_delayed) learn(step);
+  if (rounds.opens == Opens::average && !rounds.is_delayed) update_schedule(step);
   for (CommOp& op : current_.models) op.is_delayed = rounds.is_delayed;
   const bool votes_now = method_.has_global_rounds()
                              ? method_.schedule->wants_drift && rounds.opens != Opens::average
@@ -148,38 +174,6 @@ const StepOps& CommunicationPlan::end() {
   if (rounds.opens == Opens::average) add_average(rounds);
   return current_;
 }
-
-namespace {
-
-constexpr long max_predicted_steps =
-    2000;  // covers every fixed period; adaptive ones cannot be predicted anyway
-
-// Returns the mean number of messages that a node sends in a gossip round.
-double mean_out_degree(const Graph& graph, int nodes, long round) {
-  Neighbors peers;
-  double sent = 0;
-  for (int node = 0; node < nodes; ++node) {
-    graph.at(round, node, peers);
-    sent += static_cast<double>(peers.to.size());
-  }
-  return sent / nodes;
-}
-
-void add(Footprint& cost, const CommOp& op, const Graph& graph, int group_count) {
-  const double others = op.members - 1;
-  double messages = others, bytes = others * op.bytes;
-  if (op.kind == CommOp::Kind::all_reduce) {  // reduce-scatter, then all-gather
-    messages = 2 * others;
-    bytes = 2 * others / op.members * op.bytes;
-  } else if (op.kind == CommOp::Kind::gossip) {
-    messages = mean_out_degree(graph, group_count, op.round);
-    bytes = messages * op.bytes;
-  }
-  cost.messages_per_step += messages;
-  cost.bytes_per_step += bytes;
-}
-
-}  // namespace
 
 Footprint footprint(const Method& method, const Layout& layout, int nodes, const Horizon& horizon) {
   const int group_count = nodes / static_cast<int>(method.recipe.group_size);
@@ -201,7 +195,7 @@ Footprint footprint(const Method& method, const Layout& layout, int nodes, const
         !models.empty() && models[0].kind != CommOp::Kind::gossip && models[0].bytes > 0 ? 1 : 0;
     for (const auto* kind : {&operations.gradients, &operations.models}) {
       for (const CommOp& op : *kind) {
-        if (op.bytes > 0) add(result, op, *graph, group_count);
+        if (op.bytes > 0) add_traffic(result, op, *graph, group_count);
       }
     }
   }

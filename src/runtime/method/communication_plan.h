@@ -66,13 +66,13 @@ class CommunicationPlan {
   void add_average(const StepRounds& rounds);
   void add_gossip(long step);
   void read_clocks(const Clocks& clocks, long step);
-  void learn(long step);
+  void update_schedule(long step);
 
   const Method& method_;
   const Layout layout_;
   const CommunicationPlanSettings settings_;
   const std::vector<Fragment> fragments_;
-  const double model_bytes_, gradient_scalars_;  // bytes
+  const double model_bytes_, gradient_scalar_bytes_;
   RoundSchedule round_schedule_;
   bool last_round_averaged_ = false;
   long last_average_step_ = -1;

@@ -58,30 +58,28 @@ std::size_t DenseAllReduce::bucket_count(const AllReduceOp& whole) const {
              : (whole.buffer.size + max_bucket_size_ - 1) / max_bucket_size_;
 }
 
-bool DenseAllReduce::has_free_request(const AllReduceOp& whole) {
+// Buckets have equal sizes so that a later one cannot overtake an earlier one, which would deadlock.
+Buffer DenseAllReduce::next_bucket(const AllReduceOp& whole) const {
+  const std::size_t size = (whole.buffer.size + bucket_count(whole) - 1) / bucket_count(whole);
+  return whole.buffer.slice(unsent(whole.buffer).size - size, size);
+}
+
+std::optional<Buffer> DenseAllReduce::ready_bucket(const AllReduceOp& whole, std::size_t first) {
+  if (sent_buckets_ + 1 >= bucket_count(whole)) return std::nullopt;  // open() sends the last one
+  const Buffer bucket = next_bucket(whole);
+  if (unsent(whole.buffer).size < first + bucket.size) return std::nullopt;
   const Request& previous = next_request(whole);
-  return !previous.is_open() || previous.is_complete();
+  if (previous.is_open() && !previous.is_complete()) return std::nullopt;
+  return bucket;
 }
 
-Buffer DenseAllReduce::ready_bucket(const AllReduceOp& whole, std::size_t first) {
-  const std::size_t size = bucket_size(whole);
-  const Buffer remaining = unsent(whole.buffer);
-  const bool is_ready =
-      sent_buckets_ + 1 < bucket_count(whole) && remaining.size >= first + size && has_free_request(whole);
-  return is_ready ? remaining.slice(remaining.size - size, size) : Buffer{};
-}
-
-void DenseAllReduce::send_bucket(const AllReduceOp& whole, Buffer next) {
-  finite_ = finite_ && engine_.ops().all_finite(next);
-  post(whole, next);
+void DenseAllReduce::send_bucket(const AllReduceOp& whole, Buffer bucket) {
+  finite_ = finite_ && engine_.ops().all_finite(bucket);
+  post(whole, bucket);
 }
 
 void DenseAllReduce::open(const AllReduceOp& whole) {
-  const std::size_t size = bucket_size(whole);
-  while (sent_buckets_ + 1 < bucket_count(whole)) {
-    const Buffer remaining = unsent(whole.buffer);
-    post(whole, remaining.slice(remaining.size - size, size));
-  }
+  while (sent_buckets_ + 1 < bucket_count(whole)) post(whole, next_bucket(whole));
   post(whole, unsent(whole.buffer));
 }
 
@@ -91,12 +89,12 @@ void DenseAllReduce::post(const AllReduceOp& whole, Buffer buffer) {
   if (whole.dtype != DType::float32) engine_.ops().round(buffer, whole.dtype);
   const auto count = static_cast<long>(bucket_count(whole)), bucket = static_cast<long>(sent_buckets_);
   const bool last = bucket + 1 == count;
-  AllReduceOp mean = whole;
-  mean.buffer = buffer;
-  mean.step = whole.step * count + bucket;
-  mean.channel = (count - 1 - bucket) % 2 == 0 ? whole.channel : Channel::early_gradients;
-  if (!last) mean.scalars = {};
-  request = engine_.all_reduce(mean);
+  AllReduceOp part = whole;
+  part.buffer = buffer;
+  part.step = whole.step * count + bucket;
+  part.channel = (count - 1 - bucket) % 2 == 0 ? whole.channel : Channel::early_gradients;
+  if (!last) part.scalars = {};
+  request = engine_.all_reduce(part);
   ++sent_buckets_;
   sent_elements_ += buffer.size;
 }
@@ -110,8 +108,10 @@ void DenseAllReduce::close() {
 
 SlicedAllReduce::SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine)
     : codec_(codec), engine_(engine), ops_(engine.ops()), outbox_(outbox) {
-  for (const Fragment& slice : split_layout(layout, engine.size()))
+  for (const Fragment& slice : split_layout(layout, engine.size())) {
     slices_.push_back({slice.offset, slice.layout.size(), codec.make_compressor(slice.layout)});
+    max_slice_size_ = std::max(max_slice_size_, slice.layout.size());
+  }
   for (int rank = 0; rank < engine.size(); ++rank) {
     if (rank != engine.rank()) others_.push_back(rank);
   }
@@ -124,14 +124,12 @@ StepKeys SlicedAllReduce::keys(std::size_t index) const {
 }
 
 void SlicedAllReduce::post(std::span<const std::size_t> ends, std::span<const double> scalars) {
-  std::size_t max_bytes = 0;
-  for (const Slice& slice : slices_) max_bytes = std::max(max_bytes, max_message_bytes(slice.size));
   request_ = engine_.exchange({input_.channel,
                                2 * input_.keys.step + pass_,
                                {{}, outbox_.messages[outbox_.slot], scalars},
                                others_,
                                others_,
-                               max_bytes,
+                               max_message_bytes(max_slice_size_),
                                ends});
 }
 
@@ -214,10 +212,8 @@ void SlicedAllReduce::roll_back() {
 
 void SlicedAllReduce::serialize(Archive& archive) {
   if (!codec_.needs_error_feedback()) return;
-  const auto is_smaller = [](const Slice& one, const Slice& other) { return one.size < other.size; };
   std::vector<float> padded = residual_;
-  padded.resize(
-      std::max_element(slices_.begin(), slices_.end(), is_smaller)->size);  // the same size on every rank
+  padded.resize(max_slice_size_);  // the same size on every rank
   if (archive.loading() && !archive.contains("slice_residual", padded.size())) {
     return std::fill(residual_.begin(), residual_.end(), 0.0F);
   }
@@ -249,13 +245,13 @@ void CompressedAllReduce::open(const AllReduceInput& input) {
   input_ = input;
   input_.residual_scale *= static_cast<float>(codec_.error_decay());
   pass_ = 0;
-  if (codec_.element_type()) return dense_.open(to_mean(input));
+  if (codec_.element_type()) return dense_.open(dense_op(input));
   if (sliced_) return sliced_->open(input_);
   encode();
   post();
 }
 
-AllReduceOp CompressedAllReduce::to_mean(const AllReduceInput& input) const {
+AllReduceOp CompressedAllReduce::dense_op(const AllReduceInput& input) const {
   return {input.channel, input.keys.step, input.buffer,          input.scalars,
           input.group,   input.weight,    *codec_.element_type()};
 }
@@ -272,32 +268,25 @@ void CompressedAllReduce::encode() {
   if (has_residual) write_back(ops_, source.residual, input_.residual);
 }
 
+// Summable messages are all-reduced. The others are all-gathered.
 void CompressedAllReduce::post() {
   Bytes& encoded = message();
-  if (!codec_.is_summable()) {
-    if (input_.weight == 0) encoded.clear();
-    return post_to_all(encoded);
+  const long round = input_.keys.step * codec_.num_passes() + pass_;
+  if (codec_.is_summable()) {
+    const Buffer buffer = summed_.slice(0, encoded.size() / sizeof(float));
+    ops_.write({reinterpret_cast<const float*>(encoded.data()), buffer.size}, buffer);
+    const auto scalars = pass_ == 0 ? input_.scalars : std::span<double>{};
+    request_ = engine_.all_reduce({input_.channel, round, buffer, scalars, input_.group, input_.weight});
+    return;
   }
-  const Buffer buffer = summed_.slice(0, encoded.size() / sizeof(float));
-  ops_.write({reinterpret_cast<const float*>(encoded.data()), buffer.size}, buffer);
-  const auto scalars = pass_ == 0 ? input_.scalars : std::span<double>{};
-  request_ = engine_.all_reduce({input_.channel, round_id(), buffer, scalars, input_.group, input_.weight});
-}
-
-void CompressedAllReduce::post_to_all(ByteView encoded) {
+  if (input_.weight == 0) encoded.clear();
   others_.clear();
   for (int k = 0; k < input_.group.count; ++k) {
     if (input_.group.member(k) != engine_.rank()) others_.push_back(input_.group.member(k));
   }
   const auto scalars = with_weight(input_, outbox_);
   const std::size_t max_bytes = max_message_bytes(input_.buffer.size);
-  request_ =
-      engine_.exchange({input_.channel, round_id(), {{}, encoded, scalars}, others_, others_, max_bytes});
-}
-
-// Returns the mean of the messages of the current pass.
-Vec CompressedAllReduce::sum() {
-  return on_host(ops_, summed_.slice(0, message().size() / sizeof(float)), stage_);
+  request_ = engine_.exchange({input_.channel, round, {{}, encoded, scalars}, others_, others_, max_bytes});
 }
 
 bool CompressedAllReduce::next_pass() {
@@ -311,13 +300,18 @@ bool CompressedAllReduce::next_pass() {
     return false;
   }
   request_.finish();
-  compressor_->receive_pass(pass_, std::as_bytes(sum()));
+  const Vec mean = on_host(ops_, summed_.slice(0, message().size() / sizeof(float)), stage_);
+  compressor_->receive_pass(pass_, std::as_bytes(mean));
   if (++pass_ < codec_.num_passes()) {
     encode();
     post();
     return true;
   }
-  decode_reduced();
+  if (codec_.decodes_correction() && input_.weight == 0) return false;
+  const Vec v = on_host(ops_, input_.buffer, residual_stage_);  // `stage_` may hold the mean
+  if (!codec_.decodes_correction()) std::ranges::fill(v, 0.0F);
+  compressor_->decode(std::as_bytes(mean), 1, v);
+  write_back(ops_, v, input_.buffer);
   return false;
 }
 
@@ -331,22 +325,13 @@ void CompressedAllReduce::decode_gathered() {
   outbox_.release(request_);
 }
 
-void CompressedAllReduce::decode_reduced() {
-  if (codec_.decodes_correction() && input_.weight == 0) return;
-  const Vec mean = sum();
-  const Vec v = on_host(ops_, input_.buffer, residual_stage_);  // `stage_` may hold the mean
-  if (!codec_.decodes_correction()) std::fill(v.begin(), v.end(), 0.0f);
-  compressor_->decode(std::as_bytes(mean), 1, v);
-  write_back(ops_, v, input_.buffer);
-}
-
 void CompressedAllReduce::roll_back() {
   if (sliced_) return sliced_->roll_back();
   if (input_.residual.size == 0 || input_.weight == 0) return;
   if (pass_ + 1 < codec_.num_passes()) return;  // only the last pass subtracts from the residual
-  const Vec bytes = on_host(ops_, input_.residual, residual_stage_);
-  compressor_->decode(message(), 1, bytes);
-  write_back(ops_, bytes, input_.residual);
+  const Vec residual = on_host(ops_, input_.residual, residual_stage_);
+  compressor_->decode(message(), 1, residual);
+  write_back(ops_, residual, input_.residual);
 }
 
 void CompressedAllReduce::serialize(Archive& archive) {
@@ -368,7 +353,7 @@ void CompressedAllReduce::serialize_message(Archive& archive) {
 void CompressedAllReduce::resend_message(Archive& archive, const AllReduceInput& input) {
   input_ = input;
   pass_ = 0;
-  if (codec_.element_type()) return dense_.open(to_mean(input));
+  if (codec_.element_type()) return dense_.open(dense_op(input));
   input_.residual = {};  // the saved residual already accounts for this message
   encode();              // decoding depends on state that encoding sets
   input_.residual = input.residual;

@@ -19,10 +19,10 @@ class DenseAllReduce {
   DenseAllReduce(Engine& engine, std::size_t max_bucket_size)
       : engine_(engine), max_bucket_size_(max_bucket_size) {}
 
-  // Returns the next bucket that can be sent if the elements from `first` on are final, or an empty buffer.
-  [[nodiscard]] Buffer ready_bucket(const AllReduceOp& whole, std::size_t first);
+  // Returns the next bucket that can be sent if the elements from `first` on are final.
+  [[nodiscard]] std::optional<Buffer> ready_bucket(const AllReduceOp& whole, std::size_t first);
   // Sends a bucket returned by ready_bucket() and records whether it is finite.
-  void send_bucket(const AllReduceOp& whole, Buffer next);
+  void send_bucket(const AllReduceOp& whole, Buffer bucket);
   // Sends all remaining buckets. The scalars are sent with the last one.
   void open(const AllReduceOp& whole);
   void close();
@@ -33,19 +33,15 @@ class DenseAllReduce {
 
  private:
   [[nodiscard]] std::size_t bucket_count(const AllReduceOp& whole) const;
-  // Buckets have equal sizes so that a later one cannot overtake an earlier one, which would deadlock.
-  [[nodiscard]] std::size_t bucket_size(const AllReduceOp& whole) const {
-    return (whole.buffer.size + bucket_count(whole) - 1) / bucket_count(whole);
-  }
+  [[nodiscard]] Buffer next_bucket(const AllReduceOp& whole) const;
   Request& next_request(const AllReduceOp& whole) {
     return requests_[(bucket_count(whole) - 1 - sent_buckets_) % 2];
   }
-  [[nodiscard]] bool has_free_request(const AllReduceOp& whole);
   void post(const AllReduceOp& whole, Buffer buffer);
 
   Engine& engine_;
   const std::size_t max_bucket_size_;
-  std::size_t sent_buckets_ = 0, sent_elements_ = 0;  // buckets, elements
+  std::size_t sent_buckets_ = 0, sent_elements_ = 0;
   bool finite_ = true;
   std::array<Request, 2> requests_;  // on separate channels, each of which runs one round at a time
 };
@@ -115,13 +111,16 @@ class SlicedAllReduce {
   Engine& engine_;
   const Ops& ops_;
   Outbox& outbox_;
-  std::vector<Slice> slices_;             // by rank
+  std::vector<Slice> slices_;  // by rank
+  std::size_t max_slice_size_ = 0;
   std::vector<float> residual_;           // error feedback for the second pass
   std::vector<float> previous_residual_;  // its value before this round
   std::vector<float> mean_;               // of this rank's slice
   AllReduceInput input_{};
   int pass_ = 0;
-  Bytes encoded_slice_, own_message_, own_first_message_;  // scratch; own slice in this pass and in the first
+  Bytes encoded_slice_;            // scratch
+  Bytes own_message_;              // this rank's slice, as encoded in the current pass
+  Bytes own_first_message_;        // its message of the first pass, kept during the second for roll_back()
   std::vector<std::size_t> ends_;  // end offsets of the other ranks' slices in the message
   std::vector<int> others_;
   std::vector<float> stage_, residual_stage_;  // host copies of device buffers
@@ -134,14 +133,9 @@ class CompressedAllReduce {
  public:
   CompressedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
 
-  // For codecs that send the buffer itself; see DenseAllReduce.
-  [[nodiscard]] Buffer ready_bucket(const AllReduceInput& input, std::size_t first) {
-    return dense_.ready_bucket(to_mean(input), first);
-  }
-  void send_bucket(const AllReduceInput& input, Buffer next_pass) {
-    dense_.send_bucket(to_mean(input), next_pass);
-  }
-  [[nodiscard]] const DenseAllReduce& dense() const { return dense_; }
+  // Return the all-reduce and the engine operation of a codec that is an element-wise cast.
+  [[nodiscard]] DenseAllReduce& dense() { return dense_; }
+  [[nodiscard]] AllReduceOp dense_op(const AllReduceInput& input) const;
   // Returns whether a node with an invalid vector can be excluded, leaving the average of the others.
   [[nodiscard]] bool can_exclude_nodes() const { return can_exclude_nodes_; }
   // Sends the first pass.
@@ -158,14 +152,9 @@ class CompressedAllReduce {
 
  private:
   [[nodiscard]] Bytes& message() { return outbox_.messages[outbox_.slot]; }
-  [[nodiscard]] Vec sum();
-  [[nodiscard]] AllReduceOp to_mean(const AllReduceInput& input) const;
   void encode();
   void post();
-  void post_to_all(ByteView encoded);
   void decode_gathered();
-  void decode_reduced();
-  [[nodiscard]] long round_id() const { return input_.keys.step * codec_.num_passes() + pass_; }
 
   const Codec& codec_;
   Engine& engine_;

@@ -15,10 +15,10 @@ void DriftRound::open() {
               {distance, delta_squared > 0 ? along / std::sqrt(delta_squared) : 0});
 }
 
-std::optional<Drift> DriftRound::close() {
+std::optional<double> DriftRound::close() {
   if (!round_.close()) return std::nullopt;
   const double projection = round_.scalars[1] / node_.engine.size();
-  return Drift{round_.scalars[0] / node_.engine.size() - projection * projection};
+  return round_.scalars[0] / node_.engine.size() - projection * projection;
 }
 
 void DriftRound::serialize(Archive& archive) {

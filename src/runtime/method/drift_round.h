@@ -13,8 +13,8 @@ class DriftRound {
   explicit DriftRound(NodeContext& node) : node_(node) {}
 
   void open();
-  // Waits for the estimate. Returns nullopt if no round is open.
-  std::optional<Drift> close();
+  // Waits for the estimate, an upper bound on the consensus distance. Returns nullopt if no round is open.
+  std::optional<double> close();
   [[nodiscard]] bool must_wait() const { return round_.status.sent_in(node_.phase); }
   void serialize(Archive& archive);
 

@@ -27,16 +27,14 @@ class GradientRound {
   [[nodiscard]] bool usable() const { return usable_; }
   // Returns whether the current step averages gradients over all nodes.
   [[nodiscard]] bool is_global() const { return is_global_; }
-  [[nodiscard]] long dropped_steps() const { return dropped_steps_; }
 
-  void serialize_dropped_steps(Archive& archive) { archive.scalar("dropped_steps", dropped_steps_); }
   void serialize_lr(Archive& archive);
   void serialize_compressor(Archive& archive);
 
  private:
-  [[nodiscard]] bool caller_averages() const;
+  [[nodiscard]] bool script_averages() const;
   [[nodiscard]] bool reads_gradient() const;
-  [[nodiscard]] Buffer unsent() const { return compressed_.dense().unsent(node_.buffers.gradient); }
+  [[nodiscard]] Buffer unsent() { return compressed_.dense().unsent(node_.buffers.gradient); }
   [[nodiscard]] CompressedAllReduce& all_reduce();
   [[nodiscard]] AllReduceInput input(double weight);
 
@@ -47,7 +45,6 @@ class GradientRound {
   std::array<double, 4> scalars_{};  // usable gradients, two packed votes, wait term
   bool usable_ = true, is_global_ = false;
   bool awaits_result_ = false;  // unlike status_.open, set before the first bucket is sent
-  long dropped_steps_ = 0;
   // The clamped learning rate, now and when the residual was last written.
   double lr_ = 0, residual_lr_ = 0;
 };

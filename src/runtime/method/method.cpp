@@ -5,17 +5,6 @@
 #include <cmath>
 
 namespace tacit {
-namespace {
-
-// Returns whether two specs name the same stateful policy with the same number of buffers.
-template <class T>
-bool has_same_state(const Spec& old_recipe, const Spec& new_recipe, const std::unique_ptr<T>& old_one,
-                    const std::unique_ptr<T>& new_one) {
-  return old_recipe.name == new_recipe.name && old_one->num_buffers() == new_one->num_buffers() &&
-         new_one->num_buffers() > 0;
-}
-
-}  // namespace
 
 double Method::lr(long step, const Horizon& horizon) const {
   const double base_lr = inner->lr(step, horizon.steps);
@@ -37,9 +26,9 @@ Method make_method(const Recipe& recipe) {
   Method method;
   method.recipe = recipe;
   method.global_codec = codecs().make(recipe.global_codec);
-  const bool only_rounds = method.global_codec->element_type().has_value();
+  const bool is_cast = method.global_codec->element_type().has_value();
   method.gradients = codecs().make(method.all_reduces_gradients() ? recipe.gradients
-                                   : only_rounds                  ? recipe.global_codec
+                                   : is_cast                      ? recipe.global_codec
                                                                   : Spec{"dense", {}});
   method.topology = topologies().make(recipe.topology);
   method.schedule = schedules().make(recipe.schedule);
@@ -68,13 +57,17 @@ std::string ReusableState::describe() const {
 }
 
 ReusableState reusable_state(const Recipe& old_recipe, const Recipe& new_recipe) {
-  const Method old_one = make_method(old_recipe), new_one = make_method(new_recipe);
-  // otherwise the models would diverge
-  const bool keeps_equal = old_one.keeps_models_equal() || !new_one.keeps_models_equal();
-  return {keeps_equal && has_same_state(old_recipe.inner, new_recipe.inner, old_one.inner, new_one.inner),
-          has_same_state(old_recipe.outer, new_recipe.outer, old_one.outer, new_one.outer),
-          new_one.gradients->needs_error_feedback() &&
-              print(old_recipe.gradients) == print(new_recipe.gradients)};
+  const Method before = make_method(old_recipe), after = make_method(new_recipe);
+  const auto has_same_state = [](const auto& old_optimizer, const auto& new_optimizer) {
+    return new_optimizer.num_buffers() > 0 && old_optimizer.num_buffers() == new_optimizer.num_buffers();
+  };
+  // Inner states that differ between nodes would make identical models diverge.
+  const bool may_keep_inner = before.keeps_models_equal() || !after.keeps_models_equal();
+  return {
+      may_keep_inner && old_recipe.inner.name == new_recipe.inner.name &&
+          has_same_state(*before.inner, *after.inner),
+      old_recipe.outer.name == new_recipe.outer.name && has_same_state(*before.outer, *after.outer),
+      after.gradients->needs_error_feedback() && print(old_recipe.gradients) == print(new_recipe.gradients)};
 }
 
 std::vector<std::string> differing_keys(const Recipe& old_recipe, const Recipe& new_recipe) {

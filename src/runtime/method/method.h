@@ -14,8 +14,6 @@
 
 namespace tacit {
 
-class TaskTraits;
-
 // What gossip messages contain.
 enum class GossipMode : unsigned char {
   exact,      // the model itself
@@ -31,7 +29,7 @@ enum class OuterOn : unsigned char { averages, gossip };
 
 struct Method {
   Recipe recipe;
-  std::unique_ptr<Codec> gradients;  // if the recipe has none: global_codec if it only rounds, else dense
+  std::unique_ptr<Codec> gradients;  // if the recipe has none: global_codec if that is a cast, else dense
   std::unique_ptr<Topology> topology;
   std::unique_ptr<Schedule> schedule;
   std::unique_ptr<Codec> codec, global_codec;
@@ -77,6 +75,13 @@ struct Method {
 inline bool uses_slices(const Codec& codec, int nodes, bool is_delayed) {
   return !codec.element_type() && !codec.is_summable() && nodes > 2 && !is_delayed;
 }
+
+// The properties of a model and its data that determine which methods can train it.
+struct TaskTraits {
+  Layout layout;
+  int copies = 1;      // independent repetitions that are stacked in the parameter vector
+  bool is_iid = true;  // all nodes sample from the same distribution
+};
 
 // Throws Error for an unknown policy or argument.
 Method make_method(const Recipe& recipe);

@@ -24,8 +24,8 @@ UpdateCheck Node::fetch_model(bool check) {
   ModelStorage* const storage = context_.storage;
   if (storage == nullptr) return UpdateCheck::not_checked;
   const NodeBuffers& buffers = context_.buffers;
-  const Buffer fetched =
-      context_.config.push_sum ? buffers.gradient : buffers.x;  // the gradient is free by now
+  // The gradient buffer is free after the update.
+  const Buffer fetched = context_.config.push_sum ? buffers.gradient : buffers.x;
   if (context_.config.external_x.size == 0) storage->fetch(Role::parameters, 0, fetched);
   const UpdateCheck result = check ? storage->check_update(fetched) : UpdateCheck::not_checked;
   if (!context_.config.push_sum) return result;
@@ -54,7 +54,7 @@ void Node::rebase() {
   delayed_.discard();
   if (context_.config.external_x.size == 0) context_.storage->fetch(Role::parameters, 0, parameters());
   context_.mass = 1;
-  averaging_.forget_samples();
+  context_.stats.samples = 0;
   if (context_.buffers.anchor.size > 0) context_.ops.copy(parameters(), context_.buffers.anchor);
   context_.reset_public_copies(parameters());
   context_.clear_residuals();
@@ -68,9 +68,15 @@ void Node::open_gradients(const Batch& batch) {
   context_.vote_totals = {};
   in_step_ = true;
   waited_before_s_ = context_.engine.traffic().waited_s;
-  averaging_.record_compute_time(batch.computed_s);
+  PeriodStats& stats = context_.stats;
+  stats.computed_s += batch.computed_s;
+  ++stats.timed_steps;
   gradients_.check();
-  if (gradients_.usable()) averaging_.record_loss(batch.loss);
+  if (gradients_.usable()) {
+    const bool last_only = context_.method.schedule->wants_last_loss;
+    stats.loss_sum = last_only ? batch.loss : stats.loss_sum + batch.loss;
+    stats.loss_count = last_only ? 1 : stats.loss_count + 1;
+  }
   gradients_.open();
 }
 
@@ -86,7 +92,7 @@ bool Node::begin_update() {
   }
   // Bias corrections treat a missing gradient as zero; skipping the step would leave a permanent error.
   const bool steps = gradients_.usable() || correction != Correction::none;
-  if (steps && !context_.batch.out_of_data) averaging_.record_samples();
+  if (steps && !context_.batch.out_of_data) context_.stats.samples += std::llround(context_.batch_size);
   return steps;
 }
 
@@ -112,12 +118,12 @@ void Node::end_update() {
     context_.ops.combine(x, std::array{Term{1, x}, Term{1, context_.buffers.diffusion_correction}});
   // A training script without data skips the update, so its model is stale and contributes nothing new.
   if (storage != nullptr && context_.batch.out_of_data && gradients_.is_global() && gradients_.usable())
-    averaging_.forget_samples();
+    context_.stats.samples = 0;
   must_store_model_ = storage == nullptr || context_.config.push_sum || touches_model();
   if (!must_store_model_) return;
   const UpdateCheck check = is_fetched ? storage->check_update(x) : fetch_model(true);
   context_.update_rejected = check == UpdateCheck::rejected;
-  if (context_.update_rejected) averaging_.forget_samples();
+  if (context_.update_rejected) context_.stats.samples = 0;
   if (check != UpdateCheck::not_checked) return;
   // Checking parameters on a device synchronizes with the host, so gossip checks them only every 16 steps.
   const bool is_due = context_.config.external_x.size == 0 || context_.rounds.opens != Opens::gossip ||
@@ -134,7 +140,7 @@ void Node::open_round() {
   const Method& method = context_.method;
   const StepRounds& rounds = context_.rounds;
   const bool averages_now = rounds.opens == Opens::average;  // which makes drift estimates obsolete
-  if (const auto drift = drift_.close(); drift && !averages_now) context_.schedule.report_drift(*drift);
+  if (const auto drift = drift_.close(); drift && !averages_now) context_.schedule.state().on_drift(*drift);
   if (rounds.applies_delayed) delayed_.apply();
   if (rounds.is_delayed) {
     delayed_.send();
@@ -165,7 +171,7 @@ bool Node::close_round() {
   blocking_.open = false;
   if (voting_.close()) context_.vote_totals = Votes::unpack(voting_.scalars[0], voting_.scalars[1]);
   const double waited_s = context_.engine.traffic().waited_s - waited_before_s_;
-  averaging_.record_wait_time(waited_s);
+  context_.stats.waited_s += waited_s;
   if (context_.rounds.timed()) context_.wait_term = wait_fraction_term(waited_s, context_.batch.computed_s);
   in_step_ = false;
   context_.schedule.close(context_.batch.step);

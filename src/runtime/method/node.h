@@ -65,9 +65,9 @@ class Node {
   void vote_stop() { context_.votes.stop = 1; }
   // Returns the votes of all nodes that were received in this step.
   [[nodiscard]] const Votes& vote_totals() const { return context_.vote_totals; }
-  [[nodiscard]] long average_count() const { return averaging_.count(); }
+  [[nodiscard]] long average_count() const { return context_.average_count; }
   [[nodiscard]] const PeriodStep& period_change() const { return context_.schedule.change(); }
-  [[nodiscard]] long dropped_steps() const { return gradients_.dropped_steps(); }
+  [[nodiscard]] long dropped_steps() const { return context_.dropped_steps; }
   [[nodiscard]] long period() const { return context_.schedule.period(); }
   [[nodiscard]] double lr() const { return context_.lr(); }
   [[nodiscard]] double mass() const { return context_.mass; }
@@ -94,7 +94,7 @@ class Node {
   [[nodiscard]] std::vector<Buffer> resync_buffers();
   // Completes a resynchronization. `rounds` is the largest global_rounds() of any member.
   void finish_resync(long rounds);
-  void optimizers_diverged() { context_.schedule.optimizers_diverged(); }
+  void optimizers_diverged() { context_.schedule.state().optimizers_diverged(); }
 
  private:
   // Returns whether the rounds of this step read or write the parameters.

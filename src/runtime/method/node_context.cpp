@@ -19,6 +19,18 @@ NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
       schedule(method, horizon),
       outer_state_(buffers.outer.size()) {}
 
+StepKeys NodeContext::keys(Channel channel, long step) const {
+  constexpr std::uint64_t shared = ~std::uint64_t{0};
+  const auto key = [&](std::uint64_t node) {
+    return Key(static_cast<std::uint64_t>(method.recipe.seed))
+        .at(node)
+        .at(static_cast<std::uint64_t>(step))
+        .at(Purpose::codec)
+        .at(static_cast<std::uint64_t>(channel));
+  };
+  return {step, key(static_cast<std::uint64_t>(engine.rank())), key(shared)};
+}
+
 void NodeContext::step_outer(const Fragment& fragment, Buffer average, Buffer sent) {
   const Buffer anchor = fragment.of(buffers.anchor);
   for (std::size_t k = 0; k < outer_state_.size(); ++k) outer_state_[k] = fragment.of(buffers.outer[k]);
@@ -56,7 +68,7 @@ void NodeContext::observe_wait_fraction(double sum_of_terms) {
   if (storage != nullptr) storage->sum_over_shards(sums);
   const auto [terms, ranks, out_of_data] = sums;
   // A training script that is out of data has a stale model, so the schedule keeps its phase from then on.
-  if (out_of_data == 0) schedule.observe(batch.step, wait_fraction(terms, ranks));
+  if (out_of_data == 0) schedule.on_wait_fraction(batch.step, wait_fraction(terms, ranks));
 }
 
 void NodeContext::fail_not_finite(std::string_view subject) const {

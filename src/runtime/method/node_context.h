@@ -7,14 +7,20 @@
 
 namespace tacit {
 
+// What a node has accumulated since the last global average, which the next one sends.
+struct PeriodStats {
+  long long samples = 0;
+  double loss_sum = 0, loss_count = 0;
+  double computed_s = 0, timed_steps = 0, waited_s = 0;
+};
+
 struct NodeContext {
   NodeContext(const NodeSettings& settings, Engine& node_engine);
 
   [[nodiscard]] double lr() const { return method.lr(batch.step, horizon); }
   [[nodiscard]] Group all_nodes() const { return {0, 1, engine.size()}; }
-  [[nodiscard]] StepKeys keys(Channel channel, long step) const {
-    return compressor_keys(method.recipe.seed, engine.rank(), step, channel);
-  }
+  // Returns the random keys of a compressor, which differ for every step, channel and node.
+  [[nodiscard]] StepKeys keys(Channel channel, long step) const;
   void for_each_buffer(const BufferVisitor& visit) { visit_buffers(method, config, buffers, visit); }
   // Steps the outer optimizer on one fragment. The new model replaces both the anchor and `average`.
   void step_outer(const Fragment& fragment, Buffer average, Buffer sent = {});
@@ -42,7 +48,10 @@ struct NodeContext {
   StepRounds rounds;             // of the current step
   Votes votes, vote_totals;      // this node's votes; the sums received in the current step
   bool update_rejected = false;  // the storage discarded the current step's update
+  PeriodStats stats;
   long phase = 0;
+  long average_count = 0;     // completed averages of the whole model
+  long dropped_steps = 0;     // steps skipped because a gradient was not finite
   long inner_start_step = 0;  // the step at which the inner optimizer's state was last reset
   long global_rounds = 0;     // completed rounds that involved all nodes
   double mass = 1;            // push-sum weight

@@ -11,8 +11,8 @@ void Node::serialize(Archive& archive) {
     // While the engine writes to the receive buffer, the snapshot holds the values that were sent from it.
     const bool in_use = &buffer == &context_.buffers.received && delayed_.is_receiving();
     if (kind != BufferKind::scratch)
-      tacit::serialize_buffer(archive, context_.ops, name, in_use ? delayed_.snapshot() : buffer,
-                              is_rank_local(kind));
+      serialize_buffer(archive, context_.ops, name, in_use ? delayed_.snapshot() : buffer,
+                       is_rank_local(kind));
   });
   serialize_common(archive);
   archive.scalar("push_sum_mass", context_.mass);
@@ -20,7 +20,7 @@ void Node::serialize(Archive& archive) {
   if (context_.method.schedule->wants_drift) drift_.serialize(archive);
   delayed_.serialize(archive);
   gossip_.serialize(archive);
-  gradients_.serialize_dropped_steps(archive);
+  archive.scalar("dropped_steps", context_.dropped_steps);
   gradients_.serialize_compressor(archive);
   averaging_.serialize(archive);
   if (archive.loading()) store_model();
@@ -28,7 +28,7 @@ void Node::serialize(Archive& archive) {
 
 void Node::serialize_common(Archive& archive) {
   archive.scalar("inner_start_step", context_.inner_start_step);
-  averaging_.serialize_count(archive);
+  archive.scalar("average_count", context_.average_count);
   gradients_.serialize_lr(archive);
   context_.schedule.serialize(archive);
 }
@@ -38,7 +38,7 @@ void Node::load_reusable_state(Archive& archive, const ReusableState& reusable) 
     if ((reusable.inner && kind == BufferKind::inner_state) ||
         (reusable.outer && kind == BufferKind::outer_state) ||
         (reusable.residual && &buffer == &context_.buffers.gradient_residual))
-      tacit::serialize_buffer(archive, context_.ops, name, buffer);
+      serialize_buffer(archive, context_.ops, name, buffer);
   });
   if (reusable.inner) archive.scalar("inner_start_step", context_.inner_start_step);
   if (!reusable.residual) return;
@@ -55,7 +55,7 @@ bool Node::is_resynchronized(BufferKind kind) const {
 void Node::load_shared_state(Archive& archive) {
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
     if (is_resynchronized(kind) && &buffer != &context_.buffers.x)
-      tacit::serialize_buffer(archive, context_.ops, name, buffer);
+      serialize_buffer(archive, context_.ops, name, buffer);
   });
   serialize_common(archive);
 }
@@ -81,9 +81,9 @@ void Node::serialize_local(Archive& archive) {
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
     if (!is_resynchronized(kind) && kind != BufferKind::residual) return;
     if (!archive.loading() || archive.contains(name, buffer.size))
-      tacit::serialize_buffer(archive, context_.ops, name, buffer);
+      serialize_buffer(archive, context_.ops, name, buffer);
   });
-  gradients_.serialize_dropped_steps(archive);
+  archive.scalar("dropped_steps", context_.dropped_steps);
   archive.scalar("global_rounds", context_.global_rounds);
 }
 

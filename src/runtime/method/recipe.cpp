@@ -54,22 +54,19 @@ struct Setter {
   }
   void operator()(std::string Recipe::*field) const {
     std::string choice(text);
-    if (!key.choices.empty() &&
-        std::find(key.choices.begin(), key.choices.end(), choice) == key.choices.end()) {
+    if (!key.choices.empty() && std::ranges::find(key.choices, choice) == key.choices.end()) {
       fail("{}: invalid choice '{}'{}", key.name, text, suggestion(choice, key.choices));
     }
     recipe.*field = std::move(choice);
   }
 };
 
-struct Getter {
-  const Recipe& recipe;
-
-  std::string operator()(Spec Recipe::*field) const { return print(recipe.*field); }
-  std::string operator()(long Recipe::*field) const { return std::to_string(recipe.*field); }
-  std::string operator()(double Recipe::*field) const { return fmt::format("{}", recipe.*field); }
-  std::string operator()(std::string Recipe::*field) const { return recipe.*field; }
-};
+std::string to_text(const Spec& spec) {
+  return print(spec);
+}
+std::string to_text(const auto& value) {
+  return fmt::format("{}", value);
+}
 
 std::string quoted(const std::string& text) {
   std::string result = "\"";
@@ -133,7 +130,11 @@ const std::vector<RecipeKey>& recipe_keys() {
       {"outer", "Outer optimizer, applied to each global average", &Recipe::outer},
       {"outer_every", "Apply the outer optimizer at every n-th global average and plain averaging otherwise",
        &Recipe::outer_every, 1},
-      {"outer_on", "When the outer optimizer runs", &Recipe::outer_on, 0, {"averages", "gossip"}},
+      {"outer_on",
+       "Whether the outer optimizer runs after global averages or after gossip rounds",
+       &Recipe::outer_on,
+       0,
+       {"averages", "gossip"}},
       {"correction",
        "Correction of gossip's bias on non-IID data: exact diffusion (d2) or gradient tracking",
        &Recipe::correction,
@@ -154,7 +155,7 @@ const std::vector<RecipeKey>& recipe_keys() {
        0,
        {"none", "linear", "root"}},
       {"optimizer_state",
-       "Treatment of the inner optimizer's state at a global average",
+       "Whether a global average keeps, resets or averages the inner optimizer's state, such as momentum",
        &Recipe::optimizer_state,
        0,
        {"keep", "reset", "average"}},
@@ -177,7 +178,7 @@ Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string
 }
 
 std::string get(const Recipe& recipe, const RecipeKey& key) {
-  return std::visit(Getter{recipe}, key.field);
+  return std::visit([&](auto field) { return to_text(recipe.*field); }, key.field);
 }
 
 Recipe parse_recipe(std::string_view text, std::string_view origin) {

@@ -2,7 +2,6 @@
 // prints recipes; method.h constructs their policies.
 #pragma once
 
-#include <cstdint>
 #include <initializer_list>
 #include <span>
 #include <string>

@@ -4,7 +4,6 @@
 #include <array>
 #include <cmath>
 
-#include "algorithms/compression/codec.h"
 #include "backends/engine.h"
 
 namespace tacit {
@@ -58,18 +57,5 @@ struct Votes {
     return {first - base * abstentions, abstentions, second - base * not_finites, not_finites};
   }
 };
-
-// Returns the random keys of a compressor, which differ for every step, channel and node.
-inline StepKeys compressor_keys(long seed, int rank, long step, Channel channel) {
-  constexpr std::uint64_t all_nodes = ~std::uint64_t{0};
-  const auto key = [&](std::uint64_t node) {
-    return Key(static_cast<std::uint64_t>(seed))
-        .at(node)
-        .at(static_cast<std::uint64_t>(step))
-        .at(Purpose::codec)
-        .at(static_cast<std::uint64_t>(channel));
-  };
-  return {step, key(static_cast<std::uint64_t>(rank)), key(all_nodes)};
-}
 
 }  // namespace tacit

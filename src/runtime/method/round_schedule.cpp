@@ -45,8 +45,7 @@ std::vector<Fragment> split_layout(const Layout& layout, long count) {
 RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)
     : method_(method),
       horizon_(horizon),
-      fragments_(method.recipe.fragments),
-      spacing_(method.schedule->min_period / fragments_),
+      spacing_(method.schedule->min_period / method.recipe.fragments),
       state_(method.schedule->start(horizon)),
       period_(state_->period()) {}
 
@@ -59,25 +58,22 @@ void RoundSchedule::begin(long step) {
 // Fragments take turns, so that each is averaged once per period.
 SyncAction RoundSchedule::due(long step) {
   step -= start_step_;
-  if (fragments_ == 1) return state_->at(step);
+  if (method_.recipe.fragments == 1) return state_->at(step);
   if ((step + 1) % spacing_ != 0) return SyncAction::none;
-  fragment_ = static_cast<std::size_t>(((step + 1) / spacing_ - 1) % fragments_);
+  fragment_ = static_cast<std::size_t>(((step + 1) / spacing_ - 1) % method_.recipe.fragments);
   return SyncAction::parameters;
 }
 
-// A longer delay would hold up gossip or, with streaming, discard more local progress.
-bool RoundSchedule::schedule_sets_delay() const {
-  return !method_.gossips() && !is_streaming(method_.recipe);
-}
-
 StepRounds RoundSchedule::at(long step) {
+  // A longer delay would hold up gossip or, with streaming, discard more local progress.
+  const bool schedule_sets_delay = !method_.gossips() && !is_streaming(method_.recipe);
   StepRounds rounds;
   rounds.due = due(step);
   const bool blocks = rounds.due == SyncAction::blocking || rounds.due == SyncAction::exact;
   rounds.applies_delayed = delay_timing_.open && (delay_timing_.due_step <= step || blocks);
   if (rounds.applies_delayed) {
     delay_timing_.open = false;
-    last_delay_ = schedule_sets_delay() ? step - delay_timing_.sent_step : 0;
+    last_delay_ = schedule_sets_delay ? step - delay_timing_.sent_step : 0;
   }
   if (rounds.due == SyncAction::parameters || blocks) delay_timing_.average_pending = true;
   const bool gossips =
@@ -90,7 +86,7 @@ StepRounds RoundSchedule::at(long step) {
     delay_timing_.open = true;
     delay_timing_.sent_step = step;
     delay_timing_.due_step =
-        step + (schedule_sets_delay() ? state_->in_flight_steps(method_.recipe.delay) : method_.recipe.delay);
+        step + (schedule_sets_delay ? state_->in_flight_steps(method_.recipe.delay) : method_.recipe.delay);
   }
   return rounds;
 }

@@ -27,6 +27,7 @@ std::vector<Fragment> split_layout(const Layout& layout, long count);
 inline bool is_streaming(const Recipe& recipe) {
   return recipe.fragments > 1 || recipe.merge > 0;
 }
+// Blends a scalar of the average with the local one, as `merge` does with the model.
 inline double merged(const Recipe& recipe, double average, double own) {
   return (1 - recipe.merge) * average + recipe.merge * own;
 }
@@ -76,17 +77,17 @@ class RoundSchedule {
   StepRounds end();
   // DelayedRound serializes the timing together with the round.
   [[nodiscard]] DelayTiming& delay_timing() { return delay_timing_; }
-  void learn(AverageStats stats) {
+  // Passes statistics to the schedule, which counts steps from begin().
+  void on_average(AverageStats stats) {
     stats.step -= start_step_;
     stats.in_flight_steps = last_delay_;
     state_->on_average(stats);
   }
-  void report_drift(Drift drift) { state_->on_drift(drift); }
   // Passes a measurement to the schedule; 0 means that there is none.
-  void observe(long step, double wait_fraction) {
+  void on_wait_fraction(long step, double wait_fraction) {
     if (wait_fraction > 0) state_->on_wait_fraction(step - start_step_, wait_fraction);
   }
-  void optimizers_diverged() { state_->optimizers_diverged(); }
+  [[nodiscard]] ScheduleState& state() { return *state_; }
   // Records any change of the period in this step.
   void close(long step);
 
@@ -96,12 +97,9 @@ class RoundSchedule {
 
  private:
   [[nodiscard]] SyncAction due(long step);
-  // Returns whether the schedule chooses the delay of an average.
-  [[nodiscard]] bool schedule_sets_delay() const;
 
   const Method& method_;
   const Horizon horizon_;
-  const long fragments_;
   const long spacing_;  // steps between fragments
   std::unique_ptr<ScheduleState> state_;
   long start_step_ = 0;       // the schedule counts steps from here

@@ -139,7 +139,7 @@ void ExternalLoop::start_run() {
     with_replica([](Replica& replica) { replica.broadcast(0); });
     all_check_model_ = true;
   }
-  const ModelInfo model{TaskTraits(settings_.layout),
+  const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
                         settings_.batch_size,
                         settings_.steps_per_epoch};

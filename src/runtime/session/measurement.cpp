@@ -109,7 +109,7 @@ Measurement::Measurement(const RunConfig& run, Node& node, Engine& engine, const
   if (!optimum.empty()) {
     optimum_ = buffer_over(engine.scratch(buffer_bytes), size);
     ops_.write(optimum, optimum_);
-    copies_ = static_cast<std::size_t>(run.model.traits.copies());
+    copies_ = static_cast<std::size_t>(run.model.traits.copies);
   }
   scalars_.resize(fixed_scalars + num_equal_models_ + copies_ + stats_.scalars());
 }

@@ -100,7 +100,7 @@ RunConfig::RunConfig(const Method& run_method, Backend& run_backend, ModelInfo m
     : method(run_method), backend(run_backend), model(std::move(model_info)) {
   info.recipe = method.recipe;
   info.nodes = backend.nodes();
-  info.parameters = model.traits.layout().size();
+  info.parameters = model.traits.layout.size();
   info.simulated_time = backend.simulated();
   info.warnings = check(method, model.traits, backend.nodes());
   graph = method.topology->build(backend.nodes() / static_cast<int>(method.recipe.group_size));

@@ -13,7 +13,6 @@
 #include "backends/backend.h"
 #include "kernels/model_buffers.h"
 #include "method/node_settings.h"
-#include "method/task_traits.h"
 #include "session/log_record.h"
 
 namespace tacit {

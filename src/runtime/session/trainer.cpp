@@ -11,7 +11,7 @@ namespace tacit {
 Trainer::Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask> task, const StopFlag& stop,
                  MemberState* saved)
     : run_(run),
-      layout_(run.model.traits.layout()),
+      layout_(run.model.traits.layout),
       engine_(engine),
       task_(std::move(task)),
       stop_(stop),

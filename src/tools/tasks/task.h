@@ -9,7 +9,7 @@
 #include "base/key.h"
 #include "base/registry.h"
 #include "kernels/buffer.h"
-#include "method/task_traits.h"
+#include "method/method.h"
 #include "models/model.h"
 
 namespace tacit {
@@ -91,7 +91,7 @@ class Task {
   // Returns the scratch memory that gradient() and evaluate() need.
   [[nodiscard]] virtual std::size_t scratch_bytes() const { return 0; }
 
-  [[nodiscard]] TaskTraits traits() const { return TaskTraits(layout(), repetitions(), is_iid()); }
+  [[nodiscard]] TaskTraits traits() const { return {layout(), repetitions(), is_iid()}; }
 };
 
 const Registry<Task>& tasks();

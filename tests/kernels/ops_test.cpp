@@ -64,7 +64,7 @@ std::vector<std::vector<float>> after_inner(const Ops& ops, const InnerOptimizer
 
 std::vector<std::vector<float>> after_outer(const Ops& ops, const OuterOptimizer& outer) {
   const std::size_t size = 4099;
-  const NodeBuffers buffers(ops, 2 + static_cast<std::size_t>(outer.num_buffers()), size);
+  const NodeBuffers buffers(ops, 2 + static_cast<std::size_t>(outer.num_buffers), size);
   ops.write(random_vector(1, size), buffers.all[0]);
   for (std::uint64_t round = 0; round < 5; ++round) {
     ops.write(random_vector(100 + round, size), buffers.all[1]);

@@ -14,7 +14,7 @@ class OuterHarness {
  public:
   OuterHarness(const OuterOptimizer& outer, std::vector<float> start)
       : outer_(outer), anchor_(std::move(start)) {
-    state_.resize(static_cast<std::size_t>(outer.num_buffers()), std::vector<float>(anchor_.size()));
+    state_.resize(static_cast<std::size_t>(outer.num_buffers), std::vector<float>(anchor_.size()));
     for (auto& buffer : state_) buffers_.push_back({buffer.data(), buffer.size()});
   }
 
@@ -65,9 +65,9 @@ TEST(OuterOptimizers, SolveSmallConvexProblem) {
 }
 
 TEST(OuterOptimizers, OnlyPlainAveragingNeedsNoAnchor) {
-  EXPECT_FALSE(outer_optimizers().make("average")->needs_anchor());
-  EXPECT_TRUE(outer_optimizers().make("slowmo")->needs_anchor());
-  EXPECT_TRUE(outer_optimizers().make("nesterov")->needs_anchor());
+  EXPECT_FALSE(outer_optimizers().make("average")->needs_anchor);
+  EXPECT_TRUE(outer_optimizers().make("slowmo")->needs_anchor);
+  EXPECT_TRUE(outer_optimizers().make("nesterov")->needs_anchor);
 }
 
 TEST(SlowMo, MatchesDocumentedExample) {

@@ -158,7 +158,7 @@ void AveragingRound::apply_outer(Buffer average) {
   for (const Buffer& buffer : buffers.outer) {
     if (restarts) ops.fill(buffer, 0);
   }
-  if (restarts || !node_.method.outer->needs_anchor()) {
+  if (restarts || !node_.method.outer->needs_anchor) {
     ops.copy(average, anchor);
   } else if (node_.average_count % node_.method.recipe.outer_every == 0) {
     node_.step_outer(fragment(), average);

@@ -73,7 +73,7 @@ struct Checker {
   void check_outer_on_gossip() {
     const auto reject = [](const char* problem, const char* fix) { fail("outer_on: {}; {}", problem, fix); };
     if (!method.gossips()) reject("gossip is disabled", "set a topology, or use outer_on = \"averages\"");
-    if (!method.outer->needs_anchor())
+    if (!method.outer->needs_anchor)
       reject("plain averaging has no outer step", "use outer = \"heavy_ball\"");
     if (recipe.delay > 0) reject("the outer step does not support delayed rounds", "use delay = 0");
     if (method.correction != Correction::none)
@@ -84,7 +84,7 @@ struct Checker {
       reject("nodes have no common anchor to compute differences from", "use global_codec = \"dense\"");
     if (schedule.wants_consensus_distance)
       reject("nodes have no common anchor to measure consensus distance from", "use schedule = \"every\"");
-    if (method.outer->wants_sent() && method.gossip_mode() != GossipMode::exact)
+    if (method.outer->wants_sent && method.gossip_mode() != GossipMode::exact)
       reject("this outer optimizer needs exact messages", "use codec = \"dense\"");
     if (uses_push_sum()) reject("push-sum topologies are not supported", "use topology = \"one_peer\"");
     const bool regular = recipe.schedule.name == "every" && schedule.min_period % recipe.gossip_every == 0;
@@ -100,13 +100,13 @@ struct Checker {
     const bool averages = schedule.averages_parameters;
     if (method.outer_on == OuterOn::gossip) {
       check_outer_on_gossip();
-    } else if (method.outer->wants_sent()) {
+    } else if (method.outer->wants_sent) {
       fail("outer: {} applies only to gossip rounds; use outer_on = \"gossip\"", recipe.outer.name);
-    } else if (method.outer->needs_anchor() && !averages) {
+    } else if (method.outer->needs_anchor && !averages) {
       fail("outer: {} applies to global averages, but the schedule has none; add schedule = \"every(48)\"",
            recipe.outer.name);
     }
-    if (recipe.outer_every > 1 && !method.outer->needs_anchor()) {
+    if (recipe.outer_every > 1 && !method.outer->needs_anchor) {
       fail("outer_every: plain averaging has no outer step; set outer = \"slowmo\", or outer_every = 1");
     }
     if (recipe.optimizer_state != "keep" && !averages) {
@@ -116,14 +116,14 @@ struct Checker {
     if (recipe.optimizer_state != "keep" && method.inner->num_buffers() == 0) {
       warn("optimizer_state: {} has no state to {}", recipe.inner.name, recipe.optimizer_state);
     }
-    if (method.outer->num_buffers() > 0 && schedule.is_adaptive) {
+    if (method.outer->num_buffers > 0 && schedule.is_adaptive) {
       warn("outer: {} assumes a constant period, but {} changes it; use a fixed period, or momentum=0",
            recipe.outer.name, recipe.schedule.name);
     }
     const long outer_period = method.outer_on == OuterOn::gossip ? recipe.gossip_every
                               : averages                         ? schedule.min_period * recipe.outer_every
                                                                  : 0;
-    if (method.outer->num_buffers() > 0 && outer_period > 0 && outer_period <= 6) {
+    if (method.outer->num_buffers > 0 && outer_period > 0 && outer_period <= 6) {
       warn(
           "outer: {} every {} steps compounds with the inner momentum and has reduced accuracy in "
           "experiments; use a period of at least 12",
@@ -147,7 +147,7 @@ struct Checker {
           "adds traffic");
     }
     const bool averages = schedule.averages_parameters || schedule.averages_gradients;
-    if (averages && !method.outer->needs_anchor()) {
+    if (averages && !method.outer->needs_anchor) {
       warn(
           "gradients are averaged over all nodes, so the models are already identical and the schedule only "
           "adds traffic");

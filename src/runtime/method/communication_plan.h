@@ -6,7 +6,6 @@
 #include <utility>
 #include <vector>
 
-#include "method/method.h"
 #include "method/round_schedule.h"
 
 namespace tacit {

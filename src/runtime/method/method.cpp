@@ -58,15 +58,13 @@ std::string ReusableState::describe() const {
 
 ReusableState reusable_state(const Recipe& old_recipe, const Recipe& new_recipe) {
   const Method before = make_method(old_recipe), after = make_method(new_recipe);
-  const auto has_same_state = [](const auto& old_optimizer, const auto& new_optimizer) {
-    return new_optimizer.num_buffers() > 0 && old_optimizer.num_buffers() == new_optimizer.num_buffers();
-  };
+  const bool same_inner = old_recipe.inner.name == new_recipe.inner.name && after.inner->num_buffers() > 0 &&
+                          before.inner->num_buffers() == after.inner->num_buffers();
   // Inner states that differ between nodes would make identical models diverge.
-  const bool may_keep_inner = before.keeps_models_equal() || !after.keeps_models_equal();
+  const bool would_diverge = !before.keeps_models_equal() && after.keeps_models_equal();
   return {
-      may_keep_inner && old_recipe.inner.name == new_recipe.inner.name &&
-          has_same_state(*before.inner, *after.inner),
-      old_recipe.outer.name == new_recipe.outer.name && has_same_state(*before.outer, *after.outer),
+      same_inner && !would_diverge,
+      old_recipe.outer.name == new_recipe.outer.name && after.outer->num_buffers > 0,
       after.gradients->needs_error_feedback() && print(old_recipe.gradients) == print(new_recipe.gradients)};
 }
 

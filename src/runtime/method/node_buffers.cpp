@@ -23,7 +23,7 @@ bool swaps_buffers(const Method& method, BufferConfig config) {
 
 void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit) {
-  const bool anchored = method.outer->needs_anchor() || method.schedule->wants_consensus_distance ||
+  const bool anchored = method.outer->needs_anchor || method.schedule->wants_consensus_distance ||
                         method.averages_differences();
   const Recipe& recipe = method.recipe;
   using enum BufferKind;
@@ -40,7 +40,7 @@ void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffe
   if (anchored) visit("anchor", model, buffers.anchor);
   if (method.schedule->wants_drift) visit("anchor_delta", model, buffers.anchor_delta);
   visit_each("inner", inner_state, buffers.inner, method.inner->num_buffers());
-  visit_each("outer", outer_state, buffers.outer, method.outer->num_buffers());
+  visit_each("outer", outer_state, buffers.outer, method.outer->num_buffers);
   visit_each("snapshot", delayed_round, buffers.snapshots, recipe.delay > 0 ? 2 : 0);
   if (recipe.delay > 0 || recipe.merge > 0) {
     visit("received", delayed_round, buffers.received);

@@ -6,8 +6,6 @@
 #include <string>
 #include <vector>
 
-#include "backends/engine.h"
-#include "method/method.h"
 #include "method/node_settings.h"
 
 namespace tacit {

@@ -329,9 +329,8 @@ struct Checker {
     }
     if (method.all_reduces_gradients()) {
       fail(
-          "correction: gradients are averaged over all nodes, so there is no bias to correct; use correction "
-          "= "
-          "\"none\"");
+          "correction: gradients are averaged over all nodes, so there is no bias to correct; use "
+          "correction = \"none\"");
     }
     if (recipe.delay > 0)
       fail("correction: {} does not support delayed rounds; use delay = 0", recipe.correction);

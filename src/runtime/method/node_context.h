@@ -7,7 +7,7 @@
 
 namespace tacit {
 
-// What a node has accumulated since the last global average, which the next one sends.
+// The measurements that a node accumulates between global averages. The next average sends them.
 struct PeriodStats {
   long long samples = 0;
   double loss_sum = 0, loss_count = 0;

@@ -61,12 +61,14 @@ struct Setter {
   }
 };
 
-std::string to_text(const Spec& spec) {
-  return print(spec);
-}
-std::string to_text(const auto& value) {
-  return fmt::format("{}", value);
-}
+struct Getter {
+  const Recipe& recipe;
+
+  std::string operator()(Spec Recipe::*field) const { return print(recipe.*field); }
+  std::string operator()(long Recipe::*field) const { return std::to_string(recipe.*field); }
+  std::string operator()(double Recipe::*field) const { return fmt::format("{}", recipe.*field); }
+  std::string operator()(std::string Recipe::*field) const { return recipe.*field; }
+};
 
 std::string quoted(const std::string& text) {
   std::string result = "\"";
@@ -178,7 +180,7 @@ Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string
 }
 
 std::string get(const Recipe& recipe, const RecipeKey& key) {
-  return std::visit([&](auto field) { return to_text(recipe.*field); }, key.field);
+  return std::visit(Getter{recipe}, key.field);
 }
 
 Recipe parse_recipe(std::string_view text, std::string_view origin) {

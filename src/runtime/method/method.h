@@ -14,8 +14,6 @@
 
 namespace tacit {
 
-class TaskTraits;
-
 // What gossip messages contain.
 enum class GossipMode : unsigned char {
   exact,      // the model itself
@@ -31,7 +29,7 @@ enum class OuterOn : unsigned char { averages, gossip };
 
 struct Method {
   Recipe recipe;
-  std::unique_ptr<Codec> gradients;  // if the recipe has none: global_codec if it only rounds, else dense
+  std::unique_ptr<Codec> gradients;  // if the recipe has none: global_codec if that is a cast, else dense
   std::unique_ptr<Topology> topology;
   std::unique_ptr<Schedule> schedule;
   std::unique_ptr<Codec> codec, global_codec;
@@ -49,7 +47,7 @@ struct Method {
   [[nodiscard]] bool gossips() const { return recipe.topology.name != "none"; }
   // Returns whether the method has rounds that involve all nodes, on which votes can be piggybacked.
   [[nodiscard]] bool has_global_rounds() const {
-    return all_reduces_gradients() || schedule->averages_parameters();
+    return all_reduces_gradients() || schedule->averages_parameters;
   }
   // Returns whether gradients are averaged over all nodes in every step.
   [[nodiscard]] bool all_reduces_gradients() const { return recipe.gradients.name != "none"; }
@@ -66,10 +64,10 @@ struct Method {
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type() != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
-    return schedule->wants_wait_fraction() ? 8 : schedule->wants_times() ? 7 : 5;
+    return schedule->wants_wait_fraction ? 8 : schedule->wants_times ? 7 : 5;
   }
   // Returns the number of scalars that are sent with a gradient.
-  [[nodiscard]] std::size_t gradient_scalars() const { return schedule->wants_wait_fraction() ? 4 : 3; }
+  [[nodiscard]] std::size_t gradient_scalars() const { return schedule->wants_wait_fraction ? 4 : 3; }
 };
 
 // Returns whether an all-reduce uses SlicedAllReduce. With two nodes, or in a delayed round, each node
@@ -77,6 +75,13 @@ struct Method {
 inline bool uses_slices(const Codec& codec, int nodes, bool is_delayed) {
   return !codec.element_type() && !codec.is_summable() && nodes > 2 && !is_delayed;
 }
+
+// The properties of a model and its data that determine which methods can train it.
+struct TaskTraits {
+  Layout layout;
+  int copies = 1;      // independent repetitions that are stacked in the parameter vector
+  bool is_iid = true;  // all nodes sample from the same distribution
+};
 
 // Throws Error for an unknown policy or argument.
 Method make_method(const Recipe& recipe);

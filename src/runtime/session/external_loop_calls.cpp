@@ -113,7 +113,7 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
   if (method_.lr_scale != LrScale::none)
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
   adapt(method_);
-  exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters();
+  exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters;
   wants_gradients_ = exchanges_gradients(method_) || method_.correction == Correction::tracking;
   shares_gradients_only_ = exchanges_gradients(method_) && !exchanges_models_;
   // Other codecs keep state or clip values, and must see each step's unscaled gradient exactly once.
@@ -139,7 +139,7 @@ void ExternalLoop::start_run() {
     with_replica([](Replica& replica) { replica.broadcast(0); });
     all_check_model_ = true;
   }
-  const ModelInfo model{TaskTraits(settings_.layout),
+  const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
                         settings_.batch_size,
                         settings_.steps_per_epoch};

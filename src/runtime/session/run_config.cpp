@@ -38,10 +38,9 @@ std::string changed_nodes_warning(const RunConfig& run, const Checkpoint& checkp
 
 std::string log_interval_warning(const RunConfig& run) {
   const Schedule& schedule = *run.method.schedule;
-  const long period =
-      schedule.averages_parameters() ? schedule.start({run.options.steps, 0, 1})->period() : 0;
+  const long period = schedule.averages_parameters ? schedule.start({run.options.steps, 0, 1})->period() : 0;
   const long every = run.options.effective_log_every();
-  if (schedule.is_adaptive() || run.method.recipe.delay > 0 || period < 2 || every % period != 0) return "";
+  if (schedule.is_adaptive || run.method.recipe.delay > 0 || period < 2 || every % period != 0) return "";
   if (every > run.options.steps) return "";
   return fmt::format(
       "every log record directly follows a global average, which hides the consensus distance; log every {} "
@@ -101,7 +100,7 @@ RunConfig::RunConfig(const Method& run_method, Backend& run_backend, ModelInfo m
     : method(run_method), backend(run_backend), model(std::move(model_info)) {
   info.recipe = method.recipe;
   info.nodes = backend.nodes();
-  info.parameters = model.traits.layout().size();
+  info.parameters = model.traits.layout.size();
   info.simulated_time = backend.simulated();
   info.warnings = check(method, model.traits, backend.nodes());
   graph = method.topology->build(backend.nodes() / static_cast<int>(method.recipe.group_size));

@@ -43,7 +43,7 @@ std::optional<Checkpoint> read_commit_marker(const fs::path& directory) {
   if (!(file >> name >> found.nodes >> name >> found.step)) return std::nullopt;
   for (double value = 0; file >> name >> value;) {
     if (name == "step_ms") found.step_ms = value;
-    if (name == "regrouped") found.ranks_renumbered = value != 0;
+    if (name == "ranks_renumbered") found.ranks_renumbered = value != 0;
   }
   return found;
 }
@@ -161,7 +161,7 @@ void begin_checkpoint(const Checkpoint& checkpoint) {
 void prepare_checkpoint(const Checkpoint& checkpoint) {
   std::string text = fmt::format("nodes {}\nstep {}\n", checkpoint.nodes, checkpoint.step);
   if (!std::isnan(checkpoint.step_ms)) text += fmt::format("step_ms {}\n", checkpoint.step_ms);
-  if (checkpoint.ranks_renumbered) text += "regrouped 1\n";
+  if (checkpoint.ranks_renumbered) text += "ranks_renumbered 1\n";
   write_file(checkpoint.directory / prepared_marker, text, AtomicFile::Mode::durable);
 }
 
@@ -232,7 +232,7 @@ void read_replica(const Checkpoint& checkpoint, int rank, Vec x, Vec buffers) {
   load_state(checkpoint, rank, [&](Archive& archive) {
     archive.buffer("parameters", x);
     archive.scalar("push_sum_mass", mass);
-    if (!buffers.empty()) archive.buffer("carried", buffers);
+    if (!buffers.empty()) archive.buffer("model_buffers", buffers);
   });
   for (float& value : x) value = static_cast<float>(value / mass);
 }

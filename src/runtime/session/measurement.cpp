@@ -312,8 +312,8 @@ void Measurement::serialize_time(Archive& archive) {
 
 void Measurement::serialize(Archive& archive) {
   Traffic total = total_traffic();
-  archive.scalar("sample_loss_sum", loss_sum_);
-  archive.scalar("sample_loss_count", loss_count_);
+  archive.scalar("train_loss_sum", loss_sum_);
+  archive.scalar("train_loss_count", loss_count_);
   archive.scalar("bytes", total.bytes);
   archive.scalar("messages", total.messages);
   archive.scalar("waited_s", total.waited_s);

@@ -16,7 +16,7 @@ namespace {
 
 // A state file starts with a line that holds this prefix and the format version.
 constexpr std::string_view magic = "tacit checkpoint ";
-constexpr std::string_view format_version = "5";
+constexpr std::string_view format_version = "6";
 static_assert(std::endian::native == std::endian::little, "the file format requires a little-endian host");
 
 // The last entry has kind `end` and holds the number of preceding entries.

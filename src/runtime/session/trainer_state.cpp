@@ -89,10 +89,10 @@ void Trainer::serialize(Archive& archive) {
   recipe.description.clear();  // does not affect the results
   check_hash(archive, "run", print(recipe) + run_.info.task, "recipe than the one in its recipe.toml");
   archive.scalar("step", step_);
-  archive.scalar("samples", log_records_);
-  archive.scalar("sampled_at", logged_step_);
+  archive.scalar("log_records", log_records_);
+  archive.scalar("logged_step", logged_step_);
   if (!archive.loading()) measurement_.fetch_model_buffers();
-  if (!model_buffers_.empty()) archive.buffer("carried", model_buffers_);
+  if (!model_buffers_.empty()) archive.buffer("model_buffers", model_buffers_);
   if (archive.loading()) measurement_.put_model_buffers();
   measurement_.serialize(archive);
   node_.serialize(archive);
@@ -203,7 +203,7 @@ void Trainer::serialize_for_resync(Archive& archive) {
   serialize_common(archive);
   PrefixedArchive own(archive, "own.");
   if (!archive.loading()) measurement_.fetch_model_buffers();
-  if (!model_buffers_.empty()) own.buffer("carried", model_buffers_);
+  if (!model_buffers_.empty()) own.buffer("model_buffers", model_buffers_);
   measurement_.serialize(own);
   node_.serialize_local(own);
 }
@@ -211,8 +211,8 @@ void Trainer::serialize_for_resync(Archive& archive) {
 // Serializes the state that must be equal on all nodes.
 void Trainer::serialize_common(Archive& archive) {
   archive.scalar("step", step_);
-  archive.scalar("samples", log_records_);
-  archive.scalar("sampled_at", logged_step_);
+  archive.scalar("log_records", log_records_);
+  archive.scalar("logged_step", logged_step_);
   measurement_.serialize_time(archive);
   node_.serialize_common(archive);
 }

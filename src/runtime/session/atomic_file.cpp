@@ -8,15 +8,15 @@
 #include <cstring>
 #include <fstream>
 #include <random>
-#include <system_error>
+#include <utility>
 
 namespace tacit {
 namespace {
 
 // Writes as much as possible and removes it from the front of `text`. Returns 0, or errno on failure.
-int write_some(std::FILE* file, std::string_view& text) {
+int write_some(int descriptor, std::string_view& text) {
   while (!text.empty()) {
-    const ssize_t written = ::write(fileno(file), text.data(), text.size());
+    const ssize_t written = ::write(descriptor, text.data(), text.size());
     if (written < 0 && errno != EINTR) return errno;
     text.remove_prefix(written < 0 ? 0 : static_cast<std::size_t>(written));
   }
@@ -29,7 +29,7 @@ AtomicFile::AtomicFile(std::filesystem::path path, Mode file_mode)
     : path_(std::move(path)), partial_(path_.string() + ".partial"), mode_(file_mode) {
   if (file_mode == Mode::durable) partial_ += fmt::format("-{:08x}", std::random_device()());
   if (file_mode == Mode::in_place) partial_ = path_;
-  open(file_mode == Mode::in_place ? "abe" : "wbe");
+  open(/*truncate=*/file_mode != Mode::in_place);
 }
 
 AtomicFile::AtomicFile(std::filesystem::path path, const LineFilter& keep_line)
@@ -44,31 +44,32 @@ AtomicFile::AtomicFile(std::filesystem::path path, const LineFilter& keep_line)
   if (size > 0) std::filesystem::resize_file(partial_, size, error);
   if (error) fail("cannot append to {}: {}", partial_.string(), error.message());
   resumed_ = size > 0;
-  open(resumed_ ? "abe" : "wbe");
+  open(/*truncate=*/!resumed_);
 }
 
 AtomicFile::~AtomicFile() {
+  if (descriptor_ < 0) return;
+  close(descriptor_);
   std::error_code ignored;
-  if (file_ != nullptr && mode_ == Mode::durable) std::filesystem::remove(partial_, ignored);
+  if (mode_ == Mode::durable) std::filesystem::remove(partial_, ignored);
 }
 
-void AtomicFile::open(const char* mode) {
-  file_.reset(std::fopen(partial_.c_str(), mode));
-  if (file_ == nullptr) {
+// Always appends: a suspended process may wake up after another has taken over its file, and must not
+// overwrite the newer data.
+void AtomicFile::open(bool truncate) {
+  descriptor_ = ::open(partial_.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC | (truncate ? O_TRUNC : 0), 0666);
+  if (descriptor_ < 0) {
     throw WriteError(fmt::format("cannot write {}: {}; choose another directory with --out", path_.string(),
                                  std::strerror(errno)));
   }
-  // Always append: a suspended process may wake up after another has taken over its file, and must not
-  // overwrite the newer data.
-  fcntl(fileno(file_.get()), F_SETFL, O_APPEND);
 }
 
 // Unbuffered, so that readers can follow a run through its files.
 void AtomicFile::write(std::string_view text) {
   std::string_view backlog = pending_;
-  int error = write_some(file_.get(), backlog);
+  int error = write_some(descriptor_, backlog);
   pending_.erase(0, pending_.size() - backlog.size());
-  if (error == 0) error = write_some(file_.get(), text);
+  if (error == 0) error = write_some(descriptor_, text);
   if (error == 0) return;
   if (mode_ != Mode::durable) pending_ += text;
   throw WriteError(
@@ -80,7 +81,7 @@ void AtomicFile::commit() {
   write("");
   std::error_code error;
   const bool durable = mode_ == Mode::durable;
-  if ((durable && fsync(fileno(file_.get())) != 0) || std::fclose(file_.release()) != 0) {
+  if ((durable && fsync(descriptor_) != 0) || close(std::exchange(descriptor_, -1)) != 0) {
     error.assign(errno, std::generic_category());
   } else if (durable) {
     error = rename_durably(partial_, path_);

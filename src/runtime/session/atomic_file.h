@@ -1,10 +1,8 @@
 // Atomic file writes.
 #pragma once
 
-#include <cstdio>
 #include <filesystem>
 #include <functional>
-#include <memory>
 #include <string>
 #include <string_view>
 #include <system_error>
@@ -51,21 +49,23 @@ class AtomicFile {
   void commit();
 
  private:
-  void open(const char* mode);
-
-  struct Close {
-    void operator()(std::FILE* file) const { std::fclose(file); }
-  };
+  void open(bool truncate);
 
   std::filesystem::path path_, partial_;
   Mode mode_ = Mode::normal;
   bool resumed_ = false;
   std::string pending_;  // text that a failed write left over
-  std::unique_ptr<std::FILE, Close> file_;
+  int descriptor_ = -1;
 };
 
 // Renames a file and syncs its directory.
 std::error_code rename_durably(const std::filesystem::path& from, const std::filesystem::path& to);
+
+// Returns the bytes of a number as binary files store it, in little-endian order.
+template <class Number>
+std::string raw_bytes(Number value) {
+  return {reinterpret_cast<const char*>(&value), sizeof value};
+}
 
 // Read or write a whole file. They throw Error and WriteError, respectively, on failure.
 std::string read_file(const std::filesystem::path& path);

@@ -7,15 +7,11 @@
 #include <functional>
 #include <span>
 #include <sstream>
-#include <string>
-#include <system_error>
-#include <utility>
 #include <vector>
 
 #include "base/error.h"
 #include "method/method.h"
 #include "session/atomic_file.h"
-#include "session/run_config.h"
 
 namespace tacit {
 namespace {
@@ -25,10 +21,6 @@ namespace fs = std::filesystem;
 constexpr const char* commit_marker = "committed";
 constexpr const char* prepared_marker = "prepared";
 constexpr std::string_view prefix = "step-";
-
-fs::path checkpoints_directory(const fs::path& run) {
-  return run / "checkpoints";
-}
 
 // Ignores errors, because another process may have removed the path already.
 void remove_quietly(const fs::path& path) {
@@ -59,13 +51,25 @@ std::vector<Checkpoint> list_committed(const fs::path& parent) {
   return found;
 }
 
-// Before format version 5, the commit marker was named "sealed".
+// Before format version 5, the commit marker was named "sealed". Reading a state file reports its version.
 void reject_old_format(const fs::path& directory) {
   std::error_code ignored;
   if (!fs::exists(directory / "sealed", ignored)) return;
   for (const auto& entry : fs::directory_iterator(directory, ignored)) {
-    if (entry.path().extension() == ".tacit") check_state_version(entry.path());
+    if (entry.path().extension() == ".tacit") read_state(entry.path(), [](Archive&) {});
   }
+}
+
+// Like list_committed for the run at `path`, which may also be a single checkpoint.
+std::vector<Checkpoint> committed_checkpoints(const fs::path& path) {
+  if (const auto here = read_commit_marker(path)) return {*here};
+  std::vector<Checkpoint> found = list_committed(path / "checkpoints");
+  if (found.empty()) {
+    reject_old_format(path);
+    std::error_code ignored;
+    for (const auto& entry : fs::directory_iterator(path / "checkpoints", ignored)) reject_old_format(entry.path());
+  }
+  return found;
 }
 
 // Removes the selected checkpoints, whether committed or not.
@@ -92,6 +96,26 @@ std::vector<long> broadcast_rank0_steps(Backend& backend, const std::vector<Chec
   return steps;
 }
 
+// Sums `values` over all ranks, in place.
+class SumProgram final : public NodeProgram {
+ public:
+  SumProgram(Engine& engine, std::span<double> values) : engine_(engine), values_(values) {}
+
+  bool advance() override {
+    if (!request_.is_open()) {
+      request_ = engine_.all_reduce({Channel::user, 0, {}, values_, {0, 1, engine_.size()}});
+      return true;
+    }
+    request_.finish();
+    return false;
+  }
+
+ private:
+  Engine& engine_;
+  const std::span<double> values_;
+  Request request_;
+};
+
 // A rank reports its newest checkpoint as 1 + step, or as one of these values.
 constexpr double none = 0, only_others = -1;
 
@@ -100,22 +124,14 @@ std::string describe_newest(double newest) {
   return newest == none ? "no checkpoint" : fmt::format("a checkpoint of step {}", newest - 1);
 }
 
-[[noreturn]] void fail_no_common_checkpoint(const fs::path& path, std::span<const double> newest) {
-  const auto [lowest, highest] = std::minmax_element(newest.begin(), newest.end());
-  fail(
-      "{}: no checkpoint is available on all ranks: rank {} has {}, and rank {} has {}. If the hosts have "
-      "separate disks, start each rank on its original host. Otherwise copy the checkpoint's "
-      "model.safetensors to all hosts and start a new run with --init",
-      path.string(), highest - newest.begin(), describe_newest(*highest), lowest - newest.begin(),
-      describe_newest(*lowest));
-}
-
-void ensure_directory(const fs::path& path) {
+// Creates `path` and its parents. Returns false if it exists already.
+bool ensure_directory(const fs::path& path) {
   std::error_code error;
-  fs::create_directories(path, error);
+  const bool created = fs::create_directories(path, error);
   if (error)
     fail<ErrorKind::io>("cannot create {}: {}; choose another directory with --out", path.string(),
                         error.message());
+  return created;
 }
 
 // Removes the temporary files left by a killed process.
@@ -147,7 +163,7 @@ std::optional<int> Checkpoint::substitute_rank(int rank) const {
 }
 
 Checkpoint checkpoint_at(const fs::path& run, long step, int nodes) {
-  return {checkpoints_directory(run) / fmt::format("{}{}", prefix, step), step, nodes};
+  return {run / "checkpoints" / fmt::format("{}{}", prefix, step), step, nodes};
 }
 
 void begin_checkpoint(const Checkpoint& checkpoint) {
@@ -194,18 +210,6 @@ void remove_later_checkpoints(const Checkpoint& checkpoint) {
                         [&](long step) { return step > checkpoint.step; });
 }
 
-std::vector<Checkpoint> committed_checkpoints(const fs::path& path) {
-  if (const auto here = read_commit_marker(path)) return {*here};
-  std::vector<Checkpoint> found = list_committed(checkpoints_directory(path));
-  if (found.empty()) {
-    reject_old_format(path);
-    std::error_code ignored;
-    for (const auto& entry : fs::directory_iterator(checkpoints_directory(path), ignored))
-      reject_old_format(entry.path());
-  }
-  return found;
-}
-
 std::optional<Checkpoint> newest_checkpoint(const fs::path& path) {
   const std::vector<Checkpoint> all = committed_checkpoints(path);
   if (all.empty()) return std::nullopt;
@@ -220,8 +224,7 @@ Checkpoint find_checkpoint(const fs::path& path) {
 }
 
 std::optional<Recipe> saved_recipe_if_different(const Checkpoint& checkpoint, const Recipe& current) {
-  if (!fs::exists(checkpoint.recipe_path()))
-    return std::nullopt;  // older format; loading the state reports it
+  if (!fs::exists(checkpoint.recipe_path())) return std::nullopt;  // older format, which load_state reports
   Recipe saved = load_recipe(checkpoint.recipe_path().string());
   if (differing_keys(saved, current).empty()) return std::nullopt;
   return saved;
@@ -259,25 +262,31 @@ std::optional<Checkpoint> common_checkpoint(Backend& backend, const fs::path& pa
   });
   if (!local.empty()) local_newest = 1 + static_cast<double>(local.front().step);
   const std::vector<long> steps = broadcast_rank0_steps(backend, local);
-  const auto with_step = [&](long step) {
-    return std::find_if(local.begin(), local.end(),
-                        [&](const Checkpoint& candidate) { return candidate.step == step; });
-  };
+  const auto with_step = [&](long step) { return std::ranges::find(local, step, &Checkpoint::step); };
+
   // Sum over all ranks: one availability flag per candidate step, then each rank's newest checkpoint.
-  const std::vector<double> totals = sum_over_ranks(backend, [&](std::size_t rank) {
-    std::vector<double> contribution(steps.size() + static_cast<std::size_t>(backend.nodes()));
-    for (std::size_t k = 0; k < steps.size(); ++k)
-      contribution[k] = with_step(steps[k]) == local.end() ? 0 : 1;
-    contribution[steps.size() + rank] = local_newest;
-    return contribution;
+  std::vector<std::vector<double>> sums(static_cast<std::size_t>(backend.nodes()));  // set for local ranks
+  backend.run([&](Engine& engine) {
+    const auto rank = static_cast<std::size_t>(engine.rank());
+    std::vector<double>& own = sums[rank] = std::vector<double>(steps.size() + sums.size());
+    for (std::size_t k = 0; k < steps.size(); ++k) own[k] = with_step(steps[k]) == local.end() ? 0 : 1;
+    own[steps.size() + rank] = local_newest;
+    return std::make_unique<SumProgram>(engine, own);
   });
+  const std::span<const double> totals = sums[static_cast<std::size_t>(backend.first_rank())];
   for (std::size_t k = 0; k < steps.size(); ++k) {
     if (totals[k] == backend.nodes()) return *with_step(steps[k]);
   }
-  const auto newest = std::span(totals).subspan(steps.size());
-  if (std::count(newest.begin(), newest.end(), none) < std::ssize(newest))
-    fail_no_common_checkpoint(path, newest);
-  return std::nullopt;
+
+  const auto newest = totals.subspan(steps.size());
+  const auto [lowest, highest] = std::minmax_element(newest.begin(), newest.end());
+  if (*lowest == none && *highest == none) return std::nullopt;
+  fail(
+      "{}: no checkpoint is available on all ranks: rank {} has {}, and rank {} has {}. If the hosts have "
+      "separate disks, start each rank on its original host. Otherwise copy the checkpoint's "
+      "model.safetensors to all hosts and start a new run with --init",
+      path.string(), highest - newest.begin(), describe_newest(*highest), lowest - newest.begin(),
+      describe_newest(*lowest));
 }
 
 std::optional<Checkpoint> checkpoint_to_resume(Backend& backend, const fs::path& resume,
@@ -289,14 +298,9 @@ std::optional<Checkpoint> checkpoint_to_resume(Backend& backend, const fs::path&
 }
 
 fs::path create_numbered_directory(const fs::path& parent, const std::string& name) {
-  ensure_directory(parent);
   for (int number = 1;; ++number) {
-    auto path = parent / fmt::format("{}-{}", name, number);
-    std::error_code error;
-    if (fs::create_directory(path, error)) return path;
-    if (error)
-      fail<ErrorKind::io>("cannot create {}: {}; choose another directory with --out", path.string(),
-                          error.message());
+    fs::path path = parent / fmt::format("{}-{}", name, number);
+    if (ensure_directory(path)) return path;
   }
 }
 
@@ -307,8 +311,7 @@ fs::path prepare_output_directory(const fs::path& path, ExistingRun existing) {
     return path;
   }
   if (existing == ExistingRun::overwrite) {
-    std::error_code ignored;  // a real failure surfaces on the next write
-    fs::remove_all(path / "checkpoints", ignored);
+    remove_quietly(path / "checkpoints");  // a real failure surfaces on the next write
     return path;
   }
   const bool resumable = newest_checkpoint(path).has_value();

@@ -9,6 +9,7 @@
 #include <cstdlib>
 #include <ctime>
 #include <fstream>
+#include <nlohmann/json.hpp>
 #include <thread>
 
 #include "backends/backend.h"
@@ -41,6 +42,7 @@ std::string best_simd_target() {
   return hwy::TargetName(targets & -targets);
 }
 
+// Returns "always", "madvise", "never" or "unknown".
 std::string huge_pages() {
   std::ifstream file("/sys/kernel/mm/transparent_hugepage/enabled");
   std::string line;
@@ -74,24 +76,20 @@ std::string compiler() {
 
 }  // namespace
 
-HostInfo query_host_info() {
-  HostInfo host;
-  host.version = TACIT_VERSION;
-  host.compiler = compiler();
-  host.processor = read_proc_value("/proc/cpuinfo", "model name");
-  host.simd = best_simd_target();
+nlohmann::ordered_json query_host_info() {
   utsname names{};
-  if (uname(&names) == 0) {
-    host.system = fmt::format("{} {} {}", names.sysname, names.release, names.machine);
-    host.name = names.nodename;
-  }
-  host.command = command();
-  host.time = time_now();
-  host.cores = usable_cores();
-  host.memory_bytes =
-      static_cast<std::size_t>(sysconf(_SC_PHYS_PAGES)) * static_cast<std::size_t>(sysconf(_SC_PAGE_SIZE));
-  host.huge_pages = huge_pages();
-  return host;
+  uname(&names);  // fails only for an invalid pointer
+  return {{"version", TACIT_VERSION},
+          {"compiler", compiler()},
+          {"processor", read_proc_value("/proc/cpuinfo", "model name")},
+          {"simd", best_simd_target()},
+          {"system", fmt::format("{} {} {}", names.sysname, names.release, names.machine)},
+          {"cores", usable_cores()},
+          {"memory_bytes", sysconf(_SC_PHYS_PAGES) * sysconf(_SC_PAGE_SIZE)},
+          {"huge_pages", huge_pages()},
+          {"name", std::string(names.nodename)},
+          {"command", command()},
+          {"time", time_now()}};
 }
 
 std::size_t available_memory() {

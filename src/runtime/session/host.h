@@ -2,26 +2,15 @@
 #pragma once
 
 #include <cstddef>
+#include <nlohmann/json_fwd.hpp>
 #include <string>
 
 #include "backends/identity.h"
 
 namespace tacit {
 
-struct HostInfo {
-  std::string version, compiler;
-  std::string processor, simd;  // simd: the widest instruction set in use
-  std::string system;
-  int cores = 1;  // available to this process
-  std::size_t memory_bytes = 0;
-  std::string huge_pages;  // "always", "madvise", "never" or "unknown"
-  std::string name;
-  std::string time;     // time of the query, e.g. 2026-12-17T16:02:22.125Z
-  std::string command;  // this process's command line, shell-quoted
-};
-
-// Queries the system on every call.
-HostInfo query_host_info();
+// Returns the "host" object of run.jsonl: the build, the machine, this process's command line and the time.
+nlohmann::ordered_json query_host_info();
 // Returns the memory currently available on this machine, in bytes.
 std::size_t available_memory();
 

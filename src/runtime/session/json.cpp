@@ -22,8 +22,7 @@ const char* name_of(StopReason reason) {
 }
 
 void check_run_format(const ordered_json& first_record, const std::string& path) {
-  const auto found = first_record.find("format_version");
-  const ordered_json version = found == first_record.end() ? ordered_json(1) : *found;
+  const ordered_json version = first_record.contains("format_version") ? first_record["format_version"] : ordered_json(1);
   if (version == run_format_version) return;
   fail("{} has format version {}, but this version of tacit reads version {}; use the version that wrote it",
        path, dump_json(version), run_format_version);
@@ -37,36 +36,18 @@ void set_if_finite(ordered_json& object, const char* key, double value) {
   if (std::isfinite(value)) object[key] = value;
 }
 
-ordered_json to_json_value(const HostInfo& host) {
-  return {{"version", host.version},
-          {"compiler", host.compiler},
-          {"processor", host.processor},
-          {"simd", host.simd},
-          {"system", host.system},
-          {"cores", host.cores},
-          {"memory_bytes", host.memory_bytes},
-          {"huge_pages", host.huge_pages},
-          {"name", host.name},
-          {"command", host.command},
-          {"time", host.time}};
-}
-
-ordered_json to_json_value(const Recipe& recipe) {
-  ordered_json result = ordered_json::object();
+ordered_json to_json_value(const RunInfo& info) {
+  ordered_json recipe = ordered_json::object();
   for (const RecipeKey& key : recipe_keys()) {
-    const std::string name(key.name);
+    ordered_json& value = recipe[std::string(key.name)];
     if (const auto* integer = std::get_if<long Recipe::*>(&key.field)) {
-      result[name] = recipe.**integer;
+      value = info.recipe.**integer;
     } else if (const auto* real = std::get_if<double Recipe::*>(&key.field)) {
-      result[name] = recipe.**real;
+      value = info.recipe.**real;
     } else {
-      result[name] = get(recipe, key);
+      value = get(info.recipe, key);
     }
   }
-  return result;
-}
-
-ordered_json to_json_value(const RunInfo& info) {
   ordered_json result = {{"method", info.name},
                          {"task", info.task},
                          {"backend", info.backend},
@@ -77,7 +58,7 @@ ordered_json to_json_value(const RunInfo& info) {
                          {"simulated_time", info.simulated_time},
                          {"has_perplexity", info.has_perplexity},
                          {"warnings", info.warnings},
-                         {"recipe", to_json_value(info.recipe)},
+                         {"recipe", recipe},
                          {"recipe_toml", print(info.recipe)}};
   set_if_finite(result, "step_ms", step_ms_of(info));
   return result;
@@ -123,26 +104,23 @@ ordered_json to_json_value(const MembershipChange& change) {
 }
 
 ordered_json to_json_value(const RankStats& stats) {
-  const auto per_node = [&](const auto& get) {
-    ordered_json all = ordered_json::array();
-    for (const RankStats::Node& node : stats.nodes) all.push_back(get(node));
+  const auto round_to_microseconds = [](double seconds) { return std::round(seconds * 1e6) / 1e6; };
+  const auto seconds = [&](double RankStats::Node::*time_s) {
+    std::vector<double> all;
+    for (const RankStats::Node& node : stats.nodes) all.push_back(round_to_microseconds(node.*time_s));
     return all;
   };
-  const auto round_to_microseconds = [](double seconds) { return std::round(seconds * 1e6) / 1e6; };
   const auto bytes = [&](TrafficKind kind) {
-    return per_node([&](const RankStats::Node& node) {
-      return std::llround(node.bytes[static_cast<std::size_t>(kind)]);
-    });
+    std::vector<long long> all;
+    for (const RankStats::Node& node : stats.nodes) all.push_back(std::llround(node.bytes[static_cast<std::size_t>(kind)]));
+    return all;
   };
   return {{"step", stats.step},
           {"steps", stats.step_histogram},
           {"steps_seconds", round_to_microseconds(stats.total_step_s)},
-          {"compute_seconds",
-           per_node([&](const RankStats::Node& node) { return round_to_microseconds(node.compute_s); })},
-          {"mixing_seconds",
-           per_node([&](const RankStats::Node& node) { return round_to_microseconds(node.mixing_s); })},
-          {"exposed_seconds",
-           per_node([&](const RankStats::Node& node) { return round_to_microseconds(node.wait_s); })},
+          {"compute_seconds", seconds(&RankStats::Node::compute_s)},
+          {"mixing_seconds", seconds(&RankStats::Node::mixing_s)},
+          {"exposed_seconds", seconds(&RankStats::Node::wait_s)},
           {"gradients_bytes", bytes(TrafficKind::gradients)},
           {"gossip_bytes", bytes(TrafficKind::gossip)},
           {"averages_bytes", bytes(TrafficKind::averages)}};

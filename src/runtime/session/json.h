@@ -3,7 +3,6 @@
 
 #include <nlohmann/json_fwd.hpp>
 
-#include "session/host.h"
 #include "session/log_record.h"
 
 namespace tacit {
@@ -13,8 +12,6 @@ inline constexpr int run_format_version = 2;
 // Throws Error unless `first_record`, read from the file `path`, has the current format version.
 void check_run_format(const nlohmann::ordered_json& first_record, const std::string& path);
 
-nlohmann::ordered_json to_json_value(const HostInfo& host);
-nlohmann::ordered_json to_json_value(const Recipe& recipe);
 nlohmann::ordered_json to_json_value(const RunInfo& info);
 nlohmann::ordered_json to_json_value(const LogRecord& record);
 LogRecord parse_log_record(const nlohmann::ordered_json& json);

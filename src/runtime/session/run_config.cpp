@@ -12,11 +12,19 @@
 namespace tacit {
 namespace {
 
-// Each of the next three functions returns a warning, or an empty string if it does not apply.
-
-std::string changed_recipe_warning(const RunConfig& run, const Checkpoint& checkpoint) {
+// Returns a warning if the run cannot resume exactly from the checkpoint, or else an empty string.
+std::string resume_warning(const RunConfig& run, const Checkpoint& checkpoint) {
+  if (!checkpoint.matches_job(run.info.nodes)) {
+    return fmt::format(
+        "the checkpoint has {} nodes {}; resuming from the averaged model at step {}, with the optimizer "
+        "state of one saved node on each node; error-feedback residuals are reset",
+        checkpoint.nodes,
+        checkpoint.nodes == run.info.nodes ? "and was saved after a membership change"
+                                           : fmt::format("and this run has {}", run.info.nodes),
+        checkpoint.step);
+  }
   const auto saved = saved_recipe_if_different(checkpoint, run.method.recipe);
-  if (!saved || !checkpoint.matches_job(run.info.nodes)) return "";
+  if (!saved) return "";
   const std::string kept = reusable_state(*saved, run.method.recipe).describe();
   return fmt::format(
       "the checkpoint was saved with a different recipe (changed: {}); resuming from the averaged model at "
@@ -25,17 +33,7 @@ std::string changed_recipe_warning(const RunConfig& run, const Checkpoint& check
       kept.empty() ? "" : " and ", kept);
 }
 
-std::string changed_nodes_warning(const RunConfig& run, const Checkpoint& checkpoint) {
-  if (checkpoint.matches_job(run.info.nodes)) return "";
-  return fmt::format(
-      "the checkpoint has {} nodes {}; resuming from the averaged model at step {}, with the optimizer state "
-      "of one saved node on each node; error-feedback residuals are reset",
-      checkpoint.nodes,
-      checkpoint.nodes == run.info.nodes ? "and was saved after a membership change"
-                                         : fmt::format("and this run has {}", run.info.nodes),
-      checkpoint.step);
-}
-
+// Returns a warning if the log interval is a multiple of the averaging period, or else an empty string.
 std::string log_interval_warning(const RunConfig& run) {
   const Schedule& schedule = *run.method.schedule;
   const long period =
@@ -48,52 +46,6 @@ std::string log_interval_warning(const RunConfig& run) {
       "steps instead",
       every - 1);
 }
-
-// Returns the settings that must be equal on all processes.
-std::vector<ConfigEntry> config_entries(const RunConfig& run) {
-  const RunOptions& options = run.options;
-  // Comparing the step detects a host with an outdated checkpoint.
-  const std::string resumed =
-      options.resume.empty() ? "no" : fmt::format("from step {}", find_checkpoint(options.resume).step);
-  std::vector<ConfigEntry> entries = {
-      {"version", TACIT_VERSION},
-      {"task", run.info.task},
-      {"parameters", std::to_string(run.info.parameters)},
-      {"nodes", std::to_string(run.info.nodes)},
-      {"steps", std::to_string(options.steps)},
-      {"log_every", std::to_string(options.effective_log_every())},
-      {"eval_every", std::to_string(options.eval_every)},
-      {"resume", resumed},
-      {"save_every", std::to_string(options.save_every)},
-      {"trace", fmt::format("{}..{}", options.trace.first, options.trace.last)},
-      {"init", options.init.string()}};
-  if (options.until) {
-    entries.push_back({"until", fmt::format("{}={}", options.until->metric, options.until->value)});
-  }
-  for (const RecipeKey& key : recipe_keys()) {
-    if (key.name != "description") entries.push_back({std::string(key.name), get(run.method.recipe, key)});
-  }
-  return entries;
-}
-
-class SumProgram final : public NodeProgram {
- public:
-  SumProgram(Engine& engine, std::span<double> values) : engine_(engine), values_(values) {}
-
-  bool advance() override {
-    if (!request_.is_open()) {
-      request_ = engine_.all_reduce({Channel::user, 0, {}, values_, {0, 1, engine_.size()}});
-      return true;
-    }
-    request_.finish();
-    return false;
-  }
-
- private:
-  Engine& engine_;
-  const std::span<double> values_;
-  Request request_;
-};
 
 }  // namespace
 
@@ -129,16 +81,33 @@ void RunConfig::set_options(const RunOptions& requested) {
   const auto warn = [this](std::string text) {
     if (!text.empty()) info.warnings.push_back(std::move(text));
   };
-  if (!options.resume.empty()) {
-    const Checkpoint checkpoint = find_checkpoint(options.resume);
-    warn(changed_nodes_warning(*this, checkpoint));
-    warn(changed_recipe_warning(*this, checkpoint));
-  }
+  if (!options.resume.empty()) warn(resume_warning(*this, find_checkpoint(options.resume)));
   warn(log_interval_warning(*this));
 }
 
 void RunConfig::rendezvous() const {
-  backend.rendezvous(config_entries(*this));
+  // Comparing the step detects a host with an outdated checkpoint.
+  const std::string resumed =
+      options.resume.empty() ? "no" : fmt::format("from step {}", find_checkpoint(options.resume).step);
+  std::vector<ConfigEntry> entries = {
+      {"version", TACIT_VERSION},
+      {"task", info.task},
+      {"parameters", std::to_string(info.parameters)},
+      {"nodes", std::to_string(info.nodes)},
+      {"steps", std::to_string(options.steps)},
+      {"log_every", std::to_string(options.effective_log_every())},
+      {"eval_every", std::to_string(options.eval_every)},
+      {"resume", resumed},
+      {"save_every", std::to_string(options.save_every)},
+      {"trace", fmt::format("{}..{}", options.trace.first, options.trace.last)},
+      {"init", options.init.string()}};
+  if (options.until) {
+    entries.push_back({"until", fmt::format("{}={}", options.until->metric, options.until->value)});
+  }
+  for (const RecipeKey& key : recipe_keys()) {
+    if (key.name != "description") entries.push_back({std::string(key.name), get(method.recipe, key)});
+  }
+  backend.rendezvous(entries);
 }
 
 double step_ms_of(const RunInfo& info) {
@@ -147,18 +116,6 @@ double step_ms_of(const RunInfo& info) {
   Args args(backend);
   const ComputeModel compute = parse_sim_settings(args).compute;
   return compute.measured ? unknown : std::round(1e9 * compute.step_s) / 1e6;  // undo the unit conversion
-}
-
-std::vector<double> sum_over_ranks(Backend& backend,
-                                   const std::function<std::vector<double>(std::size_t rank)>& values_of) {
-  std::vector<std::vector<double>> sums(
-      static_cast<std::size_t>(backend.nodes()));  // only local ranks are set
-  backend.run([&](Engine& engine) {
-    const auto rank = static_cast<std::size_t>(engine.rank());
-    sums[rank] = values_of(rank);
-    return std::make_unique<SumProgram>(engine, sums[rank]);
-  });
-  return sums[static_cast<std::size_t>(backend.first_rank())];
 }
 
 }  // namespace tacit

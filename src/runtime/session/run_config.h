@@ -4,7 +4,6 @@
 #include <algorithm>
 #include <atomic>
 #include <filesystem>
-#include <functional>
 #include <limits>
 #include <memory>
 #include <optional>
@@ -40,8 +39,7 @@ struct RunOptions {
   long log_every = 0;    // steps between log records; 0: about 100 records; never: only the final one
   long eval_every = 1;   // log records between evaluations of the averaged model; 0: only the final one
   std::optional<StopTarget> until = {};
-  std::filesystem::path output_dir =
-      {};                             // for checkpoints and the final averaged model; empty: write neither
+  std::filesystem::path output_dir = {};  // for checkpoints and the final model; empty: write neither
   long save_every = 0;                // steps between checkpoints; 0: only when the run is stopped
   int keep_checkpoints = 2;           // number of checkpoints to keep
   std::filesystem::path resume = {};  // a checkpoint or run directory; empty: start from scratch
@@ -95,9 +93,5 @@ struct RunConfig {
 
 // Returns the simulated time of a local step, or `unknown` if time is real or is measured in every step.
 double step_ms_of(const RunInfo& info);
-
-// Collective: returns the elementwise sum of `values_of(rank)` over all ranks.
-std::vector<double> sum_over_ranks(Backend& backend,
-                                   const std::function<std::vector<double>(std::size_t rank)>& values_of);
 
 }  // namespace tacit

@@ -8,13 +8,12 @@
 #include <charconv>
 #include <chrono>
 #include <cmath>
-#include <cstring>
 #include <fstream>
 #include <nlohmann/json.hpp>
+#include <utility>
 
 #include "base/system.h"
 #include "kernels/crc32c.h"
-#include "session/atomic_file.h"
 #include "session/host.h"
 #include "session/json.h"
 
@@ -22,11 +21,6 @@ namespace tacit {
 namespace {
 
 namespace fs = std::filesystem;
-using ResumeStep = std::optional<long>;
-
-AtomicFile open_log(const fs::path& file, ResumeStep resume_step, const AtomicFile::LineFilter& keep_line) {
-  return resume_step ? AtomicFile(file, keep_line) : AtomicFile(file);
-}
 
 // Throws Error if the log that a resumed run would append to is in another format version.
 void check_existing_log(const fs::path& directory) {
@@ -39,213 +33,88 @@ void check_existing_log(const fs::path& directory) {
   if (first_record.is_object()) check_run_format(first_record, path.string());
 }
 
-class JsonlSink final : public Sink {
- public:
-  JsonlSink(const fs::path& directory, ResumeStep resume_step)
-      : file_(open_log(directory / "run.jsonl", resume_step, [&](const std::string& text) {
-          const auto object = nlohmann::json::parse(text, nullptr, false);
-          if (!object.is_object() || object.value("type", "summary") == "summary") return false;
-          const long step = object.value("step", 0L);
-          if (step <= *resume_step && object["type"] == "metrics") last_step_ = step;
-          return step <= *resume_step;
-        })) {}
-
-  void on_start(const RunInfo& info) override {
-    if (file_.resumed()) return;
-    nlohmann::ordered_json object = {{"format_version", run_format_version}};
-    object.update(to_json_value(info));
-    object["host"] = to_json_value(query_host_info());
-    write("run", object);
+// Runs all writes, even if some fail, and then throws the first WriteError.
+void write_all(std::initializer_list<std::function<void()>> writes) {
+  std::optional<WriteError> failure;
+  for (const auto& write : writes) {
+    try {
+      write();
+    } catch (const WriteError& error) {
+      if (!failure) failure = error;
+    }
   }
-  void on_metrics(const LogRecord& record) override {
-    if (record.step > std::exchange(last_step_, std::max(last_step_, record.step)))
-      write("metrics", to_json_value(record));
-  }
-  void on_rank_stats(const RankStats& stats) override { write("rank_stats", to_json_value(stats)); }
-  void on_period_change(const PeriodChange& change) override { write("period", to_json_value(change)); }
-  void on_membership_change(const MembershipChange& change) override {
-    write("members", to_json_value(change));
-  }
-  void on_warning(const Warning& warning) override {
-    write("warning", {{"step", warning.step}, {"text", warning.text}});
-  }
-  void on_finish(const Summary& summary) override {
-    write("summary", to_json_value(summary));
-    file_.commit();
-  }
-
- private:
-  void write(const char* type, const nlohmann::ordered_json& object) {
-    nlohmann::ordered_json typed = {{"type", type}};
-    typed.update(object);
-    file_.write(dump_json(typed) + '\n');
-  }
-
-  long last_step_ = -1;  // step of the last metrics record in the file
-  AtomicFile file_;
-};
-
-class CsvSink final : public Sink {
- public:
-  CsvSink(const fs::path& directory, ResumeStep resume_step)
-      : file_(open_log(directory / "metrics.csv", resume_step, [&](const std::string& text) {
-          long step = -1;  // first column; stays -1 for the header
-          std::from_chars(text.data(), text.data() + text.size(), step);
-          if (step <= *resume_step) last_step_ = std::max(last_step_, step);
-          return step <= *resume_step;
-        })) {}
-
-  void on_start(const RunInfo& /*info*/) override {
-    if (file_.resumed()) return;
-    write([](const MetricField& field) { return std::string(field.name); });
-  }
-  void on_metrics(const LogRecord& record) override {
-    if (record.step > std::exchange(last_step_, std::max(last_step_, record.step)))
-      write([&](const MetricField& field) {
-        const double value = field.get(record);
-        return std::isfinite(value) ? fmt::format("{}", value) : "";
-      });
-  }
-  void on_finish(const Summary& /*summary*/) override { file_.commit(); }
-
- private:
-  template <class Cell>
-  void write(const Cell& cell_of) {
-    std::string line;
-    for (const MetricField& field : metric_fields()) line += cell_of(field) + ',';
-    line.back() = '\n';
-    file_.write(line);
-  }
-
-  long last_step_ = -1;
-  AtomicFile file_;
-};
-
-static_assert(std::endian::native == std::endian::little, "the file format requires a little-endian host");
-
-template <class Number>
-std::string raw_bytes(Number value) {
-  return {reinterpret_cast<const char*>(&value), sizeof value};
+  if (failure) throw WriteError(*failure);
 }
 
-// A minimal protocol buffers encoder, sufficient for TensorBoardSink events.
-class ProtoMessage {
- public:
-  ProtoMessage& number(int field, std::uint64_t value) {
-    key(field, 0);
-    varint(value);
-    return *this;
-  }
-  ProtoMessage& real(int field, double value) { return fixed(field, 1, raw_bytes(value)); }
-  ProtoMessage& real(int field, float value) { return fixed(field, 5, raw_bytes(value)); }
-  ProtoMessage& text(int field, std::string_view value) {
-    key(field, 2);
-    varint(value.size());
-    bytes_ += value;
-    return *this;
-  }
-  ProtoMessage& message(int field, const ProtoMessage& value) { return text(field, value.bytes_); }
-  [[nodiscard]] const std::string& bytes() const { return bytes_; }
+std::string csv_row(const std::function<std::string(const MetricField&)>& cell_of) {
+  std::string line;
+  for (const MetricField& field : metric_fields()) line += cell_of(field) + ',';
+  line.back() = '\n';
+  return line;
+}
 
- private:
-  void key(int field, unsigned kind) { varint(static_cast<std::uint64_t>(field) << 3 | kind); }
-  void varint(std::uint64_t value) {
-    for (; value >= 128; value >>= 7) bytes_ += static_cast<char>((value & 127) | 128);
-    bytes_ += static_cast<char>(value);
-  }
-  ProtoMessage& fixed(int field, unsigned kind, const std::string& value) {
-    key(field, kind);
-    bytes_ += value;
-    return *this;
-  }
+// A minimal protocol buffers encoder. A message is the concatenation of its fields.
+namespace proto {
 
-  std::string bytes_;
-};
+std::string varint(std::uint64_t value) {
+  std::string bytes;
+  for (; value >= 128; value >>= 7) bytes += static_cast<char>((value & 127) | 128);
+  return bytes + static_cast<char>(value);
+}
 
-// Field numbers from event.proto and summary.proto.
+std::string integer(unsigned field, std::uint64_t value) {
+  return varint(field << 3) + varint(value);
+}
+
+template <class Real>
+std::string real(unsigned field, Real value) {
+  return varint(field << 3 | (sizeof value == 8 ? 1 : 5)) + raw_bytes(value);
+}
+
+// Encodes a string or a nested message.
+std::string bytes(unsigned field, std::string_view value) {
+  return varint(field << 3 | 2) + varint(value.size()) + std::string(value);
+}
+
+}  // namespace proto
+
+// Field numbers from TensorBoard's event.proto and summary.proto.
 namespace event {
-constexpr int time = 1, step = 2, version = 3, summary = 5, session = 7;
-constexpr int value = 1, tag = 1, simple = 2, tensor = 8, metadata = 9;
+constexpr unsigned time = 1, step = 2, version = 3, summary = 5, session = 7;
+constexpr unsigned value = 1, tag = 1, simple = 2, tensor = 8, metadata = 9;
 }  // namespace event
 
 double now_s() {
   return std::chrono::duration<double>(std::chrono::system_clock::now().time_since_epoch()).count();
 }
 
-ProtoMessage event_at(long step) {
-  return ProtoMessage().real(event::time, now_s()).number(event::step, static_cast<std::uint64_t>(step));
+// Returns an event as a TFRecord: length, CRC of the length, data, CRC of the data.
+std::string event_record(long step, const std::string& content) {
+  const auto with_masked_crc = [](const std::string& bytes) {
+    return bytes + raw_bytes(std::rotr(crc32c(std::as_bytes(std::span(bytes))), 15) + 0xa282ead8U);
+  };
+  const std::string data = proto::real(event::time, now_s()) + proto::integer(event::step, static_cast<std::uint64_t>(step)) + content;
+  return with_masked_crc(raw_bytes<std::uint64_t>(data.size())) + with_masked_crc(data);
 }
 
-// Returns a summary value for TensorBoardSink's text dashboard.
-ProtoMessage text_value(std::string_view tag, std::string_view text) {
+// Returns a summary for TensorBoard's text dashboard.
+std::string text_summary(std::string_view tag, std::string_view text) {
   constexpr std::uint64_t string_type = 7;
-  const ProtoMessage shape = ProtoMessage().message(2, ProtoMessage().number(1, 1));
-  const ProtoMessage tensor = ProtoMessage().number(1, string_type).message(2, shape).text(8, text);
-  const ProtoMessage metadata = ProtoMessage().message(1, ProtoMessage().text(1, "text"));
-  return ProtoMessage()
-      .text(event::tag, tag)
-      .message(event::metadata, metadata)
-      .message(event::tensor, tensor);
+  const std::string shape = proto::bytes(2, proto::integer(1, 1));
+  const std::string tensor = proto::integer(1, string_type) + proto::bytes(2, shape) + proto::bytes(8, text);
+  const std::string metadata = proto::bytes(1, proto::bytes(1, "text"));
+  return proto::bytes(event::value, proto::bytes(event::tag, tag) + proto::bytes(event::metadata, metadata) + proto::bytes(event::tensor, tensor));
 }
 
-std::string masked_crc(std::string_view text) {
-  return raw_bytes(std::rotr(crc32c(std::as_bytes(std::span(text))), 15) + 0xa282ead8U);
+std::string metrics_summary(const LogRecord& record) {
+  std::string summary;
+  for (const MetricField& field : metric_fields()) {
+    const double value = field.get(record);
+    if (field.name == "step" || !std::isfinite(value)) continue;
+    summary += proto::bytes(event::value, proto::bytes(event::tag, field.name) + proto::real(event::simple, static_cast<float>(value)));
+  }
+  return summary;
 }
-
-class TensorBoardSink final : public Sink {
- public:
-  // Deletes the event files of earlier runs unless resuming. When resuming, a session start event makes
-  // TensorBoardSink discard the data after `resume_step`.
-  TensorBoardSink(fs::path directory, ResumeStep resume_step)
-      : directory_(std::move(directory)), resume_step_(resume_step) {}
-
-  void on_start(const RunInfo& info) override {
-    if (!resume_step_) remove_old_event_files();
-    file_.emplace(
-        directory_ / fmt::format("events.out.tfevents.{:.0f}.{}.{}", now_s(), host_name(), getpid()),
-        AtomicFile::Mode::in_place);
-    write(event_at(0).text(event::version, "brain.Event:2"));
-    if (resume_step_)
-      return write(event_at(*resume_step_ + 1).message(event::session, ProtoMessage().number(1, 1)));
-    // Indent by four spaces, so that Markdown renders the text as a code block.
-    std::string text = "    " + print(info.recipe);
-    for (std::size_t at = text.find('\n'); at != std::string::npos; at = text.find('\n', at + 1))
-      text.insert(at + 1, "    ");
-    write(event_at(0).message(event::summary,
-                              ProtoMessage().message(event::value, text_value("recipe", text))));
-  }
-
-  void on_metrics(const LogRecord& record) override {
-    if (resume_step_ && record.step <= *resume_step_) return;
-    ProtoMessage summary;
-    for (const MetricField& field : metric_fields()) {
-      const double value = field.get(record);
-      if (field.name == "step" || !std::isfinite(value)) continue;
-      summary.message(
-          event::value,
-          ProtoMessage().text(event::tag, field.name).real(event::simple, static_cast<float>(value)));
-    }
-    write(event_at(record.step).message(event::summary, summary));
-  }
-
- private:
-  void remove_old_event_files() const {
-    std::error_code ignored;
-    for (const auto& entry : fs::directory_iterator(directory_, ignored)) {
-      if (entry.path().filename().string().starts_with("events.out.tfevents.")) fs::remove(entry, ignored);
-    }
-  }
-
-  // Writes a TFRecord: length, CRC of the length, data, CRC of the data.
-  void write(const ProtoMessage& record) {
-    const std::string length = raw_bytes(static_cast<std::uint64_t>(record.bytes().size()));
-    file_->write(length + masked_crc(length) + record.bytes() + masked_crc(record.bytes()));
-  }
-
-  fs::path directory_;
-  ResumeStep resume_step_;
-  std::optional<AtomicFile> file_;
-};
 
 }  // namespace
 
@@ -264,11 +133,108 @@ std::optional<long> last_logged_step(const fs::path& directory, fs::file_time_ty
   return last;
 }
 
-RunDirectory::RunDirectory(const fs::path& directory, std::optional<long> resume_step) {
-  if (resume_step) check_existing_log(directory);
-  files_.push_back(std::make_unique<JsonlSink>(directory, resume_step));
-  files_.push_back(std::make_unique<CsvSink>(directory, resume_step));
-  files_.push_back(std::make_unique<TensorBoardSink>(directory, resume_step));
+RunDirectory::RunDirectory(const fs::path& directory, std::optional<long> resume_step)
+    : directory_(directory), resume_step_(resume_step) {
+  if (!resume_step) {
+    jsonl_.emplace(directory / "run.jsonl");
+    csv_.emplace(directory / "metrics.csv");
+    return;
+  }
+  check_existing_log(directory);
+  jsonl_.emplace(directory / "run.jsonl", [&](const std::string& line) {
+    const auto object = nlohmann::json::parse(line, nullptr, false);
+    if (!object.is_object() || object.value("type", "summary") == "summary") return false;
+    const long step = object.value("step", 0L);
+    if (step <= *resume_step && object["type"] == "metrics") last_jsonl_step_ = step;
+    return step <= *resume_step;
+  });
+  csv_.emplace(directory / "metrics.csv", [&](const std::string& line) {
+    long step = -1;  // first column; stays -1 for the header
+    std::from_chars(line.data(), line.data() + line.size(), step);
+    if (step <= *resume_step) last_csv_step_ = std::max(last_csv_step_, step);
+    return step <= *resume_step;
+  });
+}
+
+void RunDirectory::on_start(const RunInfo& info) {
+  if (!jsonl_->resumed()) {
+    nlohmann::ordered_json fields = {{"format_version", run_format_version}};
+    fields.update(to_json_value(info));
+    fields["host"] = query_host_info();
+    write_json("run", fields);
+  }
+  if (!csv_->resumed()) csv_->write(csv_row([](const MetricField& field) { return std::string(field.name); }));
+  open_event_file(info.recipe);
+}
+
+void RunDirectory::on_metrics(const LogRecord& record) {
+  const auto is_new = [&](long& last_step) {
+    return record.step > std::exchange(last_step, std::max(last_step, record.step));
+  };
+  const auto cell = [&](const MetricField& field) {
+    const double value = field.get(record);
+    return std::isfinite(value) ? fmt::format("{}", value) : "";
+  };
+  const auto to_jsonl = [&] {
+    if (is_new(last_jsonl_step_)) write_json("metrics", to_json_value(record));
+  };
+  const auto to_csv = [&] {
+    if (is_new(last_csv_step_)) csv_->write(csv_row(cell));
+  };
+  const auto to_events = [&] {
+    if (resume_step_ && record.step <= *resume_step_) return;
+    events_->write(event_record(record.step, proto::bytes(event::summary, metrics_summary(record))));
+  };
+  write_all({to_jsonl, to_csv, to_events});
+}
+
+void RunDirectory::on_rank_stats(const RankStats& stats) {
+  write_json("rank_stats", to_json_value(stats));
+}
+
+void RunDirectory::on_period_change(const PeriodChange& change) {
+  write_json("period", to_json_value(change));
+}
+
+void RunDirectory::on_membership_change(const MembershipChange& change) {
+  write_json("members", to_json_value(change));
+}
+
+void RunDirectory::on_warning(const Warning& warning) {
+  write_json("warning", {{"step", warning.step}, {"text", warning.text}});
+}
+
+void RunDirectory::on_finish(const Summary& summary) {
+  const auto finish_jsonl = [&] {
+    write_json("summary", to_json_value(summary));
+    jsonl_->commit();
+  };
+  write_all({finish_jsonl, [&] { csv_->commit(); }});
+}
+
+void RunDirectory::write_json(const char* type, const nlohmann::ordered_json& fields) {
+  nlohmann::ordered_json object = {{"type", type}};
+  object.update(fields);
+  jsonl_->write(dump_json(object) + '\n');
+}
+
+// Deletes the event files of earlier runs unless resuming. When resuming, a session start event makes
+// TensorBoard discard the data after `resume_step_`.
+void RunDirectory::open_event_file(const Recipe& recipe) {
+  constexpr std::string_view name_prefix = "events.out.tfevents.";
+  std::error_code ignored;
+  for (const auto& entry : fs::directory_iterator(directory_, ignored)) {
+    if (!resume_step_ && entry.path().filename().string().starts_with(name_prefix)) fs::remove(entry, ignored);
+  }
+  events_.emplace(directory_ / fmt::format("{}{:.0f}.{}.{}", name_prefix, now_s(), host_name(), getpid()), AtomicFile::Mode::in_place);
+  events_->write(event_record(0, proto::bytes(event::version, "brain.Event:2")));
+  if (resume_step_)
+    return events_->write(event_record(*resume_step_ + 1, proto::bytes(event::session, proto::integer(1, 1))));
+  // Indent by four spaces, so that Markdown renders the text as a code block.
+  std::string text = "    " + print(recipe);
+  for (std::size_t at = text.find('\n'); at != std::string::npos; at = text.find('\n', at + 1))
+    text.insert(at + 1, "    ");
+  events_->write(event_record(0, proto::bytes(event::summary, text_summary("recipe", text))));
 }
 
 }  // namespace tacit

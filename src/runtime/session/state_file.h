@@ -18,8 +18,6 @@ void write_state(const std::filesystem::path& file, const StateVisitor& state);
 // Throws Error if the file is truncated, corrupt or in another format version (before restoring anything), or
 // if it belongs to a different run.
 void read_state(const std::filesystem::path& file, const StateVisitor& state);
-// Throws Error, naming both versions, if the file is not in the current format.
-void check_state_version(const std::filesystem::path& file);
 
 // The names and shapes of a model's parameters and buffers.
 struct ModelSchema {

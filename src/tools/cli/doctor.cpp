@@ -13,6 +13,7 @@
 #include "base/error.h"
 #include "cli/command.h"
 #include "models/model.h"
+#include "session/host.h"
 #include "session/json.h"
 
 namespace tacit::cli {
@@ -163,11 +164,12 @@ nlohmann::ordered_json libraries() {
 }
 
 void execute(bool as_json) {
-  const HostInfo host = query_host_info();
+  const auto host = query_host_info();
+  const auto text = [&](const char* key) { return host[key].get<std::string>(); };
   const auto versions = libraries();
   const auto network = network_document(process_environment());
   if (as_json) {
-    auto document = to_json_value(host);
+    auto document = host;
     document["backends"] = backends().names();
     document["libraries"] = versions;
     document["model_library"] = model_library();
@@ -175,12 +177,12 @@ void execute(bool as_json) {
     document["network"] = network;
     return fmt::print("{}\n", dump_json(document, 2));
   }
-  fmt::print("tacit      {}, built with {}\n", host.version, host.compiler);
-  fmt::print("system     {}\n", host.system);
-  fmt::print("processor  {}, {} usable cores, SIMD {}\n", host.processor, host.cores, host.simd);
-  fmt::print("memory     {:.1f} GB, huge pages: {}{}\n", static_cast<double>(host.memory_bytes) / 1e9,
-             host.huge_pages,
-             host.huge_pages == "never" ? " (large models run faster with madvise or always)" : "");
+  fmt::print("tacit      {}, built with {}\n", text("version"), text("compiler"));
+  fmt::print("system     {}\n", text("system"));
+  fmt::print("processor  {}, {} usable cores, SIMD {}\n", text("processor"), host["cores"].get<int>(), text("simd"));
+  fmt::print("memory     {:.1f} GB, huge pages: {}{}\n", host["memory_bytes"].get<double>() / 1e9,
+             text("huge_pages"),
+             text("huge_pages") == "never" ? " (large models run faster with madvise or always)" : "");
   fmt::print("backends   {}{}\n", fmt::join(backends().names(), ", "),
              has_mpi() ? "" : " (mpi is not built in)");
   fmt::print("models     {}\n", model_library());

@@ -362,12 +362,12 @@ int tacit_end_step(tacit_session* session) {
 }
 
 int tacit_end_step_async(tacit_session* session) {
-  return with_loop(session, [](ExternalLoop& loop) { loop.leave_step(); });
+  return with_loop(session, [](ExternalLoop& loop) { loop.end_step_async(); });
 }
 
 int tacit_gradient_ready(tacit_session* session, size_t tensor, void* data) {
   if (!session->memory.rebind_gradient(tensor, data)) return TACIT_OK;
-  return with_loop(session, [&](ExternalLoop& loop) { loop.complete_gradient(tensor); });
+  return with_loop(session, [&](ExternalLoop& loop) { loop.gradient_ready(tensor); });
 }
 
 int tacit_average_gradients(tacit_session* session, int status, unsigned char* present) {
@@ -381,7 +381,7 @@ int tacit_average_gradients(tacit_session* session, int status, unsigned char* p
 }
 
 int tacit_fingerprint_batch(tacit_session* session, double fingerprint) {
-  return with_loop(session, [&](ExternalLoop& loop) { loop.mark(fingerprint); });
+  return with_loop(session, [&](ExternalLoop& loop) { loop.fingerprint_batch(fingerprint); });
 }
 
 int tacit_average_model(tacit_session* session) {
@@ -415,14 +415,14 @@ int tacit_end(tacit_session* session) {
 
 int tacit_request_leave(tacit_session* session) {
   return with_loop(session, [&](ExternalLoop& loop) {
-    if (!loop.leave()) return 0;
+    if (!loop.request_leave()) return 0;
     session->backend = nullptr;  // disconnects, which notifies the other ranks
     return 1;
   });
 }
 
 int tacit_exit_barrier(tacit_session* session, double timeout_s) {
-  return with_loop(session, [&](ExternalLoop& loop) { loop.wait_at_exit(timeout_s); });
+  return with_loop(session, [&](ExternalLoop& loop) { loop.exit_barrier(timeout_s); });
 }
 
 void tacit_close(tacit_session* session) {

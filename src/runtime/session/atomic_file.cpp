@@ -57,7 +57,8 @@ AtomicFile::~AtomicFile() {
 // Always appends: a suspended process may wake up after another has taken over its file, and must not
 // overwrite the newer data.
 void AtomicFile::open(bool truncate) {
-  descriptor_ = ::open(partial_.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC | (truncate ? O_TRUNC : 0), 0666);
+  descriptor_ =
+      ::open(partial_.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC | (truncate ? O_TRUNC : 0), 0666);
   if (descriptor_ < 0) {
     throw WriteError(fmt::format("cannot write {}: {}; choose another directory with --out", path_.string(),
                                  std::strerror(errno)));

@@ -67,7 +67,8 @@ std::vector<Checkpoint> committed_checkpoints(const fs::path& path) {
   if (found.empty()) {
     reject_old_format(path);
     std::error_code ignored;
-    for (const auto& entry : fs::directory_iterator(path / "checkpoints", ignored)) reject_old_format(entry.path());
+    for (const auto& entry : fs::directory_iterator(path / "checkpoints", ignored))
+      reject_old_format(entry.path());
   }
   return found;
 }

@@ -53,8 +53,8 @@ void abort_checkpoint(const Checkpoint& checkpoint);
 // Deletes all later checkpoints. Used when a run resumes from this one in the same directory.
 void remove_later_checkpoints(const Checkpoint& checkpoint);
 
-// Returns the newest committed checkpoint of the run at `path`, or `path` itself if it is a checkpoint. Throws
-// Error if there are only checkpoints in an older format.
+// Returns the newest committed checkpoint of the run at `path`, or `path` itself if it is a checkpoint.
+// Throws Error if there are only checkpoints in an older format.
 std::optional<Checkpoint> newest_checkpoint(const std::filesystem::path& path);
 // Like newest_checkpoint, but throws Error if there is none.
 Checkpoint find_checkpoint(const std::filesystem::path& path);

@@ -17,19 +17,6 @@ namespace {
 constexpr long compared_batches = 8;
 constexpr int max_compared_ranks = 4096;
 
-// Returns a warning about the ranks with equal hashes, or an empty string. A hash of 0 is unknown.
-std::string duplicate_data_warning(std::span<const double> hashes) {
-  std::vector<std::size_t> ranks;
-  for (std::size_t rank = 0; rank < hashes.size(); ++rank) {
-    if (hashes[rank] != 0 && std::ranges::count(hashes, hashes[rank]) > 1) ranks.push_back(rank);
-  }
-  if (ranks.empty()) return "";
-  return fmt::format(
-      "ranks {} train on the same batches, which wastes most of their work; give each rank its own data. "
-      "With PyTorch: DataLoader(data, batch_size, sampler=tacit.torch.Sampler(data))",
-      fmt::join(ranks, ", "));
-}
-
 }  // namespace
 
 bool ExternalLoop::begin_step(const LoopBatch& batch) {
@@ -48,15 +35,15 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
         "schedule: {} adapts to the loss, but this step has none; pass the loss of each batch",
         print(settings_.recipe.schedule));
   }
-  agree_on_model();
+  sync_loaded_model();
   // A skipped step may have no learning rate, but schedules and outer steps need the same one on all ranks.
   const double lr = batch.usable || batch.lr > 0 ? batch.lr : batch_.lr;
   previous_lr_ = batch_.lr > 0 ? batch_.lr : lr;
   batch_ = {lr, batch.loss, batch.usable};
-  mark(batch.loss);
+  fingerprint_batch(batch.loss);
   all_finite_ = true;
   has_new_gradients_ = was_restored_ = false;
-  is_final_.clear();
+  is_ready_.clear();
   if (stage_ == Stage::ended) return false;
 
   if (script_step_++ >= step_) {
@@ -72,7 +59,7 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   return stage_ == Stage::updating;
 }
 
-void ExternalLoop::leave_step() {
+void ExternalLoop::end_step_async() {
   if (stage_ != Stage::updating)
     fail<ErrorKind::call_order>("no step has begun, or its round has been started already");
   stage_ = Stage::round_started;
@@ -81,7 +68,7 @@ void ExternalLoop::leave_step() {
 
 bool ExternalLoop::end_step() {
   if (failure_) std::rethrow_exception(failure_);
-  if (stage_ == Stage::updating) leave_step();
+  if (stage_ == Stage::updating) end_step_async();
   if (stage_ != Stage::round_started) fail<ErrorKind::call_order>("no step has begun; call begin_step first");
   run_until_script();
   return std::exchange(state_was_reset_, false);
@@ -90,7 +77,7 @@ bool ExternalLoop::end_step() {
 const Summary& ExternalLoop::end() {
   if (stage_ == Stage::updating || stage_ == Stage::round_started)
     fail<ErrorKind::call_order>("a step has begun; end it first");
-  if (stage_ == Stage::between_steps && !exiting_) agree_on_model();
+  if (stage_ == Stage::between_steps && !exiting_) sync_loaded_model();
   out_of_data_ = true;
   if (stage_ != Stage::ended) {
     collectives_.end();
@@ -101,7 +88,7 @@ const Summary& ExternalLoop::end() {
   return summary_;
 }
 
-bool ExternalLoop::leave() {
+bool ExternalLoop::request_leave() {
   stop_.raise();
   return stage_ == Stage::ended;
 }
@@ -145,26 +132,20 @@ void ExternalLoop::run_trainer() {
   for (;;) {
     while (trainer_->advance()) {
     }
-    switch (trainer_->pause()) {
-      case Trainer::Pause::needs_batch:
-        prepare_batch();
-        stage_ = Stage::between_steps;
-        if (!out_of_data_) return;
-        poll_interrupt();
-        trainer_->submit_batch({.out_of_data = true});
-        break;
-      case Trainer::Pause::needs_update:
-        has_new_gradients_ = has_fetched_gradient_ && !out_of_data_;
-        if (has_new_gradients_) storage_.put(Role::gradient, 0, trainer_->node().gradient());
-        stage_ = Stage::updating;
-        if (!out_of_data_) return;
-        trainer_->submit_update();
-        break;
-      case Trainer::Pause::finished:
-        backend_.close_engine();
-        has_engine_ = false;
-        trainer_ = nullptr;
-        return finish_run();
+    if (trainer_->needs_batch()) {
+      prepare_batch();
+      stage_ = Stage::between_steps;
+      if (!out_of_data_) return;
+      poll_interrupt();
+      trainer_->submit_batch({.out_of_data = true});
+    } else if (trainer_->needs_update()) {
+      has_new_gradients_ = has_fetched_gradient_ && !out_of_data_;
+      if (has_new_gradients_) storage_.put(Role::gradient, 0, trainer_->node().gradient());
+      stage_ = Stage::updating;
+      if (!out_of_data_) return;
+      trainer_->submit_update();
+    } else {
+      return finish_run();
     }
   }
 }
@@ -173,7 +154,7 @@ void ExternalLoop::run_trainer() {
 // theirs.
 void ExternalLoop::prepare_batch() {
   step_ = trainer_->step();
-  if (std::exchange(has_loaded_, false)) script_step_ = step_;
+  if (std::exchange(state_loaded_, false)) script_step_ = step_;
   const bool is_first = script_step_ < 0;
   if (is_first) {
     script_step_ = backend_.generation() == 1 ? step_ : std::max(step_ - 1, 0L);
@@ -183,7 +164,7 @@ void ExternalLoop::prepare_batch() {
   if (is_first && is_behind())
     replica_->snapshot();  // the script may load older weights before its first step
   if (std::exchange(needs_repair_, false)) repair(!batch_.usable);
-  if (backend_.generation() == 1 && steps_++ == compared_batches) compare_batches();
+  if (backend_.generation() == 1 && batch_requests_++ == compared_batches) compare_batches();
   has_fetched_gradient_ = false;
 }
 
@@ -207,11 +188,12 @@ void ExternalLoop::poll_interrupt() {
     backend_.interrupt("its training script was interrupted");
 }
 
-void ExternalLoop::mark(double value) {
+void ExternalLoop::fingerprint_batch(double value) {
   if (batches_ < compared_batches && !std::isnan(value))
     batch_hash_ = Key(batch_hash_).at(std::bit_cast<std::uint64_t>(value)).bits();
 }
 
+// Warns about ranks whose first batches have equal hashes. A hash of 0 is unknown.
 void ExternalLoop::compare_batches() {
   if (size() == 1 || size() > max_compared_ranks) return;
   std::vector<double> hashes(static_cast<std::size_t>(size()));
@@ -219,32 +201,40 @@ void ExternalLoop::compare_batches() {
   if (batches_ == compared_batches)
     hashes[static_cast<std::size_t>(rank())] = static_cast<double>(batch_hash_ >> (64 - mantissa_bits));
   replica_->all_reduce({}, hashes);
-  std::string text = rank() == 0 ? duplicate_data_warning(hashes) : "";
-  if (!text.empty()) warn(std::move(text));
+  if (rank() != 0) return;
+  std::vector<std::size_t> duplicates;
+  for (std::size_t other = 0; other < hashes.size(); ++other) {
+    if (hashes[other] != 0 && std::ranges::count(hashes, hashes[other]) > 1) duplicates.push_back(other);
+  }
+  if (duplicates.empty()) return;
+  warn(fmt::format(
+      "ranks {} train on the same batches, which wastes most of their work; give each rank its own data. "
+      "With PyTorch: DataLoader(data, batch_size, sampler=tacit.torch.Sampler(data))",
+      fmt::join(duplicates, ", ")));
 }
 
-void ExternalLoop::complete_gradient(std::size_t tensor) {
-  if (stage_ != Stage::between_steps || !trainer_->node().overlaps_gradients() || all_check_model_ ||
+void ExternalLoop::gradient_ready(std::size_t tensor) {
+  if (stage_ != Stage::between_steps || !trainer_->node().overlaps_gradients() || is_first_step_ ||
       model_loaded_)
     return;
   const std::vector<TensorInfo>& tensors = settings_.layout.tensors;
-  if (is_final_.empty()) {
-    is_final_.resize(tensors.size());
-    all_final_from_ = tensors.size();
+  if (is_ready_.empty()) {
+    is_ready_.resize(tensors.size());
+    all_ready_from_ = tensors.size();
   }
   if (tensor >= tensors.size())
     fail<ErrorKind::invalid_argument>("there is no tensor {}; only {} are bound", tensor, tensors.size());
-  if (is_final_[tensor]) {
+  if (is_ready_[tensor]) {
     fail<ErrorKind::call_order>(
         "the gradient of {} was completed a second time in one step, and may have been sent already; "
         "gradients cannot be sent early with gradient accumulation",
         tensors[tensor].name);
   }
-  is_final_[tensor] = true;
-  const std::size_t previous = all_final_from_;
-  while (all_final_from_ > 0 && is_final_[all_final_from_ - 1]) --all_final_from_;
-  if (all_final_from_ < previous)
-    trainer_->node().gradients_ready(trainer_->step(), tensors[all_final_from_].offset);
+  is_ready_[tensor] = true;
+  const std::size_t previous = all_ready_from_;
+  while (all_ready_from_ > 0 && is_ready_[all_ready_from_ - 1]) --all_ready_from_;
+  if (all_ready_from_ < previous)
+    trainer_->node().gradients_ready(trainer_->step(), tensors[all_ready_from_].offset);
 }
 
 void ExternalLoop::connect(Engine& engine) {
@@ -253,10 +243,10 @@ void ExternalLoop::connect(Engine& engine) {
   engine_ = &engine;
   storage_.connect(engine);
   needs_repair_ = step_counted_ = false;
-  replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()});
+  replica_.emplace(storage_, engine, settings_.layout, settings_.statistics.size());
   if (exchanges_models_ && (settings_.guard || replica_->has_16_bit_tensors())) replica_->keep_reference();
   if (exchanges_models_ && settings_.guard)
-    guard_.emplace(engine, backend_.members(), [this](std::string text) { warn(std::move(text)); });
+    guard_.emplace(storage_, engine, backend_.members(), summary_.info.warnings);
   if (!gradient_format_) return;
   const auto weight = static_cast<double>(std::max(1L, settings_.batch_size));
   averager_.emplace(
@@ -307,11 +297,7 @@ bool ExternalLoop::repair(bool suspect) {
 
 UpdateCheck ExternalLoop::check_update(Buffer model) {
   if (!guard_) return UpdateCheck::not_checked;
-  const auto sum_over_shards = [this](double value) {
-    storage_.sum_over_shards({&value, 1});
-    return value;
-  };
-  if (!guard_->accepts(step_, model, replica_->reference(), sum_over_shards)) {
+  if (!guard_->accepts(step_, model, replica_->reference())) {
     engine_->ops().copy(replica_->reference(), model);
     was_restored_ = true;
     return UpdateCheck::rejected;

@@ -39,7 +39,7 @@ struct LoopBatch {
 
 // Drives a Trainer on the caller's thread, which also runs all storage callbacks. Not thread-safe. A failure
 // in a step ends the run on all ranks; later steps throw the same exception.
-class ExternalLoop final : private ModelStorage {
+class ExternalLoop final : private ModelStorage, private Sink {
  public:
   // Collective: connects the processes and broadcasts the model of rank 0. `backend` must run one rank per
   // process. It and `storage` must outlive the loop.
@@ -55,10 +55,10 @@ class ExternalLoop final : private ModelStorage {
   [[nodiscard]] long generation() const { return generation_; }
 
   // Records a value that identifies the next batch, to detect ranks with equal data. The loss is used too.
-  void mark(double value);
+  void fingerprint_batch(double value);
   // Reports during the backward pass that a tensor's gradient is final, so that it can be sent early. At most
   // once per tensor and step.
-  void complete_gradient(std::size_t tensor);
+  void gradient_ready(std::size_t tensor);
   // Returns whether the script must call `average_gradients` before each step.
   [[nodiscard]] bool averages_gradients() const override { return gradient_format_.has_value(); }
   // Averages the gradients now; see GradientAverager::average. Collective, between steps.
@@ -76,7 +76,7 @@ class ExternalLoop final : private ModelStorage {
   bool begin_step(const LoopBatch& batch);
   // Optional, after the update: starts the step's round. The script must not touch its tensors until
   // `end_step`.
-  void leave_step();
+  void end_step_async();
   // Completes the round, logs and saves checkpoints. Returns true if the optimizer state has been reset.
   bool end_step();
   // Returns whether all ranks' gradients were finite, if the current step has exchanged them.
@@ -108,13 +108,13 @@ class ExternalLoop final : private ModelStorage {
 
   // Takes part in the other ranks' rounds until all are out of data. All ranks then hold the same model.
   const Summary& end();
-  // Waits until all ranks exit after the same step without having called `end`. Throws Error, and gives up
-  // the run, if a rank trains on, or none makes a step for `timeout_s`.
-  void wait_at_exit(double timeout_s);
+  // Waits until all ranks exit after the same step without having called `end`. Throws Error, and fails
+  // the run, if a rank keeps training or if no rank completes a step for `timeout_s`.
+  void exit_barrier(double timeout_s);
   // Asks to leave a run that may continue without this rank. Returns true once the other ranks have received
   // its updates; until then the script must keep making steps.
-  bool leave();
-  // Returns the latest log record and all warnings. Other ranks than rank 0 only get their initial step.
+  bool request_leave();
+  // Returns the latest log record and all warnings. Ranks other than 0 get only their initial step.
   [[nodiscard]] const Summary& summary() const { return summary_; }
   [[nodiscard]] std::size_t num_warnings() const { return summary_.info.warnings.size(); }
 
@@ -122,20 +122,6 @@ class ExternalLoop final : private ModelStorage {
   enum class Stage : unsigned char { between_steps, updating, round_started, ended };
   class BlockingScope;
   class ScriptOptimizer;
-
-  // Keeps `summary_` up to date.
-  class SummarySink final : public Sink {
-   public:
-    explicit SummarySink(ExternalLoop& loop) : loop_(loop) {}
-    void on_start(const RunInfo& info) override;
-    void on_metrics(const LogRecord& record) override { loop_.summary_.last = record; }
-    void on_warning(const Warning& warning) override { loop_.warn(warning.text); }
-    void on_membership_change(const MembershipChange& change) override { loop_.warn(describe(change)); }
-    void on_finish(const Summary& summary) override;
-
-   private:
-    ExternalLoop& loop_;
-  };
 
   // Steps (external_loop.cpp).
   bool try_on_engine(const std::function<void()>& action);
@@ -149,6 +135,13 @@ class ExternalLoop final : private ModelStorage {
   bool repair(bool suspect);
   void warn(std::string text) { summary_.info.warnings.push_back(std::move(text)); }
 
+  // The sink that keeps `summary_` up to date.
+  void on_start(const RunInfo& info) override;
+  void on_metrics(const LogRecord& record) override { summary_.last = record; }
+  void on_warning(const Warning& warning) override { warn(warning.text); }
+  void on_membership_change(const MembershipChange& change) override { warn(describe(change)); }
+  void on_finish(const Summary& summary) override;
+
   // The script's storage as the Node sees it.
   void connect(Engine& engine) override;
   void adapt(Method& method) override;
@@ -158,7 +151,7 @@ class ExternalLoop final : private ModelStorage {
   void put(Role role, std::size_t index, Buffer from) override;
   void sum_over_shards(std::span<double> values) override { storage_.sum_over_shards(values); }
   void report_gradients_finite(bool finite) override;
-  void synchronized(Buffer model) override { replica_->remember(model); }
+  void synchronized(Buffer model) override { replica_->set_reference(model); }
   UpdateCheck check_update(Buffer model) override;
   bool commit_gradients() override { return averager_->commit(out_of_data_); }
   void finish(double weight) override;
@@ -166,15 +159,15 @@ class ExternalLoop final : private ModelStorage {
   // Start and end of the run, and calls between steps (external_loop_calls.cpp).
   void start_run();
   void finish_run();
-  void with_replica(const std::function<void(Replica&)>& body);
-  void call_between_steps(const std::function<void()>& call);
+  void with_replica(const std::function<void()>& body);
+  void call_between_steps(const char* operation, const std::function<void()>& call);
   void expect_no_gradients() const;
   // Starts a collective call of the script; see CollectiveMonitor.
   void expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit = {});
   // Returns the error that the other ranks get if this one exits too early.
   [[nodiscard]] std::string exited_early() const;
-  void agree_on_model();
-  void serialize(Archive& archive, bool shared);
+  void sync_loaded_model();
+  void serialize(Archive& archive, bool is_foreign);
   // Returns whether the script is behind the run, so that it must skip steps and collective calls.
   [[nodiscard]] bool is_behind() const { return script_step_ < step_; }
 
@@ -188,9 +181,8 @@ class ExternalLoop final : private ModelStorage {
 
   StopFlag stop_;
   Summary summary_;
-  SummarySink summary_sink_{*this};
   std::optional<RunDirectory> files_;
-  std::vector<Sink*> sinks_ = {&summary_sink_};
+  std::vector<Sink*> sinks_ = {this};
   std::optional<RunConfig> config_;
   std::optional<RunState> run_;
 
@@ -203,29 +195,30 @@ class ExternalLoop final : private ModelStorage {
   std::optional<GradientAverager> averager_;
 
   Stage stage_ = Stage::between_steps;
-  std::exception_ptr failure_;  // that has ended the run
-  int rank_, size_;             // as the script knows them
+  std::exception_ptr failure_;  // the exception that has ended the run
+  int rank_, size_;             // as reported to the script
   long generation_ = 1;
-  int member_;                    // this rank's number under its launcher
-  long step_ = 0;                 // of the run
+  int member_;                    // this rank's member id
+  long step_ = 0;                 // steps that the run has completed
   long script_step_ = -1;         // steps that the script has begun; -1 before the start
-  long batches_ = 0, steps_ = 0;  // of this session
-  std::uint64_t batch_hash_ = 0;  // of the first batches
+  long batches_ = 0;              // batches submitted in this session
+  long batch_requests_ = 0;       // batches that the trainer has asked for in the first generation
+  std::uint64_t batch_hash_ = 0;  // hash of the first batches
   bool out_of_data_ = false, exiting_ = false;
-  bool has_loaded_ = false;  // a state, possibly of another step
-  bool model_loaded_ = false, model_replaced_ = false;
-  bool all_check_model_ = false;  // all ranks ask for replaced weights before their next step
-  bool exact_values_ = false;     // fetch parameters without their rounding residual
-  bool needs_repair_ = false;     // some rank's gradient was unusable in the last step
+  bool state_loaded_ = false;                           // `load` may have changed the step
+  bool model_loaded_ = false, model_replaced_ = false;  // see `replace_model`
+  bool is_first_step_ = false;  // after the start or `load`, when any rank may have replaced its weights
+  bool exact_values_ = false;   // fetch parameters without their rounding residual
+  bool needs_repair_ = false;   // some rank's gradient was unusable in the last step
   bool warned_of_no_updates_ = false;
   double final_weight_ = 0;
 
   // The current step.
   LoopBatch batch_;
   double previous_lr_ = 0;
-  std::vector<bool> is_final_;      // whether each tensor's gradient is; empty until the first one
-  std::size_t all_final_from_ = 0;  // index of a tensor
-  bool step_counted_ = false;       // by a gradient average ahead of it
+  std::vector<bool> is_ready_;      // by tensor; empty until the first `gradient_ready`
+  std::size_t all_ready_from_ = 0;  // this tensor and all later ones are ready
+  bool step_counted_ = false;       // `average_gradients` has counted it in `collectives_`
   bool has_fetched_gradient_ = false, has_new_gradients_ = false, all_finite_ = true;
   bool was_restored_ = false, state_was_reset_ = false;
 };

@@ -91,15 +91,15 @@ void ExternalLoop::adapt(Method& method) {
   method.inner = std::make_unique<ScriptOptimizer>(*this);
 }
 
-void ExternalLoop::SummarySink::on_start(const RunInfo& info) {
-  loop_.summary_.info = info;
-  if (loop_.generation_ > 1) loop_.summary_.info.warnings.clear();  // another rank has reported them
+void ExternalLoop::on_start(const RunInfo& info) {
+  summary_.info = info;
+  if (generation_ > 1) summary_.info.warnings.clear();  // another rank has reported them
 }
 
-void ExternalLoop::SummarySink::on_finish(const Summary& summary) {
-  std::vector<std::string> warnings = std::move(loop_.summary_.info.warnings);
-  loop_.summary_ = summary;
-  loop_.summary_.info.warnings = std::move(warnings);
+void ExternalLoop::on_finish(const Summary& summary) {
+  std::vector<std::string> warnings = std::move(summary_.info.warnings);
+  summary_ = summary;
+  summary_.info.warnings = std::move(warnings);
 }
 
 ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, ModelStorage& storage)
@@ -136,8 +136,8 @@ void ExternalLoop::start_run() {
   const BlockingScope scope(*this);
   if (!backend_.is_joining()) {
     collectives_.rendezvous(config_entries(settings_));
-    with_replica([](Replica& replica) { replica.broadcast(0); });
-    all_check_model_ = true;
+    with_replica([this] { replica_->broadcast(0); });
+    is_first_step_ = true;
   }
   const ModelInfo model{TaskTraits(settings_.layout),
                         {settings_.statistics, 0},
@@ -165,20 +165,24 @@ void ExternalLoop::start_run() {
 }
 
 void ExternalLoop::finish_run() {
+  backend_.close_engine();
+  has_engine_ = false;
+  trainer_ = nullptr;
   stage_ = Stage::ended;
   const Summary summary = run_->finish();
   files_.reset();
-  if (backend_.first_rank() > 0 || summary.stop_reason == StopReason::left) summary_sink_.on_finish(summary);
+  if (backend_.first_rank() > 0 || summary.stop_reason == StopReason::left) on_finish(summary);
   if (summary.stop_reason == (config_->options.endless ? StopReason::finished : StopReason::out_of_data))
-    with_replica([this](Replica& replica) { replica.reconcile(final_weight_); });
+    with_replica([this] { replica_->reconcile(final_weight_); });
 }
 
-// Runs `body` before or after the run, on an engine of its own.
-void ExternalLoop::with_replica(const std::function<void(Replica&)>& body) {
+// Runs `body` before or after the run, with `replica_` on a separate engine.
+void ExternalLoop::with_replica(const std::function<void()>& body) {
   try {
     Engine& engine = backend_.open_engine();
     storage_.connect(engine);
-    body(replica_.emplace(storage_, engine, Replica::Shape{settings_.layout, settings_.statistics.size()}));
+    replica_.emplace(storage_, engine, settings_.layout, settings_.statistics.size());
+    body();
     backend_.close_engine();
   } catch (...) {
     backend_.abandon_engine(nullptr);
@@ -186,9 +190,11 @@ void ExternalLoop::with_replica(const std::function<void(Replica&)>& body) {
 }
 
 // Runs `call`, and repeats it if a membership change interrupts it. Its errors do not end the run.
-void ExternalLoop::call_between_steps(const std::function<void()>& call) {
-  if (stage_ != Stage::between_steps)
-    fail<ErrorKind::call_order>("this must be called between steps, before end()");
+void ExternalLoop::call_between_steps(const char* operation, const std::function<void()>& call) {
+  if (stage_ != Stage::between_steps) {
+    fail<ErrorKind::call_order>("cannot {} {}; do that between steps, before end()", operation,
+                                stage_ == Stage::ended ? "after the run has ended" : "during a step");
+  }
   std::exception_ptr error;
   const auto action = [&] {
     try {
@@ -209,7 +215,7 @@ void ExternalLoop::expect_all_ranks(const std::string& call, const CollectiveMon
 }
 
 void ExternalLoop::expect_no_gradients() const {
-  if (!is_final_.empty())
+  if (!is_ready_.empty())
     fail<ErrorKind::call_order>(
         "gradients of the next step may have been sent already; call this after the step");
 }
@@ -218,9 +224,9 @@ void ExternalLoop::expect_no_gradients() const {
 bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned char> present) {
   if (!averages_gradients())
     fail<ErrorKind::call_order>("this session averages gradients in the step; see tacit_get_gradient_mode");
-  agree_on_model();
+  sync_loaded_model();
   bool usable = true;
-  call_between_steps([&] {
+  call_between_steps("average the gradients", [&] {
     if (is_behind()) return;
     // A rank that blocks here has moved past the previous step.
     if (!std::exchange(step_counted_, true)) collectives_.count_step();
@@ -229,34 +235,35 @@ bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned c
   return usable;
 }
 
-// Without this, replaced weights would count as one huge update, or stay different between ranks.
-void ExternalLoop::agree_on_model() {
+// Broadcasts weights that a script has loaded. Otherwise they would count as one huge update, or stay
+// different between ranks.
+void ExternalLoop::sync_loaded_model() {
   const bool replaced = std::exchange(model_replaced_, false);
-  const bool all_check = std::exchange(all_check_model_, false);
-  if (!std::exchange(model_loaded_, false) && !all_check) return;
+  const bool is_first = std::exchange(is_first_step_, false);
+  if (!std::exchange(model_loaded_, false) && !is_first) return;
   const long generation = generation_;
-  call_between_steps([&] {
+  call_between_steps("synchronize loaded weights", [&] {
     if (is_behind()) return;
     if (backend_.generation() != generation) {
       if (replaced) fail("the membership changed while weights were loaded; load them again on all ranks");
       return;
     }
-    expect_all_ranks(all_check ? "the first step" : "model.load_state_dict()");
+    expect_all_ranks(is_first ? "the first step" : "model.load_state_dict()");
     const auto ranks = replica_->all_gather(std::array{replaced ? 1.0 : 0.0});
     const auto source = std::ranges::find(ranks, std::array{1.0});
     if (source == ranks.end()) return;
-    replica_->forget_reference();
+    replica_->clear_reference();
     replica_->broadcast(static_cast<int>(source - ranks.begin()));
     trainer_->node().rebase();
   });
 }
 
-// `shared`: the state is another rank's, so its rank-specific parts are reset.
-void ExternalLoop::serialize(Archive& archive, bool shared) {
-  ForeignRankArchive shared_part(archive);
+// If the state `is_foreign`, it was saved by another rank, so its rank-specific parts are reset.
+void ExternalLoop::serialize(Archive& archive, bool is_foreign) {
+  ForeignRankArchive foreign(archive);
   exact_values_ = true;
   try {
-    trainer_->serialize(shared ? shared_part : archive);
+    trainer_->serialize(is_foreign ? foreign : archive);
   } catch (...) {
     exact_values_ = false;
     throw;
@@ -266,7 +273,7 @@ void ExternalLoop::serialize(Archive& archive, bool shared) {
 }
 
 void ExternalLoop::save(const std::filesystem::path& file) {
-  call_between_steps([&] {
+  call_between_steps("save the state", [&] {
     write_state(file, [this](Archive& archive) {
       int rank = engine_->rank(), size = engine_->size();
       archive.scalar("rank", rank);
@@ -297,12 +304,12 @@ void ExternalLoop::load(const std::filesystem::path& file) {
         fail("rank {} could not read its state, so no rank has loaded one", backend_.members()[other]);
     }
     serialize(archive, std::ranges::any_of(votes, [](const auto& row) { return row[foreign] > 0; }));
-    all_check_model_ = true;
+    is_first_step_ = true;
   };
-  call_between_steps([&] {
+  call_between_steps("load a state", [&] {
     try {
       read_state(file, load);
-      has_loaded_ = true;
+      state_loaded_ = true;
       model_loaded_ = model_replaced_ = false;
     } catch (const MembershipChanged&) {
       fail("the membership changed while loading the state; load it again on all ranks");
@@ -317,7 +324,7 @@ void ExternalLoop::load(const std::filesystem::path& file) {
 void ExternalLoop::average() {
   expect_no_gradients();
   if (stage_ == Stage::ended && !failure_) return;
-  call_between_steps([&] {
+  call_between_steps("average the model", [&] {
     if (!is_behind()) expect_all_ranks("averaged()");
     replica_->snapshot();
     if (!is_behind()) replica_->average();
@@ -326,16 +333,18 @@ void ExternalLoop::average() {
 
 void ExternalLoop::restore() {
   if (stage_ == Stage::ended && !failure_) return;
-  call_between_steps([&] {
+  call_between_steps("restore the model", [&] {
     if (!replica_->has_snapshot())
       fail<ErrorKind::call_order>("restore: the model has not been averaged, so there is nothing to restore");
     replica_->restore();
   });
 }
 
-void ExternalLoop::wait_at_exit(double timeout_s) {
+void ExternalLoop::exit_barrier(double timeout_s) {
   exiting_ = true;
-  call_between_steps([&] { expect_all_ranks("exit", {timeout_s, exited_early()}); });
+  call_between_steps("wait for the other ranks to exit", [&] {
+    expect_all_ranks("exit", {timeout_s, exited_early()});
+  });
 }
 
 std::string ExternalLoop::exited_early() const {

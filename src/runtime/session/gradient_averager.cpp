@@ -57,8 +57,8 @@ GradientAverager::Announcement GradientAverager::announce(const Announcement& ow
   if (!settings_.after_change) {
     fail(
         "ranks ran different numbers of backward passes in one step: {} called step() while {} still "
-        "averaged "
-        "gradients. When accumulating gradients, run all backward passes but the last inside no_sync()",
+        "averaged gradients. When accumulating gradients, run all backward passes but the last inside "
+        "no_sync()",
         all.stepping, all.averaging);
   }
   skips_step_ = true;

@@ -20,9 +20,9 @@ class GradientAverager {
   using Repair = std::function<bool(bool suspect)>;
   struct Settings {
     const Layout& layout;
-    DType format;       // on the wire
-    double weight;      // of this rank
-    bool after_change;  // of the membership, which may have interrupted an average on some ranks only
+    DType format;       // element type on the wire
+    double weight;      // this rank's weight in the average
+    bool after_change;  // a membership change may have interrupted an average on some ranks only
     Repair repair;
   };
   GradientAverager(ModelStorage& storage, Engine& engine, Settings settings);
@@ -36,7 +36,7 @@ class GradientAverager {
   bool commit(bool out_of_data);
 
  private:
-  // Numbers of ranks.
+  // The number of ranks that are about to average or to step, and that have each kind of bad gradient.
   struct Announcement {
     double averaging = 0, stepping = 0, outsized = 0, not_finite = 0;
   };

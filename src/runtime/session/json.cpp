@@ -22,7 +22,8 @@ const char* name_of(StopReason reason) {
 }
 
 void check_run_format(const ordered_json& first_record, const std::string& path) {
-  const ordered_json version = first_record.contains("format_version") ? first_record["format_version"] : ordered_json(1);
+  const ordered_json version =
+      first_record.contains("format_version") ? first_record["format_version"] : ordered_json(1);
   if (version == run_format_version) return;
   fail("{} has format version {}, but this version of tacit reads version {}; use the version that wrote it",
        path, dump_json(version), run_format_version);
@@ -112,7 +113,8 @@ ordered_json to_json_value(const RankStats& stats) {
   };
   const auto bytes = [&](TrafficKind kind) {
     std::vector<long long> all;
-    for (const RankStats::Node& node : stats.nodes) all.push_back(std::llround(node.bytes[static_cast<std::size_t>(kind)]));
+    for (const RankStats::Node& node : stats.nodes)
+      all.push_back(std::llround(node.bytes[static_cast<std::size_t>(kind)]));
     return all;
   };
   return {{"step", stats.step},

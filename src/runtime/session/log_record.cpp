@@ -17,8 +17,8 @@ constexpr MetricField field(std::string_view name, std::string_view unit, std::s
   return {name,
           unit,
           help,
-          [](const LogRecord& sample) { return static_cast<double>(sample.*member); },
-          [](LogRecord& sample, double value) { sample.*member = static_cast<Number>(value); },
+          [](const LogRecord& record) { return static_cast<double>(record.*member); },
+          [](LogRecord& record, double value) { record.*member = static_cast<Number>(value); },
           std::is_integral_v<Number>};
 }
 
@@ -64,8 +64,7 @@ std::span<const MetricField> metric_fields() {
 std::string describe(const MembershipChange& change) {
   const auto ranks = [](const std::vector<int>& all, const char* verb) {
     if (all.empty()) return std::string();
-    const bool singular = all.size() == 1;
-    return fmt::format("rank{} {} {}, ", singular ? "" : "s", fmt::join(all, ", "), verb);
+    return fmt::format("rank{} {} {}, ", all.size() == 1 ? "" : "s", fmt::join(all, ", "), verb);
   };
   if (!change.reason.empty())
     return fmt::format("step {}: {}; continuing with {}", change.step, change.reason, change.members.size());
@@ -73,7 +72,6 @@ std::string describe(const MembershipChange& change) {
                      ranks(change.joined, "joined"), change.members.size());
 }
 
-// Omits a value of zero.
 std::string describe(const PeriodChange& change, long count) {
   std::string result = fmt::format("step {}: period ", change.step);
   result += change.from == change.to ? fmt::format("stays {}", change.to)

@@ -95,10 +95,9 @@ struct MembershipChange {
   long step = 0;                           // at which training continued
   long generation = 1;                     // the new generation; the first one is 1
   std::vector<int> members, lost, joined;  // `members`: all current members
-  std::vector<long> progress;              // where each member was interrupted; see Engine::`place`
-  long interrupted_generation =
-      1;               // generation that `progress` refers to; any between it and the new one were aborted
-  std::string reason;  // human-readable; may be empty
+  std::vector<long> progress;              // where each member was interrupted; see Engine::progress
+  long interrupted_generation = 1;         // the one that `progress` refers to; any later ones were aborted
+  std::string reason;                      // human-readable; may be empty
 };
 
 // Returns e.g. "step 20: rank 3 left, continuing with 7". A nonempty reason replaces the list of ranks.
@@ -147,9 +146,9 @@ class Sink {
  public:
   virtual ~Sink() = default;
   virtual void on_start(const RunInfo& /*info*/) {}
-  virtual void on_metrics(const LogRecord& /*sample*/) {}
+  virtual void on_metrics(const LogRecord& /*record*/) {}
   // Reports the interval that ends at the preceding log record.
-  virtual void on_rank_stats(const RankStats& /*spent*/) {}
+  virtual void on_rank_stats(const RankStats& /*stats*/) {}
   virtual void on_period_change(const PeriodChange& /*change*/) {}
   virtual void on_membership_change(const MembershipChange& /*change*/) {}
   virtual void on_warning(const Warning& /*warning*/) {}

@@ -4,32 +4,12 @@
 #include <cmath>
 #include <utility>
 
+#include "base/bytes.h"
+
 namespace tacit {
 namespace {
 
-// The fixed part of the summed scalars. It is followed by each node's squared distance from the average (if
-// the models must be equal), each copy's squared distance from the optimum, and the rank stats.
-enum Scalar : std::size_t {
-  consensus,
-  loss,
-  correct,
-  count,
-  bytes,
-  messages,
-  waited,
-  computed,
-  mixed,
-  train_loss,
-  train_count,
-  examples_per_step,
-  dropped,
-  stop,
-  failures,
-  failed_ranks,
-  hosts,
-  fixed_scalars,
-};
-
+constexpr std::size_t fixed_scalars = sizeof(Measurement::Totals) / sizeof(double);
 constexpr std::size_t times = 3, scalars_per_node = times + traffic_kinds;
 constexpr std::size_t step_scalars = step_time_bounds.size() + 2;
 
@@ -129,12 +109,8 @@ void Measurement::add_mixing_time(double seconds) {
   stats_.add_mixing_time(seconds);
 }
 
-double Measurement::stop_votes() const {
-  return scalars_[stop];
-}
-
-Measurement::SaveResult Measurement::save_result() const {
-  return {scalars_[failures], scalars_[failed_ranks], scalars_[hosts]};
+Measurement::Totals Measurement::totals() const {
+  return load_value<Totals>(std::as_bytes(std::span(scalars_)), 0);
 }
 
 std::span<const double> Measurement::distances() const {
@@ -158,7 +134,12 @@ void Measurement::open(long step) {
   node_.fetch_model();
   ops_.copy(node_.parameters(), average_);
   fetch_model_buffers();
-  write_moments();
+  if (num_means_ > 0) {
+    const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
+    std::copy_n(model_buffers_.begin(), statistics.size(), statistics.begin());
+    to_mean_squares(statistics);
+    ops_.write(statistics, moments_);
+  }
   const Buffer both{average_.data, average_.size + moments_.size};
   request_ = engine_.all_reduce({Channel::measure, tag_, both, {}, {0, 1, engine_.size()}});
 }
@@ -175,76 +156,56 @@ void Measurement::put_model_buffers() {
   run_.storage->put(Role::statistics, 0, moments_);
 }
 
-void Measurement::write_moments() {
-  if (num_means_ == 0) return;
-  const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
-  std::copy_n(model_buffers_.begin(), statistics.size(), statistics.begin());
-  to_mean_squares(statistics);
-  ops_.write(statistics, moments_);
-}
-
-void Measurement::read_moments() {
+void Measurement::receive() {
+  request_.wait();
+  time_s_ = request_.last_arrival_s();
+  request_.wait_sent();
   if (num_means_ == 0) return;
   const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
   ops_.read(moments_, statistics);
   to_variances(statistics);
 }
 
-void Measurement::add_evaluation() {
-  const LocalTask::Totals part = task_->evaluate(average(), averaged_buffers_);
-  scalars_[loss] = part.loss;
-  scalars_[correct] = part.correct;
-  scalars_[count] = part.count;
-}
-
-void Measurement::add_errors(Buffer model) {
+void Measurement::evaluate(Totals own, bool logs, bool evaluates) {
+  if (evaluates && task_ != nullptr) {
+    const LocalTask::Totals part = task_->evaluate(average(), averaged_buffers_);
+    own.loss = part.loss;
+    own.correct = part.correct;
+    own.count = part.count;
+  }
+  const Buffer model = node_.model();
+  own.consensus = ops_.squared_distance(model, average_);
+  std::ranges::fill(scalars_, 0.0);
+  if (num_equal_models_ > 0)
+    scalars_[fixed_scalars + static_cast<std::size_t>(engine_.rank())] = own.consensus;
   for (std::size_t k = 0; k < copies_; ++k) {
     const std::size_t size = model.size / copies_;
     scalars_[fixed_scalars + num_equal_models_ + k] =
         ops_.squared_distance(model.slice(k * size, size), optimum_.slice(k * size, size));
   }
-}
-
-void Measurement::receive() {
-  request_.wait();
-  time_s_ = request_.last_arrival_s();
-  request_.wait_sent();
-  read_moments();
-}
-
-void Measurement::evaluate(const Options& options) {
-  std::fill(scalars_.begin(), scalars_.end(), 0.0);
-  if (options.evaluate && task_ != nullptr) add_evaluation();
-  const Buffer model = node_.model();
-  scalars_[consensus] = ops_.squared_distance(model, average_);
-  if (num_equal_models_ > 0)
-    scalars_[fixed_scalars + static_cast<std::size_t>(engine_.rank())] = scalars_[consensus];
-  add_errors(model);
   const Traffic sent = total_traffic();
-  scalars_[bytes] = sent.bytes;
-  scalars_[messages] = sent.messages;
-  scalars_[waited] = sent.waited_s;
-  scalars_[computed] = computed_s_;
-  scalars_[mixed] = mixed_s_;
+  own.bytes = sent.bytes;
+  own.messages = sent.messages;
+  own.waited_s = sent.waited_s;
+  own.computed_s = computed_s_;
+  own.mixed_s = mixed_s_;
   const int batches = task_ != nullptr ? task_->batches_per_step() : 1;
-  scalars_[examples_per_step] = static_cast<double>(run_.model.batch_size * batches);
-  scalars_[dropped] = static_cast<double>(node_.dropped_steps());
-  scalars_[stop] = options.stop ? 1 : 0;
-  scalars_[failures] = options.save_result.failures;
-  scalars_[failed_ranks] = options.save_result.ranks;
-  scalars_[hosts] = options.save_result.hosts;
-  stats_.write(engine_.traffic(), stats_scalars());
-  if (options.log) {
-    scalars_[train_loss] = std::exchange(loss_sum_, 0);
-    scalars_[train_count] = std::exchange(loss_count_, 0);
+  own.examples_per_step = static_cast<double>(run_.model.batch_size * batches);
+  own.dropped_steps = static_cast<double>(node_.dropped_steps());
+  if (logs) {
+    own.train_loss = std::exchange(loss_sum_, 0);
+    own.train_count = std::exchange(loss_count_, 0);
   }
+  store_value(own, std::as_writable_bytes(std::span(scalars_)), 0);
+  stats_.write(engine_.traffic(), std::span(scalars_).last(stats_.scalars()));
   request_ = engine_.all_reduce({Channel::result, tag_, {}, scalars_, {0, 1, engine_.size()}});
 }
 
 LogRecord Measurement::close() {
   request_.finish();
+  const Totals all = totals();
   const double n = engine_.size();
-  if (scalars_[train_count] > 0) train_loss_ = scalars_[train_loss] / scalars_[train_count];
+  if (all.train_count > 0) train_loss_ = all.train_loss / all.train_count;
   LogRecord record;
   record.step = step_;
   if (const long epoch = run_.model.steps_per_epoch; epoch > 0) {
@@ -253,35 +214,26 @@ LogRecord Measurement::close() {
   record.lr = run_.method.lr(step_, {run_.options.steps, 0, engine_.size()});
   record.time_s = earlier_s_ + time_s_;
   record.train_loss = train_loss_;
-  if (scalars_[count] > 0) {
-    record.loss = scalars_[loss] / scalars_[count];
-    if (run_.model.has_accuracy) record.accuracy = scalars_[correct] / scalars_[count];
+  if (all.count > 0) {
+    record.loss = all.loss / all.count;
+    if (run_.model.has_accuracy) record.accuracy = all.correct / all.count;
   }
-  record.consensus = scalars_[consensus] / n;
-  record.bytes = scalars_[bytes] / n;
-  record.messages = scalars_[messages] / n;
-  read_times(record);
-  record.dropped = std::lround(scalars_[dropped]);
+  record.consensus = all.consensus / n;
+  record.bytes = all.bytes / n;
+  record.messages = all.messages / n;
+  record.wait_s = all.waited_s / n;
+  record.compute_s = all.computed_s / n;
+  record.mixing_s = all.mixed_s / n;
+  record.dropped = std::lround(all.dropped_steps);
   record.period = node_.period();
   record.averages = node_.average_count();
   read_errors(record);
-  return record;
-}
-
-void Measurement::read_times(LogRecord& record) {
-  const double n = engine_.size();
-  record.wait_s = scalars_[waited] / n;
-  record.compute_s = scalars_[computed] / n;
-  record.mixing_s = scalars_[mixed] / n;
-  if (record.step == previous_.step) {
-    record.samples_per_s = previous_.samples_per_s;  // the same step, measured again
-    return;
-  }
-  const double examples = scalars_[examples_per_step] * static_cast<double>(record.step - previous_.step);
-  if (examples > 0 && record.compute_s > 0 && record.time_s > previous_.time_s) {
+  const double examples = all.examples_per_step * static_cast<double>(step_ - previous_.step);
+  if (examples > 0 && record.compute_s > 0 && record.time_s > previous_.time_s)
     record.samples_per_s = examples / (record.time_s - previous_.time_s);
-  }
-  previous_ = record;
+  if (step_ != previous_.step) previous_ = record;
+  record.samples_per_s = previous_.samples_per_s;  // unchanged if a step is measured again
+  return record;
 }
 
 RankStats Measurement::rank_stats() const {
@@ -320,10 +272,8 @@ void Measurement::serialize(Archive& archive) {
   serialize_time(archive);
   archive.scalar("computed_s", computed_s_);
   archive.scalar("mixed_s", mixed_s_);
-  long long timed = previous_.step;
-  archive.scalar("timed_step", timed);
+  archive.scalar("timed_step", previous_.step);
   archive.scalar("timed_s", previous_.time_s);
-  previous_.step = static_cast<long>(timed);
   const Traffic& current = engine_.traffic();
   earlier_ = {total.bytes - current.bytes, total.messages - current.messages,
               total.waited_s - current.waited_s};

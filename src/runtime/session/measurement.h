@@ -2,7 +2,6 @@
 #pragma once
 
 #include <span>
-#include <utility>
 #include <vector>
 
 #include "session/local_task.h"
@@ -50,23 +49,24 @@ class Measurement {
   void add_mixing_time(double seconds);
   void add_step_time(double seconds) { stats_.add_step_time(seconds); }
 
-  // The result of writing a checkpoint, for one node or summed over all.
-  struct SaveResult {
-    double failures = 0;  // nodes that failed
-    double ranks = 0;     // the sum of their ranks
-    double hosts = 0;     // nodes that write their host's shared files
+  // The scalars that a measurement sums over all nodes, in wire order.
+  struct Totals {
+    double consensus;
+    double loss, correct, count;  // of the evaluation
+    double bytes, messages, waited_s, computed_s, mixed_s;
+    double train_loss, train_count;
+    double examples_per_step, dropped_steps;
+    // The caller of `evaluate` sets the rest.
+    double stop_votes;
+    double failed_saves, failed_ranks;  // nodes that could not write their checkpoint, and their ranks
+    double hosts;                       // nodes that write their host's shared files
   };
 
   // The phases, in order. Each waits for the round that the previous one has posted.
   void open(long step);
   void receive();  // waits for the averaged model
-  struct Options {
-    bool log = true;  // if false, the losses so far are kept for the next record
-    bool evaluate = true;
-    bool stop = false;
-    SaveResult save_result = {};
-  };
-  void evaluate(const Options& options);
+  // Unless it `logs`, the batch losses so far are kept for the next record.
+  void evaluate(Totals own, bool logs, bool evaluates);
   LogRecord close();
 
   // Sums scalars over all ranks and blocks until that is done. Must not be called during a measurement.
@@ -83,9 +83,8 @@ class Measurement {
   void fetch_model_buffers();
   void put_model_buffers();
 
-  // Return the number of stop votes and the checkpoint result of the last measurement.
-  [[nodiscard]] double stop_votes() const;
-  [[nodiscard]] SaveResult save_result() const;
+  // Returns the sums of the last measurement.
+  [[nodiscard]] Totals totals() const;
   // Returns each node's squared distance from the average if the method keeps all models equal, else nothing.
   [[nodiscard]] std::span<const double> distances() const;
   void serialize(Archive& archive);
@@ -93,13 +92,7 @@ class Measurement {
 
  private:
   [[nodiscard]] Traffic total_traffic() const;
-  [[nodiscard]] std::span<double> stats_scalars() { return std::span(scalars_).last(stats_.scalars()); }
-  void write_moments();
-  void read_moments();
-  void add_evaluation();
-  void add_errors(Buffer model);
-  void read_errors(LogRecord& sample) const;
-  void read_times(LogRecord& sample);
+  void read_errors(LogRecord& record) const;
 
   const RunConfig& run_;
   Node& node_;
@@ -115,6 +108,8 @@ class Measurement {
   std::vector<float> averaged_buffers_;  // of the averaged model
   Buffer optimum_;                       // the optimum, if known
   std::vector<float> staged_;            // host copy of a device buffer
+  // The Totals, each node's squared distance from the average (if the models must be equal), each copy's
+  // squared distance from the optimum, and the rank stats.
   std::vector<double> scalars_;
   StatsCollector stats_;
 
@@ -124,7 +119,7 @@ class Measurement {
   double time_s_ = 0;
   double loss_sum_ = 0, loss_count_ = 0;
   double computed_s_ = 0, mixed_s_ = 0;
-  LogRecord previous_;
+  LogRecord previous_;  // for the throughput
   double train_loss_ = unknown;
   Traffic earlier_;  // of earlier generations and resumed runs
   double earlier_s_ = 0;

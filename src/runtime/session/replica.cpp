@@ -14,24 +14,20 @@ constexpr std::size_t chunk_size = std::size_t{1} << 20;  // elements
 
 }  // namespace
 
-Replica::Replica(ModelStorage& storage, Engine& engine, const Shape& shape)
+Replica::Replica(ModelStorage& storage, Engine& engine, const Layout& layout, std::size_t num_means)
     : storage_(storage),
       engine_(engine),
       ops_(engine.ops()),
-      layout_(shape.parameters),
+      layout_(layout),
       parameters_(layout_.size()),
-      total_(parameters_ + 2 * shape.statistics) {}
+      total_(parameters_ + 2 * num_means) {}
 
 Buffer Replica::allocate(Buffer& buffer, std::size_t size) {
   if (buffer.size == 0) buffer = buffer_over(engine_.memory(size * sizeof(float)), size);
   return buffer;
 }
 
-void Replica::keep_reference() {
-  allocate(reference_, parameters_);
-}
-
-void Replica::remember(Buffer model) {
+void Replica::set_reference(Buffer model) {
   has_reference_ = reference_.size > 0;
   if (has_reference_) ops_.copy(model, reference_);
 }
@@ -81,10 +77,6 @@ void Replica::put_all(Buffer from) {
 
 void Replica::snapshot() {
   ops_.copy(fetch_all(), allocate(snapshot_, total_));
-}
-
-void Replica::restore() {
-  put_all(snapshot_);
 }
 
 void Replica::all_reduce(Buffer buffer, std::span<double> scalars, double weight) {

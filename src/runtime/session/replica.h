@@ -13,19 +13,15 @@ namespace tacit {
 // "collective" block until all ranks have called them.
 class Replica {
  public:
-  struct Shape {
-    const Layout& parameters;
-    std::size_t statistics;  // running means; there are as many running variances
-  };
-  // The storage, the engine and the layout must outlive the replica.
-  Replica(ModelStorage& storage, Engine& engine, const Shape& shape);
+  // The references must outlive the replica. `num_means` is the number of running means.
+  Replica(ModelStorage& storage, Engine& engine, const Layout& layout, std::size_t num_means);
 
-  // Starts keeping a float32 copy of the model as each round leaves it.
-  void keep_reference();
-  // Returns that copy; empty until `remember` has been called, or if none is kept.
+  // Starts keeping a float32 copy of the model after each round.
+  void keep_reference() { allocate(reference_, parameters_); }
+  // Returns that copy; empty until `set_reference` has been called, or if none is kept.
   [[nodiscard]] Buffer reference() const { return has_reference_ ? reference_ : Buffer{}; }
-  void remember(Buffer model);
-  void forget_reference() { has_reference_ = false; }
+  void set_reference(Buffer model);
+  void clear_reference() { has_reference_ = false; }
   // Adds the part of the reference that was lost when it was rounded to the script's 16-bit tensors. Without
   // it, an averaged update below half a unit in the last place would vanish in every round.
   void add_rounding_residual(Buffer model);
@@ -36,7 +32,7 @@ class Replica {
   // Copies parameters and statistics, so that `restore` can write them back.
   void snapshot();
   [[nodiscard]] bool has_snapshot() const { return snapshot_.size > 0; }
-  void restore();
+  void restore() { put_all(snapshot_); }
 
   // Collective: replaces the buffer with the weighted mean, and the scalars with their sums.
   void all_reduce(Buffer buffer, std::span<double> scalars, double weight = 1);

@@ -14,7 +14,6 @@ namespace {
 class ScalarArchive final : public Archive {
  public:
   ScalarArchive(std::vector<double>& scalars, bool loading) : scalars_(scalars), loading_(loading) {}
-  using Archive::scalar;
 
   bool loading() const override { return loading_; }
   void scalar(std::string_view /*name*/, double& value) override {
@@ -45,80 +44,58 @@ Resync::Resync(const Method& method, Node& node, Engine& engine, Local local)
       node_(node),
       engine_(engine),
       local_(std::move(local)),
-      fields_(size() * num_fields),
+      reports_(static_cast<std::size_t>(engine.size())),
+      own_(reports_[static_cast<std::size_t>(engine.rank())]),
       common_scalars_(max_common_scalars) {}
 
-long Resync::interrupted_generation() const {
-  double latest = 1;
-  for (std::size_t rank = 0; rank < size(); ++rank) latest = std::max(latest, field(rank, completed));
-  return std::lround(latest);
-}
-
-std::vector<long> Resync::progress_by_rank() const {
-  const auto generation = static_cast<double>(interrupted_generation());
-  std::vector<long> all;
-  for (std::size_t rank = 0; rank < size(); ++rank) {
-    const bool was_last = field(rank, last_generation) == generation;
-    const bool was_member = was_last || field(rank, previous_generation) == generation;
-    all.push_back(was_member ? std::lround(field(rank, was_last ? last_progress : previous_progress)) : 0);
-  }
-  return all;
+void Resync::post(Buffer buffer, std::span<double> scalars, double weight) {
+  request_ = engine_.all_reduce(
+      {Channel::user, static_cast<long>(round_), buffer, scalars, {0, 1, engine_.size()}, weight});
 }
 
 bool Resync::next(long step) {
-  const Group all_ranks{0, 1, engine_.size()};
-  const auto all_reduce = [&](std::vector<double>& scalars) {
-    request_ = engine_.all_reduce({Channel::user, static_cast<long>(round_), {}, scalars, all_ranks});
-  };
+  if (round_ > 0) request_.finish();
   if (round_ == 0) {
-    const auto local =
-        std::span(fields_).subspan(static_cast<std::size_t>(engine_.rank()) * num_fields, num_fields);
-    local[has_model] =
-        local_.state.joined && step == 0 ? 0 : 1;  // a joining rank may have loaded a checkpoint
-    local[global_rounds] = static_cast<double>(node_.global_rounds());
-    local[completed_steps] = static_cast<double>(step);
-    local[completed] = static_cast<double>(local_.state.log->completed());
-    local[last_generation] = static_cast<double>(local_.state.last.generation);
-    local[last_progress] = static_cast<double>(local_.state.last.progress);
-    local[previous_generation] = static_cast<double>(local_.state.previous.generation);
-    local[previous_progress] = static_cast<double>(local_.state.previous.progress);
-    all_reduce(fields_);
-  } else {
-    request_.finish();
-    if (round_ == 1) {
-      read_fields();
-      if (leader_ == static_cast<std::size_t>(engine_.rank())) {
-        ScalarArchive all(common_scalars_, false);
-        local_.common(all);
-      }
-      all_reduce(common_scalars_);
-    } else if (!average(round_ - 2)) {
-      return false;
-    }
+    const MemberState& state = local_.state;
+    own_ = {
+        .has_model = state.joined && step == 0 ? 0.0 : 1.0,  // a joining rank may have loaded a checkpoint
+        .global_rounds = static_cast<double>(node_.global_rounds()),
+        .step = static_cast<double>(step),
+        .completed_generation = static_cast<double>(state.log->completed),
+        .last = state.last,
+        .previous = state.previous};
+    post({}, {reinterpret_cast<double*>(reports_.data()), std::span(reports_).size_bytes() / sizeof(double)});
+  } else if (round_ == 1) {
+    read_reports();
+    post({}, common_scalars_);
+  } else if (!average(round_ - 2)) {
+    return false;
   }
   ++round_;
   return true;
 }
 
-void Resync::read_fields() {
-  bool models_agree = method_.recipe.group_size == 1;
-  double furthest = -1;
-  bool is_lost = true;
-  for (std::size_t rank = 0; rank < size(); ++rank) {
-    is_lost = is_lost && field(rank, has_model) == 0;
-    max_rounds_ = std::max(max_rounds_, field(rank, has_model) * field(rank, global_rounds));
-  }
-  if (is_lost)
+// Chooses the rank whose common state all ranks adopt, and the buffers to average.
+void Resync::read_reports() {
+  if (std::ranges::count(reports_, 0, &Report::has_model) == std::ssize(reports_))
     fail("all ranks that held the model were lost before a joining rank received it; restart all ranks");
-  for (std::size_t rank = 0; rank < size(); ++rank) {
-    models_agree = models_agree && is_up_to_date(rank);
-    if (is_up_to_date(rank) && field(rank, completed_steps) > furthest) {
-      leader_ = rank;
-      furthest = field(rank, completed_steps);
-    }
+  double interrupted_generation = 1;  // the last one that any rank has resynchronized
+  for (const Report& report : reports_) {
+    max_rounds_ = std::max(max_rounds_, report.has_model * report.global_rounds);
+    interrupted_generation = std::max(interrupted_generation, report.completed_generation);
   }
-  if (local_.state.last.generation == interrupted_generation()) local_.state.previous = local_.state.last;
-  if (local_.on_reported) local_.on_reported(*this, std::lround(furthest));
+  bool models_agree = method_.recipe.group_size == 1;
+  const Report* leader = nullptr;
+  for (const Report& report : reports_) {
+    models_agree = models_agree && is_up_to_date(report);
+    if (is_up_to_date(report) && (leader == nullptr || report.step > leader->step)) leader = &report;
+  }
+  if (local_.state.last.generation == interrupted_generation) local_.state.previous = local_.state.last;
+  if (local_.on_reported) local_.on_reported(make_record(interrupted_generation, leader->step));
+  if (leader == &own_) {
+    ScalarArchive all(common_scalars_, false);
+    local_.common(all);
+  }
   if (models_agree) return;
   to_average_ = node_.resync_buffers();
   if (local_.model_buffers.empty()) return;
@@ -135,13 +112,8 @@ bool Resync::average(std::size_t index) {
     local_.common(all);
   }
   if (index < to_average_.size()) {
-    const bool contributes = is_up_to_date(static_cast<std::size_t>(engine_.rank()));
-    request_ = engine_.all_reduce({Channel::user,
-                                   static_cast<long>(round_),
-                                   to_average_[index],
-                                   {},
-                                   {0, 1, engine_.size()},
-                                   contributes ? 1.0 : 0.0});
+    const bool contributes = is_up_to_date(own_);
+    post(to_average_[index], {}, contributes ? 1.0 : 0.0);
     return true;
   }
   if (model_buffers_.size > 0) engine_.ops().read(model_buffers_, local_.model_buffers);
@@ -149,17 +121,16 @@ bool Resync::average(std::size_t index) {
   return false;
 }
 
-void MembershipLog::add(MembershipChange change, bool is_joining) {
-  if (is_joining) completed_ = 0;
-  pending_.push_back(std::move(change));
-}
-
-MembershipChange MembershipLog::make_record(const Resync& resync, long step) {
+// The record includes the changes of generations that no rank has completed.
+MembershipChange Resync::make_record(double interrupted_generation, double step) const {
   MembershipChange all;
-  all.interrupted_generation = resync.interrupted_generation();
-  all.progress = resync.progress_by_rank();
-  all.step = step;
-  for (const MembershipChange& change : pending_) {
+  all.step = std::lround(step);
+  all.interrupted_generation = std::lround(interrupted_generation);
+  for (const Report& report : reports_) {
+    const auto& at = report.last.generation == interrupted_generation ? report.last : report.previous;
+    all.progress.push_back(at.generation == interrupted_generation ? std::lround(at.progress) : 0);
+  }
+  for (const MembershipChange& change : local_.state.log->pending) {
     if (change.generation <= all.interrupted_generation) continue;  // other ranks have logged it
     all.lost.insert(all.lost.end(), change.lost.begin(), change.lost.end());
     all.joined.insert(all.joined.end(), change.joined.begin(), change.joined.end());
@@ -167,17 +138,11 @@ MembershipChange MembershipLog::make_record(const Resync& resync, long step) {
     all.generation = change.generation;
     all.members = change.members;
   }
-  const auto has = [](const std::vector<int>& ids, int number) {
-    return std::find(ids.begin(), ids.end(), number) != ids.end();
-  };
   // A rank that was declared lost may have returned with its state before the others continued.
-  std::erase_if(all.lost, [&](int member) { return has(all.members, member) && !has(all.joined, member); });
+  std::erase_if(all.lost, [&](int member) {
+    return std::ranges::count(all.members, member) > 0 && std::ranges::count(all.joined, member) == 0;
+  });
   return all;
-}
-
-void MembershipLog::complete() {
-  completed_ = pending_.back().generation;
-  pending_.clear();
 }
 
 }  // namespace tacit

@@ -12,38 +12,25 @@
 
 namespace tacit {
 
-class Resync;
-
-// Collects membership changes until they are written to the run's log.
-class MembershipLog {
- public:
-  // `is_joining`: this process has joined with the change.
-  void add(MembershipChange change, bool is_joining);
-  // Returns the record to log before training continues from `step`. It includes the changes of generations
-  // that no rank has completed.
-  [[nodiscard]] MembershipChange make_record(const Resync& resync, long step);
-  // Marks the current generation's resynchronization as complete.
-  void complete();
-  // Returns the last generation whose resynchronization completed, or 0 if this process has just joined.
-  [[nodiscard]] long completed() const { return completed_; }
-
- private:
-  std::vector<MembershipChange> pending_;  // since `completed_`
-  long completed_ = 1;
+// The membership changes that a process has not yet written to the run's log.
+struct MembershipLog {
+  long completed = 1;  // last generation whose resynchronization completed; 0 if this process has just joined
+  std::vector<MembershipChange> pending;  // since then
 };
 
 // The state that a rank takes from one generation to the next.
 struct MemberState {
-  // The point at which a generation was interrupted; see `Engine::progress`.
+  // The point at which a generation was interrupted; see Engine::progress. Doubles, because it is
+  // all-reduced.
   struct Interruption {
-    long generation = 0, progress = 0;
+    double generation = 0, progress = 0;
   };
 
-  MemoryArchive archive;  // empty for a joining rank
-  Interruption last,
-      previous;  // in the last generation in which all ranks reported theirs, and in the one it started from
+  MemoryArchive archive;         // empty for a joining rank
+  Interruption last;             // of the last generation in which all ranks sent their reports
+  Interruption previous;         // of the generation that `last` started from
   MembershipLog* log = nullptr;  // null in the first generation
-  bool joined = false;           // and has not been resynchronized yet
+  bool joined = false;           // has joined and has not been resynchronized yet
 };
 
 // The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the
@@ -56,51 +43,41 @@ class Resync {
     MemberState& state;
     StateVisitor common;  // serializes the state that must be equal on all ranks
     Vec model_buffers;
-    // Optional. Called with the step to continue from, once all ranks have reported and before any can
-    // continue, so that the change is logged even if this rank fails next.
-    std::function<void(const Resync& self, long step)> on_reported;
+    // Optional. Called with the record to log, once all ranks have reported and before any can continue, so
+    // that the change is logged even if this rank fails next.
+    std::function<void(const MembershipChange&)> on_reported;
   };
   Resync(const Method& method, Node& node, Engine& engine, Local local);
 
   // Completes the open round and starts the next. Returns false if there is none.
   bool next(long step);
-  // Once all ranks have reported, the next two functions return the last generation that any of them
-  // completed and the point at which each was interrupted in it.
+  // Returns whether the reports of all ranks have arrived.
   [[nodiscard]] bool have_reported() const { return round_ > 1; }
-  [[nodiscard]] long interrupted_generation() const;
-  [[nodiscard]] std::vector<long> progress_by_rank() const;
 
  private:
-  enum Field : std::size_t {
-    has_model,
-    global_rounds,
-    completed_steps,
-    completed,
-    last_generation,
-    last_progress,
-    previous_generation,
-    previous_progress,
-    num_fields
+  // What each rank sends in the first round.
+  struct Report {
+    double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
+    MemberState::Interruption last, previous;
   };
 
-  [[nodiscard]] double field(std::size_t rank, Field which) const {
-    return fields_[rank * num_fields + which];
+  // Returns whether a rank has a model and no rank has completed more global rounds.
+  [[nodiscard]] bool is_up_to_date(const Report& report) const {
+    return report.has_model > 0 && report.global_rounds == max_rounds_;
   }
-  [[nodiscard]] std::size_t size() const { return static_cast<std::size_t>(engine_.size()); }
-  // Returns whether `rank` has a model and no rank has completed more global rounds.
-  [[nodiscard]] bool is_up_to_date(std::size_t rank) const {
-    return field(rank, has_model) > 0 && field(rank, global_rounds) == max_rounds_;
-  }
-  void read_fields();
+  void post(Buffer buffer, std::span<double> scalars, double weight = 1);
+  void read_reports();
+  [[nodiscard]] MembershipChange make_record(double interrupted_generation, double step) const;
   bool average(std::size_t index);
 
   const Method& method_;
   Node& node_;
   Engine& engine_;
   const Local local_;
-  std::vector<double> fields_, common_scalars_;
+  std::vector<Report> reports_;  // by rank
+  Report& own_;
+  std::vector<double> common_scalars_;
   double max_rounds_ = 0;
-  std::size_t leader_ = 0;
   std::vector<Buffer> to_average_;  // averaged one at a time
   Buffer model_buffers_;
   std::size_t round_ = 0;

@@ -40,12 +40,12 @@ struct RunOptions {
   long eval_every = 1;   // log records between evaluations of the averaged model; 0: only the final one
   std::optional<StopTarget> until = {};
   std::filesystem::path output_dir = {};  // for checkpoints and the final model; empty: write neither
-  long save_every = 0;                // steps between checkpoints; 0: only when the run is stopped
-  int keep_checkpoints = 2;           // number of checkpoints to keep
-  std::filesystem::path resume = {};  // a checkpoint or run directory; empty: start from scratch
-  std::filesystem::path init = {};    // initial model as safetensors; empty: random initialization
-  double epochs = 0;                  // overrides `steps` if positive
-  StepRange trace = {};               // steps to record in a trace file
+  long save_every = 0;                    // steps between checkpoints; 0: only when the run is stopped
+  int keep_checkpoints = 2;               // number of checkpoints to keep
+  std::filesystem::path resume = {};      // a checkpoint or run directory; empty: start from scratch
+  std::filesystem::path init = {};        // initial model as safetensors; empty: random initialization
+  double epochs = 0;                      // overrides `steps` if positive
+  StepRange trace = {};                   // steps to record in a trace file
 
   // Returns the effective number of steps between log records.
   [[nodiscard]] long effective_log_every() const {

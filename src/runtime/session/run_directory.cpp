@@ -93,7 +93,8 @@ std::string event_record(long step, const std::string& content) {
   const auto with_masked_crc = [](const std::string& bytes) {
     return bytes + raw_bytes(std::rotr(crc32c(std::as_bytes(std::span(bytes))), 15) + 0xa282ead8U);
   };
-  const std::string data = proto::real(event::time, now_s()) + proto::integer(event::step, static_cast<std::uint64_t>(step)) + content;
+  const std::string data = proto::real(event::time, now_s()) +
+                           proto::integer(event::step, static_cast<std::uint64_t>(step)) + content;
   return with_masked_crc(raw_bytes<std::uint64_t>(data.size())) + with_masked_crc(data);
 }
 
@@ -103,7 +104,8 @@ std::string text_summary(std::string_view tag, std::string_view text) {
   const std::string shape = proto::bytes(2, proto::integer(1, 1));
   const std::string tensor = proto::integer(1, string_type) + proto::bytes(2, shape) + proto::bytes(8, text);
   const std::string metadata = proto::bytes(1, proto::bytes(1, "text"));
-  return proto::bytes(event::value, proto::bytes(event::tag, tag) + proto::bytes(event::metadata, metadata) + proto::bytes(event::tensor, tensor));
+  return proto::bytes(event::value, proto::bytes(event::tag, tag) + proto::bytes(event::metadata, metadata) +
+                                        proto::bytes(event::tensor, tensor));
 }
 
 std::string metrics_summary(const LogRecord& record) {
@@ -111,7 +113,8 @@ std::string metrics_summary(const LogRecord& record) {
   for (const MetricField& field : metric_fields()) {
     const double value = field.get(record);
     if (field.name == "step" || !std::isfinite(value)) continue;
-    summary += proto::bytes(event::value, proto::bytes(event::tag, field.name) + proto::real(event::simple, static_cast<float>(value)));
+    summary += proto::bytes(event::value, proto::bytes(event::tag, field.name) +
+                                              proto::real(event::simple, static_cast<float>(value)));
   }
   return summary;
 }
@@ -163,7 +166,8 @@ void RunDirectory::on_start(const RunInfo& info) {
     fields["host"] = query_host_info();
     write_json("run", fields);
   }
-  if (!csv_->resumed()) csv_->write(csv_row([](const MetricField& field) { return std::string(field.name); }));
+  if (!csv_->resumed())
+    csv_->write(csv_row([](const MetricField& field) { return std::string(field.name); }));
   open_event_file(info.recipe);
 }
 
@@ -224,12 +228,15 @@ void RunDirectory::open_event_file(const Recipe& recipe) {
   constexpr std::string_view name_prefix = "events.out.tfevents.";
   std::error_code ignored;
   for (const auto& entry : fs::directory_iterator(directory_, ignored)) {
-    if (!resume_step_ && entry.path().filename().string().starts_with(name_prefix)) fs::remove(entry, ignored);
+    if (!resume_step_ && entry.path().filename().string().starts_with(name_prefix))
+      fs::remove(entry, ignored);
   }
-  events_.emplace(directory_ / fmt::format("{}{:.0f}.{}.{}", name_prefix, now_s(), host_name(), getpid()), AtomicFile::Mode::in_place);
+  events_.emplace(directory_ / fmt::format("{}{:.0f}.{}.{}", name_prefix, now_s(), host_name(), getpid()),
+                  AtomicFile::Mode::in_place);
   events_->write(event_record(0, proto::bytes(event::version, "brain.Event:2")));
   if (resume_step_)
-    return events_->write(event_record(*resume_step_ + 1, proto::bytes(event::session, proto::integer(1, 1))));
+    return events_->write(
+        event_record(*resume_step_ + 1, proto::bytes(event::session, proto::integer(1, 1))));
   // Indent by four spaces, so that Markdown renders the text as a code block.
   std::string text = "    " + print(recipe);
   for (std::size_t at = text.find('\n'); at != std::string::npos; at = text.find('\n', at + 1))

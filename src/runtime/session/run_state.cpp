@@ -3,12 +3,13 @@
 #include <algorithm>
 #include <utility>
 
+#include "base/system.h"
 #include "session/atomic_file.h"
 
 namespace tacit {
 namespace {
 
-// Returns the recipe with the settings replaced that do not support this number of nodes.
+// Returns the recipe with a fallback for a group size or topology that does not fit this number of nodes.
 Recipe fit_recipe(const Method& method, int nodes) {
   Recipe recipe = method.recipe;
   if (nodes % recipe.group_size != 0) recipe.group_size = 1;
@@ -34,7 +35,7 @@ RunState::RunState(const RunConfig& config, SinkFactory make_sinks, const StopFl
   summary_.info = config.info;
   summary_.info.steps = config.options.steps;
   open_sinks_if_primary();
-  start_time_ = std::chrono::steady_clock::now();
+  start_s_ = monotonic_seconds();
   members_ = backend_.members();
   for (const int id : members_) saved_[id];
   backend_.set_elastic(true);
@@ -66,9 +67,9 @@ void RunState::change_membership(const std::string& reason) {
   for (const int id : change.lost) saved_.erase(id);
   for (const int id : members_) saved_[id].log = &changes_;
   for (const int id : change.joined) saved_[id].joined = true;
-  const bool is_joining =
-      std::ranges::count(change.joined, members_[static_cast<std::size_t>(backend_.first_rank())]) > 0;
-  changes_.add(std::move(change), is_joining);
+  const int own_id = members_[static_cast<std::size_t>(backend_.first_rank())];
+  if (std::ranges::count(change.joined, own_id) > 0) changes_.completed = 0;
+  changes_.pending.push_back(std::move(change));
   reconfigure();
   open_sinks_if_primary();
 }
@@ -90,7 +91,7 @@ void RunState::reconfigure() {
 Summary RunState::finish() {
   if (summary_.stop_reason == StopReason::left) return summary_;
   backend_.set_elastic(false);
-  summary_.wall_s = std::chrono::duration<double>(std::chrono::steady_clock::now() - start_time_).count();
+  summary_.wall_s = monotonic_seconds() - start_s_;
   if (!sinks_) return summary_;
   for (Sink* sink : *sinks_) {
     try {

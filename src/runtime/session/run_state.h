@@ -1,7 +1,6 @@
 // The state of a run on one process that outlives membership changes.
 #pragma once
 
-#include <chrono>
 #include <functional>
 #include <map>
 #include <memory>
@@ -44,7 +43,7 @@ class RunState {
   const StopFlag& stop_;
   std::optional<std::span<Sink* const>> sinks_;  // set on the primary process
   Summary summary_;
-  std::chrono::steady_clock::time_point start_time_;
+  double start_s_ = 0;
 
   std::vector<int> members_;          // member ids, by rank
   std::map<int, MemberState> saved_;  // by member id

@@ -11,12 +11,11 @@ namespace tacit {
 Trainer::Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask> task, const StopFlag& stop,
                  MemberState* saved)
     : run_(run),
-      layout_(run.model.traits.layout()),
       engine_(engine),
       task_(std::move(task)),
       stop_(stop),
       saved_(saved),
-      node_({run.method, *run.graph, layout_, run.horizon(), run.storage,
+      node_({run.method, *run.graph, run.model.traits.layout(), run.horizon(), run.storage,
              std::max(1L, run.model.batch_size) * (task_ ? task_->batches_per_step() : 1)},
             engine),
       model_buffers_(run.model.buffers.initial_values()),
@@ -40,20 +39,11 @@ void Trainer::set_outputs(std::span<Sink* const> sinks, Summary* summary) {
 bool Trainer::advance() {
   node_.begin_phase();
   has_posted_ = false;
-  while (!is_paused()) {
+  while (!needs_batch() && !needs_update() && phase_ != Phase::done) {
     if (must_wait()) return true;
     run_phase();
   }
   return false;
-}
-
-bool Trainer::is_paused() const {
-  return phase_ == Phase::script_batch || phase_ == Phase::script_update || phase_ == Phase::done;
-}
-
-Trainer::Pause Trainer::pause() const {
-  if (phase_ == Phase::script_batch) return Pause::needs_batch;
-  return phase_ == Phase::script_update ? Pause::needs_update : Pause::finished;
 }
 
 void Trainer::submit_batch(const BatchResult& result) {
@@ -62,7 +52,8 @@ void Trainer::submit_batch(const BatchResult& result) {
 }
 
 void Trainer::submit_update() {
-  end_update();
+  node_.end_update();
+  phase_ = Phase::open_round;
   record_phase_time();
   run_phase();
 }
@@ -87,7 +78,7 @@ bool Trainer::must_wait() const {
 void Trainer::run_phase() {
   phase_start_ = {phase_, step_, node_.average_count(), engine_.now(), engine_.traffic().waited_s};
   dispatch();
-  if (phase_ != Phase::script_batch && phase_ != Phase::script_update) record_phase_time();
+  if (!needs_batch() && !needs_update()) record_phase_time();
 }
 
 // A phase that does not set `phase_` runs again.
@@ -124,7 +115,7 @@ void Trainer::dispatch() {
   }
 }
 
-// Charges the time of the phase, less its waits, to the gradient or to the method.
+// Records the phase's duration, excluding waits, as compute time or mixing time, and traces it.
 void Trainer::record_phase_time() {
   constexpr double resolution_s = 1e-9;  // anything shorter is rounding error
   const PhaseStart& start = phase_start_;
@@ -178,10 +169,6 @@ void Trainer::update() {
     }
     node_.step_optimizer();
   }
-  end_update();
-}
-
-void Trainer::end_update() {
   node_.end_update();
   phase_ = Phase::open_round;
 }
@@ -190,16 +177,21 @@ void Trainer::end_step() {
   const RunOptions& options = run_.options;
   ++step_;
   measurement_.add_step_time(engine_.now() - step_start_s_);
-  report_period_change();
+  if (const PeriodStep& change = node_.period_change();
+      summary_ != nullptr && change.step != reported_period_step_) {
+    reported_period_step_ = change.step;
+    emit(&Sink::on_period_change,
+         {change.step, change.from, change.to, std::string(change.reason.label), change.reason.value});
+  }
   const Votes& votes = node_.vote_totals();
   if (step_ == options.steps && !options.endless) is_ending_ = true;
   if (votes.out_of_data == engine_.size()) {
     is_ending_ = true;
-    ending_ = options.endless ? StopReason::finished : StopReason::out_of_data;
+    stop_reason_ = options.endless ? StopReason::finished : StopReason::out_of_data;
   }
   if (must_stop(votes.stop)) {
     is_ending_ = true;
-    ending_ = StopReason::stopped;
+    stop_reason_ = StopReason::stopped;
   }
   if (!is_ending_ && try_to_leave()) return;
   const bool saves = options.save_every > 0 && step_ % options.save_every == 0 && !options.output_dir.empty();
@@ -218,7 +210,7 @@ bool Trainer::try_to_leave() {
   const bool grace_is_over = engine_.now() >= stop_voted_s_ + grace_s;  // false without a vote
   if (node_.vote_totals().stop == 0 || !grace_is_over) return false;
   run_.backend.leave();
-  summary_->stop_reason = ending_ = StopReason::left;
+  summary_->stop_reason = stop_reason_ = StopReason::left;
   summary_->last.step = step_;
   phase_ = Phase::done;
   return true;
@@ -227,7 +219,7 @@ bool Trainer::try_to_leave() {
 // Returns the first phase of the shutdown. A stopped run saves a checkpoint unless it has just done so.
 Trainer::Phase Trainer::final_phase() const {
   const bool saves =
-      ending_ == StopReason::stopped && !run_.options.output_dir.empty() && committed_step_ != step_;
+      stop_reason_ == StopReason::stopped && !run_.options.output_dir.empty() && committed_step_ != step_;
   return saves ? Phase::save : Phase::open_final_round;
 }
 

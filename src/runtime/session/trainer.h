@@ -5,8 +5,10 @@
 #include <memory>
 #include <string>
 #include <type_traits>
+#include <utility>
 #include <vector>
 
+#include "session/atomic_file.h"
 #include "session/checkpoint.h"
 #include "session/measurement.h"
 #include "session/resync.h"
@@ -25,8 +27,6 @@ std::string replica_mismatch_warning(std::span<const double> distances);
 // optimizer step from the training script.
 class Trainer final : public NodeProgram {
  public:
-  // The reason why advance() has returned false.
-  enum class Pause : unsigned char { needs_batch, needs_update, finished };
   using Tracer = std::function<void(long step, Activity, double start_s, double waited_s, double end_s)>;
 
   // `task` is null if and only if `run.storage` is set. `saved` takes the node's state across membership
@@ -38,14 +38,16 @@ class Trainer final : public NodeProgram {
   // Sets a function that is called after each phase.
   void set_tracer(Tracer tracer) { tracer_ = std::move(tracer); }
 
-  // Runs phases until it must wait for other nodes (true) or pauses (false).
+  // Runs phases until it must wait for other nodes (true), or pauses for the script or has finished (false).
   bool advance() override;
   void save_for_resync() override;
 
-  [[nodiscard]] Pause pause() const;
-  // Ends Pause::needs_batch and starts the gradient exchange, if the step has one.
+  // Return whether the trainer has paused for the script's next batch or for its optimizer step.
+  [[nodiscard]] bool needs_batch() const { return phase_ == Phase::script_batch; }
+  [[nodiscard]] bool needs_update() const { return phase_ == Phase::script_update; }
+  // Resumes after the batch and starts the gradient exchange, if the step has one.
   void submit_batch(const BatchResult& result);
-  // Ends Pause::needs_update and starts the step's round without waiting for it.
+  // Resumes after the optimizer step and starts the step's round without waiting for it.
   void submit_update();
 
   // Adds a warning to the summary and the sinks, if this trainer has them.
@@ -54,7 +56,7 @@ class Trainer final : public NodeProgram {
   void serialize(Archive& archive);
   [[nodiscard]] Node& node() { return node_; }
   // Returns whether this node has left a run that continues without it.
-  [[nodiscard]] bool has_left() const { return ending_ == StopReason::left; }
+  [[nodiscard]] bool has_left() const { return stop_reason_ == StopReason::left; }
   // Returns the number of completed steps.
   [[nodiscard]] long step() const { return step_; }
 
@@ -86,7 +88,6 @@ class Trainer final : public NodeProgram {
   };
 
   // Steps (trainer.cpp).
-  [[nodiscard]] bool is_paused() const;
   [[nodiscard]] bool must_wait() const;
   void run_phase();
   void dispatch();
@@ -94,7 +95,6 @@ class Trainer final : public NodeProgram {
   void begin_batch();
   void end_batch(const BatchResult& result);
   void update();
-  void end_update();
   void end_step();
   [[nodiscard]] bool must_stop(double stop_votes) const;
   bool try_to_leave();
@@ -108,10 +108,17 @@ class Trainer final : public NodeProgram {
   void check_replicas();
   void check_stragglers(const RankStats& stats);
   void compare_batch_times();
-  void report_period_change();
+  // Sends an event to all sinks. A full disk only causes a warning: the sink catches up once there is space.
   template <class Event>
-  void emit(void (Sink::*method)(const Event&), const std::type_identity_t<Event>& event);
-  void report_membership(const Resync& resync, long step);
+  void emit(void (Sink::*method)(const Event&), const std::type_identity_t<Event>& event) {
+    for (Sink* sink : sinks_) {
+      try {
+        (sink->*method)(event);
+      } catch (const WriteError& error) {
+        if (!std::exchange(warned_of_write_error_, true)) warn(error.what());
+      }
+    }
+  }
 
   // Initialization, checkpoints and membership changes (trainer_state.cpp).
   void initialize();
@@ -121,9 +128,10 @@ class Trainer final : public NodeProgram {
   [[nodiscard]] bool writes_host_files() const;
   void save();
   void try_write(const std::function<void()>& write);
-  void save_averaged_model();
-  void commit_checkpoint();
+  void save_host_files();
+  void finish_checkpoint();
   void write_averaged_model(const std::filesystem::path& file);
+  [[nodiscard]] ModelSchema schema() const { return {run_.model.traits.layout(), run_.model.buffers}; }
   [[nodiscard]] bool follows_membership_change() const { return saved_ != nullptr && saved_->log != nullptr; }
   void begin_resync();
   void resync();
@@ -131,7 +139,6 @@ class Trainer final : public NodeProgram {
   void serialize_common(Archive& archive);
 
   const RunConfig& run_;
-  const Layout& layout_;
   Engine& engine_;
   const std::unique_ptr<LocalTask> task_;
   const StopFlag& stop_;
@@ -145,20 +152,20 @@ class Trainer final : public NodeProgram {
 
   Phase phase_ = Phase::measure;  // the next one to run
   PhaseStart phase_start_;
-  bool has_posted_ = false;  // a measurement or resynchronization round, in this call of advance()
+  bool has_posted_ = false;  // this call of advance() has started a measurement or resync round
   long step_ = 0;
   double step_start_s_ = 0;
   double batch_start_s_ = 0, waited_before_batch_s_ = 0;
   double stop_voted_s_ = unknown;  // when this node first voted to stop
   bool is_ending_ = false;         // the next log record is the last
-  StopReason ending_ = StopReason::finished;
+  StopReason stop_reason_ = StopReason::finished;
   std::optional<Resync> resync_;
 
   long log_records_ = 0;
   long logged_step_ = -1;
   long reported_period_step_ = -1;
   RankStats pending_stats_, total_stats_;  // since the last log record, and since the start
-  std::vector<double> batch_times_s_;      // of a script, since `batch_times_start_s_`
+  std::vector<double> batch_times_s_;      // a script's batch times since `batch_times_start_s_`
   double batch_times_start_s_ = 0;
   bool warned_of_replicas_ = false, warned_of_write_error_ = false, warned_of_straggler_ = false;
 

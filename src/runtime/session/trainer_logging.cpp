@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "base/median.h"
-#include "session/atomic_file.h"
 #include "session/trainer.h"
 
 namespace tacit {
@@ -39,15 +38,14 @@ std::string straggler_warning(const RankStats& stats, const RunConfig& run) {
 
 }  // namespace
 
-// Returns a warning if the replicas differ. Identical replicas have equal distances from their rounded
-// average, and that distance is zero for two ranks.
+// Identical replicas have equal distances from their rounded average, and for two ranks that distance is
+// zero.
 std::string replica_mismatch_warning(std::span<const double> distances) {
   const auto is_finite = [](double distance) { return std::isfinite(distance); };
   if (!std::ranges::all_of(distances, is_finite)) return "";  // training has diverged
   constexpr const char* advice =
       "although this method keeps them identical. This points to a hardware fault or to processors that "
-      "round "
-      "differently. Test the machine, and resume on the other hosts from an earlier checkpoint";
+      "round differently. Test the machine, and resume on the other hosts from an earlier checkpoint";
   if (distances.size() == 2 && distances[0] + distances[1] > 0)
     return fmt::format("the models of ranks 0 and 1 differ, {}", advice);
   if (distances.size() <= 2) return "";
@@ -62,34 +60,10 @@ std::string replica_mismatch_warning(std::span<const double> distances) {
   return fmt::format("the models of ranks {} differ from the others, {}", fmt::join(outliers, ", "), advice);
 }
 
-// A full disk only causes a warning. The sink writes the missing output once there is space.
-template <class Event>
-void Trainer::emit(void (Sink::*method)(const Event&), const std::type_identity_t<Event>& event) {
-  for (Sink* sink : sinks_) {
-    try {
-      (sink->*method)(event);
-    } catch (const WriteError& error) {
-      if (!std::exchange(warned_of_write_error_, true)) warn(error.what());
-    }
-  }
-}
-
 void Trainer::warn(const std::string& text) {
   if (summary_ == nullptr) return;
   summary_->info.warnings.push_back(text);
   emit(&Sink::on_warning, {step_, text});
-}
-
-void Trainer::report_period_change() {
-  const PeriodStep& change = node_.period_change();
-  if (summary_ == nullptr || change.step == reported_period_step_) return;
-  reported_period_step_ = change.step;
-  emit(&Sink::on_period_change,
-       {change.step, change.from, change.to, std::string(change.reason.label), change.reason.value});
-}
-
-void Trainer::report_membership(const Resync& resync, long step) {
-  emit(&Sink::on_membership_change, saved_->log->make_record(resync, step));
 }
 
 bool Trainer::is_log_step() const {
@@ -99,13 +73,16 @@ bool Trainer::is_log_step() const {
 
 void Trainer::evaluate() {
   measurement_.receive();
-  save_averaged_model();
+  save_host_files();
   const bool logs = is_log_step();
   const long every = run_.options.eval_every;
   const bool evaluates = is_ending_ || (logs && every > 0 && log_records_ % every == 0);
-  const double failures = write_error_.empty() ? 0 : 1;
-  const Measurement::SaveResult saved{failures, failures * engine_.rank(), writes_host_files() ? 1.0 : 0.0};
-  measurement_.evaluate({logs, evaluates, logs && stop_.raised(), saved});
+  Measurement::Totals own{};
+  own.stop_votes = logs && stop_.raised() ? 1 : 0;
+  own.failed_saves = write_error_.empty() ? 0 : 1;
+  own.failed_ranks = own.failed_saves * engine_.rank();
+  own.hosts = writes_host_files() ? 1 : 0;
+  measurement_.evaluate(own, logs, evaluates);
   has_posted_ = true;
   phase_ = Phase::log;
 }
@@ -114,7 +91,7 @@ void Trainer::log() {
   const LogRecord record = measurement_.close();
   if (summary_ != nullptr) pending_stats_.add(measurement_.rank_stats());
   check_replicas();
-  commit_checkpoint();
+  finish_checkpoint();
   if (!is_log_step()) {
     phase_ = Phase::batch;
     return;
@@ -130,7 +107,7 @@ void Trainer::log() {
   if (stats.num_steps() > 0) emit(&Sink::on_rank_stats, stats);
   if (task_) check_stragglers(stats);
   summary_->last = record;
-  summary_->stop_reason = ending_;
+  summary_->stop_reason = stop_reason_;
   if (is_ending_ && engine_.rank() == 0 && !run_.options.output_dir.empty())
     write_averaged_model(run_.options.output_dir / "model.safetensors");
 }
@@ -140,15 +117,15 @@ void Trainer::check_stop_conditions(const LogRecord& record) {
   const auto& target = run_.options.until;
   const bool reached =
       target && (target->metric == "loss" ? record.loss <= target->value : record.accuracy >= target->value);
-  if (reached && (!is_ending_ || ending_ == StopReason::finished)) {
-    ending_ = StopReason::target_reached;
+  if (reached && (!is_ending_ || stop_reason_ == StopReason::finished)) {
+    stop_reason_ = StopReason::target_reached;
     if (summary_ != nullptr) {
       summary_->reached_step = record.step;
       summary_->reached_s = record.time_s;
     }
   }
-  const bool stopped = must_stop(measurement_.stop_votes()) && !is_ending_;
-  if (stopped) ending_ = StopReason::stopped;
+  const bool stopped = must_stop(measurement_.totals().stop_votes) && !is_ending_;
+  if (stopped) stop_reason_ = StopReason::stopped;
   if (is_ending_) {
     phase_ = Phase::done;
   } else if (reached || stopped) {  // complete any in-flight round, then measure again

@@ -3,34 +3,18 @@
 #include <utility>
 
 #include "base/error.h"
-#include "base/key.h"
 #include "base/text.h"
-#include "session/atomic_file.h"
 #include "session/trainer.h"
 
 namespace tacit {
-namespace {
-
-// `error` is empty if this node has written its part.
-std::string failed_save_warning(long step, const Measurement::SaveResult& saved, const std::string& error) {
-  const std::string ranks =
-      saved.failures > 1 ? fmt::format("{} ranks", saved.failures) : fmt::format("rank {}", saved.ranks);
-  return fmt::format(
-      "there is no checkpoint of step {}: {} could not write ({}). The previous checkpoint is kept, and the "
-      "next one will be attempted as scheduled",
-      step, ranks, error.empty() ? "is its disk full?" : error);
-}
-
-}  // namespace
 
 void Trainer::initialize() {
   if (!run_.options.resume.empty()) return resume(find_checkpoint(run_.options.resume));
   if (!is_log_step()) phase_ = Phase::batch;
   if (task_) {
-    std::vector<float> parameters(layout_.size());
+    std::vector<float> parameters(node_.parameters().size);
     task_->initialize(parameters);
-    if (!run_.options.init.empty())
-      read_model(run_.options.init, {layout_, run_.model.buffers}, parameters, model_buffers_);
+    if (!run_.options.init.empty()) read_model(run_.options.init, schema(), parameters, model_buffers_);
     engine_.ops().write(parameters, node_.parameters());
   } else {
     node_.fetch_model();  // the script's model has been broadcast already
@@ -49,8 +33,8 @@ void Trainer::resume(const Checkpoint& checkpoint) {
     if (logged_step_ == step_ || !is_log_step()) phase_ = Phase::batch;
     return;
   }
-  std::vector<float> parameters(layout_.size());
-  read_model(checkpoint.model_path(), {layout_, run_.model.buffers}, parameters, model_buffers_);
+  std::vector<float> parameters(node_.parameters().size);
+  read_model(checkpoint.model_path(), schema(), parameters, model_buffers_);
   measurement_.put_model_buffers();
   engine_.ops().write(parameters, node_.parameters());
   step_ = checkpoint.step;
@@ -126,7 +110,8 @@ bool Trainer::writes_host_files() const {
   return engine_.rank() == run_.backend.first_rank() && run_.backend.writes_host_files();
 }
 
-void Trainer::save_averaged_model() {
+// Writes the files of a checkpoint that each host needs once.
+void Trainer::save_host_files() {
   if (!checkpoint_ || !writes_host_files()) return;
   try_write([this] {
     write_averaged_model(checkpoint_->model_path());
@@ -135,17 +120,24 @@ void Trainer::save_averaged_model() {
   });
 }
 
-void Trainer::commit_checkpoint() {
+// Commits the checkpoint if all nodes have written their parts, and otherwise deletes it.
+void Trainer::finish_checkpoint() {
   if (!checkpoint_) return;
-  const Measurement::SaveResult saved = measurement_.save_result();
+  const Measurement::Totals all = measurement_.totals();
   // A crash may leave the newest checkpoint on only some hosts' disks, so all hosts keep the previous one.
-  const int keep = std::max(run_.options.keep_checkpoints, saved.hosts > 1 ? 2 : 1);
-  if (saved.failures > 0) {
+  const int keep = std::max(run_.options.keep_checkpoints, all.hosts > 1 ? 2 : 1);
+  if (all.failed_saves > 0) {
     if (writes_host_files()) abort_checkpoint(*checkpoint_);
-    warn(failed_save_warning(checkpoint_->step, saved, write_error_));
+    warn(fmt::format(
+        "there is no checkpoint of step {}: {} could not write ({}). The previous checkpoint is kept, and "
+        "the next one will be attempted as scheduled",
+        checkpoint_->step,
+        all.failed_saves > 1 ? fmt::format("{} ranks", all.failed_saves)
+                             : fmt::format("rank {}", all.failed_ranks),
+        write_error_.empty() ? "is its disk full?" : write_error_));
   } else {
     committed_step_ = step_;
-    if (writes_host_files()) try_write([&] { tacit::commit_checkpoint(*checkpoint_, keep); });
+    if (writes_host_files()) try_write([&] { commit_checkpoint(*checkpoint_, keep); });
     if (!write_error_.empty()) warn(write_error_);
   }
   checkpoint_.reset();
@@ -153,14 +145,16 @@ void Trainer::commit_checkpoint() {
 }
 
 void Trainer::write_averaged_model(const std::filesystem::path& file) {
-  write_model(file, {layout_, run_.model.buffers}, measurement_.average(), measurement_.averaged_buffers());
+  write_model(file, schema(), measurement_.average(), measurement_.averaged_buffers());
 }
 
 // An interrupted resynchronization saves nothing, so the next one starts from the same state.
 void Trainer::save_for_resync() {
   if (saved_ == nullptr) return;
-  if (phase_ != Phase::resync || resync_->have_reported())
-    saved_->last = {run_.backend.generation(), engine_.progress() + (phase_ == Phase::done ? 1 : 0)};
+  if (phase_ != Phase::resync || resync_->have_reported()) {
+    const long progress = engine_.progress() + (phase_ == Phase::done ? 1 : 0);
+    saved_->last = {static_cast<double>(run_.backend.generation()), static_cast<double>(progress)};
+  }
   if (phase_ == Phase::resync) return;
   if (node_.abort_rounds()) ++step_;
   saved_->archive = {};
@@ -179,7 +173,7 @@ void Trainer::begin_resync() {
   }
   Resync::Local local{*saved_, [this](Archive& archive) { serialize_common(archive); }, model_buffers_, {}};
   if (engine_.rank() == run_.backend.first_rank())  // one node per process reports the change
-    local.on_reported = [this](const Resync& resync, long step) { report_membership(resync, step); };
+    local.on_reported = [this](const MembershipChange& change) { emit(&Sink::on_membership_change, change); };
   resync_.emplace(run_.method, node_, engine_, std::move(local));
   phase_ = Phase::resync;
 }
@@ -188,7 +182,8 @@ void Trainer::resync() {
   has_posted_ = resync_->next(step_);
   if (has_posted_) return;
   resync_.reset();
-  if (engine_.rank() == run_.backend.first_rank()) saved_->log->complete();
+  if (engine_.rank() == run_.backend.first_rank())
+    *saved_->log = {saved_->log->pending.back().generation, {}};
   measurement_.put_model_buffers();
   if (!task_) node_.optimizers_diverged();  // a script's optimizer state is not shared
   node_.store_model();

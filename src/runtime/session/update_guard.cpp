@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "base/error.h"
+#include "base/median.h"
 
 namespace tacit {
 namespace {
@@ -20,8 +21,9 @@ constexpr int peers_per_side = 4;  // on a ring of the ranks, so that a check co
 
 }  // namespace
 
-UpdateGuard::UpdateGuard(Engine& engine, std::vector<int> members, Warn warn)
-    : engine_(engine), members_(std::move(members)), warn_(std::move(warn)) {
+UpdateGuard::UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<int> members,
+                         std::vector<std::string>& warnings)
+    : storage_(storage), engine_(engine), members_(std::move(members)), warnings_(warnings) {
   for (int rank = 0; rank < engine.size(); ++rank) {
     const int distance = std::abs(rank - engine.rank());
     if (distance > 0 && std::min(distance, engine.size() - distance) <= peers_per_side)
@@ -30,14 +32,17 @@ UpdateGuard::UpdateGuard(Engine& engine, std::vector<int> members, Warn warn)
   reports_.resize(peers_.size() + 1);
 }
 
-bool UpdateGuard::accepts(long step, Buffer model, Buffer reference,
-                          const std::function<double(double)>& sum_over_shards) {
+bool UpdateGuard::accepts(long step, Buffer model, Buffer reference) {
   finish();
   const Ops& ops = engine_.ops();
-  const double norm = std::sqrt(sum_over_shards(ops.squared_distance(model, reference)));
+  const auto norm_over_shards = [this](double squares) {
+    storage_.sum_over_shards({&squares, 1});
+    return std::sqrt(squares);
+  };
+  const double norm = norm_over_shards(ops.squared_distance(model, reference));
   double limit = outlier_ratio * recent_norm_;
   if (norm > limit) {
-    const double model_norm = std::sqrt(sum_over_shards(ops.dot(reference, reference)));
+    const double model_norm = norm_over_shards(ops.dot(reference, reference));
     limit = std::max(limit, (recent_norm_ > 0 ? harmless_fraction : first_harmless_fraction) * model_norm);
     if (limit == 0) limit = std::numeric_limits<double>::infinity();  // a model of zeros gives no scale
   }
@@ -61,7 +66,7 @@ bool UpdateGuard::accepts(long step, Buffer model, Buffer reference,
         "and hardware. If such updates are intended, set guard=False",
         members_[static_cast<std::size_t>(engine_.rank())], max_rejections_in_a_row);
   }
-  warn_(describe(own));
+  warnings_.push_back(describe(own));
   return false;
 }
 
@@ -72,7 +77,7 @@ void UpdateGuard::finish() {
   // Rank 0 reports for the whole job if it has the same norms as the rejected rank had.
   if (engine_.rank() != 0 || std::ssize(reports_) != engine_.size()) return;
   for (std::size_t peer = 0; peer < peers_.size(); ++peer) {
-    if (is_outlier(peer)) warn_(describe(peer));
+    if (is_outlier(peer)) warnings_.push_back(describe(peer));
   }
 }
 
@@ -91,8 +96,7 @@ double UpdateGuard::median_of_others(std::size_t index, double Report::*field) c
     const double value = reports_[other].*field;
     if (other != index && value > 0 && std::isfinite(value)) values.push_back(value);
   }
-  std::sort(values.begin(), values.end());
-  return values.empty() ? std::numeric_limits<double>::infinity() : values[values.size() / 2];
+  return values.empty() ? std::numeric_limits<double>::infinity() : median(std::move(values));
 }
 
 bool UpdateGuard::is_outlier(std::size_t index) const {

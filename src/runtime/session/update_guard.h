@@ -2,15 +2,12 @@
 #pragma once
 
 #include <array>
-#include <functional>
 #include <string>
 #include <vector>
 
-#include "backends/backend.h"
+#include "method/node_settings.h"
 
 namespace tacit {
-
-using Warn = std::function<void(std::string)>;
 
 // Checks a rank's update, the change of its model since the last round, before the next round sends it. An
 // update is rejected if it is not finite, or if it stands out from this rank's recent updates, from its
@@ -19,13 +16,13 @@ using Warn = std::function<void(std::string)>;
 // barrier.
 class UpdateGuard {
  public:
-  // The engine must outlive the guard. `members` are the rank numbers to use in messages.
-  UpdateGuard(Engine& engine, std::vector<int> members, Warn warn);
+  // The references must outlive the guard. `members` are the rank numbers to use in errors and `warnings`.
+  UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<int> members,
+              std::vector<std::string>& warnings);
 
   // Returns whether `model` may be sent. `reference` is the model after the previous round. All ranks must
   // call this in the same steps. Throws Error if this rank's updates keep being rejected.
-  bool accepts(long step, Buffer model, Buffer reference,
-               const std::function<double(double)>& sum_over_shards);
+  bool accepts(long step, Buffer model, Buffer reference);
   // Returns whether any accepted update has been other than zero.
   [[nodiscard]] bool has_seen_update() const { return recent_norm_ > 0; }
   // Completes the exchange of the last check. Must be called before the engine's run ends.
@@ -34,7 +31,7 @@ class UpdateGuard {
  private:
   struct Report {
     double norm = 0;    // of the update
-    double limit = 0;   // above which it is compared with the peers' updates
+    double limit = 0;   // a larger norm is compared with the peers' updates
     double growth = 0;  // `norm` over the recent norm; 0 if there is none
   };
 
@@ -43,9 +40,10 @@ class UpdateGuard {
   [[nodiscard]] bool is_outlier(std::size_t index) const;
   [[nodiscard]] std::string describe(std::size_t index) const;
 
+  ModelStorage& storage_;
   Engine& engine_;
   const std::vector<int> members_;
-  const Warn warn_;
+  std::vector<std::string>& warnings_;
   std::vector<int> peers_;
   std::vector<Report> reports_;  // of `peers_`, then this rank's
   std::array<double, 3> sent_{};

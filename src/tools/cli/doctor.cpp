@@ -179,7 +179,8 @@ void execute(bool as_json) {
   }
   fmt::print("tacit      {}, built with {}\n", text("version"), text("compiler"));
   fmt::print("system     {}\n", text("system"));
-  fmt::print("processor  {}, {} usable cores, SIMD {}\n", text("processor"), host["cores"].get<int>(), text("simd"));
+  fmt::print("processor  {}, {} usable cores, SIMD {}\n", text("processor"), host["cores"].get<int>(),
+             text("simd"));
   fmt::print("memory     {:.1f} GB, huge pages: {}{}\n", host["memory_bytes"].get<double>() / 1e9,
              text("huge_pages"),
              text("huge_pages") == "never" ? " (large models run faster with madvise or always)" : "");

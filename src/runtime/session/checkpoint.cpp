@@ -5,6 +5,7 @@
 #include <cmath>
 #include <fstream>
 #include <functional>
+#include <iterator>
 #include <span>
 #include <sstream>
 #include <vector>
@@ -43,8 +44,8 @@ std::optional<Checkpoint> read_commit_marker(const fs::path& directory) {
 // Returns the committed checkpoints in `parent`, newest first.
 std::vector<Checkpoint> list_committed(const fs::path& parent) {
   std::vector<Checkpoint> found;
-  std::error_code error;
-  for (const auto& entry : fs::directory_iterator(parent, error)) {
+  std::error_code ignored;
+  for (const auto& entry : fs::directory_iterator(parent, ignored)) {
     if (const auto candidate = read_commit_marker(entry.path())) found.push_back(*candidate);
   }
   std::sort(found.begin(), found.end(), [](const auto& a, const auto& b) { return a.step > b.step; });
@@ -85,16 +86,6 @@ void remove_checkpoints_if(const fs::path& parent, const std::function<bool(long
     remove_quietly(entry.path() / commit_marker);  // first, so that a half-deleted checkpoint is never loaded
     remove_quietly(entry.path());
   }
-}
-
-// Returns the steps of rank 0's checkpoints, which are the candidates for a common one.
-std::vector<long> broadcast_rank0_steps(Backend& backend, const std::vector<Checkpoint>& local) {
-  std::string text;
-  for (const Checkpoint& candidate : local) text += fmt::format("{} ", candidate.step);
-  std::istringstream shared(backend.broadcast(text));
-  std::vector<long> steps;
-  for (long step = 0; shared >> step;) steps.push_back(step);
-  return steps;
 }
 
 // Sums `values` over all ranks, in place.
@@ -146,9 +137,9 @@ void remove_temporary_files(const fs::path& path) {
 
 }  // namespace
 
-bool Checkpoint::belongs_to(const fs::path& other) const {
+bool Checkpoint::belongs_to(const fs::path& run) const {
   std::error_code ignored;
-  return fs::equivalent(run_directory(), other, ignored);
+  return fs::equivalent(directory.parent_path().parent_path(), run, ignored);
 }
 
 fs::path Checkpoint::state_path(int rank) const {
@@ -262,7 +253,12 @@ std::optional<Checkpoint> common_checkpoint(Backend& backend, const fs::path& pa
     return candidate.matches_job(backend.nodes()) && !fs::exists(candidate.state_path(backend.first_rank()));
   });
   if (!local.empty()) local_newest = 1 + static_cast<double>(local.front().step);
-  const std::vector<long> steps = broadcast_rank0_steps(backend, local);
+
+  // The candidates are the steps of rank 0's checkpoints.
+  std::string text;
+  for (const Checkpoint& candidate : local) text += fmt::format("{} ", candidate.step);
+  std::istringstream shared(backend.broadcast(text));
+  const std::vector<long> steps(std::istream_iterator<long>(shared), {});
   const auto with_step = [&](long step) { return std::ranges::find(local, step, &Checkpoint::step); };
 
   // Sum over all ranks: one availability flag per candidate step, then each rank's newest checkpoint.

@@ -24,9 +24,8 @@ struct Checkpoint {
 
   // Returns whether each of `num_nodes` restarted nodes can load its own state.
   [[nodiscard]] bool matches_job(int num_nodes) const { return nodes == num_nodes && !ranks_renumbered; }
-  // Returns the output directory of the run.
-  [[nodiscard]] std::filesystem::path run_directory() const { return directory.parent_path().parent_path(); }
-  [[nodiscard]] bool belongs_to(const std::filesystem::path& other) const;
+  // Returns whether `run` is the output directory that holds this checkpoint.
+  [[nodiscard]] bool belongs_to(const std::filesystem::path& run) const;
   [[nodiscard]] std::filesystem::path state_path(int rank) const;
   // Returns the rank whose state `rank` loads if the checkpoint does not match the job. Considers only the
   // state files on this disk.

@@ -96,7 +96,16 @@ bool ExternalLoop::request_leave() {
 // Runs `action` and returns true. On a membership change, drops the engine and the trainer and returns false.
 // Any other exception ends the run on all ranks and is rethrown.
 bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
-  const BlockingScope scope(*this);
+  // The interrupt callback and the collective monitor are active only while the script is blocked here.
+  backend_.set_poll_callback([this] { poll_interrupt(); });
+  collectives_.set_blocked(true);
+  const struct Unblock {
+    ExternalLoop& loop;
+    ~Unblock() {
+      loop.collectives_.set_blocked(false);
+      loop.backend_.set_poll_callback({});
+    }
+  } unblock{*this};
   try {
     try {
       action();

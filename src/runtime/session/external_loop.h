@@ -120,7 +120,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
 
  private:
   enum class Stage : unsigned char { between_steps, updating, round_started, ended };
-  class BlockingScope;
   class ScriptOptimizer;
 
   // Steps (external_loop.cpp).
@@ -221,24 +220,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool step_counted_ = false;       // `average_gradients` has counted it in `collectives_`
   bool has_fetched_gradient_ = false, has_new_gradients_ = false, all_finite_ = true;
   bool was_restored_ = false, state_was_reset_ = false;
-};
-
-// Enables the interrupt callback and the collective monitor while the script is blocked in the library.
-class ExternalLoop::BlockingScope {
- public:
-  explicit BlockingScope(ExternalLoop& loop) : loop_(loop) {
-    loop.backend_.set_poll_callback([&loop] { loop.poll_interrupt(); });
-    loop.collectives_.set_blocked(true);
-  }
-  ~BlockingScope() {
-    loop_.collectives_.set_blocked(false);
-    loop_.backend_.set_poll_callback({});
-  }
-  BlockingScope(const BlockingScope&) = delete;
-  BlockingScope& operator=(const BlockingScope&) = delete;
-
- private:
-  ExternalLoop& loop_;
 };
 
 }  // namespace tacit

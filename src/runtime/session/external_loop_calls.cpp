@@ -120,7 +120,7 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
   const std::optional<DType> format = method_.gradients->element_type();
   if (settings_.average_in_backward && shares_gradients_only_ && format != DType::fp16)
     gradient_format_ = format;
-  start_run();
+  try_on_engine([this] { start_run(); });
   run_until_script();
 }
 
@@ -133,7 +133,6 @@ ExternalLoop::~ExternalLoop() {
 }
 
 void ExternalLoop::start_run() {
-  const BlockingScope scope(*this);
   if (!backend_.is_joining()) {
     collectives_.rendezvous(config_entries(settings_));
     with_replica([this] { replica_->broadcast(0); });

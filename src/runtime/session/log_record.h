@@ -63,6 +63,7 @@ inline constexpr std::array<double, 14> step_time_bounds = {1e-5, 3e-5, 1e-4, 3e
 
 // Per-node time and traffic between two log records.
 struct RankStats {
+  // Sent between ranks as an array of doubles.
   struct Node {
     double compute_s = 0, mixing_s = 0, wait_s = 0;
     std::array<double, traffic_kinds> bytes = {};

@@ -10,7 +10,7 @@ namespace tacit {
 namespace {
 
 constexpr std::size_t fixed_scalars = sizeof(Measurement::Totals) / sizeof(double);
-constexpr std::size_t times = 3, scalars_per_node = times + traffic_kinds;
+constexpr std::size_t scalars_per_node = sizeof(RankStats::Node) / sizeof(double);
 constexpr std::size_t step_scalars = step_time_bounds.size() + 2;
 
 }  // namespace
@@ -41,17 +41,16 @@ std::size_t StatsCollector::scalars() const {
 
 void StatsCollector::write(const Traffic& total, std::span<double> scalars) {
   const RankStats steps = std::exchange(steps_, {});
-  const RankStats::Node times_spent = std::exchange(own_, {});
+  RankStats::Node own = std::exchange(own_, {});
   const Traffic before = std::exchange(previous_, total);
   std::copy(steps.step_histogram.begin(), steps.step_histogram.end(), scalars.begin());
   scalars[step_scalars - 1] = steps.total_step_s;
   if (nodes_ > max_listed_nodes) return;
-  const auto own = scalars.subspan(step_scalars + static_cast<std::size_t>(rank_) * scalars_per_node);
-  own[0] = times_spent.compute_s;
-  own[1] = times_spent.mixing_s;
-  own[2] = total.waited_s - before.waited_s;
-  for (std::size_t p = 0; p < traffic_kinds; ++p)
-    own[times + p] = total.bytes_by_kind[p] - before.bytes_by_kind[p];
+  own.wait_s = total.waited_s - before.waited_s;
+  for (std::size_t k = 0; k < traffic_kinds; ++k)
+    own.bytes[k] = total.bytes_by_kind[k] - before.bytes_by_kind[k];
+  store_value(own, std::as_writable_bytes(scalars.subspan(step_scalars)),
+              static_cast<std::size_t>(rank_) * sizeof own);
 }
 
 RankStats StatsCollector::read(long step, std::span<const double> scalars) const {
@@ -59,11 +58,8 @@ RankStats StatsCollector::read(long step, std::span<const double> scalars) const
   stats.step = step;
   std::copy_n(scalars.begin(), stats.step_histogram.size(), stats.step_histogram.begin());
   stats.total_step_s = scalars[step_scalars - 1];
-  for (auto rest = scalars.subspan(step_scalars); !rest.empty(); rest = rest.subspan(scalars_per_node)) {
-    RankStats::Node node{rest[0], rest[1], rest[2], {}};
-    for (std::size_t p = 0; p < traffic_kinds; ++p) node.bytes[p] = rest[times + p];
-    stats.nodes.push_back(node);
-  }
+  for (auto rest = scalars.subspan(step_scalars); !rest.empty(); rest = rest.subspan(scalars_per_node))
+    stats.nodes.push_back(load_value<RankStats::Node>(std::as_bytes(rest), 0));
   return stats;
 }
 
@@ -228,11 +224,14 @@ LogRecord Measurement::close() {
   record.period = node_.period();
   record.averages = node_.average_count();
   read_errors(record);
-  const double examples = all.examples_per_step * static_cast<double>(step_ - previous_.step);
-  if (examples > 0 && record.compute_s > 0 && record.time_s > previous_.time_s)
-    record.samples_per_s = examples / (record.time_s - previous_.time_s);
-  if (step_ != previous_.step) previous_ = record;
-  record.samples_per_s = previous_.samples_per_s;  // unchanged if a step is measured again
+  if (step_ != timed_step_) {  // the last step may be measured twice
+    const double examples = all.examples_per_step * static_cast<double>(step_ - timed_step_);
+    const bool is_timed = examples > 0 && record.compute_s > 0 && record.time_s > timed_s_;
+    samples_per_s_ = is_timed ? examples / (record.time_s - timed_s_) : unknown;
+    timed_step_ = step_;
+    timed_s_ = record.time_s;
+  }
+  record.samples_per_s = samples_per_s_;
   return record;
 }
 
@@ -272,8 +271,8 @@ void Measurement::serialize(Archive& archive) {
   serialize_time(archive);
   archive.scalar("computed_s", computed_s_);
   archive.scalar("mixed_s", mixed_s_);
-  archive.scalar("timed_step", previous_.step);
-  archive.scalar("timed_s", previous_.time_s);
+  archive.scalar("timed_step", timed_step_);
+  archive.scalar("timed_s", timed_s_);
   const Traffic& current = engine_.traffic();
   earlier_ = {total.bytes - current.bytes, total.messages - current.messages,
               total.waited_s - current.waited_s};

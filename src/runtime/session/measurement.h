@@ -32,7 +32,7 @@ class StatsCollector {
 
  private:
   int rank_, nodes_;
-  RankStats::Node own_;  // only the times are used
+  RankStats::Node own_;  // the wait and the bytes are set by `write`
   RankStats steps_;
   Traffic previous_;
 };
@@ -100,14 +100,14 @@ class Measurement {
   const Ops& ops_;
   const LocalTask* const task_;
   const Vec model_buffers_;
-  const std::size_t num_means_;          // number of running means
-  const std::size_t num_equal_models_;   // nodes that must hold the same model, or 0
-  std::size_t copies_ = 0;               // task copies with a known optimum
-  Buffer average_;                       // of the parameters
-  Buffer moments_;                       // running means and mean squares
-  std::vector<float> averaged_buffers_;  // of the averaged model
-  Buffer optimum_;                       // the optimum, if known
-  std::vector<float> staged_;            // host copy of a device buffer
+  const std::size_t num_means_;         // number of running means
+  const std::size_t num_equal_models_;  // nodes that must hold the same model, or 0
+  std::size_t copies_ = 0;              // task copies with a known optimum
+  Buffer average_;                      // the averaged parameters
+  Buffer moments_;                      // running means and mean squares
+  std::vector<float> averaged_buffers_;
+  Buffer optimum_;             // empty if unknown
+  std::vector<float> staged_;  // host copy of a device buffer
   // The Totals, each node's squared distance from the average (if the models must be equal), each copy's
   // squared distance from the optimum, and the rank stats.
   std::vector<double> scalars_;
@@ -119,9 +119,10 @@ class Measurement {
   double time_s_ = 0;
   double loss_sum_ = 0, loss_count_ = 0;
   double computed_s_ = 0, mixed_s_ = 0;
-  LogRecord previous_;  // for the throughput
-  double train_loss_ = unknown;
-  Traffic earlier_;  // of earlier generations and resumed runs
+  long timed_step_ = 0;  // the throughput is measured from this step and time
+  double timed_s_ = 0;
+  double train_loss_ = unknown, samples_per_s_ = unknown;  // of the last record
+  Traffic earlier_;                                        // of earlier generations and resumed runs
   double earlier_s_ = 0;
 };
 

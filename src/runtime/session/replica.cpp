@@ -66,13 +66,13 @@ void Replica::serialize(Archive& archive) {
 Buffer Replica::fetch_all() {
   const Buffer all = allocate(work_, total_);
   storage_.fetch(Role::parameters, 0, all.slice(0, parameters_));
-  if (total_ > parameters_) storage_.fetch(Role::statistics, 0, all.slice(parameters_, total_ - parameters_));
+  if (total_ > parameters_) storage_.fetch(Role::statistics, 0, statistics_of(all));
   return all;
 }
 
 void Replica::put_all(Buffer from) {
   storage_.put(Role::parameters, 0, from.slice(0, parameters_));
-  if (total_ > parameters_) storage_.put(Role::statistics, 0, from.slice(parameters_, total_ - parameters_));
+  if (total_ > parameters_) storage_.put(Role::statistics, 0, statistics_of(from));
 }
 
 void Replica::snapshot() {
@@ -100,7 +100,7 @@ void Replica::average() {
   const Buffer all = fetch_all(), parameters = all.slice(0, parameters_);
   add_rounding_residual(parameters);
   all_reduce(parameters, {});
-  average_statistics(all.slice(parameters_, total_ - parameters_));
+  average_statistics(statistics_of(all));
   put_all(all);
 }
 
@@ -122,8 +122,7 @@ double Replica::checksum(Buffer buffer) const {
 
 void Replica::reconcile(double weight) {
   const Buffer all = fetch_all();
-  const Buffer parameters = all.slice(0, parameters_),
-               statistics = all.slice(parameters_, total_ - parameters_);
+  const Buffer parameters = all.slice(0, parameters_), statistics = statistics_of(all);
   const bool finite = ops_.all_finite(parameters);
   const auto ranks = all_gather(std::array{finite ? weight : 0, checksum(parameters), checksum(statistics)});
   const auto differ_in = [&](std::size_t field) {

@@ -62,6 +62,9 @@ class Replica {
   // Returns scratch memory that holds the parameters, then the statistics.
   Buffer fetch_all();
   void put_all(Buffer from);
+  [[nodiscard]] Buffer statistics_of(Buffer all) const {
+    return all.slice(parameters_, total_ - parameters_);
+  }
   void average_statistics(Buffer statistics);
   [[nodiscard]] double checksum(Buffer buffer) const;
 

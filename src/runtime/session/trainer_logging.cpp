@@ -12,8 +12,7 @@
 namespace tacit {
 namespace {
 
-// Returns a warning if the other ranks spend much of their time waiting for one rank, or else an empty
-// string.
+// Returns a warning if the other ranks spend much of their time waiting for one rank, or an empty string.
 std::string straggler_warning(const RankStats& stats, const RunConfig& run) {
   constexpr double min_observed_s = 10, min_lost_fraction = 0.2;
   const auto nodes = static_cast<double>(stats.nodes.size());

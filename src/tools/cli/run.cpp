@@ -8,6 +8,7 @@
 #include <nlohmann/json.hpp>
 #include <optional>
 
+#include "backends/identity.h"
 #include "backends/tcp/membership.h"
 #include "base/error.h"
 #include "base/system.h"

@@ -6,7 +6,6 @@
 #include <filesystem>
 #include <optional>
 #include <string>
-#include <vector>
 
 #include "backends/backend.h"
 #include "kernels/buffer.h"
@@ -25,9 +24,8 @@ struct Checkpoint {
 
   // Returns whether each of `num_nodes` restarted nodes can load its own state.
   [[nodiscard]] bool matches_job(int num_nodes) const { return nodes == num_nodes && !ranks_renumbered; }
-  // Returns the output directory of the run.
-  [[nodiscard]] std::filesystem::path run_directory() const { return directory.parent_path().parent_path(); }
-  [[nodiscard]] bool belongs_to(const std::filesystem::path& other) const;
+  // Returns whether `run` is the output directory that holds this checkpoint.
+  [[nodiscard]] bool belongs_to(const std::filesystem::path& run) const;
   [[nodiscard]] std::filesystem::path state_path(int rank) const;
   // Returns the rank whose state `rank` loads if the checkpoint does not match the job. Considers only the
   // state files on this disk.
@@ -54,10 +52,8 @@ void abort_checkpoint(const Checkpoint& checkpoint);
 // Deletes all later checkpoints. Used when a run resumes from this one in the same directory.
 void remove_later_checkpoints(const Checkpoint& checkpoint);
 
-// Returns the committed checkpoints of the run at `path`, newest first, or `path` itself if it is a
-// checkpoint. Throws Error if there are only checkpoints in an older format.
-std::vector<Checkpoint> committed_checkpoints(const std::filesystem::path& path);
-// Returns the first of committed_checkpoints(path), if any.
+// Returns the newest committed checkpoint of the run at `path`, or `path` itself if it is a checkpoint.
+// Throws Error if there are only checkpoints in an older format.
 std::optional<Checkpoint> newest_checkpoint(const std::filesystem::path& path);
 // Like newest_checkpoint, but throws Error if there is none.
 Checkpoint find_checkpoint(const std::filesystem::path& path);

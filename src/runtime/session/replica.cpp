@@ -14,24 +14,20 @@ constexpr std::size_t chunk_size = std::size_t{1} << 20;  // elements
 
 }  // namespace
 
-Replica::Replica(ModelStorage& storage, Engine& engine, const Shape& shape)
+Replica::Replica(ModelStorage& storage, Engine& engine, const Layout& layout, std::size_t num_means)
     : storage_(storage),
       engine_(engine),
       ops_(engine.ops()),
-      layout_(shape.parameters),
+      layout_(layout),
       parameters_(layout_.size()),
-      total_(parameters_ + 2 * shape.statistics) {}
+      total_(parameters_ + 2 * num_means) {}
 
 Buffer Replica::allocate(Buffer& buffer, std::size_t size) {
   if (buffer.size == 0) buffer = buffer_over(engine_.memory(size * sizeof(float)), size);
   return buffer;
 }
 
-void Replica::keep_reference() {
-  allocate(reference_, parameters_);
-}
-
-void Replica::remember(Buffer model) {
+void Replica::set_reference(Buffer model) {
   has_reference_ = reference_.size > 0;
   if (has_reference_) ops_.copy(model, reference_);
 }
@@ -70,21 +66,17 @@ void Replica::serialize(Archive& archive) {
 Buffer Replica::fetch_all() {
   const Buffer all = allocate(work_, total_);
   storage_.fetch(Role::parameters, 0, all.slice(0, parameters_));
-  if (total_ > parameters_) storage_.fetch(Role::statistics, 0, all.slice(parameters_, total_ - parameters_));
+  if (total_ > parameters_) storage_.fetch(Role::statistics, 0, statistics_of(all));
   return all;
 }
 
 void Replica::put_all(Buffer from) {
   storage_.put(Role::parameters, 0, from.slice(0, parameters_));
-  if (total_ > parameters_) storage_.put(Role::statistics, 0, from.slice(parameters_, total_ - parameters_));
+  if (total_ > parameters_) storage_.put(Role::statistics, 0, statistics_of(from));
 }
 
 void Replica::snapshot() {
   ops_.copy(fetch_all(), allocate(snapshot_, total_));
-}
-
-void Replica::restore() {
-  put_all(snapshot_);
 }
 
 void Replica::all_reduce(Buffer buffer, std::span<double> scalars, double weight) {
@@ -108,7 +100,7 @@ void Replica::average() {
   const Buffer all = fetch_all(), parameters = all.slice(0, parameters_);
   add_rounding_residual(parameters);
   all_reduce(parameters, {});
-  average_statistics(all.slice(parameters_, total_ - parameters_));
+  average_statistics(statistics_of(all));
   put_all(all);
 }
 
@@ -130,8 +122,7 @@ double Replica::checksum(Buffer buffer) const {
 
 void Replica::reconcile(double weight) {
   const Buffer all = fetch_all();
-  const Buffer parameters = all.slice(0, parameters_),
-               statistics = all.slice(parameters_, total_ - parameters_);
+  const Buffer parameters = all.slice(0, parameters_), statistics = statistics_of(all);
   const bool finite = ops_.all_finite(parameters);
   const auto ranks = all_gather(std::array{finite ? weight : 0, checksum(parameters), checksum(statistics)});
   const auto differ_in = [&](std::size_t field) {

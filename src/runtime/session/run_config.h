@@ -4,7 +4,6 @@
 #include <algorithm>
 #include <atomic>
 #include <filesystem>
-#include <functional>
 #include <limits>
 #include <memory>
 #include <optional>
@@ -39,14 +38,13 @@ struct RunOptions {
   long log_every = 0;    // steps between log records; 0: about 100 records; never: only the final one
   long eval_every = 1;   // log records between evaluations of the averaged model; 0: only the final one
   std::optional<StopTarget> until = {};
-  std::filesystem::path output_dir =
-      {};                             // for checkpoints and the final averaged model; empty: write neither
-  long save_every = 0;                // steps between checkpoints; 0: only when the run is stopped
-  int keep_checkpoints = 2;           // number of checkpoints to keep
-  std::filesystem::path resume = {};  // a checkpoint or run directory; empty: start from scratch
-  std::filesystem::path init = {};    // initial model as safetensors; empty: random initialization
-  double epochs = 0;                  // overrides `steps` if positive
-  StepRange trace = {};               // steps to record in a trace file
+  std::filesystem::path output_dir = {};  // for checkpoints and the final model; empty: write neither
+  long save_every = 0;                    // steps between checkpoints; 0: only when the run is stopped
+  int keep_checkpoints = 2;               // number of checkpoints to keep
+  std::filesystem::path resume = {};      // a checkpoint or run directory; empty: start from scratch
+  std::filesystem::path init = {};        // initial model as safetensors; empty: random initialization
+  double epochs = 0;                      // overrides `steps` if positive
+  StepRange trace = {};                   // steps to record in a trace file
 
   // Returns the effective number of steps between log records.
   [[nodiscard]] long effective_log_every() const {
@@ -94,9 +92,5 @@ struct RunConfig {
 
 // Returns the simulated time of a local step, or `unknown` if time is real or is measured in every step.
 double step_ms_of(const RunInfo& info);
-
-// Collective: returns the elementwise sum of `values_of(rank)` over all ranks.
-std::vector<double> sum_over_ranks(Backend& backend,
-                                   const std::function<std::vector<double>(std::size_t rank)>& values_of);
 
 }  // namespace tacit

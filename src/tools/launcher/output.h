@@ -33,14 +33,14 @@ class LinePrefixer {
     if (prefix_.empty()) return std::string(bytes);
     std::string lines;
     for (const char byte : bytes) {
-      const bool after_end = std::exchange(after_cr_, false);
+      const bool follows_cr = std::exchange(after_cr_, false);
       if (byte == '\r') {
         after_cr_ = !line_.empty();
         lines += end();  // empty if a progress bar starts with a carriage return
       } else if (byte != '\n') {
         if (line_.size() == max_length) lines += end();
         line_ += byte;
-      } else if (!after_end) {
+      } else if (!follows_cr) {
         lines += take_line();
       }
     }

@@ -48,7 +48,8 @@ class Stream {
   std::string unsent_;
 };
 
-// Blocks until a stream in `from` is readable, a stream in `to` has been flushed, or `seconds` have passed.
+// Blocks until a stream in `from` is readable, a stream in `to` can accept its queued bytes, or `seconds`
+// have passed. Then calls flush() on the writable streams in `to`.
 void wait_for(const std::vector<const Stream*>& from, const std::vector<Stream*>& to, double seconds);
 
 // Blocks the given signals and SIGCHLD, and returns a stream that delivers them. Ignored signals stay

@@ -9,6 +9,7 @@
 #include <cstdlib>
 #include <string_view>
 
+#include "base/system.h"
 #include "runner/table.h"
 
 namespace tacit {
@@ -53,8 +54,8 @@ std::string duration(double seconds) {
   return fmt::format("{}h{:02}m", rounded / 3600, rounded / 60 % 60);
 }
 
-double seconds_since(std::chrono::steady_clock::time_point then) {
-  return std::chrono::duration<double>(std::chrono::steady_clock::now() - then).count();
+double seconds_since(double time_s) {
+  return monotonic_seconds() - time_s;
 }
 
 }  // namespace
@@ -77,13 +78,13 @@ void ProgressPrinter::on_start(const RunInfo& info) {
   first_step_ = -1;
   losses_.clear();
   num_pending_changes_ = 0;
-  start_time_ = last_status_time_ = last_change_time_ = Clock::now();
+  start_s_ = last_status_s_ = last_change_s_ = monotonic_seconds();
 }
 
 // Orders the parts by importance. On a terminal, drops those that do not fit: a wrapped line cannot be
 // redrawn.
 std::string ProgressPrinter::format_line(const LogRecord& record) const {
-  const double elapsed_s = seconds_since(start_time_),
+  const double elapsed_s = seconds_since(start_s_),
                total_s = record.wait_s + record.compute_s + record.mixing_s;
   std::vector<std::string> parts = {fmt::format("{}/{}", record.step, steps_)};
   if (!losses_.empty()) parts.push_back(fmt::format("loss {:.4g}", losses_.back()));
@@ -111,28 +112,16 @@ std::string ProgressPrinter::format_line(const LogRecord& record) const {
   return result;
 }
 
-bool ProgressPrinter::should_print(long step) {
-  const double idle_s = seconds_since(last_status_time_);
-  if (idle_s < min_interval_s_ || (step < next_step_ && idle_s < max_interval_s)) return false;
-  next_step_ = step + std::max(1L, steps_ / 10);
-  return true;
-}
-
 void ProgressPrinter::write(const std::string& text) {
   fmt::print(out_, "{}{}", terminal_ ? "\r\033[K" : "", text);
   std::fflush(out_);
-}
-
-void ProgressPrinter::print_status(const std::string& text) {
-  write(text);
-  last_status_time_ = Clock::now();
 }
 
 void ProgressPrinter::flush_period_changes() {
   if (num_pending_changes_ == 0) return;
   write(describe(pending_change_, num_pending_changes_) + "\n");
   num_pending_changes_ = 0;
-  last_change_time_ = Clock::now();
+  last_change_s_ = monotonic_seconds();
 }
 
 void ProgressPrinter::on_period_change(const PeriodChange& change) {
@@ -141,7 +130,7 @@ void ProgressPrinter::on_period_change(const PeriodChange& change) {
   pending_change_ = change;
   pending_change_.from = from;
   ++num_pending_changes_;
-  if (seconds_since(last_change_time_) >= min_interval_s_) flush_period_changes();
+  if (seconds_since(last_change_s_) >= min_interval_s_) flush_period_changes();
 }
 
 void ProgressPrinter::on_membership_change(const MembershipChange& change) {
@@ -155,22 +144,24 @@ void ProgressPrinter::on_warning(const Warning& warning) {
 void ProgressPrinter::on_metrics(const LogRecord& record) {
   if (first_step_ < 0) {
     first_step_ = record.step;
-    start_time_ = Clock::now();
+    start_s_ = monotonic_seconds();
   }
   const double loss = std::isnan(record.loss) ? record.train_loss : record.loss;
   if (!std::isnan(loss)) losses_.push_back(loss);
-  if (seconds_since(last_change_time_) >= min_interval_s_) flush_period_changes();
-  if (terminal_) {
-    print_status(format_line(record));
-  } else if (record.step < steps_ && record.step > 0 && should_print(record.step)) {
-    print_status(format_line(record) + "\n");
-  }
+  if (seconds_since(last_change_s_) >= min_interval_s_) flush_period_changes();
+  if (terminal_) return write(format_line(record));
+  const double idle_s = seconds_since(last_status_s_);
+  const bool due = idle_s >= min_interval_s_ && (record.step >= next_step_ || idle_s >= max_interval_s);
+  if (!due || record.step <= 0 || record.step >= steps_) return;
+  write(format_line(record) + "\n");
+  next_step_ = record.step + std::max(1L, steps_ / 10);
+  last_status_s_ = monotonic_seconds();
 }
 
 void ProgressPrinter::on_finish(const Summary& summary) {
   if (multi_run_) return terminal_ ? write("") : void();
   flush_period_changes();
-  print_status(format_line(summary.last) + "\n");
+  write(format_line(summary.last) + "\n");
 }
 
 }  // namespace tacit

@@ -2,7 +2,6 @@
 // lines otherwise. Period changes get separate lines, except in multi-run mode.
 #pragma once
 
-#include <chrono>
 #include <cstdio>
 #include <string>
 #include <vector>
@@ -29,12 +28,8 @@ class ProgressPrinter : public Sink {
   void on_finish(const Summary& summary) override;
 
  private:
-  using Clock = std::chrono::steady_clock;
-
   [[nodiscard]] std::string format_line(const LogRecord& record) const;
-  [[nodiscard]] bool should_print(long step);
   void write(const std::string& text);
-  void print_status(const std::string& text);
   void flush_period_changes();
 
   std::FILE* out_;
@@ -48,7 +43,7 @@ class ProgressPrinter : public Sink {
   std::vector<double> losses_;
   PeriodChange pending_change_;  // the period changes not yet printed, merged
   long num_pending_changes_ = 0;
-  Clock::time_point start_time_, last_status_time_, last_change_time_;
+  double start_s_ = 0, last_status_s_ = 0, last_change_s_ = 0;  // monotonic times
 };
 
 }  // namespace tacit

@@ -114,12 +114,12 @@ void reseed(Workload& workload, long seed) {
   workload.shards = workload.task->shard(workload.nodes, Key(static_cast<std::uint64_t>(seed)));
 }
 
-Run::Run(const Method& run_method, const Task& run_task, const ShardedTask& shards, Backend& backend)
+Run::Run(const Method& run_method, const Task& run_task, const ShardedTask& run_shards, Backend& backend)
     : RunConfig(run_method, backend,
-                {run_task.traits(), run_task.buffers(), shards.batch_size(), shards.steps_per_epoch(),
+                {run_task.traits(), run_task.buffers(), run_shards.batch_size(), run_shards.steps_per_epoch(),
                  run_task.has_accuracy()}),
       task(run_task),
-      work(shards) {
+      shards(run_shards) {
   info.has_perplexity = task.has_perplexity();
   if (const std::string warning = task.warning(); !warning.empty()) info.warnings.push_back(warning);
 }
@@ -141,8 +141,8 @@ Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop
   RunState state(*this, make_sinks, stop);
   std::unique_ptr<const ShardedTask> resharded;  // after a membership change
   const auto make_node = [&](Engine& engine) -> std::unique_ptr<NodeProgram> {
-    auto trainer =
-        state.make_trainer(engine, std::make_unique<TaskShard>(*this, resharded ? *resharded : work, engine));
+    auto trainer = state.make_trainer(
+        engine, std::make_unique<TaskShard>(*this, resharded ? *resharded : shards, engine));
     if (options.trace.empty()) return trainer;
     return with_tracing(std::move(trainer), *this, engine);
   };
@@ -160,7 +160,7 @@ Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop
 }
 
 std::unique_ptr<Trainer> make_trainer(const Run& run, Engine& engine, const StopFlag& stop) {
-  return std::make_unique<Trainer>(run, engine, std::make_unique<TaskShard>(run, run.work, engine), stop);
+  return std::make_unique<Trainer>(run, engine, std::make_unique<TaskShard>(run, run.shards, engine), stop);
 }
 
 std::string divergence_warning(const Summary& summary) {
@@ -177,7 +177,7 @@ double measure_step_time(const Task& task, const ShardedTask& shards, int nodes)
   constexpr std::size_t max_samples = 9;
   constexpr double time_limit_s = 1;
   const Key key(0);
-  std::vector<float> x(task.layout().size()), gradient(x.size()), carried = task.buffers().initial_values();
+  std::vector<float> x(task.layout().size()), gradient(x.size()), buffers = task.buffers().initial_values();
   std::vector<std::byte> scratch(task.scratch_bytes());
   task.initialize(key, x);
   std::vector<double> times_s;
@@ -185,7 +185,7 @@ double measure_step_time(const Task& task, const ShardedTask& shards, int nodes)
   for (long step = 0; times_s.size() < max_samples; ++step) {
     const double before_s = thread_cpu_seconds();
     shards.gradient({0, nodes, step, key.at(static_cast<std::uint64_t>(step))}, x, gradient,
-                    {scratch, carried});
+                    {scratch, buffers});
     const double now_s = thread_cpu_seconds();
     if (step == 0) continue;  // warm-up
     times_s.push_back(now_s - before_s);

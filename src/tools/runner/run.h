@@ -38,7 +38,7 @@ struct Run : RunConfig {
   // Builds and owns the method. Throws Error for an invalid configuration.
   Run(const Workload& workload, const std::string& name, const Recipe& recipe, const RunOptions& requested);
   // The arguments must outlive the run. The caller sets the options and the names in `info`.
-  Run(const Method& run_method, const Task& run_task, const ShardedTask& shards, Backend& backend);
+  Run(const Method& run_method, const Task& run_task, const ShardedTask& run_shards, Backend& backend);
 
   // Trains the nodes of this process. Every process gets the summary; only the primary one writes to sinks.
   Summary train(const RunState::SinkFactory& make_sinks, const StopFlag& stop) const;
@@ -47,7 +47,7 @@ struct Run : RunConfig {
   }
 
   const Task& task;
-  const ShardedTask& work;
+  const ShardedTask& shards;
 
  private:
   Run(const std::shared_ptr<const Method>& owned_method, const Workload& workload);

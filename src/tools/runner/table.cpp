@@ -76,7 +76,7 @@ std::string sparkline(std::span<const double> values, std::size_t num_chars) {
   constexpr std::array<std::string_view, 8> blocks = {"▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"};
   std::vector<double> finite;
   std::copy_if(values.begin(), values.end(), std::back_inserter(finite),
-               [](double one) { return std::isfinite(one); });
+               [](double value) { return std::isfinite(value); });
   if (finite.empty()) return std::string(num_chars, ' ');
   if (*std::min_element(finite.begin(), finite.end()) > 0) {
     for (double& value : finite) value = std::log(value);

@@ -5,12 +5,12 @@
 
 #include <algorithm>
 #include <array>
-#include <chrono>
 #include <cstring>
 #include <fstream>
 #include <limits>
 #include <nlohmann/json.hpp>
 
+#include "base/system.h"
 #include "session/atomic_file.h"
 #include "session/json.h"
 
@@ -37,15 +37,44 @@ constexpr int clock_probes = 8;  // timestamp exchanges between rank 0 and each 
 std::string clock_name() {
   std::string name;
   std::ifstream("/proc/sys/kernel/random/boot_id") >> name;
-  std::error_code none;
-  return name + std::filesystem::read_symlink("/proc/self/ns/time", none).string();
+  std::error_code ignored;
+  return name + std::filesystem::read_symlink("/proc/self/ns/time", ignored).string();
 }
 
 class TracedTrainer final : public NodeProgram {
  public:
-  TracedTrainer(std::unique_ptr<Trainer> trainer, const RunConfig& run, Engine& engine);
+  TracedTrainer(std::unique_ptr<Trainer> trainer, const RunConfig& run, Engine& engine)
+      : run_(run),
+        engine_(engine),
+        trainer_(std::move(trainer)),
+        timeline_(run.options.trace, engine.size()) {
+    trainer_->set_tracer([this](long step, Activity activity, double start_s, double wait_s, double end_s) {
+      timeline_.add(step, activity, {start_s, wait_s, end_s});
+    });
+  }
 
-  bool advance() override;
+  bool advance() override {
+    if (training_) {
+      if (trainer_->advance()) return true;
+      training_ = false;
+      if (run_.options.output_dir.empty() || trainer_->has_left()) return false;
+      min_latency_s_.assign(static_cast<std::size_t>(engine_.size()),
+                            std::numeric_limits<double>::infinity());
+    }
+    const long phase = phase_++;
+    if (phase < 2L * clock_rounds()) {
+      compare_clocks(phase);
+      return true;
+    }
+    switch (phase - 2L * clock_rounds()) {
+      case 0: send_timeline(); return true;
+      case 1:
+        if (engine_.rank() == 0) write_trace();
+        return true;
+      default: request_.wait_sent(); return false;
+    }
+  }
+
   void save_for_resync() override { trainer_->save_for_resync(); }
 
  private:
@@ -57,14 +86,90 @@ class TracedTrainer final : public NodeProgram {
     double min_latency_s = 0;  // minimum apparent latency from rank 0
   };
 
-  [[nodiscard]] TimeBase time_base() const;
-  [[nodiscard]] int clock_rounds() const;
-  void compare_clocks(long phase);
-  void send_clock();
-  void receive_clock();
-  void send_timeline();
-  void write_trace();
-  [[nodiscard]] double clock_offset(const TimeBase& other, int rank) const;
+  // Simulated nodes share one clock.
+  [[nodiscard]] int clock_rounds() const {
+    return run_.backend.simulated() ? 0 : clock_probes * (engine_.size() - 1);
+  }
+
+  // Each exchange takes two phases: send, then receive.
+  void compare_clocks(long phase) {
+    const int other = 1 + static_cast<int>(phase / 2) / clock_probes;
+    if (engine_.rank() != 0 && engine_.rank() != other) return;
+    peer_ = engine_.rank() == 0 ? other : 0;
+    if (phase % 2 == 0) {
+      request_.wait_sent();
+      sent_s_ = engine_.now();
+      const std::span peer(&peer_, 1);
+      request_ = engine_.exchange({Channel::trace, phase_, {{}, {}, std::span(&sent_s_, 1)}, peer, peer});
+    } else {
+      const double sent_s = request_.wait().front().scalars.front();
+      double& min_latency_s = min_latency_s_[static_cast<std::size_t>(peer_)];
+      min_latency_s = std::min(min_latency_s, engine_.now() - sent_s);
+      request_.release();
+    }
+  }
+
+  [[nodiscard]] TimeBase time_base() const {
+    TimeBase time_base;
+    gethostname(time_base.host.data(), time_base.host.size() - 1);
+    time_base.min_latency_s = min_latency_s_.front();
+    if (run_.backend.simulated()) return time_base;
+    const std::string clock = clock_name();
+    std::copy_n(clock.begin(), std::min(clock.size(), time_base.clock.size() - 1), time_base.clock.begin());
+    time_base.zero_s = monotonic_seconds() - engine_.now();
+    return time_base;
+  }
+
+  void send_timeline() {
+    request_.wait_sent();
+    for (int rank = 1; rank < engine_.size() && engine_.rank() == 0; ++rank) others_.push_back(rank);
+    const std::size_t max_bytes = sizeof(TimeBase) + timeline_.capacity() * sizeof(TraceInterval);
+    if (engine_.rank() == 0) {
+      request_ = engine_.exchange({Channel::trace, phase_, {}, {}, others_, max_bytes});
+      return;
+    }
+    const TimeBase local = time_base();
+    const auto intervals = std::as_bytes(timeline_.intervals());
+    message_.resize(sizeof local + intervals.size());
+    std::memcpy(message_.data(), &local, sizeof local);
+    std::copy(intervals.begin(), intervals.end(), message_.begin() + sizeof local);
+    peer_ = 0;
+    request_ =
+        engine_.exchange({Channel::trace, phase_, {{}, message_, {}}, std::span(&peer_, 1), {}, max_bytes});
+  }
+
+  // Across machines, assumes symmetric latency, so the two apparent latencies differ by twice the clock
+  // offset.
+  [[nodiscard]] double clock_offset(const TimeBase& other, int rank) const {
+    const TimeBase local = time_base();
+    if (other.clock == local.clock) return other.zero_s - local.zero_s;
+    return (min_latency_s_[static_cast<std::size_t>(rank)] - other.min_latency_s) / 2;
+  }
+
+  void write_trace() {
+    const TimeBase local = time_base();
+    const auto own = timeline_.intervals();
+    std::vector<RankTimeline> ranks = {{local.host.data(), 0, {own.begin(), own.end()}}};
+    if (!others_.empty()) {
+      for (const Message& message : request_.wait()) {
+        TimeBase other;
+        std::memcpy(&other, message.bytes.data(), sizeof other);
+        const auto rest = message.bytes.subspan(sizeof other);
+        RankTimeline timeline{other.host.data(), clock_offset(other, static_cast<int>(ranks.size())), {}};
+        timeline.intervals.resize(rest.size() / sizeof(TraceInterval));
+        if (!rest.empty()) std::memcpy(timeline.intervals.data(), rest.data(), rest.size());
+        ranks.push_back(std::move(timeline));
+      }
+      request_.release();
+    }
+    for (RankTimeline& timeline : ranks)
+      timeline.truncated = timeline.intervals.size() == timeline_.capacity();
+    try {
+      write_file(run_.options.output_dir / "trace.json", chrome_trace(ranks), AtomicFile::Mode::durable);
+    } catch (const WriteError& error) {
+      trainer_->warn(error.what());
+    }
+  }
 
   const RunConfig& run_;
   Engine& engine_;
@@ -79,126 +184,6 @@ class TracedTrainer final : public NodeProgram {
   std::vector<std::byte> message_;
   Request request_;
 };
-
-TracedTrainer::TracedTrainer(std::unique_ptr<Trainer> trainer, const RunConfig& run, Engine& engine)
-    : run_(run), engine_(engine), trainer_(std::move(trainer)), timeline_(run.options.trace, engine.size()) {
-  trainer_->set_tracer([this](long step, Activity activity, double start_s, double wait_s, double end_s) {
-    timeline_.add(step, activity, {start_s, wait_s, end_s});
-  });
-}
-
-// Simulated nodes share one clock.
-int TracedTrainer::clock_rounds() const {
-  return run_.backend.simulated() ? 0 : clock_probes * (engine_.size() - 1);
-}
-
-bool TracedTrainer::advance() {
-  if (training_) {
-    if (trainer_->advance()) return true;
-    training_ = false;
-    if (run_.options.output_dir.empty() || trainer_->has_left()) return false;
-    min_latency_s_.assign(static_cast<std::size_t>(engine_.size()), std::numeric_limits<double>::infinity());
-  }
-  const long phase = phase_++;
-  if (phase < 2L * clock_rounds()) {
-    compare_clocks(phase);
-    return true;
-  }
-  switch (phase - 2L * clock_rounds()) {
-    case 0: send_timeline(); return true;
-    case 1:
-      if (engine_.rank() == 0) write_trace();
-      return true;
-    default: request_.wait_sent(); return false;
-  }
-}
-
-// Each exchange takes two phases: send, then receive.
-void TracedTrainer::compare_clocks(long phase) {
-  const int other = 1 + static_cast<int>(phase / 2) / clock_probes;
-  if (engine_.rank() != 0 && engine_.rank() != other) return;
-  peer_ = engine_.rank() == 0 ? other : 0;
-  if (phase % 2 == 0) {
-    send_clock();
-  } else {
-    receive_clock();
-  }
-}
-
-void TracedTrainer::send_clock() {
-  request_.wait_sent();
-  sent_s_ = engine_.now();
-  const std::span peer(&peer_, 1);
-  request_ = engine_.exchange({Channel::trace, phase_, {{}, {}, std::span(&sent_s_, 1)}, peer, peer});
-}
-
-void TracedTrainer::receive_clock() {
-  const double sent_s = request_.wait().front().scalars.front();
-  double& min_latency_s = min_latency_s_[static_cast<std::size_t>(peer_)];
-  min_latency_s = std::min(min_latency_s, engine_.now() - sent_s);
-  request_.release();
-}
-
-TracedTrainer::TimeBase TracedTrainer::time_base() const {
-  TimeBase time_base;
-  gethostname(time_base.host.data(), time_base.host.size() - 1);
-  time_base.min_latency_s = min_latency_s_.front();
-  if (run_.backend.simulated()) return time_base;
-  const std::string clock = clock_name();
-  std::copy_n(clock.begin(), std::min(clock.size(), time_base.clock.size() - 1), time_base.clock.begin());
-  const auto now = std::chrono::steady_clock::now().time_since_epoch();
-  time_base.zero_s = std::chrono::duration<double>(now).count() - engine_.now();
-  return time_base;
-}
-
-void TracedTrainer::send_timeline() {
-  request_.wait_sent();
-  for (int rank = 1; rank < engine_.size() && engine_.rank() == 0; ++rank) others_.push_back(rank);
-  const std::size_t max_bytes = sizeof(TimeBase) + timeline_.capacity() * sizeof(TraceInterval);
-  if (engine_.rank() == 0) {
-    request_ = engine_.exchange({Channel::trace, phase_, {}, {}, others_, max_bytes});
-    return;
-  }
-  const TimeBase local = time_base();
-  const auto intervals = std::as_bytes(timeline_.intervals());
-  message_.resize(sizeof local + intervals.size());
-  std::memcpy(message_.data(), &local, sizeof local);
-  std::copy(intervals.begin(), intervals.end(), message_.begin() + sizeof local);
-  peer_ = 0;
-  request_ =
-      engine_.exchange({Channel::trace, phase_, {{}, message_, {}}, std::span(&peer_, 1), {}, max_bytes});
-}
-
-// Across machines, assumes symmetric latency, so the two apparent latencies differ by twice the clock offset.
-double TracedTrainer::clock_offset(const TimeBase& other, int rank) const {
-  const TimeBase local = time_base();
-  if (other.clock == local.clock) return other.zero_s - local.zero_s;
-  return (min_latency_s_[static_cast<std::size_t>(rank)] - other.min_latency_s) / 2;
-}
-
-void TracedTrainer::write_trace() {
-  const TimeBase local = time_base();
-  const auto own = timeline_.intervals();
-  std::vector<RankTimeline> ranks = {{local.host.data(), 0, {own.begin(), own.end()}}};
-  if (!others_.empty()) {
-    for (const Message& message : request_.wait()) {
-      TimeBase other;
-      std::memcpy(&other, message.bytes.data(), sizeof other);
-      const auto rest = message.bytes.subspan(sizeof other);
-      RankTimeline timeline{other.host.data(), clock_offset(other, static_cast<int>(ranks.size())), {}};
-      timeline.intervals.resize(rest.size() / sizeof(TraceInterval));
-      if (!rest.empty()) std::memcpy(timeline.intervals.data(), rest.data(), rest.size());
-      ranks.push_back(std::move(timeline));
-    }
-    request_.release();
-  }
-  for (RankTimeline& timeline : ranks) timeline.truncated = timeline.intervals.size() == timeline_.capacity();
-  try {
-    write_file(run_.options.output_dir / "trace.json", chrome_trace(ranks), AtomicFile::Mode::durable);
-  } catch (const WriteError& error) {
-    trainer_->warn(error.what());
-  }
-}
 
 }  // namespace
 

@@ -14,9 +14,9 @@ ExperimentRun& small() {
 }
 
 TEST(Adpsgd, MatchesConsensusOfPeriodFourWithFewerAveragesAfterLrDrops) {
-  const std::vector<study::Claim> claims = evaluate_claims(small().panel());
+  const std::vector<experiments::Claim> claims = evaluate_claims(small().panel());
   EXPECT_EQ(claims.size(), 5U);
-  for (const study::Claim& claim : claims)
+  for (const experiments::Claim& claim : claims)
     EXPECT_TRUE(claim.holds()) << claim.description << ": " << claim.measured;
 }
 
@@ -27,7 +27,7 @@ TEST(Adpsgd, IsComparedWithConstantPeriodOfEqualAverageCount) {
 }
 
 TEST(Adpsgd, ConsensusDistanceIsLargerBeforeAveraging) {
-  for (const study::Row& row : small().panel().rows) {
+  for (const experiments::Row& row : small().panel().rows) {
     EXPECT_GT(small().evaluate("distance_before[" + row.name + "]"),
               small().evaluate("distance_after[" + row.name + "]"));
     EXPECT_GT(small().evaluate("distance_after[" + row.name + "]"), 0);

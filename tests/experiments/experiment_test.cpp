@@ -58,7 +58,7 @@ TEST(Formulas, ReportSyntaxErrors) {
                                                         {"(1", "at the end"},
                                                         {"loss[ring", "at the end"}}) {
     try {
-      study::parse_formula(text);
+      experiments::parse_formula(text);
       ADD_FAILURE() << text;
     } catch (const Error& error) {
       EXPECT_THAT(error.what(), HasSubstr(part));
@@ -68,9 +68,9 @@ TEST(Formulas, ReportSyntaxErrors) {
 
 TEST(Formulas, AggregateOverStepsAndSeeds) {
   ExperimentRun experiment("figure1", {.nodes = {4}});
-  study::Row row;
+  experiments::Row row;
   for (const double factor : {1.0, 3.0}) {
-    study::Run run;
+    experiments::Run run;
     for (long step = 0; step <= 40; step += 10) {
       LogRecord record;
       record.step = step;
@@ -170,10 +170,10 @@ TEST(Experiments, RejectTaskFlag) {
 }
 
 TEST(Experiments, BuiltinFilesParse) {
-  for (const auto& builtin : study::builtin_experiments()) {
+  for (const auto& builtin : experiments::builtin_experiments()) {
     EXPECT_EQ(ExperimentRun::load_builtin(builtin.name).title, builtin.title());
   }
-  EXPECT_EQ(study::builtin_experiments().size(), 16U);
+  EXPECT_EQ(experiments::builtin_experiments().size(), 16U);
 }
 
 }  // namespace

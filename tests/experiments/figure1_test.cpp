@@ -7,8 +7,8 @@
 namespace tacit::figure1_test {
 namespace {
 
-study::Run curve(double (*error)(double step)) {
-  study::Run run;
+experiments::Run curve(double (*error)(double step)) {
+  experiments::Run run;
   for (long step = 0; step <= 1000; step += 50) {
     LogRecord record;
     record.step = step;
@@ -23,10 +23,10 @@ double reference(double step) {
 }
 
 // Returns the transient stage of `run` relative to the reference curve.
-double transient(const study::Run& run, const std::string& tolerance) {
+double transient(const experiments::Run& run, const std::string& tolerance) {
   ExperimentRun figure("figure1", {.nodes = {4}});
-  const std::vector<study::Run> runs = {curve(reference), run};
-  for (const study::Run& item : runs) {
+  const std::vector<experiments::Run> runs = {curve(reference), run};
+  for (const experiments::Run& item : runs) {
     figure.panel().rows.push_back({.name = "", .runs = {item}});
   }
   return figure.evaluate("transient(" + tolerance + ")[gossip]");
@@ -55,7 +55,7 @@ TEST(Figure1, PlotsMeansOverWholePeriods) {
   ExperimentRun figure("figure1", {.nodes = {4}});
   const auto sawtooth = curve([](double step) { return std::fmod(step, 400) == 0 ? 0.0 : 8.0; });
   figure.panel().rows.push_back({.name = "", .runs = {sawtooth}});
-  const study::Formula formula = study::parse_formula("moving_average(8, mse)");
+  const experiments::Formula formula = experiments::parse_formula("moving_average(8, mse)");
   for (std::size_t k = 4; k + 4 <= sawtooth.records.size(); ++k) {
     EXPECT_DOUBLE_EQ(formula({&figure.panel(), 0, 0, k}), 7.0);
   }
@@ -70,7 +70,7 @@ TEST(Figure1, ChecksPanelAgainstReferenceValues) {
     figure.panel().rows.push_back({.name = method, .runs = {{.records = {record}}}});
   }
   std::vector<bool> outcomes;
-  for (const study::Claim& claim : evaluate_claims(figure.panel())) {
+  for (const experiments::Claim& claim : evaluate_claims(figure.panel())) {
     if (claim.description.ends_with("error after 8500 steps")) outcomes.push_back(claim.holds());
   }
   // The error of Gossip-PGA is 1.32 times that of parallel SGD, but the reference ratio is 1.06.
@@ -79,9 +79,9 @@ TEST(Figure1, ChecksPanelAgainstReferenceValues) {
 
 TEST(Figure1, RunsFourMethodsOnSameData) {
   ExperimentRun figure("figure1", {.nodes = {4}, .trials = 2, .steps = 100});
-  const study::Panel& panel = figure.run().panel();
+  const experiments::Panel& panel = figure.run().panel();
   ASSERT_EQ(panel.rows.size(), 4U);
-  for (const study::Row& row : panel.rows) {
+  for (const experiments::Row& row : panel.rows) {
     ASSERT_EQ(row.runs.size(), 1U);
     const std::vector<LogRecord>& records = row.runs[0].records;
     EXPECT_EQ(records.front().step, 0);
@@ -99,7 +99,7 @@ TEST(Table5, RatioMatchesPaperFormula) {
   // With n = 100 and a message that takes one latency a, the ratio is n^7 * 2a / (n^5 * a + n^5.5 * a).
   ExperimentRun table("table5", {.nodes = {100}, .latency_us = 1000, .gbit_per_s = 3.2e-4});
   const auto ratio = [&](const char* part) {
-    return study::FormulaContext{&table.panel(part)}.select_row("gossip-pga").number("paper.ratio");
+    return experiments::FormulaContext{&table.panel(part)}.select_row("gossip-pga").number("paper.ratio");
   };
   EXPECT_NEAR(ratio("grid"), 1e14 * 2 / (1e10 + 1e11), 1e-6);
   EXPECT_NEAR(ratio("ring"), 1e22 * 2 / (1e10 + 1e11), 1e2);

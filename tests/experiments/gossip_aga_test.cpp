@@ -7,7 +7,7 @@
 namespace tacit::gossip_aga_test {
 namespace {
 
-study::ExperimentOptions small(const std::string& part) {
+experiments::ExperimentOptions small(const std::string& part) {
   return {.nodes = {4}, .trials = 1, .steps = 200, .part = part};
 }
 
@@ -38,10 +38,10 @@ TEST(GossipAga, StaysNearInitialPeriodWhenLossIsFlat) {
 }
 
 TEST(GossipAga, EveryPartHasClaims) {
-  for (const study::ExperimentOptions& options : {small("all"), study::ExperimentOptions{}}) {
+  for (const experiments::ExperimentOptions& options : {small("all"), experiments::ExperimentOptions{}}) {
     ExperimentRun aga("aga", options);
     EXPECT_EQ(aga.panels().size(), 4U);
-    for (const study::Panel& panel : aga.panels()) EXPECT_FALSE(evaluate_claims(panel).empty());
+    for (const experiments::Panel& panel : aga.panels()) EXPECT_FALSE(evaluate_claims(panel).empty());
   }
 }
 
@@ -50,7 +50,7 @@ double over_seeds(const std::string& formula, const std::vector<double>& first_l
                   const std::vector<double>& second_losses) {
   ExperimentRun table("aga", small("logistic"));
   for (const std::vector<double>& losses : {first_losses, second_losses}) {
-    study::Row row;
+    experiments::Row row;
     for (const double loss : losses) {
       LogRecord record;
       record.loss = loss;

@@ -17,12 +17,12 @@ using testing::HasSubstr;
 // Predicts the hours in Table 7 from each recipe's fraction of averaged steps.
 TEST(PaperMachine, MatchesPublishedHours) {
   ExperimentRun table("table7", {});
-  study::Panel& panel = table.panel();
-  for (const study::Settings& keys : panel.part.rows) add_row(panel, keys);
+  experiments::Panel& panel = table.panel();
+  for (const experiments::Settings& keys : panel.part.rows) add_row(panel, keys);
   int compared = 0;
-  for (const study::Row& row : panel.rows) {
-    const study::FormulaContext context = study::FormulaContext{&panel}.select_row(row.name);
-    const double hours = study::parse_formula("hours / paper.hours")(context);
+  for (const experiments::Row& row : panel.rows) {
+    const experiments::FormulaContext context = experiments::FormulaContext{&panel}.select_row(row.name);
+    const double hours = experiments::parse_formula("hours / paper.hours")(context);
     if (std::isnan(hours) || row.name == "AGA" || row.recipe.delay > 0) continue;
     EXPECT_NEAR(hours, 1, row.length > 1 ? 0.06 : 0.03) << row.name;  // the paper rounds longer runs to hours
     ++compared;
@@ -34,10 +34,10 @@ TEST(PaperMachine, MatchesPublishedHours) {
 TEST(NeuralExperiments, AreSmallUnlessFullSizeIsRequested) {
   if (!has_model_library()) GTEST_SKIP() << model_library();
   int models = 0;
-  for (const auto& builtin : study::builtin_experiments()) {
+  for (const auto& builtin : experiments::builtin_experiments()) {
     ExperimentRun small(builtin.name, {}), full(builtin.name, {.full = true});
     for (std::size_t k = 0; k < small.panels().size(); ++k) {
-      const study::FormulaContext context{&small.panels()[k]};
+      const experiments::FormulaContext context{&small.panels()[k]};
       if (context.find("full.task") == nullptr) continue;
       EXPECT_LE(tasks().make(context.text("task"))->layout().size(), 50000U) << builtin.name;
       EXPECT_GT(full.panels()[k].steps, 5 * small.panels()[k].steps) << builtin.name;
@@ -49,7 +49,7 @@ TEST(NeuralExperiments, AreSmallUnlessFullSizeIsRequested) {
 
 TEST(NeuralExperiments, RejectEmptyDataDirectory) {
   const TempDirectory directory;
-  EXPECT_THROW(study::data_spec("images", {.data = directory.path().string()}), Error);
+  EXPECT_THROW(experiments::data_spec("images", {.data = directory.path().string()}), Error);
 }
 
 TEST(NeuralExperiments, PrintPaperValuesAndWriteAllCurves) {

@@ -43,7 +43,7 @@ TEST(ReproduceLupa, CountsRoundsAndSecondsOnSyntheticData) {
 TEST(ReproduceLupa, TrainsOnUserFile) {
   const Program tacit;
   const auto& directory = tacit.directory().path();
-  const auto data = study::data_spec("libsvm", {.seed = 3, .output_dir = [&] { return directory; }});
+  const auto data = experiments::data_spec("libsvm", {.seed = 3, .output_dir = [&] { return directory; }});
   std::filesystem::rename(data, directory / "given.svm");
   const ProcessResult result =
       tacit({"reproduce", "lupa", "-n", "2", "--trials", "1", "--steps", "120", "--data", "given.svm"});
@@ -62,7 +62,7 @@ TEST(ReproduceLupa, RareAveragingMatchesSynchronousLossOnA9a) {
   ExperimentRun lupa("lupa", {.nodes = {16}, .trials = 1, .part = "rounds", .data = data});
   lupa.run();
   EXPECT_EQ(lupa.evaluate("rounds[rare]"), 60);
-  for (const study::Claim& claim : evaluate_claims(lupa.panel())) {
+  for (const experiments::Claim& claim : evaluate_claims(lupa.panel())) {
     EXPECT_TRUE(claim.holds()) << claim.description << ": " << claim.measured;
   }
 }

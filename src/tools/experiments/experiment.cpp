@@ -11,7 +11,7 @@
 #include "method/utf8.h"
 #include "session/atomic_file.h"
 
-namespace tacit::study {
+namespace tacit::experiments {
 namespace {
 
 // Keys allowed in a file, part or row, in addition to recipe keys, paper.* and machine.*.
@@ -66,54 +66,47 @@ std::string scalar_text(const toml::node& node) {
   fail("expected a string, a number or a list of them");
 }
 
-// Parses one file. Arrays of tables (rows, claims and parts) are not treated as keys.
-class ExperimentReader {
- public:
-  explicit ExperimentReader(std::string origin) : origin_(std::move(origin)) {}
-
-  Part part(const toml::table& table) const {
-    Part part{settings(table, row_keys), {}, {}};
-    for (const toml::table* row : tables(table, "row")) part.rows.push_back(settings(*row, row_keys));
-    for (const toml::table* claim : tables(table, "claim")) {
-      part.claims.push_back(settings(*claim, claim_keys));
-      if (!part.claims.back().text("value").empty()) continue;
-      fail("{}, line {}: a claim needs a value, such as value = \"loss[PGA] / loss[gossip]\"", origin_,
-           claim->source().begin.line);
+// Returns the table's keys, except for arrays of tables (rows, claims and parts).
+Settings read_settings(const toml::table& table, const std::string& origin,
+                       const std::vector<std::string>& known, const std::string& prefix = "") {
+  Settings settings;
+  for (const auto& [key, node] : table) {
+    const std::string name = prefix + unescape_utf8(key.str());
+    if (node.is_array_of_tables()) continue;
+    if (node.is_table()) {
+      settings.merge(read_settings(*node.as_table(), origin, known, name + "."));
+      continue;
     }
-    return part;
+    Setting& setting = settings[name];
+    setting.location = fmt::format("{}, line {}", origin, node.source().begin.line);
+    with_location(setting, [&, &value = node] {
+      check_key(name, known);
+      if (!value.is_array()) return setting.items.push_back(scalar_text(value));
+      for (const toml::node& item : *value.as_array()) setting.items.push_back(scalar_text(item));
+    });
   }
+  return settings;
+}
 
-  static std::vector<const toml::table*> tables(const toml::table& table, std::string_view name) {
-    std::vector<const toml::table*> found;
-    if (!table[name].is_array_of_tables()) return found;
-    for (const toml::node& node : *table[name].as_array()) found.push_back(node.as_table());
-    return found;
+std::vector<const toml::table*> subtables(const toml::table& table, std::string_view name) {
+  std::vector<const toml::table*> found;
+  if (!table[name].is_array_of_tables()) return found;
+  for (const toml::node& node : *table[name].as_array()) found.push_back(node.as_table());
+  return found;
+}
+
+Part read_part(const toml::table& table, const std::string& origin) {
+  Part part{read_settings(table, origin, row_keys), {}, {}};
+  for (const toml::table* row : subtables(table, "row"))
+    part.rows.push_back(read_settings(*row, origin, row_keys));
+  for (const toml::table* claim : subtables(table, "claim")) {
+    part.claims.push_back(read_settings(*claim, origin, claim_keys));
+    if (!part.claims.back().text("value").empty()) continue;
+    fail("{}, line {}: a claim needs a value, such as value = \"loss[PGA] / loss[gossip]\"", origin,
+         claim->source().begin.line);
   }
-
- private:
-  Settings settings(const toml::table& table, const std::vector<std::string>& known,
-                    const std::string& prefix = "") const {
-    Settings settings;
-    for (const auto& [key, node] : table) {
-      const std::string name = prefix + unescape_utf8(key.str());
-      if (node.is_array_of_tables()) continue;
-      if (node.is_table()) {
-        settings.merge(this->settings(*node.as_table(), known, name + "."));
-        continue;
-      }
-      Setting& setting = settings[name];
-      setting.location = fmt::format("{}, line {}", origin_, node.source().begin.line);
-      with_location(setting, [&, &one = node] {
-        check_key(name, known);
-        if (!one.is_array()) return setting.items.push_back(scalar_text(one));
-        for (const toml::node& item : *one.as_array()) setting.items.push_back(scalar_text(item));
-      });
-    }
-    return settings;
-  }
-
-  std::string origin_;
-};
+  return part;
+}
 
 toml::parse_result parse_toml(std::string_view text, const std::string& origin) {
   toml::parse_result result = toml::parse(escape_utf8(text), origin);
@@ -135,17 +128,15 @@ std::string Settings::text(std::string_view key) const {
 
 Experiment parse_experiment(std::string_view text, const std::string& origin) {
   const toml::parse_result file = parse_toml(text, origin);
-  const ExperimentReader reader(origin);
-  Part common = reader.part(file.table());
+  Part common = read_part(file.table(), origin);
   for (const BuiltinExperiment& builtin : builtin_experiments()) {
     if (builtin.name != common.keys.text("extends")) continue;
-    const toml::parse_result base = parse_toml(builtin.text, std::string(builtin.name));
-    const Settings keys = ExperimentReader(std::string(builtin.name)).part(base.table()).keys;
-    common.keys.insert(keys.begin(), keys.end());
+    const std::string name(builtin.name);
+    common.keys.merge(read_settings(parse_toml(builtin.text, name).table(), name, row_keys));
   }
   Experiment experiment{origin, common.keys.text("title"), {}};
-  for (const toml::table* table : ExperimentReader::tables(file.table(), "part")) {
-    Part part = reader.part(*table);
+  for (const toml::table* table : subtables(file.table(), "part")) {
+    Part part = read_part(*table, origin);
     part.keys.insert(common.keys.begin(), common.keys.end());
     if (part.rows.empty()) part.rows = common.rows;
     part.claims.insert(part.claims.begin(), common.claims.begin(), common.claims.end());
@@ -167,4 +158,4 @@ bool is_experiment(const std::string& path) {
   return file && (file.table().contains("row") || file.table().contains("part"));
 }
 
-}  // namespace tacit::study
+}  // namespace tacit::experiments

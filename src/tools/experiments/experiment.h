@@ -4,14 +4,14 @@
 
 #include <deque>
 #include <filesystem>
+#include <functional>
 #include <limits>
 #include <map>
 
-#include "experiments/formula.h"
 #include "experiments/result_cache.h"
 #include "runner/run.h"
 
-namespace tacit::study {
+namespace tacit::experiments {
 
 // The value of a key: one string or a list of strings.
 struct Setting {
@@ -129,6 +129,8 @@ struct FormulaContext {
   [[nodiscard]] const Row* current_row() const {
     return row < panel->rows.size() ? &panel->rows[row] : nullptr;
   }
+  // Returns the runs of the row, one per seed.
+  [[nodiscard]] std::span<const Run> runs() const;
   // Returns the log records of the selected run, or of the first run.
   [[nodiscard]] std::span<const LogRecord> records() const;
   // Return the mean over the selected runs, or NaN if there are none.
@@ -146,6 +148,12 @@ struct FormulaContext {
   // Replaces each {placeholder} with a formula's value or a data spec.
   [[nodiscard]] std::string expand(std::string_view text) const;
 };
+
+// A formula over the results of an experiment, such as loss[PGA] / loss[gossip] - 1. Evaluation is lazy:
+// X[row], mean(X) and at(STEP, X) evaluate X again for another row, seed or step.
+using Formula = std::function<double(const FormulaContext&)>;
+// Throws Error for a syntax error or an unknown name.
+Formula parse_formula(std::string_view text);
 
 // Returns the task's spec string, at full size if requested.
 std::string task_spec(const FormulaContext& context);
@@ -185,4 +193,4 @@ std::vector<Claim> evaluate_claims(const Panel& panel);
 // Returns the claims that can be evaluated without training.
 std::vector<Claim> predict_claims(Panel& panel);
 
-}  // namespace tacit::study
+}  // namespace tacit::experiments

@@ -1,27 +1,26 @@
-#include "experiments/formula.h"
-
+// The variables and functions of formulas, and their parser.
 #include <algorithm>
 #include <charconv>
-#include <chrono>
 #include <cmath>
 
+#include "base/system.h"
 #include "experiments/experiment.h"
 #include "method/communication_plan.h"
 #include "runner/table.h"
 #include "session/log_record.h"
 
-namespace tacit::study {
+namespace tacit::experiments {
 namespace {
 
 using Formulas = std::vector<Formula>;
 constexpr double infinity = std::numeric_limits<double>::infinity();
 
 template <auto member>
-double of_row(const Formulas& /*none*/, FormulaContext context) {
+double of_row(FormulaContext context) {
   return context.current_row() == nullptr ? unknown : static_cast<double>(context.current_row()->*member);
 }
 template <auto member>
-double of_panel(const Formulas& /*none*/, FormulaContext context) {
+double of_panel(FormulaContext context) {
   return static_cast<double>(context.panel->*member);
 }
 template <double (*function)(double)>
@@ -29,43 +28,41 @@ double apply_function(const Formulas& arguments, FormulaContext context) {
   return function(arguments[0](context));
 }
 
-double steps(const Formulas& /*none*/, FormulaContext context) {
+double steps(FormulaContext context) {
   return static_cast<double>(context.current_row() == nullptr ? context.panel->steps
                                                               : context.current_row()->steps);
 }
 
 // Returns the fraction of steps that end in a global average. Before the run it is predicted from the
 // schedule, or taken from the paper if the schedule is adaptive.
-double averaged(const Formulas& /*none*/, FormulaContext context) {
+double averaged(FormulaContext context) {
   const Row* const row = context.current_row();
   if (row == nullptr || !row->runs.empty()) return context.mean_of_field(averaged_fraction);
   const Method method = make_method(row->recipe);
   if (method.schedule->is_adaptive()) return context.number("paper.averaged");
-  Layout any;
-  any.add("model", 1, 1000);
-  return footprint(method, any, context.panel->nodes, {960, 0, context.panel->nodes}).averaged_fraction;
+  Layout layout;
+  layout.add("model", 1, 1000);
+  return footprint(method, layout, context.panel->nodes, {960, 0, context.panel->nodes}).averaged_fraction;
 }
 
 // Returns the number of all-reduce rounds, of gradients or of models.
-double rounds(const Formulas& /*none*/, FormulaContext context) {
+double rounds(FormulaContext context) {
   const bool gradients =
       context.current_row() != nullptr && context.current_row()->recipe.gradients.name != "none";
-  return context.mean_of_field([](const LogRecord& sample) {
-    return static_cast<double>(sample.averages);
-  }) + (gradients
-            ? context.mean_of_field([](const LogRecord& sample) { return static_cast<double>(sample.step); })
-            : 0);
+  const auto averages = [](const LogRecord& record) { return static_cast<double>(record.averages); };
+  const auto step = [](const LogRecord& record) { return static_cast<double>(record.step); };
+  return context.mean_of_field(averages) + (gradients ? context.mean_of_field(step) : 0);
 }
 
 // at(STEP, X) evaluates X at the last log record up to STEP. It is NaN after the end of the run.
 double at(const Formulas& arguments, FormulaContext context) {
   const double step = arguments[0](context);
-  const auto samples = context.records();
-  const auto after = std::partition_point(samples.begin(), samples.end(), [&](const LogRecord& sample) {
-    return static_cast<double>(sample.step) <= step;
+  const auto records = context.records();
+  const auto after = std::partition_point(records.begin(), records.end(), [&](const LogRecord& record) {
+    return static_cast<double>(record.step) <= step;
   });
-  if (after == samples.begin() || static_cast<double>(samples.back().step) < step) return unknown;
-  context.record_index = static_cast<std::size_t>(after - samples.begin()) - 1;
+  if (after == records.begin() || static_cast<double>(records.back().step) < step) return unknown;
+  context.record_index = static_cast<std::size_t>(after - records.begin()) - 1;
   return arguments[1](context);
 }
 
@@ -89,18 +86,17 @@ double previous(const Formulas& arguments, FormulaContext context) {
 // Evaluates the argument for each seed.
 MeanStd over_seeds(const Formulas& arguments, FormulaContext context) {
   std::vector<double> values;
-  const std::size_t runs = context.current_row() == nullptr ? 0 : context.current_row()->runs.size();
-  for (context.run = 0; context.run < runs; ++context.run) values.push_back(arguments[0](context));
-  return {mean_std(values).mean, runs > 1 ? mean_std(values).stddev : unknown};
+  for (context.run = 0; context.run < context.runs().size(); ++context.run)
+    values.push_back(arguments[0](context));
+  return {mean_std(values).mean, values.size() > 1 ? mean_std(values).stddev : unknown};
 }
 
 // Returns the maximum over all log records of all seeds.
 double peak(const Formulas& arguments, FormulaContext context) {
   double found = -infinity;
-  const std::size_t runs = context.current_row() == nullptr ? 0 : context.current_row()->runs.size();
-  for (context.run = 0; context.run < runs; ++context.run) {
-    const std::size_t samples = context.records().size();
-    for (context.record_index = 0; context.record_index < samples; ++context.record_index) {
+  for (context.run = 0; context.run < context.runs().size(); ++context.run) {
+    const std::size_t count = context.records().size();
+    for (context.record_index = 0; context.record_index < count; ++context.record_index) {
       found = std::max(found, arguments[0](context));
     }
   }
@@ -108,47 +104,47 @@ double peak(const Formulas& arguments, FormulaContext context) {
 }
 
 // Returns the accuracy in percent, or the loss for tasks that are not ranked by accuracy.
-double score(const Formulas& /*none*/, FormulaContext context) {
+double score(FormulaContext context) {
   if (!context.panel->by_accuracy)
-    return context.mean_of_field([](const LogRecord& sample) { return sample.loss; });
-  return 100 * context.mean_of_field([](const LogRecord& sample) { return sample.accuracy; });
+    return context.mean_of_field([](const LogRecord& record) { return record.loss; });
+  return 100 * context.mean_of_field([](const LogRecord& record) { return record.accuracy; });
 }
 
 // Returns the improvement of the score over the first row.
-double improvement(const Formulas& none, FormulaContext context) {
-  const double difference = score(none, context) - score(none, context.select_row("first"));
+double improvement(FormulaContext context) {
+  const double difference = score(context) - score(context.select_row("first"));
   return context.panel->by_accuracy ? difference : -difference;
 }
 
 // Returns one point of accuracy, or 1 % of the first row's loss.
-double tolerance(const Formulas& none, FormulaContext context) {
-  return context.panel->by_accuracy ? 1 : 0.01 * score(none, context.select_row("first"));
+double tolerance(FormulaContext context) {
+  return context.panel->by_accuracy ? 1 : 0.01 * score(context.select_row("first"));
 }
 
 // Returns the fraction of the run that the row needs to come within tolerance of the first row's final score.
-double target(const Formulas& none, FormulaContext context) {
-  const std::size_t samples = context.records().size();
-  for (context.record_index = 0; context.record_index < samples; ++context.record_index) {
-    if (improvement(none, context) < -tolerance(none, context)) continue;
-    return static_cast<double>(context.record_index) / static_cast<double>(samples - 1);
+double target(FormulaContext context) {
+  const std::size_t count = context.records().size();
+  for (context.record_index = 0; context.record_index < count; ++context.record_index) {
+    if (improvement(context) < -tolerance(context)) continue;
+    return static_cast<double>(context.record_index) / static_cast<double>(count - 1);
   }
   return unknown;
 }
 
 // Returns the step from which the error stays within a fraction of the first row's, or infinity.
 double transient(const Formulas& arguments, FormulaContext context) {
-  const auto samples = context.records(), reference = context.select_row("first").records();
-  if (samples.empty() || samples.size() != reference.size()) return unknown;
+  const auto records = context.records(), reference = context.select_row("first").records();
+  if (records.empty() || records.size() != reference.size()) return unknown;
   const double limit = 1 + arguments[0](context);
-  std::size_t settled = samples.size();
-  while (settled > 0 && samples[settled - 1].error <= limit * reference[settled - 1].error) --settled;
-  return settled == samples.size() ? infinity : static_cast<double>(samples[settled].step);
+  std::size_t settled = records.size();
+  while (settled > 0 && records[settled - 1].error <= limit * reference[settled - 1].error) --settled;
+  return settled == records.size() ? infinity : static_cast<double>(records[settled].step);
 }
 
 // Sums learning rate times consensus distance over a run, which bounds its error. A step that ends in an
 // average contributes the distance either before or after that average.
 template <bool before_average>
-double distance_sum(const Formulas& /*none*/, FormulaContext context) {
+double distance_sum(FormulaContext context) {
   return context.mean([](const Run& run) {
     double sum = 0;
     auto average = run.consensus.begin();
@@ -163,14 +159,14 @@ double distance_sum(const Formulas& /*none*/, FormulaContext context) {
 }
 
 // Predicts the training time on the paper's hardware. Only delayed gossip overlaps with computation.
-double hours(const Formulas& none, FormulaContext context) {
+double hours(FormulaContext context) {
   if (context.current_row() == nullptr) return unknown;
   const Method method = make_method(context.current_row()->recipe);
-  const double models = averaged(none, context);
+  const double fraction = averaged(context);
   const double compute_s = context.number("machine.compute_s");
-  const double gossip_s = method.gossips() ? (1 - models) * context.number("machine.gossip_s") : 0;
+  const double gossip_s = method.gossips() ? (1 - fraction) * context.number("machine.gossip_s") : 0;
   const double average_s =
-      (method.all_reduces_gradients() ? 1 : models) * context.number("machine.average_s");
+      (method.all_reduces_gradients() ? 1 : fraction) * context.number("machine.average_s");
   const double step_s =
       average_s + (method.recipe.delay > 0 ? std::max(compute_s, gossip_s) : compute_s + gossip_s);
   return context.current_row()->length * context.number("machine.steps") * step_s / 3600;
@@ -179,13 +175,13 @@ double hours(const Formulas& none, FormulaContext context) {
 // Returns the fraction of steps that ended in a global average, excluding the first epoch, which is
 // negligible in the papers' long runs.
 double averaged_after_first_epoch(const FormulaContext& context) {
-  const auto samples = context.records();
-  for (const LogRecord& sample : samples) {
-    if (!(sample.epoch >= 1) || sample.step >= samples.back().step) continue;
-    return static_cast<double>(samples.back().averages - sample.averages) /
-           static_cast<double>(samples.back().step - sample.step);
+  const auto records = context.records();
+  for (const LogRecord& record : records) {
+    if (!(record.epoch >= 1) || record.step >= records.back().step) continue;
+    return static_cast<double>(records.back().averages - record.averages) /
+           static_cast<double>(records.back().step - record.step);
   }
-  return averaged({}, context);
+  return averaged(context);
 }
 
 // comm_cost(NODES, COST_PER_MESSAGE, COST_PER_BYTE) is the cost of one node's traffic per step with the
@@ -204,7 +200,7 @@ double comm_cost(const Formulas& arguments, FormulaContext context) {
 }
 
 // Measures the seconds needed to encode and decode one gradient of the paper's model; 0 if uncompressed.
-double codec_s(const Formulas& /*none*/, FormulaContext context) {
+double codec_s(FormulaContext context) {
   const Layout& layout = context.panel->paper_layout;
   if (context.current_row() == nullptr || layout.tensors.empty()) return unknown;
   const Method method = make_method(context.current_row()->recipe);
@@ -217,49 +213,52 @@ double codec_s(const Formulas& /*none*/, FormulaContext context) {
   const auto compressor = codec.make_compressor(layout);
   Bytes message;
   double elapsed_s = 0;
-  for (int time = 0; time < 2; ++time) {  // the first pass warms up the memory
-    const auto begin = std::chrono::steady_clock::now();
-    compressor->encode(0, {time, key, key}, {gradient, residual}, message);
+  for (int pass = 0; pass < 2; ++pass) {  // the first pass warms up the memory
+    const double start_s = monotonic_seconds();
+    compressor->encode(0, {pass, key, key}, {gradient, residual}, message);
     compressor->decode(message, 1, codec.decodes_correction() ? Vec(gradient) : Vec(sum));
-    elapsed_s = std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
+    elapsed_s = monotonic_seconds() - start_s;
   }
   return elapsed_s;
 }
 
-// A built-in variable or function.
-struct Builtin {
+struct Variable {
   std::string_view name;
-  std::size_t arguments;
+  double (*value)(FormulaContext context);
+};
+
+constexpr Variable variables[] = {
+    {"steps", steps},
+    {"length", of_row<&Row::length>},
+    {"tuned_lr", of_row<&Row::tuned_value>},
+    {"parameters", of_row<&Row::parameters>},
+    {"message_bytes", of_row<&Row::message_bytes>},
+    {"codec_s", codec_s},
+    {"nodes", of_panel<&Panel::nodes>},
+    {"trials", of_panel<&Panel::trials>},
+    {"resized", of_panel<&Panel::resized>},
+    {"latency_us", [](FormulaContext context) { return context.panel->options.latency_us; }},
+    {"gbit_per_s", [](FormulaContext context) { return context.panel->options.gbit_per_s; }},
+    {"reached_s",
+     [](FormulaContext context) { return context.mean([](const Run& run) { return run.reached_s; }); }},
+    {"averaged", averaged},
+    {"rounds", rounds},
+    {"score", score},
+    {"improvement", improvement},
+    {"tolerance", tolerance},
+    {"target", target},
+    {"hours", hours},
+    {"distance_before", distance_sum<true>},
+    {"distance_after", distance_sum<false>},
+};
+
+struct Function {
+  std::string_view name;
+  std::size_t num_arguments;
   double (*value)(const Formulas& arguments, FormulaContext context);
 };
 
-constexpr Builtin builtins[] = {
-    {"steps", 0, steps},
-    {"length", 0, of_row<&Row::length>},
-    {"tuned_lr", 0, of_row<&Row::tuned_value>},
-    {"parameters", 0, of_row<&Row::parameters>},
-    {"message_bytes", 0, of_row<&Row::message_bytes>},
-    {"codec_s", 0, codec_s},
-    {"nodes", 0, of_panel<&Panel::nodes>},
-    {"trials", 0, of_panel<&Panel::trials>},
-    {"resized", 0, of_panel<&Panel::resized>},
-    {"latency_us", 0,
-     [](const Formulas&, FormulaContext context) { return context.panel->options.latency_us; }},
-    {"gbit_per_s", 0,
-     [](const Formulas&, FormulaContext context) { return context.panel->options.gbit_per_s; }},
-    {"reached_s", 0,
-     [](const Formulas&, FormulaContext context) {
-       return context.mean([](const Run& run) { return run.reached_s; });
-     }},
-    {"averaged", 0, averaged},
-    {"rounds", 0, rounds},
-    {"score", 0, score},
-    {"improvement", 0, improvement},
-    {"tolerance", 0, tolerance},
-    {"target", 0, target},
-    {"hours", 0, hours},
-    {"distance_before", 0, distance_sum<true>},
-    {"distance_after", 0, distance_sum<false>},
+constexpr Function functions[] = {
     {"transient", 1, transient},
     {"comm_cost", 3, comm_cost},
     {"abs", 1, apply_function<std::abs>},
@@ -268,9 +267,12 @@ constexpr Builtin builtins[] = {
     {"round", 1, apply_function<std::round>},
     {"sqrt", 1, apply_function<std::sqrt>},
     {"max", 2,
-     [](const Formulas& of, FormulaContext context) { return std::max(of[0](context), of[1](context)); }},
-    {"mean", 1, [](const Formulas& of, FormulaContext context) { return over_seeds(of, context).mean; }},
-    {"stddev", 1, [](const Formulas& of, FormulaContext context) { return over_seeds(of, context).stddev; }},
+     [](const Formulas& args, FormulaContext context) {
+       return std::max(args[0](context), args[1](context));
+     }},
+    {"mean", 1, [](const Formulas& args, FormulaContext context) { return over_seeds(args, context).mean; }},
+    {"stddev", 1,
+     [](const Formulas& args, FormulaContext context) { return over_seeds(args, context).stddev; }},
     {"peak", 1, peak},
     {"at", 2, at},
     {"moving_average", 2, moving_average},
@@ -336,7 +338,7 @@ class FormulaParser {
           });
       if (found == std::end(operators)) return left;
       left = [left, right = expression(found->precedence + 1),
-              of = found->apply](const FormulaContext& context) { return of(left(context), right(context)); };
+              op = found->apply](const FormulaContext& context) { return op(left(context), right(context)); };
     }
   }
 
@@ -362,10 +364,10 @@ class FormulaParser {
 
   Formula number() {
     double value = 0;
-    const auto [stop, bad] = std::from_chars(rest_.data(), rest_.data() + rest_.size(), value);
-    if (bad != std::errc()) return identifier();
-    consume(rest_.substr(0, static_cast<std::size_t>(stop - rest_.data())));
-    return [value](const FormulaContext& /*place*/) { return value; };
+    const auto [end, error] = std::from_chars(rest_.data(), rest_.data() + rest_.size(), value);
+    if (error != std::errc()) return identifier();
+    consume(rest_.substr(0, static_cast<std::size_t>(end - rest_.data())));
+    return [value](const FormulaContext& /*context*/) { return value; };
   }
 
   // Parses a built-in, a metric, or a dotted key of the experiment file.
@@ -377,9 +379,13 @@ class FormulaParser {
     if (name.find('.') != std::string::npos)
       return [name](const FormulaContext& context) { return context.number(name); };
     std::vector<std::string> known;
-    for (const Builtin& builtin : builtins) {
-      if (builtin.name == name) return call(builtin);
-      known.emplace_back(builtin.name);
+    for (const Variable& variable : variables) {
+      if (variable.name == name) return variable.value;
+      known.emplace_back(variable.name);
+    }
+    for (const Function& function : functions) {
+      if (function.name == name) return call(function);
+      known.emplace_back(function.name);
     }
     for (const MetricField& field : metric_fields()) {
       // val/loss is loss, and train/loss is train_loss.
@@ -393,16 +399,14 @@ class FormulaParser {
     fail("unknown variable '{}'{}", name, suggestion(name, known));
   }
 
-  Formula call(const Builtin& builtin) {
+  Formula call(const Function& function) {
     Formulas arguments;
-    for (std::size_t k = 0; k < builtin.arguments; ++k) {
+    for (std::size_t k = 0; k < function.num_arguments; ++k) {
       expect(k == 0 ? "(" : ",");
       arguments.push_back(expression(1));
     }
-    if (!arguments.empty()) expect(")");
-    return [value = builtin.value, arguments](const FormulaContext& context) {
-      return value(arguments, context);
-    };
+    expect(")");
+    return std::bind_front(function.value, arguments);
   }
 
   std::string_view text_, rest_;
@@ -414,4 +418,4 @@ Formula parse_formula(std::string_view text) {
   return FormulaParser(text).parse();
 }
 
-}  // namespace tacit::study
+}  // namespace tacit::experiments

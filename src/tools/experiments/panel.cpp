@@ -5,8 +5,14 @@
 #include "experiments/experiment.h"
 #include "session/atomic_file.h"
 
-namespace tacit::study {
+namespace tacit::experiments {
 namespace {
+
+// Returns the value of a setting's formula, or `fallback` if the setting is null.
+double value_or(const Setting* setting, const FormulaContext& context, double fallback) {
+  if (setting == nullptr) return fallback;
+  return with_location(*setting, [&] { return parse_formula(setting->items.front())(context); });
+}
 
 // Starts from the named method, if any, then applies the part's keys and finally the row's.
 Recipe row_recipe(const FormulaContext& context) {
@@ -32,9 +38,8 @@ void add_panels(const Part& part, const ExperimentOptions& options, std::deque<P
       default_nodes.push_back(
           static_cast<int>(with_location(*nodes, [&] { return parse_formula(item)(context); })));
     }
-  } else {
-    default_nodes = {16};
   }
+  if (default_nodes.empty()) default_nodes = {16};
   const long steps = std::lround(context.number("steps", 1000));
   const bool full = options.full && part.keys.contains("full.steps");
   const long default_steps = full ? std::lround(context.number("full.steps")) : steps;
@@ -105,10 +110,7 @@ void set_tolerance(Claim& claim, const std::vector<double>& expected, std::size_
 
 void add_claims(const Panel& panel, const Settings& keys, std::vector<Claim>& claims) {
   const auto number = [&](std::string_view key, const FormulaContext& context, double fallback) {
-    const Setting* const setting = keys.setting(key);
-    return setting == nullptr
-               ? fallback
-               : with_location(*setting, [&] { return parse_formula(setting->items.front())(context); });
+    return value_or(keys.setting(key), context, fallback);
   };
   constexpr double unbounded = std::numeric_limits<double>::infinity();
   if (number("unless", {&panel}, 0) == 1) return;
@@ -139,17 +141,21 @@ void add_claims(const Panel& panel, const Settings& keys, std::vector<Claim>& cl
 
 }  // namespace
 
+std::span<const Run> FormulaContext::runs() const {
+  return current_row() == nullptr ? std::span<const Run>() : current_row()->runs;
+}
+
 std::span<const LogRecord> FormulaContext::records() const {
-  if (current_row() == nullptr || current_row()->runs.empty()) return {};
-  return current_row()->runs[run == all ? 0 : run].records;
+  if (runs().empty()) return {};
+  return runs()[run == all ? 0 : run].records;
 }
 
 double FormulaContext::mean(const std::function<double(const Run&)>& get) const {
-  if (current_row() == nullptr || current_row()->runs.empty()) return unknown;
-  if (run != all) return get(current_row()->runs[run]);
+  if (runs().empty()) return unknown;
+  if (run != all) return get(runs()[run]);
   double sum = 0;
-  for (const Run& item : current_row()->runs) sum += get(item);
-  return sum / static_cast<double>(current_row()->runs.size());
+  for (const Run& item : runs()) sum += get(item);
+  return sum / static_cast<double>(runs().size());
 }
 
 double FormulaContext::mean_of_field(double (*get)(const LogRecord&)) const {
@@ -187,10 +193,7 @@ std::string FormulaContext::text(std::string_view key, const char* fallback) con
 }
 
 double FormulaContext::number(std::string_view key, double fallback) const {
-  const Setting* const setting = find(key);
-  return setting == nullptr
-             ? fallback
-             : with_location(*setting, [&] { return parse_formula(setting->items.front())(*this); });
+  return value_or(find(key), *this, fallback);
 }
 
 // Values that depend on results evaluate to 1 until a run exists, so that recipes can be validated first.
@@ -301,4 +304,4 @@ std::vector<Claim> predict_claims(Panel& panel) {
   return claims;
 }
 
-}  // namespace tacit::study
+}  // namespace tacit::experiments

@@ -5,16 +5,16 @@
 #include "base/error.h"
 #include "session/json.h"
 
-namespace tacit::study {
+namespace tacit::experiments {
 namespace {
 
-constexpr const char* name = "findings.jsonl";
+const std::string file_name = "findings.jsonl";
 constexpr int format_version = 2;
 
 }  // namespace
 
 ResultCache::ResultCache(const std::filesystem::path& directory)
-    : file_(directory / name, [this, &directory](const std::string& line) {
+    : file_(directory / file_name, [this, &directory](const std::string& line) {
         const auto json = nlohmann::ordered_json::parse(line, nullptr, false);
         if (!json.is_object() || !json.contains("key")) return false;
         const auto version = json.value("format_version", nlohmann::ordered_json(1));
@@ -22,7 +22,7 @@ ResultCache::ResultCache(const std::filesystem::path& directory)
           fail(
               "{} has format version {}, but this version of tacit reads version {}; use --force to start "
               "over",
-              (directory / name).string(), dump_json(version), format_version);
+              (directory / file_name).string(), dump_json(version), format_version);
         }
         if (!json.contains("result")) return false;
         results_[json["key"].get<std::string>()] = json["result"].dump();
@@ -30,13 +30,13 @@ ResultCache::ResultCache(const std::filesystem::path& directory)
       }) {}
 
 bool ResultCache::has_partial_results(const std::filesystem::path& directory) {
-  return std::filesystem::exists(directory / (std::string(name) + ".partial"));
+  return std::filesystem::exists(directory / (file_name + ".partial"));
 }
 
 void ResultCache::remove(const std::filesystem::path& directory) {
   std::error_code ignored;  // the files may not exist
-  for (const char* end : {"", ".partial"})
-    std::filesystem::remove(directory / (std::string(name) + end), ignored);
+  for (const char* suffix : {"", ".partial"})
+    std::filesystem::remove(directory / (file_name + suffix), ignored);
 }
 
 nlohmann::ordered_json ResultCache::get_or_compute(const std::string& key, const Compute& compute) {
@@ -49,4 +49,4 @@ nlohmann::ordered_json ResultCache::get_or_compute(const std::string& key, const
   return result;
 }
 
-}  // namespace tacit::study
+}  // namespace tacit::experiments

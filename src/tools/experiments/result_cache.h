@@ -10,7 +10,7 @@
 
 #include "session/atomic_file.h"
 
-namespace tacit::study {
+namespace tacit::experiments {
 
 class ResultCache {
  public:
@@ -31,4 +31,4 @@ class ResultCache {
   AtomicFile file_;
 };
 
-}  // namespace tacit::study
+}  // namespace tacit::experiments

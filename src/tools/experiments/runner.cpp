@@ -8,7 +8,7 @@
 #include "runner/tuning.h"
 #include "session/json.h"
 
-namespace tacit::study {
+namespace tacit::experiments {
 namespace {
 
 // Wraps a schedule and records the consensus distance before each global average. All nodes must run on one
@@ -32,9 +32,9 @@ class RecordingSchedule final : public ForwardingSchedule {
         : state_(std::move(state)), consensus_(consensus) {}
 
     SyncAction at(long step) override { return state_->at(step); }
-    void on_average(const AverageStats& agreed) override {
-      if (consensus_.empty() || consensus_.back().step < agreed.step) consensus_.push_back(agreed);
-      state_->on_average(agreed);
+    void on_average(const AverageStats& stats) override {
+      if (consensus_.empty() || consensus_.back().step < stats.step) consensus_.push_back(stats);
+      state_->on_average(stats);
     }
     void on_drift(const Drift& drift) override { state_->on_drift(drift); }
     long period() const override { return state_->period(); }
@@ -53,8 +53,8 @@ using nlohmann::ordered_json;
 ordered_json json_of(const Run& run) {
   ordered_json json = {{"metrics", ordered_json::array()}, {"consensus_distances", ordered_json::array()}};
   for (const LogRecord& record : run.records) json["metrics"].push_back(tacit::to_json_value(record));
-  for (const AverageStats& agreed : run.consensus)
-    json["consensus_distances"].push_back({agreed.step, agreed.consensus_distance});
+  for (const AverageStats& stats : run.consensus)
+    json["consensus_distances"].push_back({stats.step, stats.consensus_distance});
   set_if_finite(json, "reached_s", run.reached_s);
   return json;
 }
@@ -96,15 +96,15 @@ class RowRunner {
   }
 
   void run() {
-    const std::string grid = context_.text("tune");
-    if (grid.empty()) {
-      row_.runs = run_seeds(row_.recipe);
-    } else if (context_.find("until") != nullptr) {
-      tune_by_time(parse_grid(grid));
-    } else {
-      row_.tuned_value = tune_by_loss(parse_grid(grid));
-      row_.runs = run_seeds(with_value(row_.recipe, parse_grid(grid), row_.tuned_value));
+    const std::string text = context_.text("tune");
+    Recipe recipe = row_.recipe;
+    if (!text.empty()) {
+      const Grid grid = parse_grid(text);
+      if (context_.find("until") != nullptr) return tune_by_time(grid);
+      row_.tuned_value = tune_by_loss(grid);
+      adjust(recipe, grid.key, row_.tuned_value);
     }
+    row_.runs = run_seeds(recipe);
   }
 
  private:
@@ -131,13 +131,12 @@ class RowRunner {
     RunOptions options;
     options.steps = panel_.steps;
     options.eval_every = 0;
-    return tune(grid,
-                [&](double value) {
-                  if (stop_.raised()) return unknown;
-                  const Recipe recipe = with_value(parse_recipe(row_.base_recipe), grid, value);
-                  return run_cached(recipe, panel_.options.seed, options, nullptr).records.back().loss;
-                })
-        .value;
+    const auto loss_at = [&](double value) {
+      if (stop_.raised()) return unknown;
+      const Recipe recipe = with_value(parse_recipe(row_.base_recipe), grid, value);
+      return run_cached(recipe, panel_.options.seed, options, nullptr).records.back().loss;
+    };
+    return tune(grid, loss_at).value;
   }
 
   // Keeps the runs for the grid value that minimizes the total time to the target over all seeds.
@@ -232,12 +231,12 @@ std::string task_spec(const FormulaContext& context) {
 
 void prepare(Panel& panel) {
   std::unique_ptr<Task> task;
-  std::string known;
+  std::string loaded_spec;
   for (const Settings& keys : panel.part.rows) {
     const FormulaContext context{&panel, panel.rows.size()};
     const Setting* const setting = context.find("task");
     with_location(setting == nullptr ? keys.at("name") : *setting, [&] {
-      if (known != task_spec(context)) task = tasks().make(known = task_spec(context));
+      if (loaded_spec != task_spec(context)) task = tasks().make(loaded_spec = task_spec(context));
     });
     add_row(panel, keys);
     with_location(keys.at("name"),
@@ -287,4 +286,4 @@ void run_panel(Panel& panel, const StopFlag& stop) {
   }
 }
 
-}  // namespace tacit::study
+}  // namespace tacit::experiments

@@ -2,12 +2,10 @@
 
 #include <fmt/core.h>
 
-#include <CLI/CLI.hpp>
 #include <algorithm>
 #include <cmath>
 
 #include "base/error.h"
-#include "cli/flags.h"
 #include "method/adjust.h"
 #include "method/method.h"
 #include "method/recipe.h"
@@ -82,23 +80,23 @@ void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
       app.add_option("--task", flags.task, "Training task (see tacit list tasks)")->capture_default_str();
   app.add_option("--parameters", flags.parameters,
                  "Parameter count of your own model, instead of --task; requires --step-ms")
-      ->check(AtLeast(1))
+      ->check(at_least(1))
       ->excludes(task);
   app.add_option("-n,--nodes", flags.nodes, "Number of nodes (default: as in --network, otherwise 16)")
-      ->check(AtLeast(1));
+      ->check(at_least(1));
   app.add_option("--network", flags.network, "Network measurements written by `tacit bench net --json FILE`");
-  app.add_option("--gbit", flags.gbit_per_s, "Link bandwidth per node in Gbit/s")->check(AboveZero());
+  app.add_option("--gbit", flags.gbit_per_s, "Link bandwidth per node in Gbit/s")->check(above_zero());
   app.add_option("--latency-us", flags.latency_us, "Latency between hosts in microseconds")
-      ->check(AtLeast(0));
+      ->check(at_least(0));
   app.add_option("--step-ms", flags.step_ms, "Compute time of a local step in milliseconds")
-      ->check(AtLeast(0));
+      ->check(at_least(0));
   app.add_option("--backend", flags.backend,
                  "Full sim(...) spec, including nodes per host and stragglers (see tacit list backends)")
       ->capture_default_str();
   app.add_option("--inner", flags.inner, "Inner optimizer for all recipes, such as 'adamw(lr=0.001)'");
   app.add_option("--steps", flags.steps, "Number of local steps per node")
       ->capture_default_str()
-      ->check(AtLeast(1));
+      ->check(at_least(1));
   app.add_flag("--json", flags.json, "Print the result as JSON");
 }
 

@@ -4,16 +4,13 @@
 #include <map>
 #include <optional>
 
+#include "cli/flags.h"
 #include "planner/timing.h"
 #include "tasks/task.h"
 
-namespace CLI {
-class App;
-}
-
 namespace tacit::cli {
 
-struct ClusterFlags {
+struct ClusterFlags : OutputFlags {
   std::vector<std::string> recipes;  // empty means all built-in recipes
   std::string task = "mlp";
   std::optional<double> parameters;  // model size, for a model that is not a built-in task
@@ -22,7 +19,6 @@ struct ClusterFlags {
   std::optional<double> step_ms, gbit_per_s, latency_us;
   std::string inner;
   long steps = 1000;
-  bool json = false;
 };
 
 void add_cluster_flags(CLI::App& app, ClusterFlags& flags);

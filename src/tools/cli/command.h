@@ -1,39 +1,37 @@
 // The subcommands of the `tacit` program.
 #pragma once
 
-#include <functional>
+#include <CLI/CLI.hpp>
+#include <memory>
 #include <string>
-
-namespace CLI {
-class App;
-}
+#include <utility>
 
 namespace tacit::cli {
 
-// A subcommand's parser and the action to run after parsing.
-struct Command {
-  CLI::App* app;
-  std::function<void()> action;
-};
+// Adds a subcommand that calls `execute` after parsing. Returns the subcommand's parser and the flags to bind
+// its options to.
+template <class Flags>
+std::pair<CLI::App&, Flags&> add_command(CLI::App& parent, const char* name, const char* help,
+                                         void (*execute)(const Flags&)) {
+  const auto flags = std::make_shared<Flags>();
+  return {*parent.add_subcommand(name, help)->callback([execute, flags] { execute(*flags); }), *flags};
+}
 
-Command run_command(CLI::App& program);
-Command compare_command(CLI::App& program);
-Command list_command(CLI::App& program);
-Command topology_command(CLI::App& program);
-Command doctor_command(CLI::App& program);
-Command reproduce_command(CLI::App& program);
-Command bench_command(CLI::App& program);
-Command launch_command(CLI::App& program);
-Command evaluate_command(CLI::App& program);
-Command export_command(CLI::App& program);
-Command report_command(CLI::App& program);
-Command watch_command(CLI::App& program);
-Command plan_command(CLI::App& program);
-Command simulate_command(CLI::App& program);
+void add_run_command(CLI::App& program);
+void add_compare_command(CLI::App& program);
+void add_list_command(CLI::App& program);
+void add_topology_command(CLI::App& program);
+void add_doctor_command(CLI::App& program);
+void add_reproduce_command(CLI::App& program);
+void add_bench_command(CLI::App& program);
+void add_launch_command(CLI::App& program);
+void add_evaluate_command(CLI::App& program);
+void add_export_command(CLI::App& program);
+void add_report_command(CLI::App& program);
+void add_watch_command(CLI::App& program);
+void add_plan_command(CLI::App& program);
+void add_simulate_command(CLI::App& program);
 
-// Throws Error if the command line has unrecognized arguments. The parser accepts them so that this error can
-// name them.
-void reject_extra_args(const CLI::App& app);
 // Throws Error for an unknown flag, suggesting the closest known one.
 [[noreturn]] void reject_unknown_flag(const CLI::App& app, const std::string& command,
                                       const std::string& flag);

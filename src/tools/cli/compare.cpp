@@ -1,14 +1,11 @@
 #include <fmt/core.h>
 
-#include <CLI/CLI.hpp>
 #include <algorithm>
 #include <cmath>
-#include <nlohmann/json.hpp>
+#include <set>
 
 #include "cli/command.h"
-#include "cli/dry_run.h"
 #include "cli/flags.h"
-#include "cli/reproduce.h"
 #include "cli/signals.h"
 #include "method/adjust.h"
 #include "report/chart.h"
@@ -17,9 +14,6 @@
 #include "runner/run.h"
 #include "runner/table.h"
 #include "runner/tuning.h"
-#include "session/atomic_file.h"
-#include "session/checkpoint.h"
-#include "session/json.h"
 #include "session/run_directory.h"
 
 namespace tacit::cli {
@@ -29,6 +23,7 @@ struct CompareFlags : RunFlags {
   std::vector<std::string> methods = {"parallel", "local", "gossip", "gossip-pga"};
   std::string tune;
   long seeds = 1;
+  const CLI::App* app = nullptr;  // to find out which flags were given
 };
 
 struct Candidate {
@@ -162,27 +157,21 @@ class Comparison {
     const Run run(workload_, candidate.name, candidate.recipe, options_);
     if (should_stop(run)) return false;
     try {
+      std::optional<RunDirectory> files;
+      ProgressPrinter progress;
+      MemorySink curve;
+      std::vector<Sink*> sinks;
       if (is_primary()) {
-        train_with_logging(run, candidate, directory);
-      } else {
-        candidate.runs.push_back(run.train(std::span<Sink* const>(), stop_flag()));
+        sinks = {&files.emplace(prepare_output_directory(directory, ExistingRun::overwrite)), &progress,
+                 &curve};
       }
+      candidate.runs.push_back(run.train(sinks, stop_flag()));
+      if (is_primary()) warn(candidate.runs.back());
+      if (candidate.runs.size() == 1) candidate.curve = curve.records();
     } catch (const Error& error) {
       fmt::print(stderr, "{} did not finish: {}\n", candidate.name, error.what());
     }
     return true;
-  }
-
-  static void train_with_logging(const Run& run, Candidate& candidate,
-                                 const std::filesystem::path& directory) {
-    prepare_output_directory(directory, ExistingRun::overwrite);
-    RunDirectory files(directory);
-    ProgressPrinter progress;
-    MemorySink curve;
-    Sink* const sinks[] = {&files, &progress, &curve};
-    candidate.runs.push_back(run.train(sinks, stop_flag()));
-    warn(candidate.runs.back());
-    if (candidate.runs.size() == 1) candidate.curve = curve.records();
   }
 
   const CompareFlags& flags_;
@@ -203,10 +192,10 @@ const Candidate* lowest_loss(const std::vector<Candidate>& candidates) {
   return best;
 }
 
-nlohmann::ordered_json json_of(const TuningResult& tuned) {
-  nlohmann::ordered_json document = {{"value", tuned.value}, {"at_boundary", tuned.at_boundary}};
+Json json_of(const TuningResult& tuned) {
+  Json document = {{"value", tuned.value}, {"at_boundary", tuned.at_boundary}};
   for (const Trial& trial : tuned.trials) {
-    nlohmann::ordered_json trial_json = {{"value", trial.value}};
+    Json trial_json = {{"value", trial.value}};
     set_if_finite(trial_json, "loss", trial.loss);
     document["trials"].push_back(trial_json);
   }
@@ -214,8 +203,8 @@ nlohmann::ordered_json json_of(const TuningResult& tuned) {
 }
 
 // Returns the summary of the first seed, with loss and accuracy replaced by means over all seeds.
-nlohmann::ordered_json json_of(const Candidate& candidate, const Candidate& first) {
-  nlohmann::ordered_json entry = {{"method", candidate.name}};
+Json json_of(const Candidate& candidate, const Candidate& first) {
+  Json entry = {{"method", candidate.name}};
   if (!candidate.runs.empty()) entry = tacit::to_json_value(candidate.runs.front());
   set_if_finite(entry, "loss", candidate.loss().mean);
   set_if_finite(entry, "accuracy", candidate.accuracy().mean);
@@ -230,9 +219,8 @@ nlohmann::ordered_json json_of(const Candidate& candidate, const Candidate& firs
   return entry;
 }
 
-nlohmann::ordered_json json_of(const std::vector<Candidate>& candidates,
-                               const std::filesystem::path& directory) {
-  nlohmann::ordered_json document = {{"output_dir", directory.string()}};
+Json json_of(const std::vector<Candidate>& candidates, const std::filesystem::path& directory) {
+  Json document = {{"output_dir", directory.string()}};
   for (const Candidate& candidate : candidates) {
     if (candidate.runs.empty()) continue;
     const RunInfo& info = candidate.runs.front().info;
@@ -295,7 +283,7 @@ void print_table(const std::vector<Candidate>& candidates, const CompareFlags& f
 }
 
 void dry_run(const CompareFlags& flags) {
-  auto documents = nlohmann::ordered_json::array();
+  auto documents = Json::array();
   for (const std::string& method : flags.methods) {
     const Recipe recipe = resolve_recipe(flags, method);
     const Workload workload = make_workload(flags.task, resolve_backend(flags), {}, recipe.seed);
@@ -303,23 +291,43 @@ void dry_run(const CompareFlags& flags) {
     const Run run(workload, method_name(method), recipe, resolve_options(flags));
     warn(run.info);
     if (flags.json) {
-      documents.push_back(dry_run_json(workload, run));
+      documents.push_back(dry_run_json(run));
     } else {
-      print_dry_run(workload, run, false);
+      print_dry_run(run);
       fmt::print("\n");
     }
   }
-  if (flags.json) fmt::print("{}\n", dump_json(documents, 2));
+  if (flags.json) print_json(documents);
+}
+
+// Runs an experiment file. Flags may override only the run length, repetitions, backend and output.
+void run_experiment_file(const CompareFlags& flags) {
+  const CLI::App& app = *flags.app;
+  const std::string& file = flags.methods.front();
+  const std::set<std::string> allowed_flags = {"methods", "nodes", "steps", "seeds", "seed",
+                                               "backend", "out",   "force", "json"};
+  for (const CLI::Option* option : app.get_options()) {
+    const std::string name = option->get_single_name();
+    if (option->count() > 0 && !allowed_flags.contains(name)) {
+      fail("compare: --{} cannot be used with an experiment file; set it in {}", name, file);
+    }
+  }
+  experiments::ExperimentOptions options;
+  if (flags.nodes) options.nodes = {static_cast<int>(*flags.nodes)};
+  if (app.count("--steps") > 0) options.steps = flags.options.steps;
+  if (app.count("--seeds") > 0) options.trials = flags.seeds;
+  options.seed = resolve_recipe(flags, "parallel").seed;
+  options.backend = flags.backend;
+  run_experiment(experiments::parse_experiment(read_file(file), file), options, method_name(file), flags);
 }
 
 void execute(const CompareFlags& flags) {
+  if (flags.methods.size() == 1 && experiments::is_experiment(flags.methods.front()))
+    return run_experiment_file(flags);
   if (flags.dry_run) return dry_run(flags);
   Comparison comparison(flags);
   if (!comparison.is_primary()) return void(comparison.run_all({}));
-  const auto directory =
-      flags.out.empty()
-          ? create_numbered_directory("runs", "compare")
-          : prepare_output_directory(flags.out, flags.force ? ExistingRun::overwrite : ExistingRun::protect);
+  const auto directory = flags.prepare_directory("compare");
   const std::vector<Candidate>& candidates = comparison.run_all(directory);
   if (stop_flag().raised()) {
     return fmt::print(stderr, "stopped before all methods had run; partial results are in {}\n",
@@ -329,53 +337,26 @@ void execute(const CompareFlags& flags) {
   write_file(directory / "compare.svg", svg(loss_chart(candidates)));
   write_report(find_run_directories({directory.string()}), directory / "report.html");
   write_file(directory / "summary.json", dump_json(document, 2) + '\n');
-  if (flags.json) return fmt::print("{}\n", dump_json(document, 2));
+  if (flags.json) return print_json(document);
   print_table(candidates, flags, comparison.step_time_note());
   fmt::print("results: {0}, report: {0}/report.html\n", directory.string());
 }
 
-// Runs an experiment file. Flags may override only the run length, repetitions, backend and output.
-void run_experiment_file(const CLI::App& app, const CompareFlags& flags) {
-  const std::string& file = flags.methods.front();
-  const std::vector<std::string> allowed_flags = {"methods", "nodes", "steps", "seeds", "seed",
-                                                  "backend", "out",   "force", "json"};
-  for (const CLI::Option* option : app.get_options()) {
-    const std::string name = option->get_single_name();
-    if (option->count() > 0 &&
-        std::find(allowed_flags.begin(), allowed_flags.end(), name) == allowed_flags.end()) {
-      fail("compare: --{} cannot be used with an experiment file; set it in {}", name, file);
-    }
-  }
-  study::ExperimentOptions choices;
-  if (flags.nodes) choices.nodes = {static_cast<int>(*flags.nodes)};
-  if (app.count("--steps") > 0) choices.steps = flags.options.steps;
-  if (app.count("--seeds") > 0) choices.trials = flags.seeds;
-  choices.seed = resolve_recipe(flags, "parallel").seed;
-  choices.backend = flags.backend;
-  run_experiment(study::parse_experiment(read_file(file), file), choices,
-                 {method_name(file), flags.out, flags.force, flags.json});
-}
-
 }  // namespace
 
-Command compare_command(CLI::App& program) {
-  CLI::App* app =
-      program.add_subcommand("compare", "Train several methods on the same data and compare them");
-  auto flags = std::make_shared<CompareFlags>();
-  app->add_option("methods", flags->methods,
-                  "Recipe names (see tacit list recipes) or TOML files, or a single experiment file")
+void add_compare_command(CLI::App& program) {
+  auto [app, flags] = add_command<CompareFlags>(
+      program, "compare", "Train several methods on the same data and compare them", execute);
+  app.add_option("methods", flags.methods,
+                 "Recipe names (see tacit list recipes) or TOML files, or a single experiment file")
       ->capture_default_str();
-  app->add_option("--tune", flags->tune,
-                  "Tune one parameter of every method on the grid KEY=LOW..HIGHxCOUNT, such as lr=0.01..1x7");
-  app->add_option("--seeds", flags->seeds, "Number of seeds; reports the mean and standard deviation")
+  app.add_option("--tune", flags.tune,
+                 "Tune one parameter of every method on the grid KEY=LOW..HIGHxCOUNT, such as lr=0.01..1x7");
+  app.add_option("--seeds", flags.seeds, "Number of seeds; reports the mean and standard deviation")
       ->capture_default_str()
-      ->check(AtLeast(1));
-  add_run_flags(*app, *flags);
-  return {app, [app, flags] {
-            const bool is_experiment_file =
-                flags->methods.size() == 1 && study::is_experiment(flags->methods.front());
-            is_experiment_file ? run_experiment_file(*app, *flags) : execute(*flags);
-          }};
+      ->check(at_least(1));
+  add_run_flags(app, flags);
+  flags.app = &app;
 }
 
 }  // namespace tacit::cli

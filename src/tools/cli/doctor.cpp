@@ -2,9 +2,7 @@
 #include <fmt/ranges.h>
 #include <unistd.h>
 
-#include <CLI/CLI.hpp>
 #include <Eigen/Core>
-#include <nlohmann/json.hpp>
 #include <sstream>
 
 #include "backends/backend.h"
@@ -12,63 +10,90 @@
 #include "backends/tcp/secret.h"
 #include "base/error.h"
 #include "cli/command.h"
+#include "cli/output.h"
 #include "models/model.h"
 #include "session/json.h"
 
 namespace tacit::cli {
 namespace {
 
-using Json = nlohmann::ordered_json;
+struct DoctorFlags {
+  bool json = false;
+};
 
-template <class Probe>
-Json result_or_error(const Probe& probe) {
+// The result of a check, in both output formats.
+struct Diagnosis {
+  Json json;
+  std::string text;
+
+  // Appends an item to the comma-separated text.
+  void append(const std::string& item) { text += (text.empty() ? "" : ", ") + item; }
+};
+
+template <class Check>
+Diagnosis result_or_error(const Check& check) {
   try {
-    return probe();
+    return check();
   } catch (const Error& error) {
-    return {{"error", error.what()}};
+    return {Json{{"error", error.what()}}, error.what()};
   }
 }
 
-Json json_of(const Interface& interface) {
-  return {{"name", interface.name}, {"address", interface.address}, {"loopback", interface.loopback}};
+Diagnosis check_identity() {
+  const Identity identity = resolve_identity({}, process_environment(), true);
+  Json json{{"launcher", identity.launcher}, {"rank", identity.rank}, {"size", identity.size}};
+  json["local_rank"] = identity.local_rank;
+  json["local_size"] = identity.local_size;
+  std::string text = fmt::format("{}: rank {} of {}", identity.launcher, identity.rank, identity.size);
+  if (identity.size != 1) {
+    json["master"] = identity.master;
+    json["port"] = identity.port;
+    json["port_taken"] = identity.port_taken;
+    json["job"] = identity.job;
+    text += fmt::format(", rank 0 at {} port {}{}", identity.master, identity.port,
+                        identity.port_taken ? " or a following port" : "");
+  }
+  return {json, identity.launcher.empty() ? "no launcher detected (single process)" : text};
 }
 
-Json json_of(const Identity& identity) {
-  Json document{{"launcher", identity.launcher}, {"rank", identity.rank}, {"size", identity.size}};
-  document["local_rank"] = identity.local_rank;
-  document["local_size"] = identity.local_size;
-  if (identity.size == 1) return document;
-  document["master"] = identity.master;
-  document["port"] = identity.port;
-  document["port_taken"] = identity.port_taken;
-  document["job"] = identity.job;
-  return document;
+Diagnosis describe_interface(const Interface& interface) {
+  return {Json{{"name", interface.name}, {"address", interface.address}, {"loopback", interface.loopback}},
+          fmt::format("{} ({})", interface.name, interface.address)};
 }
 
-Json all_interfaces() {
-  Json list = Json::array();
-  for (const Interface& interface : list_interfaces()) list.push_back(json_of(interface));
-  return list;
+Diagnosis check_interfaces() {
+  Diagnosis all{Json::array(), ""};
+  for (const Interface& interface : list_interfaces()) {
+    const Diagnosis one = describe_interface(interface);
+    all.json.push_back(one.json);
+    all.append(one.text);
+  }
+  return all;
 }
 
-std::string interface_override(const Environment& environment) {
+std::string interface_override() {
   for (const char* name : interface_variables) {
-    const auto value = environment(name);
+    const auto value = process_environment()(name);
     if (value && !value->empty()) return fmt::format("{}={}", name, *value);
   }
   return "";
 }
 
-Json secret_status(const Environment& environment) {
-  const bool configured = tcp::find_secret(environment).provided;
-  const auto text = environment("TACIT_SECRET");
-  const char* variable = text && !text->empty() ? "TACIT_SECRET" : "TACIT_SECRET_FILE";
-  return {{"configured", configured}, {"source", configured ? variable : ""}};
+Diagnosis check_secret() {
+  const Environment environment = process_environment();
+  if (!tcp::find_secret(environment).provided) {
+    return {Json{{"configured", false}, {"source", ""}},
+            fmt::format("none (not needed on a single machine); tacit launch generates one, otherwise {}",
+                        tcp::secret_hint)};
+  }
+  const std::string source =
+      environment("TACIT_SECRET").value_or("").empty() ? "TACIT_SECRET_FILE" : "TACIT_SECRET";
+  return {Json{{"configured", true}, {"source", source}}, "from " + source};
 }
 
 // Returns the path of a program, or an empty string if it is not on PATH.
-std::string program(const Environment& environment, const std::string& name) {
-  std::istringstream directories(environment("PATH").value_or(""));
+std::string find_program(const std::string& name) {
+  std::istringstream directories(process_environment()("PATH").value_or(""));
   for (std::string directory; std::getline(directories, directory, ':');) {
     std::string candidate = fmt::format("{}/{}", directory.empty() ? "." : directory, name);
     if (access(candidate.c_str(), X_OK) == 0) return candidate;
@@ -76,85 +101,42 @@ std::string program(const Environment& environment, const std::string& name) {
   return "";
 }
 
-std::string format_identity(const Json& identity) {
-  if (identity.contains("error")) return identity["error"];
-  const std::string family = identity["launcher"];
-  if (family.empty()) return "no launcher detected (single process)";
-  const int rank = identity["rank"], size = identity["size"];
-  std::string text = fmt::format("{}: rank {} of {}", family, rank, size);
-  if (size == 1) return text;
-  return fmt::format("{}, rank 0 at {} port {}{}", text, identity["master"].get<std::string>(),
-                     identity["port"].get<int>(),
-                     identity["port_taken"].get<bool>() ? " or a following port" : "");
-}
-
-std::string format_secret(const Json& secret) {
-  if (secret.contains("error")) return secret["error"];
-  if (secret["configured"]) return fmt::format("from {}", secret["source"].get<std::string>());
-  return fmt::format("none (not needed on a single machine); tacit launch generates one, otherwise {}",
-                     tcp::secret_hint);
-}
-
-std::string format_interface(const Json& interface) {
-  if (interface.contains("error")) return interface["error"];
-  return fmt::format("{} ({})", interface["name"].get<std::string>(),
-                     interface["address"].get<std::string>());
-}
-
-std::string format_interfaces(const Json& list) {
-  if (list.is_object()) return format_interface(list);
-  std::string text;
-  for (const Json& interface : list) text += (text.empty() ? "" : ", ") + format_interface(interface);
-  return text;
-}
-
-std::string format_programs(const Json& programs) {
-  std::string text;
-  for (const auto& [name, path] : programs.items()) {
-    const std::string location = path.get<std::string>();
-    text += fmt::format("{}{} {}", text.empty() ? "" : ", ", name, location.empty() ? "not found" : location);
-  }
-  return text;
-}
-
 // Describes how this machine and the current environment would run a multi-process job. Does not initialize
 // MPI or send anything. Problems are reported under the key "error".
-Json network_document(const Environment& environment) {
-  const Json identity = result_or_error([&] { return json_of(resolve_identity({}, environment, true)); });
-  const std::string master = identity.value("master", "");
-  Json tcp{{"interfaces", result_or_error(all_interfaces)}};
-  tcp["selected_interface"] = result_or_error([&] {
-    return json_of(master.empty() ? choose_external_interface("", environment)
-                                  : choose_interface("", master, environment));
+Diagnosis check_network() {
+  const Diagnosis identity = result_or_error(check_identity), interfaces = result_or_error(check_interfaces);
+  const Diagnosis route = result_or_error([&] {
+    const std::string master = identity.json.value("master", "");
+    return describe_interface(master.empty() ? choose_external_interface("") : choose_interface("", master));
   });
-  tcp["interface_override"] = interface_override(environment);
-  tcp["secret"] = result_or_error([&] { return secret_status(environment); });
-  Json document{{"identity", identity}, {"tcp", tcp}, {"mpi", {{"built_in", has_mpi()}}}};
+  const Diagnosis secret = result_or_error(check_secret);
+  const std::string forced = interface_override();
+  Diagnosis programs;
   for (const char* name : {"ssh", "mpirun", "srun", "torchrun"}) {
-    document["programs"][name] = program(environment, name);
+    const std::string path = find_program(name);
+    programs.json[name] = path;
+    programs.append(fmt::format("{} {}", name, path.empty() ? "not found" : path));
   }
-  return document;
+  const Json tcp{{"interfaces", interfaces.json},
+                 {"selected_interface", route.json},
+                 {"interface_override", forced},
+                 {"secret", secret.json}};
+  const char* no_mpi = "not built in: install libopenmpi-dev or libmpich-dev, then reconfigure and rebuild";
+  std::string text = fmt::format("identity   {}\n", identity.text);
+  text += fmt::format("tcp        interfaces: {}\n", interfaces.text);
+  text += fmt::format("           route to {}: {}; {}\n", identity.json.value("master", "other hosts"),
+                      route.text, forced.empty() ? "TACIT_SOCKET_IFNAME is not set" : forced);
+  text += fmt::format("           secret: {}\n", secret.text);
+  text += fmt::format("mpi        {}\n", has_mpi() ? "built in" : no_mpi);
+  text += fmt::format("programs   {}\n", programs.text);
+  return {Json{{"identity", identity.json},
+               {"tcp", tcp},
+               {"mpi", {{"built_in", has_mpi()}}},
+               {"programs", programs.json}},
+          text};
 }
 
-// Formats the result of network_document() for the terminal.
-std::string network_text(const Json& document) {
-  const Json& tcp = document["tcp"];
-  const std::string override_text = tcp["interface_override"];
-  const char* mpi =
-      document["mpi"]["built_in"]
-          ? "built in"
-          : "not built in: install libopenmpi-dev or libmpich-dev, then reconfigure and rebuild";
-  std::string text = fmt::format("identity   {}\n", format_identity(document["identity"]));
-  text += fmt::format("tcp        interfaces: {}\n", format_interfaces(tcp["interfaces"]));
-  text += fmt::format("           route to {}: {}; {}\n", document["identity"].value("master", "other hosts"),
-                      format_interface(tcp["selected_interface"]),
-                      override_text.empty() ? "TACIT_SOCKET_IFNAME is not set" : override_text);
-  text += fmt::format("           secret: {}\n", format_secret(tcp["secret"]));
-  text += fmt::format("mpi        {}\n", mpi);
-  return text + fmt::format("programs   {}\n", format_programs(document["programs"]));
-}
-
-nlohmann::ordered_json libraries() {
+Json library_versions() {
   return {{"fmt", fmt::format("{}.{}.{}", FMT_VERSION / 10000, FMT_VERSION / 100 % 100, FMT_VERSION % 100)},
           {"eigen", fmt::format("{}.{}.{}", EIGEN_WORLD_VERSION, EIGEN_MAJOR_VERSION, EIGEN_MINOR_VERSION)},
           {"nlohmann-json", fmt::format("{}.{}.{}", NLOHMANN_JSON_VERSION_MAJOR, NLOHMANN_JSON_VERSION_MINOR,
@@ -162,18 +144,17 @@ nlohmann::ordered_json libraries() {
           {"cli11", CLI11_VERSION}};
 }
 
-void execute(bool as_json) {
+void execute(const DoctorFlags& flags) {
   const HostInfo host = query_host_info();
-  const auto versions = libraries();
-  const auto network = network_document(process_environment());
-  if (as_json) {
+  const Diagnosis network = check_network();
+  if (flags.json) {
     auto document = to_json_value(host);
     document["backends"] = backends().names();
-    document["libraries"] = versions;
+    document["libraries"] = library_versions();
     document["model_library"] = model_library();
     document["model_library_error"] = model_library_warning();
-    document["network"] = network;
-    return fmt::print("{}\n", dump_json(document, 2));
+    document["network"] = network.json;
+    return print_json(document);
   }
   fmt::print("tacit      {}, built with {}\n", host.version, host.compiler);
   fmt::print("system     {}\n", host.system);
@@ -185,21 +166,19 @@ void execute(bool as_json) {
              has_mpi() ? "" : " (mpi is not built in)");
   fmt::print("models     {}\n", model_library());
   if (const std::string error = model_library_warning(); !error.empty()) fmt::print("           {}\n", error);
-  fmt::print("{}", network_text(network));
-  std::string list;
-  for (const auto& [name, version] : versions.items()) {
-    list += fmt::format("{}{} {}", list.empty() ? "" : ", ", name, version.get<std::string>());
-  }
-  fmt::print("libraries  {}\n", list);
+  fmt::print("{}", network.text);
+  Diagnosis libraries{library_versions(), ""};
+  for (const auto& [name, version] : libraries.json.items())
+    libraries.append(name + " " + version.get<std::string>());
+  fmt::print("libraries  {}\n", libraries.text);
 }
 
 }  // namespace
 
-Command doctor_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("doctor", "Show the build configuration and check this machine");
-  auto as_json = std::make_shared<bool>(false);
-  app->add_flag("--json", *as_json, "Print the result as JSON");
-  return {app, [as_json] { execute(*as_json); }};
+void add_doctor_command(CLI::App& program) {
+  auto [app, flags] = add_command<DoctorFlags>(
+      program, "doctor", "Show the build configuration and check this machine", execute);
+  app.add_flag("--json", flags.json, "Print the result as JSON");
 }
 
 }  // namespace tacit::cli

@@ -1,17 +1,14 @@
 // `tacit evaluate` and `tacit export`.
 #include <fmt/core.h>
 
-#include <CLI/CLI.hpp>
 #include <cmath>
 #include <filesystem>
 #include <fstream>
-#include <nlohmann/json.hpp>
 #include <string>
 
 #include "base/error.h"
 #include "cli/command.h"
-#include "runner/table.h"
-#include "session/checkpoint.h"
+#include "cli/output.h"
 #include "session/json.h"
 #include "session/state_file.h"
 #include "tasks/task.h"
@@ -19,13 +16,13 @@
 namespace tacit::cli {
 namespace {
 
+namespace fs = std::filesystem;
+
 struct TrainedModel {
-  std::filesystem::path model;  // safetensors
-  std::string task;             // spec string; empty if only a model file was given
+  fs::path model;    // safetensors
+  std::string task;  // spec string; empty if only a model file was given
   long nodes = 1, seed = 0;
 };
-
-namespace fs = std::filesystem;
 
 // Reads the task, node count and seed from the first record of run.jsonl.
 void read_run_header(const fs::path& directory, TrainedModel& trained) {
@@ -34,7 +31,7 @@ void read_run_header(const fs::path& directory, TrainedModel& trained) {
   std::ifstream file(path);
   std::string line;
   std::getline(file, line);
-  const auto info = nlohmann::ordered_json::parse(line, nullptr, false);
+  const auto info = Json::parse(line, nullptr, false);
   if (!info.is_object()) return;
   check_run_format(info, path.string());
   if (!info.contains("task")) return;
@@ -67,104 +64,42 @@ struct EvaluateFlags {
   bool json = false, replicas = false;
 };
 
-// Evaluation results for one model.
-struct Evaluation {
-  std::string name;
-  double loss, accuracy, perplexity;
-};
-
-class Evaluator {
- public:
-  explicit Evaluator(const TrainedModel& trained)
-      : task_(tasks().make(trained.task)),
-        sharded_task_(
-            task_->shard(static_cast<int>(trained.nodes), Key(static_cast<std::uint64_t>(trained.seed)))),
-        x_(layout_.size()),
-        buffers_(buffer_layout_.initial_values()),
-        scratch_(task_->scratch_bytes()) {}
-
-  Evaluation evaluate_model(const std::filesystem::path& file) {
-    read_model(file, {layout_, buffer_layout_}, x_, buffers_);
-    return evaluate("average");
-  }
-  Evaluation evaluate_replica(const Checkpoint& checkpoint, int rank) {
-    read_replica(checkpoint, rank, x_, buffers_);
-    return evaluate(fmt::format("node {}", rank));
-  }
-
- private:
-  Evaluation evaluate(const std::string& name) {
-    const Score score = sharded_task_->evaluate(x_, 0, 1, {scratch_, buffers_});
-    const double loss = score.loss / score.count;
-    return {name, loss, task_->has_accuracy() ? score.correct / score.count : unknown,
-            task_->has_perplexity() ? std::exp(loss) : unknown};
-  }
-
-  const std::unique_ptr<Task> task_;
-  const std::unique_ptr<ShardedTask> sharded_task_;
-  const Layout layout_ = task_->layout();
-  const ModelBuffers buffer_layout_ = task_->buffers();
-  std::vector<float> x_, buffers_;
-  std::vector<std::byte> scratch_;
-};
-
-std::vector<Evaluation> evaluate_all(const EvaluateFlags& flags, const TrainedModel& trained) {
-  Evaluator evaluator(trained);
-  std::vector<Evaluation> evaluations;
-  if (!flags.replicas) return {evaluator.evaluate_model(trained.model)};
-  const Checkpoint checkpoint = find_checkpoint(flags.path);
-  evaluations.push_back(evaluator.evaluate_model(checkpoint.model_path()));
-  for (int rank = 0; rank < checkpoint.nodes; ++rank)
-    evaluations.push_back(evaluator.evaluate_replica(checkpoint, rank));
-  return evaluations;
-}
-
-nlohmann::ordered_json json_of(const Evaluation& evaluation) {
-  nlohmann::ordered_json document;
-  set_if_finite(document, "loss", evaluation.loss);
-  set_if_finite(document, "accuracy", evaluation.accuracy);
-  set_if_finite(document, "perplexity", evaluation.perplexity);
-  return document;
-}
-
-void print_json(const std::string& task, const std::vector<Evaluation>& evaluations) {
-  nlohmann::ordered_json document = {{"task", task}};
-  document.update(json_of(evaluations.front()));
-  for (std::size_t k = 1; k < evaluations.size(); ++k) document["nodes"].push_back(json_of(evaluations[k]));
-  fmt::print("{}\n", dump_json(document, 2));
-}
-
 void execute(const EvaluateFlags& flags) {
-  TrainedModel trained = find_trained_model(flags.path);
-  if (!flags.task.empty()) trained.task = flags.task;
-  if (trained.task.empty()) fail("evaluate: cannot determine the task of {}; pass --task", flags.path);
-  const std::vector<Evaluation> evaluations = evaluate_all(flags, trained);
-  if (flags.json) return print_json(trained.task, evaluations);
+  const TrainedModel trained = find_trained_model(flags.path);
+  const std::string spec = flags.task.empty() ? trained.task : flags.task;
+  if (spec.empty()) fail("evaluate: cannot determine the task of {}; pass --task", flags.path);
+  const auto task = tasks().make(spec);
+  const auto shards =
+      task->shard(static_cast<int>(trained.nodes), Key(static_cast<std::uint64_t>(trained.seed)));
+  const Layout layout = task->layout();
+  const ModelBuffers buffer_layout = task->buffers();
+  std::vector<float> parameters(layout.size()), buffers = buffer_layout.initial_values();
+  std::vector<std::byte> scratch(task->scratch_bytes());
+
   Table table{{"model", "loss", "accuracy", "perplexity"}, {}};
-  for (const Evaluation& evaluation : evaluations) {
-    table.rows.push_back({evaluation.name, format_cell(evaluation.loss), format_cell(evaluation.accuracy),
-                          format_cell(evaluation.perplexity)});
+  // Evaluates the model that was read last, and adds the results to the table and to `json`.
+  const auto evaluate = [&](const std::string& name, Json& json) {
+    const Score score = shards->evaluate(parameters, 0, 1, {scratch, buffers});
+    const double loss = score.loss / score.count;
+    const double accuracy = task->has_accuracy() ? score.correct / score.count : unknown;
+    const double perplexity = task->has_perplexity() ? std::exp(loss) : unknown;
+    table.rows.push_back({name, format_cell(loss), format_cell(accuracy), format_cell(perplexity)});
+    set_if_finite(json, "loss", loss);
+    set_if_finite(json, "accuracy", accuracy);
+    set_if_finite(json, "perplexity", perplexity);
+  };
+  Json document = {{"task", spec}};
+  const auto checkpoint = flags.replicas ? std::optional(find_checkpoint(flags.path)) : std::nullopt;
+  read_model(checkpoint ? checkpoint->model_path() : trained.model, {layout, buffer_layout}, parameters,
+             buffers);
+  evaluate("average", document);
+  for (int rank = 0; checkpoint && rank < checkpoint->nodes; ++rank) {
+    read_replica(*checkpoint, rank, parameters, buffers);
+    evaluate(fmt::format("node {}", rank), document["nodes"].emplace_back());
   }
-  fmt::print("{}\n\n{}", trained.task, print(table));
+  if (flags.json) return print_json(document);
+  fmt::print("{}\n\n{}", spec, print(table));
 }
-
-}  // namespace
-
-Command evaluate_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("evaluate", "Evaluate the averaged model of a run");
-  auto flags = std::make_shared<EvaluateFlags>();
-  app->add_option("run", flags->path,
-                  "Run directory (finished or not), checkpoint directory or safetensors file")
-      ->required();
-  app->add_option("--task", flags->task,
-                  "Task to evaluate on (default: the run's task; required for a file)");
-  app->add_flag("--replicas", flags->replicas,
-                "Also evaluate each node's replica from the latest checkpoint");
-  app->add_flag("--json", flags->json, "Print the result as JSON");
-  return {app, [flags] { execute(*flags); }};
-}
-
-namespace {
 
 struct ExportFlags {
   std::string from, to;
@@ -173,24 +108,32 @@ struct ExportFlags {
 
 void execute(const ExportFlags& flags) {
   const TrainedModel trained = find_trained_model(flags.from);
-  if (!flags.force && std::filesystem::exists(flags.to))
-    fail("{} already exists; use --force to overwrite it", flags.to);
+  if (!flags.force && fs::exists(flags.to)) fail("{} already exists; use --force to overwrite it", flags.to);
   std::error_code error;
-  std::filesystem::copy_file(trained.model, flags.to, std::filesystem::copy_options::overwrite_existing,
-                             error);
+  fs::copy_file(trained.model, flags.to, fs::copy_options::overwrite_existing, error);
   if (error) fail("cannot write {}: {}", flags.to, error.message());
   fmt::print("wrote {} (averaged model of {})\n", flags.to, flags.from);
 }
 
 }  // namespace
 
-Command export_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("export", "Export the averaged model of a run as safetensors");
-  auto flags = std::make_shared<ExportFlags>();
-  app->add_option("run", flags->from, "Run directory (finished or not) or checkpoint directory")->required();
-  app->add_option("file", flags->to, "Output file")->required();
-  app->add_flag("--force", flags->force, "Overwrite an existing file");
-  return {app, [flags] { execute(*flags); }};
+void add_evaluate_command(CLI::App& program) {
+  auto [app, flags] =
+      add_command<EvaluateFlags>(program, "evaluate", "Evaluate the averaged model of a run", execute);
+  app.add_option("run", flags.path,
+                 "Run directory (finished or not), checkpoint directory or safetensors file")
+      ->required();
+  app.add_option("--task", flags.task, "Task to evaluate on (default: the run's task; required for a file)");
+  app.add_flag("--replicas", flags.replicas, "Also evaluate each node's replica from the latest checkpoint");
+  app.add_flag("--json", flags.json, "Print the result as JSON");
+}
+
+void add_export_command(CLI::App& program) {
+  auto [app, flags] = add_command<ExportFlags>(program, "export",
+                                               "Export the averaged model of a run as safetensors", execute);
+  app.add_option("run", flags.from, "Run directory (finished or not) or checkpoint directory")->required();
+  app.add_option("file", flags.to, "Output file")->required();
+  app.add_flag("--force", flags.force, "Overwrite an existing file");
 }
 
 }  // namespace tacit::cli

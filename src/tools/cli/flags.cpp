@@ -1,12 +1,12 @@
 #include "cli/flags.h"
 
-#include <CLI/CLI.hpp>
 #include <algorithm>
-#include <filesystem>
+#include <cmath>
 
 #include "base/error.h"
 #include "base/text.h"
 #include "method/adjust.h"
+#include "method/communication_plan.h"
 #include "session/host.h"
 
 namespace tacit::cli {
@@ -31,7 +31,36 @@ void add_recipe_flags(CLI::App& app, RunFlags& flags) {
   app.add_option("--period", flags.period, "Shorthand for --schedule 'every(PERIOD)'")->group(group);
 }
 
+// Returns the finite number in `text`, or NaN.
+double finite_number(const std::string& text) {
+  double value = 0;
+  return CLI::detail::lexical_cast(text, value) && std::isfinite(value) ? value : unknown;
+}
+
+bool is_single_process(const Spec& backend) {
+  return backend.name == "sim" || backend.name == "threads";
+}
+
+Footprint run_footprint(const Run& run) {
+  return footprint(run.method, run.task.layout(), run.backend.nodes(), run.horizon());
+}
+
 }  // namespace
+
+CLI::Validator at_least(long minimum) {
+  const auto check = [minimum](const std::string& text) {
+    const bool valid = finite_number(text) >= static_cast<double>(minimum);
+    return valid ? "" : fmt::format("must be a number of at least {}, got {}", minimum, text);
+  };
+  return {check, fmt::format(">={}", minimum)};
+}
+
+CLI::Validator above_zero() {
+  const auto check = [](const std::string& text) {
+    return finite_number(text) > 0 ? "" : "must be a number above 0, got " + text;
+  };
+  return {check, ">0"};
+}
 
 void add_run_flags(CLI::App& app, RunFlags& flags) {
   app.add_option("--task", flags.task, "Training task (see tacit list tasks)")->capture_default_str();
@@ -41,23 +70,23 @@ void add_run_flags(CLI::App& app, RunFlags& flags) {
   app.add_option("--rank", flags.rank, "Rank of this process, without a launcher (tcp backend)");
   app.add_option("--min-ranks", flags.min_ranks,
                  "Minimum number of ranks needed to continue after a failure; 0 disables fault tolerance. "
-                 "Default: a majority for "
-                 "three or more ranks started manually or by tacit launch, and for sim and threads");
+                 "Default: a majority for three or more ranks started manually or by tacit launch, and for "
+                 "sim and threads");
   app.add_option("--master", flags.master, "HOST[:PORT] of rank 0, without a launcher (tcp backend)");
   auto* const steps = app.add_option("--steps", flags.options.steps, "Number of local steps per node")
                           ->capture_default_str()
-                          ->check(AtLeast(1));
+                          ->check(at_least(1));
   app.add_option("--epochs", flags.options.epochs, "Number of passes over the data, instead of --steps")
       ->excludes(steps)
-      ->check(AboveZero());
+      ->check(above_zero());
   app.add_option("--log-every", flags.options.log_every,
                  "Steps between log records; 0 means about 100 records per run")
       ->capture_default_str()
-      ->check(AtLeast(0));
+      ->check(at_least(0));
   app.add_option("--eval-every", flags.options.eval_every,
                  "Log records between evaluations of the averaged model; 0 means only at the end")
       ->capture_default_str()
-      ->check(AtLeast(0));
+      ->check(at_least(0));
   app.add_option("--until", flags.until, "Stop at a target, such as loss=0.2 or accuracy=0.9");
   app.add_option("--out", flags.out, "Output directory (default: a new directory under runs/)");
   app.add_flag("--force", flags.force, "Overwrite a finished run in --out");
@@ -95,53 +124,74 @@ void warn(const Summary& summary) {
   if (!text.empty()) fmt::print(stderr, "warning: {}: {}\n", summary.info.name, text);
 }
 
-namespace {
-
-constexpr const char* default_backend = "sim(nodes=16)";
-
-void reject_single_process_backend(const Spec& backend, const Identity& identity) {
-  if (identity.size == 1 || (backend.name != "sim" && backend.name != "threads")) return;
-  fail(
-      "backend: {} runs in a single process, but {} started {} processes, which would train independently; "
-      "use --backend {}, or start one process",
-      backend.name, identity.launcher, identity.size, default_backend_for(identity));
-}
-
-void set_master(Spec& backend, const std::string& text) {
-  const HostPort master = parse_host_port("master", text);
-  set_backend_argument(backend, "master", Value(master.host));
-  if (master.port) set_backend_argument(backend, "port", Value(static_cast<std::int64_t>(*master.port)));
-}
-
-}  // namespace
-
 std::string resolve_backend(const RunFlags& flags) {
   const bool manual_start = flags.rank || !flags.master.empty();
   const Identity identity = manual_start ? Identity{} : resolve_identity({}, process_environment(), false);
   const std::string default_spec =
-      manual_start || identity.size > 1 ? default_backend_for(identity) : default_backend;
+      manual_start || identity.size > 1 ? default_backend_for(identity) : "sim(nodes=16)";
   Spec backend = parse_spec(flags.backend.empty() ? default_spec : flags.backend);
-  reject_single_process_backend(backend, identity);
-  if (flags.nodes) set_backend_argument(backend, "nodes", Value(static_cast<std::int64_t>(*flags.nodes)));
-  if (flags.rank) set_backend_argument(backend, "rank", Value(static_cast<std::int64_t>(*flags.rank)));
-  if (flags.min_ranks)
-    set_backend_argument(backend, "min_ranks", Value(static_cast<std::int64_t>(*flags.min_ranks)));
-  if (!flags.master.empty()) set_master(backend, flags.master);
+  if (identity.size != 1 && is_single_process(backend)) {
+    fail(
+        "backend: {} runs in a single process, but {} started {} processes, which would train independently; "
+        "use --backend {}, or start one process",
+        backend.name, identity.launcher, identity.size, default_backend_for(identity));
+  }
+  const auto set_integer = [&](const char* name, std::optional<std::int64_t> value) {
+    if (value) set_backend_argument(backend, name, Value(*value));
+  };
+  set_integer("nodes", flags.nodes);
+  set_integer("rank", flags.rank);
+  set_integer("min_ranks", flags.min_ranks);
+  if (!flags.master.empty()) {
+    const HostPort master = parse_host_port("master", flags.master);
+    set_backend_argument(backend, "master", Value(master.host));
+    set_integer("port", master.port);
+  }
   return print(backend);
 }
 
 void require_single_process(const std::string& command, const std::string& backend) {
-  const std::string name = parse_spec(backend).name;
-  if (name != "sim" && name != "threads") {
+  if (const Spec spec = parse_spec(backend); !is_single_process(spec)) {
     fail(
         "{} runs in a single process and does not support backend {}; use sim, or compare the methods "
         "directly with tacit compare",
-        command, name);
+        command, spec.name);
   }
   const Identity identity = resolve_identity({}, process_environment(), false);
   if (identity.size == 1) return;
   fail("{} runs in a single process, but {} started {} processes; start it without a launcher", command,
        identity.launcher, identity.size);
+}
+
+Json dry_run_json(const Run& run) {
+  const Footprint cost = run_footprint(run);
+  Json document = to_json_value(run.info);
+  document.erase("step_ms");  // only known once a model has been timed
+  auto& buffers = document["buffers"] = Json::object();
+  for (const auto& [name, bytes] : cost.buffers) buffers[name] = bytes;
+  document["bytes_per_node"] = cost.bytes;
+  document["messages_per_step"] = cost.messages_per_step;
+  document["bytes_per_step"] = cost.bytes_per_step;
+  document["period"] = cost.period;
+  return document;
+}
+
+void print_dry_run(const Run& run) {
+  const RunInfo& info = run.info;
+  const Footprint cost = run_footprint(run);
+  fmt::print("{} on {}, {} nodes on backend {}, {} steps, {} parameters\n\n", info.name, info.task,
+             info.nodes, info.backend, info.steps, info.parameters);
+  Table buffers{{"buffer", "bytes/node"}, {}};
+  for (const auto& [name, bytes] : cost.buffers) buffers.rows.push_back({name, std::to_string(bytes)});
+  buffers.rows.push_back({"total", std::to_string(cost.bytes)});
+  fmt::print("{}\n", print(buffers));
+  fmt::print("messages/step/node  {}\n", format_cell(cost.messages_per_step));
+  fmt::print("bytes/step/node     {}\n", format_cell(cost.bytes_per_step, 6));
+  const char* note =
+      run.method.schedule->is_adaptive() ? " (initial value; assumed constant in this estimate)" : "";
+  fmt::print("period              {}{}\n\n",
+             cost.period > 0 ? std::to_string(cost.period) : "no global averages", note);
+  fmt::print("{}", print(info.recipe));
 }
 
 }  // namespace tacit::cli

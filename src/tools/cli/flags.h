@@ -1,52 +1,29 @@
-// Flags shared by `run` and `compare`, and their conversion to recipes, options and backends.
+// Flags and helpers shared by the commands that train: `run`, `compare` and `reproduce`.
 #pragma once
 
-#include <fmt/core.h>
-
 #include <CLI/CLI.hpp>
-#include <cmath>
 #include <map>
 #include <optional>
 #include <string>
 
+#include "cli/output.h"
+#include "experiments/experiment.h"
 #include "runner/run.h"
 
 namespace tacit::cli {
 
-// Validators for numeric flags, with messages in the style of the other errors.
-class AtLeast : public CLI::Validator {
- public:
-  explicit AtLeast(long minimum) : CLI::Validator(fmt::format(">={}", minimum)) {
-    func_ = [minimum](const std::string& text) -> std::string {
-      double value = 0;
-      if (CLI::detail::lexical_cast(text, value) && value >= static_cast<double>(minimum) &&
-          std::isfinite(value)) {
-        return "";
-      }
-      return fmt::format("must be a number of at least {}, got {}", minimum, text);
-    };
-  }
-};
+// Return validators for numeric flags, with messages in the style of the other errors.
+CLI::Validator at_least(long minimum);
+CLI::Validator above_zero();
 
-class AboveZero : public CLI::Validator {
- public:
-  AboveZero() : CLI::Validator(">0") {
-    func_ = [](const std::string& text) -> std::string {
-      double value = 0;
-      if (CLI::detail::lexical_cast(text, value) && value > 0 && std::isfinite(value)) return "";
-      return fmt::format("must be a number above 0, got {}", text);
-    };
-  }
-};
-
-struct RunFlags {
+struct RunFlags : OutputFlags {
   std::string task = "mlp";
   std::string backend;  // empty means chosen for the launcher
   std::optional<long> nodes, rank, min_ranks;
   std::string master;
   RunOptions options;
-  std::string until, out;
-  bool dry_run = false, json = false, force = false;
+  std::string until;
+  bool dry_run = false;
   std::map<std::string, std::string> recipe;  // recipe keys set by flags
   std::optional<double> lr;
   std::optional<long> period;
@@ -68,8 +45,17 @@ void require_single_process(const std::string& command, const std::string& backe
 // Returns the method's name; for a TOML file, this is the file's stem.
 std::string method_name(const std::string& method);
 
+// Prints the warnings about a run's configuration.
 void warn(const RunInfo& info);
 // Prints a warning about the outcome of a run, if there is one.
 void warn(const Summary& summary);
+
+// Format the output of --dry-run.
+Json dry_run_json(const Run& run);
+void print_dry_run(const Run& run);
+
+// Runs a built-in experiment or a user's experiment file. A new output directory is named after `name`.
+void run_experiment(const experiments::Experiment& experiment, experiments::ExperimentOptions options,
+                    const std::string& name, const OutputFlags& output);
 
 }  // namespace tacit::cli

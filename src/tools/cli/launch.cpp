@@ -4,11 +4,9 @@
 #include <fmt/core.h>
 #include <unistd.h>
 
-#include <CLI/CLI.hpp>
 #include <algorithm>
 #include <cstring>
 #include <filesystem>
-#include <memory>
 #include <sstream>
 
 #include "backends/interface.h"
@@ -28,6 +26,7 @@ struct LaunchFlags {
   std::vector<std::string> variables;  // NAME or NAME=VALUE
   std::optional<int> min_ranks;
   bool agent = false;
+  const CLI::App* app = nullptr;  // holds the command that follows the flags
 };
 
 std::vector<launch::Host> resolve_hosts(const LaunchFlags& flags) {
@@ -63,19 +62,6 @@ launch::Variables forwarded_variables(const LaunchFlags& flags) {
   return result;
 }
 
-std::vector<std::string> split_words(const std::string& text) {
-  std::istringstream stream(text);
-  return {std::istream_iterator<std::string>(stream), std::istream_iterator<std::string>()};
-}
-
-// --rdzv-endpoint HOST:PORT sets both --master-addr and --master-port.
-void apply_endpoint(LaunchFlags& flags) {
-  if (flags.endpoint.empty()) return;
-  const HostPort endpoint = parse_host_port("--rdzv-endpoint", flags.endpoint);
-  flags.settings.master_address = endpoint.host;
-  if (endpoint.port) flags.settings.master_port = *endpoint.port;
-}
-
 // Returns the command that follows the flags. A leading flag here is a misspelled launcher flag.
 std::vector<std::string> remaining_command(const CLI::App& app) {
   std::vector<std::string> args = app.remaining();
@@ -95,31 +81,35 @@ std::string master_address(const launch::Plan& plan, const LaunchFlags& flags) {
   try {
     return choose_interface("", plan.hosts[1].address()).address;
   } catch (const Error&) {
-    return flags.settings.local_host_name;  // the other host's name may be an ssh alias
+    return host_name();  // the other host's name may be an ssh alias
   }
 }
 
-void complete_settings(LaunchFlags& flags, const CLI::App& app) {
-  launch::Settings& settings = flags.settings;
-  settings.command = remaining_command(app);
+launch::Settings resolve_settings(const LaunchFlags& flags) {
+  launch::Settings settings = flags.settings;
+  settings.command = remaining_command(*flags.app);
   settings.local_host_name = host_name();
   settings.hosts = resolve_hosts(flags);
-  apply_endpoint(flags);
+  if (!flags.endpoint.empty()) {
+    const HostPort endpoint = parse_host_port("--rdzv-endpoint", flags.endpoint);
+    settings.master_address = endpoint.host;
+    if (endpoint.port) settings.master_port = *endpoint.port;
+  }
   settings.variables = forwarded_variables(flags);
   if (settings.remote_path.empty()) settings.remote_path = std::filesystem::read_symlink("/proc/self/exe");
-  settings.ssh =
-      split_words(flags.ssh.empty() ? process_environment()("TACIT_SSH").value_or("ssh") : flags.ssh);
+  std::istringstream ssh(flags.ssh.empty() ? process_environment()("TACIT_SSH").value_or("ssh") : flags.ssh);
+  for (std::string word; ssh >> word;) settings.ssh.push_back(word);
   if (settings.ssh.empty()) fail("launch: --ssh must name a program");
   if (settings.working_directory.empty()) settings.working_directory = std::filesystem::current_path();
+  return settings;
 }
 
 // Returns the quorum. By default, `tacit run` with three or more ranks continues with a majority. Other
 // commands require all ranks, because they may not support membership changes.
-int resolve_min_ranks(const LaunchFlags& flags, int size) {
+int resolve_min_ranks(const LaunchFlags& flags, const std::vector<std::string>& args, int size) {
   if (flags.min_ranks) return *flags.min_ranks;
   if (const auto from_env = process_environment()("TACIT_MIN_RANKS"))
     return parse_number<int>(*from_env).value_or(0);
-  const std::vector<std::string>& args = flags.settings.command;
   if (args.size() < 2 || args[1] != "run" || std::filesystem::path(args[0]).filename() != "tacit") return 0;
   const auto flag = std::find(args.begin(), args.end(), "--min-ranks");
   if (args.end() - flag > 1) return parse_number<int>(*(flag + 1)).value_or(0);
@@ -136,49 +126,46 @@ void ensure_standard_streams() {
   close(fd);
 }
 
-void execute(LaunchFlags& flags, const CLI::App& app) {
+void execute(const LaunchFlags& flags) {
   ensure_standard_streams();
   if (flags.agent) return launch::run_agent();
-  complete_settings(flags, app);
-  const launch::Plan plan = launch::make_plan(flags.settings);
-  flags.settings.min_ranks = resolve_min_ranks(flags, plan.size);
-  flags.settings.variables["TACIT_MIN_RANKS"] = std::to_string(flags.settings.min_ranks);
-  if (flags.settings.master_address.empty()) flags.settings.master_address = master_address(plan, flags);
+  launch::Settings settings = resolve_settings(flags);
+  const launch::Plan plan = launch::make_plan(settings);
+  settings.min_ranks = resolve_min_ranks(flags, settings.command, plan.size);
+  settings.variables["TACIT_MIN_RANKS"] = std::to_string(settings.min_ranks);
+  if (settings.master_address.empty()) settings.master_address = master_address(plan, flags);
   // Exit with the code of the first rank that failed.
-  std::exit(launch::launch(flags.settings, plan));
+  std::exit(launch::launch(settings, plan));
 }
 
 void add_process_flags(CLI::App& app, LaunchFlags& flags) {
   launch::Settings& settings = flags.settings;
   app.add_option("-n,--np", settings.processes, "Total number of processes (default: all slots)")
-      ->check(AtLeast(1));
+      ->check(at_least(1));
   app.add_option("-H,--hosts", flags.hosts, "Hosts and their slots, such as a:2,b:2 (default: this machine)");
   app.add_option("--hostfile", flags.hostfile, "File with one host per line, such as: a slots=2");
   app.add_option("--nproc-per-node,--nproc_per_node", settings.per_machine, "Number of processes per machine")
-      ->check(AtLeast(1));
+      ->check(at_least(1));
   app.add_option("--nnodes", settings.machines, "Number of machines, each running its own `tacit launch`")
-      ->check(AtLeast(1))
+      ->check(at_least(1))
       ->capture_default_str();
   app.add_option("--node-rank,--node_rank", settings.machine, "Index of this machine, from 0 to NNODES - 1")
       ->capture_default_str();
   app.add_option("--max-restarts,--max_restarts", settings.max_restarts,
                  "Maximum number of times to restart the whole job after a failure")
-      ->check(AtLeast(0))
+      ->check(at_least(0))
       ->capture_default_str();
-}
-
-void add_fault_tolerance_flags(CLI::App& app, LaunchFlags& flags) {
   app.add_option("--min-ranks", flags.min_ranks, "Minimum number of ranks needed to continue; 0 means all")
-      ->check(AtLeast(0))
+      ->check(at_least(0))
       ->default_str("a majority for `tacit run` with three or more ranks, otherwise 0");
   app.add_option(
-         "--respawn", flags.settings.respawns,
+         "--respawn", settings.respawns,
          "Maximum number of times to restart each failed rank on its host; requires --min-ranks above 0")
-      ->check(AtLeast(0))
+      ->check(at_least(0))
       ->capture_default_str();
 }
 
-void add_network_flags(CLI::App& app, LaunchFlags& flags) {
+void add_network_and_timeout_flags(CLI::App& app, LaunchFlags& flags) {
   launch::Settings& settings = flags.settings;
   app.add_option("--master-addr,--master_addr", settings.master_address,
                  "Address of rank 0 (default: the first host)");
@@ -191,11 +178,8 @@ void add_network_flags(CLI::App& app, LaunchFlags& flags) {
   app.add_option("--ssh-port", settings.ssh_port, "SSH port")->check(CLI::Range(1, 65535));
   app.add_option("--remote-tacit", settings.remote_path,
                  "Path of tacit on remote hosts (default: the local path)");
-}
-
-void add_timeout_flags(CLI::App& app, launch::Settings& settings) {
   const auto seconds = [&app](const char* name, double& value, const char* help) {
-    app.add_option(name, value, help)->check(AtLeast(0))->capture_default_str();
+    app.add_option(name, value, help)->check(at_least(0))->capture_default_str();
   };
   seconds("--start-timeout", settings.start_timeout_s,
           "Seconds to wait for all hosts to start their processes");
@@ -240,17 +224,15 @@ int normalize_launch_args(const CLI::App& program, int argc, char** argv) {
   return argc;
 }
 
-Command launch_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("launch", "Start a job on local and remote hosts");
-  auto flags = std::make_shared<LaunchFlags>();
-  app->prefix_command();
-  app->footer("Put the command after the flags: tacit launch -n 4 -- tacit run --backend tcp");
-  add_process_flags(*app, *flags);
-  add_fault_tolerance_flags(*app, *flags);
-  add_network_flags(*app, *flags);
-  add_timeout_flags(*app, flags->settings);
-  add_environment_flags(*app, *flags);
-  return {app, [flags, app] { execute(*flags, *app); }};
+void add_launch_command(CLI::App& program) {
+  auto [app, flags] =
+      add_command<LaunchFlags>(program, "launch", "Start a job on local and remote hosts", execute);
+  app.prefix_command();
+  app.footer("Put the command after the flags: tacit launch -n 4 -- tacit run --backend tcp");
+  add_process_flags(app, flags);
+  add_network_and_timeout_flags(app, flags);
+  add_environment_flags(app, flags);
+  flags.app = &app;
 }
 
 }  // namespace tacit::cli

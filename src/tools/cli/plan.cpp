@@ -1,24 +1,19 @@
 #include <fmt/format.h>
 
-#include <CLI/CLI.hpp>
 #include <algorithm>
 #include <chrono>
 #include <cmath>
-#include <nlohmann/json.hpp>
 #include <numbers>
 
 #include "base/error.h"
 #include "cli/cluster.h"
 #include "cli/command.h"
-#include "cli/command_output.h"
 #include "cli/flags.h"
 #include "cli/signals.h"
 #include "planner/pilot.h"
 #include "planner/planner.h"
 #include "report/chart.h"
 #include "runner/table.h"
-#include "session/checkpoint.h"
-#include "session/json.h"
 
 namespace tacit::cli {
 namespace {
@@ -26,6 +21,7 @@ namespace {
 using Methods = std::vector<std::pair<std::string, Method>>;
 
 constexpr std::size_t max_chart_lines = 6;  // per chart, in addition to parallel SGD
+constexpr int max_pilot_nodes = 16;
 constexpr int max_chart_nodes = 10'000;
 constexpr std::chrono::milliseconds max_simulation_time{100};
 
@@ -52,12 +48,6 @@ std::vector<std::string> table_row(const Estimate& estimate, long steps) {
           steps_text(estimate, steps),
           std::isinf(time_s) ? "?" : format_cell(time_s),
           estimate.faster_range ? estimate.faster_range->text() : "?"};
-}
-
-const Method* find_method(const Methods& methods, const std::string& name) {
-  const auto found = std::find_if(methods.begin(), methods.end(),
-                                  [&](const auto& estimate) { return estimate.first == name; });
-  return found == methods.end() ? nullptr : &found->second;
 }
 
 // Returns the time to reach parallel SGD's loss at each bandwidth, with marks at the break-even points.
@@ -100,25 +90,19 @@ Series step_time_vs_nodes(const std::string& name, const StepOn& step_time_on) {
 
 // Returns NaN if the recipe does not support this node count.
 double step_time_on(const Planner& planner, const Method& method, int nodes) {
-  const int groups = static_cast<int>(method.recipe.group_size);
-  if (nodes % groups != 0 || method.topology->validate(nodes / groups)) return std::nan("");
+  const int group_size = static_cast<int>(method.recipe.group_size);
+  if (nodes % group_size != 0 || method.topology->validate(nodes / group_size)) return std::nan("");
   return planner.step_s(method, with_nodes(planner.scenario().cluster, nodes));
 }
 
-Series baseline_time_vs_bandwidth(const Planner& planner) {
-  Series series{planner.parallel().name, bandwidths(), planner.parallel_steps()};
-  for (double& seconds : series.y) seconds *= static_cast<double>(planner.scenario().steps);
-  return series;
-}
-
-nlohmann::ordered_json json_of(const Estimate& estimate, long steps) {
-  nlohmann::ordered_json document = {{"method", estimate.name},
-                                     {"bytes_per_step", estimate.traffic.bytes_per_step},
-                                     {"messages_per_step", estimate.traffic.messages_per_step},
-                                     {"averaged_fraction", estimate.traffic.averaged_fraction},
-                                     {"step_s", estimate.step_s},
-                                     {"comm_s", estimate.comm_s},
-                                     {"exposed_s", estimate.exposed_s}};
+Json json_of(const Estimate& estimate, long steps) {
+  Json document = {{"method", estimate.name},
+                   {"bytes_per_step", estimate.traffic.bytes_per_step},
+                   {"messages_per_step", estimate.traffic.messages_per_step},
+                   {"averaged_fraction", estimate.traffic.averaged_fraction},
+                   {"step_s", estimate.step_s},
+                   {"comm_s", estimate.comm_s},
+                   {"exposed_s", estimate.exposed_s}};
   set_if_finite(document, "time_s", estimate.time_s(steps));
   if (estimate.steps) {
     set_if_finite(document, "steps_min", estimate.steps->low * static_cast<double>(steps));
@@ -156,14 +140,14 @@ std::string table_legend(const Planner& planner) {
       target);
 }
 
-nlohmann::ordered_json json_of(const Planner& planner, const std::vector<Estimate>& estimates) {
+Json json_of(const Planner& planner, const std::vector<Estimate>& estimates) {
   const Scenario& scenario = planner.scenario();
-  nlohmann::ordered_json document = {{"nodes", scenario.cluster.backend.nodes},
-                                     {"parameters", scenario.layout.size()},
-                                     {"steps", scenario.steps},
-                                     {"gbit_per_s", bandwidth_of(scenario.cluster)},
-                                     {"latency_s", scenario.cluster.backend.network.inter_host.latency_s},
-                                     {"computed_s", scenario.cluster.backend.compute.step_s}};
+  Json document = {{"nodes", scenario.cluster.backend.nodes},
+                   {"parameters", scenario.layout.size()},
+                   {"steps", scenario.steps},
+                   {"gbit_per_s", bandwidth_of(scenario.cluster)},
+                   {"latency_s", scenario.cluster.backend.network.inter_host.latency_s},
+                   {"computed_s", scenario.cluster.backend.compute.step_s}};
   document["parallel"] = json_of(planner.parallel(), scenario.steps);
   for (const Estimate& estimate : estimates) document["methods"].push_back(json_of(estimate, scenario.steps));
   return document;
@@ -172,49 +156,42 @@ nlohmann::ordered_json json_of(const Planner& planner, const std::vector<Estimat
 // Plots time against bandwidth and against node count for the best few methods.
 std::vector<Chart> plan_charts(const Planner& planner, const Methods& methods,
                                const std::vector<Estimate>& estimates) {
-  Chart bandwidth_chart{"Time to equal loss", "link bandwidth per node, Gbit/s", "s", true, {Panel{}}, true};
-  Chart nodes{"Step time by node count", "nodes", "ms", true, {Panel{}}, true};
-  bandwidth_chart.panels.front().series.push_back(baseline_time_vs_bandwidth(planner));
-  nodes.panels.front().series.push_back(step_time_vs_nodes(planner.parallel().name, [&](int count) {
-    return planner.parallel_s(with_nodes(planner.scenario().cluster, count));
-  }));
+  Series baseline{planner.parallel().name, bandwidths(), planner.parallel_steps()};
+  for (double& seconds : baseline.y) seconds *= static_cast<double>(planner.scenario().steps);
+  std::vector<Series> by_bandwidth = {baseline};
+  std::vector<Series> by_nodes = {step_time_vs_nodes(baseline.name, [&](int nodes) {
+    return planner.parallel_s(with_nodes(planner.scenario().cluster, nodes));
+  })};
   for (const Estimate& estimate : estimates) {
-    if (bandwidth_chart.panels.front().series.size() > max_chart_lines) break;
-    const Method* method = find_method(methods, estimate.name);
-    if (method == nullptr || !std::isfinite(estimate.time_s(1))) continue;
-    bandwidth_chart.panels.front().series.push_back(time_vs_bandwidth(planner, *method, estimate));
-    nodes.panels.front().series.push_back(
-        step_time_vs_nodes(estimate.name, [&](int count) { return step_time_on(planner, *method, count); }));
+    if (by_bandwidth.size() > max_chart_lines) break;
+    if (!std::isfinite(estimate.time_s(1))) continue;
+    const auto is_estimated = [&](const auto& entry) { return entry.first == estimate.name; };
+    const Method& method = std::find_if(methods.begin(), methods.end(), is_estimated)->second;
+    by_bandwidth.push_back(time_vs_bandwidth(planner, method, estimate));
+    by_nodes.push_back(
+        step_time_vs_nodes(estimate.name, [&](int nodes) { return step_time_on(planner, method, nodes); }));
   }
-  return {bandwidth_chart, nodes};
+  return {{"Time to equal loss", "link bandwidth per node, Gbit/s", "s", true, {{"", by_bandwidth}}, true},
+          {"Step time by node count", "nodes", "ms", true, {{"", by_nodes}}, true}};
 }
-
-constexpr int max_pilot_nodes = 16;
 
 struct PlanFlags : ClusterFlags {
   long pilot = 200, seed = 0;
-  std::string out;
-  bool force = false;
 };
 
 Spec inner_optimizer_spec(const PlanFlags& flags) {
   return flags.inner.empty() ? Recipe{}.inner : parse_spec(flags.inner);
 }
 
-// Returns the node count of the pilot run: the planned count, or fewer nodes in whole hosts.
-int pilot_nodes(const SimSettings& backend) {
-  const int nodes_per_host = backend.network.nodes_per_host;
-  return backend.nodes <= max_pilot_nodes ? backend.nodes
-                                          : std::max(1, max_pilot_nodes / nodes_per_host) * nodes_per_host;
-}
-
 std::optional<Pilot> run_pilot(const PlanFlags& flags, const SimSettings& backend) {
   if (flags.pilot == 0 || flags.parameters) return std::nullopt;
-  fmt::print(stderr, "pilot: {} steps of {} on {} nodes\n", flags.pilot, flags.task, pilot_nodes(backend));
-  return std::optional<Pilot>(
-      std::in_place,
-      PilotSettings{flags.task, pilot_nodes(backend), flags.pilot, inner_optimizer_spec(flags), flags.seed},
-      stop_flag());
+  // A large cluster is scaled down to fewer nodes in whole hosts.
+  const int per_host = backend.network.nodes_per_host;
+  const int nodes =
+      backend.nodes <= max_pilot_nodes ? backend.nodes : std::max(1, max_pilot_nodes / per_host) * per_host;
+  fmt::print(stderr, "pilot: {} steps of {} on {} nodes\n", flags.pilot, flags.task, nodes);
+  const PilotSettings settings{flags.task, nodes, flags.pilot, inner_optimizer_spec(flags), flags.seed};
+  return std::make_optional<Pilot>(settings, stop_flag());
 }
 
 Scenario make_scenario(const PlanFlags& flags, const ClusterSetup& setup, const std::optional<Pilot>& pilot) {
@@ -227,12 +204,6 @@ Scenario make_scenario(const PlanFlags& flags, const ClusterSetup& setup, const 
   }
   if (!setup.has_step_time) scenario.cluster.backend.compute.step_s = pilot->step_s();
   return scenario;
-}
-
-void check(const PlanFlags& flags, const ClusterSetup& setup) {
-  if (setup.cluster.backend.nodes < 2) fail("plan: at least two nodes are required; set --nodes");
-  if (setup.has_step_time || flags.pilot > 0) return;
-  fail("plan: the step time of {} is unknown; set --step-ms, or use --pilot to measure it", flags.task);
 }
 
 std::vector<Estimate> estimate_all(const Planner& planner, const ClusterSetup& setup) {
@@ -248,13 +219,12 @@ std::vector<Estimate> estimate_all(const Planner& planner, const ClusterSetup& s
 
 // Prints the order of methods implied by the convergence bounds, which do not predict step counts. Returns
 // the pilot's measurements as JSON.
-nlohmann::ordered_json report_theory(const Pilot& pilot, const Scenario& scenario, CommandOutput& output) {
+Json report_theory(const Pilot& pilot, const Scenario& scenario, CommandOutput& output) {
   using theory::Algorithm;
   const ProblemConstants constants = problem_constants(pilot);
-  nlohmann::ordered_json document = {
-      {"nodes", pilot.settings().nodes},          {"loss", pilot.last_loss()},
-      {"grad_norm_sq", constants.grad_norm_sq},   {"noise", constants.noise},
-      {"heterogeneity", constants.heterogeneity}, {"smoothness", constants.smoothness}};
+  Json document = {{"nodes", pilot.settings().nodes},          {"loss", pilot.last_loss()},
+                   {"grad_norm_sq", constants.grad_norm_sq},   {"noise", constants.noise},
+                   {"heterogeneity", constants.heterogeneity}, {"smoothness", constants.smoothness}};
   if (!(constants.noise > 0) || !(constants.smoothness > 0)) return document;
   const SimSettings& backend = scenario.cluster.backend;
   const double ring = backend.nodes < 3 ? 0 : (1 + 2 * std::cos(2 * std::numbers::pi / backend.nodes)) / 3;
@@ -278,16 +248,9 @@ nlohmann::ordered_json report_theory(const Pilot& pilot, const Scenario& scenari
   return document;
 }
 
-// Returns the `tacit run` command line for a built-in task.
-std::string run_command_line(const PlanFlags& flags, const Recommendation& recommendation, int nodes) {
-  return fmt::format("tacit run --task '{}' -n {} --method {}{}{}", flags.task, nodes, recommendation.recipe,
-                     recommendation.flags.empty() ? "" : " " + recommendation.flags,
-                     flags.inner.empty() ? "" : fmt::format(" --inner '{}'", flags.inner));
-}
-
 // Prints the recommendation and returns it as JSON.
-nlohmann::ordered_json report_recommendation(const Planner& planner, std::vector<Estimate> estimates,
-                                             const PlanFlags& flags, CommandOutput& output) {
+Json report_recommendation(const Planner& planner, std::vector<Estimate> estimates, const PlanFlags& flags,
+                           CommandOutput& output) {
   if (planner.scenario().estimate_steps) {
     if (auto tuned = tune_recipe(planner, inner_optimizer_spec(flags)))
       estimates.push_back(std::move(*tuned));
@@ -296,13 +259,16 @@ nlohmann::ordered_json report_recommendation(const Planner& planner, std::vector
   const std::string recipe =
       recommendation.recipe + (recommendation.flags.empty() ? "" : " " + recommendation.flags);
   output.add_text(fmt::format("Use {}: {}.", recipe, recommendation.reason));
-  nlohmann::ordered_json fields = {{"recipe", recommendation.recipe},
-                                   {"flags", recommendation.flags},
-                                   {"predicted_speedup", recommendation.speedup},
-                                   {"reason", recommendation.reason}};
+  Json fields = {{"recipe", recommendation.recipe},
+                 {"flags", recommendation.flags},
+                 {"predicted_speedup", recommendation.speedup},
+                 {"reason", recommendation.reason}};
   if (!flags.parameters) {
-    fields["command"] = run_command_line(flags, recommendation, planner.scenario().cluster.backend.nodes);
-    output.add_text(fields["command"].get<std::string>());
+    const std::string command = fmt::format("tacit run --task '{}' -n {} --method {}{}", flags.task,
+                                            planner.scenario().cluster.backend.nodes, recipe,
+                                            flags.inner.empty() ? "" : " --inner '" + flags.inner + "'");
+    fields["command"] = command;
+    output.add_text(command);
   }
   return fields;
 }
@@ -310,7 +276,9 @@ nlohmann::ordered_json report_recommendation(const Planner& planner, std::vector
 void execute(const PlanFlags& flags) {
   const ExitOnSignal exit_on_signal;
   const ClusterSetup setup = resolve_cluster_flags(flags);
-  check(flags, setup);
+  if (setup.cluster.backend.nodes < 2) fail("plan: at least two nodes are required; set --nodes");
+  if (!setup.has_step_time && flags.pilot == 0)
+    fail("plan: the step time of {} is unknown; set --step-ms, or use --pilot to measure it", flags.task);
   const std::optional<Pilot> pilot = run_pilot(flags, setup.cluster.backend);
   const Planner planner(make_scenario(flags, setup, pilot));
   const std::vector<Estimate> estimates = estimate_all(planner, setup);
@@ -322,7 +290,7 @@ void execute(const PlanFlags& flags) {
       scenario.layout.size(), cluster_text(scenario.cluster), 1e3 * scenario.cluster.backend.compute.step_s));
   output.add_table(estimate_table(planner, estimates));
   output.add_text(table_legend(planner));
-  nlohmann::ordered_json document = cli::json_of(planner, estimates);
+  Json document = cli::json_of(planner, estimates);
   if (pilot) document["pilot"] = report_theory(*pilot, scenario, output);
   document["recommendation"] = report_recommendation(planner, estimates, flags, output);
   for (const auto& [name, reason] : setup.skipped) {
@@ -330,29 +298,25 @@ void execute(const PlanFlags& flags) {
     document["skipped"][name] = reason;
   }
   for (const Chart& chart : plan_charts(planner, setup.methods, estimates)) output.add_chart(chart);
-  output.finish(flags.out.empty() ? create_numbered_directory("runs", "plan")
-                                  : prepare_output_directory(flags.out, flags.force ? ExistingRun::overwrite
-                                                                                    : ExistingRun::protect),
-                document);
+  output.finish(flags.prepare_directory("plan"), document);
 }
 
 }  // namespace
 
-Command plan_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("plan", "Predict which recipe is fastest on a given network");
-  auto flags = std::make_shared<PlanFlags>();
-  add_cluster_flags(*app, *flags);
-  app->add_option("--pilot", flags->pilot,
-                  "Steps of a local pilot run that measures gradient noise, heterogeneity and step time; 0 "
-                  "disables it")
+void add_plan_command(CLI::App& program) {
+  auto [app, flags] =
+      add_command<PlanFlags>(program, "plan", "Predict which recipe is fastest on a given network", execute);
+  add_cluster_flags(app, flags);
+  app.add_option("--pilot", flags.pilot,
+                 "Steps of a local pilot run that measures gradient noise, heterogeneity and step time; 0 "
+                 "disables it")
       ->capture_default_str()
-      ->check(AtLeast(0));
-  app->add_option("--seed", flags->seed, "Random seed of the pilot run")
+      ->check(at_least(0));
+  app.add_option("--seed", flags.seed, "Random seed of the pilot run")
       ->capture_default_str()
-      ->check(AtLeast(0));
-  app->add_option("--out", flags->out, "Output directory (default: a new directory under runs/)");
-  app->add_flag("--force", flags->force, "Overwrite the contents of --out");
-  return {app, [flags] { execute(*flags); }};
+      ->check(at_least(0));
+  app.add_option("--out", flags.out, "Output directory (default: a new directory under runs/)");
+  app.add_flag("--force", flags.force, "Overwrite the contents of --out");
 }
 
 }  // namespace tacit::cli

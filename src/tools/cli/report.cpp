@@ -3,7 +3,6 @@
 
 #include <fmt/core.h>
 
-#include <CLI/CLI.hpp>
 #include <chrono>
 #include <thread>
 
@@ -29,19 +28,6 @@ void execute(const ReportFlags& flags) {
   fmt::print("report: {}\n", file.string());
 }
 
-}  // namespace
-
-Command report_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("report", "Write an HTML report of one or more runs");
-  auto flags = std::make_shared<ReportFlags>();
-  app->add_option("runs", flags->runs, "Run directories, or parent directories such as the output of compare")
-      ->required();
-  app->add_option("-o,--out", flags->out, "Output file (default: report.html in the first directory)");
-  return {app, [flags] { execute(*flags); }};
-}
-
-namespace {
-
 struct WatchFlags {
   std::vector<std::string> runs;
   std::string address = "7007";
@@ -59,15 +45,21 @@ void execute(const WatchFlags& flags) {
 
 }  // namespace
 
-Command watch_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("watch", "Serve a live report of runs in progress");
-  auto flags = std::make_shared<WatchFlags>();
-  app->add_option("runs", flags->runs,
-                  "Run directories, or parent directories in which runs may appear later")
+void add_report_command(CLI::App& program) {
+  auto [app, flags] =
+      add_command<ReportFlags>(program, "report", "Write an HTML report of one or more runs", execute);
+  app.add_option("runs", flags.runs, "Run directories, or parent directories such as the output of compare")
       ->required();
-  app->add_option("--serve", flags->address, "PORT, or ADDRESS:PORT to allow remote access with a token")
+  app.add_option("-o,--out", flags.out, "Output file (default: report.html in the first directory)");
+}
+
+void add_watch_command(CLI::App& program) {
+  auto [app, flags] =
+      add_command<WatchFlags>(program, "watch", "Serve a live report of runs in progress", execute);
+  app.add_option("runs", flags.runs, "Run directories, or parent directories in which runs may appear later")
+      ->required();
+  app.add_option("--serve", flags.address, "PORT, or ADDRESS:PORT to allow remote access with a token")
       ->capture_default_str();
-  return {app, [flags] { execute(*flags); }};
 }
 
 }  // namespace tacit::cli

@@ -1,56 +1,49 @@
-#include "cli/reproduce.h"
-
 #include <fmt/core.h>
 
-#include <CLI/CLI.hpp>
 #include <algorithm>
 #include <cmath>
-#include <nlohmann/json.hpp>
 
 #include "cli/command.h"
-#include "cli/command_output.h"
 #include "cli/flags.h"
 #include "cli/signals.h"
 #include "runner/progress.h"
 #include "runner/table.h"
 #include "runner/tuning.h"
-#include "session/atomic_file.h"
-#include "session/checkpoint.h"
-#include "session/json.h"
 
 namespace tacit::cli {
 namespace {
 
+using experiments::Claim, experiments::FormulaContext, experiments::ResultCache;
+
 constexpr const char* prediction_experiment = "hours";  // the experiment that only predicts times
 
-std::filesystem::path output_directory(const OutputOptions& output) {
-  if (output.out.empty()) return create_numbered_directory("runs", output.name);
-  if (output.force) study::ResultCache::remove(output.out);
-  const bool stopped = study::ResultCache::has_partial_results(output.out);
-  return prepare_output_directory(output.out, output.force ? ExistingRun::overwrite
-                                              : stopped    ? ExistingRun::resume
-                                                           : ExistingRun::protect);
+std::filesystem::path experiment_directory(const std::string& name, const OutputFlags& output) {
+  if (!output.out.empty() && output.force) {
+    ResultCache::remove(output.out);
+  } else if (!output.out.empty() && ResultCache::has_partial_results(output.out)) {
+    return prepare_output_directory(output.out, ExistingRun::resume);
+  }
+  return output.prepare_directory(name);
 }
 
 std::string number_cell(double number) {
   return std::isinf(number) ? "never" : format_cell(number);
 }
 
-std::string format_expected(const study::Claim& claim) {
+std::string format_expected(const Claim& claim) {
   if (claim.low == claim.high) return number_cell(claim.low);
   if (std::isinf(claim.high)) return fmt::format("at least {}", format_cell(claim.low));
   if (claim.low == 0 || std::isinf(claim.low)) return fmt::format("at most {}", format_cell(claim.high));
   return fmt::format("{} to {}", format_cell(claim.low), format_cell(claim.high));
 }
 
-void show_claims(const std::vector<study::Claim>& claims, nlohmann::ordered_json& result,
-                 CommandOutput& out) {
+void show_claims(const std::vector<Claim>& claims, Json& result, CommandOutput& out) {
   Table table{{"claim", "measured", "expected", ""}, {}};
-  result["claims"] = nlohmann::ordered_json::array();
-  for (const study::Claim& claim : claims) {
+  result["claims"] = Json::array();
+  for (const Claim& claim : claims) {
     table.rows.push_back({claim.description, number_cell(claim.measured), format_expected(claim),
                           claim.holds() ? "as expected" : "not as expected"});
-    nlohmann::ordered_json row = {{"claim", claim.description}};
+    Json row = {{"claim", claim.description}};
     set_if_finite(row, "measured", claim.measured);
     set_if_finite(row, "low", claim.low);
     set_if_finite(row, "high", claim.high);
@@ -59,7 +52,7 @@ void show_claims(const std::vector<study::Claim>& claims, nlohmann::ordered_json
     result["claims"].push_back(row);
   }
   if (!claims.empty()) out.add_table(table);
-  for (const study::Claim& claim : claims) {
+  for (const Claim& claim : claims) {
     if (!claim.remark.empty()) out.add_text(fmt::format("{}: {}", claim.description, claim.remark));
   }
 }
@@ -71,7 +64,7 @@ struct Curves {
 };
 struct Results {
   std::filesystem::path directory;
-  nlohmann::ordered_json document = {};
+  Json document = {};
   std::string rows = "part,nodes,method,metric,value\n";
   std::map<std::string, Curves> curves = {};  // by file name
 
@@ -85,28 +78,28 @@ struct Results {
   }
 };
 
-std::string panel_name(const study::Panel& panel) {
+std::string panel_name(const experiments::Panel& panel) {
   return panel.part.keys.text(panel.part.keys.contains("name") ? "name" : "title");
 }
 
 // Prints the result tables; an empty column name starts a new table. Columns without any value are omitted,
 // and the paper's value follows the column of the same name.
-void show_rows(const study::Panel& panel, Results& results, CommandOutput& out) {
-  const study::Setting* const setting = panel.part.keys.setting("columns");
+void show_rows(const experiments::Panel& panel, Results& results, CommandOutput& out) {
+  const experiments::Setting* const setting = panel.part.keys.setting("columns");
   std::vector<std::string> columns = {"steps", "loss", "+- = stddev(loss)", "accuracy", "time_s"};
   if (setting != nullptr) columns = setting->items;
   columns.emplace_back();
-  nlohmann::ordered_json& rows = results.document["results"].back()["rows"];
+  Json& rows = results.document["results"].back()["rows"];
   Table blank{{"method"}, {}};
-  for (const study::Row& row : panel.rows) {
+  for (const experiments::Row& row : panel.rows) {
     blank.rows.push_back({row.name});
     rows.push_back({{"method", row.name}, {"recipe_toml", print(row.recipe)}});
   }
   Table table = blank;
-  const auto add = [&](const std::string& header, const std::string& name, const study::Formula& number) {
+  const auto add = [&](const std::string& header, const std::string& name, const auto& formula) {
     std::vector<double> values;
-    for (study::FormulaContext cursor{&panel}; cursor.row < panel.rows.size(); ++cursor.row)
-      values.push_back(number(cursor));
+    for (FormulaContext cursor{&panel}; cursor.row < panel.rows.size(); ++cursor.row)
+      values.push_back(formula(cursor));
     if (std::all_of(values.begin(), values.end(), [](double item) { return std::isnan(item); })) return;
     table.header.push_back(header);
     for (std::size_t k = 0; k < values.size(); ++k) {
@@ -122,20 +115,20 @@ void show_rows(const study::Panel& panel, Results& results, CommandOutput& out) 
       table = blank;
       continue;
     }
-    const study::Column column = study::parse_column(text);
+    const experiments::Column column = experiments::parse_column(text);
     add(column.title, column.title, column.formula);
     add("paper", "paper_" + column.title,
-        [&](const study::FormulaContext& context) { return context.number("paper." + column.title); });
+        [&](const FormulaContext& context) { return context.number("paper." + column.title); });
   }
 }
 
 // Adds the panel's curves to the results. The chart shows the first seed. Parts with the same `chart.file`
 // share a chart.
-void add_curves(const study::Panel& panel, const std::string& title, Results& results) {
+void add_curves(const experiments::Panel& panel, const std::string& title, Results& results) {
   constexpr std::size_t max_points = 400;  // log records per run
-  const study::FormulaContext context{&panel};
-  const study::Column x_column = study::parse_column(context.text("chart.x", "seconds = time_s"));
-  const study::Column y_column = study::parse_column(context.text("chart.y", "score"));
+  const FormulaContext context{&panel};
+  const experiments::Column x_column = experiments::parse_column(context.text("chart.x", "seconds = time_s"));
+  const experiments::Column y_column = experiments::parse_column(context.text("chart.y", "score"));
   Curves& curves = results.curves[context.text("chart.file", "curves")];
   if (curves.csv.empty()) {
     curves.chart = {title, x_column.title, y_column.title, context.find("chart.log") != nullptr, {}};
@@ -144,7 +137,7 @@ void add_curves(const study::Panel& panel, const std::string& title, Results& re
     curves.csv += '\n';
   }
   Panel chart_panel{fmt::format("{}, n = {}", panel_name(panel), panel.nodes), {}};
-  for (study::FormulaContext cursor = context; cursor.row < panel.rows.size(); ++cursor.row) {
+  for (FormulaContext cursor = context; cursor.row < panel.rows.size(); ++cursor.row) {
     Series series{panel.rows[cursor.row].name, {}, {}};
     for (cursor.run = 0; cursor.run < panel.rows[cursor.row].runs.size(); ++cursor.run) {
       const std::span<const LogRecord> records = cursor.records();
@@ -165,8 +158,9 @@ void add_curves(const study::Panel& panel, const std::string& title, Results& re
   curves.chart.panels.push_back(std::move(chart_panel));
 }
 
-void show_panel(const study::Panel& panel, const std::string& title, Results& results, CommandOutput& out) {
-  const std::string task = study::task_spec({&panel});
+void show_panel(const experiments::Panel& panel, const std::string& title, Results& results,
+                CommandOutput& out) {
+  const std::string task = experiments::task_spec({&panel});
   out.add_heading(fmt::format("{}: {}, {} nodes, {} steps, {} trials", panel.part.keys.text("title"), task,
                               panel.nodes, panel.steps, panel.trials));
   results.document["results"].push_back({{"part", panel_name(panel)},
@@ -182,12 +176,12 @@ void show_panel(const study::Panel& panel, const std::string& title, Results& re
 }
 
 // Estimates the CPU hours of training for neural models, excluding evaluation.
-double expected_hours(const std::deque<study::Panel>& panels) {
+double expected_hours(const std::deque<experiments::Panel>& panels) {
   double seconds = 0;
-  for (const study::Panel& panel : panels) {
+  for (const experiments::Panel& panel : panels) {
     const std::string grid = panel.part.keys.text("tune");
     const int grid_size = grid.empty() ? 0 : parse_grid(grid).count;
-    for (const study::Row& row : panel.rows) {
+    for (const experiments::Row& row : panel.rows) {
       const double runs = row.length * static_cast<double>(panel.trials) + grid_size;
       seconds += runs * static_cast<double>(panel.steps) * panel.nodes * panel.step_s;
     }
@@ -196,82 +190,60 @@ double expected_hours(const std::deque<study::Panel>& panels) {
 }
 
 // Prints the claims that can be checked without training.
-void predict_hours(const OutputOptions& output) {
-  const auto directory = output_directory(output);
+void predict_hours(const OutputFlags& output) {
+  const auto directory = experiment_directory(prediction_experiment, output);
   CommandOutput out("Predicted training times for the papers' clusters", output.json);
-  nlohmann::ordered_json document;
-  const study::ExperimentOptions options;
-  for (const study::BuiltinExperiment& item : study::builtin_experiments()) {
-    const study::Experiment experiment = item.read();
+  Json document;
+  const experiments::ExperimentOptions options;
+  for (const experiments::BuiltinExperiment& item : experiments::builtin_experiments()) {
+    const experiments::Experiment experiment = item.read();
     int nodes = 0;  // parts that differ only in data take the same time
-    for (study::Panel& panel : make_panels(experiment, options)) {
+    for (experiments::Panel& panel : make_panels(experiment, options)) {
       if (!panel.part.keys.contains("machine.compute_s") || panel.nodes == nodes) continue;
       nodes = panel.nodes;
       document["results"].push_back({{"experiment", item.name}, {"title", panel.part.keys.text("title")}});
       out.add_heading(fmt::format("{}: {}", item.name, panel.part.keys.text("title")));
-      show_claims(study::predict_claims(panel), document["results"].back(), out);
+      show_claims(experiments::predict_claims(panel), document["results"].back(), out);
     }
   }
   out.finish(directory, document);
 }
 
-struct ReproduceFlags {
-  OutputOptions output;
-  study::ExperimentOptions options;
+struct ReproduceFlags : OutputFlags {
+  std::string name;
+  experiments::ExperimentOptions options;
 };
 
-void add_flags(CLI::App* app, ReproduceFlags& flags) {
-  study::ExperimentOptions& options = flags.options;
-  app->add_option("-n,--nodes", options.nodes, "Node counts (default: from the experiment)")
-      ->delimiter(',')
-      ->check(AtLeast(1));
-  app->add_option("--trials", options.trials, "Number of repetitions (default: from the experiment)")
-      ->check(AtLeast(1));
-  app->add_option("--steps", options.steps, "Number of steps (default: from the experiment)")
-      ->check(AtLeast(1));
-  app->add_option("--seed", options.seed, "Random seed")->capture_default_str()->check(AtLeast(0));
-  app->add_option("--variant", options.part,
-                  "Part of the experiment to run, or all. For figure1: ring (the published figure), iid, "
-                  "grid, grid-iid, exponential or exponential-iid");
-  app->add_option("--backend", options.backend, "Communication backend (default: from the experiment)");
-  app->add_option("--latency-us", options.latency_us, "Simulated link latency in microseconds")
-      ->capture_default_str();
-  app->add_option("--gbit-per-s", options.gbit_per_s, "Simulated link bandwidth in Gbit/s")
-      ->capture_default_str();
-  app->add_option("--data", options.data,
-                  "For lupa, a LIBSVM file such as a9a; for neural models, a directory with cifar10, mnist "
-                  "and tinyshakespeare (default: synthetic data)");
-  app->add_flag("--quick", options.quick, "Run a tenth of the steps with one repetition");
-  app->add_flag("--full", options.full, "Use full-size models and run lengths; prints a time estimate first");
-  app->add_option(
-      "--out", flags.output.out,
-      "Output directory; an interrupted experiment in it is resumed (default: a new directory under runs/)");
-  app->add_flag("--force", flags.output.force, "Overwrite finished results in --out");
-  app->add_flag("--json", flags.output.json, "Print the result as JSON");
+void execute(const ReproduceFlags& flags) {
+  if (flags.name == prediction_experiment) return predict_hours(flags);
+  for (const experiments::BuiltinExperiment& item : experiments::builtin_experiments()) {
+    if (item.name == flags.name) run_experiment(item.read(), flags.options, flags.name, flags);
+  }
 }
 
 }  // namespace
 
-void run_experiment(const study::Experiment& experiment, study::ExperimentOptions options,
-                    const OutputOptions& output) {
-  require_single_process(output.name, options.backend.empty() ? "sim" : options.backend);
+void run_experiment(const experiments::Experiment& experiment, experiments::ExperimentOptions options,
+                    const std::string& name, const OutputFlags& output) {
+  require_single_process(name, options.backend.empty() ? "sim" : options.backend);
   Results results;
   options.output_dir = [&] {
-    return results.directory.empty() ? results.directory = output_directory(output) : results.directory;
+    if (results.directory.empty()) results.directory = experiment_directory(name, output);
+    return results.directory;
   };
   ProgressPrinter progress = ProgressPrinter::for_multiple_runs();
   options.observer = &progress;
-  std::deque<study::Panel> panels = make_panels(experiment, options);
-  for (study::Panel& panel : panels) prepare(panel);
-  study::ResultCache cache(options.output_dir());
+  std::deque<experiments::Panel> panels = make_panels(experiment, options);
+  for (experiments::Panel& panel : panels) prepare(panel);
+  ResultCache cache(options.output_dir());
   options.cache = &cache;
-  for (study::Panel& panel : panels) measure_step_time(panel);
+  for (experiments::Panel& panel : panels) measure_step_time(panel);
   if (const double hours = expected_hours(panels); hours > 0) {
-    fmt::print(stderr, "{}: about {} of CPU time for training, plus evaluation\n", output.name,
+    fmt::print(stderr, "{}: about {} of CPU time for training, plus evaluation\n", name,
                hours < 2 ? fmt::format("{:.1f} minutes", 60 * hours) : fmt::format("{:.0f} hours", hours));
   }
   CommandOutput out(experiment.title, output.json);
-  for (study::Panel& panel : panels) {
+  for (experiments::Panel& panel : panels) {
     fmt::print(stderr, "{}, n = {}\n", panel.part.keys.text("title"), panel.nodes);
     run_panel(panel, stop_flag());
     if (stop_flag().raised()) {
@@ -280,34 +252,53 @@ void run_experiment(const study::Experiment& experiment, study::ExperimentOption
     }
     show_panel(panel, experiment.title, results, out);
   }
-  const study::Panel& last = panels.back();
+  const experiments::Panel& last = panels.back();
   if (const std::string notes = last.part.keys.text("notes"); !notes.empty()) out.add_text(notes);
   if (last.resized)
     out.add_text("the expected values apply only to the step and node counts in the experiment file");
-  for (const auto& [name, curves] : results.curves) out.add_chart(curves.chart);
+  for (const auto& [file, curves] : results.curves) out.add_chart(curves.chart);
   out.finish(results.directory, results.document);
   cache.commit();
 }
 
-Command reproduce_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand(
-      "reproduce", "Rerun an experiment from a paper and compare with the expected values");
-  auto flags = std::make_shared<ReproduceFlags>();
+void add_reproduce_command(CLI::App& program) {
+  auto [app, flags] = add_command<ReproduceFlags>(
+      program, "reproduce", "Rerun an experiment from a paper and compare with the expected values", execute);
   std::vector<std::string> names = {prediction_experiment};
   std::string help =
       "Experiment: hours (the papers' training times, predicted from their hardware constants)";
-  for (const study::BuiltinExperiment& item : study::builtin_experiments()) {
+  for (const experiments::BuiltinExperiment& item : experiments::builtin_experiments()) {
     names.emplace_back(item.name);
     help += fmt::format(", {} ({})", item.name, item.title());
   }
-  app->add_option("experiment", flags->output.name, help)->required()->check(CLI::IsMember(names));
-  add_flags(app, *flags);
-  return {app, [flags] {
-            if (flags->output.name == prediction_experiment) return predict_hours(flags->output);
-            for (const study::BuiltinExperiment& item : study::builtin_experiments()) {
-              if (item.name == flags->output.name) run_experiment(item.read(), flags->options, flags->output);
-            }
-          }};
+  app.add_option("experiment", flags.name, help)->required()->check(CLI::IsMember(names));
+  experiments::ExperimentOptions& options = flags.options;
+  app.add_option("-n,--nodes", options.nodes, "Node counts (default: from the experiment)")
+      ->delimiter(',')
+      ->check(at_least(1));
+  app.add_option("--trials", options.trials, "Number of repetitions (default: from the experiment)")
+      ->check(at_least(1));
+  app.add_option("--steps", options.steps, "Number of steps (default: from the experiment)")
+      ->check(at_least(1));
+  app.add_option("--seed", options.seed, "Random seed")->capture_default_str()->check(at_least(0));
+  app.add_option("--variant", options.part,
+                 "Part of the experiment to run, or all. For figure1: ring (the published figure), iid, "
+                 "grid, grid-iid, exponential or exponential-iid");
+  app.add_option("--backend", options.backend, "Communication backend (default: from the experiment)");
+  app.add_option("--latency-us", options.latency_us, "Simulated link latency in microseconds")
+      ->capture_default_str();
+  app.add_option("--gbit-per-s", options.gbit_per_s, "Simulated link bandwidth in Gbit/s")
+      ->capture_default_str();
+  app.add_option("--data", options.data,
+                 "For lupa, a LIBSVM file such as a9a; for neural models, a directory with cifar10, mnist "
+                 "and tinyshakespeare (default: synthetic data)");
+  app.add_flag("--quick", options.quick, "Run a tenth of the steps with one repetition");
+  app.add_flag("--full", options.full, "Use full-size models and run lengths; prints a time estimate first");
+  app.add_option(
+      "--out", flags.out,
+      "Output directory; an interrupted experiment in it is resumed (default: a new directory under runs/)");
+  app.add_flag("--force", flags.force, "Overwrite finished results in --out");
+  app.add_flag("--json", flags.json, "Print the result as JSON");
 }
 
 }  // namespace tacit::cli

@@ -2,10 +2,7 @@
 
 #include <fmt/core.h>
 
-#include <CLI/CLI.hpp>
-#include <algorithm>
 #include <cstdlib>
-#include <nlohmann/json.hpp>
 #include <optional>
 
 #include "backends/tcp/membership.h"
@@ -13,7 +10,6 @@
 #include "base/system.h"
 #include "base/text.h"
 #include "cli/command.h"
-#include "cli/dry_run.h"
 #include "cli/flags.h"
 #include "cli/signals.h"
 #include "method/adjust.h"
@@ -36,39 +32,35 @@ struct TrainFlags : RunFlags {
 };
 
 // Accumulates the rank stats of a run.
-class RankStatsCollector final : public Sink {
- public:
-  void on_rank_stats(const RankStats& spent) override { total_.add(spent); }
-  [[nodiscard]] const RankStats& total() const { return total_; }
+struct RankStatsCollector final : Sink {
+  void on_rank_stats(const RankStats& stats) override { total.add(stats); }
 
- private:
-  RankStats total_;
+  RankStats total;
 };
 
 struct Outcome {
   Summary summary;
   std::optional<TimeBreakdown> breakdown;
-  std::string step_time_note;  // note on the step time, if it had to be measured first
 };
 
-nlohmann::ordered_json json_of(const TimeBreakdown& breakdown) {
-  nlohmann::ordered_json document = {{"step_s", breakdown.step_s},
-                                     {"computed_s", breakdown.computed_s},
-                                     {"mixed_s", breakdown.mixed_s},
-                                     {"waited_s", breakdown.waited_s},
-                                     {"predicted_s", breakdown.predicted_s}};
+Json json_of(const TimeBreakdown& breakdown) {
+  Json document = {{"step_s", breakdown.step_s},
+                   {"computed_s", breakdown.computed_s},
+                   {"mixed_s", breakdown.mixed_s},
+                   {"waited_s", breakdown.waited_s},
+                   {"predicted_s", breakdown.predicted_s}};
   if (!breakdown.reason.empty()) document["reason"] = breakdown.reason;
   return document;
 }
 
-void print_outcome(const Outcome& outcome, const std::filesystem::path& directory, bool as_json) {
+void print_outcome(const Outcome& outcome, const std::string& step_time_note,
+                   const std::filesystem::path& directory, bool as_json) {
   const Summary& summary = outcome.summary;
   if (as_json) {
     auto document = tacit::to_json_value(summary);
     document["output_dir"] = directory.string();
     if (outcome.breakdown) document["step_time"] = json_of(*outcome.breakdown);
-    fmt::print("{}\n", dump_json(document, 2));
-    return;
+    return print_json(document);
   }
   const LogRecord& last = summary.last;
   const char* time = summary.info.simulated_time ? "simulated s" : "time s";
@@ -78,7 +70,7 @@ void print_outcome(const Outcome& outcome, const std::filesystem::path& director
                  {{summary.info.name, std::to_string(last.step), format_cell(last.loss),
                    format_cell(last.accuracy), format_percent(averaged_fraction(last)),
                    format_cell(last.bytes / 1e6), format_cell(last.time_s), name_of(summary.stop_reason)}}}));
-  fmt::print("{}", outcome.step_time_note);
+  fmt::print("{}", step_time_note);
   if (summary.reached_step >= 0) {
     fmt::print("target reached at step {}, {} s\n", summary.reached_step, format_cell(summary.reached_s));
   }
@@ -103,18 +95,16 @@ Resumed find_resume_checkpoint(const TrainFlags& flags, Backend& backend) {
 
 std::filesystem::path output_directory(const TrainFlags& flags, const Recipe& recipe,
                                        const Resumed& checkpoint) {
-  if (flags.out.empty()) return create_numbered_directory("runs", method_name(flags.method));
-  if (checkpoint && checkpoint->belongs_to(flags.out)) {
-    if (saved_recipe_if_different(*checkpoint, recipe)) {
-      fail(
-          "{} was written with a different recipe or seed; to resume from it with this one, use a different "
-          "--out",
-          flags.out);
-    }
-    remove_later_checkpoints(*checkpoint);
-    return prepare_output_directory(flags.out, ExistingRun::resume);
+  if (flags.out.empty() || !checkpoint || !checkpoint->belongs_to(flags.out))
+    return flags.prepare_directory(method_name(flags.method));
+  if (saved_recipe_if_different(*checkpoint, recipe)) {
+    fail(
+        "{} was written with a different recipe or seed; to resume from it with this one, use a different "
+        "--out",
+        flags.out);
   }
-  return prepare_output_directory(flags.out, flags.force ? ExistingRun::overwrite : ExistingRun::protect);
+  remove_later_checkpoints(*checkpoint);
+  return prepare_output_directory(flags.out, ExistingRun::resume);
 }
 
 // Removes stale checkpoints on a host without a shared file system, where they could be mistaken for this
@@ -122,8 +112,7 @@ std::filesystem::path output_directory(const TrainFlags& flags, const Recipe& re
 void clear_remote_directory(const std::filesystem::path& directory, const TrainFlags& flags,
                             const Resumed& checkpoint) {
   if (checkpoint && checkpoint->belongs_to(directory)) return remove_later_checkpoints(*checkpoint);
-  if (newest_checkpoint(directory))
-    prepare_output_directory(directory, flags.force ? ExistingRun::overwrite : ExistingRun::protect);
+  if (newest_checkpoint(directory)) prepare_output_directory(directory, flags.existing_run());
 }
 
 struct LoggingOptions {
@@ -160,9 +149,9 @@ Outcome train_with_logging(const Run& run, const std::optional<Cluster>& cluster
     }
     return sinks;
   };
-  Outcome outcome{run.train(become_primary, stop_flag()), {}, {}};
-  if (cluster && collector.total().num_steps() > 0) {
-    outcome.breakdown = time_breakdown(run, *cluster, outcome.summary, collector.total());
+  Outcome outcome{run.train(become_primary, stop_flag()), {}};
+  if (cluster && collector.total.num_steps() > 0) {
+    outcome.breakdown = time_breakdown(run, *cluster, outcome.summary, collector.total);
   }
   return outcome;
 }
@@ -196,7 +185,7 @@ void print_already_finished(const TrainFlags& flags) {
 }
 
 // `eviction_reason` is empty on the first attempt and set when this rank rejoins after an eviction.
-void execute(const TrainFlags& flags, const std::string& eviction_reason) {
+void train_once(const TrainFlags& flags, const std::string& eviction_reason) {
   const std::string name = method_name(flags.method);
   const Recipe recipe = resolve_recipe(flags, flags.method);
   RunOptions options = resolve_options(flags);
@@ -209,7 +198,8 @@ void execute(const TrainFlags& flags, const std::string& eviction_reason) {
   if (checkpoint) options.resume = checkpoint->directory;
   std::optional<Run> run(std::in_place, workload, name, recipe, options);
   if (workload.is_primary()) warn(run->info);
-  if (flags.dry_run) return workload.is_primary() ? print_dry_run(workload, *run, flags.json) : void();
+  if (flags.dry_run && !workload.is_primary()) return;
+  if (flags.dry_run) return flags.json ? print_json(dry_run_json(*run)) : print_dry_run(*run);
   if (checkpoint &&
       workload.backend->broadcast(previous_stop_reason(flags, run->options.steps)) == "finished")
     return print_already_finished(flags);
@@ -237,13 +227,12 @@ void execute(const TrainFlags& flags, const std::string& eviction_reason) {
   if (workload.is_primary()) fmt::print(stderr, "{}", workload.backend->process_table());
   const auto resume_step =
       checkpoint && checkpoint->belongs_to(directory) ? std::optional(checkpoint->step) : std::nullopt;
-  Outcome outcome = train_with_logging(*run, cluster, {directory, resume_step, flags.serve});
+  const Outcome outcome = train_with_logging(*run, cluster, {directory, resume_step, flags.serve});
   if (outcome.summary.stop_reason == StopReason::left)
     return fmt::print(stderr, "left after step {}; the other ranks continue\n", outcome.summary.last.step);
   if (workload.is_primary()) {
-    outcome.step_time_note = step_time_note;
     warn(outcome.summary);
-    print_outcome(outcome, directory, flags.json);
+    print_outcome(outcome, step_time_note, directory, flags.json);
     write_report({directory}, directory / "report.html");  // last, since the disk may be full
   }
   // Exit with an error so that a supervisor restarts the unfinished run.
@@ -256,12 +245,12 @@ void execute(const TrainFlags& flags, const std::string& eviction_reason) {
 
 // Rejoins the job after an eviction. Gives up after two evictions for the same reason within a minute, to
 // stop disrupting the other ranks.
-void execute_and_rejoin(const TrainFlags& flags) {
+void train_and_rejoin(const TrainFlags& flags) {
   constexpr double retry_window_s = 60;
   for (std::string reason;;) {
     const double start_s = monotonic_seconds();
     try {
-      return execute(flags, reason);
+      return train_once(flags, reason);
     } catch (const tcp::LeftBehind& eviction) {
       if (caught_signal() != 0 ||
           (reason == eviction.what() && monotonic_seconds() - start_s < retry_window_s))
@@ -273,9 +262,9 @@ void execute_and_rejoin(const TrainFlags& flags) {
   }
 }
 
-void execute_unless_finished(const TrainFlags& flags) {
+void execute(const TrainFlags& flags) {
   try {
-    execute_and_rejoin(flags);
+    train_and_rejoin(flags);
   } catch (const Error&) {  // the rendezvous failed, or the directory holds a finished run
     const RunOptions options = resolve_options(flags);
     if (previous_stop_reason(flags, options.epochs > 0 ? 0 : options.steps).empty()) throw;
@@ -285,28 +274,24 @@ void execute_unless_finished(const TrainFlags& flags) {
 
 }  // namespace
 
-Command run_command(CLI::App& program) {
-  CLI::App* app = program.add_subcommand("run", "Train with one method");
-  auto flags = std::make_shared<TrainFlags>();
-  app->add_option("--method", flags->method, "Recipe name (see tacit list recipes) or TOML file")
+void add_run_command(CLI::App& program) {
+  auto [app, flags] = add_command<TrainFlags>(program, "run", "Train with one method", execute);
+  app.add_option("--method", flags.method, "Recipe name (see tacit list recipes) or TOML file")
       ->capture_default_str();
-  app->add_option("--save-every", flags->options.save_every,
-                  "Steps between checkpoints; 0 saves only when the run is interrupted")
+  app.add_option("--save-every", flags.options.save_every,
+                 "Steps between checkpoints; 0 saves only when the run is interrupted")
       ->capture_default_str()
-      ->check(AtLeast(0));
-  app->add_option("--keep-checkpoints", flags->options.keep_checkpoints,
-                  "Number of recent checkpoints to keep")
+      ->check(at_least(0));
+  app.add_option("--keep-checkpoints", flags.options.keep_checkpoints, "Number of recent checkpoints to keep")
       ->capture_default_str()
-      ->check(AtLeast(1));
-  app->add_option(
-      "--resume", flags->resume,
-      "Run or checkpoint directory to resume from; auto resumes the run in --out if there is one");
-  app->add_option("--init", flags->init, "Initialize the model from this safetensors file");
-  app->add_option("--serve", flags->serve,
-                  "Serve a live report on PORT, or on ADDRESS:PORT to allow remote access with a token");
-  app->add_option("--trace", flags->trace, "Write trace.json for a range of steps, such as 100..120");
-  add_run_flags(*app, *flags);
-  return {app, [flags] { execute_unless_finished(*flags); }};
+      ->check(at_least(1));
+  app.add_option("--resume", flags.resume,
+                 "Run or checkpoint directory to resume from; auto resumes the run in --out if there is one");
+  app.add_option("--init", flags.init, "Initialize the model from this safetensors file");
+  app.add_option("--serve", flags.serve,
+                 "Serve a live report on PORT, or on ADDRESS:PORT to allow remote access with a token");
+  app.add_option("--trace", flags.trace, "Write trace.json for a range of steps, such as 100..120");
+  add_run_flags(app, flags);
 }
 
 }  // namespace tacit::cli

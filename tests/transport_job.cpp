@@ -40,9 +40,12 @@ Rank::Rank(TransportJob& job, int rank, int size, const TransportOptions& settin
     : job_(job),
       rank_(rank),
       members_(rank, size),
-      loop_([](const std::string& message) { ADD_FAILURE() << message; }),
-      transport_(std::make_unique<TcpTransport>(loop_, members_, static_cast<ConnectionProvider&>(*this),
-                                                settings)) {
+      loop_([](const std::string& message) { ADD_FAILURE() << message; }) {
+  TransportOptions options = settings;
+  options.rank = rank;
+  options.members = members_.generation().members;
+  transport_ =
+      std::make_unique<TcpTransport>(loop_, members_, static_cast<ConnectionProvider&>(*this), options);
   transport_->attach(this);
 }
 

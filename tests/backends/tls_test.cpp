@@ -63,14 +63,14 @@ TEST_F(TcpWithTls, RunsAJob) {
 TEST_F(TcpWithTls, DoesNotTouchBuffersAfterStop) {
   asio::io_context io;
   const auto work_guard = asio::make_work_guard(io);
-  const Tls tls(one_);
+  const auto tls = load_tls(one_);
   auto both = socket_pair(io, io);
   std::unique_ptr<Stream> server, client;
   const auto keep = [](std::unique_ptr<Stream>& target) {
     return [&target](std::unique_ptr<Stream> stream, const std::error_code&) { target = std::move(stream); };
   };
-  const auto server_handshake = open_stream(&tls, std::move(both.first), true, keep(server));
-  const auto client_handshake = open_stream(&tls, std::move(both.second), false, keep(client));
+  const auto server_handshake = open_stream(tls.get(), std::move(both.first), true, keep(server));
+  const auto client_handshake = open_stream(tls.get(), std::move(both.second), false, keep(client));
   while (!server || !client) ASSERT_EQ(io.run_one(), 1U);
   const std::array<std::byte, 9> data{std::byte{1}};
   const std::span<const std::byte> buffer = data;

@@ -41,7 +41,7 @@ Job::Job(const std::vector<double>& hosts)
 }
 
 // No MPI call is allowed after this callback returns.
-int Job::on_finalize(MPI_Comm /*self*/, int /*key*/, void* /*value*/, void* /*more*/) {
+int Job::on_finalize(MPI_Comm /*self*/, int /*key*/, void* /*value*/, void* /*extra_state*/) {
   Job* const job = std::exchange(current_job, nullptr);
   if (job != nullptr && job->running_ && !exiting) {
     const std::string message = "MPI_Finalize was called during a session; end the session first";
@@ -72,8 +72,7 @@ void Job::set_timeouts(double timeout_s, double heartbeat_timeout_s) {
 }
 
 // Starts a nonblocking collective and waits for it to complete.
-template <class Start>
-void Job::run_collective(const char* stage, const Start& start) {
+void Job::run_collective(const char* stage, const std::function<int(MPI_Request*)>& start) {
   MPI_Request request = MPI_REQUEST_NULL;
   int done = 0;
   const auto is_done = [&] {
@@ -97,7 +96,7 @@ void Job::run_collective(const char* stage, const Start& start) {
   }
 }
 
-std::vector<std::string> Job::all_gather(MPI_Comm all, const std::string& text, ProcessActivity activity,
+std::vector<std::string> Job::all_gather(MPI_Comm comm, const std::string& text, ProcessActivity activity,
                                          const char* stage) {
   Status status;
   status.activity = activity;
@@ -107,14 +106,14 @@ std::vector<std::string> Job::all_gather(MPI_Comm all, const std::string& text, 
   offsets_.resize(sizes_.size());
   sizes_[self] = static_cast<int>(text.size());
   run_collective(stage, [&](MPI_Request* request) {
-    return MPI_Iallgather(MPI_IN_PLACE, 0, MPI_INT, sizes_.data(), 1, MPI_INT, all, request);
+    return MPI_Iallgather(MPI_IN_PLACE, 0, MPI_INT, sizes_.data(), 1, MPI_INT, comm, request);
   });
   std::exclusive_scan(sizes_.begin(), sizes_.end(), offsets_.begin(), 0);
   texts_.resize(static_cast<std::size_t>(offsets_.back() + sizes_.back()));
   texts_.replace(static_cast<std::size_t>(offsets_[self]), text.size(), text);
   run_collective(stage, [&](MPI_Request* request) {
     return MPI_Iallgatherv(MPI_IN_PLACE, 0, MPI_CHAR, texts_.data(), sizes_.data(), offsets_.data(), MPI_CHAR,
-                           all, request);
+                           comm, request);
   });
   std::vector<std::string> result;
   for (std::size_t k = 0; k < sizes_.size(); ++k) {
@@ -158,20 +157,16 @@ void Job::fail_all(const std::exception& error) {
 
 // Shuts down collectively if all ranks exit cleanly, and aborts the job otherwise.
 Job::~Job() {
-  try {
-    if (!failed_) shut_down();
-  } catch (const std::exception&) {
-    failed_ = true;
-  }
   if (failed_) abort();
-}
-
-void Job::shut_down() {
-  all_gather(processes_.shutdown, "", ProcessActivity::ended, "shutdown");
-  // Flush pending status messages while the other ranks still receive.
-  transport_.stop_heartbeats();
-  flush();
-  all_gather(processes_.shutdown, "", ProcessActivity::ended, "shutdown");
+  try {
+    all_gather(processes_.shutdown, "", ProcessActivity::ended, "shutdown");
+    // Flush pending status messages while the other ranks still receive.
+    transport_.stop_heartbeats();
+    flush();
+    all_gather(processes_.shutdown, "", ProcessActivity::ended, "shutdown");
+  } catch (const std::exception&) {
+    abort();
+  }
 }
 
 // Sleeps first so that the other ranks can receive the reason and print their errors.

@@ -15,8 +15,6 @@ class Job {
   // which this throws Error. `hosts` is passed to Processes and must be the same in every call.
   static Job& instance(const std::vector<double>& hosts);
   ~Job();
-  Job(const Job&) = delete;
-  Job& operator=(const Job&) = delete;
 
   [[nodiscard]] const Processes& processes() const { return processes_; }
   [[nodiscard]] MpiTransport& transport() { return transport_; }
@@ -37,14 +35,12 @@ class Job {
 
  private:
   explicit Job(const std::vector<double>& hosts);
-  static int on_finalize(MPI_Comm self, int key, void* value, void* more);
+  static int on_finalize(MPI_Comm self, int key, void* value, void* extra_state);
   static void on_exit();
-  std::vector<std::string> all_gather(MPI_Comm all, const std::string& text, ProcessActivity activity,
+  std::vector<std::string> all_gather(MPI_Comm comm, const std::string& text, ProcessActivity activity,
                                       const char* stage);
-  template <class Start>
-  void run_collective(const char* stage, const Start& start);
+  void run_collective(const char* stage, const std::function<int(MPI_Request*)>& start);
   void flush();
-  void shut_down();
   [[noreturn]] void abort() const;
 
   const std::vector<double> hosts_;

@@ -32,11 +32,7 @@ class MpiBackend final : public ProcessBackend {
   void rendezvous(const std::vector<ConfigEntry>& config) override {
     Job& job = configured_job();
     const tcp::RankInfo local{job.transport().member(rank_), 0, config};
-    std::vector<tcp::RankInfo> ranks;
-    for (const std::string& packed : job.all_gather(tcp::pack(local), "the rendezvous")) {
-      ranks.push_back(tcp::unpack<tcp::RankInfo>(packed));
-    }
-    if (const auto mismatch = tcp::config_mismatch(ranks)) throw Error(*mismatch);
+    tcp::combine_rank_infos(job.all_gather(tcp::pack(local), "the rendezvous"));  // throws on a mismatch
   }
 
   Engine& open_engine() override {
@@ -78,7 +74,6 @@ class MpiBackend final : public ProcessBackend {
 std::unique_ptr<Backend> make_mpi(Args& args) {
   const auto nodes = static_cast<int>(
       args.integer("nodes", 0, "Expected number of processes; 0 accepts any number", at_least(0)));
-  // Accepted for compatibility and ignored.
   const double timeout_s = args.number(
       "timeout_s", 300, "Seconds to wait for another rank while no data arrives", greater_than(0));
   const double heartbeat_timeout_s =

@@ -17,17 +17,17 @@ constexpr std::size_t max_short_total = 8192;
 
 // A short buffer is copied into the member's slot, and each member computes the full average. For a longer
 // one, each member averages its slice and writes it into all buffers.
-bool is_short(const AllReduceOp& mean) {
-  return mean.buffer.size <= SharedSlot::max_inline_elements &&
-         mean.buffer.size * static_cast<std::size_t>(mean.group.count) <= max_short_total;
+bool is_short(const AllReduceOp& op) {
+  return op.buffer.size <= SharedSlot::max_inline_elements &&
+         op.buffer.size * static_cast<std::size_t>(op.group.count) <= max_short_total;
 }
 
 // Returns the start of a member's slice, aligned to a cache line.
-std::size_t slice_begin(const AllReduceOp& mean, int index) {
+std::size_t slice_begin(const AllReduceOp& op, int index) {
   constexpr std::size_t line = 16;
-  if (index == mean.group.count) return mean.buffer.size;
-  return mean.buffer.size * static_cast<std::size_t>(index) / static_cast<std::size_t>(mean.group.count) /
-         line * line;
+  if (index == op.group.count) return op.buffer.size;
+  return op.buffer.size * static_cast<std::size_t>(index) / static_cast<std::size_t>(op.group.count) / line *
+         line;
 }
 
 void post(SharedSlot& own_slot, long step, const BufferLocation& buffer, std::span<const double> scalars) {
@@ -58,8 +58,8 @@ std::optional<BufferLocation> MpiEngine::find(Buffer buffer) const {
   if (buffer.size == 0) return BufferLocation{};
   for (std::size_t k = 0; k < windows_.size(); ++k) {
     const auto begin = reinterpret_cast<std::uintptr_t>(windows_[k]->segment(rank()));
-    const std::size_t offset = reinterpret_cast<std::uintptr_t>(buffer.data) -
-                               begin;  // wraps around if the buffer precedes the window
+    // Wraps around if the buffer precedes the window.
+    const std::size_t offset = reinterpret_cast<std::uintptr_t>(buffer.data) - begin;
     if (offset < windows_[k]->bytes()) return BufferLocation{k, offset, buffer.size};
   }
   return std::nullopt;
@@ -129,31 +129,31 @@ std::span<const Message> MpiEngine::collect(int id) {
 }
 
 // Depends only on values that all members share, so they all agree.
-bool MpiEngine::can_reduce_in_place(const AllReduceOp& mean, bool is_shared) const {
-  if (mean.scalars.size() > SharedSlot::max_scalars || !(is_shared || is_short(mean))) return false;
-  for (int k = 0; k < mean.group.count; ++k) {
-    if (!processes_.same_host(mean.group.member(k))) return false;
+bool MpiEngine::can_reduce_in_place(const AllReduceOp& op, bool is_shared) const {
+  if (op.scalars.size() > SharedSlot::max_scalars || !(is_shared || is_short(op))) return false;
+  for (int k = 0; k < op.group.count; ++k) {
+    if (!processes_.same_host(op.group.member(k))) return false;
   }
   return true;
 }
 
-Request MpiEngine::all_reduce(const AllReduceOp& mean) {
-  const auto buffer = find(mean.buffer);
-  const bool in_shared_memory = can_reduce_in_place(mean, buffer.has_value());
-  traffic_.count(mean);
-  const int id = ids_.next(mean.channel);
+Request MpiEngine::all_reduce(const AllReduceOp& op) {
+  const auto buffer = find(op.buffer);
+  const bool in_shared_memory = can_reduce_in_place(op, buffer.has_value());
+  traffic_.count(op);
+  const int id = ids_.next(op.channel);
   LocalRound& round =
-      begin(id, in_shared_memory ? Kind::shared_all_reduce : Kind::all_reduce, mean.channel, mean.step);
+      begin(id, in_shared_memory ? Kind::shared_all_reduce : Kind::all_reduce, op.channel, op.step);
   if (!in_shared_memory) {
-    open(id, mean);
+    open(id, op);
     return {this, id};
   }
-  round.reduction = mean;
+  round.reduction = op;
   SharedSlot& own_slot = slot(rank(), id);
-  own_slot.weight = mean.weight;
+  own_slot.weight = op.weight;
   own_slot.posted_s = now();
-  if (is_short(mean)) std::copy_n(mean.buffer.data, mean.buffer.size, own_slot.inline_elements.begin());
-  post(own_slot, mean.step, buffer.value_or(BufferLocation{0, 0, mean.buffer.size}), mean.scalars);
+  if (is_short(op)) std::copy_n(op.buffer.data, op.buffer.size, own_slot.inline_elements.begin());
+  post(own_slot, op.step, buffer.value_or(BufferLocation{0, 0, op.buffer.size}), op.scalars);
   return {this, id};
 }
 
@@ -167,47 +167,47 @@ std::span<const Message> MpiEngine::wait(int id) {
 }
 
 void MpiEngine::gather_slots(LocalRound& round) {
-  const AllReduceOp& mean = round.reduction;
+  const AllReduceOp& op = round.reduction;
   round.last_arrival_s = 0;
-  for (int k = 0; k < mean.group.count; ++k) {
-    SharedSlot& peer_slot = await_posted(round, mean.group.member(k));
-    if (peer_slot.buffer.size != mean.buffer.size || peer_slot.scalar_count != mean.scalars.size()) {
+  for (int k = 0; k < op.group.count; ++k) {
+    SharedSlot& peer_slot = await_posted(round, op.group.member(k));
+    if (peer_slot.buffer.size != op.buffer.size || peer_slot.scalar_count != op.scalars.size()) {
       fail(
           "mpi: size mismatch: rank {} reduces {} elements and {} scalars at step {} ({}), but rank {} "
           "reduces {} and {}",
-          mean.group.member(k), peer_slot.buffer.size, peer_slot.scalar_count, mean.step,
-          name_of(mean.channel), rank(), mean.buffer.size, mean.scalars.size());
+          op.group.member(k), peer_slot.buffer.size, peer_slot.scalar_count, op.step, name_of(op.channel),
+          rank(), op.buffer.size, op.scalars.size());
     }
     round.peer_slots.push_back(&peer_slot);
     round.last_arrival_s = std::max(round.last_arrival_s, peer_slot.posted_s);
   }
-  std::ranges::fill(mean.scalars, 0.0);
+  std::ranges::fill(op.scalars, 0.0);
   for (const SharedSlot* peer_slot : round.peer_slots) {
-    for (std::size_t r = 0; r < mean.scalars.size(); ++r) mean.scalars[r] += peer_slot->scalar_values[r];
+    for (std::size_t r = 0; r < op.scalars.size(); ++r) op.scalars[r] += peer_slot->scalar_values[r];
   }
 }
 
 void MpiEngine::average(LocalRound& round, SharedSlot& own_slot) {
-  const AllReduceOp& mean = round.reduction;
-  const bool is_inline = is_short(mean);
-  const int index = (rank() - mean.group.first) / mean.group.stride;
-  const std::size_t first = is_inline ? 0 : slice_begin(mean, index);
-  const std::size_t size = is_inline ? mean.buffer.size : slice_begin(mean, index + 1) - first;
+  const AllReduceOp& op = round.reduction;
+  const bool is_inline = is_short(op);
+  const int index = (rank() - op.group.first) / op.group.stride;
+  const std::size_t first = is_inline ? 0 : slice_begin(op, index);
+  const std::size_t size = is_inline ? op.buffer.size : slice_begin(op, index + 1) - first;
   average_.clear();
-  for (int k = 0; k < mean.group.count; ++k) {
+  for (int k = 0; k < op.group.count; ++k) {
     SharedSlot& peer_slot = *round.peer_slots[static_cast<std::size_t>(k)];
     average_.add(is_inline ? Buffer{peer_slot.inline_elements.data(), size}
-                           : buffer_of(mean.group.member(k), peer_slot).slice(first, size),
+                           : buffer_of(op.group.member(k), peer_slot).slice(first, size),
                  peer_slot.weight);
   }
   if (size > 0)
-    average_.write(host_ops(), is_inline ? std::span(&mean.buffer, 1) : average_.inputs(), mean.dtype);
+    average_.write(host_ops(), is_inline ? std::span(&op.buffer, 1) : average_.inputs(), op.dtype);
   if (is_inline) return;
-  own_slot.averaged.store(mean.step + 1, std::memory_order_release);
-  for (int k = 0; k < mean.group.count; ++k) {
+  own_slot.averaged.store(op.step + 1, std::memory_order_release);
+  for (int k = 0; k < op.group.count; ++k) {
     const SharedSlot& peer_slot = *round.peer_slots[static_cast<std::size_t>(k)];
-    await(round, mean.group.member(k), 1,
-          [&] { return peer_slot.averaged.load(std::memory_order_acquire) == mean.step + 1; });
+    await(round, op.group.member(k), 1,
+          [&] { return peer_slot.averaged.load(std::memory_order_acquire) == op.step + 1; });
   }
 }
 

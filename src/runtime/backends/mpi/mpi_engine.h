@@ -42,7 +42,7 @@ class MpiEngine final : public ProcessEngine {
   std::span<std::byte> memory(std::size_t bytes) override;
   bool sends_copies() const override { return false; }
   Request exchange(const Exchange& exchange) override;
-  Request all_reduce(const AllReduceOp& mean) override;
+  Request all_reduce(const AllReduceOp& op) override;
 
  private:
   enum class Kind : unsigned char { exchange, all_reduce, shared_all_reduce };
@@ -68,7 +68,7 @@ class MpiEngine final : public ProcessEngine {
   [[nodiscard]] Buffer buffer_of(int rank, const SharedSlot& slot) const;
   LocalRound& begin(int id, Kind kind, Channel channel, long step);
   std::span<const Message> collect(int id);
-  [[nodiscard]] bool can_reduce_in_place(const AllReduceOp& mean, bool is_shared) const;
+  [[nodiscard]] bool can_reduce_in_place(const AllReduceOp& op, bool is_shared) const;
   void gather_slots(LocalRound& round);
   void average(LocalRound& round, SharedSlot& own_slot);
 

@@ -26,8 +26,8 @@ constexpr std::chrono::microseconds poll_interval{100}, idle_interval{50'000};
 constexpr double linger_s = 0.005;
 constexpr double heartbeat_interval_s = 0.1;
 
-void append(std::vector<std::byte>& packet, std::span<const std::byte> more) {
-  packet.insert(packet.end(), more.begin(), more.end());
+void append(std::vector<std::byte>& packet, std::span<const std::byte> bytes) {
+  packet.insert(packet.end(), bytes.begin(), bytes.end());
 }
 
 }  // namespace
@@ -90,9 +90,9 @@ bool MpiTransport::wait_with_progress(const std::function<bool()>& done, double 
 
 // Any exception aborts the job and is reported to the waiting threads.
 template <class Body>
-void MpiTransport::run_guarded(const Body& run_guarded) {
+void MpiTransport::run_guarded(const Body& body) {
   try {
-    run_guarded();
+    body();
   } catch (const std::exception& error) {
     status_table_.abort(fmt::format("{}: {}", processes_.name(), error.what()));
   }
@@ -197,11 +197,11 @@ void MpiTransport::receive_headers() {
 
 void MpiTransport::finish_requests() {
   for (;;) {
-    int index = MPI_UNDEFINED, ended = 0;
-    check(
-        MPI_Testany(static_cast<int>(requests_.size()), requests_.data(), &index, &ended, MPI_STATUS_IGNORE),
-        "MPI_Testany");
-    if (ended == 0 || index == MPI_UNDEFINED) return;
+    int index = MPI_UNDEFINED, completed = 0;
+    check(MPI_Testany(static_cast<int>(requests_.size()), requests_.data(), &index, &completed,
+                      MPI_STATUS_IGNORE),
+          "MPI_Testany");
+    if (completed == 0 || index == MPI_UNDEFINED) return;
     Transfer entry = std::move(transfers_[static_cast<std::size_t>(index)]);
     requests_.erase(requests_.begin() + index);
     transfers_.erase(transfers_.begin() + index);

@@ -49,7 +49,6 @@ class MpiTransport final : public Transport {
   [[nodiscard]] bool busy() const { return busy_; }
   // Sets how long a wait tolerates missing heartbeats from a rank.
   void set_heartbeat_timeout(double seconds) { heartbeat_timeout_s_ = seconds; }
-  // Stops sending this rank's heartbeats.
   void stop_heartbeats() { sends_heartbeats_ = false; }
 
  private:
@@ -63,8 +62,7 @@ class MpiTransport final : public Transport {
     int peer;
     bool incoming;
     Header header;
-    std::vector<std::byte>
-        packet;  // header, scalars (first chunk only), inline chunk; empty for a long chunk
+    std::vector<std::byte> packet;  // header, scalars (first chunk), inline chunk; empty for a long chunk
   };
   struct PostedReceive {
     ReceiveOp op;
@@ -74,7 +72,7 @@ class MpiTransport final : public Transport {
   void run();
   void poll();
   template <class Body>
-  void run_guarded(const Body& run_guarded);
+  void run_guarded(const Body& body);
   [[nodiscard]] std::vector<std::byte> make_packet(const Header& header);
   void post(Transfer transfer, std::span<std::byte> memory, int mpi_tag);
   void post(int peer, const Header& header, std::vector<std::byte> packet);

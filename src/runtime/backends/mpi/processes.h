@@ -20,8 +20,6 @@ struct Processes {
   // `host_ids` behave as if they were on different hosts.
   explicit Processes(const std::vector<double>& host_ids);
   ~Processes();
-  Processes(const Processes&) = delete;
-  Processes& operator=(const Processes&) = delete;
 
   // Returns, for example, "rank 3 (host b, pid 41)".
   [[nodiscard]] std::string name(int r) const { return describe(r, members[static_cast<std::size_t>(r)]); }

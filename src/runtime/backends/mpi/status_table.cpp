@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <cstring>
 
-#include "backends/status.h"
 #include "base/error.h"
 #include "base/system.h"
 

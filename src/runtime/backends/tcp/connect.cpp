@@ -1,5 +1,7 @@
 #include "backends/tcp/connect.h"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <asio/ip/address.hpp>
 #include <utility>
@@ -14,8 +16,9 @@ using asio::ip::tcp;
 
 // The host and pid are known only for an authenticated peer.
 std::string describe_client(const Hello& hello) {
-  const std::string more = hello.host.empty() ? "" : fmt::format(", host {}, pid {}", hello.host, hello.pid);
-  return fmt::format("claiming rank {}{}, ", hello.rank, more);
+  const std::string process =
+      hello.host.empty() ? "" : fmt::format(", host {}, pid {}", hello.host, hello.pid);
+  return fmt::format("claiming rank {}{}, ", hello.rank, process);
 }
 
 std::string describe_rejection(Rejection reason, const ClientHandshake& client) {
@@ -41,10 +44,7 @@ std::string describe_rejection(Rejection reason, const ClientHandshake& client) 
 // Base class of a handshake in progress: a sequence of fixed-size messages with a deadline.
 class HandshakeSession {
  public:
-  HandshakeSession() = default;
   virtual ~HandshakeSession() = default;
-  HandshakeSession(const HandshakeSession&) = delete;
-  HandshakeSession& operator=(const HandshakeSession&) = delete;
 
   // Once this is true, the owner destroys the object, but never from within one of its callbacks.
   [[nodiscard]] bool is_done() const { return is_done_; }
@@ -94,9 +94,9 @@ class Listener::Pending final : public HandshakeSession {
   // Records at most one reason per connection.
   void record_rejection(const std::string& cause, const std::string& description = "") {
     if (std::exchange(recorded_, true)) return;
-    RejectionStats& record_rejection = listener_.rejections_[cause];
-    ++record_rejection.count;
-    record_rejection.last = description + "from " + address_;
+    RejectionStats& stats = listener_.rejections_[cause];
+    ++stats.count;
+    stats.last = description + "from " + address_;
   }
 
  private:
@@ -197,10 +197,6 @@ void Listener::open(const std::string& address, int first, int count) {
       address, which);
 }
 
-int Listener::port() const {
-  return acceptor_.is_open() ? acceptor_.local_endpoint().port() : 0;
-}
-
 void Listener::accept() {
   const std::weak_ptr<const bool> alive = alive_;
   acceptor_.async_accept([this, alive](const std::error_code& error, tcp::socket socket) {
@@ -230,21 +226,17 @@ void Listener::on_accept(tcp::socket socket) {
 void Listener::evict_pending() {
   std::map<std::string_view, int> counts;
   for (const auto& entry : pending_) ++counts[entry->address()];
-  const auto fewer = [](const auto& a, const auto& b) { return a.second < b.second; };
-  const int max_count = std::max_element(counts.begin(), counts.end(), fewer)->second;
-  const auto oldest = std::find_if(pending_.begin(), pending_.end(),
-                                   [&](const auto& entry) { return counts[entry->address()] == max_count; });
+  const auto oldest =
+      std::ranges::max_element(pending_, {}, [&](const auto& entry) { return counts[entry->address()]; });
   (*oldest)->record_rejection("were evicted by newer connections");
   pending_.erase(oldest);
 }
 
 std::string Listener::rejection_summary() const {
-  std::string text;
-  for (const auto& [cause, stats] : rejections_) {
-    text +=
-        fmt::format("{}{} {} (most recent: {})", text.empty() ? "" : "; ", stats.count, cause, stats.last);
-  }
-  return text;
+  std::vector<std::string> causes;
+  for (const auto& [cause, stats] : rejections_)
+    causes.push_back(fmt::format("{} {} (most recent: {})", stats.count, cause, stats.last));
+  return fmt::to_string(fmt::join(causes, "; "));
 }
 
 class Dialer::Attempt final : public HandshakeSession {
@@ -344,8 +336,7 @@ class Dialer::Attempt final : public HandshakeSession {
   std::function<void(DialResult)> done_;
 };
 
-Dialer::Dialer(EventLoop& loop, const Secret& secret, const Tls* tls)
-    : loop_(loop), secret_(secret), tls_(tls) {}
+Dialer::Dialer(EventLoop& loop, const Secret& secret, Tls* tls) : loop_(loop), secret_(secret), tls_(tls) {}
 
 Dialer::~Dialer() = default;
 

@@ -30,7 +30,7 @@ class AcceptPolicy {
 
 struct ListenerOptions {
   const Secret& secret;
-  const Tls* tls = nullptr;
+  Tls* tls = nullptr;
   std::size_t max_pending = 64;  // maximum number of unauthenticated connections
   double deadline_s = 5;         // time allowed for the handshake
 };
@@ -41,13 +41,11 @@ class Listener {
  public:
   Listener(EventLoop& loop, const ListenerOptions& options, AcceptPolicy& policy);
   ~Listener();
-  Listener(const Listener&) = delete;
-  Listener& operator=(const Listener&) = delete;
 
   // Listens on the first free port in [first, first + count), or on any port if `first` is 0. Throws Error if
   // none is free.
   void open(const std::string& address, int first, int count = 1);
-  [[nodiscard]] int port() const;
+  [[nodiscard]] int port() const { return acceptor_.local_endpoint().port(); }
   [[nodiscard]] std::size_t pending_count() const { return pending_.size(); }
   // Returns a summary of the rejected connections, or "" if there were none.
   [[nodiscard]] std::string rejection_summary() const;
@@ -94,10 +92,8 @@ struct DialResult {
 // Connects to the other processes of the job. Must outlive the event loop's pending handlers.
 class Dialer {
  public:
-  Dialer(EventLoop& loop, const Secret& secret, const Tls* tls);
+  Dialer(EventLoop& loop, const Secret& secret, Tls* tls);
   ~Dialer();
-  Dialer(const Dialer&) = delete;
-  Dialer& operator=(const Dialer&) = delete;
 
   void dial(const Target& target, const Hello& local, std::function<void(DialResult)> done);
 
@@ -106,7 +102,7 @@ class Dialer {
 
   EventLoop& loop_;
   const Secret& secret_;
-  const Tls* tls_;
+  Tls* tls_;
   std::list<std::unique_ptr<Attempt>> attempts_;
 };
 

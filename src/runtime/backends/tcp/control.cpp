@@ -32,9 +32,7 @@ void ControlChannel::read_next() {
     body_.resize(header.length);
     if (body_.empty()) return dispatch(header);
     read_all(*stream_, std::as_writable_bytes(std::span(body_)),
-             [this, header](const std::error_code& read_error) {
-               read_error ? close(read_error.message()) : dispatch(header);
-             });
+             [this, header](const auto& failure) { failure ? close(failure.message()) : dispatch(header); });
   });
 }
 
@@ -125,7 +123,7 @@ void ControlEndpoint::fail(int failed_rank, const std::string& error_message, st
 void ControlEndpoint::send_goodbye(std::function<void()> on_done) {
   loop_.post([this, on_done = std::move(on_done)] {
     on_done_ = on_done;
-    send_goodbye();
+    queue_goodbye();
     finish_if_drained();
   });
 }
@@ -175,13 +173,12 @@ std::string ControlEndpoint::disconnect_message(int rank, const std::string& rea
   return fmt::format("{} has died or is unreachable: {}", members_.describe_rank(rank), reason);
 }
 
-std::string ControlEndpoint::last_status_suffix(int rank) const {
-  return ". Last known status:\n" + members_.last_status(rank) + elastic_hint();
-}
-
-std::string ControlEndpoint::elastic_hint() const {
-  if (policy_.min_ranks > 0) return "";
-  return "\nTo let the remaining ranks continue while at least N are left, set min_ranks=N (command line: "
+std::string ControlEndpoint::last_status_suffix(const std::vector<int>& ranks) const {
+  std::string text = ". Last known status:";
+  for (const int rank : ranks) text += "\n" + members_.last_status(rank);
+  if (policy_.min_ranks > 0) return text;
+  return text +
+         "\nTo let the remaining ranks continue while at least N are left, set min_ranks=N (command line: "
          "--min-ranks N)";
 }
 
@@ -190,16 +187,12 @@ namespace {
 class Client final : public ControlEndpoint {
  public:
   Client(Scheduler& loop, Membership& members, const FailurePolicy& policy, CoordinatorConnection coordinator)
-      : ControlEndpoint(loop, members, policy),
-        coordinator_(coordinator.rank),
-        joining_(coordinator.joining),
-        on_lost_(std::move(coordinator.on_lost)),
-        on_alive_(std::move(coordinator.on_alive)),
-        channel_(std::make_unique<ControlChannel>(
-            std::move(coordinator.stream),
-            ControlChannel::Callbacks{
-                [this](MessageType type, std::string_view text) { on_message(type, text); },
-                [this](const std::string& reason) { on_disconnect(reason); }})) {}
+      : ControlEndpoint(loop, members, policy), coordinator_(std::move(coordinator)) {
+    const ControlChannel::Callbacks callbacks{
+        [this](MessageType type, std::string_view text) { on_message(type, text); },
+        [this](const std::string& reason) { on_disconnect(reason); }};
+    channel_.emplace(std::move(coordinator_.stream), callbacks);
+  }
 
   void retire(int coordinator) override {
     ControlEndpoint::retire(coordinator);
@@ -208,10 +201,9 @@ class Client final : public ControlEndpoint {
   }
 
  private:
-  void contribute(const RoundMessage& part, const Combiner& /*answer*/) override {
-    if (disconnected_)
-      return survives_coordinator() ? void()
-                                    : fail_coordinator_left();  // the next coordinator resolves the round
+  void contribute(const RoundMessage& part, const Combiner& /*combine*/) override {
+    if (disconnected_ && survives_coordinator()) return;  // the next coordinator resolves the round
+    if (disconnected_) return fail_coordinator_left();
     in_round_ = true;
     channel_->send(MessageType::heartbeat, make_heartbeat());
     channel_->send(MessageType::contribution, pack(part));
@@ -223,7 +215,7 @@ class Client final : public ControlEndpoint {
     if (channel_) channel_->send(MessageType::failed, pack(failure));
   }
 
-  void send_goodbye() override {
+  void queue_goodbye() override {
     if (!std::exchange(goodbye_sent_, true) && channel_) channel_->send(MessageType::bye, "");
   }
 
@@ -233,27 +225,27 @@ class Client final : public ControlEndpoint {
     if (disconnected_ || !channel_->is_open() || goodbye_sent_) return;
     if (channel_->unsent_bytes() == 0) channel_->send(MessageType::heartbeat, make_heartbeat());
     if (++silent_ticks_ <= timeout_ticks()) return;
-    report({coordinator_, timeout_message(), true});
+    report({coordinator_.rank, timeout_message(), true});
     disconnected_ = true;  // do not wait for its goodbye
-    on_coordinator_lost(members_.describe_rank(coordinator_) + ": " + timeout_message());
+    on_coordinator_lost(members_.describe_rank(coordinator_.rank) + ": " + timeout_message());
   }
 
   // A rank that is still joining has not finished, even if it has seen the others finish.
   [[nodiscard]] bool survives_coordinator() const {
-    return is_elastic() || (joining_ && members_.started_generation().number <= 1);
+    return is_elastic() || (coordinator_.joining && members_.started_generation().number <= 1);
   }
 
   void on_coordinator_lost(const std::string& reason, int next = -1) {
-    if (!survives_coordinator()) return members_.fail(reason + last_status_suffix(coordinator_));
-    loop_.post([on_lost = on_lost_, reason, next] { on_lost(reason, next); });
+    if (!survives_coordinator()) return members_.fail(reason + last_status_suffix({coordinator_.rank}));
+    loop_.post([on_lost = coordinator_.on_lost, reason, next] { on_lost(reason, next); });
   }
 
   void on_message(MessageType type, std::string_view text) {
     if (disconnected_) return;  // failover is in progress
     silent_ticks_ = 0;
-    on_alive_();
+    coordinator_.on_alive();
     switch (type) {
-      case MessageType::heartbeat: return members_.record_status(coordinator_, unpack<Status>(text), 0);
+      case MessageType::heartbeat: return members_.record_status(coordinator_.rank, unpack<Status>(text), 0);
       case MessageType::digest:
         for (const StatusReport& report : unpack<std::vector<StatusReport>>(text)) {
           check_rank(report.rank);
@@ -277,16 +269,16 @@ class Client final : public ControlEndpoint {
       case MessageType::failed: {
         const auto failure = unpack<FailureReport>(text);
         members_.fail(failure.message, failure.kind);
-        return send_goodbye();
+        return queue_goodbye();
       }
       case MessageType::bye:
         disconnected_ = true;
         if (survives_coordinator() && !goodbye_sent_) {
           const int next = text.empty() ? -1 : unpack<int>(text);
           if (next >= 0) check_rank(next);
-          return on_coordinator_lost(members_.describe_rank(coordinator_) + " has left", next);
+          return on_coordinator_lost(members_.describe_rank(coordinator_.rank) + " has left", next);
         }
-        send_goodbye();
+        queue_goodbye();
         if (in_round_) fail_coordinator_left();
         return finish_if_drained();
       case MessageType::contribution: break;
@@ -297,7 +289,7 @@ class Client final : public ControlEndpoint {
   // Record the members' addresses immediately, since the coordinator may fail before the node's thread wakes.
   void end_round(const RoundMessage& result) {
     in_round_ = false;
-    if (joining_ && result.kind == RoundKind::rendezvous && !std::exchange(admitted_, true)) {
+    if (coordinator_.joining && result.kind == RoundKind::rendezvous && !std::exchange(admitted_, true)) {
       const auto response = unpack<JoinResponse>(result.text);
       for (const RankInfo& entry : response.all) check_rank(entry.rank);
       members_.adopt(response);
@@ -306,21 +298,19 @@ class Client final : public ControlEndpoint {
   }
 
   void fail_coordinator_left() {
-    members_.fail(members_.describe_rank(coordinator_) + " has left the job; see its output for the reason");
+    members_.fail(members_.describe_rank(coordinator_.rank) +
+                  " has left the job; see its output for the reason");
   }
 
   void on_disconnect(const std::string& reason) {
-    if (!disconnected_ && !goodbye_sent_) on_coordinator_lost(disconnect_message(coordinator_, reason));
+    if (!disconnected_ && !goodbye_sent_) on_coordinator_lost(disconnect_message(coordinator_.rank, reason));
     finish_if_drained();
   }
 
   bool admitted_ = false, in_round_ = false, goodbye_sent_ = false, disconnected_ = false;
   int silent_ticks_ = 0;
-  const int coordinator_;
-  const bool joining_;
-  const std::function<void(const std::string& reason, int next)> on_lost_;
-  const std::function<void()> on_alive_;
-  std::unique_ptr<ControlChannel> channel_;  // null after retire()
+  CoordinatorConnection coordinator_;
+  std::optional<ControlChannel> channel_;  // owns the stream; empty after retire()
 };
 
 }  // namespace

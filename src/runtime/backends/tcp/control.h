@@ -30,8 +30,8 @@ using Combiner = std::function<std::string(const std::vector<std::string>& parts
 class ControlChannel {
  public:
   struct Callbacks {
-    std::function<void(MessageType type, std::string_view text)>
-        on_message;                                            // throwing Error closes the channel
+    // Throwing Error closes the channel.
+    std::function<void(MessageType type, std::string_view text)> on_message;
     std::function<void(const std::string& reason)> on_closed;  // called once
     std::function<void()> on_flushed = [] {};                  // all queued messages have been written
   };
@@ -98,7 +98,7 @@ class ControlEndpoint {
   // These run on the event loop thread.
   virtual void contribute(const RoundMessage& part, const Combiner& combine) = 0;
   virtual void report(const FailureReport& failure) = 0;
-  virtual void send_goodbye() = 0;
+  virtual void queue_goodbye() = 0;
   // Returns true if no peer still has to receive a message.
   [[nodiscard]] virtual bool is_drained() const = 0;
   // Called several times per second.
@@ -109,12 +109,11 @@ class ControlEndpoint {
   void deliver_result(const RoundMessage& result);
   void finish_if_drained();
   [[nodiscard]] std::string make_heartbeat();
-  // Format a heartbeat timeout, a lost connection and a rank's last status for error messages.
+  // Format a heartbeat timeout, a lost connection and the last status of some ranks for error messages. The
+  // latter also suggests `min_ranks` if the job does not use it.
   [[nodiscard]] std::string timeout_message() const;
   [[nodiscard]] std::string disconnect_message(int rank, const std::string& reason) const;
-  [[nodiscard]] std::string last_status_suffix(int rank) const;
-  // Returns a line that suggests `min_ranks` if the job does not use it, else "".
-  [[nodiscard]] std::string elastic_hint() const;
+  [[nodiscard]] std::string last_status_suffix(const std::vector<int>& ranks) const;
   // Returns the heartbeat timeout in ticks. Counting ticks rather than time keeps a process that was itself
   // suspended from declaring the others dead.
   [[nodiscard]] double timeout_ticks() const { return 1 + policy_.heartbeat_timeout_s / tick_s_; }

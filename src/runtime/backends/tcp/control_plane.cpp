@@ -5,10 +5,6 @@
 
 namespace tacit::tcp {
 
-ControlPlane::ControlPlane(Scheduler& loop, Membership& members, const FailurePolicy& policy,
-                           DialFunction dial)
-    : loop_(loop), members_(members), policy_(policy), dial_(std::move(dial)) {}
-
 void ControlPlane::set_elastic(bool enabled) {
   elastic_ = enabled;
   controls_.back()->set_elastic(enabled);
@@ -23,15 +19,13 @@ void ControlPlane::use(std::unique_ptr<ControlEndpoint> control, int coordinator
   control_ = controls_.back().get();
 }
 
-std::unique_ptr<Coordinator> ControlPlane::make_coordinator() {
-  return std::make_unique<Coordinator>(loop_, members_, policy_,
-                                       [this](std::vector<int> absent) { probe_ranks(std::move(absent)); });
-}
-
-Coordinator& ControlPlane::lead(std::unique_ptr<Coordinator> coordinator) {
-  Coordinator* const coordinator_rank = coordinator.get();
+Coordinator& ControlPlane::lead(const std::optional<std::string>& failover_reason) {
+  auto coordinator = std::make_unique<Coordinator>(
+      loop_, members_, policy_, [this](std::vector<int> absent) { probe_ranks(std::move(absent)); });
+  if (failover_reason) coordinator->take_over(*failover_reason, failover_start_s_);
+  Coordinator* const active = coordinator.get();
   use(std::move(coordinator), members_.rank());
-  coordinator_ = coordinator_rank;
+  coordinator_ = active;
   for (AuthenticatedPeer& peer : std::exchange(pending_peers_, {})) coordinator_->accept(std::move(peer));
   return *coordinator_;
 }
@@ -40,9 +34,9 @@ void ControlPlane::accept(AuthenticatedPeer peer) {
   coordinator_ != nullptr ? coordinator_->accept(std::move(peer)) : pending_peers_.push_back(std::move(peer));
 }
 
-void ControlPlane::follow(DialResult coordinator_rank, bool joining) {
+void ControlPlane::follow(DialResult connection, bool joining) {
   if (joining) elastic_ = true;  // several coordinators may fail before the caller enables this
-  const auto coordinator = static_cast<int>(coordinator_rank.hello.rank);
+  const auto coordinator = static_cast<int>(connection.hello.rank);
   const auto on_lost = [this, coordinator, joining](const std::string& reason, int next) {
     const Generation last = members_.generation();
     // A rank that has not been a member yet has no model to continue with.
@@ -63,7 +57,7 @@ void ControlPlane::follow(DialResult coordinator_rank, bool joining) {
       control()->reject(std::move(peer), "", coordinator);
   };
   use(make_client(loop_, members_, policy_,
-                  {coordinator, std::move(coordinator_rank.stream), on_lost, on_alive, joining}),
+                  {coordinator, std::move(connection.stream), on_lost, on_alive, joining}),
       coordinator);
 }
 
@@ -73,10 +67,7 @@ void ControlPlane::find_coordinator(std::vector<int> succession, const std::stri
   if (next == members_.rank()) {
     const Generation last = members_.started_generation();
     if (std::exchange(failover_generation_, last.number) != last.number) failover_start_s_ = loop_.now();
-
-    auto coordinator = make_coordinator();
-    coordinator->take_over(reason, failover_start_s_);
-    return void(lead(std::move(coordinator)));
+    return void(lead(reason));
   }
   dial_(next, ConnectionKind::control,
         [this, succession = std::move(succession), reason](DialResult result) mutable {
@@ -92,25 +83,19 @@ void ControlPlane::probe_ranks(std::vector<int> others) {
   if (others.empty() || std::exchange(probing_, true)) return;
   const int next = others.front();
   others.erase(others.begin());
-  const std::vector<int> all = members_.started_generation().members;
-  const bool is_older =
-      std::find(all.begin(), all.end(), next) < std::find(all.begin(), all.end(), members_.rank());
-  dial_(next, is_older ? ConnectionKind::control : ConnectionKind::probe,
-        [this, others = std::move(others), is_older,
-         coordinator_rank = coordinator_](DialResult result) mutable {
-          probing_ = false;
-          if (coordinator_rank == nullptr || coordinator_rank != coordinator_ ||
-              !coordinator_rank->is_recovering())
-            return;
-          const std::uint32_t started =
-              members_.started_generation().number;  // 0 if this rank has only just joined
-          if (result.stream && started > 0 && result.hello.epoch > started)
-            return coordinator_rank->fail_job(evicted_prefix);
-          // a restarted process with an older member's rank
-          const bool is_new = started > 0 && result.hello.epoch == 0;
-          if (result.stream && is_older && !is_new) return follow(std::move(result), false);
-          probe_ranks(std::move(others));
-        });
+  const std::vector<int> by_age = members_.started_generation().members;
+  const bool is_older = std::ranges::find(by_age, next) < std::ranges::find(by_age, members_.rank());
+  auto on_result = [this, others = std::move(others), is_older,
+                    prober = coordinator_](DialResult result) mutable {
+    probing_ = false;
+    if (prober == nullptr || prober != coordinator_ || !prober->is_recovering()) return;
+    const auto started = members_.started_generation().number;  // 0 if this rank has only just joined
+    if (result.stream && started > 0 && result.hello.epoch > started) return prober->fail_job(evicted_prefix);
+    const bool was_restarted = started > 0 && result.hello.epoch == 0;
+    if (result.stream && is_older && !was_restarted) return follow(std::move(result), false);
+    probe_ranks(std::move(others));
+  };
+  dial_(next, is_older ? ConnectionKind::control : ConnectionKind::probe, std::move(on_result));
 }
 
 }  // namespace tacit::tcp

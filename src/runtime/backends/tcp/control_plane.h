@@ -19,27 +19,25 @@ class ControlPlane {
   using DialFunction =
       std::function<void(int rank, ConnectionKind purpose, std::function<void(DialResult)> done)>;
 
-  ControlPlane(Scheduler& loop, Membership& members, const FailurePolicy& policy, DialFunction dial);
+  ControlPlane(Scheduler& loop, Membership& members, const FailurePolicy& policy, DialFunction dial)
+      : loop_(loop), members_(members), policy_(policy), dial_(std::move(dial)) {}
 
   // Returns the active endpoint, or nullptr before lead() or follow(). Thread-safe.
   [[nodiscard]] ControlEndpoint* control() const { return control_; }
-  // Makes this process the coordinator.
-  Coordinator& lead() { return lead(make_coordinator()); }
+  // Makes this process the coordinator. `failover_reason` is set if it replaces a lost coordinator.
+  Coordinator& lead(const std::optional<std::string>& failover_reason = {});
   [[nodiscard]] bool is_coordinator() const { return coordinator_ != nullptr; }
-  // Returns the coordinator's rank.
   [[nodiscard]] int coordinator_rank() const { return coordinator_rank_; }
   // Follows a newly connected coordinator. `joining` is true if this process has not been a member yet.
-  void follow(DialResult coordinator_rank, bool joining);
+  void follow(DialResult connection, bool joining);
   // Accepts a peer that considers this process the coordinator, which it may be about to become.
   void accept(AuthenticatedPeer peer);
   void set_elastic(bool enabled);
 
  private:
   void use(std::unique_ptr<ControlEndpoint> control, int coordinator_rank);
-  Coordinator& lead(std::unique_ptr<Coordinator> coordinator);
   void find_coordinator(std::vector<int> succession, const std::string& reason);
   void probe_ranks(std::vector<int> others);
-  std::unique_ptr<Coordinator> make_coordinator();
 
   Scheduler& loop_;
   Membership& members_;

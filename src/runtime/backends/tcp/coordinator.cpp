@@ -4,7 +4,6 @@
 #include <utility>
 
 #include "base/error.h"
-#include "base/system.h"
 
 namespace tacit::tcp {
 namespace {
@@ -12,6 +11,10 @@ namespace {
 constexpr std::size_t max_failure_bytes = 60000;
 // Budget for status digests, in bytes per tick.
 constexpr std::size_t digest_bytes = 250000;
+
+bool contains(const std::vector<int>& ranks, int rank) {
+  return std::ranges::find(ranks, rank) != ranks.end();
+}
 
 bool same_progress(const Status& a, const Status& b) {
   return a.activity == b.activity && a.step == b.step && a.phase == b.phase && a.since == b.since &&
@@ -109,10 +112,7 @@ void Coordinator::accept(AuthenticatedPeer peer) {
     members_.set_member(rank,
                         {hello.host, peer.address, "", static_cast<long>(hello.pid), hello.incarnation});
   connect(rank, std::move(peer.stream));
-  if (const auto failure = members_.failure())
-    state(rank).channel->send(
-        MessageType::failed,
-        pack(FailureReport{.failed_rank = rank, .message = *failure, .kind = members_.failure_kind()}));
+  if (const auto failure = members_.failure()) send_failure(rank, *failure, members_.failure_kind());
   members_.update([this] { ++connected_; });
   if (assembled_ && !is_recovering()) {
     send_all_members_ = true;
@@ -126,14 +126,11 @@ void Coordinator::take_over(const std::string& reason, double since_s) {
   const std::vector<int> newest = std::exchange(succession_, members_.started_generation().members);
   succession_.erase(succession_.begin(), std::find(succession_.begin(), succession_.end(), members_.rank()));
   for (const int rank : newest) {  // include ranks that have joined since
-    if (state(rank).is_active() &&
-        std::find(succession_.begin(), succession_.end(), rank) == succession_.end())
-      succession_.push_back(rank);
+    if (state(rank).is_active() && !contains(succession_, rank)) succession_.push_back(rank);
   }
   for (int rank = 0; rank < members_.size(); ++rank) {
     if (state(rank).channel && !state(rank).channel->is_open()) drop(rank);
-    state(rank).evicted =
-        state(rank).joining || std::find(succession_.begin(), succession_.end(), rank) == succession_.end();
+    state(rank).evicted = state(rank).joining || !contains(succession_, rank);
   }
   assembled_ = true;
   generation_ = std::max(generation_, members_.generation().number);
@@ -156,13 +153,14 @@ void Coordinator::await_members() {
   const Generation next = next_generation(missed, "");
   const auto present = std::ssize(next.members);
   // Some ranks may have been evicted before a generation without them could start.
-  const bool all = std::find_first_of(missed.begin(), missed.end(), last.begin(), last.end()) == missed.end();
+  const bool all_reconnected = std::ranges::find_first_of(missed, last) == missed.end();
   const bool has_quorum = present >= policy_.min_ranks;
   const bool quorum_without_joiners = present - std::ssize(next.joined) >= policy_.min_ranks;
   const double waited_s = loop_.now() - recovery_start_s_;
   const double required_wait_s = quorum_without_joiners ? std::min(grace_s, policy_.heartbeat_timeout_s)
                                                         : 1.5 * policy_.heartbeat_timeout_s;
-  if (has_quorum && (all || waited_s >= required_wait_s)) return continue_without(missed, recovery_reason_);
+  if (has_quorum && (all_reconnected || waited_s >= required_wait_s))
+    return continue_without(missed, recovery_reason_);
   if (!has_quorum && waited_s > max_timeouts * policy_.heartbeat_timeout_s) {
     return fail_job(
         fmt::format("{}\nonly {} of {} ranks remain, but {} are required to continue; see `min_ranks`",
@@ -200,7 +198,7 @@ bool Coordinator::is_alive(int rank) const {
 void Coordinator::connect(int rank, std::unique_ptr<Stream> stream) {
   const ControlChannel::Callbacks callbacks{
       [this, rank](MessageType type, std::string_view text) { on_message(rank, type, text); },
-      [this, rank](const std::string& end) { on_disconnect(rank, end); }, [this] { deliver_when_flushed(); }};
+      [this, rank](const auto& reason) { on_disconnect(rank, reason); }, [this] { deliver_when_flushed(); }};
   state(rank).channel = std::make_unique<ControlChannel>(std::move(stream), callbacks);
   state(rank).left = state(rank).joining = false;
   state(rank).join_request.reset();
@@ -213,17 +211,15 @@ void Coordinator::admit(int rank, const RoundMessage& part) {
   if (!is_elastic() || is_done()) rejection = "the job is finishing";
   const JoinResponse response = members_.join_response();
   std::vector<RankInfo> all = response.all;
-  for (RankInfo& item : all) item.config = response.config;
+  for (RankInfo& info : all) info.config = response.config;
   RankInfo& joining_rank = all[static_cast<std::size_t>(rank)];
   joining_rank = unpack<RankInfo>(part.text);
   joining_rank.rank = rank;
-  for (RankInfo& item : all)
-    std::erase_if(item.config, [](const ConfigEntry& config_entry) { return config_entry.name == "resume"; });
+  for (RankInfo& info : all)
+    std::erase_if(info.config, [](const auto& entry) { return entry.name == "resume"; });
   const ErrorKind kind = rejection ? ErrorKind::peer_lost : ErrorKind::invalid_argument;
   if (!rejection) rejection = config_mismatch(all);
-  if (rejection)
-    return state(rank).channel->send(
-        MessageType::failed, pack(FailureReport{.failed_rank = rank, .message = *rejection, .kind = kind}));
+  if (rejection) return send_failure(rank, *rejection, kind);
   members_.set_member(joining_rank);
   state(rank).join_request = part;
   continue_without({}, "");
@@ -270,7 +266,7 @@ void Coordinator::on_disconnect(int rank, const std::string& reason) {
   } else if (peer.joining) {
     drop(rank);
   } else if (!peer.left && !peer.evicted) {
-    continue_without({rank}, disconnect_message(rank, reason), last_status_suffix(rank));
+    continue_without({rank}, disconnect_message(rank, reason), last_status_suffix({rank}));
   }
   finish_if_drained();
 }
@@ -294,7 +290,7 @@ void Coordinator::report(const FailureReport& failure, int reporter) {
     continue_without(lost,
                      fmt::format("{}: {}, as reported by {}", members_.describe_rank(failure.failed_rank),
                                  failure.message, members_.describe_rank(reporter)),
-                     last_status_suffix(failure.failed_rank));
+                     last_status_suffix({failure.failed_rank}));
   });
 }
 
@@ -302,7 +298,7 @@ void Coordinator::report(const FailureReport& failure, int reporter) {
 Generation Coordinator::next_generation(const std::vector<int>& lost, const std::string& reason) const {
   Generation next{generation_ + 1, {}, reason};
   for (const int rank : succession_) {
-    const bool removed = std::find(lost.begin(), lost.end(), rank) != lost.end();
+    const bool removed = contains(lost, rank);
     if (!removed && !state(rank).evicted) next.members.push_back(rank);
   }
   for (int rank = 0; rank < members_.size(); ++rank) {
@@ -321,7 +317,7 @@ Generation Coordinator::next_generation(const std::vector<int>& lost, const std:
 // fails.
 void Coordinator::continue_without(const std::vector<int>& lost, const std::string& reason,
                                    const std::string& details, ErrorKind kind) {
-  // the others will replace this coordinator too
+  // After its goodbye, this coordinator leaves the decision to its successor.
   if (members_.failure() || (goodbye_sent_ && is_elastic())) return;
   if (!is_elastic()) return fail_job(reason + details, kind);
   if (is_recovering()) {
@@ -342,20 +338,19 @@ void Coordinator::continue_without(const std::vector<int>& lost, const std::stri
   }
   for (const int rank : lost) {
     state(rank).evicted = true;
-    const FailureReport eviction{rank, fmt::format("{}: {}", evicted_prefix, reason)};
-    if (state(rank).channel) state(rank).channel->send(MessageType::failed, pack(eviction));
+    if (state(rank).channel) send_failure(rank, fmt::format("{}: {}", evicted_prefix, reason));
   }
   start_generation(next);
 }
 
 void Coordinator::start_generation(const Generation& next) {
-  if (pending_result_)
-    deliver_result(*std::exchange(pending_result_, {}));  // the other ranks are about to receive it
+  // The other ranks are about to receive a pending result.
+  if (pending_result_) deliver_result(*std::exchange(pending_result_, {}));
   generation_ = next.number;
   succession_ = next.members;
   const std::string response = pack(members_.join_response());
-  for (const RankInfo& item : next.joined) {
-    RankState& joining_rank = state(item.rank);
+  for (const RankInfo& info : next.joined) {
+    RankState& joining_rank = state(info.rank);
     joining_rank.channel->send(
         MessageType::result,
         pack(RoundMessage{joining_rank.join_request->round, joining_rank.join_request->kind, response}));
@@ -368,10 +363,10 @@ void Coordinator::start_generation(const Generation& next) {
   Generation announcement = next;
   if (std::exchange(send_all_members_, false)) announcement.all = members_.join_response().all;
   const std::string text = pack(announcement);
-  for (const auto& item : ranks_) {
-    item->part.reset();
-    item->stalled_ticks = 0;
-    if (item->is_active()) item->channel->send(MessageType::members, text);
+  for (const auto& peer : ranks_) {
+    peer->part.reset();
+    peer->stalled_ticks = 0;
+    if (peer->is_active()) peer->channel->send(MessageType::members, text);
   }
   members_.set_generation(next);
 }
@@ -401,9 +396,9 @@ void Coordinator::add_contribution(int rank, RoundMessage part) {
                     name_of(pending->kind)),
         ErrorKind::other);
   }
-  for (const auto& item : ranks_) item->stalled_ticks = 0;
+  for (const auto& peer : ranks_) peer->stalled_ticks = 0;
   state(rank).part = std::move(part);
-  if (std::all_of(ranks_.begin(), ranks_.end(), [](const auto& item) { return item->part || item->evicted; }))
+  if (std::ranges::all_of(ranks_, [](const auto& peer) { return peer->part || peer->evicted; }))
     complete_round();
 }
 
@@ -429,38 +424,38 @@ void Coordinator::complete_round() {
 
 // Sends first, because the coordinator's process may exit without a goodbye as soon as it has the result.
 void Coordinator::deliver_when_flushed() {
-  const auto flushed = [](const auto& item) {
-    return !item->is_active() || item->channel->unsent_bytes() == 0;
+  const auto flushed = [](const auto& peer) {
+    return !peer->is_active() || peer->channel->unsent_bytes() == 0;
   };
-  if (pending_result_ && std::all_of(ranks_.begin(), ranks_.end(), flushed))
+  if (pending_result_ && std::ranges::all_of(ranks_, flushed))
     deliver_result(*std::exchange(pending_result_, {}));
 }
 
-void Coordinator::send_goodbye() {
+void Coordinator::queue_goodbye() {
   goodbye_sent_ = true;
-  for (const auto& item : ranks_) {
-    if (item->is_active()) item->channel->send(MessageType::bye, "");
+  for (const auto& peer : ranks_) {
+    if (peer->is_active()) peer->channel->send(MessageType::bye, "");
   }
 }
 
 // Stays available after a failed rendezvous, so that late ranks receive the error too.
 bool Coordinator::is_drained() const {
   if (!assembled_ && members_.failure()) return false;
-  return std::none_of(ranks_.begin(), ranks_.end(),
-                      [](const auto& item) { return item->is_active() && item->channel->is_open(); }) &&
-         std::none_of(rejected_.begin(), rejected_.end(), [](const auto& item) { return item->is_open(); });
+  return std::ranges::none_of(
+             ranks_, [](const auto& peer) { return peer->is_active() && peer->channel->is_open(); }) &&
+         std::ranges::none_of(rejected_, [](const auto& peer) { return peer->is_open(); });
 }
 
 void Coordinator::tick() {
   ++ticks_;
   if (members_.failure() || goodbye_sent_) return;
   const std::size_t total_bytes = ranks_.size() * ranks_.size() * sizeof(StatusReport);
-  const bool in_full = ticks_ % (1 + total_bytes / digest_bytes) == 0;
-  const std::string all = in_full ? digest() : "", heartbeat = make_heartbeat();
-  for (const auto& item : ranks_) {
-    if (!(item->is_active() || item->joining) || item->channel->unsent_bytes() > 0) continue;
-    item->channel->send(MessageType::heartbeat, heartbeat);
-    if (in_full) item->channel->send(MessageType::digest, all);
+  const bool sends_digest = ticks_ % (1 + total_bytes / digest_bytes) == 0;
+  const std::string statuses = sends_digest ? digest() : "", heartbeat = make_heartbeat();
+  for (const auto& peer : ranks_) {
+    if (!(peer->is_active() || peer->joining) || peer->channel->unsent_bytes() > 0) continue;
+    peer->channel->send(MessageType::heartbeat, heartbeat);
+    if (sends_digest) peer->channel->send(MessageType::digest, statuses);
   }
   check_heartbeats();
   check_round_timeout();
@@ -472,40 +467,39 @@ void Coordinator::check_heartbeats() {
   std::vector<int> silent, timed_out;
   int others = 0;
   for (int rank = 0; rank < members_.size(); ++rank) {
-    RankState& item = state(rank);
-    if (!item.is_active()) continue;
+    RankState& peer = state(rank);
+    if (!peer.is_active()) continue;
     ++others;
-    if (++item.silent_ticks > timeout_ticks()) timed_out.push_back(rank);
-    if (item.silent_ticks > timeout_ticks() / 2) silent.push_back(rank);
+    if (++peer.silent_ticks > timeout_ticks()) timed_out.push_back(rank);
+    if (peer.silent_ticks > timeout_ticks() / 2) silent.push_back(rank);
   }
   if (timed_out.empty()) return;
   const bool may_run_alone = is_elastic() && policy_.min_ranks == 1;
-  const bool all = !may_run_alone && others > 1 && std::ssize(silent) == others;
-  if (is_elastic() && !all) silent = timed_out;  // the others may still respond
-  std::string lines = ". Last known status:";
-  for (const int rank : silent) lines += "\n" + members_.last_status(rank);
-  const std::string names = silent.size() == 1 ? members_.describe_rank(silent.front()) : name_of(silent);
-  const int own = members_.rank();
-  const std::string cut_off =
-      " receives no heartbeats from any other rank: it is disconnected from the network";
-  continue_without(all ? std::vector{own} : silent,
-                   all ? members_.describe_rank(own) + cut_off : names + ": " + timeout_message(),
-                   lines + elastic_hint());
+  const bool is_isolated = !may_run_alone && others > 1 && std::ssize(silent) == others;
+  if (is_elastic() && !is_isolated) silent = timed_out;  // the others may still respond
+  if (is_isolated) {
+    continue_without({members_.rank()},
+                     members_.describe_rank(members_.rank()) +
+                         " receives no heartbeats from any other rank: it is disconnected from the network",
+                     last_status_suffix(silent));
+  } else {
+    const std::string names = silent.size() == 1 ? members_.describe_rank(silent.front()) : name_of(silent);
+    continue_without(silent, names + ": " + timeout_message(), last_status_suffix(silent));
+  }
   for (const int rank : silent) state(rank).left = true;  // do not wait for its goodbye
 }
 
 // Late ranks do not time out as long as one of them makes progress.
 void Coordinator::check_round_timeout() {
-  const auto pending =
-      std::find_if(ranks_.begin(), ranks_.end(), [](const auto& item) { return item->part.has_value(); });
+  const auto pending = std::ranges::find_if(ranks_, [](const auto& peer) { return peer->part.has_value(); });
   if (pending == ranks_.end()) return;
   const std::string_view purpose = name_of((*pending)->part->kind);
   std::vector<int> late;
   bool progressing = false;
   for (int rank = 0; rank < members_.size(); ++rank) {
-    RankState& item = state(rank);
-    if (item.part || item.evicted) continue;
-    if (item.left) {
+    RankState& peer = state(rank);
+    if (peer.part || peer.evicted) continue;
+    if (peer.left) {
       return continue_without(
           {rank},
           fmt::format("{} left the job while other ranks were waiting {}; see its output for the reason",
@@ -513,9 +507,9 @@ void Coordinator::check_round_timeout() {
     }
     late.push_back(rank);
     const bool own = rank == members_.rank();
-    const Status status = own ? members_.local_status() : item.status;
-    if (own && !same_progress(status, std::exchange(item.status, status))) item.stalled_ticks = 0;
-    progressing = progressing || ++item.stalled_ticks <= policy_.timeout_s / tick_s_;
+    const Status status = own ? members_.local_status() : peer.status;
+    if (own && !same_progress(status, std::exchange(peer.status, status))) peer.stalled_ticks = 0;
+    progressing = progressing || ++peer.stalled_ticks <= policy_.timeout_s / tick_s_;
   }
   if (progressing || late.empty()) return;
   std::string lines = ". Last known status:";
@@ -527,9 +521,14 @@ void Coordinator::check_round_timeout() {
                    lines, ErrorKind::timeout);
 }
 
+void Coordinator::send_failure(int rank, const std::string& message, ErrorKind kind) {
+  state(rank).channel->send(MessageType::failed,
+                            pack(FailureReport{.failed_rank = rank, .message = message, .kind = kind}));
+}
+
 void Coordinator::broadcast(MessageType type, const std::string& text) {
-  for (const auto& item : ranks_) {
-    if (item->channel) item->channel->send(type, text);
+  for (const auto& peer : ranks_) {
+    if (peer->channel) peer->channel->send(type, text);
   }
 }
 

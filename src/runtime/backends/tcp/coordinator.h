@@ -40,7 +40,7 @@ class Coordinator final : public ControlEndpoint {
 
   void contribute(const RoundMessage& part, const Combiner& combine) override;
   void report(const FailureReport& failure) override { this->report(failure, members_.rank()); }
-  void send_goodbye() override;
+  void queue_goodbye() override;
   [[nodiscard]] bool is_drained() const override;
   void tick() override;
 
@@ -63,6 +63,7 @@ class Coordinator final : public ControlEndpoint {
   [[nodiscard]] Generation next_generation(const std::vector<int>& lost, const std::string& reason) const;
   void continue_without(const std::vector<int>& lost, const std::string& reason,
                         const std::string& details = "", ErrorKind kind = ErrorKind::peer_lost);
+  void send_failure(int rank, const std::string& message, ErrorKind kind = ErrorKind::peer_lost);
   void broadcast(MessageType type, const std::string& text);
   [[nodiscard]] std::string digest() const;
   [[nodiscard]] RankState& state(int rank) const { return *ranks_[static_cast<std::size_t>(rank)]; }
@@ -79,8 +80,7 @@ class Coordinator final : public ControlEndpoint {
   const std::function<void(std::vector<int> absent)> probe_;
   std::size_t ticks_ = 0;
   Combiner combine_;
-  std::optional<RoundMessage>
-      pending_result_;  // result of a completed round, until it has been sent to all ranks
+  std::optional<RoundMessage> pending_result_;  // held until it has been sent to all ranks
   Timer report_timer_, recovery_timer_;
 };
 

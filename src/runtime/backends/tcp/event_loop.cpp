@@ -40,12 +40,8 @@ void EventLoop::post(std::function<void()> task) {
   asio::post(context_, std::move(task));
 }
 
-bool EventLoop::on_loop_thread() const {
-  return std::this_thread::get_id() == thread_.get_id();
-}
-
 void EventLoop::run(const std::function<void()>& task) {
-  if (on_loop_thread() || !thread_.joinable()) return task();
+  if (std::this_thread::get_id() == thread_.get_id() || !thread_.joinable()) return task();
   std::promise<void> done;
   post([&] {
     try {
@@ -68,14 +64,14 @@ Timer EventLoop::after(double seconds, std::function<void()> callback) {
     asio::steady_timer timer;
     std::function<void()> callback;
   };
-  const auto waiting =
+  const auto state =
       std::make_shared<TimerState>(TimerState{asio::steady_timer(context_), std::move(callback)});
-  waiting->timer.expires_after(to_duration(seconds));
-  waiting->timer.async_wait([weak = std::weak_ptr(waiting)](const std::error_code& error) {
+  state->timer.expires_after(to_duration(seconds));
+  state->timer.async_wait([weak = std::weak_ptr(state)](const std::error_code& error) {
     if (const auto due = weak.lock(); due && !error)
       std::exchange(due->callback, nullptr)();  // the callback may own the timer
   });
-  return waiting;
+  return state;
 }
 
 double EventLoop::now() const {

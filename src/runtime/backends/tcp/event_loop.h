@@ -29,11 +29,8 @@ class EventLoop final : public Scheduler {
   // `on_error` is called on the loop thread when a posted task throws.
   explicit EventLoop(std::function<void(const std::string& message)> on_error);
   ~EventLoop() override { stop(); }
-  EventLoop(const EventLoop&) = delete;
-  EventLoop& operator=(const EventLoop&) = delete;
 
   [[nodiscard]] asio::io_context& context() { return context_; }
-  [[nodiscard]] bool on_loop_thread() const;  // true on the loop thread
   void post(std::function<void()> task) override;
   Timer after(double seconds, std::function<void()> callback) override;
   double now() const override;

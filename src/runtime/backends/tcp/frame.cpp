@@ -3,39 +3,35 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <bit>
 #include <cassert>
 #include <cstring>
 #include <utility>
 
+#include "base/bytes.h"
 #include "base/error.h"
 #include "kernels/crc32c.h"
 
 namespace tacit::tcp {
 namespace {
 
-// Headers, scalars and payloads are sent in their in-memory representation.
-static_assert(std::endian::native == std::endian::little);
-
 constexpr std::size_t checksummed_bytes = offsetof(Frame, header_checksum);
 constexpr std::size_t max_frames = 32;           // two spans each, and one write takes at most 64 spans
 constexpr std::size_t min_direct_bytes = 16384;  // below this, a copy is cheaper than an extra system call
-constexpr std::size_t read_ahead = std::size_t{64} << 10, short_read_bytes = 2048;
+constexpr std::size_t short_read_bytes = 2048;
 
 }  // namespace
 
 void write_frame(Frame frame, std::span<std::byte, header_bytes> to) {
   frame.header_checksum = crc32c(std::as_bytes(std::span(&frame, 1)).first<checksummed_bytes>());
-  std::memcpy(to.data(), &frame, header_bytes);
+  store_value(frame, to, 0);
 }
 
 Frame read_frame(std::span<const std::byte, header_bytes> from) {
-  Frame frame;
-  const auto [magic, version] = std::pair(frame.magic, frame.version);
-  std::memcpy(&frame, from.data(), header_bytes);
-  if (frame.magic != magic)
-    fail("an invalid frame: the magic number is {:04x}, expected {:04x}", frame.magic, magic);
-  if (frame.version != version) fail("a frame of version {}, expected version {}", frame.version, version);
+  const Frame frame = load_value<Frame>(from, 0), valid;
+  if (frame.magic != valid.magic)
+    fail("an invalid frame: the magic number is {:04x}, expected {:04x}", frame.magic, valid.magic);
+  if (frame.version != valid.version)
+    fail("a frame of version {}, expected version {}", frame.version, valid.version);
   const std::uint32_t computed = crc32c(from.first<checksummed_bytes>());
   if (frame.header_checksum != computed) {
     fail("a corrupted frame: the header checksum is {:08x}, expected {:08x}", computed,
@@ -54,8 +50,6 @@ std::string describe(const Tag& tag) {
   return fmt::format("{} at step {}{}", name_of(tag.channel), tag.step,
                      tag.phase == 1 ? " (all-gather)" : "");
 }
-
-SendQueue::SendQueue(std::size_t chunk_size, std::uint32_t epoch) : chunk_size_(chunk_size), epoch_(epoch) {}
 
 void SendQueue::post(const SendOp& op, std::size_t first, std::size_t stride) {
   if (free_.empty()) free_.emplace_back();
@@ -95,7 +89,7 @@ void SendQueue::next_batch() {
 }
 
 // Returns false if growing `prefixes_` would invalidate existing spans. The frame then starts the next batch.
-bool SendQueue::add(Frame frame, std::span<const double> scalars, std::span<const std::byte> chunk_size) {
+bool SendQueue::add(Frame frame, std::span<const double> scalars, std::span<const std::byte> chunk) {
   const std::size_t begin = prefixes_.size(), size = header_bytes + scalars.size_bytes();
   if (begin + size > prefixes_.capacity()) {
     if (begin > 0) return false;
@@ -103,14 +97,14 @@ bool SendQueue::add(Frame frame, std::span<const double> scalars, std::span<cons
   }
   frame.epoch = epoch_;
   frame.scalar_count = static_cast<std::uint16_t>(scalars.size());
-  frame.length = static_cast<std::uint32_t>(chunk_size.size());
+  frame.length = static_cast<std::uint32_t>(chunk.size());
   frames_.push_back(frame);
   prefixes_.resize(begin + header_bytes);
   const auto scalar_bytes = std::as_bytes(scalars);
   prefixes_.insert(prefixes_.end(), scalar_bytes.begin(), scalar_bytes.end());
   spans_.push_back(std::span(prefixes_).subspan(begin));
-  spans_.push_back(chunk_size);
-  bytes_ += size + chunk_size.size();
+  spans_.push_back(chunk);
+  bytes_ += size + chunk.size();
   return true;
 }
 
@@ -145,7 +139,7 @@ void ReceiveQueue::expect(const ReceiveOp& op) {
   Expected& entry = free_.front();
   entry.op = op;
   entry.complete = 0;
-  entry.size_known = entry.first_started = false;
+  entry.started.clear();
   pending_.splice(pending_.end(), free_, free_.begin());
 }
 
@@ -155,18 +149,15 @@ std::optional<Destination> ReceiveQueue::match(const Frame& frame) {
   if (found == pending_.end()) return {};
   Expected& entry = *found;
   check_size(frame, entry);
-  const std::size_t index = frame.offset / chunk_size_;
-  if (!std::exchange(entry.size_known, true)) {
+  if (entry.started.empty()) {
     entry.total = frame.total;
     // an empty payload still carries the scalars
     entry.chunks_left = std::max<std::size_t>(1, (frame.total + chunk_size_ - 1) / chunk_size_);
-    entry.started.assign((entry.chunks_left + 63) / 64, 0);
+    entry.started.assign(entry.chunks_left, false);
   }
-  entry.started[index / 64] |= std::uint64_t{1} << (index % 64);
-  const Destination destination{{}, entry.op.payload.subspan(frame.offset, frame.length)};
-  if (frame.offset > 0) return destination;
-  entry.first_started = true;
-  return Destination{std::as_writable_bytes(entry.op.scalars), destination.chunk};
+  entry.started[frame.offset / chunk_size_] = true;
+  return Destination{std::as_writable_bytes(frame.offset == 0 ? entry.op.scalars : std::span<double>()),
+                     entry.op.payload.subspan(frame.offset, frame.length)};
 }
 
 void ReceiveQueue::check_order(const Frame& frame, Iterator found) {
@@ -176,9 +167,9 @@ void ReceiveQueue::check_order(const Frame& frame, Iterator found) {
   if (frame.offset != 0) return;
   for (Iterator entry = pending_.begin(); entry != found; ++entry) {
     const Tag& pending_tag = entry->op.tag;
-    if (entry->first_started || pending_tag.channel != frame.channel || pending_tag.phase != frame.phase)
-      continue;
-    fail("{}, expected {}", describe(frame.tag()), describe(pending_tag));
+    const bool has_started = !entry->started.empty() && entry->started.front();
+    if (!has_started && pending_tag.channel == frame.channel && pending_tag.phase == frame.phase)
+      fail("{}, expected {}", describe(frame.tag()), describe(pending_tag));
   }
 }
 
@@ -188,7 +179,7 @@ void ReceiveQueue::check_size(const Frame& frame, const Expected& expected) cons
   if (exact ? total != payload.size() : total > payload.size()) {
     fail("{} with {} bytes, expected {}{}", describe(tag), total, exact ? "" : "at most ", payload.size());
   }
-  if (expected.size_known && total != expected.total) {
+  if (!expected.started.empty() && total != expected.total) {
     fail("{} with {} bytes, but an earlier chunk declared {}", describe(tag), total, expected.total);
   }
   const std::size_t scalar_count = frame.offset == 0 ? scalars.size() : 0;
@@ -202,8 +193,7 @@ void ReceiveQueue::check_size(const Frame& frame, const Expected& expected) cons
     fail("{} bytes at byte {} of {}, which has {} bytes in chunks of {}", frame.length, frame.offset,
          describe(tag), total, chunk_size_);
   }
-  const std::size_t index = frame.offset / chunk_size_;
-  if (expected.size_known && (expected.started[index / 64] >> (index % 64) & 1) != 0) {
+  if (!expected.started.empty() && expected.started[frame.offset / chunk_size_]) {
     fail("the chunk at byte {} of {} twice", frame.offset, describe(tag));
   }
 }
@@ -220,11 +210,9 @@ std::string ReceiveQueue::describe_pending(std::size_t partial_bytes) const {
   if (pending_.empty()) return "no message was pending";
   const Expected& entry = pending_.front();
   return fmt::format("{}: received {} of {}{} bytes", describe(entry.op.tag), entry.complete + partial_bytes,
-                     entry.size_known || entry.op.exact ? "" : "at most ",
-                     entry.size_known ? entry.total : entry.op.payload.size());
+                     !entry.started.empty() || entry.op.exact ? "" : "at most ",
+                     entry.started.empty() ? entry.op.payload.size() : entry.total);
 }
-
-FrameReader::FrameReader() : buffer_(new std::byte[read_ahead]) {}
 
 std::span<std::byte> FrameReader::next() {
   const bool in_chunk = stage_ == Stage::payload && scalars_copied_ == destination_.scalars.size();
@@ -233,7 +221,7 @@ std::span<std::byte> FrameReader::next() {
   if (direct_) return missing;
   std::memmove(buffer_.get(), buffer_.get() + begin_, end_ - begin_);  // at most a partial header
   end_ -= std::exchange(begin_, 0);
-  return {buffer_.get() + end_, large_ ? short_read_bytes : read_ahead - end_};
+  return {buffer_.get() + end_, large_ ? short_read_bytes : buffer_bytes - end_};
 }
 
 void FrameReader::filled(std::size_t bytes) {

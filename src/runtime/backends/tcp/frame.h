@@ -15,10 +15,8 @@
 
 namespace tacit::tcp {
 
-enum class FrameKind : std::uint8_t {
-  chunk = 1,
-  bye = 2
-};  // bye: the sender has finished, and nothing follows
+// bye: the sender has finished, and nothing follows.
+enum class FrameKind : std::uint8_t { chunk = 1, bye = 2 };
 
 // The frame header. Its memory layout is the wire format.
 struct Frame {
@@ -56,7 +54,7 @@ std::string describe(const Tag& tag);
 // The send queue of one stream and the batch of frames being written.
 class SendQueue {
  public:
-  SendQueue(std::size_t chunk_size, std::uint32_t epoch);
+  SendQueue(std::size_t chunk_size, std::uint32_t epoch) : chunk_size_(chunk_size), epoch_(epoch) {}
 
   // Queues the chunks of `op` at byte offsets first, first + stride, ...
   void post(const SendOp& op, std::size_t first, std::size_t stride);
@@ -86,7 +84,7 @@ class SendQueue {
     std::size_t at = 0;  // offset of the next chunk
     std::size_t stride = 0;
   };
-  bool add(Frame frame, std::span<const double> scalars, std::span<const std::byte> chunk_size);
+  bool add(Frame frame, std::span<const double> scalars, std::span<const std::byte> chunk);
 
   const std::size_t chunk_size_;
   const std::uint32_t epoch_;
@@ -127,11 +125,10 @@ class ReceiveQueue {
  private:
   struct Expected {
     ReceiveOp op;
-    std::uint64_t total = 0;                         // from the first frame
-    std::uint64_t complete = 0;                      // bytes received
-    std::size_t chunks_left = 0;                     // chunks outstanding
-    std::vector<std::uint64_t> started;              // one bit per chunk
-    bool size_known = false, first_started = false;  // any chunk has started; the first chunk has started
+    std::uint64_t total = 0;      // from the first frame
+    std::uint64_t complete = 0;   // bytes received
+    std::size_t chunks_left = 0;  // chunks outstanding
+    std::vector<bool> started;    // per chunk; empty until the first frame arrives
   };
   using Iterator = std::list<Expected>::iterator;
 
@@ -159,8 +156,6 @@ enum class ReaderNeeds { bytes, receive, nothing };  // nothing: the peer has se
 // into their destination.
 class FrameReader {
  public:
-  FrameReader();
-
   // next() returns the memory for the next read and must not be called while a frame waits for its receive.
   // filled() reports how many bytes were read into it.
   std::span<std::byte> next();
@@ -173,11 +168,12 @@ class FrameReader {
   [[nodiscard]] std::size_t partial_bytes() const { return stage_ == Stage::payload ? chunk_copied_ : 0; }
 
  private:
+  static constexpr std::size_t buffer_bytes = std::size_t{64} << 10;
   enum class Stage { header, matching, payload };
 
   void copy_out(std::span<std::byte> into, std::size_t& copied);
 
-  const std::unique_ptr<std::byte[]> buffer_;
+  const std::unique_ptr<std::byte[]> buffer_{new std::byte[buffer_bytes]};
   std::size_t begin_ = 0, end_ = 0;  // unprocessed bytes in the buffer
   bool direct_ = false;              // the next read goes directly to the destination
   bool large_ = false;  // the last chunk was large, so read little past a header to avoid copying

@@ -6,16 +6,13 @@
 #include <openssl/rand.h>
 
 #include <algorithm>
-#include <bit>
 #include <cassert>
-#include <cstring>
 
+#include "base/bytes.h"
 #include "base/error.h"
 
 namespace tacit::tcp {
 namespace {
-
-static_assert(std::endian::native == std::endian::little, "the wire format is little-endian");
 
 using FixedString = std::array<char, 48>;
 
@@ -27,46 +24,32 @@ struct PeerIdentity {
 static_assert(sizeof(PeerIdentity) + sizeof(Hash) == proof_bytes);
 static_assert(sizeof(Rejection) + sizeof(PeerIdentity) + sizeof(Hash) == verdict_bytes);
 
-// If only the preamble has arrived, the remaining fields keep their defaults.
-template <class Message>
-Message load(ByteSpan received) {
-  Message message;
-  std::memcpy(&message, received.data(), std::min(received.size(), sizeof message));
-  return message;
-}
-
-template <class Message>
-void store(const Message& message, std::span<std::byte> into) {
-  std::memcpy(into.data(), &message, sizeof message);
-}
-
-void store_with_nonce(const HelloHeader& header, std::span<std::byte> into) {
-  HelloHeader copy = header;
-  if (RAND_bytes(reinterpret_cast<unsigned char*>(copy.nonce.data()), sizeof copy.nonce) != 1) {
+void store_with_nonce(const HelloHeader& local, std::span<std::byte> into) {
+  HelloHeader header = local;
+  if (RAND_bytes(reinterpret_cast<unsigned char*>(header.nonce.data()), sizeof header.nonce) != 1) {
     fail("OpenSSL cannot generate random bytes");
   }
-  store(copy, into);
+  store_value(header, into, 0);
 }
 
 PeerIdentity identity_of(const Hello& hello) {
   const auto to_fixed = [](const std::string& text) {
-    FixedString all{};
-    std::copy_n(text.begin(), std::min(text.size(), all.size() - 1), all.begin());
-    return all;
+    FixedString chars{};
+    std::copy_n(text.begin(), std::min(text.size(), chars.size() - 1), chars.begin());
+    return chars;
   };
   return {hello.pid, hello.incarnation, to_fixed(hello.host), to_fixed(hello.coordinator.address),
           static_cast<std::uint64_t>(hello.coordinator.port)};
 }
 
 // Replaces characters that cannot occur in a host name or address.
-char printable(char c) {
-  const bool alphanumeric = (c >= '0' && c <= '9') || (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z');
-  return alphanumeric || std::string_view(".-_:%").find(c) != std::string_view::npos ? c : '?';
-}
-
 std::string sanitized(const FixedString& chars) {
+  const auto is_invalid = [](char c) {
+    const bool alphanumeric = (c >= '0' && c <= '9') || (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z');
+    return !alphanumeric && std::string_view(".-_:%").find(c) == std::string_view::npos;
+  };
   std::string text(chars.begin(), std::find(chars.begin(), chars.end() - 1, '\0'));
-  std::transform(text.begin(), text.end(), text.begin(), printable);
+  std::ranges::replace_if(text, is_invalid, '?');
   return text;
 }
 
@@ -82,7 +65,8 @@ Hash sha256(std::string_view text) {
 }
 
 Rejection Handshake::on_preamble(ByteSpan received) {
-  const auto preamble = load<HelloHeader>(received.first(preamble_bytes));
+  HelloHeader preamble;
+  std::ranges::copy(received.first(preamble_bytes), reinterpret_cast<std::byte*>(&preamble));
   if (preamble.magic != HelloHeader{}.magic) return Rejection::garbage;
   version_ = preamble.version;
   if (preamble.verdict == Rejection::job) return Rejection::job;
@@ -91,11 +75,11 @@ Rejection Handshake::on_preamble(ByteSpan received) {
 }
 
 void Handshake::read_identity(ByteSpan received) {
-  const PeerIdentity name = load<PeerIdentity>(received);
-  peer_.pid = name.pid;
-  peer_.incarnation = name.incarnation;
-  peer_.host = sanitized(name.host);
-  peer_.coordinator = {sanitized(name.coordinator), static_cast<int>(name.port & 0xffffU)};
+  const auto identity = load_value<PeerIdentity>(received, 0);
+  peer_.pid = identity.pid;
+  peer_.incarnation = identity.incarnation;
+  peer_.host = sanitized(identity.host);
+  peer_.coordinator = {sanitized(identity.coordinator), static_cast<int>(identity.port & 0xffffU)};
 }
 
 void Handshake::sign(std::string_view role, std::span<std::byte> message) const {
@@ -129,12 +113,12 @@ Rejection ClientHandshake::on_response(ByteSpan received) {
   assert(received.size() == response_bytes);
   if (const Rejection reason = on_preamble(received); reason != Rejection::none) return reason;
   std::copy(received.begin(), received.end(), response_.begin());
-  static_cast<HelloHeader&>(peer_) = load<HelloHeader>(received);
+  static_cast<HelloHeader&>(peer_) = load_value<HelloHeader>(received, 0);
   if (peer_.job != local_.job) return Rejection::job;
   // A response that contains our own nonce is a reflection.
-  const bool reflected = peer_.nonce == load<HelloHeader>(hello_).nonce;
+  const bool reflected = peer_.nonce == load_value<HelloHeader>(hello_, 0).nonce;
   authenticated_ = !reflected && verify("answerer", received.subspan(hello_bytes));
-  store(identity_of(authenticated_ ? local_ : Hello{}), proof_);
+  store_value(identity_of(authenticated_ ? local_ : Hello{}), proof_, 0);
   sign("caller", proof_);
   return authenticated_ ? Rejection::none : Rejection::secret;
 }
@@ -143,7 +127,7 @@ Rejection ClientHandshake::on_verdict(ByteSpan received) {
   assert(received.size() == verdict_bytes);
   if (!verify("verdict", received)) return Rejection::secret;
   read_identity(received.subspan(sizeof(Rejection)));
-  const auto result = load<Rejection>(received);
+  const auto result = load_value<Rejection>(received, 0);
   return result == Rejection::none || result == Rejection::unexpected ? result : Rejection::garbage;
 }
 
@@ -151,7 +135,7 @@ Rejection ServerHandshake::on_hello(ByteSpan received, const Hello& local) {
   assert(received.size() == hello_bytes);
   if (const Rejection reason = on_preamble(received); reason != Rejection::none) return reason;
   std::copy(received.begin(), received.end(), hello_.begin());
-  static_cast<HelloHeader&>(peer_) = load<HelloHeader>(received);
+  static_cast<HelloHeader&>(peer_) = load_value<HelloHeader>(received, 0);
   if (peer_.job != local.job) return Rejection::job;
   if (peer_.purpose > ConnectionKind::probe) return Rejection::garbage;
   local_ = local;
@@ -164,7 +148,7 @@ ByteSpan ServerHandshake::rejection(Rejection reason) {
   if (reason != Rejection::version && reason != Rejection::job) return {};
   HelloHeader preamble;
   preamble.verdict = reason;
-  store(preamble, response_);
+  store_value(preamble, response_, 0);
   return ByteSpan(response_).first(preamble_bytes);
 }
 
@@ -179,8 +163,8 @@ Rejection ServerHandshake::on_proof(ByteSpan received) {
 std::array<std::byte, verdict_bytes> ServerHandshake::verdict(Rejection result) const {
   assert(authenticated_);
   std::array<std::byte, verdict_bytes> message;
-  store(result, message);
-  store(identity_of(local_), std::span(message).subspan(sizeof result));
+  store_value(result, message, 0);
+  store_value(identity_of(local_), message, sizeof result);
   sign("verdict", message);
   return message;
 }

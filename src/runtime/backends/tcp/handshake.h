@@ -14,8 +14,7 @@
 namespace tacit::tcp {
 
 inline constexpr std::uint32_t protocol_version = 5;
-inline constexpr std::size_t preamble_bytes =
-    16;  // fixed across versions, so that a mismatch can be detected
+inline constexpr std::size_t preamble_bytes = 16;  // the same in all versions, to detect a mismatch
 inline constexpr std::size_t hello_bytes = 136;
 inline constexpr std::size_t response_bytes = 168;
 inline constexpr std::size_t proof_bytes = 152;
@@ -50,7 +49,7 @@ struct HelloHeader {
   ConnectionKind purpose = ConnectionKind::control;
   std::uint16_t index = 0;  // stream index
   std::uint32_t reserved = 0;
-  std::uint64_t epoch = 0;  // identifies the run
+  std::uint64_t epoch = 0;  // numbers the runs on data connections; otherwise the generation
   Hash job{}, nonce{}, config_hash{};
 };
 static_assert(sizeof(HelloHeader) == hello_bytes && offsetof(HelloHeader, rank) == preamble_bytes);

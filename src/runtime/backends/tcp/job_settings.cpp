@@ -21,9 +21,9 @@ constexpr std::string_view file_magic = "tacit-rendezvous-1";
 // lowest unused instance index for the lifetime of the returned pointer.
 std::shared_ptr<const std::ptrdiff_t> reserve_instance_index(const Identity& identity) {
   static std::mutex mutex;
-  static std::map<std::string, std::vector<std::weak_ptr<const std::ptrdiff_t>>> all;
+  static std::map<std::string, std::vector<std::weak_ptr<const std::ptrdiff_t>>> by_job;
   const std::lock_guard lock(mutex);
-  auto& indices = all[fmt::format("{} {} {}", getpid(), identity.rank, identity.job)];
+  auto& indices = by_job[fmt::format("{} {} {}", getpid(), identity.rank, identity.job)];
   const auto free =
       std::find_if(indices.begin(), indices.end(), [](const auto& entry) { return entry.expired(); });
   auto index = std::make_shared<const std::ptrdiff_t>(free - indices.begin());
@@ -61,10 +61,11 @@ JobSettings parse_job_settings(Args& args) {
   settings.min_ranks = static_cast<int>(
       args.integer("min_ranks", min_ranks,
                    "Minimum number of processes needed to continue after a failure; 0 disables fault "
-                   "tolerance; -1 means a majority if there are at least three",
+                   "tolerance; -1 means a majority, or 0 with fewer than three processes",
                    between(-1, 1 << 16)));
   settings.restarted = variables("TACIT_JOINS").value_or("") == "1";
-  constexpr double restart_timeout_s = 10;  // after this, the others have restarted too or have finished
+  // A restarted rank waits less: ranks that do not connect within this time have already finished.
+  constexpr double restart_timeout_s = 10;
   if (settings.restarted) settings.start_timeout_s = std::min(settings.start_timeout_s, restart_timeout_s);
   settings.tls =
       args.text("tls", "", "Directory with ca.pem, cert.pem and key.pem; empty disables encryption");

@@ -1,8 +1,5 @@
 #include "backends/tcp/membership.h"
 
-#include <algorithm>
-#include <chrono>
-#include <numeric>
 #include <utility>
 
 #include "backends/process_backend.h"
@@ -11,13 +8,6 @@
 #include "base/system.h"
 
 namespace tacit::tcp {
-namespace {
-
-std::string format_rank(int rank, const Member& member) {
-  return member.host.empty() ? fmt::format("rank {}", rank) : describe(rank, member);
-}
-
-}  // namespace
 
 void throw_failure(const std::string& failure, ErrorKind kind) {
   if (failure.starts_with(evicted_prefix)) throw LeftBehind(failure);
@@ -26,23 +16,18 @@ void throw_failure(const std::string& failure, ErrorKind kind) {
 
 Membership::Membership(int rank, int size, std::function<void()> poll)
     : rank_(rank), poll_(std::move(poll)), entries_(static_cast<std::size_t>(size)) {
-  for (Entry& item : entries_) item.member = &known_.front();
-  newest_.members.resize(entries_.size());
-  std::iota(newest_.members.begin(), newest_.members.end(), 0);
+  for (Entry& item : entries_) {
+    item.info = &known_.emplace_back(RankInfo{{}, 0, {}, static_cast<int>(known_.size())});
+    newest_.members.push_back(known_.back().rank);
+  }
   started_ = newest_;
 }
 
 void Membership::set_member(int rank, const Member& member, int port) {
   const std::lock_guard lock(mutex_);
   Entry& entry = entries_[static_cast<std::size_t>(rank)];
-  entry.member = &known_.emplace_back(member);
-  entry.port = port;
+  entry.info = &known_.emplace_back(RankInfo{member, static_cast<std::uint16_t>(port), {}, rank});
   entry.reported_at_s = monotonic_seconds();
-}
-
-int Membership::port(int rank) const {
-  const std::lock_guard lock(mutex_);
-  return entry(rank).port;
 }
 
 void Membership::set_config(const std::vector<ConfigEntry>& config) {
@@ -57,11 +42,9 @@ void Membership::set_broadcast(const std::string& text) {
 
 JoinResponse Membership::join_response() const {
   const std::lock_guard lock(mutex_);
-  JoinResponse all{{}, config_, last_broadcast_};
-  for (const Entry& item : entries_)
-    all.all.push_back(
-        {*item.member, static_cast<std::uint16_t>(item.port), {}, static_cast<int>(all.all.size())});
-  return all;
+  JoinResponse response{{}, config_, last_broadcast_};
+  for (const Entry& item : entries_) response.all.push_back(*item.info);
+  return response;
 }
 
 void Membership::adopt(const JoinResponse& join_response) {
@@ -72,24 +55,17 @@ void Membership::adopt(const JoinResponse& join_response) {
     if (item.rank != rank_) set_member(item);
 }
 
-std::vector<Member> Membership::members() const {
-  const std::lock_guard lock(mutex_);
-  std::vector<Member> result;
-  for (const Entry& entry : entries_) result.push_back(*entry.member);
-  return result;
-}
-
 std::string Membership::describe_rank(int rank) const {
-  const std::lock_guard lock(mutex_);
-  return format_rank(rank, member(rank));
+  const Member& process = member(rank);
+  return process.host.empty() ? fmt::format("rank {}", rank) : describe(rank, process);
 }
 
 void Membership::publish(const Status& status) {
   store_last_status(rank_, status);
   const std::lock_guard lock(mutex_);
-  Entry& local_status = entries_[static_cast<std::size_t>(rank_)];
-  local_status.status = status;
-  local_status.reported_at_s = monotonic_seconds();
+  Entry& own = entries_[static_cast<std::size_t>(rank_)];
+  own.status = status;
+  own.reported_at_s = monotonic_seconds();
 }
 
 void Membership::publish(const Position& position) {
@@ -118,22 +94,17 @@ StatusReport Membership::last_report(int rank) const {
   return {rank, monotonic_seconds() - entry(rank).reported_at_s, entry(rank).status};
 }
 
-std::string Membership::status_line(int rank) const {
+std::string Membership::last_status(int rank) const {
+  const std::lock_guard lock(mutex_);
   const Entry& item = entry(rank);
-  if (!item.reported) return format_rank(rank, member(rank)) + ": no status reported yet";
+  if (!item.reported) return describe_rank(rank) + ": no status reported yet";
   return describe(rank, member(rank), item.status, monotonic_seconds() - item.reported_at_s);
 }
 
-std::string Membership::last_status(int rank) const {
-  const std::lock_guard lock(mutex_);
-  return status_line(rank);
-}
-
 std::string Membership::describe_others() const {
-  const std::lock_guard lock(mutex_);
   std::string text;
   for (int rank = 0; rank < size(); ++rank) {
-    if (rank != rank_) text += (text.empty() ? "" : "\n") + status_line(rank);
+    if (rank != rank_) text += (text.empty() ? "" : "\n") + last_status(rank);
   }
   return text;
 }
@@ -154,7 +125,7 @@ void Membership::fail(const std::string& message, ErrorKind kind) {
   }
   changed_.notify_all();
   const std::lock_guard lock(callback_mutex_);
-  if (on_failure_) on_failure_();
+  if (on_change_) on_change_();
 }
 
 void Membership::set_generation(const Generation& next) {
@@ -165,7 +136,7 @@ void Membership::set_generation(const Generation& next) {
     newest_.reason = before.reason + "; " + next.reason;  // the node has not seen the previous change
   });
   const std::lock_guard lock(callback_mutex_);
-  if (on_failure_) on_failure_();
+  if (on_change_) on_change_();
 }
 
 Generation Membership::take_change() {
@@ -181,9 +152,9 @@ Generation Membership::generation() const {
 
 Generation Membership::started_generation() const {
   const std::lock_guard lock(mutex_);
-  Generation last_status = started_.number == 0 ? newest_ : started_;
-  last_status.number = started_.number;
-  return last_status;
+  Generation result = started_.number == 0 ? newest_ : started_;
+  result.number = started_.number;
+  return result;
 }
 
 void Membership::mark_started(std::uint64_t round) {
@@ -197,10 +168,10 @@ std::optional<std::string> Membership::failure() const {
   return failure_;
 }
 
-void Membership::on_failure(std::function<void()> callback) {
+void Membership::on_change(std::function<void()> callback) {
   const std::lock_guard lock(callback_mutex_);
-  on_failure_ = std::move(callback);
-  if (on_failure_ && failure()) on_failure_();
+  on_change_ = std::move(callback);
+  if (on_change_ && failure()) on_change_();
 }
 
 bool Membership::fails_within(double seconds) {

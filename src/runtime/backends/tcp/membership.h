@@ -23,7 +23,7 @@ class LeftBehind final : public Error {
 };
 // Failures are sent as text, and this prefix identifies an eviction.
 inline const std::string evicted_prefix = "this rank was evicted from the job";
-// Throws Evicted if `failure` describes an eviction, and Error otherwise.
+// Throws LeftBehind if `failure` describes an eviction, and Error otherwise.
 [[noreturn]] void throw_failure(const std::string& failure, ErrorKind kind);
 
 class Membership {
@@ -34,11 +34,10 @@ class Membership {
   [[nodiscard]] int size() const { return static_cast<int>(entries_.size()); }
 
   void set_member(int rank, const Member& member, int port = 0);
-  void set_member(const RankInfo& item) { set_member(item.rank, item.member, item.port); }
+  void set_member(const RankInfo& info) { set_member(info.rank, info.member, info.port); }
   // The reference stays valid even if another process takes over the rank.
-  [[nodiscard]] const Member& member(int rank) const { return *entry(rank).member.load(); }
-  [[nodiscard]] int port(int rank) const;
-  [[nodiscard]] std::vector<Member> members() const;
+  [[nodiscard]] const Member& member(int rank) const { return entry(rank).info.load()->member; }
+  [[nodiscard]] int port(int rank) const { return entry(rank).info.load()->port; }
   // Store the job's configuration and rank 0's last broadcast, for ranks that join later.
   void set_config(const std::vector<ConfigEntry>& config);
   void set_broadcast(const std::string& text);
@@ -76,7 +75,7 @@ class Membership {
   void mark_started(std::uint64_t round);
   // Sets a callback for failures and membership changes, which runs immediately if the job has already
   // failed. Passing nullptr removes it and waits for any running call.
-  void on_failure(std::function<void()> callback);
+  void on_change(std::function<void()> callback);
   // Returns true if the job fails within `seconds`.
   bool fails_within(double seconds);
 
@@ -88,21 +87,19 @@ class Membership {
 
  private:
   struct Entry {
-    std::atomic<const Member*> member;
-    int port = 0;  // listening port
+    std::atomic<const RankInfo*> info;  // points into `known_`
     Status status;
     bool reported = false;     // has reported a status
     double reported_at_s = 0;  // local time of the last report
   };
   [[nodiscard]] const Entry& entry(int rank) const { return entries_[static_cast<std::size_t>(rank)]; }
-  [[nodiscard]] std::string status_line(int rank) const;
 
   const int rank_;
   const std::function<void()> poll_;
   mutable std::mutex mutex_;
   std::condition_variable changed_;
   std::vector<Entry> entries_;
-  std::list<Member> known_{1};  // all past and present members, after an empty placeholder
+  std::list<RankInfo> known_;  // all past and present members; never modified once added
   std::vector<ConfigEntry> config_;
   std::string last_broadcast_;
   Position position_;  // this rank's position
@@ -111,7 +108,7 @@ class Membership {
   Generation newest_, started_;
   std::atomic<bool> change_pending_{false};
   std::mutex callback_mutex_;
-  std::function<void()> on_failure_;
+  std::function<void()> on_change_;
 };
 
 }  // namespace tacit::tcp

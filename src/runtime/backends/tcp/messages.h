@@ -2,10 +2,14 @@
 #pragma once
 
 #include <cstdint>
+#include <cstring>
 #include <optional>
+#include <ranges>
 #include <span>
 #include <string>
 #include <string_view>
+#include <tuple>
+#include <type_traits>
 #include <vector>
 
 #include "backends/backend.h"
@@ -24,11 +28,13 @@ enum class MessageType : std::uint32_t {
   members,        // from the coordinator: a new Generation
 };
 
+// Its memory layout is the wire format.
 struct MessageHeader {
+  std::uint32_t length;
   MessageType type;
-  std::uint32_t length, checksum;  // the checksum covers the header and the body
+  std::uint32_t checksum;  // covers the preceding fields and the body
 };
-inline constexpr std::size_t message_header_bytes = 12;
+inline constexpr std::size_t message_header_bytes = sizeof(MessageHeader);
 
 // Returns the maximum body size of a message type in bytes. Check it before allocating.
 std::size_t max_message_bytes(MessageType type);
@@ -48,21 +54,24 @@ struct RoundMessage {
   std::uint64_t round = 0;
   RoundKind kind = RoundKind::rendezvous;
   std::string text;
+  auto fields() { return std::tie(round, kind, text); }
 };
 
 // A report that a rank has failed.
 struct FailureReport {
   int failed_rank = 0;
   std::string message;
-  bool certain = false;     // no report from the failed rank itself is expected
-  std::uint32_t epoch = 0;  // in which the failure was detected
+  bool certain = false;     // act at once instead of waiting for the failed rank to send its own error
+  std::uint32_t epoch = 0;  // the epoch in which the failure was detected
   ErrorKind kind = ErrorKind::peer_lost;
+  auto fields() { return std::tie(failed_rank, message, certain, epoch, kind); }
 };
 
 struct StatusReport {
   int rank = 0;
   double age_s = 0;
   Status status;
+  auto fields() { return std::tie(rank, age_s, status); }
 };
 
 // The information that a process contributes to the rendezvous.
@@ -71,6 +80,7 @@ struct RankInfo {
   std::uint16_t port = 0;  // listening port
   std::vector<ConfigEntry> config;
   int rank = 0;
+  auto fields() { return std::tie(member, port, config, rank); }
 };
 
 // The members of the job after a membership change.
@@ -80,6 +90,7 @@ struct Generation {
   std::string reason;        // cause of the change
   std::vector<RankInfo> joined = {};
   std::vector<RankInfo> all = {};  // set only if some ranks may have missed earlier joins
+  auto fields() { return std::tie(number, members, reason, joined, all); }
 };
 // Epochs and control rounds are numbered separately in each generation.
 constexpr std::uint32_t epoch_base(std::uint32_t generation) {
@@ -94,14 +105,96 @@ struct JoinResponse {
   std::vector<RankInfo> all;        // by global rank
   std::vector<ConfigEntry> config;  // identical on all ranks
   std::string last_broadcast;       // rank 0's last broadcast
+  auto fields() { return std::tie(all, config, last_broadcast); }
 };
 
-// Serialize and parse int, Status, RoundMessage, FailureReport, Generation, JoinResponse, RankInfo, and
-// vectors of StatusReport and RankInfo. unpack() throws Error on malformed input.
+// Numbers are stored in their in-memory representation, strings and vectors with a length prefix, and structs
+// field by field.
+namespace wire {
+
+// Returns references to the fields of a struct, in wire order.
 template <class T>
-std::string pack(T value);
+auto fields(T& value) {
+  if constexpr (std::is_same_v<T, Status>) {
+    return std::tie(value.heartbeat, value.since, value.now, value.activity, value.channel, value.phase,
+                    value.peer, value.step, value.bytes, value.expected, value.bytes_transferred,
+                    value.position.generation, value.position.steps, value.position.calls,
+                    value.position.ended);
+  } else if constexpr (std::is_same_v<T, Member>) {
+    return std::tie(value.host, value.address, value.interface, value.pid, value.incarnation);
+  } else if constexpr (std::is_same_v<T, ConfigEntry>) {
+    return std::tie(value.name, value.value);
+  } else {
+    return value.fields();
+  }
+}
+
+// The largest valid value of each type that not every byte represents.
+inline constexpr std::tuple max_values{true, ProcessActivity::ended, static_cast<Channel>(channels - 1),
+                                       RoundKind::finish, ErrorKind::other};
+
 template <class T>
-T unpack(std::string_view text);
+void write(std::string& out, T& value) {
+  if constexpr (std::is_scalar_v<T>) {
+    out.append(reinterpret_cast<const char*>(&value), sizeof value);
+  } else if constexpr (std::ranges::range<T>) {
+    const auto length = static_cast<std::uint32_t>(value.size());
+    write(out, length);
+    if constexpr (std::is_same_v<T, std::string>) {
+      out += value;
+    } else {
+      for (auto& item : value) write(out, item);
+    }
+  } else {
+    std::apply([&](auto&... field) { (write(out, field), ...); }, fields(value));
+  }
+}
+
+// Removes and returns the first `count` bytes of `in`. Throws Error if it is too short.
+std::string_view take(std::string_view& in, std::size_t count);
+
+template <class T>
+void read(std::string_view& in, T& value) {
+  if constexpr (std::is_enum_v<T> || std::is_same_v<T, bool>) {
+    static_assert(sizeof(T) == 1);
+    const int number = static_cast<std::uint8_t>(take(in, 1).front());
+    const int limit = static_cast<int>(std::get<T>(max_values)) + 1;
+    if (number >= limit)
+      fail("a control message has the enum value {}, which must be less than {}", number, limit);
+    value = static_cast<T>(number);
+  } else if constexpr (std::is_arithmetic_v<T>) {
+    std::memcpy(&value, take(in, sizeof value).data(), sizeof value);
+  } else if constexpr (std::ranges::range<T>) {
+    std::uint32_t length = 0;
+    read(in, length);
+    if constexpr (std::is_same_v<T, std::string>) {
+      value = take(in, length);
+    } else {
+      while (value.size() < length) read(in, value.emplace_back());
+    }
+  } else {
+    std::apply([&](auto&... field) { (read(in, field), ...); }, fields(value));
+  }
+}
+
+}  // namespace wire
+
+// Serializes the body of a message.
+template <class T>
+std::string pack(T value) {
+  std::string out;
+  wire::write(out, value);
+  return out;
+}
+
+// Parses the body of a message. Throws Error if it is malformed.
+template <class T>
+T unpack(std::string_view text) {
+  T value;
+  wire::read(text, value);
+  if (!text.empty()) fail("a control message is {} bytes too long", text.size());
+  return value;
+}
 
 // Describes which config entries differ between which ranks. Returns nullopt if all match.
 std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks);

@@ -32,7 +32,7 @@ Rendezvous::Rendezvous(const JobSettings& settings, const Secret& secret, EventL
                        Membership& members, AcceptPolicy& policy)
     : settings_(settings),
       secret_(secret),
-      tls_(settings.tls.empty() ? nullptr : std::make_unique<Tls>(settings.tls)),
+      tls_(settings.tls.empty() ? nullptr : load_tls(settings.tls)),
       loop_(loop),
       members_(members),
       policy_(policy),
@@ -87,18 +87,17 @@ void Rendezvous::open() {
 }
 
 std::vector<Endpoint> Rendezvous::candidate_endpoints() const {
-  std::vector<Endpoint> candidate_endpoints;
+  std::vector<Endpoint> endpoints;
   if (uses_file()) {
-    if (const auto endpoint = read_rendezvous_file(settings_.rendezvous))
-      candidate_endpoints.push_back(*endpoint);
-    return candidate_endpoints;
+    if (const auto endpoint = read_rendezvous_file(settings_.rendezvous)) endpoints.push_back(*endpoint);
+    return endpoints;
   }
   for (const std::string& address : master_addresses(identity_.master, {self_.interface, self_.address})) {
     for (int k = 1; identity_.port_taken && k <= next_ports; ++k)
-      candidate_endpoints.push_back({address, identity_.port + k});
-    if (!identity_.port_taken) candidate_endpoints.push_back({address, identity_.port});
+      endpoints.push_back({address, identity_.port + k});
+    if (!identity_.port_taken) endpoints.push_back({address, identity_.port});
   }
-  return candidate_endpoints;
+  return endpoints;
 }
 
 DialResult Rendezvous::dial_once(const Target& target, ConnectionKind purpose) {
@@ -113,8 +112,8 @@ DialResult Rendezvous::dial_once(const Target& target, ConnectionKind purpose) {
 
 DialResult Rendezvous::connect_to_master() {
   if (!uses_file()) listen(identity_.master, 0, 1);
-  // the peer must be rank 0, so a rejection is final
-  const bool certain = !uses_file() && !identity_.port_taken;
+  // With a fixed address and port, the peer must be rank 0, so a rejection is final.
+  const bool is_fixed = !uses_file() && !identity_.port_taken;
   const double until_s = monotonic_seconds() + settings_.start_timeout_s;
   std::string last_error = "no address was available";
   bool rejected = false;  // a rejection is more informative than a closed port
@@ -122,7 +121,7 @@ DialResult Rendezvous::connect_to_master() {
     for (const Endpoint& endpoint : candidate_endpoints()) {
       const double left_s = until_s - monotonic_seconds();
       if (left_s < min_attempt_s && round > 0) break;
-      const Target target{endpoint.address, endpoint.port, 0, std::min(left_s, certain ? 5.0 : 2.0)};
+      const Target target{endpoint.address, endpoint.port, 0, std::min(left_s, is_fixed ? 5.0 : 2.0)};
       DialResult result = dial_once(target, ConnectionKind::control);
       if (result.stream) {
         master_ = endpoint;
@@ -131,7 +130,7 @@ DialResult Rendezvous::connect_to_master() {
       }
       if (result.permanent || !rejected) last_error = result.error;
       rejected = rejected || result.permanent;
-      if (result.permanent && certain)
+      if (result.permanent && is_fixed)
         fail("rank {}: cannot connect to rank 0 at {}", identity_.rank, last_error);
     }
     const double pause = backoff_s(round, identity_.rank);
@@ -178,8 +177,8 @@ Endpoint Rendezvous::probe(double seconds) {
     return {};
   }
   for (int round = 0;; ++round) {
-    const std::vector<Endpoint> all = candidate_endpoints();
-    for (const Endpoint& endpoint : all) {
+    const std::vector<Endpoint> candidates = candidate_endpoints();
+    for (const Endpoint& endpoint : candidates) {
       const DialResult result =
           dial_once({endpoint.address, endpoint.port, -1, probe_timeout_s}, ConnectionKind::probe);
       if (!result.stream) continue;
@@ -194,7 +193,7 @@ Endpoint Rendezvous::probe(double seconds) {
       return await_clients(2 * advertise_interval_s);
     }
     // The file may be missing briefly after a deposed coordinator has removed it.
-    if ((all.empty() && !settings_.restarted) || is_late) return {};
+    if ((candidates.empty() && !settings_.restarted) || is_late) return {};
     std::this_thread::sleep_for(to_duration(pause));
   }
 }
@@ -208,9 +207,8 @@ Endpoint Rendezvous::await_clients(double seconds) {
       seconds);
   Endpoint found;
   members_.update([&] { found = std::exchange(reported_coordinator_, {}); });
-  loop_.run([&] {
-    probing_ = found.port > 0;
-  });  // until it has joined, clients must not assume that the job is starting
+  // Until this rank has joined a running job, clients must not assume that the job is starting.
+  loop_.run([&] { probing_ = found.port > 0; });
   return found;
 }
 
@@ -249,8 +247,8 @@ void Rendezvous::start_advertising(const std::function<int()>& coordinator) {
   is_coordinator_ = coordinator() == identity_.rank;
   if (uses_file() && !file_thread_.joinable())
     file_thread_ = std::jthread([this](const std::stop_token& stop) { maintain_file(stop); });
-  const bool coordinator_at_master =
-      coordinator() == 0 && members_.port(0) == master_.port;  // rank 0 may have rejoined on another port
+  // Rank 0 may have rejoined on another port.
+  const bool coordinator_at_master = coordinator() == 0 && members_.port(0) == master_.port;
   const bool master_vacant = !uses_file() && !coordinator_at_master && endpoint_ != master_;
   try {
     if (master_vacant && !master_listener_ && endpoint_.address == master_.address)

@@ -24,8 +24,6 @@ class Rendezvous {
   Rendezvous(const JobSettings& settings, const Secret& secret, EventLoop& loop, Membership& members,
              AcceptPolicy& policy);
   ~Rendezvous();
-  Rendezvous(const Rendezvous&) = delete;
-  Rendezvous& operator=(const Rendezvous&) = delete;
 
   // Return this process's identity and listening address.
   [[nodiscard]] const Member& self() const { return self_; }
@@ -41,6 +39,9 @@ class Rendezvous {
   void open();
   // On the other ranks, connects to rank 0 with retries.
   DialResult connect_to_master();
+  // Throws LeftBehind if the job turns out to be running, since this host may have been unreachable during
+  // the first probe.
+  void check_not_running();
 
   // Call the remaining public functions on the event loop thread.
   void dial(const Target& target, const Hello& local, std::function<void(DialResult)> done) {
@@ -50,9 +51,6 @@ class Rendezvous {
   [[nodiscard]] bool is_probing() const { return probing_; }
   // Records an incoming connection other than a data connection.
   void record_client(const Hello& client);
-  // Throws Evicted if the job turns out to be running, since this host may have been unreachable during the
-  // first probe. Called during the rendezvous.
-  void check_not_running();
   // Keeps the running job discoverable by restarted ranks. `coordinator` returns the coordinator's rank.
   void start_advertising(const std::function<int()>& coordinator);
   void stop_advertising() { advertise_timer_ = nullptr, master_listener_ = nullptr; }
@@ -70,7 +68,7 @@ class Rendezvous {
   const JobSettings& settings_;
   const Identity& identity_ = settings_.identity;
   const Secret& secret_;
-  const std::unique_ptr<Tls> tls_;
+  const std::shared_ptr<Tls> tls_;
   EventLoop& loop_;
   Membership& members_;
   AcceptPolicy& policy_;
@@ -80,8 +78,8 @@ class Rendezvous {
   Endpoint coordinator_;  // the coordinator of the running job
   // Accessed on the event loop thread.
   Dialer dialer_;
-  std::unique_ptr<Listener> listener_,
-      master_listener_;  // the latter takes over `master_` after rank 0 is lost
+  std::unique_ptr<Listener> listener_;
+  std::unique_ptr<Listener> master_listener_;  // takes over `master_` after rank 0 is lost
   Timer advertise_timer_;
   std::atomic<bool> is_coordinator_{false};
   bool probing_ = false;

@@ -53,7 +53,7 @@ void check_private(int descriptor, const std::string& label, const std::string& 
   }
 }
 
-// Safe against concurrent processes: the first to link its file wins.
+// Creates a secret file unless it exists. Safe against concurrent processes: the first to link its file wins.
 void create_once(const std::string& path) {
   if (access(path.c_str(), F_OK) == 0) return;
   const std::string text = random_hex(sizeof Secret::bytes);
@@ -66,24 +66,6 @@ void create_once(const std::string& path) {
     const int linked = link(temporary.c_str(), path.c_str());
   unlink(temporary.c_str());
   if (!written) fail("cannot write {}: {}", temporary, std::strerror(errno));
-}
-
-// Returns the secret shared by this user's processes on this machine, creating it on first use.
-Secret local_secret() {
-  const std::string directory = "/tmp/tacit-" + std::to_string(geteuid()), path = directory + "/secret";
-  mkdir(directory.c_str(), 0700);
-  struct stat info {};
-  if (lstat(directory.c_str(), &info) != 0 || !S_ISDIR(info.st_mode) || info.st_uid != geteuid() ||
-      (info.st_mode & 077) != 0) {
-    fail(
-        "{} must be a directory that only the current user can access, because it holds the local secret; "
-        "remove it, or {}",
-        directory, secret_hint);
-  }
-  create_once(path);
-  Secret secret = parse(path, read_private_file("local secret", path));
-  secret.provided = false;
-  return secret;
 }
 
 }  // namespace
@@ -117,8 +99,21 @@ Secret find_secret(const Environment& environment) {
 }
 
 Secret secret_or_local(const Environment& environment) {
-  const Secret secret = find_secret(environment);
-  return secret.provided ? secret : local_secret();
+  if (const Secret secret = find_secret(environment); secret.provided) return secret;
+  const std::string directory = "/tmp/tacit-" + std::to_string(geteuid()), path = directory + "/secret";
+  mkdir(directory.c_str(), 0700);
+  struct stat info {};
+  if (lstat(directory.c_str(), &info) != 0 || !S_ISDIR(info.st_mode) || info.st_uid != geteuid() ||
+      (info.st_mode & 077) != 0) {
+    fail(
+        "{} must be a directory that only the current user can access, because it holds the local secret; "
+        "remove it, or {}",
+        directory, secret_hint);
+  }
+  create_once(path);
+  Secret secret = parse(path, read_private_file("local secret", path));
+  secret.provided = false;
+  return secret;
 }
 
 }  // namespace tacit::tcp

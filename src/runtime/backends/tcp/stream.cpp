@@ -66,8 +66,6 @@ class SocketStream : public Stream {
     std::error_code ignored;
     state_->socket.lowest_layer().close(ignored);
   }
-  SocketStream(const SocketStream&) = delete;
-  SocketStream& operator=(const SocketStream&) = delete;
 
   void read_some(std::span<std::byte> into, Callback done) override {
     assert(!state_->read && "one read at a time");
@@ -116,13 +114,13 @@ class PlainStream final : public SocketStream<asio::ip::tcp::socket> {
   }
 
   std::size_t write_now(std::span<const std::span<const std::byte>> buffers) override {
-    std::array<iovec, max_buffers> all;
+    std::array<iovec, max_buffers> vectors;
     const std::size_t count = std::min(buffers.size(), max_buffers);
     for (std::size_t k = 0; k < count; ++k) {
-      all[k] = {const_cast<std::byte*>(buffers[k].data()), buffers[k].size()};
+      vectors[k] = {const_cast<std::byte*>(buffers[k].data()), buffers[k].size()};
     }
     msghdr message{};
-    message.msg_iov = all.data();
+    message.msg_iov = vectors.data();
     message.msg_iovlen = count;
     const ssize_t sent = ::sendmsg(handle_, &message, MSG_DONTWAIT | MSG_NOSIGNAL);
     return sent < 0 ? 0 : static_cast<std::size_t>(sent);
@@ -173,17 +171,18 @@ void write_all(Stream& stream, std::span<const std::byte> from, CompletionCallba
   });
 }
 
-struct Tls::Context {
+struct Tls {
   asio::ssl::context ssl{asio::ssl::context::tls};
 };
 
-Tls::Tls(const std::string& directory) : context_(std::make_unique<Context>()) {
+std::shared_ptr<Tls> load_tls(const std::string& directory) {
+  auto tls = std::make_shared<Tls>();
   const std::string ca = read_file(directory + "/ca.pem");
   const std::string certificate = read_file(directory + "/cert.pem");
   const std::string key = read_private_file("tls", directory + "/key.pem");
   std::string file = "ca.pem";
   try {
-    asio::ssl::context& ssl = context_->ssl;
+    asio::ssl::context& ssl = tls->ssl;
     ssl.set_options(asio::ssl::context::default_workarounds | asio::ssl::context::no_tlsv1 |
                     asio::ssl::context::no_tlsv1_1 | asio::ssl::context::no_sslv3);
     ssl.add_certificate_authority(asio::buffer(ca));
@@ -195,18 +194,16 @@ Tls::Tls(const std::string& directory) : context_(std::make_unique<Context>()) {
   } catch (const std::system_error& error) {
     fail("tls: cannot load '{}/{}': {}", directory, file, error.what());
   }
+  return tls;
 }
 
-Tls::~Tls() = default;
-
-std::shared_ptr<void> open_stream(const Tls* tls, asio::ip::tcp::socket socket, bool is_server,
-                                  OpenCallback done) {
+std::shared_ptr<void> open_stream(Tls* tls, asio::ip::tcp::socket socket, bool is_server, OpenCallback done) {
   if (tls == nullptr) {
     done(make_plain_stream(std::move(socket)), {});
     return nullptr;
   }
   const auto opening = std::make_shared<TlsHandshake>();
-  opening->stream = std::make_unique<TlsSocket>(std::move(socket), tls->context().ssl);
+  opening->stream = std::make_unique<TlsSocket>(std::move(socket), tls->ssl);
   opening->done = std::move(done);
   const auto side = is_server ? asio::ssl::stream_base::server : asio::ssl::stream_base::client;
   opening->stream->async_handshake(side, [opening](const std::error_code& error) {

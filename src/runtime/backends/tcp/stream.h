@@ -26,7 +26,7 @@ class Stream {
   // Nonblocking variants that may transfer nothing and leave errors to the asynchronous functions. No
   // operation in the same direction may be outstanding. write_now() may be called from any thread.
   virtual std::size_t read_now(std::span<std::byte> /*into*/) { return 0; }
-  virtual std::size_t write_now(std::span<const std::span<const std::byte>> /*pieces*/) { return 0; }
+  virtual std::size_t write_now(std::span<const std::span<const std::byte>> /*buffers*/) { return 0; }
   // Returns the time since the peer's last ACK, including any idle time, if data is being retransmitted.
   // Otherwise returns 0.
   [[nodiscard]] virtual double unacknowledged_s() const { return 0; }
@@ -46,27 +46,15 @@ void read_all(Stream& stream, std::span<std::byte> into, CompletionCallback done
 void write_all(Stream& stream, std::span<const std::byte> from, CompletionCallback done);
 
 // The TLS configuration, with mutual certificate authentication.
-class Tls {
- public:
-  // Loads ca.pem, cert.pem and key.pem. The key must be private to this user. Throws Error if a file is
-  // invalid.
-  explicit Tls(const std::string& directory);
-  ~Tls();
-  Tls(const Tls&) = delete;
-  Tls& operator=(const Tls&) = delete;
-
-  struct Context;
-  [[nodiscard]] Context& context() const { return *context_; }
-
- private:
-  std::unique_ptr<Context> context_;
-};
+struct Tls;
+// Loads ca.pem, cert.pem and key.pem. The key must be private to this user. Throws Error if a file is
+// invalid.
+std::shared_ptr<Tls> load_tls(const std::string& directory);
 
 // Creates a stream from a connected socket, synchronously if `tls` is null. `is_server` is true for an
 // accepted connection. Destroying the returned handle cancels the callback and closes an unfinished
 // connection.
 using OpenCallback = std::function<void(std::unique_ptr<Stream> stream, const std::error_code& error)>;
-std::shared_ptr<void> open_stream(const Tls* tls, asio::ip::tcp::socket socket, bool is_server,
-                                  OpenCallback done);
+std::shared_ptr<void> open_stream(Tls* tls, asio::ip::tcp::socket socket, bool is_server, OpenCallback done);
 
 }  // namespace tacit::tcp

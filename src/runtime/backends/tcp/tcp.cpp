@@ -1,7 +1,6 @@
 #include "backends/tcp/tcp.h"
 
 #include <algorithm>
-#include <numeric>
 
 #include "backends/process_engine.h"
 #include "backends/tcp/control_plane.h"
@@ -29,8 +28,6 @@ class TcpBackend final : public ProcessBackend,
  public:
   explicit TcpBackend(const JobSettings& settings);
   ~TcpBackend() override;
-  TcpBackend(const TcpBackend&) = delete;
-  TcpBackend& operator=(const TcpBackend&) = delete;
 
   int nodes() const override { return static_cast<int>(active_ranks_.size()); }
   int first_rank() const override { return current_rank(); }
@@ -39,9 +36,7 @@ class TcpBackend final : public ProcessBackend,
   long generation() const override { return generation_; }
   bool is_joining() const override { return joining_; }
   bool writes_host_files() const override;
-  std::string process_table() const override {
-    return rendezvous_done_ ? tacit::format_members(members_.members()) : "";
-  }
+  std::string process_table() const override;
   void rendezvous(const std::vector<ConfigEntry>& entries) override;
   std::string broadcast(const std::string& text) override;
   Engine& open_engine() override;
@@ -56,7 +51,14 @@ class TcpBackend final : public ProcessBackend,
   Position position_of(int rank) override { return members_.last_report(rank).status.position; }
 
  private:
-  struct PendingDial;
+  // A data connection that is being established.
+  struct PendingDial {
+    Hello local;
+    int peer;
+    double until_s;
+    Timer retry_timer = nullptr;
+    int attempts = 0;
+  };
 
   void await_ranks();
   [[noreturn]] void fail_missing_ranks(Coordinator& coordinator);
@@ -64,24 +66,17 @@ class TcpBackend final : public ProcessBackend,
 
   // Returns this process's rank among the current members.
   [[nodiscard]] int current_rank() const {
-    return static_cast<int>(std::find(active_ranks_.begin(), active_ranks_.end(), rank_) -
-                            active_ranks_.begin());
+    return static_cast<int>(std::ranges::find(active_ranks_, rank_) - active_ranks_.begin());
   }
   [[nodiscard]] bool is_elastic() const { return elastic_ && settings_.min_ranks > 0; }
-  TcpTransport& begin_epoch();
   void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) override;
   std::string change_membership(std::unique_ptr<NodeProgram> program) override;
-  [[nodiscard]] std::string apply_membership_change();
-  [[nodiscard]] FailurePolicy failure_policy() const {
-    return {settings_.heartbeat_timeout_s, settings_.timeout_s, settings_.min_ranks};
-  }
   void dial_member(int global_rank, ConnectionKind purpose, std::function<void(DialResult)> done);
   void advertise() {
     if (is_elastic()) rendezvous_.start_advertising([this] { return control_plane_.coordinator_rank(); });
   }
   void check_links();
   void destroy_transport();
-  void report_own_failure(const std::exception& error);
 
   // ConnectionProvider and AcceptPolicy. All but fail() run on the event loop thread.
   void dial(int peer, int index) override;
@@ -97,7 +92,7 @@ class TcpBackend final : public ProcessBackend,
   Membership members_;
   EventLoop loop_;
   bool rendezvous_done_ = false, joining_ = false, leaving_ = false;
-  std::vector<int> active_ranks_;  // global ranks of the current members
+  std::vector<int> active_ranks_ = members_.generation().members;  // global ranks of the current members
   std::vector<int> joined_ranks_;
   std::uint32_t epoch_ = 0, generation_ = 1;
   bool elastic_ = false;
@@ -116,12 +111,10 @@ TcpBackend::TcpBackend(const JobSettings& settings)
       members_(settings.identity.rank, settings.identity.size, [this] { poll(); }),
       loop_([this](const std::string& message) { fail(rank_, "I/O thread: " + message); }),
       rendezvous_(settings_, secret_, loop_, members_, *this),
-      control_plane_(loop_, members_, failure_policy(),
+      control_plane_(loop_, members_, {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks},
                      [this](int global_rank, ConnectionKind purpose, auto done) {
                        dial_member(global_rank, purpose, std::move(done));
                      }) {
-  active_ranks_.resize(static_cast<std::size_t>(size_));
-  std::iota(active_ranks_.begin(), active_ranks_.end(), 0);
   hello_.rank = static_cast<std::uint32_t>(rank_);
   hello_.size = static_cast<std::uint32_t>(size_);
   hello_.pid = static_cast<std::uint64_t>(rendezvous_.self().pid);
@@ -134,8 +127,7 @@ TcpBackend::TcpBackend(const JobSettings& settings)
   const bool should_probe =
       settings.min_ranks > 0 && (settings.restarted || !settings.environment("TACIT_LAUNCH"));
   joining_ = should_probe && rendezvous_.find_running_job(settings.restarted ? restart_probe_s : probe_s);
-  // a joining rank comes last
-  if (joining_)
+  if (joining_)  // a joining rank comes last
     std::rotate(active_ranks_.begin() + rank_, active_ranks_.begin() + rank_ + 1, active_ranks_.end());
 }
 
@@ -161,9 +153,9 @@ void TcpBackend::rendezvous(const std::vector<ConfigEntry>& entries) {
   if (joining_) {
     loop_.run([&] { hello_.config_hash = sha256(pack(RankInfo{{}, 0, members_.join_response().config})); });
   } else {
-    for (const RankInfo& info :
-         rendezvous_done_ ? std::vector<RankInfo>() : unpack<std::vector<RankInfo>>(all))
-      members_.set_member(info);
+    if (!rendezvous_done_) {
+      for (const RankInfo& info : unpack<std::vector<RankInfo>>(all)) members_.set_member(info);
+    }
     members_.set_config(config);
   }
   rendezvous_done_ = true;
@@ -213,8 +205,7 @@ void TcpBackend::join() {
   });
 }
 
-// This function and hello() run on the event loop thread.
-
+// Runs on the event loop thread.
 void TcpBackend::dial_member(int global_rank, ConnectionKind purpose, std::function<void(DialResult)> done) {
   Hello local = hello_;
   local.purpose = purpose;
@@ -246,6 +237,13 @@ bool TcpBackend::writes_host_files() const {
   return *std::find_if(active_ranks_.begin(), active_ranks_.end(), same) == rank_;
 }
 
+std::string TcpBackend::process_table() const {
+  if (!rendezvous_done_) return "";
+  std::vector<Member> processes;
+  for (int rank = 0; rank < size_; ++rank) processes.push_back(members_.member(rank));
+  return format_members(processes);
+}
+
 std::string TcpBackend::broadcast(const std::string& text) {
   if (!rendezvous_done_) rendezvous({});
   if (joining_) return members_.join_response().last_broadcast;
@@ -256,23 +254,6 @@ std::string TcpBackend::broadcast(const std::string& text) {
   return result;
 }
 
-// Creates the transport for one epoch and waits for all ranks to do the same.
-TcpTransport& TcpBackend::begin_epoch() {
-  loop_.run([&] {
-    TransportOptions settings;
-    settings.streams = settings_.streams;
-    settings.epoch = hello_.epoch = ++epoch_;
-    settings.members = active_ranks_;
-    settings.rank = current_rank();
-    ConnectionProvider& provider = *this;
-    transport_ = std::make_unique<TcpTransport>(loop_, members_, provider, settings);
-    check_links();
-  });
-  members_.on_failure([this] { transport_->wake(); });
-  control_plane_.control()->run_round(RoundKind::begin, "", empty_result);
-  return *transport_;
-}
-
 // Heartbeats pass through the coordinator, so they cannot detect a broken link between two other ranks.
 void TcpBackend::check_links() {
   if (!transport_) return;
@@ -281,12 +262,22 @@ void TcpBackend::check_links() {
   link_check_timer_ = loop_.after(interval_s, [this] { check_links(); });
 }
 
+// Creates the transport for a new epoch and waits for all ranks to do the same.
 Engine& TcpBackend::open_engine() {
   if (!rendezvous_done_) rendezvous({});
-  TcpTransport& transport = begin_epoch();
+  loop_.run([&] {
+    hello_.epoch = ++epoch_;
+    const TransportOptions options{
+        .streams = settings_.streams, .epoch = epoch_, .rank = current_rank(), .members = active_ranks_};
+    ConnectionProvider& provider = *this;
+    transport_ = std::make_unique<TcpTransport>(loop_, members_, provider, options);
+    check_links();
+  });
+  members_.on_change([this] { transport_->wake(); });
+  control_plane_.control()->run_round(RoundKind::begin, "", empty_result);
   return engine_.emplace(
-      transport, RankContext{current_rank(), nodes(), settings_.timeout_s, std::chrono::steady_clock::now(),
-                             is_elastic(), [this] { poll(); }});
+      *transport_, RankContext{current_rank(), nodes(), settings_.timeout_s, std::chrono::steady_clock::now(),
+                               is_elastic(), [this] { poll(); }});
 }
 
 // The engine lives until all ranks have finished, because its buffers may still be in transit.
@@ -310,7 +301,10 @@ void TcpBackend::close_engine() {
 
 void TcpBackend::fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::exception& error) {
   engine_.reset();
-  if (rendezvous_done_) report_own_failure(error);
+  if (rendezvous_done_ && !members_.failure()) {
+    control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
+    members_.fails_within(report_timeout_s);  // wait briefly for the coordinator to broadcast it
+  }
   destroy_transport();
 }
 
@@ -326,9 +320,16 @@ std::string TcpBackend::change_membership(std::unique_ptr<NodeProgram> program) 
   }
   program = nullptr;
   engine_.reset();
-  std::string reason = apply_membership_change();
+  const Generation next = members_.take_change();
+  active_ranks_ = next.members;
+  joined_ranks_.clear();
+  for (const RankInfo& info : next.joined) joined_ranks_.push_back(info.rank);
+  generation_ = next.number;
+  epoch_ = epoch_base(next.number);
+  control_plane_.control()->begin_generation(next.number);
+  loop_.run([this] { advertise(); });  // the rank that was listening may have failed and be restarting
   destroy_transport();
-  return reason;
+  return next.reason;
 }
 
 void TcpBackend::set_elastic(bool enabled) {
@@ -341,30 +342,10 @@ void TcpBackend::set_elastic(bool enabled) {
   });
 }
 
-// Adopts the new membership and returns the reason for the change.
-std::string TcpBackend::apply_membership_change() {
-  const Generation next = members_.take_change();
-  active_ranks_ = next.members;
-  joined_ranks_.clear();
-  for (const RankInfo& info : next.joined) joined_ranks_.push_back(info.rank);
-  generation_ = next.number;
-  epoch_ = epoch_base(next.number);
-  control_plane_.control()->begin_generation(next.number);
-  loop_.run([this] { advertise(); });  // the rank that was listening may have failed and be restarting
-  return next.reason;
-}
-
 // Destroys the transport, which stops its connection attempts and callbacks.
 void TcpBackend::destroy_transport() {
-  members_.on_failure(nullptr);
+  members_.on_change(nullptr);
   loop_.run([&] { transport_ = nullptr; });
-}
-
-// Reports this rank's own failure and waits briefly for it to be broadcast.
-void TcpBackend::report_own_failure(const std::exception& error) {
-  if (members_.failure()) return;
-  control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
-  members_.fails_within(report_timeout_s);
 }
 
 void TcpBackend::fail(int failed_rank, const std::string& message) {
@@ -388,24 +369,14 @@ void TcpBackend::on_connected(AuthenticatedPeer peer) {
     rendezvous_.record_client(client);
     return client.purpose == ConnectionKind::probe ? void() : control_plane_.accept(std::move(peer));
   }
-  if (transport_)
-    transport_->adopt(static_cast<int>(peer.hello.rank), peer.hello.index, std::move(peer.stream));
+  if (transport_) transport_->adopt(static_cast<int>(client.rank), client.index, std::move(peer.stream));
 }
-
-// A data connection that is being established.
-struct TcpBackend::PendingDial {
-  Hello local;
-  int peer;
-  double until_s = monotonic_seconds() + dial_timeout_s;
-  Timer retry_timer = nullptr;
-  int attempts = 0;
-};
 
 void TcpBackend::dial(int peer, int index) {
   Hello local = hello_;
   local.purpose = ConnectionKind::data;
   local.index = static_cast<std::uint16_t>(index);
-  try_dial(std::make_shared<PendingDial>(PendingDial{local, peer}));
+  try_dial(std::make_shared<PendingDial>(PendingDial{local, peer, monotonic_seconds() + dial_timeout_s}));
 }
 
 // Retries for a while: heartbeats would reveal a dead peer, so its listener may just be overloaded.

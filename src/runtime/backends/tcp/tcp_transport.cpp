@@ -13,16 +13,8 @@
 namespace tacit::tcp {
 namespace {
 
-constexpr std::size_t max_burst_bytes = std::size_t{1}
-                                        << 20;  // bytes per turn before yielding to other connections
+constexpr std::size_t max_burst_bytes = 1 << 20;  // bytes per turn before yielding to other connections
 constexpr auto bye_timeout = std::chrono::seconds(1);
-
-TransportOptions with_members(TransportOptions settings, const Membership& members) {
-  if (!settings.members.empty()) return settings;
-  settings.rank = members.rank();
-  settings.members = members.generation().members;
-  return settings;
-}
 
 }  // namespace
 
@@ -39,7 +31,11 @@ bool CompletionQueue::dispatch(Lock& lock) {
     std::swap(queued_, batch_);
     lock.unlock();
     try {
-      call_observer();
+      for (const auto& [is_receive, peer, tag, first, last, total] : batch_) {
+        if (observer_ == nullptr) break;
+        is_receive ? observer_->on_received(peer, tag, {first, last, total})
+                   : observer_->on_sent(peer, tag, first, last);
+      }
     } catch (...) {
       lock.lock();
       end_dispatch(lock);
@@ -52,19 +48,10 @@ bool CompletionQueue::dispatch(Lock& lock) {
   return true;
 }
 
-void CompletionQueue::call_observer() const {
-  if (observer_ == nullptr) return;
-  for (const auto& [is_receive, peer, tag, first, last, total] : batch_) {
-    is_receive ? observer_->on_received(peer, tag, {first, last, total})
-               : observer_->on_sent(peer, tag, first, last);
-  }
-}
-
 void CompletionQueue::end_dispatch(Lock& lock) {
   batch_.clear();
   dispatching_ = false;
-  const bool completed =
-      std::any_of(waiters_.begin(), waiters_.end(), [](const auto* entry) { return *entry == 0; });
+  const bool completed = std::ranges::any_of(waiters_, [](const auto* entry) { return *entry == 0; });
   if (!completed && watchers_ == 0) return;
   lock.unlock();  // otherwise the woken thread would block on the mutex
   wake();
@@ -75,7 +62,7 @@ void CompletionQueue::sleep(Lock& lock, const std::atomic<int>& pending,
                             std::chrono::steady_clock::time_point deadline) {
   waiters_.push_back(&pending);
   changed_.wait_until(lock, deadline);
-  waiters_.erase(std::find(waiters_.begin(), waiters_.end(), &pending));
+  waiters_.erase(std::ranges::find(waiters_, &pending));
 }
 
 void CompletionQueue::wait_until(Lock& lock, const std::function<bool()>& predicate,
@@ -89,19 +76,19 @@ void CompletionQueue::wait_until(Lock& lock, const std::function<bool()>& predic
 class TcpTransport::Connection final : private FrameSink {
  public:
   Connection(TcpTransport& transport, int peer, ReceiveQueue& receive_queue)
-      : send_queue(transport.settings_.chunk_size, transport.settings_.epoch),
+      : send_queue(transport.options_.chunk_size, transport.options_.epoch),
         transport_(transport),
         peer_(peer),
         receive_queue_(receive_queue) {}
 
   // Call this and the following functions on the event loop thread, without the mutex.
   void open(std::unique_ptr<Stream> stream);
-  [[nodiscard]] bool open() const { return stream_ != nullptr; }
+  [[nodiscard]] bool is_open() const { return stream_ != nullptr; }
   [[nodiscard]] int peer() const { return peer_; }
   // Returns the number of consecutive checks in which outstanding data went unacknowledged. Call every
   // `interval_s` seconds.
   int update_stalled_checks(double interval_s);
-  [[nodiscard]] bool all_acknowledged() const { return !open() || stream_->all_acknowledged(); }
+  [[nodiscard]] bool all_acknowledged() const { return !is_open() || stream_->all_acknowledged(); }
   // Continues the work that other threads have left to the loop thread.
   void service();
   // Stops accessing borrowed memory. The stream stays open.
@@ -166,8 +153,8 @@ void TcpTransport::Connection::open(std::unique_ptr<Stream> stream) {
 }
 
 int TcpTransport::Connection::update_stalled_checks(double interval_s) {
-  const bool is_idle = open() && stream_->unacknowledged_s() >= interval_s;
-  return stalled_checks_ = is_idle ? stalled_checks_ + 1 : 0;
+  const bool is_stalled = is_open() && stream_->unacknowledged_s() >= interval_s;
+  return stalled_checks_ = is_stalled ? stalled_checks_ + 1 : 0;
 }
 
 void TcpTransport::Connection::service() {
@@ -190,7 +177,7 @@ void TcpTransport::Connection::stop() {
 }
 
 std::optional<Destination> TcpTransport::Connection::match(const Frame& frame) {
-  if (const std::uint32_t epoch = transport_.settings_.epoch; frame.epoch != epoch)
+  if (const std::uint32_t epoch = transport_.options_.epoch; frame.epoch != epoch)
     fail("{} from epoch {}, but the current epoch is {}", describe(frame.tag()), frame.epoch, epoch);
   const Lock lock(transport_.mutex_);
   return receive_queue_.match(frame);
@@ -217,14 +204,14 @@ void TcpTransport::Connection::start_read() {
 
 // A read that fills its buffer suggests that more data is available.
 void TcpTransport::Connection::on_read(std::size_t bytes) {
-  for (std::size_t all = bytes; bytes > 0; all += bytes) {
+  for (std::size_t total = bytes; bytes > 0; total += bytes) {
     reader_.filled(bytes);
     {
       Lock lock(transport_.mutex_);
       parse(lock);
       if (reading_ != Reading::idle || stopped_) return;
     }
-    if (bytes < read_buffer_.size() || all >= max_burst_bytes) break;
+    if (bytes < read_buffer_.size() || total >= max_burst_bytes) break;
     read_buffer_ = reader_.next();
     bytes = stream_->read_now(read_buffer_);
   }
@@ -299,7 +286,8 @@ void TcpTransport::Connection::write_batch(Lock& lock) {
 
 void TcpTransport::Connection::flush() {
   Lock lock(transport_.mutex_);
-  for (std::size_t all = 0; all < max_burst_bytes && writing_ == Writing::idle; all += send_queue.bytes()) {
+  for (std::size_t total = 0; total < max_burst_bytes && writing_ == Writing::idle;
+       total += send_queue.bytes()) {
     if (stopped_ || send_queue.empty()) return;
     write_batch(lock);
     transport_.completions_.dispatch(lock);
@@ -349,13 +337,13 @@ void TcpTransport::Connection::on_error(const std::error_code& error) {
 }
 
 TcpTransport::TcpTransport(EventLoop& loop, Membership& members, ConnectionProvider& provider,
-                           const TransportOptions& settings)
+                           const TransportOptions& options)
     : loop_(loop),
       members_(members),
       provider_(provider),
-      settings_(with_members(settings, members)),
+      options_(options),
       wakeup_(std::make_unique<Wakeup>(loop, [this] { service(); })) {
-  assert(settings.chunk_size > 0 && settings.chunk_size % 64 == 0 && settings.streams > 0);
+  assert(options.chunk_size > 0 && options.chunk_size % 64 == 0 && options.streams > 0);
 }
 
 TcpTransport::~TcpTransport() {
@@ -369,13 +357,13 @@ TcpTransport::~TcpTransport() {
 TcpTransport::Peer& TcpTransport::peer(int rank) {
   auto& peer = peers_[rank];
   if (peer) return *peer;
-  assert(rank >= 0 && rank < std::ssize(settings_.members) && rank != settings_.rank);
-  peer = std::make_unique<Peer>(settings_.chunk_size);
-  for (int k = 0; k < settings_.streams; ++k) {
+  assert(rank >= 0 && rank < std::ssize(options_.members) && rank != options_.rank);
+  peer = std::make_unique<Peer>(options_.chunk_size);
+  for (int k = 0; k < options_.streams; ++k) {
     peer->connections.push_back(std::make_unique<Connection>(*this, rank, peer->receive_queue));
     connections_.push_back(peer->connections.back().get());
   }
-  if (rank < settings_.rank) {
+  if (rank < options_.rank) {
     to_dial_.push_back(rank);
     wakeup_->notify();
   }
@@ -384,8 +372,7 @@ TcpTransport::Peer& TcpTransport::peer(int rank) {
 
 // Schedules the connection for service on the loop thread. Requires the mutex.
 void TcpTransport::schedule(Connection& connection) {
-  if (std::find(scheduled_.begin(), scheduled_.end(), &connection) == scheduled_.end())
-    scheduled_.push_back(&connection);
+  if (std::ranges::find(scheduled_, &connection) == scheduled_.end()) scheduled_.push_back(&connection);
   wakeup_->notify();
 }
 
@@ -400,22 +387,21 @@ void TcpTransport::service() {
   for (Connection* connection : servicing_) connection->service();
   servicing_.clear();
   for (const int rank : to_dial) {
-    for (int index = 0; index < settings_.streams; ++index) provider_.dial(global_rank(rank), index);
+    for (int index = 0; index < options_.streams; ++index) provider_.dial(global_rank(rank), index);
   }
 }
 
 void TcpTransport::adopt(int global, int index, std::unique_ptr<Stream> stream) {
-  const auto& all = settings_.members;
-  const auto rank = static_cast<int>(std::find(all.begin(), all.end(), global) - all.begin());
+  const auto rank = static_cast<int>(std::ranges::find(options_.members, global) - options_.members.begin());
   Connection* connection = nullptr;
-  if (index >= 0 && index < settings_.streams) {
+  if (index >= 0 && index < options_.streams) {
     const Lock lock(mutex_);
     connection = peer(rank).connections[static_cast<std::size_t>(index)].get();
   }
-  if (connection == nullptr || connection->open()) {
+  if (connection == nullptr || connection->is_open()) {
     return report_failure(
         rank, fmt::format("it opened stream {}, which is a duplicate or exceeds the stream count of {}",
-                          index, settings_.streams));
+                          index, options_.streams));
   }
   connection->open(std::move(stream));
 }
@@ -436,21 +422,19 @@ void TcpTransport::close() {
   Lock lock(mutex_);
   if (std::exchange(closing_, true) || stopped_) return;
   const std::vector<Connection*> all = connections_;  // copied, since it may grow while the mutex is released
-  for (Connection* entry : all) {
-    if (!entry->open()) continue;
-    entry->send_queue.queue_bye();
-    entry->write(lock);
+  for (Connection* connection : all) {
+    if (!connection->is_open()) continue;
+    connection->send_queue.queue_bye();
+    connection->write(lock);
   }
-  const auto is_flushed = [](const Connection* entry) { return !entry->open() || entry->is_idle(); };
-  if (loop_.on_loop_thread()) return;
+  const auto is_flushed = [](const Connection* entry) { return !entry->is_open() || entry->is_idle(); };
   completions_.wait_until(
-      lock, [&] { return std::all_of(connections_.begin(), connections_.end(), is_flushed); }, bye_timeout);
+      lock, [&] { return std::ranges::all_of(connections_, is_flushed); }, bye_timeout);
 }
 
 bool TcpTransport::all_acknowledged() {
   const Lock lock(mutex_);
-  return std::all_of(connections_.begin(), connections_.end(),
-                     [](const Connection* entry) { return entry->all_acknowledged(); });
+  return std::ranges::all_of(connections_, &Connection::all_acknowledged);
 }
 
 void TcpTransport::check_links(double interval_s) {
@@ -458,8 +442,8 @@ void TcpTransport::check_links(double interval_s) {
   {
     const Lock lock(mutex_);
     if (closing_ || stopped_) return;
-    for (Connection* entry : connections_) {
-      if (entry->update_stalled_checks(interval_s) > max_stalled_checks) lost = entry->peer();
+    for (Connection* connection : connections_) {
+      if (connection->update_stalled_checks(interval_s) > max_stalled_checks) lost = connection->peer();
     }
   }
   if (lost < 0) return;
@@ -472,15 +456,14 @@ void TcpTransport::check_links(double interval_s) {
 
 void TcpTransport::attach(TransportObserver* observer) {
   Lock lock(mutex_);
-  const bool busy = std::any_of(connections_.begin(), connections_.end(),
-                                [](const Connection* entry) { return !entry->is_idle(); }) ||
-                    std::any_of(peers_.begin(), peers_.end(),
-                                [](const auto& entry) { return !entry.second->receive_queue.empty(); });
+  const bool busy =
+      !std::ranges::all_of(connections_, &Connection::is_idle) ||
+      std::ranges::any_of(peers_, [](const auto& entry) { return !entry.second->receive_queue.empty(); });
   if (observer == nullptr && busy) {
     stopped_ = true;
     lock.unlock();
     loop_.run([this] {
-      for (Connection* entry : connections_) entry->stop();
+      for (Connection* connection : connections_) connection->stop();
     });
     lock.lock();
   }
@@ -488,7 +471,7 @@ void TcpTransport::attach(TransportObserver* observer) {
 }
 
 void TcpTransport::send(const SendOp& op) {
-  const std::size_t chunk_bytes = settings_.chunk_size, streams = static_cast<std::size_t>(settings_.streams);
+  const std::size_t chunk_bytes = options_.chunk_size, streams = static_cast<std::size_t>(options_.streams);
   assert(op.first % chunk_bytes == 0 && op.last <= op.payload.size());
   Lock lock(mutex_);
   if (stopped_) return;
@@ -529,8 +512,7 @@ bool TcpTransport::wait(const std::atomic<int>& pending, double seconds) {
       throw_if_failed(lock);
       continue;
     }
-    if (std::any_of(scheduled_.begin(), scheduled_.end(),
-                    [&](Connection* entry) { return entry->resume(lock); }))
+    if (std::ranges::any_of(scheduled_, [&](Connection* connection) { return connection->resume(lock); }))
       continue;
     if (completions_.dispatch(lock)) continue;
     if (std::chrono::steady_clock::now() >= deadline) return false;

@@ -23,7 +23,7 @@ struct TransportOptions {
   int streams = 1;                                  // per peer; chunks are striped across them
   std::uint32_t epoch = 0;                          // frames from other epochs are rejected
   int rank = 0;                                     // index into `members`
-  std::vector<int> members = {};                    // global ranks; empty means all
+  std::vector<int> members = {};                    // global ranks
 };
 
 // The services that a TcpTransport needs from its backend. Peers are identified by global rank.
@@ -71,7 +71,6 @@ class CompletionQueue {
   }
 
  private:
-  void call_observer() const;
   void end_dispatch(Lock& lock);
 
   std::condition_variable changed_;
@@ -86,21 +85,20 @@ class CompletionQueue {
 class TcpTransport final : public Transport {
  public:
   TcpTransport(EventLoop& loop, Membership& members, ConnectionProvider& provider,
-               const TransportOptions& settings);
+               const TransportOptions& options);
   ~TcpTransport() override;
-  TcpTransport(const TcpTransport&) = delete;
-  TcpTransport& operator=(const TcpTransport&) = delete;
 
   // Returns true if that member initiates the connections to this rank.
   [[nodiscard]] bool accepts_from(int global) const {
-    const auto own = settings_.members.begin() + settings_.rank;
-    return std::find(own + 1, settings_.members.end(), global) != settings_.members.end();
+    const auto own = options_.members.begin() + options_.rank;
+    return std::find(own + 1, options_.members.end(), global) != options_.members.end();
   }
   // Takes ownership of authenticated stream `index` of a member. Call on the event loop thread.
   void adopt(int global, int index, std::unique_ptr<Stream> stream);
   // Wakes all waiters after a failure or membership change, so that they throw. Thread-safe.
   void wake();
-  // Notifies the peers that this rank has finished. A closed stream is then no longer a failure. Thread-safe.
+  // Notifies the peers that this rank has finished. A closed stream is then no longer a failure. Do not call
+  // on the event loop thread.
   void close();
   // Returns true if the peers' hosts have acknowledged all sent data.
   [[nodiscard]] bool all_acknowledged();
@@ -109,7 +107,7 @@ class TcpTransport final : public Transport {
   void check_links(double interval_s);
   static constexpr int max_stalled_checks = 4;
 
-  [[nodiscard]] std::size_t chunk_size() const override { return settings_.chunk_size; }
+  [[nodiscard]] std::size_t chunk_size() const override { return options_.chunk_size; }
   [[nodiscard]] bool has_async_progress() const override { return true; }
   // After attach(nullptr) returns, no borrowed memory is accessed.
   void attach(TransportObserver* observer) override;
@@ -125,7 +123,7 @@ class TcpTransport final : public Transport {
   [[nodiscard]] double peer_bytes_transferred() const override { return members_.peer_bytes_transferred(); }
   [[nodiscard]] const Member& member(int rank) const override { return members_.member(global_rank(rank)); }
   [[nodiscard]] int global_rank(int rank) const override {
-    return settings_.members[static_cast<std::size_t>(rank)];
+    return options_.members[static_cast<std::size_t>(rank)];
   }
   [[nodiscard]] bool membership_changed() const override { return members_.has_pending_change(); }
 
@@ -143,7 +141,7 @@ class TcpTransport final : public Transport {
   EventLoop& loop_;
   Membership& members_;
   ConnectionProvider& provider_;
-  const TransportOptions settings_;
+  const TransportOptions options_;
   std::mutex mutex_;
   CompletionQueue completions_;
   std::unique_ptr<Wakeup> wakeup_;

@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <limits>
 
 #include "report/page.h"
 
@@ -28,9 +27,9 @@ struct Axis {
 // error, which should not stretch the axis.
 constexpr double min_log_fraction = 1e-6;
 
-// Returns a spacing of 1, 2 or 5 times a power of ten that yields about `count` ticks.
-double tick_step(double span, int count) {
-  const double rough = span / count;
+// Returns a spacing of 1, 2 or 5 times a power of ten that yields about five ticks.
+double tick_step(double span) {
+  const double rough = span / 5;
   const double power = std::pow(10.0, std::floor(std::log10(rough)));
   for (const double nice : {1.0, 2.0, 5.0}) {
     if (rough <= nice * power * (1 + 1e-9)) return nice * power;
@@ -38,24 +37,10 @@ double tick_step(double span, int count) {
   return 10 * power;
 }
 
-std::vector<double> linear_ticks(double low, double high) {
-  const double step = tick_step(high - low, 5);
-  std::vector<double> result;
-  for (double k = std::ceil(low / step); k <= high / step + 1e-9; ++k) result.push_back(k * step);
-  return result;
-}
-
-// Pads a range that is empty up to rounding error.
-void pad_range(double& low, double& high, bool both_sides) {
-  const double size = std::max(std::abs(low), std::abs(high));
-  if (high - low > 1e-9 * size) return;
-  const double padding = size > 0 ? size / 10 : 1;
-  high += padding;
-  if (both_sides) low -= padding;
-}
-
-// Formats a tick compactly: 0.02, 480k, 3M.
-std::string tick_text(double value) {
+// Formats a tick as a power of ten, or compactly: 0.02, 480k, 3M.
+std::string tick_label(double value, bool power) {
+  if (power)
+    return fmt::format("10<tspan dy=\"-5\" font-size=\"9\">{}</tspan>", std::lround(std::log10(value)));
   const double size = std::abs(value);
   if (size >= 1e6 && size < 1e10) return fmt::format("{:.4g}M", value / 1e6);
   return size >= 1e4 && size < 1e6 ? fmt::format("{:.4g}k", value / 1e3) : fmt::format("{:.5g}", value);
@@ -83,13 +68,21 @@ Axis log_axis(double low, double high) {
 
 // Returns a linear axis. If `widened` is set, the axis begins and ends on a tick.
 Axis linear_axis(double low, double high, bool widened) {
-  pad_range(low, high, widened);
+  const double size = std::max(std::abs(low), std::abs(high));
+  if (!(high - low > 1e-9 * size)) {  // constant up to rounding error
+    const double padding = size > 0 ? size / 10 : 1;
+    high += padding;
+    if (widened) low -= padding;
+  }
   if (widened) {
-    const double step = tick_step(high - low, 5);
+    const double step = tick_step(high - low);
     low = std::floor(low / step) * step;
     high = std::ceil(high / step) * step;
   }
-  return {low, high, false, linear_ticks(low, high)};
+  Axis axis{low, high};
+  const double step = tick_step(high - low);
+  for (double k = std::ceil(low / step); k <= high / step + 1e-9; ++k) axis.ticks.push_back(k * step);
+  return axis;
 }
 
 constexpr double gap = 44, bottom = 50, legend_row = 22;
@@ -120,30 +113,21 @@ bool drawable(double y, bool log) {
   return std::isfinite(y) && (!log || y > 0);
 }
 
-struct Extent {
-  double low = std::numeric_limits<double>::infinity(), high = -low;
-
-  void include(double value) {
-    low = std::min(low, value);
-    high = std::max(high, value);
-  }
-};
-
 Axis make_axis(const Chart& chart, bool vertical) {
-  Extent range;
+  std::vector<double> values;
   for (const Panel& panel : chart.panels) {
     for (const Series& series : panel.series) {
       for (std::size_t k = 0; k < series.y.size(); ++k) {
         if (!drawable(series.y[k], chart.log_y) || !std::isfinite(series.x[k])) continue;
-        range.include(vertical ? series.y[k] : series.x[k]);
+        values.push_back(vertical ? series.y[k] : series.x[k]);
       }
     }
   }
   const bool log = vertical ? chart.log_y : chart.log_x;
-  if (!(range.low <= range.high)) range = {log ? 0.1 : 0, 1};
-  const double lower_limit = vertical ? min_log_fraction * range.high : 0;
-  return log ? log_axis(std::max(range.low, lower_limit), range.high)
-             : linear_axis(range.low, range.high, vertical);
+  if (values.empty()) values = {log ? 0.1 : 0, 1};
+  const double low = std::ranges::min(values), high = std::ranges::max(values);
+  if (!log) return linear_axis(low, high, vertical);
+  return log_axis(std::max(low, vertical ? min_log_fraction * high : 0), high);
 }
 
 // The position and axes of a panel.
@@ -160,11 +144,12 @@ struct Frame {
   }
 };
 
-std::string tick_label(double value, bool power) {
-  if (power) {
-    return fmt::format("10<tspan dy=\"-5\" font-size=\"9\">{}</tspan>", std::lround(std::log10(value)));
-  }
-  return tick_text(value);
+// Returns a text element. `markup` must already be escaped.
+std::string svg_text(const char* style, double x, double y, const std::string& markup,
+                     const char* anchor = "middle") {
+  if (markup.empty()) return "";
+  return fmt::format("<text class=\"{}\" x=\"{:.1f}\" y=\"{:.1f}\" text-anchor=\"{}\">{}</text>\n", style, x,
+                     y, anchor, markup);
 }
 
 std::string grid_lines(const Frame& frame, bool labeled) {
@@ -173,15 +158,12 @@ std::string grid_lines(const Frame& frame, bool labeled) {
   for (const double y : frame.y.ticks) {
     const double at = frame.to_y(y);
     out += fmt::format("<path class=\"grid\" d=\"M{:.1f} {:.1f}H{:.1f}\"/>", frame.left, at, right);
-    if (!labeled) continue;
-    out += fmt::format("<text class=\"tick\" x=\"{:.1f}\" y=\"{:.1f}\" text-anchor=\"end\">{}</text>\n",
-                       frame.left - 7, at + 4, tick_label(y, frame.y.powers));
+    if (labeled) out += svg_text("tick", frame.left - 7, at + 4, tick_label(y, frame.y.powers), "end");
   }
   for (const double x : frame.x.ticks) {
     const double at = frame.to_x(x);
     out += fmt::format("<path class=\"mark\" d=\"M{:.1f} {:.1f}v5\"/>", at, baseline);
-    out += fmt::format("<text class=\"tick\" x=\"{:.1f}\" y=\"{:.1f}\" text-anchor=\"middle\">{}</text>\n",
-                       at, baseline + 19, tick_label(x, frame.x.powers));
+    out += svg_text("tick", at, baseline + 19, tick_label(x, frame.x.powers));
   }
   return out +
          fmt::format("<path class=\"frame\" d=\"M{:.1f} {:.1f}H{:.1f}\"/>\n", frame.left, baseline, right);
@@ -234,50 +216,33 @@ std::string draw(const Panel& panel, const Frame& frame, bool labeled) {
   return out;
 }
 
-std::string text(const char* style, const std::string& position, const std::string& content) {
-  return content.empty()
-             ? ""
-             : fmt::format("<text class=\"{}\" {}>{}</text>\n", style, position, escape_html(content));
-}
-
-// Lays out series names in rows no wider than the panels.
-class Legend {
- public:
-  Legend(const Chart& chart, double width) {
-    if (chart.panels.empty()) return;
-    for (const Series& series : chart.panels.front().series) {
-      const double key_width = 62 + 7.0 * static_cast<double>(series.name.size());
-      if (keys_.empty() || x_ + key_width > width) {
-        x_ = 0;
-        ++rows_;
-      }
-      keys_.push_back({series.name, x_, legend_row * (rows_ - 1)});
-      x_ += key_width;
-      widest_ = std::max(widest_, x_);
-    }
-  }
-
-  [[nodiscard]] double height() const { return legend_row * rows_; }
-
-  [[nodiscard]] std::string draw(double middle, double top) const {
-    std::string out;
-    for (std::size_t k = 0; k < keys_.size(); ++k) {
-      const double x = middle - widest_ / 2 + keys_[k].x, y = top + keys_[k].y;
-      out += fmt::format("<path class=\"series {}\" d=\"M{:.1f} {:.1f}h34\"/>", series_class(k), x, y - 4);
-      out += text("tick", fmt::format("x=\"{:.1f}\" y=\"{:.1f}\"", x + 41, y), keys_[k].name);
-    }
-    return out;
-  }
-
- private:
-  struct Key {
-    std::string name;
-    double x, y;
-  };
-  std::vector<Key> keys_;
-  double x_ = 0, widest_ = 0;
-  int rows_ = 0;
+// A legend whose top left corner is at the origin.
+struct Legend {
+  std::string markup;
+  double width = 0, height = 0;
 };
+
+// Lays out the series names in rows no wider than `max_width`.
+Legend make_legend(const Chart& chart, double max_width) {
+  Legend legend;
+  if (chart.panels.empty()) return legend;
+  const std::vector<Series>& all = chart.panels.front().series;
+  double x = 0;
+  for (std::size_t k = 0; k < all.size(); ++k) {
+    const double key_width = 62 + 7.0 * static_cast<double>(all[k].name.size());
+    if (k == 0 || x + key_width > max_width) {
+      x = 0;
+      legend.height += legend_row;
+    }
+    const double y = legend.height - legend_row;
+    legend.markup +=
+        fmt::format("<path class=\"series {}\" d=\"M{:.1f} {:.1f}h34\"/>", series_class(k), x, y - 4);
+    legend.markup += svg_text("tick", x + 41, y, escape_html(all[k].name), "start");
+    x += key_width;
+    legend.width = std::max(legend.width, x);
+  }
+  return legend;
+}
 
 }  // namespace
 
@@ -298,8 +263,8 @@ std::string svg(const Chart& chart) {
   const double panel = chart.panels.size() > 1 ? 330 : 560, height = 260, left = 78, top = 66, right = 30;
   const double panels_width = count * panel + (count - 1) * gap, middle = left + panels_width / 2,
                baseline = top + height;
-  const Legend legend(chart, left + panels_width);
-  const double width = left + panels_width + right, total_height = baseline + bottom + 24 + legend.height();
+  const Legend legend = make_legend(chart, left + panels_width);
+  const double width = left + panels_width + right, total_height = baseline + bottom + 24 + legend.height;
   std::string out = fmt::format(
       "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {0:.0f} {1:.0f}\" width=\"{0:.0f}\" "
       "height=\"{1:.0f}\" font-family=\"sans-serif\" fill=\"#222\">\n"
@@ -311,20 +276,15 @@ std::string svg(const Chart& chart) {
   const Axis x = make_axis(chart, false), y = make_axis(chart, true);
   for (std::size_t k = 0; k < chart.panels.size(); ++k) {
     const Frame frame{x, y, left + static_cast<double>(k) * (panel + gap), top, panel, height};
-    out += text("panel",
-                fmt::format("x=\"{:.1f}\" y=\"{}\" text-anchor=\"middle\"", frame.left + panel / 2, top - 9),
-                chart.panels[k].title);
+    out += svg_text("panel", frame.left + panel / 2, top - 9, escape_html(chart.panels[k].title));
     out += draw(chart.panels[k], frame, k == 0);
   }
-  const auto centered = [&](double y_pixel) {
-    return fmt::format("x=\"{:.1f}\" y=\"{:.1f}\" text-anchor=\"middle\"", middle, y_pixel);
-  };
-  out += text("title", centered(28), chart.title) + text("panel", centered(baseline + 42), chart.x_label);
-  out += text(
-      "panel",
-      fmt::format("transform=\"translate(20 {:.1f}) rotate(-90)\" text-anchor=\"middle\"", top + height / 2),
-      chart.y_label);
-  return out + legend.draw(middle, baseline + bottom + 20) + "</svg>\n";
+  out += svg_text("title", middle, 28, escape_html(chart.title));
+  out += svg_text("panel", middle, baseline + 42, escape_html(chart.x_label));
+  out += fmt::format("<g transform=\"translate(20 {:.1f}) rotate(-90)\">{}</g>\n", top + height / 2,
+                     svg_text("panel", 0, 0, escape_html(chart.y_label)));
+  return out + fmt::format("<g transform=\"translate({:.1f} {:.1f})\">{}</g>\n</svg>\n",
+                           middle - legend.width / 2, baseline + bottom + 20, legend.markup);
 }
 
 std::string inline_svg(const Chart& chart) {
@@ -334,11 +294,7 @@ std::string inline_svg(const Chart& chart) {
   return fmt::format("<svg viewBox=\"0 0 {} {}\" role=\"img\" aria-label=\"{}\">\n", width,
                      top + height + bottom - 4, escape_html(chart.title)) +
          draw(chart.panels.front(), frame, true) +
-         text("tick",
-              fmt::format("x=\"{:.1f}\" y=\"{:.1f}\" text-anchor=\"middle\"", left + frame.width / 2,
-                          top + height + 38),
-              chart.x_label) +
-         "</svg>\n";
+         svg_text("tick", left + frame.width / 2, top + height + 38, escape_html(chart.x_label)) + "</svg>\n";
 }
 
 }  // namespace tacit

@@ -8,11 +8,11 @@
 
 #include <algorithm>
 #include <asio/ip/address.hpp>
-#include <asio/ip/host_name.hpp>
 #include <chrono>
 #include <condition_variable>
 #include <map>
 #include <mutex>
+#include <nlohmann/json.hpp>
 #include <thread>
 #include <utility>
 
@@ -54,7 +54,7 @@ std::string host_of_header(const std::string& header) {
 }
 
 std::string host_for_url(const std::string& address) {
-  if (address == "0.0.0.0" || address == "::") return asio::ip::host_name();
+  if (address == "0.0.0.0" || address == "::") return host_name();
   return address.find(':') == std::string::npos ? address : "[" + address + "]";
 }
 
@@ -82,11 +82,11 @@ class LiveReport::Site {
       : token(std::move(access_token)), paths_(std::move(paths)) {
     server.new_task_queue = [] { return new httplib::ThreadPool(max_connections); };
     server.set_keep_alive_max_count(1);
-    server.set_socket_options(
-        [](int socket) {  // the default, SO_REUSEPORT, would share a port that is in use
-          const int on = 1;
-          setsockopt(socket, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-        });
+    // The default, SO_REUSEPORT, would share a port that is in use.
+    server.set_socket_options([](int socket) {
+      const int on = 1;
+      setsockopt(socket, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+    });
     server.set_default_headers({{"Cache-Control", "no-store"},
                                 {"X-Content-Type-Options", "nosniff"},
                                 {"Referrer-Policy", "no-referrer"}});
@@ -162,14 +162,14 @@ class LiveReport::Site {
   // Reads new log records and returns the runs that have started.
   std::vector<const RunLog*> read_runs() {
     try {
-      for (const auto& folder : find_run_directories(paths_)) {
-        if (files_.try_emplace(folder, folder).first->second.read_new_records()) stale_ = true;
+      for (const auto& directory : find_run_directories(paths_)) {
+        if (readers_.try_emplace(directory, directory).first->second.read_new_records()) stale_ = true;
       }
     } catch (const std::exception&) {  // a run was removed meanwhile; keep what was read
     }
     std::vector<const RunLog*> runs;
-    for (const auto& [folder, file] : files_) {
-      if (!file.log().backend.empty()) runs.push_back(&file.log());
+    for (const auto& [directory, reader] : readers_) {
+      if (!reader.log().backend.empty()) runs.push_back(&reader.log());
     }
     sort_by_start(runs);
     return runs;
@@ -196,7 +196,7 @@ class LiveReport::Site {
   const std::vector<std::string> paths_;
   std::mutex mutex_;  // guards all members below
   std::condition_variable changed_;
-  std::map<std::filesystem::path, RunLogReader> files_;
+  std::map<std::filesystem::path, RunLogReader> readers_;
   Report report_{"tacit",
                  "<header><h1>No data yet</h1><p class=\"lead\">The run has not started.</p></header>\n"};
   std::string event_;  // report_ as a server-sent event
@@ -223,8 +223,8 @@ LiveReport::LiveReport(const std::string& address, std::vector<std::string> path
   const std::string& token = site_->token;
   url_ = fmt::format("http://{}:{}/{}{}", host_for_url(host), port, token.empty() ? "" : "?token=", token);
   std::packaged_task<void()> serve([site = site_] {
-    setpriority(PRIO_PROCESS, static_cast<id_t>(gettid()),
-                10);  // inherited by the pool; training comes first
+    // Yield the CPU to training. The pool's threads inherit the priority.
+    setpriority(PRIO_PROCESS, static_cast<id_t>(gettid()), 10);
     site->server.listen_after_bind();
   });
   stopped_ = serve.get_future();

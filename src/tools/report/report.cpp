@@ -5,7 +5,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <deque>
 #include <limits>
 #include <map>
 #include <numbers>
@@ -16,8 +15,6 @@
 #include "algorithms/topology/analysis.h"
 #include "algorithms/topology/fixed.h"
 #include "base/error.h"
-#include "report/page.h"
-#include "report/run_group.h"
 #include "session/atomic_file.h"
 
 namespace tacit {
@@ -48,10 +45,6 @@ constexpr PlotInfo plot_infos[] = {
     {"perf/samples_per_sec", "Throughput", "Samples per second, summed over nodes (moving average)", false},
 };
 
-void scale(std::vector<double>& values, double unit) {
-  for (double& value : values) value *= unit;
-}
-
 // Returns the plotted columns of a group, including derived ones.
 Line plotted_line(const RunGroup& group, std::size_t limit) {
   std::vector<std::string_view> names = {"step", "time_s", "comm/bytes"};
@@ -62,13 +55,11 @@ Line plotted_line(const RunGroup& group, std::size_t limit) {
   for (Column& column : line.columns) {
     if (column.name == "comm/bytes") {
       column.name = megabytes;
-      scale(column.mean, 1e-6);
-      scale(column.deviation, 1e-6);
+      for (double& bytes : column.mean) bytes *= 1e-6;
+      for (double& bytes : column.deviation) bytes *= 1e-6;
     }
     if (column.name != "comm/period") continue;
-    for (double& period : column.mean) {
-      if (period == 0) period = unknown;  // no averaging is scheduled
-    }
+    std::replace(column.mean.begin(), column.mean.end(), 0.0, unknown);  // no averaging is scheduled
     column.deviation.clear();
   }
   if (const Column* loss = line.column("val/loss"); loss != nullptr && group.first().has_perplexity) {
@@ -113,30 +104,6 @@ std::string time_label(std::span<const RunGroup> groups) {
                                                               : "seconds (simulated for sim)";
 }
 
-}  // namespace
-
-ChartSet make_curves(std::span<const RunGroup> groups) {
-  ChartSet charts;
-  const std::size_t limit =
-      std::min(max_rows_per_line, max_total_rows / std::max<std::size_t>(1, groups.size()));
-  for (const RunGroup& group : groups) charts.lines.push_back(plotted_line(group, limit));
-  charts.x_axes = {{"time_s", time_label(groups)}, {"step", "steps"}, {megabytes, "megabytes sent per node"}};
-  if (groups.size() == 1) std::swap(charts.x_axes[0], charts.x_axes[1]);
-  for (const PlotInfo& item : plot_infos) {
-    const std::string name(item.field);
-    const auto has = [&](const Line& line) { return line.column(name) != nullptr; };
-    if (std::none_of(charts.lines.begin(), charts.lines.end(), has)) continue;
-    Plot plot{item.title, item.help, name, item.may_be_log && spans_decades(charts.lines, name), {}, {}};
-    if (name == "comm/period") {
-      for (const RunGroup& group : groups) plot.marks.push_back(period_marks(group.first()));
-    }
-    charts.plots.push_back(std::move(plot));
-  }
-  return charts;
-}
-
-namespace {
-
 struct TimePart {
   const char* style;
   const char* name;
@@ -157,13 +124,6 @@ double total_seconds(const RunGroup& group) {
     if (std::isfinite(seconds)) sum += seconds;
   }
   return sum;
-}
-
-std::string legend() {
-  std::string out = "<p class=\"key\">";
-  for (const TimePart& part : time_parts)
-    out += fmt::format("<span class=\"{}\"></span>{} ", part.style, part.name);
-  return out + "</p>\n";
 }
 
 std::string bar_row(const RunGroup& group, double longest_s) {
@@ -241,22 +201,26 @@ std::string node_figure(const RunGroup& group) {
       nodes.size() - 1);
 }
 
-}  // namespace
-
 std::string time_section(std::span<const RunGroup> groups) {
   double longest_s = 0;
   for (const RunGroup& group : groups) longest_s = std::max(longest_s, total_seconds(group));
   if (!(longest_s > 0)) return "";
-  std::string out = "<section><h2>Time breakdown</h2>\n" + legend() +
-                    "<div class=\"wide\"><table><caption>Seconds, mean over nodes</caption><thead><tr>"
-                    "<th scope=\"col\" class=\"left\">method</th>"
-                    "<th scope=\"col\" class=\"left\">relative to the slowest</th>";
-  for (const TimePart& part : time_parts) out += fmt::format("<th scope=\"col\">{}</th>", part.name);
-  out += "<th scope=\"col\">waiting fraction</th></tr></thead><tbody>\n";
-  for (const RunGroup& group : groups) out += bar_row(group, longest_s);
-  return out + "</tbody></table></div></section>\n";
+  std::string legend, header, rows;
+  for (const TimePart& part : time_parts) {
+    legend += fmt::format("<span class=\"{}\"></span>{} ", part.style, part.name);
+    header += fmt::format("<th scope=\"col\">{}</th>", part.name);
+  }
+  for (const RunGroup& group : groups) rows += bar_row(group, longest_s);
+  return fmt::format(
+      "<section><h2>Time breakdown</h2>\n<p class=\"key\">{}</p>\n"
+      "<div class=\"wide\"><table><caption>Seconds, mean over nodes</caption><thead><tr>"
+      "<th scope=\"col\" class=\"left\">method</th><th scope=\"col\" class=\"left\">relative to the "
+      "slowest</th>"
+      "{}<th scope=\"col\">waiting fraction</th></tr></thead><tbody>\n{}</tbody></table></div></section>\n",
+      legend, header, rows);
 }
 
+// Returns one figure per group with the step time of each node, or "" without rank stats.
 std::string node_section(std::span<const RunGroup> groups) {
   std::string figures;
   for (const RunGroup& group : groups.first(std::min(groups.size(), max_figures)))
@@ -266,8 +230,6 @@ std::string node_section(std::span<const RunGroup> groups) {
          "<span class=\"waiting\"></span>waiting</p>\n<div class=\"grid graphs\">" +
          figures + "</div></section>\n";
 }
-
-namespace {
 
 constexpr int max_drawn_nodes = 128, max_analyzed_nodes = 512;
 constexpr long max_rounds = 16;
@@ -325,8 +287,8 @@ std::string draw_graph(const std::string& topology, const Graph& graph, int node
   return out + "</svg>";
 }
 
-}  // namespace
-
+// Draws a topology and describes its mixing rate. Returns "" if the topology cannot be built, for example
+// because its file is missing.
 std::string graph_figure(const std::string& topology, int nodes) {
   try {
     const auto graph = topologies().make(topology)->build(nodes);
@@ -348,9 +310,7 @@ std::string graph_figure(const std::string& topology, int nodes) {
   }
 }
 
-namespace {
-
-std::string row(std::string_view name, std::string_view value) {
+std::string detail_row(std::string_view name, std::string_view value) {
   if (value.empty()) return "";
   return fmt::format("<dt>{}</dt><dd>{}</dd>\n", escape_html(name), escape_html(value));
 }
@@ -364,20 +324,20 @@ std::string details(const RunGroup& group) {
     directories.push_back(item->directory.string());
   }
   std::string out = fmt::format("<details><summary>{}</summary>\n<dl>\n", escape_html(group.name));
-  out += row("command", run.host_property("command"));
-  out += row("task", run.task) + row("backend", run.backend) + row("nodes", std::to_string(run.nodes));
-  out += row("steps", std::to_string(run.steps)) +
-         row(seeds.size() > 1 ? "seeds" : "seed", fmt::format("{}", fmt::join(seeds, ", ")));
-  out += row("started", run.host_property("time")) + row("version", run.host_property("version"));
-  out += row("compiler", run.host_property("compiler"));
-  out += row("machine",
-             fmt::format("{}: {}, {} cores, {}", run.host_property("name"), run.host_property("processor"),
-                         run.host_property("cores"), run.host_property("system")));
-  out += row("directory", fmt::format("{}", fmt::join(directories, ", ")));
+  out += detail_row("command", run.host_property("command"));
+  out += detail_row("task", run.task) + detail_row("backend", run.backend) +
+         detail_row("nodes", std::to_string(run.nodes));
+  out += detail_row("steps", std::to_string(run.steps)) +
+         detail_row(seeds.size() > 1 ? "seeds" : "seed", fmt::format("{}", fmt::join(seeds, ", ")));
+  out +=
+      detail_row("started", run.host_property("time")) + detail_row("version", run.host_property("version"));
+  out += detail_row("compiler", run.host_property("compiler"));
+  out += detail_row("machine", fmt::format("{}: {}, {} cores, {}", run.host_property("name"),
+                                           run.host_property("processor"), run.host_property("cores"),
+                                           run.host_property("system")));
+  out += detail_row("directory", fmt::format("{}", fmt::join(directories, ", ")));
   return out + fmt::format("</dl>\n<pre>{}</pre></details>\n", escape_html(run.recipe));
 }
-
-}  // namespace
 
 std::string reproduction_section(std::span<const RunGroup> groups) {
   std::string out =
@@ -387,57 +347,50 @@ std::string reproduction_section(std::span<const RunGroup> groups) {
   return out + "</section>\n";
 }
 
-namespace {
-
 std::string report_title(std::span<const RunGroup> groups) {
   const RunLog& first = groups.front().first();
-  const auto same = [&](const auto& get) {
-    return std::all_of(groups.begin(), groups.end(),
-                       [&](const RunGroup& item) { return get(item.first()) == get(first); });
+  const auto same = [&](auto field) {
+    return std::ranges::all_of(groups,
+                               [&](const RunGroup& group) { return group.first().*field == first.*field; });
   };
   std::string title = groups.size() == 1 ? groups.front().name : fmt::format("{} methods", groups.size());
-  if (same([](const RunLog& run) { return run.task; })) title += " on " + first.task;
-  if (same([](const RunLog& run) { return run.nodes; })) title += fmt::format(", {} nodes", first.nodes);
+  if (same(&RunLog::task)) title += " on " + first.task;
+  if (same(&RunLog::nodes)) title += fmt::format(", {} nodes", first.nodes);
   return title;
 }
+
+struct ResultColumn {
+  std::string_view field, name;
+  double unit = 1;
+};
+constexpr ResultColumn result_columns[] = {
+    {"val/loss", "loss"},  {"val/accuracy", "accuracy"},    {"val/mse", "error"},        {"step", "steps"},
+    {"time_s", "total s"}, {"comm/bytes", "MB sent", 1e-6}, {"train/dropped", "dropped"}};
 
 std::string result_table(std::span<const RunGroup> groups, const TimeToLoss& comparison) {
   const bool has_threshold = groups.size() > 1 && !std::isnan(comparison.threshold);
   Table table{{"method"}, {}};
+  for (const RunGroup& group : groups) table.rows.push_back({group.name});
   if (has_threshold) {
     const std::string target =
         fmt::format("{} {:.3g}", comparison.field == "val/mse" ? "error" : "loss", comparison.threshold);
-    table.header.push_back("s to " + target);
-    table.header.push_back("speedup to " + target);
-  }
-  struct TableColumn {
-    const char* field;
-    const char* name;
-    double unit;
-  };
-  constexpr TableColumn shown[] = {{"val/loss", "loss", 1},        {"val/accuracy", "accuracy", 1},
-                                   {"val/mse", "error", 1},        {"step", "steps", 1},
-                                   {"time_s", "total s", 1},       {"comm/bytes", "MB sent", 1e-6},
-                                   {"train/dropped", "dropped", 1}};
-  std::vector<TableColumn> columns;
-  for (const TableColumn& item : shown) {
-    const auto has = [&](const RunGroup& group) { return group.last(item.field).mean > 0; };
-    if (std::any_of(groups.begin(), groups.end(), has)) columns.push_back(item);
-  }
-  for (const TableColumn& item : columns) table.header.emplace_back(item.name);
-  for (std::size_t k = 0; k < groups.size(); ++k) {
-    std::vector<std::string> row = {groups[k].name};
-    if (has_threshold) {
-      row.push_back(format_cell(comparison.seconds[k], 3));
-      row.push_back(std::isnan(comparison.speedup(k)) ? "-" : fmt::format("{:.2f}x", comparison.speedup(k)));
+    table.header.insert(table.header.end(), {"s to " + target, "speedup to " + target});
+    for (std::size_t k = 0; k < groups.size(); ++k) {
+      const double speedup = comparison.speedup(k);
+      table.rows[k].push_back(format_cell(comparison.seconds[k], 3));
+      table.rows[k].push_back(std::isnan(speedup) ? "-" : fmt::format("{:.2f}x", speedup));
     }
-    for (const TableColumn& item : columns) {
-      const MeanStd last = groups[k].last(item.field);
-      const bool is_integer = std::string_view(item.field) == "step" && last.stddev == 0;
-      row.push_back(is_integer ? fmt::format("{:.0f}", last.mean)
-                               : format_cell(MeanStd{last.mean * item.unit, last.stddev * item.unit}));
+  }
+  for (const ResultColumn& column : result_columns) {
+    const auto has = [&](const RunGroup& group) { return group.last(column.field).mean > 0; };
+    if (std::ranges::none_of(groups, has)) continue;
+    table.header.emplace_back(column.name);
+    for (std::size_t k = 0; k < groups.size(); ++k) {
+      const auto [mean, stddev] = groups[k].last(column.field);
+      const bool is_integer = column.field == "step" && stddev == 0;
+      table.rows[k].push_back(is_integer ? fmt::format("{:.0f}", mean)
+                                         : format_cell(MeanStd{mean * column.unit, stddev * column.unit}));
     }
-    table.rows.push_back(std::move(row));
   }
   return html_table(table, "At the end of each run");
 }
@@ -456,7 +409,7 @@ std::string caveats(std::span<const RunGroup> groups) {
   return items.empty() ? "" : "<ul class=\"caveats\">\n" + items + "</ul>\n";
 }
 
-std::string graphs(std::span<const RunGroup> groups) {
+std::string topology_section(std::span<const RunGroup> groups) {
   constexpr std::size_t limit = 12;
   std::set<std::pair<std::string, long>> seen;
   std::string figures;
@@ -472,6 +425,26 @@ std::string graphs(std::span<const RunGroup> groups) {
 
 }  // namespace
 
+ChartSet make_curves(std::span<const RunGroup> groups) {
+  ChartSet charts;
+  const std::size_t limit =
+      std::min(max_rows_per_line, max_total_rows / std::max<std::size_t>(1, groups.size()));
+  for (const RunGroup& group : groups) charts.lines.push_back(plotted_line(group, limit));
+  charts.x_axes = {{"time_s", time_label(groups)}, {"step", "steps"}, {megabytes, "megabytes sent per node"}};
+  if (groups.size() == 1) std::swap(charts.x_axes[0], charts.x_axes[1]);
+  for (const PlotInfo& item : plot_infos) {
+    const std::string name(item.field);
+    const auto has = [&](const Line& line) { return line.column(name) != nullptr; };
+    if (std::none_of(charts.lines.begin(), charts.lines.end(), has)) continue;
+    Plot plot{item.title, item.help, name, item.may_be_log && spans_decades(charts.lines, name), {}, {}};
+    if (name == "comm/period") {
+      for (const RunGroup& group : groups) plot.marks.push_back(period_marks(group.first()));
+    }
+    charts.plots.push_back(std::move(plot));
+  }
+  return charts;
+}
+
 Report make_report(std::span<const RunLog* const> runs) {
   const std::vector<RunGroup> groups = group_runs(runs);
   const TimeToLoss comparison = time_to_loss(groups);
@@ -480,17 +453,16 @@ Report make_report(std::span<const RunLog* const> runs) {
                                  escape_html(title), escape_html(comparison.conclusion(groups)));
   body += caveats(groups) + "<section><h2>Results</h2>\n" + result_table(groups, comparison) + "</section>\n";
   body += chart_section(make_curves(groups), "Curves") + time_section(groups) + node_section(groups) +
-          graphs(groups);
+          topology_section(groups);
   return {title, body + reproduction_section(groups)};
 }
 
 void write_report(const std::vector<std::filesystem::path>& directories, const std::filesystem::path& file) {
-  std::deque<RunLogReader> files;
+  std::vector<RunLogReader> readers(directories.begin(), directories.end());
   std::vector<const RunLog*> runs;
-  for (const auto& directory : directories) {
-    files.emplace_back(directory);
-    files.back().read_new_records();
-    runs.push_back(&files.back().log());
+  for (RunLogReader& reader : readers) {
+    reader.read_new_records();
+    runs.push_back(&reader.log());
   }
   sort_by_start(runs);
   const Report report = make_report(runs);

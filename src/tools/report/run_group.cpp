@@ -7,6 +7,8 @@
 #include <functional>
 #include <limits>
 #include <map>
+#include <numeric>
+#include <set>
 
 namespace tacit {
 namespace {
@@ -34,9 +36,9 @@ void disambiguate_names(std::vector<RunGroup>& groups) {
   for (const auto& [name, same] : named) {
     if (same.size() == 1) continue;
     for (const auto& source : sources) {
-      std::map<std::string, int> count;
-      for (const RunGroup* group : same) ++count[source(group->first())];
-      if (count.size() < same.size() && &source != std::end(sources) - 1) continue;
+      std::set<std::string> distinct;
+      for (const RunGroup* group : same) distinct.insert(source(group->first()));
+      if (distinct.size() < same.size() && &source != std::end(sources) - 1) continue;
       for (RunGroup* group : same) group->name += fmt::format(" ({})", source(group->first()));
       break;
     }
@@ -81,7 +83,91 @@ std::vector<double> select_rows(const std::vector<double>& all, const std::vecto
   return selected;
 }
 
+constexpr double min_useful_speedup = 1.05;  // smaller speedups are within run-to-run noise
+
+// Returns the best loss metric that all groups logged, or "" if the groups are not comparable: losses of
+// different tasks are not, and neither are simulated and measured times.
+std::string common_loss_field(std::span<const RunGroup> groups) {
+  for (const RunGroup& group : groups) {
+    const RunLog &run = group.first(), &first = groups.front().first();
+    if (run.task != first.task || run.nodes != first.nodes || run.simulated_time != first.simulated_time)
+      return "";
+  }
+  for (const char* name : {"val/mse", "val/loss", "train/loss"}) {
+    const auto logs_it = [&](const RunGroup& group) { return !group.first().column(name).empty(); };
+    if (std::ranges::all_of(groups, logs_it)) return name;
+  }
+  return "";
+}
+
+// Returns the time at which the mean curve first reaches the threshold, interpolating linearly.
+double time_to_threshold(const Line& line, const std::string& field, double threshold) {
+  const std::vector<double>& time = line.column("time_s")->mean;
+  const std::vector<double>& loss = line.column(field)->mean;
+  std::size_t before = loss.size();
+  for (std::size_t k = 0; k < loss.size(); ++k) {
+    if (!std::isfinite(loss[k])) continue;
+    if (loss[k] > threshold) {
+      before = k;
+      continue;
+    }
+    if (before == loss.size()) return time[k];
+    return time[before] + (time[k] - time[before]) * (loss[before] - threshold) / (loss[before] - loss[k]);
+  }
+  return unknown;
+}
+
+// Rounds up to three significant digits so that the displayed threshold is the one used.
+double rounded_up(double threshold) {
+  const double unit = std::pow(10.0, std::floor(std::log10(threshold)) - 2);
+  return std::ceil(threshold / unit) * unit;
+}
+
 }  // namespace
+
+std::vector<std::size_t> downsample_rows(const std::vector<const std::vector<double>*>& columns,
+                                         std::size_t max_rows) {
+  const std::size_t rows = columns.empty() ? 0 : columns.front()->size();
+  if (rows <= max_rows) {
+    std::vector<std::size_t> all(rows);
+    std::iota(all.begin(), all.end(), 0);
+    return all;
+  }
+  std::set<std::size_t> kept = {0, rows - 1};
+  const std::size_t buckets = std::max<std::size_t>(1, (max_rows - 2) / (2 * columns.size()));
+  for (std::size_t bucket = 0; bucket < buckets; ++bucket) {
+    const std::size_t from = rows * bucket / buckets, to = rows * (bucket + 1) / buckets;
+    for (const std::vector<double>* column : columns) {
+      std::size_t min_row = rows, max_row = rows;
+      for (std::size_t row = from; row < to; ++row) {
+        const double value = (*column)[row];
+        if (!std::isfinite(value)) continue;
+        if (min_row == rows || value < (*column)[min_row]) min_row = row;
+        if (max_row == rows || value > (*column)[max_row]) max_row = row;
+      }
+      if (min_row < rows) kept.insert({min_row, max_row});
+    }
+  }
+  return {kept.begin(), kept.end()};
+}
+
+void apply_moving_average(std::vector<double>& values) {
+  std::vector<std::size_t> rows;
+  for (std::size_t row = 0; row < values.size(); ++row) {
+    if (std::isfinite(values[row])) rows.push_back(row);
+  }
+  if (rows.size() < 16) return;
+  const std::size_t radius = std::max<std::size_t>(3, rows.size() / 32);
+  std::vector<double> prefix_sums(rows.size() + 1);
+  // One box filter leaves a ripple unless its width is a multiple of the period; a second one suppresses it.
+  for (int pass = 0; pass < 2; ++pass) {
+    for (std::size_t k = 0; k < rows.size(); ++k) prefix_sums[k + 1] = prefix_sums[k] + values[rows[k]];
+    for (std::size_t k = 0; k < rows.size(); ++k) {
+      const std::size_t begin = k - std::min(k, radius), end = std::min(rows.size(), k + radius + 1);
+      values[rows[k]] = (prefix_sums[end] - prefix_sums[begin]) / static_cast<double>(end - begin);
+    }
+  }
+}
 
 MeanStd RunGroup::last(std::string_view field) const {
   std::vector<double> values;
@@ -117,60 +203,12 @@ Line aggregate_columns(const RunGroup& group, std::span<const std::string_view> 
   std::vector<const std::vector<double>*> means;
   for (const Column& column : line.columns) means.push_back(&column.mean);
   const auto kept = downsample_rows(means, max_rows);
-  if (kept.size() == rows.size()) return line;
   for (Column& column : line.columns) {
     column.mean = select_rows(column.mean, kept);
     column.deviation = select_rows(column.deviation, kept);
   }
   return line;
 }
-
-namespace {
-
-constexpr double min_useful_speedup = 1.05;  // smaller speedups are within run-to-run noise
-
-// Losses of different tasks are not comparable, and neither are simulated and measured times.
-bool comparable(std::span<const RunGroup> groups) {
-  return std::all_of(groups.begin(), groups.end(), [&](const RunGroup& group) {
-    const RunLog &run = group.first(), &first = groups.front().first();
-    return run.task == first.task && run.nodes == first.nodes && run.simulated_time == first.simulated_time;
-  });
-}
-
-std::string common_loss_field(std::span<const RunGroup> groups) {
-  if (!comparable(groups)) return "";
-  for (const char* name : {"val/mse", "val/loss", "train/loss"}) {
-    const bool all = std::all_of(groups.begin(), groups.end(),
-                                 [&](const RunGroup& group) { return !group.first().column(name).empty(); });
-    if (all) return name;
-  }
-  return "";
-}
-
-// Returns the time at which the mean curve first reaches the threshold, interpolating linearly.
-double time_to_threshold(const Line& line, const std::string& field, double threshold) {
-  const std::vector<double>& time = line.column("time_s")->mean;
-  const std::vector<double>& loss = line.column(field)->mean;
-  std::size_t before = loss.size();
-  for (std::size_t k = 0; k < loss.size(); ++k) {
-    if (!std::isfinite(loss[k])) continue;
-    if (loss[k] > threshold) {
-      before = k;
-      continue;
-    }
-    if (before == loss.size()) return time[k];
-    return time[before] + (time[k] - time[before]) * (loss[before] - threshold) / (loss[before] - loss[k]);
-  }
-  return unknown;
-}
-
-// Rounds up to three significant digits so that the displayed threshold is the one used.
-double rounded_up(double threshold) {
-  const double unit = std::pow(10.0, std::floor(std::log10(threshold)) - 2);
-  return std::ceil(threshold / unit) * unit;
-}
-
-}  // namespace
 
 TimeToLoss time_to_loss(std::span<const RunGroup> groups) {
   TimeToLoss result{common_loss_field(groups), unknown, std::vector<double>(groups.size(), unknown), 0};
@@ -193,8 +231,8 @@ TimeToLoss time_to_loss(std::span<const RunGroup> groups) {
   result.threshold = rounded_up(threshold * 1.01);  // the last percent is noise
   for (std::size_t k = 0; k < lines.size(); ++k)
     result.seconds[k] = time_to_threshold(lines[k], result.field, result.threshold);
-  const auto baseline = std::find_if(
-      groups.begin(), groups.end(), [](const RunGroup& group) { return group.first().method == "parallel"; });
+  const auto baseline =
+      std::ranges::find(groups, "parallel", [](const RunGroup& group) { return group.first().method; });
   if (baseline != groups.end()) result.baseline = static_cast<std::size_t>(baseline - groups.begin());
   return result;
 }

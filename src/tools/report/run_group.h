@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "report/chart_set.h"
+#include "report/page.h"
 #include "report/run_log.h"
 #include "runner/table.h"
 
@@ -23,9 +23,17 @@ struct RunGroup {
 // Returns the groups in order of first appearance.
 std::vector<RunGroup> group_runs(std::span<const RunLog* const> runs);
 
+// Returns the row indices to keep when downsampling: both ends, and each column's minimum and maximum in each
+// bucket. Returns at most `max_rows` indices, provided that this allows four per column.
+std::vector<std::size_t> downsample_rows(const std::vector<const std::vector<double>*>& columns,
+                                         std::size_t max_rows);
+
+// Replaces each finite value with a centered, triangular-weighted mean of its finite neighbors, which removes
+// oscillations shorter than about 1/16 of the series. Series of fewer than 16 values are left unchanged.
+void apply_moving_average(std::vector<double>& values);
+
 // Returns the mean and standard deviation of the named columns over the runs, downsampled to at most
-// `max_rows` rows.
-// Columns listed in `smoothed` are replaced by their moving average first.
+// `max_rows` rows. Columns listed in `smoothed` are replaced by their moving average first.
 Line aggregate_columns(const RunGroup& group, std::span<const std::string_view> names, std::size_t max_rows,
                        std::span<const std::string_view> smoothed = {});
 

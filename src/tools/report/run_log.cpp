@@ -5,11 +5,11 @@
 #include <algorithm>
 #include <cmath>
 #include <fstream>
+#include <functional>
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
 #include "session/json.h"
-#include "session/log_record.h"
 #include "session/measurement.h"
 
 namespace tacit {
@@ -21,7 +21,8 @@ constexpr std::size_t max_tail_bytes = 256;  // bytes compared to detect a rewri
 constexpr std::size_t max_text_bytes = 200;  // longer names and settings are truncated
 constexpr std::size_t max_warning_bytes = 1000;
 
-// The file is untrusted, so a value of the wrong type is treated as missing.
+// The file is untrusted, so these accessors treat a value of the wrong type as missing. Indexing a non-const
+// JSON object with a missing key yields null.
 std::string string_value(const json& value, std::size_t max_bytes = max_text_bytes) {
   if (!value.is_string()) return "";
   const auto& text = value.get_ref<const std::string&>();
@@ -32,82 +33,84 @@ std::string string_value(const json& value, std::size_t max_bytes = max_text_byt
   return text.substr(0, end) + "...";
 }
 
-std::string text_at(const json& object, const char* key, std::size_t max_bytes = max_text_bytes) {
-  const auto found = object.find(key);
-  return found == object.end() ? "" : string_value(*found, max_bytes);
+double number_value(const json& value, double fallback = unknown) {
+  return value.is_number() ? value.get<double>() : fallback;
 }
 
-double number_at(const json& object, std::string_view key) {
-  const auto found = object.find(std::string(key));
-  return found != object.end() && found->is_number() ? found->get<double>() : unknown;
+long integer_value(const json& value, long fallback = 0) {
+  const double number = number_value(value);
+  return std::abs(number) < 1e18 ? static_cast<long>(number) : fallback;
 }
 
-long integer_at(const json& object, const char* key, long fallback) {
-  const double value = number_at(object, key);
-  return std::abs(value) < 1e18 ? static_cast<long>(value) : fallback;
+std::span<const json> array_value(const json& value) {
+  if (!value.is_array()) return {};
+  return value.get_ref<const json::array_t&>();
 }
 
-std::vector<double> numbers_at(const json& object, const char* key) {
-  std::vector<double> all;
-  const auto found = object.find(key);
-  if (found == object.end() || !found->is_array()) return all;
-  for (const json& item : *found) all.push_back(item.is_number() ? item.get<double>() : 0);
-  return all;
+void parse_header(RunLog& log, json& line) {
+  constexpr std::size_t max_recipe_bytes = 20000, max_host_bytes = 2000;
+  log.method = string_value(line["method"]);
+  log.task = string_value(line["task"]);
+  log.backend = string_value(line["backend"]);
+  log.recipe = string_value(line["recipe_toml"], max_recipe_bytes);
+  log.nodes = integer_value(line["nodes"], 1);
+  log.steps = integer_value(line["steps"]);
+  log.seed = integer_value(line["seed"]);
+  log.simulated_time = line["simulated_time"] == true;
+  log.has_perplexity = line["has_perplexity"] == true;
+  if (line["recipe"].is_object()) log.topology = string_value(line["recipe"]["topology"]);
+  for (const json& item : array_value(line["warnings"]))
+    log.warnings.push_back(string_value(item, max_warning_bytes));
+  if (!line["host"].is_object()) return;
+  for (const auto& [key, value] : line["host"].items())
+    log.host.emplace(key, value.is_string() ? string_value(value, max_host_bytes) : value.dump());
 }
 
-void parse_header(RunLog& log, const json& line) {
-  constexpr std::size_t max_recipe_bytes = 20000;
-  log.method = text_at(line, "method");
-  log.task = text_at(line, "task");
-  log.backend = text_at(line, "backend");
-  log.recipe = text_at(line, "recipe_toml", max_recipe_bytes);
-  log.nodes = integer_at(line, "nodes", 1);
-  log.steps = integer_at(line, "steps", 0);
-  log.seed = integer_at(line, "seed", 0);
-  log.parameters = number_at(line, "parameters");
-  log.simulated_time = line.value("simulated_time", json(false)) == json(true);
-  log.has_perplexity = line.value("has_perplexity", json(false)) == json(true);
-  if (const auto recipe = line.find("recipe"); recipe != line.end() && recipe->is_object())
-    log.topology = text_at(*recipe, "topology");
-  if (const auto warnings = line.find("warnings"); warnings != line.end() && warnings->is_array()) {
-    for (const json& item : *warnings) log.warnings.push_back(string_value(item, max_warning_bytes));
-  }
-  const auto host = line.find("host");
-  if (host == line.end() || !host->is_object()) return;
-  for (const auto& [key, value] : host->items()) {
-    log.host.emplace_back(key, value.is_string() ? string_value(value, 2000) : value.dump());
-  }
-}
-
-void parse_metrics(RunLog& log, const json& line) {
-  for (std::size_t k = 0; k < metric_fields().size(); ++k) {
-    log.columns[k].push_back(number_at(line, metric_fields()[k].name));
-  }
-}
-
-RankStats parse_rank_stats(const json& line) {
-  RankStats rank_stats;
-  rank_stats.step = integer_at(line, "step", 0);
-  const std::vector<double> steps = numbers_at(line, "steps");
-  std::copy_n(steps.begin(), std::min(steps.size(), rank_stats.step_histogram.size()),
-              rank_stats.step_histogram.begin());
-  const double seconds = number_at(line, "steps_seconds");
-  rank_stats.total_step_s = std::isnan(seconds) ? 0 : seconds;
+RankStats parse_rank_stats(json& line) {
+  RankStats stats;
+  stats.step = integer_value(line["step"]);
+  const auto counts = array_value(line["steps"]);
+  for (std::size_t k = 0; k < std::min(counts.size(), stats.step_histogram.size()); ++k)
+    stats.step_histogram[k] = number_value(counts[k], 0);
+  stats.total_step_s = number_value(line["steps_seconds"], 0);
   const auto set = [&](const char* key, const auto& field) {
-    const std::vector<double> numbers = numbers_at(line, key);
-    rank_stats.nodes.resize(std::min<std::size_t>(StatsCollector::max_listed_nodes,
-                                                  std::max(rank_stats.nodes.size(), numbers.size())));
-    for (std::size_t k = 0; k < std::min(numbers.size(), rank_stats.nodes.size()); ++k) {
-      field(rank_stats.nodes[k]) = numbers[k];
-    }
+    const auto values = array_value(line[key]);
+    const std::size_t count = std::min<std::size_t>(values.size(), StatsCollector::max_listed_nodes);
+    stats.nodes.resize(std::max(stats.nodes.size(), count));
+    for (std::size_t k = 0; k < count; ++k) std::invoke(field, stats.nodes[k]) = number_value(values[k], 0);
   };
-  set("compute_seconds", [](RankStats::Node& node) -> double& { return node.compute_s; });
-  set("mixing_seconds", [](RankStats::Node& node) -> double& { return node.mixing_s; });
-  set("exposed_seconds", [](RankStats::Node& node) -> double& { return node.wait_s; });
+  set("compute_seconds", &RankStats::Node::compute_s);
+  set("mixing_seconds", &RankStats::Node::mixing_s);
+  set("exposed_seconds", &RankStats::Node::wait_s);
   set("gradients_bytes", [](RankStats::Node& node) -> double& { return node.bytes[0]; });
   set("gossip_bytes", [](RankStats::Node& node) -> double& { return node.bytes[1]; });
   set("averages_bytes", [](RankStats::Node& node) -> double& { return node.bytes[2]; });
-  return rank_stats;
+  return stats;
+}
+
+// Records a membership change. The first few are also listed as warnings.
+void parse_membership(RunLog& log, json& line) {
+  constexpr long max_warnings = 20;
+  MembershipChange change;
+  change.step = integer_value(line["step"]);
+  change.generation = integer_value(line["generation"], 1);
+  change.members = line.value("members", std::vector<int>());
+  change.lost = line.value("lost", std::vector<int>());
+  change.joined = line.value("joined", std::vector<int>());
+  change.reason = string_value(line["reason"], max_warning_bytes);
+  log.members = std::ssize(change.members);
+  log.generation = change.generation;
+  if (change.generation <= max_warnings) log.warnings.push_back(describe(change));
+}
+
+// Returns the log file to read. A non-empty partial file is newer than a complete one.
+std::filesystem::path current_log_path(const std::filesystem::path& directory) {
+  const auto complete = directory / "run.jsonl", partial = directory / "run.jsonl.partial";
+  std::error_code ignored;
+  const bool use_partial =
+      std::filesystem::exists(partial) &&
+      (std::filesystem::file_size(partial, ignored) > 0 || !std::filesystem::exists(complete));
+  return use_partial ? partial : complete;
 }
 
 }  // namespace
@@ -127,11 +130,8 @@ double RunLog::last(std::string_view name) const {
   return all.empty() ? unknown : all.back();
 }
 
-std::string RunLog::host_property(std::string_view key) const {
-  for (const auto& [name, value] : host) {
-    if (name == key) return value;
-  }
-  return "";
+std::string RunLog::host_property(const std::string& key) const {
+  return host.contains(key) ? host.at(key) : "";
 }
 
 std::string RunLog::caveat() const {
@@ -167,27 +167,21 @@ void RunLogReader::reset() {
   log_.columns.resize(metric_fields().size());
 }
 
-// A non-empty partial file is newer than a complete one.
-std::filesystem::path RunLogReader::current_path() const {
-  const auto complete = directory_ / "run.jsonl", partial = directory_ / "run.jsonl.partial";
-  std::error_code none;
-  const bool use_partial =
-      std::filesystem::exists(partial) &&
-      (std::filesystem::file_size(partial, none) > 0 || !std::filesystem::exists(complete));
-  return use_partial ? partial : complete;
-}
-
 bool RunLogReader::read_new_records() {
-  const auto path = current_path();
-  std::string text;
+  const auto path = current_log_path(directory_);
   std::ifstream file(path, std::ios::binary);
   if (!file) fail("no run found in {}: neither run.jsonl nor run.jsonl.partial exists", directory_.string());
-  if (!prefix_unchanged(file)) reset();
+  // Start over if the bytes read last have changed. Another run may have reused the directory, or this run
+  // may have rolled back to a checkpoint.
+  std::string current_tail(tail_.size(), '\0');
+  file.seekg(static_cast<std::streamoff>(offset_ - tail_.size()));
+  file.read(current_tail.data(), std::ssize(current_tail));
+  if (current_tail != tail_) reset();
   const bool ended = path.extension() == ".jsonl" && path_ != path;
   path_ = path;
   file.clear();
   file.seekg(static_cast<std::streamoff>(offset_));
-  text.assign(std::istreambuf_iterator<char>(file), {});
+  const std::string text(std::istreambuf_iterator<char>(file), {});
   if (text.empty()) return ended;
   offset_ += text.size();
   partial_line_ += text;
@@ -202,67 +196,42 @@ bool RunLogReader::read_new_records() {
   return true;
 }
 
-// Returns whether the bytes read last are unchanged. Another run may have reused the directory, or this run
-// may have rolled back to a checkpoint.
-bool RunLogReader::prefix_unchanged(std::ifstream& file) const {
-  std::string actual(tail_.size(), '\0');
-  file.seekg(static_cast<std::streamoff>(offset_ - tail_.size()));
-  file.read(actual.data(), static_cast<std::streamsize>(actual.size()));
-  return actual == tail_;
-}
-
-// Records a membership change. The first few are also listed as warnings.
-void parse_membership(RunLog& log, const json& line) {
-  constexpr long max_warnings = 20;
-  const auto numbers = [&](const char* key) { return line.value(key, std::vector<int>()); };
-  MembershipChange change;
-  change.step = integer_at(line, "step", 0);
-  change.generation = integer_at(line, "generation", 1);
-  change.members = numbers("members");
-  change.lost = numbers("lost");
-  change.joined = numbers("joined");
-  change.reason = text_at(line, "reason", max_warning_bytes);
-  log.members = std::ssize(change.members);
-  log.generation = change.generation;
-  if (change.generation <= max_warnings) log.warnings.push_back(describe(change));
-}
-
 void RunLogReader::parse_line(std::string_view text) {
-  const json line = json::parse(text, nullptr, false);
+  json line = json::parse(text, nullptr, false);
   if (line.is_object() && !version_checked_) {
     try {
-      check_run_format({{"format_version", integer_at(line, "format_version", 1)}}, path_.string());
+      check_run_format({{"format_version", integer_value(line["format_version"], 1)}}, path_.string());
     } catch (const Error&) {
       reset();  // so that the next call fails too
       throw;
     }
     version_checked_ = true;
   }
-  const std::string type = line.is_object() ? text_at(line, "type") : "";
+  const std::string type = line.is_object() ? string_value(line["type"]) : "";
   if (type == "run") {
     parse_header(log_, line);
   } else if (type == "metrics") {
-    parse_metrics(log_, line);
+    for (std::size_t k = 0; k < metric_fields().size(); ++k)
+      log_.columns[k].push_back(number_value(line[std::string(metric_fields()[k].name)]));
   } else if (type == "period") {
-    log_.changes.push_back({integer_at(line, "step", 0), integer_at(line, "from", 0),
-                            integer_at(line, "to", 0), text_at(line, "reason"), number_at(line, "value")});
+    log_.changes.push_back({integer_value(line["step"]), integer_value(line["from"]),
+                            integer_value(line["to"]), string_value(line["reason"]),
+                            number_value(line["value"])});
   } else if (type == "members") {
     parse_membership(log_, line);
   } else if (type == "warning") {
-    log_.warnings.push_back(text_at(line, "text", max_warning_bytes));
+    log_.warnings.push_back(string_value(line["text"], max_warning_bytes));
   } else if (type == "rank_stats") {
     log_.rank_stats.add(parse_rank_stats(line));
   } else if (type == "summary") {
-    log_.stop_reason = text_at(line, "stop_reason");
+    log_.stop_reason = string_value(line["stop_reason"]);
   } else if (!text.empty()) {
     ++log_.malformed_lines;
   }
 }
 
 void sort_by_start(std::vector<const RunLog*>& runs) {
-  std::stable_sort(runs.begin(), runs.end(), [](const RunLog* item, const RunLog* other) {
-    return item->host_property("time") < other->host_property("time");
-  });
+  std::ranges::stable_sort(runs, {}, [](const RunLog* run) { return run->host_property("time"); });
 }
 
 std::vector<std::filesystem::path> find_run_directories(const std::vector<std::string>& paths) {

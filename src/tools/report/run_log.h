@@ -2,10 +2,9 @@
 #pragma once
 
 #include <filesystem>
-#include <fstream>
+#include <map>
 #include <string>
 #include <string_view>
-#include <utility>
 #include <vector>
 
 #include "session/log_record.h"
@@ -19,23 +18,22 @@ struct RunLog {
   std::string topology;  // from the recipe
   long nodes = 1, steps = 0, seed = 0;
   long members = 0, generation = 1;  // after the last membership change; `members` is 0 before the first
-  double parameters = unknown;
   bool simulated_time = false, has_perplexity = false;
   std::vector<std::string> warnings;
-  std::vector<std::pair<std::string, std::string>> host;  // version, processor, command, ...
+  std::map<std::string, std::string> host;  // version, processor, command, ...
 
-  std::vector<std::vector<double>> columns;  // logged metrics, one column per entry of fields()
+  std::vector<std::vector<double>> columns;  // logged metrics, one column per entry of metric_fields()
   std::vector<PeriodChange> changes;
   RankStats rank_stats;     // cumulative
   std::string stop_reason;  // empty if the file has no summary record
-  int malformed_lines = 0;  // number of malformed lines
+  int malformed_lines = 0;
 
   // Returns a metric's values, or an empty vector if it was never logged.
   [[nodiscard]] const std::vector<double>& column(std::string_view name) const;
   // Returns a metric's value in the last log record, or NaN.
   [[nodiscard]] double last(std::string_view name) const;
   // Returns a host property, or an empty string if it was not recorded.
-  [[nodiscard]] std::string host_property(std::string_view key) const;
+  [[nodiscard]] std::string host_property(const std::string& key) const;
   // Returns a warning if the log is incomplete or damaged, otherwise an empty string.
   [[nodiscard]] std::string caveat() const;
 };
@@ -52,8 +50,6 @@ class RunLogReader {
 
  private:
   void reset();
-  [[nodiscard]] std::filesystem::path current_path() const;
-  bool prefix_unchanged(std::ifstream& file) const;
   void parse_line(std::string_view line);
 
   std::filesystem::path directory_, path_;

@@ -10,7 +10,7 @@ class Charts {
     this.section = section;
     this.view = view;
     this.data = JSON.parse(section.querySelector('.chart-data').textContent);
-    if (!this.data.xAxes.some(axis => axis.column === view.xColumn)) view.xColumn = this.data.xAxes[0]?.column;
+    if (!this.data.x_axes.some(axis => axis.column === view.xColumn)) view.xColumn = this.data.x_axes[0]?.column;
     this.addControls();
     this.plots = [...section.querySelectorAll('[data-plot]')].map(figure => {
       const plot = this.data.plots[figure.dataset.plot];
@@ -33,7 +33,7 @@ class Charts {
 
   addControls() {
     const {view, data} = this;
-    const axisOptions = data.xAxes.map(axis => htmlElement('label', {}, htmlElement('input', {type: 'radio', name: 'x-axis',
+    const axisOptions = data.x_axes.map(axis => htmlElement('label', {}, htmlElement('input', {type: 'radio', name: 'x-axis',
         checked: axis.column === view.xColumn, onchange: () => { view.xColumn = axis.column; this.draw(); }}), ' ' + axis.label));
     const smooth = htmlElement('input', {type: 'range', min: 0, max: .98, step: .02, value: view.smooth,
         oninput: event => { view.smooth = +event.target.value; this.draw(); }});

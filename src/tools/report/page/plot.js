@@ -20,9 +20,8 @@ function smoothed(values, weight) {
   });
 }
 
-// Returns the data of each visible line, with the selected x axis and smoothing.
-function visibleCurves(data, plot, view) {
-  const xColumn = plot.xAxis ? plot.xAxis.column : view.xColumn;
+// Returns the data of each visible line against `xColumn`, with the selected smoothing.
+function visibleCurves(data, plot, xColumn, view) {
   return data.lines.flatMap((line, index) => {
     const x = line.columns[xColumn], raw = line.columns[plot.column];
     if (!x || !raw || view.hidden.has(line.name)) return [];
@@ -49,9 +48,7 @@ class Plot {
   constructor(figure, plot) {
     this.figure = figure;
     this.plot = plot;
-    this.tooltip = document.createElement('div');
-    this.tooltip.className = 'tip';
-    this.tooltip.hidden = true;
+    this.tooltip = htmlElement('div', {className: 'tip', hidden: true});
     figure.append(this.tooltip);
     figure.addEventListener('pointermove', event => this.onPointerMove(event.clientX));
     figure.addEventListener('pointerleave', () => this.hideTooltip());
@@ -63,12 +60,13 @@ class Plot {
     this.width = Math.max(280, this.figure.clientWidth);
     this.box = {left: 58, top: 10, width: this.width - 72, height: Math.min(260, Math.max(180, this.width * .42))};
     this.log = view.log.get(this.plot.title) ?? this.plot.log;
-    this.curves = visibleCurves(data, this.plot, view);
+    const xAxis = this.plot.x_axis.column ? this.plot.x_axis : data.x_axes.find(axis => axis.column === view.xColumn);
+    this.curves = visibleCurves(data, this.plot, xAxis.column, view);
     const range = extent(this.curves, this.log);
-    this.x = this.plot.xAxis?.log ? logAxis(range.left, range.right)
-                                   : linearAxis(range.left, range.right, false, Math.max(2, Math.min(6, this.width / 90)));
+    this.x = xAxis.log ? logAxis(range.left, range.right)
+                       : linearAxis(range.left, range.right, false, Math.max(2, Math.min(6, this.width / 90)));
     this.y = this.log ? logAxis(Math.max(range.low, minLogFraction * range.high), range.high) : linearAxis(range.low, range.high, true, 5);
-    this.label = (this.plot.xAxis || data.xAxes.find(axis => axis.column === view.xColumn)).label;
+    this.label = xAxis.label;
     const height = this.box.top + this.box.height + 46;
     const svg = svgElement('svg', {viewBox: `0 0 ${this.width} ${height}`, role: 'img', tabindex: 0, 'aria-label':
         `${this.plot.title} against ${this.label}: ${this.curves.map(curve => curve.name).join(', ')}. Use the arrow keys to read values.`});
@@ -121,8 +119,8 @@ class Plot {
     }
     if (smooth) svg.append(svgElement('path', {class: `series raw ${style}`, d: this.path(curve.x, curve.raw)}));
     svg.append(svgElement('path', {class: `series ${style}`, d: this.path(curve.x, curve.y), 'data-points': curve.y.length}));
-    for (const [step, value, text] of curve.marks) {
-      const dot = svgElement('circle', {class: `dot ${style}`, cx: this.toX(this.xAtStep(curve, step)), cy: this.toY(value), r: 3});
+    for (const {x, y, text} of curve.marks) {
+      const dot = svgElement('circle', {class: `dot ${style}`, cx: this.toX(this.xAtStep(curve, x)), cy: this.toY(y), r: 3});
       dot.append(svgElement('title', {}, text));
       svg.append(dot);
     }
@@ -170,21 +168,17 @@ class Plot {
   }
 
   heading(targetX) {
-    const heading = document.createElement('div');
     const nearbyMarks = this.curves.flatMap(curve => curve.marks.filter(
-        ([step]) => Math.abs(this.toX(this.xAtStep(curve, step)) - this.cursorX) < 5).map(mark => mark[2]));
-    heading.textContent = nearbyMarks.length ? nearbyMarks[0] : `${formatNumber(+targetX.toPrecision(3))} ${this.label}`;
-    return heading;
+        mark => Math.abs(this.toX(this.xAtStep(curve, mark.x)) - this.cursorX) < 5));
+    return htmlElement('div', {}, nearbyMarks[0]?.text ?? `${formatNumber(+targetX.toPrecision(3))} ${this.label}`);
   }
 
   tooltipRow({curve, best}) {
-    const row = document.createElement('div'), value = document.createElement('b');
     const key = svgElement('svg', {width: 24, height: 8, class: `s${curve.index % 28}`});
     key.append(svgElement('path', {class: 'series', d: 'M0 4h24'}));
     const deviation = curve.deviation?.[best];
-    value.textContent = formatNumber(+curve.y[best].toPrecision(4)) + (deviation ? ` ± ${formatNumber(+deviation.toPrecision(2))}` : '');
-    row.append(key, curve.name, value);
-    return row;
+    const value = formatNumber(+curve.y[best].toPrecision(4)) + (deviation ? ` ± ${formatNumber(+deviation.toPrecision(2))}` : '');
+    return htmlElement('div', {}, key, curve.name, htmlElement('b', {}, value));
   }
 
   hideTooltip() {

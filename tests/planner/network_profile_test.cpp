@@ -30,7 +30,7 @@ NetworkProfile read_back(const nlohmann::ordered_json& document) {
 
 std::string error_message(const nlohmann::ordered_json& document) {
   try {
-    (void)to_fabric(read_back(document));
+    (void)to_network_model(read_back(document));
     return "none";
   } catch (const Error& error) {
     return error.what();
@@ -38,24 +38,24 @@ std::string error_message(const nlohmann::ordered_json& document) {
 }
 
 TEST(NetworkProfileFile, RoundTripsMeasuredNetwork) {
-  const NetworkModel fabric =
-      to_fabric(read_back(benchmark_json("sim(nodes=4, latency_us=70, gbit_per_s=2)")));
-  EXPECT_EQ(fabric.nodes_per_host, 1);
-  EXPECT_NEAR(fabric.inter_host.latency_s, 70e-6, 1e-7);
-  EXPECT_NEAR(fabric.inter_host.s_per_byte, 4e-9, 1e-12);
-  EXPECT_NEAR(fabric.all_reduce_s({0, 1, 4}, 1e6), 140e-6 + 1.5 * 1e6 * 4e-9, 1e-6);
+  const NetworkModel network =
+      to_network_model(read_back(benchmark_json("sim(nodes=4, latency_us=70, gbit_per_s=2)")));
+  EXPECT_EQ(network.nodes_per_host, 1);
+  EXPECT_NEAR(network.inter_host.latency_s, 70e-6, 1e-7);
+  EXPECT_NEAR(network.inter_host.s_per_byte, 4e-9, 1e-12);
+  EXPECT_NEAR(network.all_reduce_s({0, 1, 4}, 1e6), 140e-6 + 1.5 * 1e6 * 4e-9, 1e-6);
 }
 
 TEST(NetworkProfileFile, SeparatesIntraHostAndInterHostLinks) {
   auto document =
       benchmark_json("sim(nodes=4, nodes_per_host=2, latency_us=70, gbit_per_s=2, host_gbit_per_s=50)");
   document["hosts"] = {"a", "a", "b", "b"};
-  const NetworkModel fabric = to_fabric(read_back(document));
-  EXPECT_EQ(fabric.nodes_per_host, 2);
-  EXPECT_NEAR(fabric.inter_host.s_per_byte, 4e-9, 1e-12);
-  EXPECT_NEAR(fabric.intra_host.s_per_byte, 0.16e-9, 1e-12);
+  const NetworkModel network = to_network_model(read_back(document));
+  EXPECT_EQ(network.nodes_per_host, 2);
+  EXPECT_NEAR(network.inter_host.s_per_byte, 4e-9, 1e-12);
+  EXPECT_NEAR(network.intra_host.s_per_byte, 0.16e-9, 1e-12);
   document["hosts"] = {"a", "b", "a", "b"};  // a host's ranks must be consecutive
-  EXPECT_EQ(to_fabric(read_back(document)).nodes_per_host, 1);
+  EXPECT_EQ(to_network_model(read_back(document)).nodes_per_host, 1);
 }
 
 TEST(NetworkProfileFile, ErrorNamesInvalidField) {

@@ -9,6 +9,23 @@
 namespace tacit::theory::theory_test {
 namespace {
 
+// Returns the steps until the term common to all methods dominates the bound (Tables 2 and 3). Uses the
+// non-IID case if `heterogeneity` is positive.
+double transient_steps(Algorithm algorithm, const Setting& setting) {
+  const double n = std::pow(setting.nodes, 3), beta = std::pow(setting.beta, 4), gap = 1 - setting.beta;
+  const bool iid = setting.heterogeneity == 0;
+  switch (algorithm) {
+    case Algorithm::parallel: return 0;
+    case Algorithm::gossip: return n * beta / std::pow(gap, iid ? 2 : 4);
+    case Algorithm::local: return n * std::pow(setting.period, iid ? 2 : 4);
+    case Algorithm::pga: {
+      const double c = c_beta(setting.beta, setting.period), d = d_beta(setting.beta, setting.period);
+      return n * beta * c * c * (iid ? 1 : d * d);
+    }
+  }
+  return 0;
+}
+
 double ring(double nodes) {
   return (1 + 2 * std::cos(2 * std::numbers::pi / nodes)) / 3;
 }

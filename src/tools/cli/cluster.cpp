@@ -36,7 +36,7 @@ SimSettings resolve_sim_settings(const ClusterFlags& flags, const Spec& backend)
     fail("backend: the step time cannot be measured because this command does not train; set step_ms");
   if (!flags.network.empty()) {
     const NetworkProfile profile = read_network_profile(flags.network);
-    settings.network = to_fabric(profile);
+    settings.network = to_network_model(profile);
     if (!has_backend_argument(backend, "nodes")) settings.nodes = static_cast<int>(profile.hosts.size());
   }
   if (flags.nodes) settings.nodes = *flags.nodes;

@@ -2,66 +2,57 @@
 
 #include <fmt/core.h>
 
-#include <algorithm>
 #include <chrono>
 #include <functional>
 #include <memory>
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
+#include "base/median.h"
 #include "kernels/ops.h"
-#include "runner/table.h"
 #include "session/host.h"
 
 namespace tacit {
 namespace {
 
 constexpr std::size_t probe_bytes = std::size_t{1} << 27;
-constexpr int buffer_count = 6;
+constexpr std::size_t buffer_count = 6;
 constexpr double measurement_s = 0.3;  // approximate duration of one measurement
-constexpr int min_iterations = 5;
+constexpr std::size_t min_iterations = 5;
 constexpr int mix_format = 2;
 
 // Buffers in one allocation, spaced an odd number of cache lines apart like a node's buffers.
-class BufferPool {
- public:
-  BufferPool(std::size_t bytes, int count)
-      : size_(bytes / sizeof(float)),
-        stride_((bytes / 64 | 1) * 64 + 64),
-        memory_(host_ops().allocate(stride_ * static_cast<std::size_t>(count))) {
-    for (int k = 0; k < count; ++k) host_ops().fill(buffer(k), static_cast<float>(k + 1));
+struct BufferPool {
+  BufferPool(std::size_t bytes, std::size_t count) {
+    const std::size_t stride = (bytes / 64 | 1) * 64 + 64;
+    memory = host_ops().allocate(stride * count);
+    for (std::size_t k = 0; k < count; ++k) {
+      buffers.push_back({reinterpret_cast<float*>(memory.get() + stride * k), bytes / sizeof(float)});
+      host_ops().fill(buffers.back(), static_cast<float>(k + 1));
+    }
   }
 
-  [[nodiscard]] Buffer buffer(int k) const {
-    return {reinterpret_cast<float*>(memory_.get() + stride_ * static_cast<std::size_t>(k)), size_};
-  }
-
- private:
-  std::size_t size_, stride_;
-  std::shared_ptr<std::byte> memory_;
+  std::shared_ptr<std::byte> memory;
+  std::vector<Buffer> buffers;
 };
-
-double time_call(const std::function<void()>& operation) {
-  const auto begin = std::chrono::steady_clock::now();
-  operation();
-  return std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
-}
 
 // Returns the median time, after one warm-up call.
 double median_seconds(const std::function<void()>& operation) {
-  (void)time_call(operation);
+  operation();
   std::vector<double> times;
-  for (double elapsed = 0; static_cast<int>(times.size()) < min_iterations || elapsed < measurement_s;
+  for (double elapsed = 0; times.size() < min_iterations || elapsed < measurement_s;
        elapsed += times.back()) {
-    times.push_back(time_call(operation));
+    const auto begin = std::chrono::steady_clock::now();
+    operation();
+    times.push_back(std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count());
   }
   return median(std::move(times));
 }
 
 // Measures a plain loop that reads two vectors and writes one, independently of tacit's kernels.
 double memory_bytes_per_s() {
-  const BufferPool buffers(probe_bytes, 2);
-  const Buffer sum = buffers.buffer(0), addend = buffers.buffer(1);
+  const BufferPool pool(probe_bytes, 2);
+  const Buffer sum = pool.buffers[0], addend = pool.buffers[1];
   const double time_s = median_seconds([&] {
     float* __restrict to = sum.data;
     const float* __restrict from = addend.data;
@@ -70,23 +61,7 @@ double memory_bytes_per_s() {
   return 3 * static_cast<double>(probe_bytes) / time_s;
 }
 
-MixCost measure_mix(const BufferPool& buffers, std::size_t bytes, int neighbors) {
-  std::vector<Term> terms;
-  for (int k = 0; k <= neighbors; ++k) {
-    terms.push_back({1.0F / static_cast<float>(neighbors + 1), buffers.buffer(k)});
-  }
-  const double time_s = median_seconds([&] { host_ops().combine(buffers.buffer(neighbors + 1), terms); });
-  return {fmt::format("mix {}", neighbors), bytes, time_s, static_cast<double>(bytes) * (neighbors + 2), 0};
-}
-
-MixCost measure_mean(const BufferPool& buffers, std::size_t bytes, int count) {
-  std::vector<Buffer> all;
-  for (int k = 0; k < count; ++k) all.push_back(buffers.buffer(k));
-  const double time_s = median_seconds([&] { host_ops().mean(all, all); });
-  return {fmt::format("mean {}", count), bytes, time_s, static_cast<double>(bytes) * 2 * count, 0};
-}
-
-void check(std::size_t bytes) {
+void check_size(std::size_t bytes) {
   const std::size_t needed = bytes * buffer_count;
   if (bytes < sizeof(float)) fail("bench mix: a vector must have at least 4 bytes, got {}", bytes);
   if (needed > available_memory() / 2) {
@@ -100,22 +75,33 @@ void check(std::size_t bytes) {
 }  // namespace
 
 MixProfile benchmark_mixing(const std::vector<std::size_t>& sizes) {
-  for (const std::size_t bytes : sizes) check(bytes);
+  for (const std::size_t bytes : sizes) check_size(bytes);
   MixProfile profile;
   profile.bytes_per_s = memory_bytes_per_s();
   for (const std::size_t bytes : sizes) {
-    const BufferPool buffers(bytes, buffer_count);
-    for (const int neighbors : {1, 2, 4}) profile.costs.push_back(measure_mix(buffers, bytes, neighbors));
-    for (const int count : {2, 4}) profile.costs.push_back(measure_mean(buffers, bytes, count));
+    const BufferPool pool(bytes, buffer_count);
+    // `passes` is the number of vectors that the operation reads or writes.
+    const auto measure = [&](const std::string& name, std::size_t passes,
+                             const std::function<void()>& operation) {
+      const double time_s = median_seconds(operation), traffic = static_cast<double>(bytes * passes);
+      profile.costs.push_back({name, bytes, time_s, traffic, traffic / profile.bytes_per_s / time_s});
+    };
+    for (const std::size_t neighbors : {1U, 2U, 4U}) {
+      std::vector<Term> terms;
+      for (std::size_t k = 0; k <= neighbors; ++k)
+        terms.push_back({1.0F / static_cast<float>(neighbors + 1), pool.buffers[k]});
+      measure(fmt::format("mix {}", neighbors), neighbors + 2,
+              [&] { host_ops().combine(pool.buffers[neighbors + 1], terms); });
+    }
+    for (const std::size_t count : {2U, 4U}) {
+      const auto buffers = std::span(pool.buffers).first(count);
+      measure(fmt::format("mean {}", count), 2 * count, [&] { host_ops().mean(buffers, buffers); });
+    }
   }
-  for (MixCost& cost : profile.costs)
-    cost.bandwidth_fraction = cost.traffic / profile.bytes_per_s / cost.time_s;
   return profile;
 }
 
 nlohmann::ordered_json json_of(const MixProfile& profile) {
-  nlohmann::ordered_json result = {
-      {"format", mix_format}, {"version", TACIT_VERSION}, {"memory_bytes_per_s", profile.bytes_per_s}};
   auto costs = nlohmann::ordered_json::array();
   for (const MixCost& cost : profile.costs) {
     costs.push_back({{"name", cost.name},
@@ -124,8 +110,10 @@ nlohmann::ordered_json json_of(const MixProfile& profile) {
                      {"traffic_bytes", cost.traffic},
                      {"memory_bandwidth_fraction", cost.bandwidth_fraction}});
   }
-  result["costs"] = costs;
-  return result;
+  return {{"format", mix_format},
+          {"version", TACIT_VERSION},
+          {"memory_bytes_per_s", profile.bytes_per_s},
+          {"costs", costs}};
 }
 
 }  // namespace tacit

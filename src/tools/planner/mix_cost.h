@@ -11,9 +11,8 @@ struct MixCost {
   std::string name;   // "mix 2" mixes with two neighbors; "mean 4" averages four buffers in place
   std::size_t bytes;  // per buffer
   double time_s;
-  double traffic;  // minimum bytes read and written
-  double
-      bandwidth_fraction;  // Achieved fraction of the memory bandwidth. Exceeds 1 if the data fits in cache.
+  double traffic;             // minimum bytes read and written
+  double bandwidth_fraction;  // of the memory bandwidth; exceeds 1 if the data fits in cache
 };
 
 struct MixProfile {

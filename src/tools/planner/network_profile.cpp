@@ -8,7 +8,8 @@
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
-#include "runner/table.h"
+#include "base/median.h"
+#include "session/json.h"
 
 namespace tacit {
 namespace {
@@ -22,17 +23,14 @@ nlohmann::ordered_json json_of(const OperationCost& operation) {
                                    {"beta_s_per_byte", line.beta_s_per_byte},
                                    {"bus_factor", operation.bus_factor}};
   if (!operation.skip_reason.empty()) result["skipped"] = operation.skip_reason;
-  auto sizes = nlohmann::ordered_json::array();
+  auto& sizes = result["sizes"] = nlohmann::ordered_json::array();
   for (const SizeCost& size : operation.sizes) {
     nlohmann::ordered_json item = {
         {"bytes", size.bytes}, {"time_s", size.time_s}, {"iterations", size.iterations}};
-    if (size.time_s > 0) {
-      item["algbw_bytes_per_s"] = size.speed();
-      item["busbw_bytes_per_s"] = size.speed() * operation.bus_factor;
-    }
+    set_if_finite(item, "algbw_bytes_per_s", size.speed());
+    set_if_finite(item, "busbw_bytes_per_s", size.speed() * operation.bus_factor);
     sizes.push_back(item);
   }
-  result["sizes"] = sizes;
   return result;
 }
 
@@ -67,16 +65,14 @@ class JsonCursor {
   std::string name_;
 };
 
-int parse_rank(const JsonCursor& cursor, std::size_t nodes) {
-  const double rank = cursor.number();
-  if (rank >= static_cast<double>(nodes))
-    fail("bench file: an edge refers to node {}, but there are only {} nodes", rank, nodes);
-  return static_cast<int>(rank);
-}
-
 EdgeCost parse_edge(const JsonCursor& cursor, std::size_t nodes) {
-  EdgeCost edge{parse_rank(cursor.at("from"), nodes), parse_rank(cursor.at("to"), nodes),
-                cursor.at("latency_s").number(), std::nan("")};
+  const auto rank_at = [&](const char* key) {
+    const double rank = cursor.at(key).number();
+    if (rank >= static_cast<double>(nodes))
+      fail("bench file: an edge refers to node {}, but there are only {} nodes", rank, nodes);
+    return static_cast<int>(rank);
+  };
+  EdgeCost edge{rank_at("from"), rank_at("to"), cursor.at("latency_s").number(), std::nan("")};
   if (cursor.has("bandwidth_bytes_per_s")) edge.bytes_per_s = cursor.at("bandwidth_bytes_per_s").number();
   if (edge.bytes_per_s == 0)
     fail("bench file: the edge from {} to {} has a bandwidth of 0", edge.from, edge.to);
@@ -92,15 +88,6 @@ OperationCost parse_operation(const JsonCursor& cursor) {
   return operation;
 }
 
-nlohmann::json parse_file(const std::filesystem::path& file) {
-  std::ifstream stream(file);
-  if (!stream) fail("cannot read {}; create it with tacit bench net --json {}", file.string(), file.string());
-  auto document = nlohmann::json::parse(stream, nullptr, false);
-  if (document.is_discarded())
-    fail("{} is not valid JSON; create it with tacit bench net --json", file.string());
-  return document;
-}
-
 // Returns the number of ranks per host, or 1 if the layout is irregular or there is only one host.
 int ranks_per_host(const std::vector<std::string>& hosts) {
   const auto other =
@@ -114,10 +101,10 @@ int ranks_per_host(const std::vector<std::string>& hosts) {
 }
 
 // Returns the median link within or between hosts. Uses all edges if there is one rank per host.
-Link median_link(const NetworkProfile& profile, int host, bool inside) {
+Link median_link(const NetworkProfile& profile, int per_host, bool inside) {
   std::vector<double> latencies, speeds;
   for (const EdgeCost& edge : profile.edges) {
-    if (host > 1 && (edge.from / host == edge.to / host) != inside) continue;
+    if (per_host > 1 && (edge.from / per_host == edge.to / per_host) != inside) continue;
     latencies.push_back(edge.latency_s);
     if (std::isfinite(edge.bytes_per_s)) speeds.push_back(edge.bytes_per_s);
   }
@@ -157,29 +144,30 @@ const OperationCost* simplest_round(const NetworkProfile& profile) {
 }  // namespace
 
 nlohmann::ordered_json json_of(const NetworkProfile& profile, const std::string& backend) {
-  nlohmann::ordered_json result = {{"format", profile_format},
-                                   {"version", TACIT_VERSION},
-                                   {"date", fmt::format("{:%FT%TZ}", fmt::gmtime(std::time(nullptr)))},
-                                   {"backend", backend},
-                                   {"nodes", profile.hosts.size()},
-                                   {"hosts", profile.hosts}};
-  auto edges = nlohmann::ordered_json::array();
+  auto edges = nlohmann::ordered_json::array(), operations = edges;
   for (const EdgeCost& edge : profile.edges) {
-    nlohmann::ordered_json item = {{"from", edge.from}, {"to", edge.to}, {"latency_s", edge.latency_s}};
-    if (std::isfinite(edge.bytes_per_s)) item["bandwidth_bytes_per_s"] = edge.bytes_per_s;
-    edges.push_back(item);
+    edges.push_back({{"from", edge.from}, {"to", edge.to}, {"latency_s", edge.latency_s}});
+    set_if_finite(edges.back(), "bandwidth_bytes_per_s", edge.bytes_per_s);
   }
-  result["edges"] = edges;
-  auto operations = nlohmann::ordered_json::array();
   for (const OperationCost& operation : profile.operations) operations.push_back(json_of(operation));
-  result["operations"] = operations;
-  result["notes"] = profile.notes;
-  result["elapsed_s"] = profile.elapsed_s;
-  return result;
+  return {{"format", profile_format},
+          {"version", TACIT_VERSION},
+          {"date", fmt::format("{:%FT%TZ}", fmt::gmtime(std::time(nullptr)))},
+          {"backend", backend},
+          {"nodes", profile.hosts.size()},
+          {"hosts", profile.hosts},
+          {"edges", edges},
+          {"operations", operations},
+          {"notes", profile.notes},
+          {"elapsed_s", profile.elapsed_s}};
 }
 
 NetworkProfile read_network_profile(const std::filesystem::path& file) {
-  const nlohmann::json document = parse_file(file);
+  std::ifstream stream(file);
+  if (!stream) fail("cannot read {0}; create it with tacit bench net --json {0}", file.string());
+  const auto document = nlohmann::json::parse(stream, nullptr, false);
+  if (document.is_discarded())
+    fail("{} is not valid JSON; create it with tacit bench net --json", file.string());
   const JsonCursor root(document, file.string());
   const double format = root.at("format").number();
   if (format != profile_format) {
@@ -195,27 +183,26 @@ NetworkProfile read_network_profile(const std::filesystem::path& file) {
   return profile;
 }
 
-NetworkModel to_fabric(const NetworkProfile& profile) {
+NetworkModel to_network_model(const NetworkProfile& profile) {
   if (profile.hosts.size() < 2) fail("bench file: only one node was measured; measure with at least two");
-  NetworkModel fabric;
-  const auto mean = std::find_if(profile.operations.begin(), profile.operations.end(),
-                                 [](const OperationCost& item) { return item.name == "mean"; });
-  if (mean != profile.operations.end()) fabric.all_reduce_link = measured_link(*mean, 2, 1);
+  NetworkModel network;
+  const auto mean = std::ranges::find(profile.operations, "mean", &OperationCost::name);
+  if (mean != profile.operations.end()) network.all_reduce_link = measured_link(*mean, 2, 1);
   if (profile.edges.empty()) {
-    if (!fabric.all_reduce_link) fail("bench file: contains neither edge nor all-reduce measurements");
-    fabric.inter_host = fabric.intra_host = *fabric.all_reduce_link;
-    return fabric;
+    if (!network.all_reduce_link) fail("bench file: contains neither edge nor all-reduce measurements");
+    network.inter_host = network.intra_host = *network.all_reduce_link;
+    return network;
   }
-  fabric.nodes_per_host = ranks_per_host(profile.hosts);
-  fabric.inter_host = median_link(profile, fabric.nodes_per_host, false);
-  if (const OperationCost* round = simplest_round(profile); round != nullptr && fabric.nodes_per_host == 1) {
-    const double speed = fabric.inter_host.s_per_byte;  // for a single message
-    fabric.inter_host = measured_link(*round, 1, round->bus_factor);
-    fabric.inter_host.s_per_byte = speed;
+  network.nodes_per_host = ranks_per_host(profile.hosts);
+  network.inter_host = median_link(profile, network.nodes_per_host, false);
+  if (const OperationCost* round = simplest_round(profile); round != nullptr && network.nodes_per_host == 1) {
+    const double s_per_byte = network.inter_host.s_per_byte;  // for a single message
+    network.inter_host = measured_link(*round, 1, round->bus_factor);
+    network.inter_host.s_per_byte = s_per_byte;
   }
-  fabric.intra_host =
-      fabric.nodes_per_host > 1 ? median_link(profile, fabric.nodes_per_host, true) : fabric.inter_host;
-  return fabric;
+  network.intra_host =
+      network.nodes_per_host > 1 ? median_link(profile, network.nodes_per_host, true) : network.inter_host;
+  return network;
 }
 
 }  // namespace tacit

@@ -17,6 +17,6 @@ NetworkProfile read_network_profile(const std::filesystem::path& file);
 
 // Requires at least two nodes. Models links within hosts separately if all hosts have the same number of
 // consecutive ranks.
-NetworkModel to_fabric(const NetworkProfile& profile);
+NetworkModel to_network_model(const NetworkProfile& profile);
 
 }  // namespace tacit

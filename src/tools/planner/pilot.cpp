@@ -6,7 +6,6 @@
 
 #include "base/error.h"
 #include "kernels/kernels.h"
-#include "runner/run.h"
 #include "session/log_record.h"
 #include "session/trainer.h"
 
@@ -73,54 +72,34 @@ void add(FloatVector& x, double factor, FloatVector& y) {
   kernels::combine(x.data(), x.size(), terms);
 }
 
-class GradientProbe {
- public:
-  explicit GradientProbe(const Pilot& pilot)
-      : pilot_(pilot),
-        nodes_(pilot.workload().nodes),
-        scratch_(pilot.workload().task->scratch_bytes()),
-        initial_buffers_(pilot.workload().task->buffers().initial_values()),
-        gradient_(pilot.model().size()) {}
-
-  // The mean gradient at a point, and the mean squared norms of the batch gradients and per-node gradients.
-  struct GradientStats {
-    FloatVector mean;
-    double batch_norm_sq = 0, node_norm_sq = 0;
-  };
-  GradientStats measure(ConstVec x) {
-    GradientStats stats{FloatVector(x.size())};
-    for (int node = 0; node < nodes_; ++node) {
-      FloatVector node_mean(x.size());
-      for (int batch = 0; batch < batches; ++batch) {
-        compute_gradient(node, batch, x);
-        stats.batch_norm_sq += squared_norm(gradient_) / (nodes_ * batches);
-        add(node_mean, 1.0 / batches, gradient_);
-      }
-      stats.node_norm_sq += squared_norm(node_mean) / nodes_;
-      add(stats.mean, 1.0 / nodes_, node_mean);
-    }
-    return stats;
-  }
-
- private:
-  // Computes the gradient of a batch that follows those used by the pilot run.
-  void compute_gradient(int node, int batch, ConstVec x) {
-    const PilotSettings& settings = pilot_.settings();
-    const long step = settings.steps + batch;
-    const Key key = Key(static_cast<std::uint64_t>(settings.seed))
-                        .at(static_cast<std::uint64_t>(node))
-                        .at(static_cast<std::uint64_t>(step));
-    std::fill(gradient_.begin(), gradient_.end(), 0.0f);
-    buffers_ = initial_buffers_;
-    pilot_.workload().shards->gradient({node, nodes_, step, key}, x, gradient_, {scratch_, buffers_});
-  }
-
-  const Pilot& pilot_;
-  const int nodes_;
-  std::vector<std::byte> scratch_;
-  const FloatVector initial_buffers_;
-  FloatVector buffers_, gradient_;
+// The mean gradient at a point, and the mean squared norms of the batch gradients and per-node gradients.
+struct GradientStats {
+  FloatVector mean;
+  double batch_norm_sq = 0, node_norm_sq = 0;
 };
+
+// Uses the batches that follow those of the pilot run.
+GradientStats measure_gradients(const Pilot& pilot, ConstVec x) {
+  const Workload& workload = pilot.workload();
+  const int nodes = workload.nodes;
+  const Key run_key(static_cast<std::uint64_t>(pilot.settings().seed));
+  std::vector<std::byte> scratch(workload.task->scratch_bytes());
+  GradientStats stats{FloatVector(x.size())};
+  for (int node = 0; node < nodes; ++node) {
+    FloatVector node_mean(x.size());
+    for (int batch = 0; batch < batches; ++batch) {
+      const long step = pilot.settings().steps + batch;
+      FloatVector gradient(x.size()), buffers = workload.task->buffers().initial_values();
+      workload.shards->gradient({node, nodes, step, run_key.at(node).at(step)}, x, gradient,
+                                {scratch, buffers});
+      stats.batch_norm_sq += squared_norm(gradient) / (nodes * batches);
+      add(node_mean, 1.0 / batches, gradient);
+    }
+    stats.node_norm_sq += squared_norm(node_mean) / nodes;
+    add(stats.mean, 1.0 / nodes, node_mean);
+  }
+  return stats;
+}
 
 }  // namespace
 
@@ -190,10 +169,9 @@ theory::Setting ProblemConstants::to_setting(double nodes, double beta, double p
 }
 
 ProblemConstants problem_constants(const Pilot& pilot) {
-  GradientProbe probe(pilot);
   const double nodes = pilot.workload().nodes;
   FloatVector x(pilot.model().begin(), pilot.model().end());
-  GradientProbe::GradientStats base = probe.measure(x);
+  GradientStats base = measure_gradients(pilot, x);
   const double mean_norm_sq = squared_norm(base.mean);
   ProblemConstants constants;
   constants.loss_decrease = pilot.first_loss() - pilot.last_loss();
@@ -204,7 +182,7 @@ ProblemConstants problem_constants(const Pilot& pilot) {
 
   const double step = perturbation * std::sqrt(squared_norm(x) / std::max(mean_norm_sq, 1e-30));
   add(x, -step, base.mean);
-  GradientProbe::GradientStats perturbed = probe.measure(x);
+  GradientStats perturbed = measure_gradients(pilot, x);
   add(perturbed.mean, -1, base.mean);
   constants.smoothness = std::sqrt(squared_norm(perturbed.mean) / std::max(mean_norm_sq, 1e-30)) / step;
   return constants;

@@ -17,12 +17,8 @@ constexpr std::size_t stride = 6;                         // of the coarse searc
 constexpr long min_simulated_steps = 96;                  // covers several periods of most schedules
 constexpr double table_budget = 1e7, sweep_budget = 2e5;  // simulation budgets, in nodes times steps
 
-constexpr double min_bucket_mb = 0.1;  // MB; smaller buckets are not used in practice
+constexpr double min_bucket_mb = 0.1;  // smaller buckets are not used in practice
 constexpr double max_step_ratio = 4;   // relative to the steps of parallel SGD
-
-constexpr double to_gbit_per_s(double s_per_byte) {
-  return 8e-9 / s_per_byte;
-}
 
 void slow_down(Link& link, double factor) {
   link.s_per_byte *= factor;
@@ -49,15 +45,6 @@ std::string explain_baseline(const Planner& planner, std::span<const Estimate> e
   }
   if (slower.empty()) return "no method considered is at least 5 % faster here";
   return fmt::format("no method is faster here, but some are {}", slower.text());
-}
-
-std::string explain_recommendation(const Planner& planner, const Estimate& best, double speedup) {
-  const Estimate& parallel = planner.parallel();
-  return fmt::format(
-      "it reaches the same loss {:.2g} times as fast as parallel SGD, which spends {:.0f} % of its time "
-      "waiting for the network; it is faster {}",
-      speedup, 100 * parallel.exposed_s / parallel.step_s,
-      best.faster_range ? best.faster_range->text() : "here");
 }
 
 // A built-in recipe with some keys overridden.
@@ -109,15 +96,14 @@ const std::vector<double>& bandwidths() {
 }
 
 double bandwidth_of(const Cluster& cluster) {
-  return to_gbit_per_s(cluster.backend.network.inter_host.s_per_byte);
+  return 8e-9 / cluster.backend.network.inter_host.s_per_byte;
 }
 
-Cluster with_bandwidth(const Cluster& cluster, double gbit_per_s) {
-  Cluster other = cluster;
+Cluster with_bandwidth(Cluster cluster, double gbit_per_s) {
   const double factor = bandwidth_of(cluster) / gbit_per_s;
-  slow_down(other.backend.network.inter_host, factor);
-  if (other.backend.network.all_reduce_link) slow_down(*other.backend.network.all_reduce_link, factor);
-  return other;
+  slow_down(cluster.backend.network.inter_host, factor);
+  if (cluster.backend.network.all_reduce_link) slow_down(*cluster.backend.network.all_reduce_link, factor);
+  return cluster;
 }
 
 Planner::Planner(Scenario scenario) : scenario_(std::move(scenario)) {
@@ -130,9 +116,8 @@ Planner::Planner(Scenario scenario) : scenario_(std::move(scenario)) {
   for (const double bandwidth : bandwidths())
     parallel_steps_.push_back(parallel_s(with_bandwidth(scenario_.cluster, bandwidth)));
   const Cluster overlapped = with_overlap(scenario_.cluster);
-  const auto best = std::min_element(tuned_.begin(), tuned_.end(), [&](const Method& a, const Method& b) {
-    return step_s(a, overlapped) < step_s(b, overlapped);
-  });
+  const auto best =
+      std::ranges::min_element(tuned_, {}, [&](const Method& method) { return step_s(method, overlapped); });
   parallel_ = estimate_cost("parallel SGD, tuned", *best, overlapped);
   parallel_.flags = fmt::format("--gradients '{}'", print(best->recipe.gradients));
   parallel_.steps = StepRatio{};
@@ -230,25 +215,25 @@ std::string BandwidthRange::text() const {
 
 Recommendation recommend(const Planner& planner, std::span<const Estimate> estimates) {
   const long steps = planner.scenario().steps;
-  std::vector<const Estimate*> eligible;
+  const bool has_pilot = planner.scenario().estimate_steps != nullptr;
+  const Estimate& parallel = planner.parallel();
+  const Estimate* best = nullptr;
   for (const Estimate& candidate : estimates) {
-    if (candidate.steps || !planner.scenario().estimate_steps) eligible.push_back(&candidate);
+    if (has_pilot && !candidate.steps) continue;
+    if (best == nullptr || candidate.time_s(steps) < best->time_s(steps)) best = &candidate;
   }
-  const auto best = std::min_element(
-      eligible.begin(), eligible.end(),
-      [&](const Estimate* a, const Estimate* b) { return a->time_s(steps) < b->time_s(steps); });
-  if (best == eligible.end())
-    return {"parallel", planner.parallel().flags, 1, "no other method could be evaluated"};
-  const double speedup = planner.parallel().time_s(steps) / (*best)->time_s(steps);
+  if (best == nullptr) return {"parallel", parallel.flags, 1, "no other method could be evaluated"};
+  const double speedup = parallel.time_s(steps) / best->time_s(steps);
   if (!(speedup > min_useful_speedup))
-    return {"parallel", planner.parallel().flags, 1, explain_baseline(planner, estimates)};
-  Recommendation recommendation{(*best)->name, (*best)->flags, speedup,
-                                explain_recommendation(planner, **best, speedup)};
-  if (!planner.scenario().estimate_steps) {
-    recommendation.reason +=
-        "; this assumes that it needs no extra steps, which only a pilot run on a task can verify";
-  }
-  return recommendation;
+    return {"parallel", parallel.flags, 1, explain_baseline(planner, estimates)};
+  std::string reason = fmt::format(
+      "it reaches the same loss {:.2g} times as fast as parallel SGD, which spends {:.0f} % of its time "
+      "waiting for the network; it is faster {}",
+      speedup, 100 * parallel.exposed_s / parallel.step_s,
+      best->faster_range ? best->faster_range->text() : "here");
+  if (!has_pilot)
+    reason += "; this assumes that it needs no extra steps, which only a pilot run on a task can verify";
+  return {best->name, best->flags, speedup, reason};
 }
 
 std::optional<Estimate> tune_recipe(const Planner& planner, const Spec& inner) {
@@ -258,8 +243,9 @@ std::optional<Estimate> tune_recipe(const Planner& planner, const Spec& inner) {
   for (Candidate& candidate : candidates(cluster.backend.network.nodes_per_host)) {
     candidate.recipe.inner = inner;
     const Method method = make_method(candidate.recipe);
-    const int groups = static_cast<int>(candidate.recipe.group_size);
-    if (cluster.backend.nodes % groups != 0 || method.topology->validate(cluster.backend.nodes / groups))
+    const int group_size = static_cast<int>(candidate.recipe.group_size);
+    if (cluster.backend.nodes % group_size != 0 ||
+        method.topology->validate(cluster.backend.nodes / group_size))
       continue;
     Estimate estimate = planner.evaluate(candidate.name, method, best_s);
     if (!estimate.steps || !(estimate.time_s(1) < best_s)) continue;

@@ -56,7 +56,7 @@ struct Estimate {
 // Returns the bandwidths to evaluate, from 10 Mbit/s to 400 Gbit/s.
 const std::vector<double>& bandwidths();
 // Returns a copy of the cluster with a different bandwidth between hosts.
-Cluster with_bandwidth(const Cluster& cluster, double gbit_per_s);
+Cluster with_bandwidth(Cluster cluster, double gbit_per_s);
 double bandwidth_of(const Cluster& cluster);
 
 class Planner {

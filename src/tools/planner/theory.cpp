@@ -36,29 +36,12 @@ double convergence_bound(Algorithm algorithm, const Setting& setting, double ste
   return shared;
 }
 
-double transient_steps(Algorithm algorithm, const Setting& setting) {
-  const double n = std::pow(setting.nodes, 3), beta = std::pow(setting.beta, 4), gap = 1 - setting.beta;
-  const bool iid = setting.heterogeneity == 0;
-  switch (algorithm) {
-    case Algorithm::parallel: return 0;
-    case Algorithm::gossip: return n * beta / std::pow(gap, iid ? 2 : 4);
-    case Algorithm::local: return n * std::pow(setting.period, iid ? 2 : 4);
-    case Algorithm::pga: {
-      const double c = c_beta(setting.beta, setting.period), d = d_beta(setting.beta, setting.period);
-      return n * beta * c * c * (iid ? 1 : d * d);
-    }
-  }
-  return 0;
-}
-
 double transient_steps_from_bound(Algorithm algorithm, const Setting& setting) {
   double low = 1, high = 1e30;
   while (high > 1.01 * low) {
     const double middle = std::sqrt(low * high);
-    (convergence_bound(algorithm, setting, middle) >
-             2 * convergence_bound(Algorithm::parallel, setting, middle)
-         ? low
-         : high) = middle;
+    const double shared = convergence_bound(Algorithm::parallel, setting, middle);
+    (convergence_bound(algorithm, setting, middle) > 2 * shared ? low : high) = middle;
   }
   return high;
 }

@@ -21,11 +21,7 @@ double d_beta(double beta, double period);
 // Returns the bound on the mean squared gradient norm after `steps` steps.
 double convergence_bound(Algorithm algorithm, const Setting& setting, double steps);
 
-// Returns the steps until the term common to all methods dominates the bound (Tables 2 and 3). Uses the
-// non-IID case if `heterogeneity` is positive.
-double transient_steps(Algorithm algorithm, const Setting& setting);
-
-// Returns the step at which the common term is half of the bound, for the actual noise and heterogeneity.
+// Returns the step at which the term common to all methods is half of the bound.
 double transient_steps_from_bound(Algorithm algorithm, const Setting& setting);
 
 // Communication cost model: latency plus seconds per element (Tables 4 and 5).

@@ -24,10 +24,10 @@ struct PendingRound {
 
 class ClockSimulator {
  public:
-  ClockSimulator(const SimSettings& backend, const Graph& graph, int groups)
+  ClockSimulator(const SimSettings& backend, const Graph& graph, int group_size)
       : backend_(backend),
         graph_(graph),
-        groups_(groups),
+        group_size_(group_size),
         clocks_(static_cast<std::size_t>(backend.nodes)),
         computed_s_(clocks_.size()),
         waited_s_(clocks_.size()) {}
@@ -41,17 +41,11 @@ class ClockSimulator {
     }
   }
 
-  void open(const CommOp& exchange) {
-    std::vector<PendingRound>& pending = exchange.is_delayed ? in_flight_ : pending_;
-    if (spare_.empty()) spare_.emplace_back();
-    pending.push_back(std::move(spare_.back()));
-    spare_.pop_back();
-    pending.back().exchange = exchange;
-    is_pairwise(exchange) ? start_pairwise(pending.back()) : start_collective(pending.back());
+  void communicate(const StepOps& ops) {
+    run_rounds(ops.gradients);
+    if (ops.applies_delayed) complete_all(in_flight_);
+    run_rounds(ops.models);
   }
-
-  void finish_pending() { complete_all(pending_); }
-  void finish_in_flight() { complete_all(in_flight_); }
 
   // Returns what the ranks of a real run would estimate for this step.
   [[nodiscard]] double measured_wait_fraction() const {
@@ -72,6 +66,23 @@ class ClockSimulator {
   }
 
  private:
+  void run_rounds(const std::vector<CommOp>& exchanges) {
+    for (const CommOp& exchange : exchanges) {
+      if (exchange.after_previous) complete_all(pending_);
+      open(exchange);
+    }
+    complete_all(pending_);
+  }
+
+  void open(const CommOp& exchange) {
+    std::vector<PendingRound>& pending = exchange.is_delayed ? in_flight_ : pending_;
+    if (spare_.empty()) spare_.emplace_back();
+    pending.push_back(std::move(spare_.back()));
+    spare_.pop_back();
+    pending.back().exchange = exchange;
+    is_pairwise(exchange) ? start_pairwise(pending.back()) : start_collective(pending.back());
+  }
+
   // Simulates a collective over consecutive ranks, which starts once all have arrived and their links are
   // free.
   void start_collective(PendingRound& round) {
@@ -110,17 +121,14 @@ class ClockSimulator {
 
   void start_pairwise(PendingRound& round) {
     round.arrivals.resize(clocks_.size());
-    for (int rank = 0; rank < backend_.nodes; ++rank) {
-      find_peers(round.exchange, rank);
-      send(round, rank);
-    }
+    for (int rank = 0; rank < backend_.nodes; ++rank) send(round, rank);
   }
 
   void find_peers(const CommOp& exchange, int rank) {
     to_.clear();
     if (exchange.kind == CommOp::Kind::gossip) {
-      graph_.at(exchange.round, rank / groups_, peers_);
-      for (const int peer : peers_.to) to_.push_back(peer * groups_ + rank % groups_);
+      graph_.at(exchange.round, rank / group_size_, peers_);
+      for (const int peer : peers_.to) to_.push_back(peer * group_size_ + rank % group_size_);
       return;
     }
     const int first = rank / exchange.members * exchange.members;
@@ -132,7 +140,8 @@ class ClockSimulator {
   // Each node sends to the next higher rank first, as in `sim`.
   void send(PendingRound& round, int rank) {
     const double bytes = round.exchange.bytes + round.exchange.scalar_bytes;
-    const auto first_higher = std::upper_bound(to_.begin(), to_.end(), rank) - to_.begin();
+    find_peers(round.exchange, rank);
+    const auto first_higher = std::slowest_bound(to_.begin(), to_.end(), rank) - to_.begin();
     std::rotate(to_.begin(), to_.begin() + first_higher, to_.end());
     for (const int peer : to_) {
       const Link& link = backend_.network.link(rank, peer);
@@ -168,7 +177,7 @@ class ClockSimulator {
 
   const SimSettings& backend_;
   const Graph& graph_;
-  const int groups_;
+  const int group_size_;
   std::vector<NodeClock> clocks_;
   std::vector<double> computed_s_, waited_s_;              // in this step
   std::vector<PendingRound> pending_, in_flight_, spare_;  // `spare_` recycles allocations
@@ -177,78 +186,47 @@ class ClockSimulator {
   Timing total_;         // sums over nodes
 };
 
-void simulate(const std::vector<CommOp>& exchanges, ClockSimulator& nodes) {
-  for (const CommOp& exchange : exchanges) {
-    if (exchange.after_previous) nodes.finish_pending();
-    nodes.open(exchange);
-  }
-  nodes.finish_pending();
-}
-
-void simulate(const StepOps& exchanges, ClockSimulator& nodes) {
-  simulate(exchanges.gradients, nodes);
-  if (exchanges.applies_delayed) nodes.finish_in_flight();
-  simulate(exchanges.models, nodes);
-}
-
 constexpr double negligible_fraction = 0.1;  // differences below this fraction of a step need no explanation
 constexpr double max_simulated_steps = 1e7;  // nodes times steps; later steps are assumed to be similar
 
-// Returns nullopt if the network is too slow to measure at least two sizes in time.
-std::optional<Cluster> measure_cluster(Backend& backend) {
-  NetworkBenchmarkSettings settings;
-  settings.min_bytes = 1 << 12;
-  settings.max_bytes = 1 << 18;
-  settings.iterations = 3;
-  settings.seconds = 0.3;
-  settings.topologies = {"none"};
-  settings.edges = false;
-  const NetworkProfile profile = benchmark_network(backend, settings);
-  if (backend.first_rank() != 0 || profile.operations.front().sizes.size() < 2) return std::nullopt;
-  Cluster cluster;
-  cluster.backend.nodes = backend.nodes();
-  cluster.backend.network = to_fabric(profile);
-  return cluster;
-}
-
 // Returns how much longer than the mean the slowest node computed, in seconds per step.
-double unevenness(const RankStats& stats) {
-  double sum = 0, upper = 0;
+double compute_imbalance_s(const RankStats& stats) {
+  double sum = 0, slowest = 0;
   for (const RankStats::Node& node : stats.nodes) {
     sum += node.compute_s;
-    upper = std::max(upper, node.compute_s);
+    slowest = std::max(slowest, node.compute_s);
   }
   const auto nodes = static_cast<double>(stats.nodes.size());
-  return nodes == 0 ? 0 : (upper - sum / nodes) * nodes / stats.num_steps();
+  return nodes == 0 ? 0 : (slowest - sum / nodes) * nodes / stats.num_steps();
 }
 
-std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, double uneven_s) {
+std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, double imbalance_s) {
   const double excess_s = breakdown.waited_s - breakdown.predicted_s;
   if (std::abs(excess_s) < negligible_fraction * breakdown.step_s) return "";
   if (run.method.schedule->is_adaptive()) return "the schedule changed its period during the run";
   if (run.info.simulated_time) return "";
   if (excess_s < 0) return "the network was faster than when it was measured";
-  if (uneven_s > excess_s / 2) return "some nodes compute longer, and the others wait for them";
+  if (imbalance_s > excess_s / 2) return "some nodes compute longer, and the others wait for them";
   return "nodes were delayed intermittently, or the network was slower than when it was measured";
 }
 
 }  // namespace
 
 Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps) {
-  const int groups = static_cast<int>(method.recipe.group_size);
-  const auto graph = method.topology->build(cluster.backend.nodes / groups);
-  CommunicationPlan timetable(method, layout,
-                              {{steps, 0, cluster.backend.nodes},
-                               graph->stochasticity() == Stochasticity::columns,
-                               cluster.overlap_gradients});
-  ClockSimulator nodes(cluster.backend, *graph, groups);
+  const int group_size = static_cast<int>(method.recipe.group_size);
+  const auto graph = method.topology->build(cluster.backend.nodes / group_size);
+  CommunicationPlan plan(method, layout,
+                         {{steps, 0, cluster.backend.nodes},
+                          graph->stochasticity() == Stochasticity::columns,
+                          cluster.overlap_gradients});
+  ClockSimulator nodes(cluster.backend, *graph, group_size);
   for (long step = 0; step < steps; ++step) {
     const double wait_fraction = method.schedule->wants_wait_fraction() ? nodes.measured_wait_fraction() : 0;
     nodes.compute(step);
     const Timing so_far = nodes.result(step);
-    simulate(timetable.at(step, {so_far.computed_s, so_far.waited_s, wait_fraction}), nodes);
+    nodes.communicate(plan.at(step, {so_far.computed_s, so_far.waited_s, wait_fraction}));
   }
-  simulate(timetable.end(), nodes);
+  nodes.communicate(plan.end());
   return nodes.result(steps);
 }
 
@@ -258,10 +236,19 @@ std::optional<Cluster> probe_cluster(const Workload& workload) {
     Args args(workload.backend_spec);
     return Cluster{parse_sim_settings(args)};
   }
-  std::optional<Cluster> cluster = measure_cluster(*workload.backend);
-  if (cluster)
-    cluster->overlap_gradients =
-        workload.backend_spec.name == "tcp" && workload.task->reports_gradient_progress();
+  const NetworkProfile profile = benchmark_network(*workload.backend, {.min_bytes = 1 << 12,
+                                                                       .max_bytes = 1 << 18,
+                                                                       .iterations = 3,
+                                                                       .seconds = 0.3,
+                                                                       .topologies = {"none"},
+                                                                       .edges = false});
+  // A slow network may leave too few sizes to fit a line.
+  if (!workload.is_primary() || profile.operations.front().sizes.size() < 2) return std::nullopt;
+  Cluster cluster;
+  cluster.backend.nodes = workload.backend->nodes();
+  cluster.backend.network = to_network_model(profile);
+  cluster.overlap_gradients =
+      workload.backend_spec.name == "tcp" && workload.task->reports_gradient_progress();
   return cluster;
 }
 
@@ -283,11 +270,11 @@ TimeBreakdown time_breakdown(const Run& run, const Cluster& cluster, const Summa
   Cluster calibrated = cluster;
   const bool simulated = summary.info.simulated_time && !calibrated.backend.compute.measured;
   if (!simulated) calibrated.backend.compute = {.step_s = result.computed_s + result.mixed_s};
-  const long upper = std::max(1000L, static_cast<long>(max_simulated_steps / calibrated.backend.nodes));
+  const long max_steps = std::max(1000L, static_cast<long>(max_simulated_steps / calibrated.backend.nodes));
   result.predicted_s =
-      simulate_timing(run.method, run.task.layout(), calibrated, std::min(summary.last.step, upper))
+      simulate_timing(run.method, run.task.layout(), calibrated, std::min(summary.last.step, max_steps))
           .exposed_s();
-  result.reason = explain_difference(result, run, unevenness(stats));
+  result.reason = explain_difference(result, run, compute_imbalance_s(stats));
   return result;
 }
 

@@ -9,14 +9,6 @@ namespace {
 
 enum ClusterStream : std::uint64_t { noise_stream, cluster_stream, class_stream, iid_stream };
 
-Table sample_centers(const Clusters& clusters, Key key) {
-  Table centers(static_cast<std::size_t>(clusters.classes) * clusters.clusters, clusters.features);
-  for (std::size_t i = 0; i < centers.rows(); ++i) {
-    kernels::normals(key.at(i), 0, {centers.row(i), clusters.features});
-  }
-  return centers;
-}
-
 int sample_label(int classes, Key key, std::size_t sample, Shard shard) {
   const double uniform = key.at(class_stream).uniform(sample);
   const bool is_iid = key.at(iid_stream).uniform(sample) < shard.iid_fraction;
@@ -27,7 +19,10 @@ int sample_label(int classes, Key key, std::size_t sample, Shard shard) {
 }  // namespace
 
 LabeledData sample_clusters(const Clusters& clusters, Key centers_key, Key key, Shard shard) {
-  const Table centers = sample_centers(clusters, centers_key);
+  Table centers(static_cast<std::size_t>(clusters.classes) * clusters.clusters, clusters.features);
+  for (std::size_t i = 0; i < centers.rows(); ++i) {
+    kernels::normals(centers_key.at(i), 0, {centers.row(i), clusters.features});
+  }
   const std::uint64_t per_class = clusters.clusters;
   const auto noise = static_cast<float>(clusters.noise);
   LabeledData samples{Table(shard.count, clusters.features), std::vector<int>(shard.count)};

@@ -2,6 +2,7 @@
 
 #include <zlib.h>
 
+#include <algorithm>
 #include <charconv>
 #include <filesystem>
 #include <memory>
@@ -9,19 +10,13 @@
 namespace tacit::data {
 namespace {
 
-struct Close {
-  void operator()(gzFile file) const { gzclose(file); }
-};
-
 constexpr std::string_view magic = "\x93NUMPY";
 
 // Returns the value of `key` in the header, a Python dict literal, up to the next comma or the end of a
 // tuple.
 std::string_view header_value(std::string_view header, std::string_view key, const std::string& file) {
-  const std::size_t at = header.find(key);
-  const std::size_t colon = header.find(':', at == std::string_view::npos ? at : at + key.size());
-  if (at == std::string_view::npos || colon == std::string_view::npos)
-    fail("{}: the header has no {}", file, key);
+  const std::size_t colon = header.find(':', header.find(key));
+  if (colon == std::string_view::npos) fail("{}: the header has no {}", file, key);
   std::string_view rest = header.substr(colon + 1);
   while (rest.starts_with(' ')) rest.remove_prefix(1);
   return rest.substr(0, rest.find(rest.starts_with('(') ? ')' : ','));
@@ -53,13 +48,6 @@ struct Type {
 constexpr Type types[] = {{"'|u1'", 1, false}, {"'|i1'", 1, true}, {"'<u2'", 2, false}, {"'<i2'", 2, true},
                           {"'<u4'", 4, false}, {"'<i4'", 4, true}, {"'<i8'", 8, true}};
 
-const Type& type_of(std::string_view name, const std::string& file) {
-  for (const Type& type : types) {
-    if (type.name == name) return type;
-  }
-  fail("{} has dtype {}; only integers of up to 8 bytes are supported (uint8, int64, ...)", file, name);
-}
-
 // Removes the header from `bytes` and returns its dict literal.
 std::string_view consume_header(std::string_view& bytes, const std::string& file) {
   if (!bytes.starts_with(magic) || bytes.size() < 10) fail("{} is not a NumPy file", file);
@@ -90,7 +78,7 @@ std::string read_file(const std::string& path, std::string_view reader) {
     fail("{}: neither {} nor {} exists; pass the path of the dataset", reader, path, compressed);
   }
   const std::string& found = plain ? path : compressed;
-  const std::unique_ptr<gzFile_s, Close> file(gzopen(found.c_str(), "rb"));
+  const std::unique_ptr<gzFile_s, int (*)(gzFile)> file(gzopen(found.c_str(), "rb"), gzclose);
   if (!file) fail("{}: cannot read {}", reader, found);
   std::string text;
   char block[1 << 16];
@@ -107,8 +95,11 @@ std::string read_file(const std::string& path, std::string_view reader) {
 IntArrayView parse_npy(std::string_view bytes, const std::string& file) {
   const std::string_view header = consume_header(bytes, file);
   if (header_value(header, "'fortran_order'", file) != "False") fail("{} is not in C order", file);
-  const Type& type = type_of(header_value(header, "'descr'", file), file);
-  IntArrayView result{parse_shape(header_value(header, "'shape'", file), file), type.width, type.is_signed,
+  const std::string_view dtype = header_value(header, "'descr'", file);
+  const Type* const type = std::ranges::find(types, dtype, &Type::name);
+  if (type == std::end(types))
+    fail("{} has dtype {}; only integers of up to 8 bytes are supported (uint8, int64, ...)", file, dtype);
+  IntArrayView result{parse_shape(header_value(header, "'shape'", file), file), type->width, type->is_signed,
                       bytes};
   if (expected_bytes(result, bytes.size()) != bytes.size()) {
     fail("{} has {} bytes of data, which does not match its shape; it is truncated or corrupt", file,

@@ -31,57 +31,40 @@ constexpr std::size_t block = 64;
 constexpr int max_steps = 12;
 constexpr double tolerance = 1e-6;
 
-// Every `stride`-th row of a range.
-class RowSubset {
- public:
-  RowSubset(const Table& table, Rows rows, std::size_t stride)
-      : table_(table),
-        rows_(rows),
-        stride_(stride),
-        count_((rows.count + stride - 1) / stride),
-        sum_(table.cols()) {}
-
-  // Returns the mean gradient at x. If `hessian` is not null, it must be zero and receives the mean Hessian.
-  Eigen::VectorXd gradient(const Eigen::VectorXd& x, Eigen::MatrixXd* hessian) {
-    Eigen::VectorXd total = Eigen::VectorXd::Zero(x.size());
-    separated_ = true;
-    const Eigen::VectorXf at = x.cast<float>();
-    for (std::size_t begin = 0; begin < count_; begin += block) {
-      const std::size_t size = std::min(block, count_ - begin);
-      for (std::size_t k = 0; k < size; ++k) {
-        block_rows_[k] = {table_.row(rows_.first + (begin + k) * stride_), 0, k == 0};
-      }
-      kernels::margins({block_rows_, size}, table_.cols(), at.data(), slopes_);
-      separated_ = separated_ && *std::min_element(slopes_, slopes_ + size) > 0;
-      (void)kernels::logistic(slopes_, size);
-      kernels::add_rows({block_rows_, size}, table_.cols(), slopes_, sum_.data());
-      for (std::size_t j = 0; j < table_.cols(); ++j) total[static_cast<Eigen::Index>(j)] += sum_[j];
-      if (hessian != nullptr) add_hessian(size, *hessian);
-    }
-    if (hessian != nullptr) *hessian /= static_cast<double>(count_);
-    return total / static_cast<double>(count_);
-  }
-
-  // Returns whether the last x classified every row correctly, in which case the loss has no minimum.
-  [[nodiscard]] bool separated() const { return separated_; }
-
- private:
-  void add_hessian(std::size_t size, Eigen::MatrixXd& hessian) const {
-    for (std::size_t k = 0; k < size; ++k) {
-      const double slope = slopes_[k];
-      const Eigen::Map<const Eigen::VectorXf> row(block_rows_[k].row, hessian.rows());
-      hessian.selfadjointView<Eigen::Lower>().rankUpdate(row.cast<double>(), -slope * (1.0 + slope));
-    }
-  }
-
-  const Table& table_;
-  Rows rows_;
-  std::size_t stride_, count_;
-  std::vector<float> sum_;
-  kernels::SampledRow block_rows_[block];
-  float slopes_[block];
-  bool separated_ = false;
+struct MeanGradient {
+  Eigen::VectorXd value;
+  bool separated = true;  // x classifies every row correctly, so the loss has no minimum
 };
+
+// Returns the mean gradient at x over every `stride`-th row. If `hessian` is not null, it must be zero and
+// receives the mean Hessian.
+MeanGradient mean_gradient(const Table& table, Rows rows, std::size_t stride, const Eigen::VectorXd& x,
+                           Eigen::MatrixXd* hessian) {
+  const std::size_t count = (rows.count + stride - 1) / stride;
+  const Eigen::VectorXf at = x.cast<float>();
+  MeanGradient gradient{Eigen::VectorXd::Zero(x.size())};
+  Eigen::VectorXf block_sum = Eigen::VectorXf::Zero(x.size());
+  kernels::SampledRow block_rows[block];
+  float slopes[block];
+  for (std::size_t begin = 0; begin < count; begin += block) {
+    const std::size_t size = std::min(block, count - begin);
+    for (std::size_t k = 0; k < size; ++k)
+      block_rows[k] = {table.row(rows.first + (begin + k) * stride), 0, k == 0};
+    kernels::margins({block_rows, size}, table.cols(), at.data(), slopes);
+    gradient.separated = gradient.separated && *std::min_element(slopes, slopes + size) > 0;
+    (void)kernels::logistic(slopes, size);
+    kernels::add_rows({block_rows, size}, table.cols(), slopes, block_sum.data());
+    gradient.value += block_sum.cast<double>();
+    for (std::size_t k = 0; k < size && hessian != nullptr; ++k) {
+      const double slope = slopes[k];
+      const Eigen::Map<const Eigen::VectorXf> row(block_rows[k].row, x.size());
+      hessian->selfadjointView<Eigen::Lower>().rankUpdate(row.cast<double>(), -slope * (1.0 + slope));
+    }
+  }
+  if (hessian != nullptr) *hessian /= static_cast<double>(count);
+  gradient.value /= static_cast<double>(count);
+  return gradient;
+}
 
 }  // namespace
 
@@ -118,24 +101,23 @@ void fill_logistic(const LogisticSamples& samples, LogisticKeys keys, Rows rows,
 std::optional<std::vector<float>> logistic_minimum(const Table& table, Rows rows) {
   const auto dim = static_cast<Eigen::Index>(table.cols());
   const std::size_t stride = std::max<std::size_t>(1, rows.count / hessian_rows);
-  RowSubset subset(table, rows, stride);
-  RowSubset all(table, rows, 1);
   Eigen::VectorXd x = Eigen::VectorXd::Zero(dim);
   Eigen::LDLT<Eigen::MatrixXd> solver;
   double gradient_norm = 1;
   for (int step = 0; step < max_steps && gradient_norm > tolerance; ++step) {
     Eigen::MatrixXd hessian = Eigen::MatrixXd::Zero(dim, dim);
-    const Eigen::VectorXd gradient = subset.gradient(x, &hessian);
+    const Eigen::VectorXd gradient = mean_gradient(table, rows, stride, x, &hessian).value;
     x -= solver.compute(hessian).solve(gradient);
     gradient_norm = gradient.norm();
   }
+  MeanGradient gradient;
   gradient_norm = 1;
   for (int step = 0; step < max_steps && gradient_norm > tolerance; ++step) {
-    const Eigen::VectorXd gradient = all.gradient(x, nullptr);
-    x -= solver.solve(gradient);
-    gradient_norm = gradient.norm();
+    gradient = mean_gradient(table, rows, 1, x, nullptr);
+    x -= solver.solve(gradient.value);
+    gradient_norm = gradient.value.norm();
   }
-  if (!x.allFinite() || !(gradient_norm < 1e-3) || all.separated()) return std::nullopt;
+  if (!x.allFinite() || !(gradient_norm < 1e-3) || gradient.separated) return std::nullopt;
   const Eigen::VectorXf result = x.cast<float>();
   return std::vector<float>(result.begin(), result.end());
 }

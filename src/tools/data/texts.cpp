@@ -146,7 +146,6 @@ class Words final : public TextSource {
     return ids;
   }
 
-  // Reads one word per line.
   [[nodiscard]] Vocabulary read_vocabulary() const {
     Vocabulary ids = {{std::string(unknown_token), 0}};
     for_each_word(read_file(vocabulary_, "words"), [&](std::string_view word) {

@@ -10,35 +10,29 @@ namespace tacit {
 namespace {
 
 constexpr const char* file = "libtacit_torch.so";
-constexpr const char* advice =
-    "install libtorch-dev, then reconfigure and rebuild tacit (cmake -B build reports whether it was found)";
 
 struct Module {
-  const ModelModule* models = nullptr;
-  std::string description;  // the library, or why it is unavailable
-
-  static std::string unavailable(const std::string& reason) {
-    return fmt::format("none ({}); {}", reason, advice);
-  }
-
-  Module() {
-    void* const module = dlopen(file, RTLD_NOW | RTLD_LOCAL);
-    if (module == nullptr) {
-      description = unavailable(dlerror());
-      return;
-    }
-    const auto* const exported = static_cast<const ModelModule*>(dlsym(module, "tacit_models"));
-    if (exported == nullptr || std::string_view(exported->version) != TACIT_VERSION) {
-      description = unavailable(fmt::format("{} belongs to a different version of tacit", file));
-      return;
-    }
-    models = exported;
-    description = exported->library;
-  }
+  const ModelModule* models;  // null if unavailable
+  std::string description;    // the library, or why it is unavailable
 };
 
+Module unavailable(const std::string& reason) {
+  return {nullptr, fmt::format("none ({}); install libtorch-dev, then reconfigure and rebuild tacit "
+                               "(cmake -B build reports whether it was found)",
+                               reason)};
+}
+
+Module load_module() {
+  void* const handle = dlopen(file, RTLD_NOW | RTLD_LOCAL);
+  if (handle == nullptr) return unavailable(dlerror());
+  const auto* const exported = static_cast<const ModelModule*>(dlsym(handle, "tacit_models"));
+  if (exported == nullptr || std::string_view(exported->version) != TACIT_VERSION)
+    return unavailable(fmt::format("{} belongs to a different version of tacit", file));
+  return {exported, exported->library};
+}
+
 const Module& module() {
-  static const Module loaded;
+  static const Module loaded = load_module();
   return loaded;
 }
 

@@ -46,9 +46,11 @@ struct ModelMemory {
   const GradientReadyCallback* on_gradient_ready = nullptr;  // may be null
 };
 
-// Sums over all labels in a batch.
-struct Evaluation {
-  double loss = 0, correct = 0;
+// Sums over evaluation samples.
+struct Score {
+  double loss = 0;
+  double correct = 0;  // 0 if the task has no accuracy
+  double count = 0;
 };
 
 // A neural network that operates on the caller's memory and keeps no state, so one instance can serve many
@@ -62,7 +64,8 @@ class Model {
   // Returns the mean loss and adds `scale` times its gradient to the gradient buffer. `key` seeds dropout.
   virtual double forward_backward(const Examples& examples, const ModelMemory& memory, double scale,
                                   Key key) = 0;
-  virtual Evaluation evaluate(const Examples& examples, const ModelMemory& memory) = 0;
+  // Adds the batch to `score`.
+  virtual void evaluate(const Examples& examples, ConstVec x, Vec buffers, Score& score) = 0;
 };
 
 // Throws Error if the libtorch module is unavailable.

@@ -1,7 +1,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <cassert>
 #include <vector>
 
 #include "data/logistic_samples.h"
@@ -169,7 +168,6 @@ class Logistic final : public Task {
     }
     return layout;
   }
-  void initialize(Key /*key*/, Vec x) const override { std::fill(x.begin(), x.end(), 0.0F); }
   std::size_t scratch_bytes() const override {
     return sizeof(Prefetched) + rows_per_step(settings_) * sizeof(kernels::SampledRow);
   }

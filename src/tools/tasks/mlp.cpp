@@ -48,12 +48,13 @@ class ShardedMlp final : public ShardedTask {
                   const Workspace& workspace) const override {
     MlpPass pass(layers_, settings_.batch, workspace.scratch);
     const data::LabeledData& shard = shards_[batch_id.node];
-    for (std::size_t i = 0; i < settings_.batch; ++i) copy(shard, sample_at(batch_id, i), pass.input(i));
+    for (std::size_t i = 0; i < settings_.batch; ++i)
+      std::copy_n(shard.features.row(sample_at(batch_id, i)), shard.features.cols(), pass.input(i).begin());
     const Vec logits = pass.forward(x, settings_.batch);
     const std::size_t classes = layers_.back().out;
     double loss = 0;
     for (std::size_t i = 0; i < settings_.batch; ++i) {
-      loss += softmax_loss(logits.subspan(i * classes, classes), label(shard, sample_at(batch_id, i)));
+      loss += softmax_loss(logits.subspan(i * classes, classes), shard.labels[sample_at(batch_id, i)]);
     }
     for (float& slope : logits) slope /= static_cast<float>(settings_.batch);
     pass.backward(x, settings_.batch, gradient);
@@ -64,12 +65,18 @@ class ShardedMlp final : public ShardedTask {
     MlpPass pass(layers_, settings_.batch, workspace.scratch);
     const std::size_t classes = layers_.back().out;
     Score score;
+    const data::Table& features = eval_data_.features;
     data::for_each_batch(
-        {settings_.eval_samples, part, parts}, settings_.batch, [&](std::size_t first, std::size_t size) {
-          for (std::size_t k = 0; k < size; ++k) copy(eval_data_, first + k * parts, pass.input(k));
-          const Vec logits = pass.forward(x, size);
+        {features.rows(), part, parts}, settings_.batch, [&](std::size_t first, std::size_t size) {
+          for (std::size_t k = 0; k < size; ++k)
+            std::copy_n(features.row(first + k * parts), features.cols(), pass.input(k).begin());
+          const Vec all_logits = pass.forward(x, size);
           for (std::size_t k = 0; k < size; ++k) {
-            add(logits.subspan(k * classes, classes), label(eval_data_, first + k * parts), score);
+            const Vec logits = all_logits.subspan(k * classes, classes);
+            const int label = eval_data_.labels[first + k * parts];
+            score.correct += std::ranges::max_element(logits) - logits.begin() == label ? 1 : 0;
+            score.count += 1;
+            score.loss += softmax_loss(logits, label);
           }
         });
     return score;
@@ -81,22 +88,9 @@ class ShardedMlp final : public ShardedTask {
   }
 
  private:
-  static std::size_t label(const data::LabeledData& from, std::size_t i) { return from.labels[i]; }
-
-  void copy(const data::LabeledData& from, std::size_t i, Vec to) const {
-    std::copy_n(from.features.row(i), settings_.clusters.features, to.begin());
-  }
-
   std::size_t sample_at(const BatchId& batch_id, std::size_t i) const {
     const std::uint64_t position = batch_id.step * settings_.batch + i;
     return data::epoch_sample(order_.at(batch_id.node), settings_.samples, position);
-  }
-
-  static void add(Vec logits, std::size_t label, Score& score) {
-    const std::size_t best = std::max_element(logits.begin(), logits.end()) - logits.begin();
-    score.correct += best == label ? 1 : 0;
-    score.count += 1;
-    score.loss += softmax_loss(logits, label);
   }
 
   MlpSettings settings_;

@@ -1,5 +1,6 @@
 #include <algorithm>
 #include <cmath>
+#include <functional>
 #include <memory>
 #include <mutex>
 
@@ -16,33 +17,28 @@ namespace {
 // A thread-safe pool of model instances, each used by one thread at a time.
 class ModelPool {
  public:
-  explicit ModelPool(Architecture architecture) : architecture_(std::move(architecture)) {}
+  // `make` is called when no model is idle, by one thread at a time.
+  explicit ModelPool(std::function<std::unique_ptr<Model>()> make) : make_(std::move(make)) {}
 
-  // A deleter that returns the model to its pool.
   struct ReturnToPool {
     ModelPool* pool;
-    void operator()(Model* model) const { pool->release(std::unique_ptr<Model>(model)); }
+    void operator()(Model* model) const {
+      const std::lock_guard lock(pool->mutex_);
+      pool->idle_.emplace_back(model);
+    }
   };
-  using Lease = std::unique_ptr<Model, ReturnToPool>;
 
-  // Returns a model for exclusive use until the lease is destroyed.
-  Lease acquire() {
+  // Returns a model for exclusive use until the pointer is destroyed.
+  std::unique_ptr<Model, ReturnToPool> acquire() {
     const std::lock_guard lock(mutex_);
-    if (idle_.empty()) return {make_model(architecture_).release(), {this}};
-    Lease model(idle_.back().release(), {this});
+    if (idle_.empty()) idle_.push_back(make_());
+    Model* const model = idle_.back().release();
     idle_.pop_back();
-    return model;
+    return {model, {this}};
   }
-
-  [[nodiscard]] const Architecture& architecture() const { return architecture_; }
 
  private:
-  void release(std::unique_ptr<Model> model) {
-    const std::lock_guard lock(mutex_);
-    idle_.push_back(std::move(model));
-  }
-
-  const Architecture architecture_;
+  const std::function<std::unique_ptr<Model>()> make_;
   std::mutex mutex_;
   std::vector<std::unique_ptr<Model>> idle_;
 };
@@ -67,26 +63,23 @@ class DataCache {
   std::weak_ptr<const Data> data_;
 };
 
-// The resources shared by all ShardedTask instances of a task.
-template <class Data>
-struct Shared {
-  std::shared_ptr<ModelPool> models;
-  std::shared_ptr<const Data> data;
-};
-
 class ModelTask : public Task {
  public:
-  Layout layout() const final { return models()->acquire()->layout(); }
-  ModelBuffers buffers() const final { return models()->acquire()->buffers(); }
-  void initialize(Key key, Vec x) const final { models()->acquire()->initialize(key.at(Purpose::start), x); }
+  explicit ModelTask(std::function<std::unique_ptr<Model>()> make)
+      : models_(std::make_shared<ModelPool>(std::move(make))) {}
+
+  Layout layout() const final { return models_->acquire()->layout(); }
+  ModelBuffers buffers() const final { return models_->acquire()->buffers(); }
+  void initialize(Key key, Vec x) const final { models_->acquire()->initialize(key.at(Purpose::start), x); }
   bool reports_gradient_progress() const final { return true; }
   bool has_accuracy() const final { return true; }
 
- private:
-  [[nodiscard]] virtual std::shared_ptr<ModelPool> models() const = 0;
+ protected:
+  const std::shared_ptr<ModelPool> models_;  // shared with the ShardedTask instances
 };
 
 struct ImageSettings {
+  std::string kind;
   std::shared_ptr<const data::ImageSource> source;
   std::shared_ptr<const data::Partition> partition;
   std::size_t batch = 32, grad_accum = 1, eval_samples = 0;
@@ -145,19 +138,19 @@ struct ImageData {
 
 class ShardedImageTask final : public ShardedTask {
  public:
-  ShardedImageTask(const ImageSettings& settings, Shared<ImageData> shared, int nodes, Key run)
+  ShardedImageTask(const ImageSettings& settings, std::shared_ptr<ModelPool> models,
+                   std::shared_ptr<const ImageData> images, int nodes, Key run)
       : settings_(settings),
         shape_(settings.source->shape()),
-        models_(std::move(shared.models)),
+        models_(std::move(models)),
         run_(run),
-        data_(std::move(shared.data)),
+        data_(std::move(images)),
         sets_(data_->sets),
         shards_(settings.partition->split(sets_.train.labels, nodes, run.at(Purpose::partition))) {
-    const bool has_empty_shard =
-        std::any_of(shards_.begin(), shards_.end(), [](const auto& shard) { return shard.empty(); });
-    if (has_empty_shard || sets_.test.size() == 0) {
-      fail("{}: too little data: {} training images for {} nodes and {} held-out images",
-           models_->architecture().kind, sets_.train.size(), nodes, sets_.test.size());
+    if (std::ranges::any_of(shards_, [](const auto& shard) { return shard.empty(); }) ||
+        sets_.test.size() == 0) {
+      fail("{}: too little data: {} training images for {} nodes and {} held-out images", settings.kind,
+           sets_.train.size(), nodes, sets_.test.size());
     }
   }
 
@@ -189,12 +182,8 @@ class ShardedImageTask final : public ShardedTask {
     data::for_each_batch({held_out, part, parts}, settings_.batch, [&](std::size_t first, std::size_t count) {
       const ImageBatch batch(workspace.scratch, settings_.batch, shape_.pixels());
       for (std::size_t k = 0; k < count; ++k) copy_sample(from, {first + k * parts}, batch, k);
-      const Evaluation result =
-          model->evaluate({count, batch.pixels.first(count * shape_.pixels()), {}, batch.labels.first(count)},
-                          {x, {}, workspace.buffers});
-      score.loss += result.loss;
-      score.correct += result.correct;
-      score.count += static_cast<double>(count);
+      model->evaluate({count, batch.pixels.first(count * shape_.pixels()), {}, batch.labels.first(count)}, x,
+                      workspace.buffers, score);
     });
     return score;
   }
@@ -271,8 +260,8 @@ class ShardedImageTask final : public ShardedTask {
 
 class ImageTask final : public ModelTask {
  public:
-  ImageTask(ImageSettings settings, Architecture architecture)
-      : settings_(std::move(settings)), models_(std::make_shared<ModelPool>(std::move(architecture))) {}
+  ImageTask(ImageSettings settings, const Architecture& architecture)
+      : ModelTask([architecture] { return make_model(architecture); }), settings_(std::move(settings)) {}
 
   std::string warning() const override { return model_library_warning(); }
   bool is_iid() const override { return settings_.partition->is_iid(); }
@@ -282,14 +271,11 @@ class ImageTask final : public ModelTask {
   std::unique_ptr<ShardedTask> shard(int nodes, Key key) const override {
     const auto images =
         data_.get_or_load(key, [&] { return ImageData(*settings_.source, key.at(Purpose::data)); });
-    return std::make_unique<ShardedImageTask>(settings_, Shared<ImageData>{models_, images}, nodes, key);
+    return std::make_unique<ShardedImageTask>(settings_, models_, images, nodes, key);
   }
 
  private:
-  std::shared_ptr<ModelPool> models() const override { return models_; }
-
   ImageSettings settings_;
-  std::shared_ptr<ModelPool> models_;
   mutable DataCache<ImageData> data_;
 };
 
@@ -324,10 +310,11 @@ struct TextBatch {
 
 class ShardedTextTask final : public ShardedTask {
  public:
-  ShardedTextTask(Shared<data::TextDataset> shared, int nodes, Key run)
-      : models_(std::move(shared.models)),
-        architecture_(models_->architecture()),
-        texts_(std::move(shared.data)),
+  ShardedTextTask(Architecture architecture, std::shared_ptr<ModelPool> models,
+                  std::shared_ptr<const data::TextDataset> texts, int nodes, Key run)
+      : models_(std::move(models)),
+        architecture_(std::move(architecture)),
+        texts_(std::move(texts)),
         nodes_(nodes),
         run_(run) {
     if (steps_per_epoch() > 0) return;
@@ -355,12 +342,12 @@ class ShardedTextTask final : public ShardedTask {
                                                 1, batch_id.key.at(Purpose::dropout));
   }
 
-  Score evaluate(ConstVec x, int node_streams, int parts, const Workspace& workspace) const override {
+  Score evaluate(ConstVec x, int part, int parts, const Workspace& workspace) const override {
     const Streams all{
         texts_->test,
         std::min(architecture_.batch, std::max<std::size_t>(1, texts_->test.size() / architecture_.length))};
     std::fill(workspace.buffers.begin(), workspace.buffers.end(), 0.0F);
-    const std::size_t step = parts, first = node_streams;
+    const std::size_t step = parts, first = part;
     const std::size_t count = first < all.count ? (all.count - first + step - 1) / step : 0;
     Score score;
     const auto model = models_->acquire();
@@ -368,11 +355,7 @@ class ShardedTextTask final : public ShardedTask {
       const std::size_t length = std::min(architecture_.length, all.length() - 1 - begin);
       const TextBatch batch(workspace.scratch, count * length);
       for (std::size_t k = 0; k < count; ++k) batch.copy_sample(all[first + k * step], begin, k, length);
-      const Evaluation result =
-          model->evaluate({count, {}, batch.tokens, batch.labels}, {x, {}, workspace.buffers});
-      score.loss += result.loss;
-      score.correct += result.correct;
-      score.count += static_cast<double>(count * length);
+      model->evaluate({count, {}, batch.tokens, batch.labels}, x, workspace.buffers, score);
     }
     return score;
   }
@@ -399,32 +382,27 @@ class ShardedTextTask final : public ShardedTask {
 
 class TextTask final : public ModelTask {
  public:
-  TextTask(std::shared_ptr<const data::TextSource> source, Architecture architecture)
-      : source_(std::move(source)), architecture_(std::move(architecture)) {}
+  // The vocabulary size is determined on first use, because that may require reading the text.
+  TextTask(const std::shared_ptr<const data::TextSource>& source, const Architecture& architecture)
+      : ModelTask([source, sized = architecture, has_size = false]() mutable {
+          if (!has_size) sized.classes = source->vocab_size();
+          has_size = true;
+          return make_model(sized);
+        }),
+        source_(source),
+        architecture_(architecture) {}
 
   bool has_perplexity() const override { return true; }
   std::size_t scratch_bytes() const override { return TextBatch::bytes(architecture_); }
   std::unique_ptr<ShardedTask> shard(int nodes, Key key) const override {
     const auto texts = data_.get_or_load(key, [&] { return source_->load(key.at(Purpose::data)); });
-    return std::make_unique<ShardedTextTask>(Shared<data::TextDataset>{models(), texts}, nodes, key);
+    return std::make_unique<ShardedTextTask>(architecture_, models_, texts, nodes, key);
   }
 
  private:
-  // Created lazily, because the vocabulary size may require reading the text.
-  std::shared_ptr<ModelPool> models() const override {
-    std::call_once(read_, [this] {
-      Architecture architecture = architecture_;
-      architecture.classes = source_->vocab_size();
-      models_ = std::make_shared<ModelPool>(std::move(architecture));
-    });
-    return models_;
-  }
-
   std::shared_ptr<const data::TextSource> source_;
   Architecture architecture_;
   mutable DataCache<data::TextDataset> data_;
-  mutable std::once_flag read_;
-  mutable std::shared_ptr<ModelPool> models_;
 };
 
 // The defaults and help text of one image model.
@@ -448,15 +426,15 @@ std::unique_ptr<Task> text_task(Args& args, Architecture architecture) {
   architecture.batch = args.size("batch", 20, "Batch size in sequences");
   architecture.dropout = args.number("dropout", 0, "Dropout probability between layers", proper_fraction());
   architecture.threads = args.size("threads", 1, "Intra-op threads per node; results depend bitwise on this");
-  return std::make_unique<TextTask>(std::move(source), std::move(architecture));
+  return std::make_unique<TextTask>(std::move(source), architecture);
 }
 
 }  // namespace
 
 std::unique_ptr<Task> make_image_task(Args& args) {
-  const ImageModel& model = *std::find_if(std::begin(image_models), std::end(image_models),
-                                          [&](const auto& one) { return one.kind == args.owner(); });
+  const ImageModel& model = *std::ranges::find(image_models, args.owner(), &ImageModel::kind);
   ImageSettings settings;
+  settings.kind = args.owner();
   settings.source = data::image_sources().make(
       args.policy("data", model.data, "Image dataset: synthetic, mnist, cifar10 or arrays"));
   settings.batch = args.size("batch", 32, "Batch size", 1e6);
@@ -479,7 +457,7 @@ std::unique_ptr<Task> make_image_task(Args& args) {
       args.number("label_smoothing", 0, "Label smoothing factor", proper_fraction());
   architecture.threads =
       args.size("threads", 1, "Intra-op threads per node; results depend bitwise on this", 1024);
-  return std::make_unique<ImageTask>(std::move(settings), std::move(architecture));
+  return std::make_unique<ImageTask>(std::move(settings), architecture);
 }
 
 std::unique_ptr<Task> make_lstm(Args& args) {

@@ -1,4 +1,3 @@
-#include <algorithm>
 #include <vector>
 
 #include "base/error.h"
@@ -85,7 +84,6 @@ class Quadratic final : public Task {
     layout.add("x", settings_.rows, settings_.dim / settings_.rows);
     return layout;
   }
-  void initialize(Key /*key*/, Vec x) const override { std::fill(x.begin(), x.end(), 0.0F); }
   std::size_t scratch_bytes() const override { return settings_.dim * sizeof(float); }
 
   bool is_iid() const override { return settings_.heterogeneity == 0; }

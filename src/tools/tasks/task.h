@@ -1,8 +1,8 @@
 // Training problems. A task is stateless and shared by all nodes and threads.
 #pragma once
 
+#include <algorithm>
 #include <memory>
-#include <optional>
 #include <span>
 #include <string>
 
@@ -20,13 +20,6 @@ struct BatchId {
   int nodes = 1;
   long step = 0;
   Key key{0};  // the run's key, derived for this node and step
-};
-
-// Sums over one node's part of the evaluation set.
-struct Score {
-  double loss = 0;
-  double correct = 0;  // 0 if the task has no accuracy
-  double count = 0;
 };
 
 // The memory that a ShardedTask uses in addition to the parameters and gradient.
@@ -65,7 +58,7 @@ class Task {
   virtual ~Task() = default;
   [[nodiscard]] virtual Layout layout() const = 0;
   // Writes the initial parameters, which are the same on every node.
-  virtual void initialize(Key key, Vec x) const = 0;
+  virtual void initialize(Key /*key*/, Vec x) const { std::ranges::fill(x, 0.0F); }
   // Generates or loads the data and shards it across `nodes` nodes. Throws Error for unusable data.
   [[nodiscard]] virtual std::unique_ptr<ShardedTask> shard(int nodes, Key key) const = 0;
   // Like shard(), after a membership change. `members` lists each current member's initial rank, in rank

@@ -9,7 +9,6 @@
 #include <cmath>
 #include <limits>
 #include <optional>
-#include <string_view>
 
 #include "base/error.h"
 #include "models/torch/layers.h"
@@ -57,26 +56,28 @@ class TorchModel : public Model {
   ModelBuffers buffers() const override { return {weights_.statistics(), recurrent_size()}; }
   void initialize(Key key, Vec x) const override { weights_.initialize(key, x); }
 
-  double forward_backward(const Examples& examples, const ModelMemory& model, double scale,
+  double forward_backward(const Examples& examples, const ModelMemory& memory, double scale,
                           Key key) override {
-    const at::Tensor output = run_forward(examples, model, {true, architecture_.dropout, key});
+    const at::Tensor output = run_forward(examples, memory, {true, architecture_.dropout, key});
     const at::Tensor loss = at::cross_entropy_loss(output, labels_of(examples), {}, at::Reduction::Mean, -100,
                                                    architecture_.label_smoothing);
     (scale == 1 ? loss : loss * scale).backward();
     return loss.item<double>();
   }
 
-  Evaluation evaluate(const Examples& examples, const ModelMemory& model) override {
+  void evaluate(const Examples& examples, ConstVec x, Vec buffers, Score& score) override {
     const at::NoGradGuard no_grad;
-    const at::Tensor output = run_forward(examples, {model.x, {}, model.buffers}, {false});
+    const at::Tensor output = run_forward(examples, {x, {}, buffers}, {false});
     const at::Tensor labels = labels_of(examples);
     const at::Tensor loss = at::cross_entropy_loss(output, labels, {}, at::Reduction::None).sum(at::kDouble);
-    return {loss.item<double>(), output.argmax(1).eq(labels).sum().item<double>()};
+    score.loss += loss.item<double>();
+    score.correct += output.argmax(1).eq(labels).sum().item<double>();
+    score.count += static_cast<double>(examples.labels.size());
   }
 
  protected:
   // Returns one row of logits per label. Reads and updates the recurrent `state`.
-  virtual at::Tensor logits(const Examples& examples, Vec recurrent_size, ForwardContext& run_forward) = 0;
+  virtual at::Tensor logits(const Examples& examples, Vec state, ForwardContext& context) = 0;
   [[nodiscard]] virtual std::size_t recurrent_size() const { return 0; }
 
   [[nodiscard]] std::int64_t hidden() const { return to_int64(architecture_.hidden); }
@@ -95,10 +96,10 @@ class TorchModel : public Model {
   Weights weights_;
 
  private:
-  at::Tensor run_forward(const Examples& examples, const ModelMemory& model, ForwardContext run_forward) {
+  at::Tensor run_forward(const Examples& examples, const ModelMemory& memory, ForwardContext context) {
     set_threads(architecture_.threads);
-    weights_.bind(model);
-    return logits(examples, model.buffers.subspan(2 * weights_.statistics().size()), run_forward);
+    weights_.bind(memory);
+    return logits(examples, memory.buffers.subspan(2 * weights_.statistics().size()), context);
   }
 };
 
@@ -106,7 +107,7 @@ class TorchModel : public Model {
 class Fnn3 final : public TorchModel {
   using TorchModel::TorchModel;
 
-  at::Tensor logits(const Examples& examples, Vec /*memory*/, ForwardContext& /*pass*/) override {
+  at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& /*context*/) override {
     const at::Tensor x = images(examples).flatten(1);
     return last_(at::relu(second_(at::relu(first_(x)))));
   }
@@ -121,7 +122,7 @@ class Fnn3 final : public TorchModel {
 class Cnn final : public TorchModel {
   using TorchModel::TorchModel;
 
-  at::Tensor logits(const Examples& examples, Vec /*memory*/, ForwardContext& /*pass*/) override {
+  at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& /*context*/) override {
     const at::Tensor half = at::max_pool2d(at::relu(first_(images(examples))), 2);
     return last_(at::max_pool2d(at::relu(second_(half)), 2).flatten(1));
   }
@@ -180,7 +181,7 @@ class Resnet20 final : public TorchModel {
   }
 
  private:
-  at::Tensor logits(const Examples& examples, Vec /*memory*/, ForwardContext& context) override {
+  at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
     at::Tensor x = at::relu(norm_(first_(images(examples)), context));
     for (const ResidualBlock& block : blocks_) x = block(x, context);
     return (*last_)(x.mean({2, 3}));
@@ -215,7 +216,7 @@ class Vgg16 final : public TorchModel {
   }
 
  private:
-  at::Tensor logits(const Examples& examples, Vec /*memory*/, ForwardContext& context) override {
+  at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
     at::Tensor x = images(examples);
     for (const auto& [conv, norm] : steps_) {
       x = conv ? at::relu((*norm)((*conv)(x), context)) : at::max_pool2d(x, 2);
@@ -256,17 +257,17 @@ class Lstm final : public TorchModel {
     return 2 * architecture_.layers * architecture_.batch * architecture_.hidden;
   }
 
-  at::Tensor logits(const Examples& examples, Vec recurrent_size, ForwardContext& context) override {
+  at::Tensor logits(const Examples& examples, Vec state, ForwardContext& context) override {
     at::Tensor x = dropout(at::embedding(embedding_, tokens(examples)), context);
     const std::size_t state_size = architecture_.batch * architecture_.hidden;
     for (std::size_t layer = 0; layer < layers_.size(); ++layer) {
-      const Vec both = recurrent_size.subspan(2 * layer * state_size, 2 * state_size);
-      x = dropout(step(layers_[layer], x, both.first(state_size), both.last(state_size)), context);
+      const Vec both = state.subspan(2 * layer * state_size, 2 * state_size);
+      x = dropout(run_layer(layers_[layer], x, both.first(state_size), both.last(state_size)), context);
     }
     return (*last_)(x).flatten(0, 1);
   }
 
-  at::Tensor step(const Layer& layer, const at::Tensor& x, Vec output, Vec cell) {
+  at::Tensor run_layer(const Layer& layer, const at::Tensor& x, Vec output, Vec cell) {
     const std::int64_t shape[] = {1, x.size(0), hidden()};
     const std::size_t used = x.size(0) * architecture_.hidden;
     at::Tensor hidden_state[] = {view(output.first(used), shape), view(cell.first(used), shape)};
@@ -331,7 +332,7 @@ class Transformer final : public TorchModel {
   }
 
  private:
-  at::Tensor logits(const Examples& examples, Vec /*memory*/, ForwardContext& context) override {
+  at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
     const at::Tensor input = tokens(examples);
     const std::int64_t length = input.size(1);
     const at::Tensor causal_mask = at::ones({length, length}, at::kBool).triu(1);
@@ -348,22 +349,14 @@ class Transformer final : public TorchModel {
   std::optional<Linear> last_;
 };
 
-// To add a model, define its class above, list it in `kinds`, and register a task for it.
-template <class ModelType>
-std::unique_ptr<Model> make(const Architecture& architecture) {
-  return std::make_unique<ModelType>(architecture);
-}
-struct Kind {
-  std::string_view name;
-  std::unique_ptr<Model> (*make)(const Architecture& architecture);
-};
-constexpr Kind kinds[] = {{"fnn3", make<Fnn3>},   {"cnn", make<Cnn>},   {"resnet20", make<Resnet20>},
-                          {"vgg16", make<Vgg16>}, {"lstm", make<Lstm>}, {"transformer", make<Transformer>}};
-
+// To add a model, define its class above, list it here, and register a task for it.
 std::unique_ptr<Model> make_kind(const Architecture& architecture) {
-  for (const Kind& kind : kinds) {
-    if (kind.name == architecture.kind) return kind.make(architecture);
-  }
+  if (architecture.kind == "fnn3") return std::make_unique<Fnn3>(architecture);
+  if (architecture.kind == "cnn") return std::make_unique<Cnn>(architecture);
+  if (architecture.kind == "resnet20") return std::make_unique<Resnet20>(architecture);
+  if (architecture.kind == "vgg16") return std::make_unique<Vgg16>(architecture);
+  if (architecture.kind == "lstm") return std::make_unique<Lstm>(architecture);
+  if (architecture.kind == "transformer") return std::make_unique<Transformer>(architecture);
   fail("unknown model '{}'", architecture.kind);
 }
 

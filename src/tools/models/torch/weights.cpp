@@ -86,17 +86,17 @@ void Weights::initialize(Key key, Vec x) const {
   }
 }
 
-void Weights::bind(const ModelMemory& model) {
-  const auto tracker = model.on_gradient_ready == nullptr
+void Weights::bind(const ModelMemory& memory) {
+  const auto tracker = memory.on_gradient_ready == nullptr
                            ? nullptr
-                           : std::make_shared<GradientTracker>(layout_, *model.on_gradient_ready);
+                           : std::make_shared<GradientTracker>(layout_, *memory.on_gradient_ready);
   for (std::size_t p = 0; p < parameters_.size(); ++p) {
     const TensorInfo& part = layout_.tensors[p];
     auto& [shape, stddev, value, tensor] = parameters_[p];
-    tensor = view(model.x.subspan(part.offset, part.size()), shape);
-    if (!model.gradient.empty()) {
+    tensor = view(memory.x.subspan(part.offset, part.size()), shape);
+    if (!memory.gradient.empty()) {
       tensor.requires_grad_();
-      tensor.mutable_grad() = view(model.gradient.subspan(part.offset, part.size()), shape);
+      tensor.mutable_grad() = view(memory.gradient.subspan(part.offset, part.size()), shape);
     }
     if (tracker) tracker->add(tensor, p);
   }
@@ -104,9 +104,9 @@ void Weights::bind(const ModelMemory& model) {
   for (std::size_t k = 0; k < running_.size(); ++k) {
     const TensorInfo& part = running_layout_.tensors[k];
     const auto size = static_cast<std::int64_t>(part.size());
-    running_[k].mean = view(model.buffers.subspan(part.offset, part.size()), size);
+    running_[k].mean = view(memory.buffers.subspan(part.offset, part.size()), size);
     running_[k].variance =
-        view(model.buffers.subspan(running_layout_.size() + part.offset, part.size()), size);
+        view(memory.buffers.subspan(running_layout_.size() + part.offset, part.size()), size);
   }
 }
 

@@ -35,7 +35,7 @@ class Weights {
   void initialize(Key key, Vec x) const;
 
   // Points all tensors at a node's memory. Autograd is enabled only if there is a gradient buffer.
-  void bind(const ModelMemory& model);
+  void bind(const ModelMemory& memory);
 
  private:
   struct Parameter {

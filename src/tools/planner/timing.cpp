@@ -141,7 +141,7 @@ class ClockSimulator {
   void send(PendingRound& round, int rank) {
     const double bytes = round.exchange.bytes + round.exchange.scalar_bytes;
     find_peers(round.exchange, rank);
-    const auto first_higher = std::slowest_bound(to_.begin(), to_.end(), rank) - to_.begin();
+    const auto first_higher = std::upper_bound(to_.begin(), to_.end(), rank) - to_.begin();
     std::rotate(to_.begin(), to_.begin() + first_higher, to_.end());
     for (const int peer : to_) {
       const Link& link = backend_.network.link(rank, peer);

@@ -28,6 +28,10 @@ std::vector<float> random_vector(std::uint64_t seed, std::size_t count) {
   return {all.begin(), all.begin() + std::ptrdiff_t(count)};
 }
 
+Buffer tail(std::vector<float>& x, std::size_t start) {
+  return {x.data() + start, x.size() - start};
+}
+
 void expect_bitwise_equal(const std::vector<float>& got, const std::vector<float>& want) {
   ASSERT_EQ(got.size(), want.size());
   if (got.empty() || std::memcmp(got.data(), want.data(), got.size() * sizeof(float)) == 0) return;
@@ -123,7 +127,7 @@ TEST(Kernels, AccumulateResidualRoundsProductThenSum) {
 
 TEST(Kernels, DotAndDistanceMatchTreeSum) {
   for_all_cases([](std::size_t size, std::size_t start) {
-    const std::vector<float> a = random_vector(1, start + size), b = random_vector(2, start + size);
+    std::vector<float> a = random_vector(1, start + size), b = random_vector(2, start + size);
     std::vector<double> products, squares;
     for (std::size_t i = start; i < a.size(); ++i) {
       const double diff = double(a[i]) - double(b[i]);
@@ -131,7 +135,7 @@ TEST(Kernels, DotAndDistanceMatchTreeSum) {
       squares.push_back(diff * diff);
     }
     ASSERT_EQ(kernels::dot(a.data() + start, b.data() + start, size), test::tree_sum(products));
-    ASSERT_EQ(kernels::squared_distance(a.data() + start, b.data() + start, size), test::tree_sum(squares));
+    ASSERT_EQ(host_ops().squared_distance(tail(a, start), tail(b, start)), test::tree_sum(squares));
   });
 }
 
@@ -140,9 +144,9 @@ TEST(Kernels, SecondMomentAndAdamDirectionRoundEveryOperation) {
     std::vector<float> v = random_vector(1, start + size);
     for (float& value : v) value = std::abs(value);
     std::vector<float> want = v;
-    const std::vector<float> g = random_vector(2, start + size);
+    std::vector<float> g = random_vector(2, start + size);
     const float decay = 0.999f;
-    kernels::second_moment(v.data() + start, g.data() + start, size, decay);
+    host_ops().second_moment(tail(v, start), tail(g, start), decay);
     for (std::size_t i = start; i < want.size(); ++i) {
       const float square = g[i] * g[i];
       const float old_term = decay * want[i];
@@ -153,7 +157,7 @@ TEST(Kernels, SecondMomentAndAdamDirectionRoundEveryOperation) {
 
     const AdamScale scale{1.9f, 3.7f, 1e-8f};
     std::vector<float> out(start + size), direction(start + size);
-    kernels::adam_direction(out.data() + start, g.data() + start, v.data() + start, size, scale);
+    host_ops().adam_direction(tail(out, start), tail(g, start), tail(v, start), scale);
     for (std::size_t i = start; i < want.size(); ++i) {
       const float root = std::sqrt(scale.second * v[i]);
       direction[i] = scale.first * g[i] / (root + scale.epsilon);
@@ -167,11 +171,11 @@ TEST(Kernels, AllFiniteDetectsNonFiniteValueAtAnyIndex) {
                            -std::numeric_limits<float>::infinity()};
   for_all_cases([&](std::size_t size, std::size_t start) {
     std::vector<float> x = random_vector(1, start + size);
-    ASSERT_TRUE(kernels::all_finite(x.data() + start, size));
+    ASSERT_TRUE(host_ops().all_finite(tail(x, start)));
     const std::size_t next = 1 + 2 * (size / 2000);  // odd, so that every SIMD lane is covered
     for (std::size_t i = start; i < x.size(); i += next) {
       const float good = std::exchange(x[i], bad[i % 3]);
-      ASSERT_FALSE(kernels::all_finite(x.data() + start, size)) << "at " << i;
+      ASSERT_FALSE(host_ops().all_finite(tail(x, start))) << "at " << i;
       x[i] = good;
     }
   });
@@ -179,8 +183,8 @@ TEST(Kernels, AllFiniteDetectsNonFiniteValueAtAnyIndex) {
 
 TEST(Kernels, AllFiniteAcceptsLargestFloats) {
   test::on_every_target([] {
-    const std::vector<float> x(1000, std::numeric_limits<float>::max());
-    EXPECT_TRUE(kernels::all_finite(x.data(), x.size()));
+    std::vector<float> x(1000, std::numeric_limits<float>::max());
+    EXPECT_TRUE(host_ops().all_finite(tail(x, 0)));
   });
 }
 
@@ -199,7 +203,7 @@ TEST(Kernels, MeanAddsInOrderAndDividesOnce) {
       }
       for (float& x : want) x /= static_cast<float>(count);
       for (auto& one : inputs) buffers.push_back({one.data() + start, size});
-      kernels::mean(buffers, buffers);
+      host_ops().mean(buffers, buffers);
       for (const auto& one : inputs) {
         expect_bitwise_equal({one.begin() + static_cast<std::ptrdiff_t>(start), one.end()},
                              {want.begin() + static_cast<std::ptrdiff_t>(start), want.end()});

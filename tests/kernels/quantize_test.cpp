@@ -8,6 +8,7 @@
 #include <limits>
 
 #include "every_target.h"
+#include "kernels/kernels.h"
 
 namespace tacit::quantise_test {
 namespace {
@@ -26,7 +27,7 @@ TEST(Quantize, SquareSumMatchesTreeSum) {
       const std::vector<float> x = random_vector(size, size);
       std::vector<double> squares;
       for (const float value : x) squares.push_back(double(value) * double(value));
-      EXPECT_EQ(kernels::square_sum(x), test::tree_sum(squares)) << size;
+      EXPECT_EQ(kernels::dot(x.data(), x.data(), size), test::tree_sum(squares)) << size;
     }
   });
 }

@@ -70,7 +70,7 @@ TEST(Signs, PacksAtAnyBitOffsetAndPreservesEarlierBits) {
         const std::vector<float> x = random_vector(3, size);
         const std::size_t bytes = (first + size + 7) / 8;
         std::vector<std::byte> bits(bytes, std::byte{0xff});
-        kernels::pack_signs(x, bits.data(), first);
+        kernels::pack_and_sum(x, bits.data(), first);
         for (std::size_t i = 0; i < first; ++i) {
           EXPECT_NE(bits[i / 8] & (std::byte{1} << (i % 8)), std::byte{0}) << i;
         }
@@ -78,9 +78,9 @@ TEST(Signs, PacksAtAnyBitOffsetAndPreservesEarlierBits) {
           const bool want = i < first + size && x[i - first] >= 0;
           EXPECT_EQ((bits[i / 8] & (std::byte{1} << (i % 8))) != std::byte{0}, want) << i << " of " << size;
         }
-        std::vector<std::byte> again = bits;
+        std::vector<std::byte> again(bytes, std::byte{0xff});
         std::vector<float> residual = x;
-        kernels::pack_signs(residual, again.data(), first, {residual, 0.3F});
+        kernels::extract_signs(residual, 0.3F, again.data(), first);
         EXPECT_EQ(again, bits);
         for (std::size_t i = 0; i < size; ++i) EXPECT_EQ(residual[i], x[i] - (x[i] >= 0 ? 0.3F : -0.3F));
         std::vector<float> out = random_vector(4, size), sum = out;
@@ -97,7 +97,8 @@ TEST(Signs, FusedPackAndSumMatchesSeparateCalls) {
       for (const std::size_t first : {0, 1, 8, 13, 16}) {
         const std::vector<float> x = random_vector(5, size);
         std::vector<std::byte> bits((first + size + 7) / 8, std::byte{0xff}), want = bits;
-        kernels::pack_signs(x, want.data(), first);
+        std::vector<float> residual = x;
+        kernels::extract_signs(residual, 1, want.data(), first);
         EXPECT_EQ(kernels::pack_and_sum(x, bits.data(), first), kernels::absolute_sum(x)) << size;
         EXPECT_EQ(bits, want) << size << " from bit " << first;
       }

@@ -1,10 +1,10 @@
 // Blocks of 16 floats held in SIMD registers, with full and partial loads and stores. Included once per SIMD
 // target.
-#if defined(TACIT_MATH_EDGE_INL_H_) == defined(HWY_TARGET_TOGGLE)
-#ifdef TACIT_MATH_EDGE_INL_H_
-#undef TACIT_MATH_EDGE_INL_H_
+#if defined(TACIT_KERNELS_BLOCK_INL_H_) == defined(HWY_TARGET_TOGGLE)
+#ifdef TACIT_KERNELS_BLOCK_INL_H_
+#undef TACIT_KERNELS_BLOCK_INL_H_
 #else
-#define TACIT_MATH_EDGE_INL_H_
+#define TACIT_KERNELS_BLOCK_INL_H_
 #endif
 
 #include <hwy/highway.h>

@@ -4,6 +4,8 @@
 #include <cstring>
 #include <vector>
 
+#include "base/bytes.h"
+
 #if defined(__x86_64__)
 #include <immintrin.h>
 #elif defined(__ARM_FEATURE_CRC32)
@@ -40,9 +42,7 @@ constexpr Tables make_tables() {
 constexpr Tables tables = make_tables();
 
 std::uint64_t load_u64(const std::byte* data) {
-  std::uint64_t v = 0;
-  for (int k = 0; k < 8; ++k) v |= std::to_integer<std::uint64_t>(data[k]) << (8 * k);
-  return v;
+  return load_value<std::uint64_t>({data, sizeof(std::uint64_t)}, 0);
 }
 
 std::uint32_t crc_table(const std::byte* data, std::size_t size, std::uint32_t initial) {
@@ -66,12 +66,6 @@ constexpr std::uint32_t power_of_x(std::size_t n) {
   return v;
 }
 
-__attribute__((target("sse4.2"))) std::uint64_t crc_word(std::uint64_t crc, const std::byte* data) {
-  std::uint64_t v;
-  std::memcpy(&v, data, sizeof(v));
-  return _mm_crc32_u64(crc, v);
-}
-
 // Advances `crc` over `stride` zero bytes, computing crc * x^(8 stride) by carry-less multiplication. The CRC
 // instruction contributes x^32 and the reflected product x, hence the 33.
 template <std::size_t stride>
@@ -90,9 +84,9 @@ __attribute__((target("sse4.2,pclmul"))) std::uint64_t crc_interleaved(const std
   for (; size >= 3 * stride; size -= 3 * stride, data += 3 * stride) {
     std::uint64_t second = 0, third = 0;
     for (std::size_t k = 0; k < stride; k += 8) {
-      crc = crc_word(crc, data + k);
-      second = crc_word(second, data + stride + k);
-      third = crc_word(third, data + 2 * stride + k);
+      crc = _mm_crc32_u64(crc, load_u64(data + k));
+      second = _mm_crc32_u64(second, load_u64(data + stride + k));
+      third = _mm_crc32_u64(third, load_u64(data + 2 * stride + k));
     }
     crc = shift_crc<stride>(shift_crc<stride>(crc) ^ second) ^ third;
   }
@@ -103,7 +97,7 @@ __attribute__((target("sse4.2,pclmul"))) std::uint64_t crc_words(const std::byte
                                                                  std::uint64_t crc) {
   crc = crc_interleaved<4096>(data, size, crc);
   crc = crc_interleaved<256>(data, size, crc);
-  for (; size >= 8; size -= 8, data += 8) crc = crc_word(crc, data);
+  for (; size >= 8; size -= 8, data += 8) crc = _mm_crc32_u64(crc, load_u64(data));
   auto last = static_cast<std::uint32_t>(crc);
   for (; size > 0; --size, ++data) last = _mm_crc32_u8(last, std::to_integer<unsigned char>(*data));
   return last;
@@ -145,14 +139,6 @@ __attribute__((target("avx512f,vpclmulqdq"))) std::uint32_t crc_folding(const st
   return ~static_cast<std::uint32_t>(crc_words(data, size, crc_words(rest.data(), rest.size(), 0)));
 }
 
-std::vector<Checksum> detect_implementations() {
-  const bool has_sse = __builtin_cpu_supports("sse4.2") != 0 && __builtin_cpu_supports("pclmul") != 0;
-  const bool has_avx512 = __builtin_cpu_supports("avx512f") != 0 && __builtin_cpu_supports("vpclmulqdq") != 0;
-  if (has_sse && has_avx512) return {crc_folding, crc_hardware, crc_table};
-  if (has_sse) return {crc_hardware, crc_table};
-  return {crc_table};
-}
-
 #elif defined(__ARM_FEATURE_CRC32)
 
 std::uint32_t crc_hardware(const std::byte* data, std::size_t size, std::uint32_t initial) {
@@ -162,17 +148,19 @@ std::uint32_t crc_hardware(const std::byte* data, std::size_t size, std::uint32_
   return ~crc;
 }
 
+#endif
+
 std::vector<Checksum> detect_implementations() {
+#if defined(__x86_64__)
+  const bool has_sse = __builtin_cpu_supports("sse4.2") != 0 && __builtin_cpu_supports("pclmul") != 0;
+  const bool has_avx512 = __builtin_cpu_supports("avx512f") != 0 && __builtin_cpu_supports("vpclmulqdq") != 0;
+  if (has_sse && has_avx512) return {crc_folding, crc_hardware, crc_table};
+  if (has_sse) return {crc_hardware, crc_table};
+#elif defined(__ARM_FEATURE_CRC32)
   return {crc_hardware, crc_table};
-}
-
-#else
-
-std::vector<Checksum> detect_implementations() {
+#endif
   return {crc_table};
 }
-
-#endif
 
 }  // namespace
 

@@ -92,7 +92,7 @@ HWY_INLINE float unpack_one(std::uint16_t half) {
 // lines need not be fetched first.
 constexpr std::size_t streaming_threshold = std::size_t{8} << 20;
 constexpr std::size_t prefetch_distance = 2048;  // in elements; farther than the hardware prefetcher
-// size of a non-temporal store; large allocations have at least this alignment
+// The size of a non-temporal store. Large allocations have at least this alignment.
 constexpr std::size_t stream_bytes = 16;
 
 // The index of the first full vector and whether stores are non-temporal.
@@ -185,23 +185,21 @@ HWY_INLINE void round_all(float* x, std::size_t size) {
       [&](std::size_t i) HWY_ATTR { x[i] = unpack_one<Format>(pack_one<Format>(x[i])); });
 }
 
-void PackBf16(const float* from, std::size_t size, std::uint8_t* to) {
-  pack_all<Bf16>(from, size, to);
+void Pack(DType dtype, const float* from, std::size_t size, std::uint8_t* to) {
+  if (dtype == DType::float32) std::memcpy(to, from, size * sizeof(float));
+  if (dtype == DType::bf16) pack_all<Bf16>(from, size, to);
+  if (dtype == DType::fp16) pack_all<Fp16>(from, size, to);
 }
-void PackFp16(const float* from, std::size_t size, std::uint8_t* to) {
-  pack_all<Fp16>(from, size, to);
+
+void Unpack(DType dtype, const std::uint8_t* from, std::size_t size, float* to) {
+  if (dtype == DType::float32) std::memcpy(to, from, size * sizeof(float));
+  if (dtype == DType::bf16) unpack_all<Bf16>(from, size, to);
+  if (dtype == DType::fp16) unpack_all<Fp16>(from, size, to);
 }
-void UnpackBf16(const std::uint8_t* from, std::size_t size, float* to) {
-  unpack_all<Bf16>(from, size, to);
-}
-void UnpackFp16(const std::uint8_t* from, std::size_t size, float* to) {
-  unpack_all<Fp16>(from, size, to);
-}
-void RoundBf16(float* x, std::size_t size) {
-  round_all<Bf16>(x, size);
-}
-void RoundFp16(float* x, std::size_t size) {
-  round_all<Fp16>(x, size);
+
+void Round(DType dtype, float* x, std::size_t size) {
+  if (dtype == DType::bf16) round_all<Bf16>(x, size);
+  if (dtype == DType::fp16) round_all<Fp16>(x, size);
 }
 
 }  // namespace tacit::kernels::HWY_NAMESPACE
@@ -210,37 +208,18 @@ HWY_AFTER_NAMESPACE();
 #if HWY_ONCE
 namespace tacit::kernels {
 
-HWY_EXPORT(PackBf16);
-HWY_EXPORT(PackFp16);
-HWY_EXPORT(UnpackBf16);
-HWY_EXPORT(UnpackFp16);
-HWY_EXPORT(RoundBf16);
-HWY_EXPORT(RoundFp16);
+HWY_EXPORT(Pack);
+HWY_EXPORT(Unpack);
+HWY_EXPORT(Round);
 
 void pack(DType dtype, const float* from, std::size_t size, std::byte* to) {
-  auto* bytes = reinterpret_cast<std::uint8_t*>(to);
-  switch (dtype) {
-    case DType::float32: std::memcpy(to, from, size * sizeof(float)); return;
-    case DType::bf16: HWY_DYNAMIC_DISPATCH(PackBf16)(from, size, bytes); return;
-    case DType::fp16: HWY_DYNAMIC_DISPATCH(PackFp16)(from, size, bytes); return;
-  }
+  HWY_DYNAMIC_DISPATCH(Pack)(dtype, from, size, reinterpret_cast<std::uint8_t*>(to));
 }
-
 void unpack(DType dtype, const std::byte* from, std::size_t size, float* to) {
-  const auto* bytes = reinterpret_cast<const std::uint8_t*>(from);
-  switch (dtype) {
-    case DType::float32: std::memcpy(to, from, size * sizeof(float)); return;
-    case DType::bf16: HWY_DYNAMIC_DISPATCH(UnpackBf16)(bytes, size, to); return;
-    case DType::fp16: HWY_DYNAMIC_DISPATCH(UnpackFp16)(bytes, size, to); return;
-  }
+  HWY_DYNAMIC_DISPATCH(Unpack)(dtype, reinterpret_cast<const std::uint8_t*>(from), size, to);
 }
-
 void round(DType dtype, float* x, std::size_t size) {
-  switch (dtype) {
-    case DType::float32: return;
-    case DType::bf16: HWY_DYNAMIC_DISPATCH(RoundBf16)(x, size); return;
-    case DType::fp16: HWY_DYNAMIC_DISPATCH(RoundFp16)(x, size); return;
-  }
+  HWY_DYNAMIC_DISPATCH(Round)(dtype, x, size);
 }
 
 }  // namespace tacit::kernels

@@ -1,21 +1,26 @@
 #include "kernels/kernels.h"
 
+#include <sys/mman.h>
+
 #include <algorithm>
 #include <array>
 #include <cmath>
+#include <cstdlib>
+#include <cstring>
+#include <new>
+
+#include "kernels/float16.h"
 
 // Two targets besides the baseline are enough for memory-bound loops.
 #define HWY_DISABLED_TARGETS (HWY_SSSE3 | HWY_SSE4 | HWY_AVX3_DL)
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "kernels/kernels.cpp"
 #include <hwy/foreach_target.h>
-#include <hwy/highway.h>
 
 #include "kernels/loops-inl.h"
 
 HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
-namespace hn = hwy::HWY_NAMESPACE;
 
 using Wide = hn::ScalableTag<float>;
 
@@ -84,31 +89,22 @@ void Divide(float* x, std::size_t size, float divisor) {
   });
 }
 
-// Divides by a count. For a power of two, multiplying by the reciprocal is bitwise identical and faster.
-struct Divisor {
-  float count, inverse;
-  bool exact;
-
-  template <class V>
-  HWY_INLINE V apply(hn::DFromV<V> d, V sum) const {
-    return exact ? hn::Mul(sum, hn::Set(d, inverse)) : hn::Div(sum, hn::Set(d, count));
-  }
-};
-
 void Mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) {
   const Wide d;
   const std::size_t lanes = hn::Lanes(d), size = inputs.front().size;
   const auto count = static_cast<float>(inputs.size());
-  const Divisor divisor{count, 1 / count, (inputs.size() & (inputs.size() - 1)) == 0};
-  const auto sum_at = [&](auto tag, std::size_t i) HWY_ATTR {
+  // For a power of two, multiplying by the reciprocal is bitwise identical to dividing, and faster.
+  const bool exact = (inputs.size() & (inputs.size() - 1)) == 0;
+  const float inverse = 1 / count;
+  const auto mean_at = [&](auto tag, std::size_t i) HWY_ATTR {
     auto sum = hn::LoadU(tag, inputs[0].data + i);
     for (std::size_t k = 1; k < inputs.size(); ++k) sum = hn::Add(sum, hn::LoadU(tag, inputs[k].data + i));
-    return divisor.apply(tag, sum);
+    return exact ? hn::Mul(sum, hn::Set(tag, inverse)) : hn::Div(sum, hn::Set(tag, count));
   };
   std::size_t i = 0;
   for (; i + 2 * lanes <= size; i += 2 * lanes) {
-    const auto low = sum_at(d, i);
-    const auto high = sum_at(d, i + lanes);
+    const auto low = mean_at(d, i);
+    const auto high = mean_at(d, i + lanes);
     for (const Buffer& buffer : outputs) {
       hn::StoreU(low, d, buffer.data + i);
       hn::StoreU(high, d, buffer.data + i + lanes);
@@ -116,7 +112,7 @@ void Mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) {
   }
   const hn::CappedTag<float, 1> one;
   for (; i < size; ++i) {
-    const auto mean = sum_at(one, i);
+    const auto mean = mean_at(one, i);
     for (const Buffer& buffer : outputs) hn::StoreU(mean, one, buffer.data + i);
   }
 }
@@ -138,12 +134,15 @@ void AdamDirection(float* out, const float* m, const float* v, std::size_t size,
 }
 
 double Dot(const float* a, const float* b, std::size_t size) {
-  return tree_reduce(
-      size, [&](auto d, std::size_t i) HWY_ATTR { return hn::Mul(load_wide(d, a + i), load_wide(d, b + i)); },
-      [&](std::size_t i) { return static_cast<double>(a[i]) * b[i]; },
-      [&](std::size_t i) HWY_ATTR {
-        if (a == b) prefetch_ahead(a + i);
-      });
+  const auto product = [&](std::size_t i) { return static_cast<double>(a[i]) * b[i]; };
+  const auto products = [&](auto d, std::size_t i)
+                            HWY_ATTR { return hn::Mul(load_wide(d, a + i), load_wide(d, b + i)); };
+  const auto squares = [&](auto d, std::size_t i) HWY_ATTR {
+    const auto v = load_wide(d, a + i);
+    return hn::Mul(v, v);
+  };
+  if (a != b) return tree_reduce(size, products, product);
+  return tree_reduce(size, squares, product, [&](std::size_t i) HWY_ATTR { prefetch_ahead(a + i); });
 }
 
 double SquaredDistance(const float* a, const float* b, std::size_t size) {
@@ -203,6 +202,10 @@ void combine(float* out, std::size_t size, std::span<const Term> terms) {
 void add(float* sum, const float* x, std::size_t size) {
   HWY_DYNAMIC_DISPATCH(Add)(sum, x, size);
 }
+void add_scaled(float* sum, float weight, const float* x, std::size_t size) {
+  const Term terms[] = {{1, {sum, size}}, {weight, {const_cast<float*>(x), size}}};  // terms are read-only
+  combine(sum, size, terms);
+}
 void accumulate_residual(float* residual, const float* input, std::size_t size, float decay) {
   HWY_DYNAMIC_DISPATCH(AccumulateResidual)(residual, input, size, decay);
 }
@@ -212,21 +215,87 @@ void divide(float* x, std::size_t size, float divisor) {
 double dot(const float* a, const float* b, std::size_t size) {
   return HWY_DYNAMIC_DISPATCH(Dot)(a, b, size);
 }
-double squared_distance(const float* a, const float* b, std::size_t size) {
-  return HWY_DYNAMIC_DISPATCH(SquaredDistance)(a, b, size);
-}
-bool all_finite(const float* a, std::size_t size) {
-  return HWY_DYNAMIC_DISPATCH(AllFinite)(a, size);
-}
-void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) {
-  HWY_DYNAMIC_DISPATCH(Mean)(inputs, outputs);
-}
-void second_moment(float* v, const float* g, std::size_t size, float decay) {
-  HWY_DYNAMIC_DISPATCH(SecondMoment)(v, g, size, decay);
-}
-void adam_direction(float* out, const float* m, const float* v, std::size_t size, AdamScale scale) {
-  HWY_DYNAMIC_DISPATCH(AdamDirection)(out, m, v, size, scale);
+
+namespace {
+
+constexpr std::size_t huge_page = std::size_t{1} << 21;
+
+std::shared_ptr<std::byte> allocate_small(std::size_t bytes) {
+  constexpr std::size_t page = 4096;
+  const std::size_t padded = (std::max<std::size_t>(bytes, 1) + page - 1) / page * page;
+  auto* memory = static_cast<std::byte*>(std::aligned_alloc(page, padded));
+  if (memory == nullptr) throw std::bad_alloc();
+  std::memset(memory, 0, padded);
+  return {memory, [](std::byte* p) { std::free(p); }};
 }
 
+// Pages are allocated and zeroed on first access, so unused buffers cost no memory.
+std::shared_ptr<std::byte> allocate_mapped(std::size_t bytes) {
+  const std::size_t padded = (bytes + huge_page - 1) / huge_page * huge_page;
+  const std::size_t mapped_bytes = padded + huge_page;
+  void* mapping = mmap(nullptr, mapped_bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  if (mapping == MAP_FAILED) throw std::bad_alloc();
+  void* begin = mapping;
+  std::size_t space = mapped_bytes;
+  auto* memory = static_cast<std::byte*>(std::align(huge_page, padded, begin, space));
+  madvise(memory, padded, MADV_HUGEPAGE);  // a hint; gives 1.7x the read bandwidth if granted
+  return {memory, [mapping, mapped_bytes](std::byte*) { munmap(mapping, mapped_bytes); }};
+}
+
+class HostOps final : public Ops {
+ public:
+  std::shared_ptr<std::byte> allocate(std::size_t bytes) const override {
+    return bytes >= huge_page ? allocate_mapped(bytes) : allocate_small(bytes);
+  }
+
+  Vec host(Buffer buffer) const override { return {buffer.data, buffer.size}; }
+  void read(Buffer from, Vec to) const override { std::copy_n(from.data, from.size, to.begin()); }
+  void write(ConstVec from, Buffer to) const override { std::copy(from.begin(), from.end(), to.data); }
+
+  void copy(Buffer from, Buffer to) const override {
+    assert(from.size == to.size);
+    std::memmove(to.data, from.data, from.size * sizeof(float));
+  }
+  void fill(Buffer out, float value) const override { std::fill_n(out.data, out.size, value); }
+  void round(Buffer x, DType dtype) const override { kernels::round(dtype, x.data, x.size); }
+  void combine(Buffer out, std::span<const Term> terms) const override {
+    assert(!terms.empty());
+    kernels::combine(out.data, out.size, terms);
+  }
+
+  void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) const override {
+    constexpr std::size_t max_streams = 8;  // the number of streams that the hardware prefetcher tracks
+    if (inputs.size() <= max_streams) return HWY_DYNAMIC_DISPATCH(Mean)(inputs, outputs);
+    constexpr std::size_t block = 2048;  // keeps the running sum in the L1 cache
+    alignas(64) float sum[block];
+    const std::size_t size = inputs.front().size;
+    for (std::size_t begin = 0; begin < size; begin += block) {
+      const std::size_t count = std::min(block, size - begin);
+      std::copy_n(inputs.front().data + begin, count, sum);
+      for (const Buffer& buffer : inputs.subspan(1)) add(sum, buffer.data + begin, count);
+      divide(sum, count, static_cast<float>(inputs.size()));
+      for (const Buffer& buffer : outputs) std::copy_n(sum, count, buffer.data + begin);
+    }
+  }
+
+  double dot(Buffer a, Buffer b) const override { return kernels::dot(a.data, b.data, a.size); }
+  double squared_distance(Buffer a, Buffer b) const override {
+    return HWY_DYNAMIC_DISPATCH(SquaredDistance)(a.data, b.data, a.size);
+  }
+  bool all_finite(Buffer a) const override { return HWY_DYNAMIC_DISPATCH(AllFinite)(a.data, a.size); }
+  void second_moment(Buffer v, Buffer g, float decay) const override {
+    HWY_DYNAMIC_DISPATCH(SecondMoment)(v.data, g.data, v.size, decay);
+  }
+  void adam_direction(Buffer out, Buffer m, Buffer v, AdamScale scale) const override {
+    HWY_DYNAMIC_DISPATCH(AdamDirection)(out.data, m.data, v.data, out.size, scale);
+  }
+};
+
+}  // namespace
 }  // namespace tacit::kernels
+
+const tacit::Ops& tacit::host_ops() {
+  static const kernels::HostOps ops;
+  return ops;
+}
 #endif

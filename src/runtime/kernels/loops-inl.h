@@ -1,9 +1,9 @@
 // Loop skeletons over float vectors. Included once per SIMD target.
-#if defined(TACIT_MATH_LOOPS_INL_H_) == defined(HWY_TARGET_TOGGLE)
-#ifdef TACIT_MATH_LOOPS_INL_H_
-#undef TACIT_MATH_LOOPS_INL_H_
+#if defined(TACIT_KERNELS_LOOPS_INL_H_) == defined(HWY_TARGET_TOGGLE)
+#ifdef TACIT_KERNELS_LOOPS_INL_H_
+#undef TACIT_KERNELS_LOOPS_INL_H_
 #else
-#define TACIT_MATH_LOOPS_INL_H_
+#define TACIT_KERNELS_LOOPS_INL_H_
 #endif
 
 #include <hwy/cache_control.h>
@@ -19,14 +19,13 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 namespace hn = hwy::HWY_NAMESPACE;
 
-// Calls body(tag, i) for each full SIMD vector and then for each remaining element.
-template <class Body>
+// Calls body(tag, i) for each full SIMD vector of T and then for each remaining element.
+template <class T = float, class Body>
 HWY_INLINE void for_each_vector(std::size_t size, Body body) {
-  const hn::ScalableTag<float> d;
-  const std::size_t lanes = hn::Lanes(d);
+  const hn::ScalableTag<T> d;
   std::size_t i = 0;
-  for (; i + lanes <= size; i += lanes) body(d, i);
-  const hn::CappedTag<float, 1> one;
+  for (; i + hn::Lanes(d) <= size; i += hn::Lanes(d)) body(d, i);
+  const hn::CappedTag<T, 1> one;
   for (; i < size; ++i) body(one, i);
 }
 
@@ -38,9 +37,10 @@ HWY_INLINE void prefetch_ahead(const float* x) {
 
 inline constexpr std::size_t num_partial_sums = 16;
 using WideTag = hn::CappedTag<double, 8>;
+inline constexpr std::size_t wide_lanes = hn::MaxLanes(WideTag());
 
 // The 16 interleaved partial sums, in one or more vectors of doubles.
-using PartialSums = std::array<hn::Vec<WideTag>, num_partial_sums / hn::MaxLanes(WideTag())>;
+using PartialSums = std::array<hn::Vec<WideTag>, num_partial_sums / wide_lanes>;
 
 HWY_INLINE PartialSums zero_partial_sums() {
   PartialSums sums;
@@ -52,9 +52,7 @@ HWY_INLINE PartialSums zero_partial_sums() {
 template <class Tail>
 HWY_INLINE double total(const PartialSums& sums, std::size_t remaining, Tail tail) {
   HWY_ALIGN double partial[num_partial_sums];
-  for (std::size_t s = 0; s < sums.size(); ++s) {
-    hn::StoreU(sums[s], WideTag(), partial + s * hn::MaxLanes(WideTag()));
-  }
+  for (std::size_t s = 0; s < sums.size(); ++s) hn::StoreU(sums[s], WideTag(), partial + s * wide_lanes);
   for (std::size_t s = 0; s < remaining; ++s) partial[s] += tail(s);
   double result = 0;
   for (const double part : partial) result += part;
@@ -74,7 +72,6 @@ HWY_INLINE double tree_reduce(std::size_t size, Widened widened, Single single, 
     for (std::size_t i = 0; i < size; ++i) sum += single(i);
     return sum;
   }
-  constexpr std::size_t lanes = hn::MaxLanes(WideTag());
   TreeSum result;
   for (std::size_t i = 0; i < size;) {
     const std::size_t end = std::min(size, i + TreeSum::block);
@@ -82,7 +79,7 @@ HWY_INLINE double tree_reduce(std::size_t size, Widened widened, Single single, 
     for (; i + num_partial_sums <= end; i += num_partial_sums) {
       prefetch(i);
       for (std::size_t s = 0; s < sums.size(); ++s)
-        sums[s] = hn::Add(sums[s], widened(WideTag(), i + s * lanes));
+        sums[s] = hn::Add(sums[s], widened(WideTag(), i + s * wide_lanes));
     }
     result.add(total(sums, end - i, [&](std::size_t s) HWY_ATTR { return single(i + s); }));
     i = end;

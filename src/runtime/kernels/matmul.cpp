@@ -10,13 +10,11 @@
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "kernels/matmul.cpp"
 #include <hwy/foreach_target.h>
-#include <hwy/highway.h>
 
 #include "kernels/block-inl.h"
 
 HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
-namespace hn = hwy::HWY_NAMESPACE;
 
 // Computes a tile of `rows` x 16 outputs in registers.
 template <std::size_t rows, class Access>
@@ -42,12 +40,9 @@ HWY_INLINE void column_block(Shape shape, Matrix a, const float* b, float* out, 
   constexpr std::size_t tile_rows = vectors_per_block > 2 ? 2 : 8 / vectors_per_block;
   std::size_t i = 0;
   for (; i + tile_rows <= shape.rows; i += tile_rows) {
-    tile<tile_rows>(shape, {a.at + i * a.row_stride, a.row_stride, a.col_stride}, b, out + i * shape.cols,
-                    access);
+    tile<tile_rows>(shape, a.from_row(i), b, out + i * shape.cols, access);
   }
-  for (; i < shape.rows; ++i) {
-    tile<1>(shape, {a.at + i * a.row_stride, a.row_stride, a.col_stride}, b, out + i * shape.cols, access);
-  }
+  for (; i < shape.rows; ++i) tile<1>(shape, a.from_row(i), b, out + i * shape.cols, access);
 }
 
 void Matmul(Shape shape, Matrix a, const float* b, float* out) {

@@ -10,6 +10,8 @@ namespace tacit::kernels {
 struct Matrix {
   const float* at;
   std::size_t row_stride, col_stride;
+
+  [[nodiscard]] Matrix from_row(std::size_t i) const { return {at + i * row_stride, row_stride, col_stride}; }
 };
 
 struct Shape {

@@ -1,16 +1,18 @@
-// Quantization to small integer multiples ("codes") of a step. Bitwise identical across SIMD widths.
+// Quantization to small integer multiples ("codes") of a step, and their bit packing. Bitwise identical
+// across SIMD widths.
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 
 #include "base/key.h"
 #include "kernels/buffer.h"
-#include "kernels/packing.h"
 
 namespace tacit::kernels {
 
-// Returns the TreeSum of the squares.
-double square_sum(ConstVec x);
+using Codes = std::span<std::int8_t>;
+using ConstCodes = std::span<const std::int8_t>;
+
 // Returns max |x|. The result is not finite if any element is not.
 float max_abs(ConstVec x);
 
@@ -34,5 +36,14 @@ void add_codes(ConstCodes codes, float step, float weight, Vec out);
 
 // Returns the minimum of 0 and all codes.
 int min_code(ConstCodes codes);
+
+constexpr std::size_t packed_bytes(std::size_t count, int bits) {
+  return (count * static_cast<std::size_t>(bits) + 7) / 8;
+}
+
+// Packs two's complement codes of 2 to 8 bits, least significant bit first. The last byte is padded with
+// zeros.
+void pack_codes(ConstCodes codes, int bits, std::byte* out);
+void unpack_codes(const std::byte* packed, int bits, Codes codes);
 
 }  // namespace tacit::kernels

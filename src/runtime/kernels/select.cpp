@@ -4,18 +4,15 @@
 #include <cassert>
 #include <cmath>
 
-// Two targets besides the baseline are enough for memory-bound loops.
 #define HWY_DISABLED_TARGETS (HWY_SSSE3 | HWY_SSE4 | HWY_AVX3_DL)
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "kernels/select.cpp"
 #include <hwy/foreach_target.h>
-#include <hwy/highway.h>
 
 #include "kernels/loops-inl.h"
 
 HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
-namespace hn = hwy::HWY_NAMESPACE;
 
 using Floats = hn::CappedTag<float, 16>;
 
@@ -28,8 +25,8 @@ struct PlainInput {
     return hn::LoadU(d, v + i);
   }
   template <class D>
-  HWY_INLINE void store_residual(D /*d*/, std::size_t /*i*/, hn::Vec<D> /*x*/, hn::Mask<D> /*picked*/) const {
-  }
+  HWY_INLINE void store_residual(D /*d*/, std::size_t /*i*/, hn::Vec<D> /*x*/,
+                                 hn::Mask<D> /*selected*/) const {}
   HWY_INLINE void prefetch(std::size_t i) const { prefetch_ahead(v + i); }
 };
 
@@ -49,23 +46,13 @@ struct FeedbackInput {
   HWY_INLINE void prefetch(std::size_t /*i*/) const {}
 };
 
-template <class Source, class Predicate>
-HWY_INLINE void select_scalar(Source source, IndexRange range, Selection& selection, Predicate predicate) {
-  const hn::CappedTag<float, 1> d;
-  for (std::size_t i = range.begin; i < range.end; ++i) {
-    const auto x = source.load(d, i);
-    const auto selected = predicate(d, x);
-    source.store_residual(d, i, x, selected);
-    selection.values[selection.count] = hn::GetLane(x);
-    selection.indices[selection.count] = static_cast<std::uint32_t>(i);
-    selection.count += hn::CountTrue(d, selected);
-  }
-}
-
-// Appends the elements for which predicate(tag, values) holds. If matches are rare, skips four vectors at a
-// time.
-template <class Source, class Predicate>
-HWY_INLINE void select_where(Source source, IndexRange range, Selection& selection, Predicate predicate) {
+// Appends the elements whose magnitude exceeds `threshold`. If they are rare, skips four vectors at a time.
+template <class Source>
+HWY_INLINE void select_from(Source source, IndexRange range, Magnitude threshold, Selection& selection) {
+  const auto above = [threshold](auto tag, auto x) HWY_ATTR {
+    const hn::RebindToSigned<decltype(tag)> bits;
+    return hn::RebindMask(tag, hn::Gt(hn::BitCast(bits, hn::Abs(x)), hn::Set(bits, threshold)));
+  };
   const Floats d;
   const hn::RebindToUnsigned<Floats> uints;
   constexpr std::size_t lanes = hn::MaxLanes(Floats());
@@ -86,7 +73,7 @@ HWY_INLINE void select_where(Source source, IndexRange range, Selection& selecti
     const std::size_t j = i + lanes, k = j + lanes, l = k + lanes;
     const auto a = source.load(d, i), b = source.load(d, j);
     const auto e = source.load(d, k), f = source.load(d, l);
-    const auto in_a = predicate(d, a), in_b = predicate(d, b), in_e = predicate(d, e), in_f = predicate(d, f);
+    const auto in_a = above(d, a), in_b = above(d, b), in_e = above(d, e), in_f = above(d, f);
     source.store_residual(d, i, a, in_a);
     source.store_residual(d, j, b, in_b);
     source.store_residual(d, k, e, in_e);
@@ -97,31 +84,28 @@ HWY_INLINE void select_where(Source source, IndexRange range, Selection& selecti
     append(k, e, in_e);
     append(l, f, in_f);
   }
+  const hn::CappedTag<float, 1> one;
+  for (; i < range.end; ++i) {
+    const auto x = source.load(one, i);
+    const auto selected = above(one, x);
+    source.store_residual(one, i, x, selected);
+    values[count] = hn::GetLane(x);
+    indices[count] = static_cast<std::uint32_t>(i);
+    count += hn::CountTrue(one, selected);
+  }
   selection.count = count;
-  select_scalar(source, {i, range.end}, selection, predicate);
 }
 
-struct Above {
-  Magnitude threshold;
-
-  template <class D>
-  HWY_INLINE hn::Mask<D> operator()(D d, hn::Vec<D> x) const {
-    const hn::RebindToSigned<D> bits;
-    return hn::RebindMask(d, hn::Gt(hn::BitCast(bits, hn::Abs(x)), hn::Set(bits, threshold)));
-  }
-};
-
 void SelectAbove(const float* v, IndexRange range, Magnitude threshold, Selection& selection) {
-  select_where(PlainInput{v}, range, selection, Above{threshold});
+  select_from(PlainInput{v}, range, threshold, selection);
 }
 
 void ExtractAbove(const ErrorFeedback& v, IndexRange range, Magnitude threshold, Selection& selection) {
-  select_where(FeedbackInput{v}, range, selection, Above{threshold});
+  select_from(FeedbackInput{v}, range, threshold, selection);
 }
 
 void AddMoments(const float* v, std::size_t size, Moments& moments) {
   const WideTag d;
-  constexpr std::size_t lanes = hn::MaxLanes(WideTag());
   const auto center = hn::Set(d, moments.center);
   for (std::size_t i = 0; i < size;) {
     const std::size_t end = std::min(size, i + TreeSum::block);
@@ -130,7 +114,7 @@ void AddMoments(const float* v, std::size_t size, Moments& moments) {
     for (; i + num_partial_sums <= end; i += num_partial_sums) {
       prefetch_ahead(v + i);
       for (std::size_t s = 0; s < sums.size(); ++s) {
-        const auto x = hn::Sub(load_wide(d, v + i + s * lanes), center);
+        const auto x = hn::Sub(load_wide(d, v + i + s * wide_lanes), center);
         sums[s] = hn::Add(sums[s], x);
         squares[s] = hn::Add(squares[s], hn::Mul(x, x));
       }
@@ -186,8 +170,8 @@ double Moments::stddev() const {
 Cutoff nth_largest(std::span<const float> values, std::size_t n) {
   assert(1 <= n && n <= values.size());
   constexpr int max_digits = 12;
-  const int digits = std::min(
-      max_digits, 3 + static_cast<int>(std::bit_width(values.size())));  // fewer bins for small inputs
+  // Small inputs use fewer bins.
+  const int digits = std::min(max_digits, 3 + static_cast<int>(std::bit_width(values.size())));
   Magnitude smallest = magnitude(values[0]), largest = smallest;
   for (const float x : values) {
     smallest = std::min(smallest, magnitude(x));

@@ -9,17 +9,14 @@
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "kernels/signs.cpp"
 #include <hwy/foreach_target.h>
-#include <hwy/highway.h>
 
 #include "kernels/loops-inl.h"
 
 HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
-namespace hn = hwy::HWY_NAMESPACE;
 
 SignSums SumsBySign(const float* x, std::size_t size) {
   const WideTag d;
-  constexpr std::size_t lanes = hn::MaxLanes(WideTag());
   TreeSum above, below;
   std::size_t positives = 0;
   for (std::size_t i = 0; i < size;) {
@@ -29,7 +26,7 @@ SignSums SumsBySign(const float* x, std::size_t size) {
     for (; i + num_partial_sums <= end; i += num_partial_sums) {
       prefetch_ahead(x + i);
       for (std::size_t s = 0; s < positive.size(); ++s) {
-        const auto v = load_wide(d, x + i + s * lanes);
+        const auto v = load_wide(d, x + i + s * wide_lanes);
         const auto is_positive = hn::Ge(v, hn::Zero(d));
         positive[s] = hn::Add(positive[s], hn::IfThenElseZero(is_positive, v));
         negative[s] = hn::Add(negative[s], hn::IfThenZeroElse(is_positive, v));
@@ -47,11 +44,16 @@ SignSums SumsBySign(const float* x, std::size_t size) {
   return {above.total(), below.total(), positives};
 }
 
-double AbsoluteSum(const float* x, std::size_t size) {
+// Returns the TreeSum of |x|, calling visit(i) at the start of each full group of 16 elements.
+template <class Visit>
+HWY_INLINE double absolute_sum_with(ConstVec x, Visit visit) {
   return tree_reduce(
-      size, [&](auto d, std::size_t i) HWY_ATTR { return hn::Abs(load_wide(d, x + i)); },
-      [&](std::size_t i) { return std::abs(double{x[i]}); },
-      [&](std::size_t i) HWY_ATTR { prefetch_ahead(x + i); });
+      x.size(), [&](auto d, std::size_t i) HWY_ATTR { return hn::Abs(load_wide(d, &x[i])); },
+      [&](std::size_t i) { return std::abs(double{x[i]}); }, visit);
+}
+
+double AbsoluteSum(ConstVec x) {
+  return absolute_sum_with(x, [&](std::size_t i) HWY_ATTR { prefetch_ahead(&x[i]); });
 }
 
 void AddBySign(float* x, std::size_t size, float positive, float negative) {
@@ -63,6 +65,10 @@ void AddBySign(float* x, std::size_t size, float positive, float negative) {
 }
 
 using Tag = hn::CappedTag<float, 16>;
+
+HWY_INLINE std::size_t pack_width() {
+  return std::max<std::size_t>(hn::Lanes(Tag()), 8);
+}
 
 HWY_INLINE hn::Mask<Tag> load_mask(const std::uint8_t* bits, std::size_t at) {
   const Tag d;
@@ -80,13 +86,7 @@ HWY_INLINE std::size_t bits_to_byte_boundary(std::size_t first, std::size_t size
   return std::min((8 - first % 8) % 8, size);
 }
 
-// Returns v - scale * sign(v).
-template <class D>
-HWY_INLINE hn::Vec<D> sign_residual(D d, hn::Vec<D> v, hn::Mask<D> is_positive, float scale) {
-  return hn::Sub(v, hn::IfThenElse(is_positive, hn::Set(d, scale), hn::Set(d, -scale)));
-}
-
-// Packs 16 signs, or 8 if the SIMD vectors are narrower than 16 lanes.
+// Packs pack_width() signs.
 template <bool with_residual>
 HWY_INLINE void pack_vector(const float* x, std::uint8_t* bits, float scale, float* residual) {
   const Tag d;
@@ -97,55 +97,50 @@ HWY_INLINE void pack_vector(const float* x, std::uint8_t* bits, float scale, flo
     const auto is_positive = hn::Ge(v, hn::Zero(d));
     hn::StoreMaskBits(d, is_positive, piece);
     byte |= static_cast<unsigned>(piece[0]) << k;
-    if constexpr (with_residual) hn::StoreU(sign_residual(d, v, is_positive, scale), d, residual + k);
+    if constexpr (with_residual) {
+      const auto decoded = hn::IfThenElse(is_positive, hn::Set(d, scale), hn::Set(d, -scale));
+      hn::StoreU(hn::Sub(v, decoded), d, residual + k);
+    }
   }
   if (hn::Lanes(d) < 8) piece[0] = static_cast<std::uint8_t>(byte);
-  std::memcpy(bits, piece, std::max<std::size_t>(hn::Lanes(d), 8) / 8);
+  std::memcpy(bits, piece, pack_width() / 8);
 }
 
 template <bool with_residual>
-HWY_INLINE void pack_all(ConstVec x, std::uint8_t* bits, std::size_t first, SignResidual residual) {
+HWY_INLINE void pack_all(ConstVec x, std::uint8_t* bits, std::size_t first, float scale, float* residual) {
   const auto single = [&](std::size_t i) {
     const bool is_positive = x[i] >= 0;
     std::uint8_t& byte = bits[(first + i) / 8];
     const std::size_t at = (first + i) % 8;
     const unsigned kept = byte & ((1U << at) - 1);
     byte = static_cast<std::uint8_t>(kept | (is_positive ? 1U << at : 0U));
-    if constexpr (with_residual) residual.to[i] = x[i] - (is_positive ? residual.scale : -residual.scale);
+    if constexpr (with_residual) residual[i] = x[i] - (is_positive ? scale : -scale);
   };
-  const std::size_t step = std::max<std::size_t>(hn::Lanes(Tag()), 8);
   std::size_t i = 0;
   for (const std::size_t head = bits_to_byte_boundary(first, x.size()); i < head; ++i) single(i);
-  for (; i + step <= x.size(); i += step) {
+  for (; i + pack_width() <= x.size(); i += pack_width()) {
     prefetch_ahead(x.data() + i);
-    pack_vector<with_residual>(x.data() + i, bits + (first + i) / 8, residual.scale,
-                               with_residual ? residual.to.data() + i : nullptr);
+    pack_vector<with_residual>(&x[i], bits + (first + i) / 8, scale, with_residual ? residual + i : nullptr);
   }
   for (; i < x.size(); ++i) single(i);
 }
 
-void PackSigns(ConstVec x, std::uint8_t* bits, std::size_t first, SignResidual residual) {
-  if (residual.to.empty()) return pack_all<false>(x, bits, first, residual);
-  pack_all<true>(x, bits, first, residual);
+void ExtractSigns(Vec x, float scale, std::uint8_t* bits, std::size_t first) {
+  pack_all<true>(x, bits, first, scale, x.data());
 }
 
 // Packs and sums in a single pass if `first` is byte-aligned.
 double PackAndSum(ConstVec x, std::uint8_t* bits, std::size_t first) {
-  if (first % 8 != 0) {
-    PackSigns(x, bits, first, {});
-    return AbsoluteSum(x.data(), x.size());
-  }
-  const std::size_t tail_start = x.size() / num_partial_sums * num_partial_sums;
-  pack_all<false>(x.subspan(tail_start), bits, first + tail_start, {});
-  return tree_reduce(
-      x.size(), [&](auto d, std::size_t i) HWY_ATTR { return hn::Abs(load_wide(d, &x[i])); },
-      [&](std::size_t i) { return std::abs(double{x[i]}); },
-      [&](std::size_t i) HWY_ATTR {
-        prefetch_ahead(&x[i]);
-        for (std::size_t k = i; k < i + num_partial_sums; k += std::max<std::size_t>(hn::Lanes(Tag()), 8)) {
-          pack_vector<false>(&x[k], bits + (first + k) / 8, 0, nullptr);
-        }
-      });
+  const bool aligned = first % 8 == 0;
+  const std::size_t fused = aligned ? x.size() / num_partial_sums * num_partial_sums : 0;
+  pack_all<false>(x.subspan(fused), bits, first + fused, 0, nullptr);
+  if (!aligned) return AbsoluteSum(x);
+  return absolute_sum_with(x, [&](std::size_t i) HWY_ATTR {
+    prefetch_ahead(&x[i]);
+    for (std::size_t k = i; k < i + num_partial_sums; k += pack_width()) {
+      pack_vector<false>(&x[k], bits + (first + k) / 8, 0, nullptr);
+    }
+  });
 }
 
 void AddSigns(const std::uint8_t* bits, std::size_t first, float step, Vec out) {
@@ -173,7 +168,7 @@ namespace tacit::kernels {
 HWY_EXPORT(SumsBySign);
 HWY_EXPORT(AbsoluteSum);
 HWY_EXPORT(AddBySign);
-HWY_EXPORT(PackSigns);
+HWY_EXPORT(ExtractSigns);
 HWY_EXPORT(PackAndSum);
 HWY_EXPORT(AddSigns);
 
@@ -181,13 +176,13 @@ SignSums sums_by_sign(ConstVec x) {
   return HWY_DYNAMIC_DISPATCH(SumsBySign)(x.data(), x.size());
 }
 double absolute_sum(ConstVec x) {
-  return HWY_DYNAMIC_DISPATCH(AbsoluteSum)(x.data(), x.size());
+  return HWY_DYNAMIC_DISPATCH(AbsoluteSum)(x);
 }
 void add_by_sign(Vec x, float positive, float negative) {
   HWY_DYNAMIC_DISPATCH(AddBySign)(x.data(), x.size(), positive, negative);
 }
-void pack_signs(ConstVec x, std::byte* bits, std::size_t first, SignResidual residual) {
-  HWY_DYNAMIC_DISPATCH(PackSigns)(x, reinterpret_cast<std::uint8_t*>(bits), first, residual);
+void extract_signs(Vec x, float scale, std::byte* bits, std::size_t first) {
+  HWY_DYNAMIC_DISPATCH(ExtractSigns)(x, scale, reinterpret_cast<std::uint8_t*>(bits), first);
 }
 double pack_and_sum(ConstVec x, std::byte* bits, std::size_t first) {
   return HWY_DYNAMIC_DISPATCH(PackAndSum)(x, reinterpret_cast<std::uint8_t*>(bits), first);

@@ -20,16 +20,11 @@ double absolute_sum(ConstVec x);
 // x[i] += x[i] >= 0 ? positive : negative
 void add_by_sign(Vec x, float positive, float negative);
 
-// The output for the residual of sign compression at `scale`. An empty span disables it.
-struct SignResidual {
-  Vec to = {};
-  float scale = 0;
-};
 // Sets bit first + i to x[i] >= 0. Preserves the bits before `first` and clears the rest of the last byte.
-// Sets residual.to[i] = x[i] -+ residual.scale, which may alias x.
-void pack_signs(ConstVec x, std::byte* bits, std::size_t first, SignResidual residual = {});
-// Like `pack_signs` without a residual. Returns absolute_sum(x).
+// Returns absolute_sum(x).
 double pack_and_sum(ConstVec x, std::byte* bits, std::size_t first);
+// Sets the same bits as `pack_and_sum` and leaves the compression error: x[i] -= x[i] >= 0 ? scale : -scale.
+void extract_signs(Vec x, float scale, std::byte* bits, std::size_t first);
 // out[i] += bit first + i ? step : -step
 void add_signs(const std::byte* bits, std::size_t first, float step, Vec out);
 

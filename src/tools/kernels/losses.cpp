@@ -6,87 +6,54 @@
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "kernels/losses.cpp"
 #include <hwy/foreach_target.h>
-#include <hwy/highway.h>
 
 #include "kernels/block-inl.h"
+#include "kernels/loops-inl.h"
 #include "kernels/series-inl.h"
-#include "kernels/tree_sum.h"
 
 HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
-namespace hn = hwy::HWY_NAMESPACE;
 
-// Sixteen interleaved partial sums in double, added in order at the end so that the result is independent of
-// the SIMD width.
-class BlockAccumulator {
- public:
-  HWY_INLINE BlockAccumulator() {
-    for (auto& sum : sums_) sum = hn::Zero(wide);
+// Adds each element of the block, or its square, to its own partial sum.
+template <bool squared>
+HWY_INLINE void accumulate(PartialSums& sums, const Block& block) {
+  HWY_ALIGN float values[block_size];
+  FullBlock().store(block, values);
+  for (std::size_t s = 0; s < sums.size(); ++s) {
+    const auto v = load_wide(WideTag(), values + s * wide_lanes);
+    sums[s] = hn::Add(sums[s], squared ? hn::Mul(v, v) : v);
   }
+}
 
-  HWY_INLINE void add(const Block& block) {
-    add(block, [](auto value) HWY_ATTR { return value; });
-  }
-  HWY_INLINE void add_squares(const Block& block) {
-    add(block, [](auto value) HWY_ATTR { return hn::Mul(value, value); });
-  }
-
-  HWY_INLINE double total() const {
-    HWY_ALIGN double parts[block_size];
-    for (std::size_t s = 0; s < count; ++s) hn::StoreU(sums_[s], wide, parts + s * doubles);
-    double total = 0;
-    for (const double part : parts) total += part;
-    return total;
-  }
-
- private:
-  using Wide = hn::CappedTag<double, 8>;
-  static constexpr Wide wide{};
-  static constexpr hn::Rebind<float, Wide> narrow{};
-  static constexpr std::size_t doubles = hn::MaxLanes(Wide());
-  static constexpr std::size_t count = block_size / doubles;
-
-  template <class Transform>
-  HWY_INLINE void add(const Block& block, Transform transform) {
-    HWY_ALIGN float values[block_size];
-    for (std::size_t p = 0; p < vectors_per_block; ++p) hn::Store(block.vec[p], Floats(), values + p * lanes);
-    for (std::size_t s = 0; s < count; ++s) {
-      sums_[s] = hn::Add(sums_[s], transform(hn::PromoteTo(wide, hn::LoadU(narrow, values + s * doubles))));
-    }
-  }
-
-  hn::Vec<Wide> sums_[count];
-};
-
-// Calls body(edge, i) for each block of 16 in [i, end). The last block may be partial.
+// Calls body(access, i) for each block of 16 in [i, end). The last block may be partial.
 template <class Body>
 HWY_INLINE void for_each_block(std::size_t i, std::size_t end, Body body) {
   for (; i + block_size <= end; i += block_size) body(FullBlock(), i);
   if (i < end) body(PartialBlock(end - i), i);
 }
 
-// Returns the TreeSum of the terms that body(edge, i, sums) adds for each block of 16.
+// Returns the TreeSum of the terms that body(access, i, sums) adds for each block of 16.
 template <class Body>
 HWY_INLINE double sum_blocks(std::size_t size, Body body) {
   TreeSum sum;
   for (std::size_t begin = 0; begin < size; begin += TreeSum::block) {
-    BlockAccumulator sums;
+    PartialSums sums = zero_partial_sums();
     for_each_block(begin, std::min(size, begin + TreeSum::block),
-                   [&](const auto& edge, std::size_t i) HWY_ATTR { body(edge, i, sums); });
-    sum.add(sums.total());
+                   [&](const auto& access, std::size_t i) HWY_ATTR { body(access, i, sums); });
+    sum.add(total(sums, 0, [](std::size_t) { return 0.0; }));
   }
   return sum.total();
 }
 
-// center_at(edge, i) returns the block to subtract.
+// center_at(access, i) returns the block to subtract.
 template <class Center>
 HWY_INLINE double squared_error_with(const float* x, float* diff, std::size_t size, Center center_at) {
-  return sum_blocks(size, [&](const auto& edge, std::size_t i, BlockAccumulator& squares) HWY_ATTR {
-    Block block = edge.load(x + i);
-    const Block center = center_at(edge, i);
+  return sum_blocks(size, [&](const auto& access, std::size_t i, PartialSums& squares) HWY_ATTR {
+    Block block = access.load(x + i);
+    const Block center = center_at(access, i);
     for (std::size_t p = 0; p < vectors_per_block; ++p) block.vec[p] = hn::Sub(block.vec[p], center.vec[p]);
-    edge.store(block, diff + i);
-    squares.add_squares(edge.zero_padding(block));
+    access.store(block, diff + i);
+    accumulate<true>(squares, access.zero_padding(block));
   });
 }
 
@@ -97,8 +64,8 @@ double SquaredErrorScalar(float center, const float* x, float* diff, std::size_t
 }
 
 double SquaredErrorVector(const float* center, const float* x, float* diff, std::size_t size) {
-  return squared_error_with(x, diff, size,
-                            [&](const auto& edge, std::size_t i) HWY_ATTR { return edge.load(center + i); });
+  return squared_error_with(
+      x, diff, size, [&](const auto& access, std::size_t i) HWY_ATTR { return access.load(center + i); });
 }
 
 // With e = exp(-|z|), which cannot overflow, 1 / (1 + exp(z)) is e / (1 + e) for z >= 0 and 1 / (1 + e)
@@ -115,20 +82,20 @@ HWY_INLINE void logistic_at(hn::Vec<Floats>& z, hn::Vec<Floats>& loss) {
 }
 
 double Logistic(float* z, std::size_t size) {
-  return sum_blocks(size, [&](const auto& edge, std::size_t i, BlockAccumulator& losses) HWY_ATTR {
-    Block block = edge.load(z + i);
+  return sum_blocks(size, [&](const auto& access, std::size_t i, PartialSums& losses) HWY_ATTR {
+    Block block = access.load(z + i);
     Block loss;
     for (std::size_t p = 0; p < vectors_per_block; ++p) logistic_at(block.vec[p], loss.vec[p]);
-    edge.store(block, z + i);
-    losses.add(edge.zero_padding(loss));
+    access.store(block, z + i);
+    accumulate<false>(losses, access.zero_padding(loss));
   });
 }
 
 void Exponential(float* x, std::size_t size) {
-  for_each_block(0, size, [&](const auto& edge, std::size_t i) HWY_ATTR {
-    Block block = edge.load(x + i);
+  for_each_block(0, size, [&](const auto& access, std::size_t i) HWY_ATTR {
+    Block block = access.load(x + i);
     for (auto& vec : block.vec) vec = exp_negative(Floats(), vec);
-    edge.store(block, x + i);
+    access.store(block, x + i);
   });
 }
 

@@ -10,22 +10,19 @@
 namespace tacit {
 namespace {
 
-std::size_t activation_count(std::span<const Layer> layers, std::size_t batch) {
-  std::size_t per_sample = layers[0].in;
-  for (const Layer& layer : layers) per_sample += layer.out;
-  return per_sample * batch;
-}
+// The sizes in floats of the three buffers of a pass.
+struct BufferSizes {
+  std::size_t values, transposed = 0, grad_input = 0;
+};
 
-std::size_t max_weights(std::span<const Layer> layers) {
-  std::size_t result = 0;
-  for (const Layer& layer : layers) result = std::max(result, layer.in * layer.out);
-  return result;
-}
-
-std::size_t max_input_width(std::span<const Layer> layers) {
-  std::size_t widest = 0;
-  for (const Layer& layer : layers) widest = std::max(widest, layer.in);
-  return widest;
+BufferSizes buffer_sizes(std::span<const Layer> layers, std::size_t batch) {
+  BufferSizes sizes{layers[0].in * batch};
+  for (const Layer& layer : layers) {
+    sizes.values += layer.out * batch;
+    sizes.transposed = std::max(sizes.transposed, layer.in * layer.out);
+    sizes.grad_input = std::max(sizes.grad_input, layer.in * batch);
+  }
+  return sizes;
 }
 
 }  // namespace
@@ -41,17 +38,17 @@ std::vector<Layer> make_layers(const std::vector<std::size_t>& widths) {
 }
 
 std::size_t MlpPass::bytes(std::span<const Layer> layers, std::size_t batch) {
-  return (activation_count(layers, batch) + max_weights(layers) + max_input_width(layers) * batch) *
-         sizeof(float);
+  const BufferSizes sizes = buffer_sizes(layers, batch);
+  return (sizes.values + sizes.transposed + sizes.grad_input) * sizeof(float);
 }
 
 MlpPass::MlpPass(std::span<const Layer> layers, std::size_t batch, std::span<std::byte> memory)
     : layers_(layers), batch_(batch) {
   assert(memory.size() >= bytes(layers, batch));
-  auto* begin = reinterpret_cast<float*>(memory.data());
-  values_ = {begin, activation_count(layers, batch)};
-  transposed_ = {begin + values_.size(), max_weights(layers)};
-  grad_input_ = {transposed_.data() + transposed_.size(), max_input_width(layers) * batch};
+  const BufferSizes sizes = buffer_sizes(layers, batch);
+  values_ = {reinterpret_cast<float*>(memory.data()), sizes.values};
+  transposed_ = {values_.data() + sizes.values, sizes.transposed};
+  grad_input_ = {transposed_.data() + sizes.transposed, sizes.grad_input};
 }
 
 // The inputs of all layers are stored consecutively, followed by the logits.

@@ -4,13 +4,11 @@
 #undef HWY_TARGET_INCLUDE
 #define HWY_TARGET_INCLUDE "kernels/rows.cpp"
 #include <hwy/foreach_target.h>
-#include <hwy/highway.h>
 
 #include "kernels/block-inl.h"
 
 HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
-namespace hn = hwy::HWY_NAMESPACE;
 
 // Reduces 16 lanes to 8, 4, 2 and 1. Narrower registers add the same pairs.
 template <class D>
@@ -38,11 +36,11 @@ HWY_INLINE float horizontal_sum(Block& block) {
 void Margins(std::span<const SampledRow> rows, std::size_t dim, const float* x, float* out) {
   const Floats d;
   const std::size_t tail_start = (dim - 1) / block_size * block_size;
-  const PartialBlock edge(dim - tail_start);
+  const PartialBlock tail(dim - tail_start);
   for (std::size_t k = 0; k < rows.size(); ++k) {
     const float* row = rows[k].row;
     const float* model = x + rows[k].offset;
-    Block sum = edge.load(model + tail_start);
+    Block sum = tail.load(model + tail_start);
     for (std::size_t p = 0; p < vectors_per_block; ++p) {
       sum.vec[p] = hn::Mul(sum.vec[p], hn::Load(d, row + tail_start + p * lanes));
     }
@@ -57,7 +55,7 @@ void Margins(std::span<const SampledRow> rows, std::size_t dim, const float* x, 
 void AddRows(std::span<const SampledRow> rows, std::size_t dim, const float* factors, float* sum) {
   const Floats d;
   const std::size_t tail_start = (dim - 1) / block_size * block_size;
-  const PartialBlock edge(dim - tail_start);
+  const PartialBlock tail(dim - tail_start);
   for (std::size_t k = 0; k < rows.size(); ++k) {
     const float* row = rows[k].row;
     float* model = sum + rows[k].offset;
@@ -67,12 +65,12 @@ void AddRows(std::span<const SampledRow> rows, std::size_t dim, const float* fac
       hn::StoreU(rows[k].first ? term : hn::Add(hn::LoadU(d, model + i), term), d, model + i);
     }
     Block last;
-    if (!rows[k].first) last = edge.load(model + tail_start);
+    if (!rows[k].first) last = tail.load(model + tail_start);
     for (std::size_t p = 0; p < vectors_per_block; ++p) {
       const auto term = hn::Mul(factor, hn::Load(d, row + tail_start + p * lanes));
       last.vec[p] = rows[k].first ? term : hn::Add(last.vec[p], term);
     }
-    edge.store(last, model + tail_start);
+    tail.store(last, model + tail_start);
   }
 }
 

@@ -1,10 +1,10 @@
 // Vectorized series for exp, log, sin and cos. Included once per SIMD target. FMA is avoided so that results
 // are bitwise identical across targets.
-#if defined(TACIT_MATH_SERIES_INL_H_) == defined(HWY_TARGET_TOGGLE)
-#ifdef TACIT_MATH_SERIES_INL_H_
-#undef TACIT_MATH_SERIES_INL_H_
+#if defined(TACIT_KERNELS_SERIES_INL_H_) == defined(HWY_TARGET_TOGGLE)
+#ifdef TACIT_KERNELS_SERIES_INL_H_
+#undef TACIT_KERNELS_SERIES_INL_H_
 #else
-#define TACIT_MATH_SERIES_INL_H_
+#define TACIT_KERNELS_SERIES_INL_H_
 #endif
 
 #include <hwy/highway.h>
@@ -17,7 +17,7 @@ namespace hn = hwy::HWY_NAMESPACE;
 inline constexpr float ln2_high = 0x1.62E4p-1F;
 inline constexpr float ln2_low = 1.42860682e-6F;
 
-// factors[0] + x * (factors[1] + x * (...))
+// coefficients[0] + x * (coefficients[1] + x * (...))
 template <class D, int count>
 HWY_INLINE hn::Vec<D> horner(D d, hn::Vec<D> x, const float (&coefficients)[count]) {
   auto sum = hn::Set(d, coefficients[count - 1]);

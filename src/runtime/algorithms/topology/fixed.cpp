@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <cassert>
-#include <tuple>
 
 namespace tacit::topology {
 namespace {
@@ -11,8 +10,7 @@ class StaticGraph final : public Graph {
  public:
   StaticGraph(int nodes, std::vector<Link> links, Stochasticity stochasticity)
       : stochasticity_(stochasticity), rows_(nodes) {
-    std::sort(links.begin(), links.end(),
-              [](const Link& a, const Link& b) { return std::tie(a.to, a.from) < std::tie(b.to, b.from); });
+    std::sort(links.begin(), links.end());
     std::vector<double> self_weights(nodes, 1.0), rounded_self_weights = self_weights;
     for (const auto& [to, from, weight] : links) {
       assert(to != from);
@@ -43,13 +41,12 @@ class StaticGraph final : public Graph {
   std::vector<Row> rows_;
 };
 
-// Returns how many nodes are reachable from node 0 or, with `reverse`, can reach it.
-int count_reachable(const Graph& graph, int nodes, bool reverse) {
+// Returns whether all nodes are reachable from node 0 or, with `reverse`, can reach it.
+bool reaches_all(const Graph& graph, int nodes, bool reverse) {
   std::vector<bool> seen(nodes);
   seen[0] = true;
   std::vector<int> stack{0};
   Neighbors row;
-  int count = 1;
   while (!stack.empty()) {
     graph.at(0, stack.back(), row);
     stack.pop_back();
@@ -57,10 +54,9 @@ int count_reachable(const Graph& graph, int nodes, bool reverse) {
       if (seen[peer]) continue;
       seen[peer] = true;
       stack.push_back(peer);
-      ++count;
     }
   }
-  return count;
+  return std::find(seen.begin(), seen.end(), false) == seen.end();
 }
 
 }  // namespace
@@ -90,7 +86,7 @@ std::unique_ptr<Graph> metropolis_graph(int nodes, std::vector<Edge> edges) {
 }
 
 bool is_connected(const Graph& graph, int nodes) {
-  return count_reachable(graph, nodes, false) == nodes && count_reachable(graph, nodes, true) == nodes;
+  return reaches_all(graph, nodes, false) && reaches_all(graph, nodes, true);
 }
 
 Rectangle::Rectangle(int nodes) : rows(1) {

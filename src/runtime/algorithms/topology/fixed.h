@@ -13,6 +13,7 @@ namespace tacit::topology {
 struct Link {
   int to, from;
   double weight;
+  auto operator<=>(const Link&) const = default;
 };
 
 // Builds a graph from distinct links without self-loops. Each self-weight makes its column sum to one after

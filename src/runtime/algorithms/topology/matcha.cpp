@@ -17,10 +17,10 @@ constexpr int no_node = -1;
 class EdgeColoring {
  public:
   EdgeColoring(int nodes, int num_colors)
-      : num_colors_(num_colors), neighbors_(static_cast<std::size_t>(nodes) * num_colors, no_node) {}
+      : num_colors_(num_colors), neighbors_(nodes, std::vector<int>(num_colors, no_node)) {}
 
   // Returns the neighbor of `node` across its edge of this color.
-  [[nodiscard]] int neighbor(int node, int color) const { return neighbors_[index(node, color)]; }
+  [[nodiscard]] int neighbor(int node, int color) const { return neighbors_[node][color]; }
 
   // Colors a new edge, possibly recoloring others. A fan is needed only if the alternating path returns to
   // the new edge. That never happens in a bipartite graph, which therefore needs only max degree colors.
@@ -39,24 +39,22 @@ class EdgeColoring {
   }
 
  private:
-  [[nodiscard]] std::size_t index(int node, int color) const {
-    return static_cast<std::size_t>(node) * num_colors_ + color;
-  }
-
-  [[nodiscard]] int free_color(int node) const {
+  // Returns the color of the edge from `node` to `peer`. With `no_node`, returns the first free color.
+  [[nodiscard]] int color_to(int node, int peer) const {
     int color = 0;
-    while (neighbor(node, color) != no_node) ++color;
+    while (neighbor(node, color) != peer) ++color;
     return color;
   }
+  [[nodiscard]] int free_color(int node) const { return color_to(node, no_node); }
 
   void set_color(int a, int b, int color) {
-    neighbors_[index(a, color)] = b;
-    neighbors_[index(b, color)] = a;
+    neighbors_[a][color] = b;
+    neighbors_[b][color] = a;
   }
 
   void clear_color(int a, int b, int color) {
-    neighbors_[index(a, color)] = no_node;
-    neighbors_[index(b, color)] = no_node;
+    neighbors_[a][color] = no_node;
+    neighbors_[b][color] = no_node;
   }
 
   // Returns a maximal fan: neighbors of the hub, each connected to it by a color that is free at the previous
@@ -93,15 +91,14 @@ class EdgeColoring {
   // Gives each fan edge before `last` the color of the next one, leaving the edge to `last` uncolored.
   void rotate(int hub, const std::vector<int>& fan, std::size_t last) {
     for (std::size_t i = 0; i < last; ++i) {
-      int color = 0;
-      while (neighbor(hub, color) != fan[i + 1]) ++color;
+      const int color = color_to(hub, fan[i + 1]);
       clear_color(hub, fan[i + 1], color);
       set_color(hub, fan[i], color);
     }
   }
 
   int num_colors_;
-  std::vector<int> neighbors_;
+  std::vector<std::vector<int>> neighbors_;  // by node and color
 };
 
 using Doubles = std::vector<double>;
@@ -187,12 +184,10 @@ Doubles probabilities(int nodes, const std::vector<Matching>& matchings, double 
     for (std::size_t j = 0; j < p.size(); ++j) p[j] += step * current.gradient[j];
     project(p, budget);
     current = supergradient(nodes, matchings, p);
+    stalls = current.value > best_value + target_gap / 10 ? 0 : stalls + 1;
     if (current.value > best_value) {
-      stalls = current.value > best_value + target_gap / 10 ? 0 : stalls + 1;
       best_value = current.value;
       best = p;
-    } else {
-      ++stalls;
     }
     if (stalls == patience) {
       stalls = 0;
@@ -202,6 +197,7 @@ Doubles probabilities(int nodes, const std::vector<Matching>& matchings, double 
   return best;
 }
 
+// Golden-section search.
 double argmin(const std::function<double(double)>& f, double low, double high) {
   const double golden = (std::sqrt(5.0) - 1) / 2;
   double left = high - golden * (high - low);
@@ -242,12 +238,6 @@ double best_edge_weight(int nodes, const std::vector<Matching>& matchings, const
                 2 / largest(mean));
 }
 
-// A neighbor and the matching that contains the edge to it.
-struct MatchedPeer {
-  int peer;
-  std::size_t matching;
-};
-
 class MatchaGraph final : public Graph {
  public:
   MatchaGraph(int nodes, const std::vector<Matching>& matchings, const Plan& plan, Key key)
@@ -257,14 +247,11 @@ class MatchaGraph final : public Graph {
         key_(key) {
     for (std::size_t j = 0; j < matchings.size(); ++j) {
       for (const auto& [a, b] : matchings[j]) {
-        peers_[a].push_back({b, j});
-        peers_[b].push_back({a, j});
+        peers_[a].emplace_back(b, j);
+        peers_[b].emplace_back(a, j);
       }
     }
-    for (auto& peers : peers_) {
-      std::sort(peers.begin(), peers.end(),
-                [](const MatchedPeer& a, const MatchedPeer& b) { return a.peer < b.peer; });
-    }
+    for (auto& peers : peers_) std::sort(peers.begin(), peers.end());
   }
 
   void at(long round, int node, Neighbors& out) const override {
@@ -281,7 +268,7 @@ class MatchaGraph final : public Graph {
   long period() const override { return 0; }
 
  private:
-  std::vector<std::vector<MatchedPeer>> peers_;
+  std::vector<std::vector<std::pair<int, std::size_t>>> peers_;  // each node's neighbors and their matchings
   std::vector<double> probabilities_;
   float edge_weight_;
   Key key_;
@@ -334,10 +321,9 @@ class Matcha final : public Topology {
   }
 
   std::unique_ptr<Graph> make_graph(int nodes) const override {
-    const Key key = Key(seed_).at(Purpose::topology);
-    if (nodes == 1) return std::make_unique<MatchaGraph>(1, std::vector<Matching>{}, Plan{}, key);
-    const auto rounds = matchings(nodes, *undirected_edges(*base_->build(nodes), nodes));
-    return std::make_unique<MatchaGraph>(nodes, rounds, plan(nodes, rounds, budget_), key);
+    const auto parts = matchings(nodes, *undirected_edges(*base_->build(nodes), nodes));
+    return std::make_unique<MatchaGraph>(nodes, parts, plan(nodes, parts, budget_),
+                                         Key(seed_).at(Purpose::topology));
   }
 
   bool is_static() const override { return false; }
@@ -373,10 +359,8 @@ std::vector<Matching> matchings(int nodes, const std::vector<Edge>& edges) {
 
 Plan plan(int nodes, const std::vector<Matching>& matchings, double budget) {
   if (matchings.empty()) return {};
-  Plan result;
-  result.probabilities = probabilities(nodes, matchings, budget);
-  result.edge_weight = best_edge_weight(nodes, matchings, result.probabilities);
-  return result;
+  const Doubles p = probabilities(nodes, matchings, budget);
+  return {p, best_edge_weight(nodes, matchings, p)};
 }
 
 std::unique_ptr<Topology> make_matcha(Args& args) {

@@ -7,10 +7,6 @@
 namespace tacit::topology {
 namespace {
 
-bool contains(const std::vector<int>& peers, int peer) {
-  return std::find(peers.begin(), peers.end(), peer) != peers.end();
-}
-
 // A regular graph randomized by degree-preserving double edge swaps.
 class RandomRegularGraph {
  public:
@@ -28,7 +24,7 @@ class RandomRegularGraph {
     if (key_.bits(counter_++) % 2 == 1) std::swap(other.a, other.b);
     const auto [a, b] = one;
     const auto [c, d] = other;
-    if (a == c || a == d || b == c || b == d || contains(peers_of(a), d) || contains(peers_of(c), b)) return;
+    if (a == c || a == d || b == c || b == d || adjacent(a, d) || adjacent(c, b)) return;
     replace(a, b, d);
     replace(b, a, c);
     replace(c, d, b);
@@ -40,16 +36,18 @@ class RandomRegularGraph {
   [[nodiscard]] const std::vector<Edge>& edges() const { return edges_; }
 
  private:
-  std::vector<int>& peers_of(int node) { return peers_[node]; }
+  [[nodiscard]] bool adjacent(int a, int b) const {
+    return std::find(peers_[a].begin(), peers_[a].end(), b) != peers_[a].end();
+  }
 
   void add(int a, int b) {
     edges_.push_back({a, b});
-    peers_of(a).push_back(b);
-    peers_of(b).push_back(a);
+    peers_[a].push_back(b);
+    peers_[b].push_back(a);
   }
 
   void replace(int node, int before, int after) {
-    std::replace(peers_of(node).begin(), peers_of(node).end(), before, after);
+    std::replace(peers_[node].begin(), peers_[node].end(), before, after);
   }
 
   Edge& sample_edge() { return edges_[key_.below(edges_.size(), counter_++)]; }
@@ -97,31 +95,24 @@ class Random final : public Topology {
   long degree_, seed_;
 };
 
-// The edges of one round. The receivers of node j start at to[j * degree]; the senders to node i are
-// from[first[i]] up to from[first[i + 1]].
-struct Round {
-  long round = -1;
-  std::vector<int> to, from, first;
-};
-
 // Finding a node's senders requires sampling all nodes' receivers, so the latest round is cached.
 class PushGraph final : public Graph {
  public:
   PushGraph(int nodes, int degree, Key key)
-      : nodes_(nodes), degree_(degree), key_(key), weight_(1.0F / static_cast<float>(degree + 1)) {
-    const std::size_t links = static_cast<std::size_t>(nodes) * degree;
-    cached_.to.resize(links);
-    cached_.from.resize(links);
-    cached_.first.resize(nodes + 2);
-  }
+      : nodes_(nodes),
+        degree_(degree),
+        key_(key),
+        weight_(1.0F / static_cast<float>(degree + 1)),
+        to_(static_cast<std::size_t>(nodes) * degree),
+        from_(to_.size()),
+        first_(nodes + 2) {}
 
   void at(long round, int node, Neighbors& out) const override {
     const std::lock_guard lock(mutex_);
-    if (cached_.round != round) sample_round(round);
-    const auto receivers = cached_.to.begin() + static_cast<long>(node) * degree_;
+    if (round_ != round) sample_round(round);
+    const auto receivers = to_.begin() + static_cast<long>(node) * degree_;
     out.to.assign(receivers, receivers + degree_);
-    out.from.assign(cached_.from.begin() + cached_.first[node],
-                    cached_.from.begin() + cached_.first[node + 1]);
+    out.from.assign(from_.begin() + first_[node], from_.begin() + first_[node + 1]);
     out.weights.assign(out.from.size(), weight_);
     out.self = 1.0F - static_cast<float>(degree_) * weight_;
   }
@@ -133,21 +124,20 @@ class PushGraph final : public Graph {
   void sample_round(long round) const {
     const Key key = key_.at(round);
     for (int sender = 0; sender < nodes_; ++sender) sample_receivers(key.at(sender), sender);
-    // Counting sort by receiver. The counts in `first` are shifted by two and advance as senders are placed.
-    auto& first = cached_.first;
-    std::fill(first.begin(), first.end(), 0);
-    for (const int receiver : cached_.to) ++first[receiver + 2];
-    for (std::size_t i = 1; i < first.size(); ++i) first[i] += first[i - 1];
-    for (std::size_t i = 0; i < cached_.to.size(); ++i) {
-      const int slot = first[cached_.to[i] + 1]++;
-      cached_.from[slot] = static_cast<int>(i) / degree_;
+    // Counting sort by receiver. The counts in `first_` are shifted by two and advance as senders are placed.
+    std::fill(first_.begin(), first_.end(), 0);
+    for (const int receiver : to_) ++first_[receiver + 2];
+    for (std::size_t i = 1; i < first_.size(); ++i) first_[i] += first_[i - 1];
+    for (std::size_t i = 0; i < to_.size(); ++i) {
+      const int slot = first_[to_[i] + 1]++;
+      from_[slot] = static_cast<int>(i) / degree_;
     }
-    cached_.round = round;
+    round_ = round;
   }
 
   // Samples `degree` distinct other nodes uniformly (Floyd's algorithm).
   void sample_receivers(Key key, int sender) const {
-    const auto begin = cached_.to.begin() + static_cast<long>(sender) * degree_;
+    const auto begin = to_.begin() + static_cast<long>(sender) * degree_;
     for (int k = 0; k < degree_; ++k) {
       const int last = nodes_ - 1 - degree_ + k;
       const int candidate = static_cast<int>(key.below(last + 1, k));
@@ -162,7 +152,10 @@ class PushGraph final : public Graph {
   Key key_;
   float weight_;
   mutable std::mutex mutex_;
-  mutable Round cached_;
+  // The edges of `round_`. The receivers of node j start at to_[j * degree_]; the senders to node i are
+  // from_[first_[i]] up to from_[first_[i + 1]].
+  mutable long round_ = -1;
+  mutable std::vector<int> to_, from_, first_;
 };
 
 class Push final : public Topology {

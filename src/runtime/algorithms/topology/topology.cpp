@@ -20,10 +20,6 @@ std::optional<std::string> Topology::validate(int nodes) const {
   return fmt::format("a topology needs at least 1 node, got {}", nodes);
 }
 
-std::optional<std::string> Topology::warning(int) const {
-  return std::nullopt;
-}
-
 std::unique_ptr<Graph> Topology::build(int nodes) const {
   if (const auto reason = validate(nodes)) throw Error(*reason);
   return make_graph(nodes);
@@ -126,8 +122,7 @@ class Hypercube final : public Undirected {
 // Node i receives from i - 2^t for all 2^t < n. These nodes are distinct for every n.
 class Exponential final : public Topology {
   std::unique_ptr<Graph> make_graph(int nodes) const override {
-    int hops = 0;
-    for (long hop = 1; hop < nodes; hop *= 2) ++hops;
+    const int hops = std::bit_width(nodes - 1U);
     std::vector<Link> links;
     for (int i = 0; i < nodes; ++i) {
       for (int t = 0; t < hops; ++t) {
@@ -155,7 +150,7 @@ class CompleteGraph final : public Graph {
     out.weights.assign(out.from.size(), weight_);
     out.self = self_;
   }
-  std::vector<double> exact_weights(long /*round*/, int /*me*/) const override {
+  std::vector<double> exact_weights(long /*round*/, int /*node*/) const override {
     return std::vector<double>(nodes_, 1.0 / nodes_);
   }
 
@@ -174,24 +169,21 @@ class Complete final : public Topology {
 // product over one period is exactly J.
 class OnePeerGraph final : public Graph {
  public:
-  explicit OnePeerGraph(int nodes) : nodes_(nodes) {
-    while ((1L << count_) < nodes) ++count_;
-  }
+  explicit OnePeerGraph(int nodes) : nodes_(nodes), hops_(std::bit_width(nodes - 1U)) {}
 
   void at(long round, int node, Neighbors& out) const override {
     out.clear();
-    if (count_ == 0) return;
-    const long hop = 1L << (round % count_);
+    if (hops_ == 0) return;
+    const long hop = 1L << (round % hops_);
     out.to.push_back((node + hop) % nodes_);
     out.from.push_back((node + nodes_ - hop) % nodes_);
     out.weights.push_back(0.5F);
     out.self = 0.5F;
   }
-  long period() const override { return count_ == 0 ? 1 : count_; }
+  long period() const override { return hops_ == 0 ? 1 : hops_; }
 
  private:
-  int nodes_;
-  int count_ = 0;
+  int nodes_, hops_;
 };
 
 class OnePeer final : public Topology {
@@ -206,10 +198,7 @@ class OnePeer final : public Topology {
 // node.
 class PairsGraph final : public Graph {
  public:
-  PairsGraph(int nodes, long seed)
-      : nodes_(nodes),
-        others_(nodes + nodes % 2 - 1),
-        key_(Key(static_cast<std::uint64_t>(seed)).at(Purpose::topology)) {}
+  PairsGraph(int nodes, Key key) : nodes_(nodes), others_(nodes + nodes % 2 - 1), key_(key) {}
 
   void at(long round, int node, Neighbors& out) const override {
     out.clear();
@@ -224,10 +213,8 @@ class PairsGraph final : public Graph {
 
  private:
   [[nodiscard]] int partner(long round, int node) const {
-    const auto pairing = static_cast<int>(
-        key_.at(static_cast<std::uint64_t>(round)).below(static_cast<std::uint64_t>(others_), 0));
-    const auto half =
-        static_cast<int>(static_cast<long>(pairing) * (others_ + 1) / 2 % others_);  // 2 * half = pairing
+    const auto pairing = static_cast<int>(key_.at(round).below(others_, 0));
+    const auto half = static_cast<int>(long{pairing} * (others_ + 1) / 2 % others_);  // 2 * half = pairing
     if (node == others_) return half;
     return node == half ? others_ : (pairing - node + others_) % others_;
   }
@@ -244,7 +231,7 @@ class Pairs final : public Topology {
 
  private:
   std::unique_ptr<Graph> make_graph(int nodes) const override {
-    return std::make_unique<PairsGraph>(nodes, seed_);
+    return std::make_unique<PairsGraph>(nodes, Key(seed_).at(Purpose::topology));
   }
 
   long seed_;

@@ -52,7 +52,7 @@ class Topology {
   // Returns an error message, with valid alternatives, if this number of nodes is unsupported.
   [[nodiscard]] virtual std::optional<std::string> validate(int nodes) const;
   // Returns a warning if this number of nodes is valid but probably unintended, such as a prime for a grid.
-  [[nodiscard]] virtual std::optional<std::string> warning(int nodes) const;
+  [[nodiscard]] virtual std::optional<std::string> warning(int /*nodes*/) const { return std::nullopt; }
   // Builds the graph. Throws Error if `nodes` is unsupported. A single node always gives W = [1].
   [[nodiscard]] std::unique_ptr<Graph> build(int nodes) const;
   // Returns whether W is the same in every round.

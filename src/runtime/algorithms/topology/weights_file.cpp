@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <tuple>
 
 #include "base/system.h"
 #include "base/text.h"
@@ -10,6 +9,7 @@
 namespace tacit::topology {
 namespace {
 
+constexpr std::size_t max_weights_bytes = std::size_t{64} << 20;
 constexpr int max_nodes = 1 << 16;
 constexpr double tolerance = 5e-6;
 
@@ -49,7 +49,7 @@ int checked_node(double value, std::string_view name, std::size_t line) {
   return static_cast<int>(value);
 }
 
-Weights read_rows(const std::vector<Line>& lines, std::string_view name) {
+Weights read_dense(const std::vector<Line>& lines, std::string_view name) {
   const std::size_t nodes = lines.size();
   if (nodes > max_nodes) fail("{}: at most {} nodes, got {} rows", name, max_nodes, nodes);
   Weights result{.nodes = static_cast<int>(nodes), .links = {}};
@@ -66,7 +66,7 @@ Weights read_rows(const std::vector<Line>& lines, std::string_view name) {
   return result;
 }
 
-Weights read_entries(const std::vector<Line>& lines, std::string_view name) {
+Weights read_sparse(const std::vector<Line>& lines, std::string_view name) {
   Weights result;
   for (const auto& [number, values] : lines) {
     if (values.size() != 3)
@@ -76,8 +76,7 @@ Weights read_entries(const std::vector<Line>& lines, std::string_view name) {
     result.nodes = std::max({result.nodes, link.to + 1, link.from + 1});
     result.links.push_back(link);
   }
-  std::sort(result.links.begin(), result.links.end(),
-            [](const Link& a, const Link& b) { return std::tie(a.to, a.from) < std::tie(b.to, b.from); });
+  std::sort(result.links.begin(), result.links.end());
   const auto duplicate =
       std::adjacent_find(result.links.begin(), result.links.end(),
                          [](const Link& a, const Link& b) { return a.to == b.to && a.from == b.from; });
@@ -115,9 +114,23 @@ Stochasticity stochasticity_of(const Weights& weights, std::string_view name) {
        name, *column, columns[*column]);
 }
 
+std::string read_weights_file(const std::string& path) {
+  std::error_code error;
+  const auto bytes = std::filesystem::file_size(path, error);
+  if (!error && bytes > max_weights_bytes) {
+    fail("file: {} has {} bytes; the limit is {}", path, bytes, max_weights_bytes);
+  }
+  const auto text = try_read_file(path);
+  if (!text) fail("file: cannot read '{}'; path must name a text file of weights", path);
+  return *text;
+}
+
 class File final : public Topology {
  public:
-  File(std::string path, Weights weights) : path_(std::move(path)), weights_(std::move(weights)) {}
+  explicit File(Args& args)
+      : path_(args.text("path", required, "Text file with the rows of W or with lines 'i j weight'")) {
+    if (!args.is_introspecting()) weights_ = parse_weights(read_weights_file(path_), path_);
+  }
 
   std::optional<std::string> validate(int nodes) const override {
     if (nodes <= 1 || nodes == weights_.nodes) return Topology::validate(nodes);
@@ -142,17 +155,6 @@ class File final : public Topology {
   Weights weights_;
 };
 
-std::string read_weights_file(const std::string& path) {
-  std::error_code error;
-  const auto bytes = std::filesystem::file_size(path, error);
-  if (!error && bytes > max_weights_bytes) {
-    fail("file: {} has {} bytes; the limit is {}", path, bytes, max_weights_bytes);
-  }
-  const auto text = try_read_file(path);
-  if (!text) fail("file: cannot read '{}'; path must name a text file of weights", path);
-  return *text;
-}
-
 }  // namespace
 
 Weights parse_weights(std::string_view text, std::string_view name) {
@@ -160,18 +162,15 @@ Weights parse_weights(std::string_view text, std::string_view name) {
     fail("{}: a topology file must not exceed {} MiB", name, max_weights_bytes >> 20);
   const std::vector<Line> lines = parse_lines(text, name);
   if (lines.empty()) fail("{}: no weights; write n rows of n weights, or lines 'i j weight'", name);
-  const bool entries = lines.front().values.size() == 3 && lines.size() != 3;
-  Weights result = entries ? read_entries(lines, name) : read_rows(lines, name);
+  const bool sparse = lines.front().values.size() == 3 && lines.size() != 3;
+  Weights result = sparse ? read_sparse(lines, name) : read_dense(lines, name);
   result.stochasticity = stochasticity_of(result, name);
   std::erase_if(result.links, [](const Link& link) { return link.to == link.from; });
   return result;
 }
 
 std::unique_ptr<Topology> make_file(Args& args) {
-  const std::string path =
-      args.text("path", required, "Text file with the rows of W or with lines 'i j weight'");
-  if (args.is_introspecting()) return std::make_unique<File>(path, Weights{});
-  return std::make_unique<File>(path, parse_weights(read_weights_file(path), path));
+  return make<File>(args);
 }
 
 }  // namespace tacit::topology

@@ -1,15 +1,12 @@
 // Parser for user-defined mixing matrices.
 #pragma once
 
-#include <cstddef>
 #include <string_view>
 #include <vector>
 
 #include "algorithms/topology/fixed.h"
 
 namespace tacit::topology {
-
-inline constexpr std::size_t max_weights_bytes = std::size_t{64} << 20;
 
 struct Weights {
   int nodes = 0;

@@ -16,227 +16,171 @@ constexpr float max_scale = 0x1.fffff8p127F;
 
 struct BucketFormat {
   std::string_view codec;  // for error messages
-  std::size_t length = 512;
-  int bits = 8;
+  std::size_t length;
+  int bits;
+  // QSGD (Alistarh et al. 2017) scales by the norm and rounds stochastically, so v_j ~ norm * code / levels
+  // without bias. Otherwise the scale is the step, max |v| / 127, and values are rounded to nearest.
+  bool stochastic;
 
   [[nodiscard]] int levels() const { return (1 << (bits - 1)) - 1; }
-  [[nodiscard]] std::size_t bytes(std::size_t count) const {
-    const std::size_t rest = count % length,
-                      for_each_bucket = sizeof(float) + kernels::packed_bytes(length, bits);
-    return count / length * for_each_bucket +
-           (rest == 0 ? 0 : sizeof(float) + kernels::packed_bytes(rest, bits));
+  // Returns the value of code 1 in a bucket with this scale.
+  [[nodiscard]] float step(float scale) const {
+    return stochastic ? scale / static_cast<float>(levels()) : scale;
+  }
+  [[nodiscard]] std::size_t bucket_bytes(std::size_t count) const {
+    return count == 0 ? 0 : sizeof(float) + kernels::packed_bytes(count, bits);
+  }
+  [[nodiscard]] std::size_t bytes(std::size_t size) const {
+    return size / length * bucket_bytes(length) + bucket_bytes(size % length);
   }
 
   // Calls body(first, count, at) for each bucket, where `at` is its byte offset in the message.
   template <class Body>
   void for_each_bucket(std::size_t size, Body body) const {
-    std::size_t at = 0;
-    for (std::size_t first = 0; first < size; first += length) {
-      const std::size_t count = std::min(length, size - first);
-      body(first, count, at);
-      at += sizeof(float) + kernels::packed_bytes(count, bits);
+    for (std::size_t first = 0, at = 0; first < size; first += length, at += bucket_bytes(length)) {
+      body(first, std::min(length, size - first), at);
     }
   }
-  // Calls body(offset, count, at) for each block of a bucket, where `at` is the byte offset of its codes.
+
+  // Calls body(offset, codes) for each block of a bucket of `size` packed codes.
   template <class Body>
-  void for_each_block(std::size_t size, Body body) const {
-    std::size_t at = 0;
+  void for_each_block(const std::byte* packed, std::size_t size, Body body) const {
+    std::array<std::int8_t, code_block> scratch;
     for (std::size_t offset = 0; offset < size; offset += code_block) {
       const std::size_t count = std::min(code_block, size - offset);
-      body(offset, count, at);
-      at += kernels::packed_bytes(count, bits);
+      const std::byte* const from = packed + kernels::packed_bytes(offset, bits);
+      if (bits != 8) kernels::unpack_codes(from, bits, {scratch.data(), count});
+      body(offset, kernels::ConstCodes(
+                       bits == 8 ? reinterpret_cast<const std::int8_t*>(from) : scratch.data(), count));
     }
   }
 };
 
-using CodeBlock = std::array<std::int8_t, code_block>;
-
-// Returns a view of 8-bit codes in place. Narrower codes are unpacked into `scratch`.
-kernels::ConstCodes unpacked(const std::byte* packed, int bits, kernels::Codes scratch) {
-  if (bits == 8) return {reinterpret_cast<const std::int8_t*>(packed), scratch.size()};
-  kernels::unpack_codes(packed, bits, scratch);
-  return scratch;
-}
-
-// A slice of a bucket, with its offset in the vector and an optional output for the residual.
-struct BucketSlice {
-  const StepKeys& keys;
-  std::size_t first;
-  ConstVec v;
-  Vec residual;
-};
-
-class BucketCompressor : public Compressor {
+class BucketCompressor final : public Compressor {
  public:
-  explicit BucketCompressor(const BucketFormat& buckets) : buckets_(buckets) {}
+  explicit BucketCompressor(const BucketFormat& format) : format_(format) {}
 
   void encode(int /*pass*/, const StepKeys& keys, const CodecInput& v, Bytes& out) override {
     assert(v.residual.empty() || v.residual.size() == v.input.size());
-    out.resize(buckets_.bytes(v.input.size()));
-    buckets_.for_each_bucket(v.input.size(), [&](std::size_t first, std::size_t count, std::size_t at) {
-      const ConstVec values = accumulate_input(v, first, count);
-      const float bucket_scale = scale(values);
-      store_value(bucket_scale, out, at);
-      std::byte* const codes = out.data() + at + sizeof(float);
-      if (bucket_scale > 0) {
-        encode_bucket({keys, first, values, v.residual.empty() ? Vec{} : v.residual.subspan(first, count)},
-                      bucket_scale, codes);
+    out.resize(format_.bytes(v.input.size()));
+    format_.for_each_bucket(v.input.size(), [&](std::size_t first, std::size_t size, std::size_t at) {
+      const ConstVec values = accumulate_input(v, first, size);
+      const float scale = format_.stochastic ? norm_scale(values) : max_abs_scale(values);
+      store_value(scale, out, at);
+      std::byte* const packed = out.data() + at + sizeof(float);
+      if (scale > 0) {
+        const Vec residual = v.residual.empty() ? Vec{} : v.residual.subspan(first, size);
+        quantize({values, residual, scale, first}, keys.local, packed);
       } else {
-        std::fill_n(codes, kernels::packed_bytes(count, buckets_.bits), std::byte{0});
+        std::fill_n(packed, kernels::packed_bytes(size, format_.bits), std::byte{0});
       }
     });
   }
 
   void decode(ByteView message, float weight, Vec sum) const override {
-    validate(message, sum.size());
-    CodeBlock scratch;
-    buckets_.for_each_bucket(sum.size(), [&](std::size_t first, std::size_t size, std::size_t at) {
-      const float code_step = step(load_value<float>(message, at));
+    expect_bytes(format_.codec, message, format_.bytes(sum.size()));
+    format_.for_each_bucket(sum.size(), [&](std::size_t, std::size_t size, std::size_t at) {
+      validate(message.subspan(at), size);
+    });
+    format_.for_each_bucket(sum.size(), [&](std::size_t first, std::size_t size, std::size_t at) {
+      const float step = format_.step(load_value<float>(message, at));
       const std::byte* const packed = message.data() + at + sizeof(float);
-      buckets_.for_each_block(size, [&](std::size_t offset, std::size_t count, std::size_t block_offset) {
-        const auto codes =
-            unpacked(packed + block_offset, buckets_.bits, kernels::Codes(scratch).first(count));
-        kernels::add_codes(codes, code_step, weight, sum.subspan(first + offset, count));
+      format_.for_each_block(packed, size, [&](std::size_t offset, kernels::ConstCodes codes) {
+        kernels::add_codes(codes, step, weight, sum.subspan(first + offset, codes.size()));
       });
     });
   }
 
- protected:
-  // Returns the scale of a bucket: 0 if all codes are 0, NaN if v is not finite.
-  [[nodiscard]] virtual float scale(ConstVec v) const = 0;
-  // Returns the quantization step, the value of code 1.
-  [[nodiscard]] virtual float step(float scale) const = 0;
-  // Quantizes a slice of a bucket whose scale is positive.
-  virtual void quantize(const BucketSlice& slice, float scale, kernels::Codes codes) const = 0;
-
-  const BucketFormat buckets_;
-
  private:
-  void encode_bucket(const BucketSlice& bucket, float scale, std::byte* out) const {
-    const int bits = buckets_.bits;
-    CodeBlock scratch;
-    buckets_.for_each_block(bucket.v.size(), [&](std::size_t offset, std::size_t count, std::size_t at) {
-      const BucketSlice slice{bucket.keys, bucket.first + offset, bucket.v.subspan(offset, count),
-                              bucket.residual.empty() ? Vec{} : bucket.residual.subspan(offset, count)};
-      std::byte* const to = out + at;
-      const kernels::Codes codes(bits == 8 ? reinterpret_cast<std::int8_t*>(to) : scratch.data(), count);
-      quantize(slice, scale, codes);
+  struct Bucket {
+    ConstVec values;
+    Vec residual;  // empty without error feedback
+    float scale;
+    std::size_t first;  // offset in the vector
+  };
+
+  void quantize(const Bucket& bucket, Key key, std::byte* packed) const {
+    const int bits = format_.bits;
+    std::array<std::int8_t, code_block> scratch;
+    for (std::size_t offset = 0; offset < bucket.values.size(); offset += code_block) {
+      const ConstVec x = bucket.values.subspan(offset, std::min(code_block, bucket.values.size() - offset));
+      const Vec residual = bucket.residual.empty() ? Vec{} : bucket.residual.subspan(offset, x.size());
+      std::byte* const to = packed + kernels::packed_bytes(offset, bits);
+      const kernels::Codes codes(bits == 8 ? reinterpret_cast<std::int8_t*>(to) : scratch.data(), x.size());
+      if (format_.stochastic) {
+        const kernels::StochasticRounding params{format_.step(bucket.scale), inverse_step(bucket.scale),
+                                                 format_.levels(), key, bucket.first + offset};
+        kernels::round_stochastic(x, params, codes, residual);
+      } else {
+        kernels::round_nearest(x, bucket.scale, codes, residual);
+      }
       if (bits != 8) kernels::pack_codes(codes, bits, to);
-    });
-  }
-
-  // Checks the size and the scales, that no code is below -levels, and that padding bits are 0.
-  void validate(ByteView message, std::size_t size) const {
-    expect_bytes(buckets_.codec, message, buckets_.bytes(size));
-    buckets_.for_each_bucket(size, [&](std::size_t, std::size_t count, std::size_t at) {
-      const auto bucket_scale = load_value<float>(message, at);
-      expect_scale(buckets_.codec, bucket_scale);
-      expect_scale(buckets_.codec, step(bucket_scale) * static_cast<float>(buckets_.levels()));
-      validate_codes(message.subspan(at + sizeof(float)), count);
-    });
-  }
-
-  void validate_codes(ByteView packed, std::size_t size) const {
-    const std::size_t bits = size * buckets_.bits;
-    if (bits % 8 != 0 && std::to_integer<unsigned>(packed[bits / 8]) >> bits % 8 != 0) {
-      fail("{}: the padding bits of a bucket must be 0", buckets_.codec);
     }
-    CodeBlock scratch;
-    buckets_.for_each_block(size, [&](std::size_t, std::size_t count, std::size_t at) {
-      const int low =
-          kernels::min_code(unpacked(&packed[at], buckets_.bits, kernels::Codes(scratch).first(count)));
-      if (low >= -buckets_.levels()) return;
-      fail("{}: codes must be at least {}, got {}", buckets_.codec, -buckets_.levels(), low);
-    });
   }
-};
 
-class Int8Compressor final : public BucketCompressor {
- public:
-  using BucketCompressor::BucketCompressor;
-
- private:
-  float scale(ConstVec v) const override {
+  // Both kinds of scale are 0 if all codes are 0, and NaN if v is not finite.
+  static float max_abs_scale(ConstVec v) {
     const float max_abs = kernels::max_abs(v);
     return std::isfinite(max_abs) ? std::min(max_abs, max_scale) / 127 : encode_scale(max_abs);
   }
-  float step(float scale) const override { return scale; }
-  void quantize(const BucketSlice& slice, float scale, kernels::Codes codes) const override {
-    kernels::round_nearest(slice.v, scale, codes, slice.residual);
-  }
-};
 
-class Int8 final : public BiasedCodec {
- public:
-  explicit Int8(Args& args) {
-    buckets_.length = args.integer("bucket", 512, "Number of elements that share a scale", at_least(1));
-    parse_error_decay(args);
-  }
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& /*layout*/) const override {
-    return std::make_unique<Int8Compressor>(buckets_);
-  }
-  std::size_t message_bytes(const Layout& layout) const override { return buckets_.bytes(layout.size()); }
-
- private:
-  BucketFormat buckets_{"int8"};
-};
-
-// QSGD (Alistarh et al. 2017): v_j ~ norm * sign * level / levels, with unbiased stochastic rounding of the
-// level.
-class QsgdCompressor final : public BucketCompressor {
- public:
-  using BucketCompressor::BucketCompressor;
-
- private:
-  // Returns the norm. Even for finite input, the norm or levels / norm can overflow float32.
-  float scale(ConstVec v) const override {
-    const double norm = std::sqrt(kernels::square_sum(v));
+  // Even for finite input, the norm or levels / norm can overflow float32.
+  [[nodiscard]] float norm_scale(ConstVec v) const {
+    const double norm = std::sqrt(kernels::dot(v.data(), v.data(), v.size()));
     if (!std::isfinite(norm)) return encode_scale(norm);
-    const float bucket_scale = static_cast<float>(std::min(norm, double{max_scale}));
-    return std::isfinite(inverse_step(bucket_scale)) ? bucket_scale : 0;
-  }
-  float step(float norm) const override { return norm / static_cast<float>(buckets_.levels()); }
-  float inverse_step(float norm) const { return static_cast<float>(buckets_.levels()) / norm; }
-  void quantize(const BucketSlice& slice, float norm, kernels::Codes codes) const override {
-    const kernels::StochasticRounding params{step(norm), inverse_step(norm), buckets_.levels(),
-                                             slice.keys.local, slice.first};
-    kernels::round_stochastic(slice.v, params, codes, slice.residual);
-  }
-};
-
-class Qsgd final : public Codec {
- public:
-  explicit Qsgd(Args& args) {
-    buckets_.bits = args.integer(
-        "bits", 8, "Bits per element, including the sign; gives 2^(bits-1) - 1 levels", between(2, 8));
-    buckets_.length = args.integer("bucket", 512, "Number of elements that share a norm", at_least(1));
+    const float scale = static_cast<float>(std::min(norm, double{max_scale}));
+    return std::isfinite(inverse_step(scale)) ? scale : 0;
   }
 
-  std::unique_ptr<Compressor> make_compressor(const Layout& /*layout*/) const override {
-    return std::make_unique<QsgdCompressor>(buckets_);
-  }
-  std::size_t message_bytes(const Layout& layout) const override { return buckets_.bytes(layout.size()); }
-  // Stochastic rounding with step h adds variance h^2 / 6 to standard normal values, or about h |v| if nearly
-  // all values are smaller than one step.
-  double contraction(const Layout& layout) const override {
-    const double h =
-        std::sqrt(static_cast<double>(std::min(buckets_.length, layout.size()))) / buckets_.levels();
-    return std::max(0.0, 1 - std::min(h * h / 6, 0.8 * h));
+  [[nodiscard]] float inverse_step(float norm) const { return static_cast<float>(format_.levels()) / norm; }
+
+  // Checks a bucket's scale, that its padding bits are 0, and that no code is below -levels.
+  void validate(ByteView bucket, std::size_t size) const {
+    const auto scale = load_value<float>(bucket, 0);
+    expect_scale(format_.codec, scale);
+    expect_scale(format_.codec, format_.step(scale) * static_cast<float>(format_.levels()));
+    const ByteView packed = bucket.subspan(sizeof(float));
+    const std::size_t bits = size * format_.bits;
+    if (bits % 8 != 0 && std::to_integer<unsigned>(packed[bits / 8]) >> bits % 8 != 0) {
+      fail("{}: the padding bits of a bucket must be 0", format_.codec);
+    }
+    format_.for_each_block(packed.data(), size, [&](std::size_t, kernels::ConstCodes codes) {
+      const int low = kernels::min_code(codes);
+      if (low >= -format_.levels()) return;
+      fail("{}: codes must be at least {}, got {}", format_.codec, -format_.levels(), low);
+    });
   }
 
- private:
-  BucketFormat buckets_{"qsgd"};
+  const BucketFormat format_;
 };
 
 }  // namespace
 
 std::unique_ptr<Codec> make_int8(Args& args) {
-  return make<Int8>(args);
+  const std::size_t length =
+      args.integer("bucket", 512, "Number of elements that share a scale", at_least(1));
+  const BucketFormat format{.codec = "int8", .length = length, .bits = 8, .stochastic = false};
+  auto codec = biased_codec(args);
+  codec->make_compressor = [=](const Layout&) { return std::make_unique<BucketCompressor>(format); };
+  codec->message_bytes = [=](const Layout& layout) { return format.bytes(layout.size()); };
+  return codec;
 }
 
 std::unique_ptr<Codec> make_qsgd(Args& args) {
-  return make<Qsgd>(args);
+  const int bits = args.integer(
+      "bits", 8, "Bits per element, including the sign; gives 2^(bits-1) - 1 levels", between(2, 8));
+  const std::size_t length = args.integer("bucket", 512, "Number of elements that share a norm", at_least(1));
+  const BucketFormat format{.codec = "qsgd", .length = length, .bits = bits, .stochastic = true};
+  auto codec = std::make_unique<Codec>();
+  codec->make_compressor = [=](const Layout&) { return std::make_unique<BucketCompressor>(format); };
+  codec->message_bytes = [=](const Layout& layout) { return format.bytes(layout.size()); };
+  // Stochastic rounding with step h adds variance h^2 / 6 to standard normal values, or about h |v| if nearly
+  // all values are smaller than one step.
+  codec->contraction = [=](const Layout& layout) {
+    const double h = std::sqrt(static_cast<double>(std::min(length, layout.size()))) / format.levels();
+    return std::max(0.0, 1 - std::min(h * h / 6, 0.8 * h));
+  };
+  return codec;
 }
 
 }  // namespace tacit::codec

@@ -3,20 +3,16 @@
 #include <cmath>
 
 #include "algorithms/compression/sparse.h"
-#include "kernels/packing.h"
+#include "kernels/quantize.h"
 
 namespace tacit::codec {
 namespace {
 
-constexpr std::size_t tile_size = 64,
-                      chunk_size = tile_size *
-                                   tile_size;  // elements per chunk: a matrix tile, or a run of the same size
+constexpr std::size_t tile_size = 64;
+constexpr std::size_t chunk_size = tile_size * tile_size;  // a matrix tile, or a run of the same size
 constexpr int index_bits = 12, code_bits = 2;
 constexpr std::size_t num_codes = 4;  // each code decodes to the mean of the values assigned to it
-
-constexpr std::size_t bytes_for_bits(std::size_t bits) {
-  return (bits + 7) / 8;
-}
+constexpr std::size_t codebook_bytes = num_codes * sizeof(float);
 
 // The location of a chunk in the vector and the number of its elements that are sent.
 struct Chunk {
@@ -26,25 +22,23 @@ struct Chunk {
   [[nodiscard]] std::size_t at(std::size_t index) const {
     return offset + index / cols * row_stride + index % cols;
   }
-  [[nodiscard]] std::size_t index_bytes() const { return bytes_for_bits(selected * index_bits); }
+  [[nodiscard]] std::size_t index_bytes() const { return kernels::packed_bytes(selected, index_bits); }
   [[nodiscard]] std::size_t bytes() const {
-    return num_codes * sizeof(float) + index_bytes() + bytes_for_bits(selected * code_bits);
+    return codebook_bytes + index_bytes() + kernels::packed_bytes(selected, code_bits);
   }
 };
 
 std::vector<Chunk> make_chunks(const Layout& layout, std::size_t top_k) {
   std::vector<Chunk> chunks;
-  const auto add = [&](Chunk chunk) {
-    chunk.selected = std::max<std::size_t>(1, chunk.size() * top_k / chunk_size);
-    chunks.push_back(chunk);
-  };
   for (const TensorInfo& tensor : layout.tensors) {
-    const std::size_t tile_rows = tensor.rows > 1 ? tile_size : 1,
-                      tile_cols = tensor.rows > 1 ? tile_size : chunk_size;
+    const std::size_t tile_rows = tensor.rows > 1 ? tile_size : 1;
+    const std::size_t tile_cols = tensor.rows > 1 ? tile_size : chunk_size;
     for (std::size_t i = 0; i < tensor.rows; i += tile_rows) {
       for (std::size_t j = 0; j < tensor.cols; j += tile_cols) {
-        add({tensor.offset + i * tensor.cols + j, std::min(tile_rows, tensor.rows - i),
-             std::min(tile_cols, tensor.cols - j), tensor.cols, 0});
+        const std::size_t rows = std::min(tile_rows, tensor.rows - i),
+                          cols = std::min(tile_cols, tensor.cols - j);
+        const std::size_t selected = std::max<std::size_t>(1, rows * cols * top_k / chunk_size);
+        chunks.push_back({tensor.offset + i * tensor.cols + j, rows, cols, tensor.cols, selected});
       }
     }
   }
@@ -91,11 +85,6 @@ struct Codebook {
 struct Scratch {
   std::array<float, chunk_size> all{}, selected{};
   std::array<unsigned, chunk_size> indices{};
-
-  static Scratch& for_this_thread() {
-    thread_local Scratch scratch;
-    return scratch;
-  }
 };
 
 // SparseLoCo (Sarfi et al. 2025): top-k per chunk, quantized to two bits.
@@ -103,16 +92,16 @@ class ChunkTopkCompressor final : public Compressor {
  public:
   ChunkTopkCompressor(const Layout& layout, std::size_t top_k) : chunks_(make_chunks(layout, top_k)) {}
 
-  void encode(int /*pass*/, const StepKeys& /*now*/, const CodecInput& v, Bytes& out) override {
+  void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
     const ConstVec input = accumulate_input(v, 0, v.input.size());
     out.assign(bytes(chunks_), std::byte{0});
     std::byte* to = out.data();
-    Scratch& scratch = Scratch::for_this_thread();
+    thread_local Scratch scratch;
     for (const Chunk& chunk : chunks_) {
       select(chunk, input, scratch);
       const Codebook codebook({scratch.selected.data(), chunk.selected});
-      std::memcpy(to, codebook.means.data(), sizeof codebook.means);
-      std::byte *const indices = to + sizeof codebook.means, *const values = indices + chunk.index_bytes();
+      std::memcpy(to, codebook.means.data(), codebook_bytes);
+      std::byte *const indices = to + codebook_bytes, *const values = indices + chunk.index_bytes();
       for (std::size_t k = 0; k < chunk.selected; ++k) {
         write_bits(indices, k * index_bits, index_bits, scratch.indices[k]);
         write_bits(values, k * code_bits, code_bits, codebook.codes[k]);
@@ -130,8 +119,7 @@ class ChunkTopkCompressor final : public Compressor {
       validate(chunk, message.subspan(std::exchange(at, at + chunk.bytes())));
     at = 0;
     for (const Chunk& chunk : chunks_) {
-      const std::byte *const codebook = message.data() + at, *const indices =
-                                                                 codebook + num_codes * sizeof(float);
+      const std::byte* const indices = message.data() + at + codebook_bytes;
       const std::byte* const values = indices + chunk.index_bytes();
       for (std::size_t k = 0; k < chunk.selected; ++k) {
         const unsigned code = read_bits(values, k * code_bits, code_bits);
@@ -152,13 +140,13 @@ class ChunkTopkCompressor final : public Compressor {
   // Selects the largest magnitudes in index order. Ties go to the lower index.
   static void select(const Chunk& chunk, ConstVec v, Scratch& scratch) {
     for (std::size_t index = 0; index < chunk.size(); ++index) scratch.all[index] = v[chunk.at(index)];
-    const kernels::Cutoff cutoff = kernels::nth_largest({scratch.all.data(), chunk.size()}, chunk.selected);
-    std::size_t ties = cutoff.ties, count = 0;
+    kernels::Cutoff cutoff = kernels::nth_largest({scratch.all.data(), chunk.size()}, chunk.selected);
+    std::size_t count = 0;
     for (std::size_t index = 0; index < chunk.size(); ++index) {
       const kernels::Magnitude size = kernels::magnitude(scratch.all[index]);
       const bool tie = size == cutoff.magnitude;
-      if (size < cutoff.magnitude || (tie && ties == 0)) continue;
-      if (tie) --ties;
+      if (size < cutoff.magnitude || (tie && cutoff.ties == 0)) continue;
+      if (tie) --cutoff.ties;
       scratch.indices[count] = static_cast<unsigned>(index);
       scratch.selected[count++] = scratch.all[index];
       if (count == chunk.selected) break;
@@ -170,7 +158,7 @@ class ChunkTopkCompressor final : public Compressor {
       const auto mean = load_value<float>(message, c * sizeof(float));
       if (!std::isfinite(mean)) fail("chunk_topk: a mean must be finite, got {}", mean);
     }
-    const std::byte* const indices = message.data() + num_codes * sizeof(float);
+    const std::byte* const indices = message.data() + codebook_bytes;
     std::size_t min_index = 0;
     for (std::size_t k = 0; k < chunk.selected; ++k) {
       const unsigned index = read_bits(indices, k * index_bits, index_bits);
@@ -184,35 +172,22 @@ class ChunkTopkCompressor final : public Compressor {
   const std::vector<Chunk> chunks_;
 };
 
-class ChunkTopk final : public BiasedCodec {
- public:
-  explicit ChunkTopk(Args& args)
-      : top_k_(args.size("k", 64, "Number of elements sent per chunk of 4,096",
-                         static_cast<double>(chunk_size))) {
-    parse_error_decay(args, 0.95);
-  }
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
-    return std::make_unique<ChunkTopkCompressor>(layout, top_k_);
-  }
-  std::size_t message_bytes(const Layout& layout) const override {
-    return ChunkTopkCompressor::bytes(make_chunks(layout, top_k_));
-  }
-  double contraction(const Layout& /*layout*/) const override {
-    constexpr double quantization_factor =
-        0.9;  // fraction of the squared norm that survives 2-bit quantization
-    return quantization_factor *
-           topk_energy_fraction(static_cast<double>(top_k_) / static_cast<double>(chunk_size));
-  }
-
- private:
-  std::size_t top_k_;
-};
-
 }  // namespace
 
 std::unique_ptr<Codec> make_chunk_topk(Args& args) {
-  return make<ChunkTopk>(args);
+  const std::size_t k = args.size("k", 64, "Number of elements sent per chunk of 4,096", chunk_size);
+  auto codec = biased_codec(args, 0.95);
+  codec->make_compressor = [=](const Layout& layout) {
+    return std::make_unique<ChunkTopkCompressor>(layout, k);
+  };
+  codec->message_bytes = [=](const Layout& layout) {
+    return ChunkTopkCompressor::bytes(make_chunks(layout, k));
+  };
+  // 2-bit quantization preserves 90% of the squared norm.
+  codec->contraction = [=](const Layout&) {
+    return 0.9 * topk_energy_fraction(static_cast<double>(k) / chunk_size);
+  };
+  return codec;
 }
 
 }  // namespace tacit::codec

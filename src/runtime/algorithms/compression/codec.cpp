@@ -27,7 +27,7 @@ class CastCompressor final : public Compressor {
  public:
   CastCompressor(DType dtype, std::string name) : dtype_(dtype), name_(std::move(name)) {}
 
-  void encode(int /*pass*/, const StepKeys& /*now*/, const CodecInput& v, Bytes& out) override {
+  void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
     assert(v.residual.empty() && "casts do not use error feedback");
     out.resize(v.input.size() * element_size(dtype_));
     kernels::pack(dtype_, v.input.data(), v.input.size(), out.data());
@@ -40,8 +40,7 @@ class CastCompressor final : public Compressor {
     for (std::size_t begin = 0; begin < sum.size(); begin += values.size()) {
       const Vec block = sum.subspan(begin, std::min(values.size(), sum.size() - begin));
       kernels::unpack(dtype_, message.data() + begin * element_bytes, block.size(), values.data());
-      const Term terms[] = {{1, {block.data(), block.size()}}, {weight, {values.data(), block.size()}}};
-      kernels::combine(block.data(), block.size(), terms);
+      kernels::add_scaled(block.data(), weight, values.data(), block.size());
     }
   }
 
@@ -50,32 +49,22 @@ class CastCompressor final : public Compressor {
   std::string name_;  // for error messages
 };
 
-// An element-wise cast.
 template <DType dtype>
-class Cast final : public Codec {
- public:
-  explicit Cast(Args& args)
-      : name_(args.owner()),
-        megabytes_(args.number("bucket", 8,
-                               "Gradient bucket size in MB, sent while the backward pass continues; 0 sends "
-                               "the whole gradient at once",
-                               at_least(0))) {}
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& /*layout*/) const override {
-    return std::make_unique<CastCompressor>(dtype, name_);
-  }
-  std::size_t message_bytes(const Layout& layout) const override {
-    return layout.size() * element_size(dtype);
-  }
-  std::optional<DType> element_type() const override { return dtype; }
-  std::size_t bucket_elements() const override {
-    return static_cast<std::size_t>(1e6 * megabytes_ / element_size(dtype));
-  }
-
- private:
-  std::string name_;
-  double megabytes_;
-};
+std::unique_ptr<Codec> make_cast(Args& args) {
+  const double megabytes =
+      args.number("bucket", 8,
+                  "Gradient bucket size in MB, sent while the backward pass continues; 0 sends "
+                  "the whole gradient at once",
+                  at_least(0));
+  auto codec = std::make_unique<Codec>();
+  codec->make_compressor = [name = args.owner()](const Layout&) {
+    return std::make_unique<CastCompressor>(dtype, name);
+  };
+  codec->message_bytes = [](const Layout& layout) { return layout.size() * element_size(dtype); };
+  codec->element_type = dtype;
+  codec->bucket_elements = static_cast<std::size_t>(1e6 * megabytes / element_size(dtype));
+  return codec;
+}
 
 }  // namespace
 }  // namespace codec
@@ -83,9 +72,9 @@ class Cast final : public Codec {
 const Registry<Codec>& codecs() {
   using namespace codec;
   static constexpr RegistryEntry<Codec> items[] = {
-      {"dense", "Uncompressed float32", make<Cast<DType::float32>>},
-      {"bf16", "Cast to bfloat16: the range of float32 with 8 bits of precision", make<Cast<DType::bf16>>},
-      {"fp16", "Cast to float16: 11 bits of precision, clipped to +-65504", make<Cast<DType::fp16>>},
+      {"dense", "Uncompressed float32", make_cast<DType::float32>},
+      {"bf16", "Cast to bfloat16: the range of float32 with 8 bits of precision", make_cast<DType::bf16>},
+      {"fp16", "Cast to float16: 11 bits of precision, clipped to +-65504", make_cast<DType::fp16>},
       {"int8", "8-bit quantization, scaled by the largest magnitude in each bucket", make_int8},
       {"qsgd", "Unbiased stochastic quantization, scaled by the norm of each bucket (QSGD)", make_qsgd},
       {"sign", "One bit per element, scaled by the mean magnitude of each tensor (EF-SignSGD)", make_sign},

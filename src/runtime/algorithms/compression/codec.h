@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -52,51 +53,27 @@ class Compressor {
   virtual void serialize(Archive& /*archive*/) {}
 };
 
-class Codec {
- public:
-  virtual ~Codec() = default;
-  [[nodiscard]] virtual std::unique_ptr<Compressor> make_compressor(const Layout& layout) const = 0;
+struct Codec {
+  std::function<std::unique_ptr<Compressor>(const Layout&)> make_compressor;
   // Returns the encoded size in bytes, summed over all passes. For a variable size, returns the steady-state
   // value.
-  [[nodiscard]] virtual std::size_t message_bytes(const Layout& layout) const = 0;
-  [[nodiscard]] virtual bool has_variable_size() const { return false; }
-  // Returns the transfer dtype if the codec is an element-wise cast, in which case the buffer is passed to
-  // the backend directly.
-  [[nodiscard]] virtual std::optional<DType> element_type() const { return std::nullopt; }
-  // Returns how many gradient elements may be sent while the rest are still being computed, or 0 to send all
-  // at once.
-  [[nodiscard]] virtual std::size_t bucket_elements() const { return 0; }
-  // Returns the number of dependent exchanges per round (two for a low-rank codec).
-  [[nodiscard]] virtual int num_passes() const { return 1; }
-  // Returns whether messages are float arrays that can be averaged without decoding.
-  [[nodiscard]] virtual bool is_summable() const { return false; }
-  // Returns whether the compression error must be kept and sent later.
-  [[nodiscard]] virtual bool needs_error_feedback() const { return false; }
-  // Returns the factor applied to the residual in each round.
-  [[nodiscard]] virtual double error_decay() const { return 1; }
+  std::function<std::size_t(const Layout&)> message_bytes;
   // Estimates the fraction of the squared norm that a message preserves for Gaussian input, or 0 if the error
   // can exceed the input. This bounds the consensus step size of gossip.
-  [[nodiscard]] virtual double contraction(const Layout& /*layout*/) const { return 1; }
-  // Returns whether `decode` yields a correction to the encoded vector instead of a replacement. Such a codec
-  // applies only to gradients.
-  [[nodiscard]] virtual bool decodes_correction() const { return false; }
-};
+  std::function<double(const Layout&)> contraction = [](const Layout&) { return 1.0; };
 
-// Base class of biased codecs, which need error feedback.
-class BiasedCodec : public Codec {
- public:
-  bool needs_error_feedback() const override { return true; }
-  double error_decay() const final { return error_decay_; }
-
- protected:
-  void parse_error_decay(Args& args, double default_value = 1) {
-    error_decay_ =
-        args.number("error_decay", default_value,
-                    "Factor applied to the error-feedback residual in each round", positive_fraction());
-  }
-
- private:
-  double error_decay_ = 1;
+  // The transfer dtype of an element-wise cast, for which the buffer is passed to the backend directly.
+  std::optional<DType> element_type;
+  // How many gradient elements may be sent while the rest are still being computed, or 0 to send all at once.
+  std::size_t bucket_elements = 0;
+  int num_passes = 1;  // dependent exchanges per round (two for a low-rank codec)
+  bool has_variable_size = false;
+  bool is_summable = false;  // whether messages are float arrays that can be averaged without decoding
+  bool needs_error_feedback = false;  // whether the compression error must be kept and sent later
+  double error_decay = 1;             // the factor applied to the residual in each round
+  // Whether `decode` yields a correction to the encoded vector instead of a replacement. Such a codec applies
+  // only to gradients.
+  bool decodes_correction = false;
 };
 
 const Registry<Codec>& codecs();

@@ -1,4 +1,4 @@
-// Helpers shared by codecs: message validation and error-feedback accumulation.
+// Helpers shared by codecs: message validation and error feedback.
 #pragma once
 
 #include <cmath>
@@ -10,6 +10,16 @@
 #include "kernels/kernels.h"
 
 namespace tacit::codec {
+
+// Reads the `error_decay` argument and returns a codec with error feedback, for the caller to complete.
+inline std::unique_ptr<Codec> biased_codec(Args& args, double default_decay = 1) {
+  auto codec = std::make_unique<Codec>();
+  codec->needs_error_feedback = true;
+  codec->error_decay =
+      args.number("error_decay", default_decay, "Factor applied to the error-feedback residual in each round",
+                  positive_fraction());
+  return codec;
+}
 
 inline void expect_bytes(std::string_view codec, ByteView message, std::size_t bytes) {
   if (message.size() != bytes) fail("{}: a message must have {} bytes, got {}", codec, bytes, message.size());
@@ -33,6 +43,12 @@ inline ConstVec accumulate_input(const CodecInput& v, std::size_t first, std::si
   const Vec residual = v.residual.subspan(first, count);
   kernels::accumulate_residual(residual.data(), input.data(), count, v.decay);
   return residual;
+}
+
+// Returns the vector to encode. With error feedback this is the residual, to which the input must already
+// have been added.
+inline ConstVec compensated_input(const CodecInput& v) {
+  return v.residual.empty() ? v.input : v.residual;
 }
 
 }  // namespace tacit::codec

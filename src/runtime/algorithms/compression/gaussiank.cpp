@@ -22,13 +22,13 @@ Magnitude floor_magnitude(double bound) {
 
 class GaussiankCompressor final : public Compressor {
  public:
-  GaussiankCompressor(double density, double bound) : density_(density), bound_(bound) {}
+  explicit GaussiankCompressor(double density) : density_(density), z_score_(normal_threshold(density)) {}
 
   // Sends no entries if the input is all zeros or its mean is not finite.
-  void encode(int /*pass*/, const StepKeys& /*now*/, const CodecInput& v, Bytes& out) override {
+  void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
     const Moments moments = compute_moments(v);
     selection_.count = 0;
-    const double bound = std::abs(moments.mean()) + moments.stddev() * bound_;
+    const double bound = std::abs(moments.mean()) + moments.stddev() * z_score_;
     if (bound > 0) select_adaptively(compensated_input(v), bound);
     clear_selected(selection_, v.residual);
     const auto count = static_cast<std::uint32_t>(selection_.count);
@@ -90,37 +90,26 @@ class GaussiankCompressor final : public Compressor {
     return selection_.count <= max_count;
   }
 
-  double density_, bound_;
+  double density_, z_score_;
   kernels::Selection selection_;
-};
-
-class Gaussiank final : public BiasedCodec {
- public:
-  explicit Gaussiank(Args& args)
-      : density_(args.number("density", 0.001, "Approximate fraction of the elements to send",
-                             positive_fraction())),
-        bound_(normal_threshold(density_)) {
-    parse_error_decay(args);
-  }
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
-    check_index_range("gaussiank", layout);
-    return std::make_unique<GaussiankCompressor>(density_, bound_);
-  }
-  std::size_t message_bytes(const Layout& layout) const override {
-    return sizeof(std::uint32_t) + count_for_density(density_, layout.size()) * entry_bytes;
-  }
-  bool has_variable_size() const override { return true; }
-  double contraction(const Layout& /*layout*/) const override { return topk_energy_fraction(density_); }
-
- private:
-  double density_, bound_;
 };
 
 }  // namespace
 
 std::unique_ptr<Codec> make_gaussiank(Args& args) {
-  return make<Gaussiank>(args);
+  const double density =
+      args.number("density", 0.001, "Approximate fraction of the elements to send", positive_fraction());
+  auto codec = biased_codec(args);
+  codec->make_compressor = [=](const Layout& layout) {
+    check_index_range("gaussiank", layout);
+    return std::make_unique<GaussiankCompressor>(density);
+  };
+  codec->message_bytes = [=](const Layout& layout) {
+    return sizeof(std::uint32_t) + count_for_density(density, layout.size()) * entry_bytes;
+  };
+  codec->contraction = [=](const Layout&) { return topk_energy_fraction(density); };
+  codec->has_variable_size = true;
+  return codec;
 }
 
 }  // namespace tacit::codec

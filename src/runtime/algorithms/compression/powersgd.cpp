@@ -1,20 +1,79 @@
 #include <algorithm>
+#include <array>
+#include <cmath>
 #include <cstring>
 
 #include "algorithms/compression/encoding.h"
-#include "kernels/low_rank.h"
 
 namespace tacit::codec {
 namespace {
 
-struct PowerSgdSettings {
-  std::size_t rank;
-  double min_compression;
+// A row-major matrix m is approximated by left * right^T. The factors are column-major, rows x rank and
+// cols x rank.
+struct LowRankShape {
+  std::size_t rows, cols, rank;
 };
+
+constexpr std::size_t term_batch = 3;  // `combine` keeps four terms in registers, including the sum
+
+// sum += weight_of(k) * row k of m, for k in [0, count) in order
+template <class WeightOf>
+void add_rows(Vec sum, const float* m, std::size_t count, WeightOf weight_of) {
+  std::array<Term, 1 + term_batch> terms{Term{1, {sum.data(), sum.size()}}};
+  for (std::size_t begin = 0; begin < count; begin += term_batch) {
+    const std::size_t batch = std::min(term_batch, count - begin);
+    for (std::size_t k = 0; k < batch; ++k) {
+      float* const row = const_cast<float*>(m) + (begin + k) * sum.size();  // terms are read-only
+      terms[1 + k] = {weight_of(begin + k), {row, sum.size()}};
+    }
+    kernels::combine(sum.data(), sum.size(), {terms.data(), 1 + batch});
+  }
+}
+
+// left = m * right, accumulated in double
+void project_left(LowRankShape size, const float* m, const float* right, float* left) {
+  for (std::size_t i = 0; i < size.rows; ++i) {
+    for (std::size_t c = 0; c < size.rank; ++c) {
+      left[c * size.rows + i] =
+          static_cast<float>(kernels::dot(m + i * size.cols, right + c * size.cols, size.cols));
+    }
+  }
+}
+
+// right = m^T * left, accumulated in row order
+void project_right(LowRankShape size, const float* m, const float* left, float* right) {
+  std::fill_n(right, size.rank * size.cols, 0.0f);
+  for (std::size_t i = 0; i < size.rows; i += term_batch) {
+    for (std::size_t c = 0; c < size.rank; ++c) {
+      add_rows({right + c * size.cols, size.cols}, m + i * size.cols, std::min(term_batch, size.rows - i),
+               [&](std::size_t k) { return left[c * size.rows + i + k]; });
+    }
+  }
+}
+
+// Orthonormalizes the columns in order (Gram-Schmidt). A column that depends linearly on earlier ones, up to
+// rounding, becomes zero.
+void orthonormalize(float* columns, std::size_t rows, std::size_t rank) {
+  constexpr double tolerance = 1e-6, epsilon = 1e-8;
+  for (float* column = columns; column < columns + rank * rows; column += rows) {
+    const double before = std::sqrt(kernels::dot(column, column, rows));
+    for (int sweep = 0; sweep < 2; ++sweep) {  // the second sweep removes the error from cancellation
+      for (const float* earlier = columns; earlier < column; earlier += rows) {
+        kernels::add_scaled(column, -static_cast<float>(kernels::dot(earlier, column, rows)), earlier, rows);
+      }
+    }
+    const double after = std::sqrt(kernels::dot(column, column, rows));
+    if (after <= tolerance * before) {
+      std::fill_n(column, rows, 0.0f);
+    } else {
+      kernels::divide(column, rows, static_cast<float>(after + epsilon));
+    }
+  }
+}
 
 // The location of a tensor in the vector and in the two messages. Tensors with rank 0 are sent uncompressed.
 struct TensorPlan {
-  kernels::LowRankShape size;
+  LowRankShape size;
   std::size_t offset;  // in the vector
   std::size_t left;    // offset in the first message
   std::size_t right;   // offset in the second message, of the right factor or the uncompressed tensor
@@ -29,18 +88,18 @@ struct Plan {
   std::size_t factors = 0;          // floats of right factors, which come first in the second message
 };
 
-std::size_t choose_rank(const TensorInfo& tensor, const PowerSgdSettings& settings) {
-  const std::size_t rank = std::min({settings.rank, tensor.rows, tensor.cols});
+std::size_t choose_rank(const TensorInfo& tensor, std::size_t max_rank, double min_compression) {
+  const std::size_t rank = std::min({max_rank, tensor.rows, tensor.cols});
   const auto factor_size = static_cast<double>(rank * (tensor.rows + tensor.cols));
-  const bool worthwhile = static_cast<double>(tensor.size()) >= settings.min_compression * factor_size;
+  const bool worthwhile = static_cast<double>(tensor.size()) >= min_compression * factor_size;
   return tensor.rows > 1 && tensor.cols > 1 && worthwhile ? rank : 0;
 }
 
-Plan make_plan(const Layout& layout, const PowerSgdSettings& settings) {
+Plan make_plan(const Layout& layout, std::size_t max_rank, double min_compression) {
   Plan plan;
   std::size_t uncompressed = 0;
   for (const TensorInfo& tensor : layout.tensors) {
-    const kernels::LowRankShape size{tensor.rows, tensor.cols, choose_rank(tensor, settings)};
+    const LowRankShape size{tensor.rows, tensor.cols, choose_rank(tensor, max_rank, min_compression)};
     std::size_t& right = size.rank > 0 ? plan.factors : uncompressed;
     const TensorPlan entry{size, tensor.offset, plan.left, right};
     plan.left += size.rank * size.rows;
@@ -68,9 +127,9 @@ class PowerSgdCompressor final : public Compressor {
     }
   }
 
-  void encode(int pass, const StepKeys& /*now*/, const CodecInput& v, Bytes& out) override {
+  void encode(int pass, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
     if (pass == 0) return encode_left(accumulate_input(v, 0, v.input.size()), out);
-    encode_right(v.residual.empty() ? v.input : ConstVec(v.residual), out);
+    encode_right(compensated_input(v), out);
     if (!v.residual.empty()) add(right_, -1, v.residual);
   }
 
@@ -78,7 +137,7 @@ class PowerSgdCompressor final : public Compressor {
     read_floats(mean, pass == 0 ? left_ : right_);
     for (const TensorPlan& entry : plan_.entries) {
       if (pass == 0) {
-        kernels::orthonormalize(left_.data() + entry.left, entry.size.rows, entry.size.rank);
+        orthonormalize(left_.data() + entry.left, entry.size.rows, entry.size.rank);
       } else if (entry.factored()) {
         update_warm_start(entry);
       }
@@ -104,8 +163,8 @@ class PowerSgdCompressor final : public Compressor {
   void encode_left(ConstVec v, Bytes& out) {
     for (const TensorPlan& entry : plan_.entries) {
       if (!entry.factored()) continue;
-      kernels::project_left(entry.size, v.data() + entry.offset, warm_start_.data() + entry.right,
-                            left_.data() + entry.left);
+      project_left(entry.size, v.data() + entry.offset, warm_start_.data() + entry.right,
+                   left_.data() + entry.left);
     }
     write_floats(left_, out);
   }
@@ -115,7 +174,7 @@ class PowerSgdCompressor final : public Compressor {
       const float* from = v.data() + entry.offset;
       float* right = right_.data() + entry.right;
       if (entry.factored()) {
-        kernels::project_right(entry.size, from, left_.data() + entry.left, right);
+        project_right(entry.size, from, left_.data() + entry.left, right);
       } else {
         std::copy_n(from, entry.right_size(), right);
       }
@@ -124,15 +183,17 @@ class PowerSgdCompressor final : public Compressor {
   }
 
   // sum += weight * left * right^T, or weight * right for an uncompressed tensor
-  void add(std::vector<float>& right, float weight, Vec sum) const {
+  void add(const std::vector<float>& right, float weight, Vec sum) const {
     for (const TensorPlan& entry : plan_.entries) {
-      float* to = sum.data() + entry.offset;
-      const Buffer values{right.data() + entry.right, entry.right_size()};
-      if (entry.factored()) {
-        kernels::add_product({entry.size, left_.data() + entry.left, values.data}, weight, to);
-      } else {
-        const Term terms[] = {{1, {to, values.size}}, {weight, values}};
-        kernels::combine(to, values.size, terms);
+      const float* const values = right.data() + entry.right;
+      if (!entry.factored()) {
+        kernels::add_scaled(sum.data() + entry.offset, weight, values, entry.right_size());
+        continue;
+      }
+      const LowRankShape size = entry.size;
+      for (std::size_t i = 0; i < size.rows; ++i) {
+        add_rows(sum.subspan(entry.offset + i * size.cols, size.cols), values, size.rank,
+                 [&](std::size_t c) { return weight * left_[entry.left + c * size.rows + i]; });
       }
     }
   }
@@ -165,34 +226,24 @@ class PowerSgdCompressor final : public Compressor {
   mutable std::vector<float> decoded_;  // scratch copy of a message
 };
 
-class PowerSgd final : public BiasedCodec {
- public:
-  explicit PowerSgd(Args& args) {
-    settings_.rank = args.integer("rank", 2, "Rank of the approximation", at_least(1));
-    settings_.min_compression = args.number(
-        "min_compression", 2,
-        "Minimum compression ratio; matrices that would not reach it are sent uncompressed", at_least(1));
-    parse_error_decay(args);
-  }
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
-    return std::make_unique<PowerSgdCompressor>(make_plan(layout, settings_));
-  }
-  std::size_t message_bytes(const Layout& layout) const override {
-    const Plan plan = make_plan(layout, settings_);
-    return (plan.left + plan.right) * sizeof(float);
-  }
-  int num_passes() const override { return 2; }
-  bool is_summable() const override { return true; }
-
- private:
-  PowerSgdSettings settings_;
-};
-
 }  // namespace
 
 std::unique_ptr<Codec> make_powersgd(Args& args) {
-  return make<PowerSgd>(args);
+  const std::size_t rank = args.integer("rank", 2, "Rank of the approximation", at_least(1));
+  const double min_compression = args.number(
+      "min_compression", 2,
+      "Minimum compression ratio; matrices that would not reach it are sent uncompressed", at_least(1));
+  auto codec = biased_codec(args);
+  codec->make_compressor = [=](const Layout& layout) {
+    return std::make_unique<PowerSgdCompressor>(make_plan(layout, rank, min_compression));
+  };
+  codec->message_bytes = [=](const Layout& layout) {
+    const Plan plan = make_plan(layout, rank, min_compression);
+    return (plan.left + plan.right) * sizeof(float);
+  };
+  codec->num_passes = 2;
+  codec->is_summable = true;
+  return codec;
 }
 
 }  // namespace tacit::codec

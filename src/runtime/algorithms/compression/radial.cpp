@@ -1,4 +1,3 @@
-#include <algorithm>
 #include <cmath>
 #include <cstring>
 
@@ -15,7 +14,7 @@ class RadialCompressor final : public Compressor {
   explicit RadialCompressor(const Layout& layout)
       : layout_(layout), decoded_(layout.size() + layout.tensors.size()) {}
 
-  void encode(int /*pass*/, const StepKeys& /*now*/, const CodecInput& v, Bytes& out) override {
+  void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
     out.resize(bytes(layout_));
     auto* const encoded = reinterpret_cast<float*>(out.data());
     for (std::size_t p = 0; p < layout_.tensors.size(); ++p) {
@@ -34,11 +33,9 @@ class RadialCompressor final : public Compressor {
     if (!message.empty()) std::memcpy(decoded_.data(), message.data(), message.size());
     for (std::size_t p = 0; p < layout_.tensors.size(); ++p) {
       const TensorInfo& tensor = layout_.tensors[p];
-      float* const direction = decoded_.data() + tensor.offset;
+      const float* const direction = decoded_.data() + tensor.offset;
       const float scale = weight * direction_scale(tensor, direction, decoded_[layout_.size() + p]);
-      float* const to = sum.data() + tensor.offset;
-      const Term terms[] = {{1, {to, tensor.size()}}, {scale, {direction, tensor.size()}}};
-      kernels::combine(to, tensor.size(), terms);
+      kernels::add_scaled(sum.data() + tensor.offset, scale, direction, tensor.size());
     }
   }
 
@@ -60,19 +57,14 @@ class RadialCompressor final : public Compressor {
   mutable std::vector<float> decoded_;  // scratch copy of a message
 };
 
-class Radial final : public Codec {
- public:
-  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
-    return std::make_unique<RadialCompressor>(layout);
-  }
-  std::size_t message_bytes(const Layout& layout) const override { return RadialCompressor::bytes(layout); }
-  bool is_summable() const override { return true; }
-};
-
 }  // namespace
 
-std::unique_ptr<Codec> make_radial(Args& args) {
-  return make<Radial>(args);
+std::unique_ptr<Codec> make_radial(Args& /*args*/) {
+  auto codec = std::make_unique<Codec>();
+  codec->make_compressor = [](const Layout& layout) { return std::make_unique<RadialCompressor>(layout); };
+  codec->message_bytes = RadialCompressor::bytes;
+  codec->is_summable = true;
+  return codec;
 }
 
 }  // namespace tacit::codec

@@ -57,38 +57,26 @@ class RandkCompressor final : public Compressor {
   bool unbiased_;
 };
 
-class Randk final : public BiasedCodec {
- public:
-  explicit Randk(Args& args)
-      : density_(args.number("density", 0.01, "Fraction of the elements to send", positive_fraction())),
-        unbiased_(args.flag("unbiased", false,
-                            "Rescale the values to an unbiased estimate instead of using error feedback")) {
-    parse_error_decay(args);
-  }
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
-    check_index_range("randk", layout);
-    return std::make_unique<RandkCompressor>(layout.size(), count_for_density(density_, layout.size()),
-                                             unbiased_);
-  }
-  std::size_t message_bytes(const Layout& layout) const override {
-    return count_for_density(density_, layout.size()) * sizeof(float);
-  }
-  bool is_summable() const override { return true; }
-  bool needs_error_feedback() const override { return !unbiased_; }
-  double contraction(const Layout& /*layout*/) const override {
-    return unbiased_ ? std::max(0.0, 2 - 1 / density_) : density_;
-  }
-
- private:
-  double density_;
-  bool unbiased_;
-};
-
 }  // namespace
 
 std::unique_ptr<Codec> make_randk(Args& args) {
-  return make<Randk>(args);
+  const double density =
+      args.number("density", 0.01, "Fraction of the elements to send", positive_fraction());
+  const bool unbiased = args.flag(
+      "unbiased", false, "Rescale the values to an unbiased estimate instead of using error feedback");
+  auto codec = biased_codec(args);
+  codec->make_compressor = [=](const Layout& layout) {
+    check_index_range("randk", layout);
+    return std::make_unique<RandkCompressor>(layout.size(), count_for_density(density, layout.size()),
+                                             unbiased);
+  };
+  codec->message_bytes = [=](const Layout& layout) {
+    return count_for_density(density, layout.size()) * sizeof(float);
+  };
+  codec->contraction = [=](const Layout&) { return unbiased ? std::max(0.0, 2 - 1 / density) : density; };
+  codec->is_summable = true;
+  codec->needs_error_feedback = !unbiased;
+  return codec;
 }
 
 }  // namespace tacit::codec

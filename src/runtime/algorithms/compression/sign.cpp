@@ -23,7 +23,7 @@ class SignCompressor final : public Compressor {
  public:
   explicit SignCompressor(const Layout& layout) : layout_(layout) {}
 
-  void encode(int /*pass*/, const StepKeys& /*now*/, const CodecInput& v, Bytes& out) override {
+  void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
     assert(v.input.size() == layout_.size());
     assert(v.residual.empty() || v.residual.size() == v.input.size());
     out.resize(bytes(layout_));
@@ -65,8 +65,7 @@ class SignCompressor final : public Compressor {
     });
     const float scale = mean(sum.total(), tensor);
     for_each_block(tensor, [&](std::size_t first, std::size_t count) {
-      const Vec residual = v.residual.subspan(first, count);
-      kernels::pack_signs(residual, bits, first, {residual, scale});
+      kernels::extract_signs(v.residual.subspan(first, count), scale, bits, first);
     });
     return scale;
   }
@@ -89,21 +88,14 @@ class SignCompressor final : public Compressor {
   const Layout layout_;
 };
 
-class Sign final : public BiasedCodec {
- public:
-  explicit Sign(Args& args) { parse_error_decay(args); }
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
-    return std::make_unique<SignCompressor>(layout);
-  }
-  std::size_t message_bytes(const Layout& layout) const override { return SignCompressor::bytes(layout); }
-  double contraction(const Layout& /*layout*/) const override { return 2 / std::numbers::pi; }
-};
-
 }  // namespace
 
 std::unique_ptr<Codec> make_sign(Args& args) {
-  return make<Sign>(args);
+  auto codec = biased_codec(args);
+  codec->make_compressor = [](const Layout& layout) { return std::make_unique<SignCompressor>(layout); };
+  codec->message_bytes = SignCompressor::bytes;
+  codec->contraction = [](const Layout&) { return 2 / std::numbers::pi; };
+  return codec;
 }
 
 }  // namespace tacit::codec

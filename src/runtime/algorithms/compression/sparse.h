@@ -20,12 +20,6 @@ void check_index_range(std::string_view codec, const Layout& layout);
 // Long vectors are processed in cache-sized blocks of this many elements.
 inline constexpr std::size_t sparse_block_size = 8192;
 
-// Returns the vector to encode. With error feedback this is the residual, to which the input must already
-// have been added.
-inline ConstVec compensated_input(const CodecInput& v) {
-  return v.residual.empty() ? v.input : v.residual;
-}
-
 // Zeroes the selected elements of the residual, if there is one.
 void clear_selected(const kernels::Selection& selection, Vec residual);
 

@@ -136,30 +136,21 @@ class TopkCompressor final : public Compressor {
   kernels::Selection selection_;
 };
 
-class Topk final : public BiasedCodec {
- public:
-  explicit Topk(Args& args) : density_(args) { parse_error_decay(args); }
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
-    check_index_range("topk", layout);
-    return std::make_unique<TopkCompressor>(density_);
-  }
-  std::size_t message_bytes(const Layout& layout) const override {
-    return density_.final_count(layout.size()) * entry_bytes;
-  }
-  bool has_variable_size() const override { return density_.has_warmup(); }
-  double contraction(const Layout& /*layout*/) const override {
-    return topk_energy_fraction(density_.final_density());
-  }
-
- private:
-  DensitySchedule density_;
-};
-
 }  // namespace
 
 std::unique_ptr<Codec> make_topk(Args& args) {
-  return make<Topk>(args);
+  const DensitySchedule density(args);
+  auto codec = biased_codec(args);
+  codec->make_compressor = [=](const Layout& layout) {
+    check_index_range("topk", layout);
+    return std::make_unique<TopkCompressor>(density);
+  };
+  codec->message_bytes = [=](const Layout& layout) {
+    return density.final_count(layout.size()) * entry_bytes;
+  };
+  codec->contraction = [=](const Layout&) { return topk_energy_fraction(density.final_density()); };
+  codec->has_variable_size = density.has_warmup();
+  return codec;
 }
 
 }  // namespace tacit::codec

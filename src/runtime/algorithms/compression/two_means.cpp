@@ -38,7 +38,7 @@ class TwoMeansCompressor final : public Compressor {
     }
   }
 
-  void encode(int /*pass*/, const StepKeys& /*now*/, const CodecInput& v, Bytes& out) override {
+  void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
     assert(v.residual.empty() && "two_means does not use error feedback");
     out.resize(2 * groups_.size() * settings_.bytes());
     std::size_t at = 0;
@@ -86,34 +86,26 @@ class TwoMeansCompressor final : public Compressor {
   std::vector<Group> groups_;
 };
 
-class TwoMeans final : public Codec {
- public:
-  explicit TwoMeans(Args& args) {
-    settings_.exclude = args.choice("empty", {"count", "exclude"},
-                                    "Whether a node without elements of a sign counts as 0 in that mean, as "
-                                    "in the paper, or is excluded") == "exclude";
-    settings_.by_tensor =
-        args.choice("scope", {"model", "tensor"},
-                    "Whether the means are computed over the whole model or per tensor") == "tensor";
-  }
-
-  std::unique_ptr<Compressor> make_compressor(const Layout& layout) const override {
-    return std::make_unique<TwoMeansCompressor>(settings_, layout);
-  }
-  std::size_t message_bytes(const Layout& layout) const override {
-    return 2 * (settings_.by_tensor ? layout.tensors.size() : 1) * settings_.bytes();
-  }
-  bool is_summable() const override { return true; }
-  bool decodes_correction() const override { return true; }
-
- private:
-  TwoMeansSettings settings_;
-};
-
 }  // namespace
 
 std::unique_ptr<Codec> make_two_means(Args& args) {
-  return make<TwoMeans>(args);
+  TwoMeansSettings settings;
+  settings.exclude = args.choice("empty", {"count", "exclude"},
+                                 "Whether a node without elements of a sign counts as 0 in that mean, as "
+                                 "in the paper, or is excluded") == "exclude";
+  settings.by_tensor =
+      args.choice("scope", {"model", "tensor"},
+                  "Whether the means are computed over the whole model or per tensor") == "tensor";
+  auto codec = std::make_unique<Codec>();
+  codec->make_compressor = [=](const Layout& layout) {
+    return std::make_unique<TwoMeansCompressor>(settings, layout);
+  };
+  codec->message_bytes = [=](const Layout& layout) {
+    return 2 * (settings.by_tensor ? layout.tensors.size() : 1) * settings.bytes();
+  };
+  codec->is_summable = true;
+  codec->decodes_correction = true;
+  return codec;
 }
 
 }  // namespace tacit::codec

@@ -16,20 +16,20 @@ class CompressedNodes {
   CompressedNodes(const Codec& codec, const Layout& layout, std::size_t count) : codec_(codec) {
     for (std::size_t k = 0; k < count; ++k) compressors.push_back(codec.make_compressor(layout));
     messages.resize(count);
-    if (codec.needs_error_feedback()) residuals.assign(count, std::vector<float>(layout.size()));
+    if (codec.needs_error_feedback) residuals.assign(count, std::vector<float>(layout.size()));
   }
 
   // Runs all passes and returns each node's result.
   Vectors average(long step, const Vectors& vectors, float residual_scale = 1) {
     bytes = 0;
-    for (int pass = 0; pass < codec_.num_passes(); ++pass) {
+    for (int pass = 0; pass < codec_.num_passes; ++pass) {
       for (std::size_t k = 0; k < compressors.size(); ++k) {
         CodecInput source{vectors[k]};
-        if (codec_.needs_error_feedback()) source = {vectors[k], residuals[k], residual_scale};
+        if (codec_.needs_error_feedback) source = {vectors[k], residuals[k], residual_scale};
         compressors[k]->encode(pass, keys(step, k), source, messages[k]);
       }
       bytes += messages[0].size();
-      if (!codec_.is_summable()) continue;
+      if (!codec_.is_summable) continue;
       mean = mean_message();
       for (auto& compressor : compressors) compressor->receive_pass(pass, mean);
     }
@@ -63,8 +63,8 @@ class CompressedNodes {
     Vectors result;
     for (std::size_t k = 0; k < compressors.size(); ++k) {
       std::vector<float> sum = vectors[k];
-      if (!codec_.decodes_correction()) sum.assign(sum.size(), 0.0f);
-      if (codec_.is_summable()) {
+      if (!codec_.decodes_correction) sum.assign(sum.size(), 0.0f);
+      if (codec_.is_summable) {
         compressors[k]->decode(mean, 1, sum);
       } else {
         for (const Bytes& message : messages) compressors[k]->decode(message, 1, sum);

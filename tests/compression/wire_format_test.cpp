@@ -58,10 +58,10 @@ TEST(WireFormat, CodecsMatchDocumentedBytes) {
     const auto codec = codecs().make(example[0]);
     const auto compressor = codec->make_compressor(layout);
     Example want{example[0]};
-    for (int pass = 0; pass < codec->num_passes(); ++pass) {
+    for (int pass = 0; pass < codec->num_passes; ++pass) {
       Bytes message;
       compressor->encode(pass, {}, {v}, message);
-      if (codec->is_summable()) compressor->receive_pass(pass, message);
+      if (codec->is_summable) compressor->receive_pass(pass, message);
       want.push_back(hex(message));
     }
     EXPECT_EQ(example, want);

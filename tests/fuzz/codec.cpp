@@ -22,11 +22,11 @@ std::vector<float> finite_floats(ByteView bytes, std::size_t count) {
 }
 
 void check_round_trip(const Codec& codec, Compressor& compressor, const std::vector<float>& v) {
-  std::vector<float> residual(codec.needs_error_feedback() ? v.size() : 0), sum(v.size());
+  std::vector<float> residual(codec.needs_error_feedback ? v.size() : 0), sum(v.size());
   Bytes message;
-  for (int pass = 0; pass < codec.num_passes(); ++pass) {
+  for (int pass = 0; pass < codec.num_passes; ++pass) {
     compressor.encode(pass, {}, {v, residual}, message);
-    if (codec.is_summable()) compressor.receive_pass(pass, message);
+    if (codec.is_summable) compressor.receive_pass(pass, message);
   }
   try {
     compressor.decode(message, 1, sum);

@@ -73,9 +73,9 @@ Bytes message_of(const Codec& codec, const Layout& layout) {
   for (std::size_t i = 0; i < v.size(); ++i) v[i] = static_cast<float>(Key{1}.normal(i));
   const auto compressor = codec.make_compressor(layout);
   Bytes message;
-  for (int pass = 0; pass < codec.num_passes(); ++pass) {
+  for (int pass = 0; pass < codec.num_passes; ++pass) {
     compressor->encode(pass, {}, {v}, message);
-    if (codec.is_summable()) compressor->receive_pass(pass, message);
+    if (codec.is_summable) compressor->receive_pass(pass, message);
   }
   return message;
 }

@@ -34,8 +34,8 @@ TEST_P(Timings, PredictionMatchesSimulatedRun) {
     const Timing predicted = predict_timing(recipe, task, backend, steps);
     // Variable-size messages and adaptive periods are only approximated.
     const Method method = make_method(parse_recipe(recipe));
-    const bool varies = method.gradients->has_variable_size() || method.codec->has_variable_size() ||
-                        method.global_codec->has_variable_size();
+    const bool varies = method.gradients->has_variable_size || method.codec->has_variable_size ||
+                        method.global_codec->has_variable_size;
     const bool adapts = method.schedule->is_adaptive() && !method.schedule->wants_times();
     const double tolerance = adapts ? 0.5 : varies ? 0.2 : 1e-9;
     const LogRecord& last = result.records.back();

@@ -44,7 +44,7 @@ TEST_P(EveryRecipe, EqualsPlainTrainingOnOneNode) {
   if (recipe.group_size > 1 || method.outer->num_buffers() > 0)
     GTEST_SKIP() << "an outer optimizer also affects a single node";
   for (const Codec* codec : {method.gradients.get(), method.codec.get(), method.global_codec.get()}) {
-    if (codec->element_type() != DType::float32) GTEST_SKIP() << "a lossy codec also affects a single node";
+    if (codec->element_type != DType::float32) GTEST_SKIP() << "a lossy codec also affects a single node";
   }
   const std::string task = "quadratic(dim=37, noise=0.3)";
   const Recipe plain = [&] {

@@ -18,7 +18,7 @@ TEST(Codecs, ContractionEstimateHoldsForGaussianInput) {
   Layout layout;
   layout.add("x", 1, 20000);
   for (const auto& [name, codec] : all_registered(codecs(), specs)) {
-    if (codec->decodes_correction() || codec->num_passes() > 1 || codec->has_variable_size()) continue;
+    if (codec->decodes_correction || codec->num_passes > 1 || codec->has_variable_size) continue;
     std::vector<float> v(layout.size());
     for (std::size_t i = 0; i < v.size(); ++i) v[i] = float(Key{3}.normal(i));
     const auto compressor = codec->make_compressor(layout);

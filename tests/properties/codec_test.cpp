@@ -78,8 +78,8 @@ struct AveragedPair {
   AveragedPair(const Codec& codec, const Layout& layout) : nodes(codec, layout, 2) {
     const Vectors vectors = random_pair(11, layout.size());
     nodes.average(3, vectors);
-    message = codec.is_summable() ? nodes.mean : nodes.messages[1];
-    before = codec.decodes_correction() ? vectors[0] : random_vector(5, layout.size());
+    message = codec.is_summable ? nodes.mean : nodes.messages[1];
+    before = codec.decodes_correction ? vectors[0] : random_vector(5, layout.size());
   }
   [[nodiscard]] std::vector<float> decode(ByteView encoded, float weight) const {
     std::vector<float> sum = before;
@@ -125,13 +125,13 @@ TEST(Codecs, LosslessCodecsRoundTripBitwise) {
 
 TEST(Codecs, CastCodecsEqualElementwiseRounding) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
-    if (!codec.element_type()) return;
+    if (!codec.element_type) return;
     CompressedNodes node(codec, layout, 1);
     std::vector<float> v = random_vector(11, layout.size());
     const std::vector<float> result = node.average(0, {v})[0];
-    host_ops().round({v.data(), v.size()}, *codec.element_type());
+    host_ops().round({v.data(), v.size()}, *codec.element_type);
     EXPECT_EQ(result, v);
-    EXPECT_EQ(codec.message_bytes(layout), layout.size() * element_size(*codec.element_type()));
+    EXPECT_EQ(codec.message_bytes(layout), layout.size() * element_size(*codec.element_type));
   });
 }
 
@@ -149,7 +149,7 @@ TEST(Codecs, AreDeterministic) {
 
 TEST(Codecs, MessagesHaveDeclaredSize) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
-    if (codec.has_variable_size()) return;
+    if (codec.has_variable_size) return;
     CompressedNodes nodes(codec, layout, 2);
     for (long step = 0; step < 3; ++step) {
       nodes.average(step, random_pair(std::uint64_t(step), layout.size()));
@@ -193,7 +193,7 @@ TEST(Codecs, HandleCorruptMessagesSafely) {
 
 TEST(Codecs, ResidualIsCompressionError) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
-    if (!codec.needs_error_feedback()) return;
+    if (!codec.needs_error_feedback) return;
     CompressedNodes nodes(codec, layout, 2);
     for (long step = 0; step < 4; ++step) {
       const Vectors input = random_pair(std::uint64_t(step), layout.size()), before = nodes.residuals;
@@ -210,7 +210,7 @@ TEST(Codecs, ResidualIsCompressionError) {
 
 TEST(Codecs, AveragePlusMeanResidualIsTrueMean) {
   for_every_codec([](const Codec& codec, const Layout& layout) {
-    if (!codec.needs_error_feedback()) return;
+    if (!codec.needs_error_feedback) return;
     CompressedNodes nodes(codec, layout, 2);
     const Vectors input = random_pair(11, layout.size());
     const Vectors result = nodes.average(3, input);
@@ -274,10 +274,10 @@ TEST(Codecs, DoNotAllocateInSteadyState) {
     std::size_t before = 0;
     for (long step = 0; step < 40; ++step) {
       if (step == 30) before = test::allocations();
-      const CodecInput source{input, codec.needs_error_feedback() ? Vec(residual) : Vec{}, 0.9f};
-      for (int pass = 0; pass < codec.num_passes(); ++pass) {
+      const CodecInput source{input, codec.needs_error_feedback ? Vec(residual) : Vec{}, 0.9f};
+      for (int pass = 0; pass < codec.num_passes; ++pass) {
         compressor->encode(pass, CompressedNodes::keys(0, 0), source, message);
-        if (codec.is_summable()) compressor->receive_pass(pass, message);
+        if (codec.is_summable) compressor->receive_pass(pass, message);
       }
       compressor->decode(message, 1, sum);
     }

@@ -141,7 +141,7 @@ void check_gradients(const CheckContext& ctx) {
     ctx.warn("group_size: groups have no effect, because gradients are already averaged over all nodes");
   }
   // Corrected gradients differ between nodes; averaged gradients do not.
-  if (!ctx.method.all_reduces_gradients() || ctx.method.gradients->decodes_correction()) return;
+  if (!ctx.method.all_reduces_gradients() || ctx.method.gradients->decodes_correction) return;
   if (ctx.method.gossips()) {
     ctx.warn(
         "gradients are averaged over all nodes, so the models are already identical and the topology only "
@@ -187,7 +187,7 @@ void check_communication(const CheckContext& ctx) {
 constexpr std::size_t small_model_size = 100;
 
 bool is_dense(const Codec& codec) {
-  return codec.element_type() == DType::float32;
+  return codec.element_type == DType::float32;
 }
 
 void check_two_means(const CheckContext& ctx) {
@@ -209,7 +209,7 @@ void check_two_means(const CheckContext& ctx) {
 
 // A delayed round all-gathers whole messages, and n - 1 of them can exceed the traffic of a dense all-reduce.
 void check_gathered(const CheckContext& ctx, const Codec& codec) {
-  if (codec.element_type() || codec.is_summable() || ctx.nodes < 2 || ctx.recipe().delay == 0) return;
+  if (codec.element_type || codec.is_summable || ctx.nodes < 2 || ctx.recipe().delay == 0) return;
   const Layout layout = ctx.task.layout();
   const auto dense = static_cast<double>(layout.size() * sizeof(float));
   const double gathered = static_cast<double>(codec.message_bytes(layout)) * (ctx.nodes - 1);
@@ -242,13 +242,13 @@ void check_gradient_codec(const CheckContext& ctx) {
   if (!ctx.method.all_reduces_gradients()) return;
   const Codec& codec = *ctx.method.gradients;
   const std::string& name = ctx.recipe().gradients.name;
-  if (codec.decodes_correction()) check_two_means(ctx);
-  if ((codec.decodes_correction() || name == "sign") && ctx.task.layout().size() < small_model_size) {
+  if (codec.decodes_correction) check_two_means(ctx);
+  if ((codec.decodes_correction || name == "sign") && ctx.task.layout().size() < small_model_size) {
     ctx.warn(fmt::format(
         "gradients: {} sends a mean over only {} elements, which is too noisy; it needs a larger model", name,
         ctx.task.layout().size()));
   }
-  if (codec.element_type() == DType::fp16) {
+  if (codec.element_type == DType::fp16) {
     ctx.warn("gradients: fp16 underflows below 6e-8 and saturates at 65504; scale the loss, or use bf16");
   }
 }
@@ -277,7 +277,7 @@ void check_gossip_codec(const CheckContext& ctx) {
         recipe.codec.name));
   }
   if (ctx.method.gossip_mode() != GossipMode::choco) return;
-  if (codec.decodes_correction() || codec.num_passes() > 1) {
+  if (codec.decodes_correction || codec.num_passes > 1) {
     fail("codec: {} is for gradients; for gossip use topk, qsgd, sign, int8 or bf16", recipe.codec.name);
   }
   if (!ctx.method.topology->is_static() || graph->stochasticity() == Stochasticity::columns ||
@@ -304,17 +304,17 @@ void check_global_codec(const CheckContext& ctx) {
         name);
   }
   const bool exact =
-      codec.element_type() || (!codec.is_summable() && codec.contraction(ctx.task.layout()) >= 0.99);
+      codec.element_type || (!codec.is_summable && codec.contraction(ctx.task.layout()) >= 0.99);
   if (ctx.method.schedule->wants_consensus_distance() && !exact) {
     fail(
         "global_codec: {} needs nearly exact averages to measure consensus distance, and {} is too lossy; "
         "use int8, bf16 or dense",
         recipe.schedule.name, name);
   }
-  if (codec.decodes_correction()) {
+  if (codec.decodes_correction) {
     fail("global_codec: {} corrects gradients and cannot encode a model; use int8, qsgd or topk", name);
   }
-  if (recipe.delay > 0 && codec.num_passes() > 1) {
+  if (recipe.delay > 0 && codec.num_passes > 1) {
     fail("delay: {} needs two passes and cannot be delayed; use delay = 0, or another global_codec", name);
   }
   check_gathered(ctx, codec);

@@ -27,7 +27,7 @@ CommunicationPlan::CommunicationPlan(const Method& method, const Layout& layout,
 // Adds an all-reduce with a codec. Messages that cannot be summed are gathered, in two passes if sliced.
 void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Codec& codec,
                                        const Layout& layout, CommOp prototype) const {
-  const bool gathers = !codec.element_type() && !codec.is_summable();
+  const bool gathers = !codec.element_type && !codec.is_summable;
   if (gathers) prototype.scalar_bytes += sizeof(double);  // the weight
   if (uses_slices(codec, prototype.members, prototype.is_delayed)) {
     prototype.kind = CommOp::Kind::all_gather;
@@ -41,8 +41,8 @@ void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Co
     return;
   }
   prototype.kind = gathers ? CommOp::Kind::all_gather : CommOp::Kind::all_reduce;
-  prototype.bytes = static_cast<double>(codec.message_bytes(layout)) / codec.num_passes();
-  for (int pass = 0; pass < codec.num_passes(); ++pass) {
+  prototype.bytes = static_cast<double>(codec.message_bytes(layout)) / codec.num_passes;
+  for (int pass = 0; pass < codec.num_passes; ++pass) {
     operations.push_back(prototype);
     prototype.scalar_bytes = 0;
   }
@@ -50,7 +50,7 @@ void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Co
 
 // Adds one all-reduce per gradient bucket, in the order of the backward pass.
 void CommunicationPlan::add_buckets(const Codec& codec) {
-  const std::size_t parts = (layout_.size() + codec.bucket_elements() - 1) / codec.bucket_elements();
+  const std::size_t parts = (layout_.size() + codec.bucket_elements - 1) / codec.bucket_elements;
   const double whole = static_cast<double>(codec.message_bytes(layout_)), count = static_cast<double>(parts);
   for (std::size_t k = 1; k <= parts; ++k) {
     CommOp part{.bytes = whole / count, .members = settings_.horizon.nodes};
@@ -64,7 +64,7 @@ void CommunicationPlan::add_gradients(SyncAction due) {
   const int nodes = settings_.horizon.nodes, group = static_cast<int>(method_.recipe.group_size);
   if (method_.all_reduces_gradients() || due == SyncAction::gradients) {
     const Codec& codec = method_.gradient_codec(due);
-    if (settings_.overlaps_gradients && method_.all_reduces_gradients() && codec.bucket_elements() > 0)
+    if (settings_.overlaps_gradients && method_.all_reduces_gradients() && codec.bucket_elements > 0)
       return add_buckets(codec);
     add_all_reduce(current_.gradients, codec, layout_, {.scalar_bytes = gradient_scalars_, .members = nodes});
   } else if (group > 1) {

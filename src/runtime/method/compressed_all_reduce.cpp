@@ -115,7 +115,7 @@ SlicedAllReduce::SlicedAllReduce(const Codec& codec, const Layout& layout, Outbo
   for (int rank = 0; rank < engine.size(); ++rank) {
     if (rank != engine.rank()) others_.push_back(rank);
   }
-  if (codec.needs_error_feedback()) residual_.resize(own_slice().size);
+  if (codec.needs_error_feedback) residual_.resize(own_slice().size);
 }
 
 // Returns separate random keys for each slice and for the second pass.
@@ -213,7 +213,7 @@ void SlicedAllReduce::roll_back() {
 }
 
 void SlicedAllReduce::serialize(Archive& archive) {
-  if (!codec_.needs_error_feedback()) return;
+  if (!codec_.needs_error_feedback) return;
   const auto is_smaller = [](const Slice& one, const Slice& other) { return one.size < other.size; };
   std::vector<float> padded = residual_;
   padded.resize(
@@ -231,33 +231,33 @@ CompressedAllReduce::CompressedAllReduce(const Codec& codec, const Layout& layou
       engine_(engine),
       ops_(engine.ops()),
       outbox_(outbox),
-      can_exclude_nodes_(codec.element_type() &&
-                         (codec.bucket_elements() == 0 || layout.size() <= codec.bucket_elements())),
-      dense_(engine, codec.bucket_elements()) {
-  if (codec.element_type()) return;
+      can_exclude_nodes_(codec.element_type &&
+                         (codec.bucket_elements == 0 || layout.size() <= codec.bucket_elements)),
+      dense_(engine, codec.bucket_elements) {
+  if (codec.element_type) return;
   if (uses_slices(codec, engine.size(), outbox.is_delayed)) {
     sliced_.emplace(codec, layout, outbox, engine);
     return;
   }
   compressor_ = codec.make_compressor(layout);
-  if (!codec.is_summable()) return;
+  if (!codec.is_summable) return;
   const std::span<std::byte> bytes = engine.memory(codec.message_bytes(layout));
   summed_ = buffer_over(bytes, bytes.size() / sizeof(float));
 }
 
 void CompressedAllReduce::open(const AllReduceInput& input) {
   input_ = input;
-  input_.residual_scale *= static_cast<float>(codec_.error_decay());
+  input_.residual_scale *= static_cast<float>(codec_.error_decay);
   pass_ = 0;
-  if (codec_.element_type()) return dense_.open(to_mean(input));
+  if (codec_.element_type) return dense_.open(to_mean(input));
   if (sliced_) return sliced_->open(input_);
   encode();
   post();
 }
 
 AllReduceOp CompressedAllReduce::to_mean(const AllReduceInput& input) const {
-  return {input.channel, input.keys.step, input.buffer,          input.scalars,
-          input.group,   input.weight,    *codec_.element_type()};
+  return {input.channel, input.keys.step, input.buffer,        input.scalars,
+          input.group,   input.weight,    *codec_.element_type};
 }
 
 void CompressedAllReduce::encode() {
@@ -274,7 +274,7 @@ void CompressedAllReduce::encode() {
 
 void CompressedAllReduce::post() {
   Bytes& encoded = message();
-  if (!codec_.is_summable()) {
+  if (!codec_.is_summable) {
     if (input_.weight == 0) encoded.clear();
     return post_to_all(encoded);
   }
@@ -301,18 +301,18 @@ Vec CompressedAllReduce::sum() {
 }
 
 bool CompressedAllReduce::next_pass() {
-  if (codec_.element_type()) {
+  if (codec_.element_type) {
     dense_.close();
     return false;
   }
   if (sliced_) return sliced_->next_pass();
-  if (!codec_.is_summable()) {
+  if (!codec_.is_summable) {
     decode_gathered();
     return false;
   }
   request_.finish();
   compressor_->receive_pass(pass_, std::as_bytes(sum()));
-  if (++pass_ < codec_.num_passes()) {
+  if (++pass_ < codec_.num_passes) {
     encode();
     post();
     return true;
@@ -332,10 +332,10 @@ void CompressedAllReduce::decode_gathered() {
 }
 
 void CompressedAllReduce::decode_reduced() {
-  if (codec_.decodes_correction() && input_.weight == 0) return;
+  if (codec_.decodes_correction && input_.weight == 0) return;
   const Vec mean = sum();
   const Vec v = on_host(ops_, input_.buffer, residual_stage_);  // `stage_` may hold the mean
-  if (!codec_.decodes_correction()) std::fill(v.begin(), v.end(), 0.0f);
+  if (!codec_.decodes_correction) std::fill(v.begin(), v.end(), 0.0f);
   compressor_->decode(std::as_bytes(mean), 1, v);
   write_back(ops_, v, input_.buffer);
 }
@@ -343,7 +343,7 @@ void CompressedAllReduce::decode_reduced() {
 void CompressedAllReduce::roll_back() {
   if (sliced_) return sliced_->roll_back();
   if (input_.residual.size == 0 || input_.weight == 0) return;
-  if (pass_ + 1 < codec_.num_passes()) return;  // only the last pass subtracts from the residual
+  if (pass_ + 1 < codec_.num_passes) return;  // only the last pass subtracts from the residual
   const Vec bytes = on_host(ops_, input_.residual, residual_stage_);
   compressor_->decode(message(), 1, bytes);
   write_back(ops_, bytes, input_.residual);
@@ -368,7 +368,7 @@ void CompressedAllReduce::serialize_message(Archive& archive) {
 void CompressedAllReduce::resend_message(Archive& archive, const AllReduceInput& input) {
   input_ = input;
   pass_ = 0;
-  if (codec_.element_type()) return dense_.open(to_mean(input));
+  if (codec_.element_type) return dense_.open(to_mean(input));
   input_.residual = {};  // the saved residual already accounts for this message
   encode();              // decoding depends on state that encoding sets
   input_.residual = input.residual;

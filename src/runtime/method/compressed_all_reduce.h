@@ -165,7 +165,7 @@ class CompressedAllReduce {
   void post_to_all(ByteView encoded);
   void decode_gathered();
   void decode_reduced();
-  [[nodiscard]] long round_id() const { return input_.keys.step * codec_.num_passes() + pass_; }
+  [[nodiscard]] long round_id() const { return input_.keys.step * codec_.num_passes + pass_; }
 
   const Codec& codec_;
   Engine& engine_;

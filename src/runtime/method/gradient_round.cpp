@@ -41,7 +41,7 @@ AllReduceInput GradientRound::input(double weight) {
 
 bool GradientRound::overlaps() const {
   return node_.engine.has_async_progress() && node_.method.all_reduces_gradients() && !caller_averages() &&
-         node_.method.gradients->bucket_elements() > 0;
+         node_.method.gradients->bucket_elements > 0;
 }
 
 void GradientRound::send_ready(long step, std::size_t first) {

@@ -24,11 +24,11 @@ double Method::lr(long step, const Horizon& horizon) const {
 }
 
 const Codec& Method::gradient_codec(SyncAction due) const {
-  return due == SyncAction::gradients && gradients->decodes_correction() ? *exact : *gradients;
+  return due == SyncAction::gradients && gradients->decodes_correction ? *exact : *gradients;
 }
 
 GossipMode Method::gossip_mode() const {
-  const auto dtype = codec->element_type();
+  const auto dtype = codec->element_type;
   if (!dtype) return GossipMode::choco;
   return *dtype == DType::float32 ? GossipMode::exact : GossipMode::quantized;
 }
@@ -37,7 +37,7 @@ Method make_method(const Recipe& recipe) {
   Method method;
   method.recipe = recipe;
   method.global_codec = codecs().make(recipe.global_codec);
-  const bool only_rounds = method.global_codec->element_type().has_value();
+  const bool only_rounds = method.global_codec->element_type.has_value();
   method.gradients = codecs().make(method.all_reduces_gradients() ? recipe.gradients
                                    : only_rounds                  ? recipe.global_codec
                                                                   : Spec{"dense", {}});
@@ -71,10 +71,10 @@ ReusableState reusable_state(const Recipe& old_recipe, const Recipe& new_recipe)
   const Method old_one = make_method(old_recipe), new_one = make_method(new_recipe);
   // otherwise the models would diverge
   const bool keeps_equal = old_one.keeps_models_equal() || !new_one.keeps_models_equal();
-  return {keeps_equal && has_same_state(old_recipe.inner, new_recipe.inner, old_one.inner, new_one.inner),
-          has_same_state(old_recipe.outer, new_recipe.outer, old_one.outer, new_one.outer),
-          new_one.gradients->needs_error_feedback() &&
-              print(old_recipe.gradients) == print(new_recipe.gradients)};
+  return {
+      keeps_equal && has_same_state(old_recipe.inner, new_recipe.inner, old_one.inner, new_one.inner),
+      has_same_state(old_recipe.outer, new_recipe.outer, old_one.outer, new_one.outer),
+      new_one.gradients->needs_error_feedback && print(old_recipe.gradients) == print(new_recipe.gradients)};
 }
 
 std::vector<std::string> differing_keys(const Recipe& old_recipe, const Recipe& new_recipe) {

@@ -56,14 +56,14 @@ struct Method {
   // Returns whether the models are bitwise identical after every step. Gossip rules this out, because each
   // node rounds its sum differently.
   [[nodiscard]] bool keeps_models_equal() const {
-    return all_reduces_gradients() && !gradients->decodes_correction() && !gossips();
+    return all_reduces_gradients() && !gradients->decodes_correction && !gossips();
   }
   // Returns the codec for a gradient average. A warm-up must keep the models equal, so it bypasses a codec
   // that only corrects local gradients.
   [[nodiscard]] const Codec& gradient_codec(SyncAction due) const;
   [[nodiscard]] GossipMode gossip_mode() const;
   // Returns whether a global average sends the difference from the anchor instead of the model.
-  [[nodiscard]] bool averages_differences() const { return global_codec->element_type() != DType::float32; }
+  [[nodiscard]] bool averages_differences() const { return global_codec->element_type != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
     return schedule->wants_wait_fraction() ? 8 : schedule->wants_times() ? 7 : 5;
@@ -75,7 +75,7 @@ struct Method {
 // Returns whether an all-reduce uses SlicedAllReduce. With two nodes, or in a delayed round, each node
 // gathers the whole messages of the others instead.
 inline bool uses_slices(const Codec& codec, int nodes, bool is_delayed) {
-  return !codec.element_type() && !codec.is_summable() && nodes > 2 && !is_delayed;
+  return !codec.element_type && !codec.is_summable && nodes > 2 && !is_delayed;
 }
 
 // Throws Error for an unknown policy or argument.

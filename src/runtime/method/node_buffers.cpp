@@ -47,9 +47,8 @@ void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffe
   } else if (config.elastic && method.schedule->averages_parameters()) {
     visit("averaged", scratch, buffers.received);
   }
-  if (method.gradients->needs_error_feedback())
-    visit("residual.gradient", residual, buffers.gradient_residual);
-  if (method.global_codec->needs_error_feedback()) visit("residual.model", residual, buffers.model_residual);
+  if (method.gradients->needs_error_feedback) visit("residual.gradient", residual, buffers.gradient_residual);
+  if (method.global_codec->needs_error_feedback) visit("residual.model", residual, buffers.model_residual);
   if (is_choco) {
     visit("choco.public_copy", gossip_state, buffers.public_copy);
     visit("choco.neighbor_average", gossip_state, buffers.neighbor_average);

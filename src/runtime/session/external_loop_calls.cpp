@@ -117,7 +117,7 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
   wants_gradients_ = exchanges_gradients(method_) || method_.correction == Correction::tracking;
   shares_gradients_only_ = exchanges_gradients(method_) && !exchanges_models_;
   // Other codecs keep state or clip values, and must see each step's unscaled gradient exactly once.
-  const std::optional<DType> format = method_.gradients->element_type();
+  const std::optional<DType> format = method_.gradients->element_type;
   if (settings_.average_in_backward && shares_gradients_only_ && format != DType::fp16)
     gradient_format_ = format;
   start_run();

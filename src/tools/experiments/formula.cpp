@@ -209,8 +209,8 @@ double codec_s(const Formulas& /*none*/, FormulaContext context) {
   if (context.current_row() == nullptr || layout.tensors.empty()) return unknown;
   const Method method = make_method(context.current_row()->recipe);
   const Codec& codec = *method.gradients;
-  if (!method.all_reduces_gradients() || codec.element_type()) return 0;
-  std::vector<float> gradient(layout.size()), residual(codec.needs_error_feedback() ? layout.size() : 0),
+  if (!method.all_reduces_gradients() || codec.element_type) return 0;
+  std::vector<float> gradient(layout.size()), residual(codec.needs_error_feedback ? layout.size() : 0),
       sum(layout.size());
   const Key key(1);
   for (std::size_t i = 0; i < gradient.size(); ++i) gradient[i] = static_cast<float>(key.uniform(i) - 0.5);
@@ -220,7 +220,7 @@ double codec_s(const Formulas& /*none*/, FormulaContext context) {
   for (int time = 0; time < 2; ++time) {  // the first pass warms up the memory
     const auto begin = std::chrono::steady_clock::now();
     compressor->encode(0, {time, key, key}, {gradient, residual}, message);
-    compressor->decode(message, 1, codec.decodes_correction() ? Vec(gradient) : Vec(sum));
+    compressor->decode(message, 1, codec.decodes_correction ? Vec(gradient) : Vec(sum));
     elapsed_s = std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
   }
   return elapsed_s;

@@ -32,7 +32,7 @@ void slow_down(Link& link, double factor) {
 // Returns whether the method all-reduces full gradients (32-bit or 16-bit), so it converges like parallel
 // SGD.
 bool converges_like_parallel(const Method& method) {
-  return method.all_reduces_gradients() && method.gradients->element_type() && !method.gossips() &&
+  return method.all_reduces_gradients() && method.gradients->element_type && !method.gossips() &&
          !method.schedule->averages_parameters();
 }
 

@@ -140,7 +140,7 @@ struct Checker {
       warn("group_size: groups have no effect, because gradients are already averaged over all nodes");
     }
     // Corrected gradients differ between nodes; averaged gradients do not.
-    if (!method.all_reduces_gradients() || method.gradients->decodes_correction()) return;
+    if (!method.all_reduces_gradients() || method.gradients->decodes_correction) return;
     if (method.gossips()) {
       warn(
           "gradients are averaged over all nodes, so the models are already identical and the topology only "
@@ -201,7 +201,7 @@ struct Checker {
   // A delayed round all-gathers whole messages, and n - 1 of them can exceed the traffic of a dense
   // all-reduce.
   void check_gathered(const Codec& codec) {
-    if (codec.element_type() || codec.is_summable() || nodes < 2 || recipe.delay == 0) return;
+    if (codec.element_type || codec.is_summable || nodes < 2 || recipe.delay == 0) return;
     const auto dense = static_cast<double>(task.layout.size() * sizeof(float));
     const double gathered = static_cast<double>(codec.message_bytes(task.layout)) * (nodes - 1);
     const double averaged = 2.0 * (nodes - 1) / nodes * dense;
@@ -232,12 +232,12 @@ struct Checker {
     if (!method.all_reduces_gradients()) return;
     const Codec& codec = *method.gradients;
     const std::string& name = recipe.gradients.name;
-    if (codec.decodes_correction()) check_corrected_gradients();
-    if ((codec.decodes_correction() || name == "sign") && task.layout.size() < small_model_size) {
+    if (codec.decodes_correction) check_corrected_gradients();
+    if ((codec.decodes_correction || name == "sign") && task.layout.size() < small_model_size) {
       warn("gradients: {} sends a mean over only {} elements, which is too noisy; it needs a larger model",
            name, task.layout.size());
     }
-    if (codec.element_type() == DType::fp16) {
+    if (codec.element_type == DType::fp16) {
       warn("gradients: fp16 underflows below 6e-8 and saturates at 65504; scale the loss, or use bf16");
     }
   }
@@ -264,7 +264,7 @@ struct Checker {
           recipe.codec.name);
     }
     if (method.gossip_mode() != GossipMode::choco) return;
-    if (codec.decodes_correction() || codec.num_passes() > 1) {
+    if (codec.decodes_correction || codec.num_passes > 1) {
       fail("codec: {} is for gradients; for gossip use topk, qsgd, sign, int8 or bf16", recipe.codec.name);
     }
     if (!has_fixed_symmetric_weights()) {
@@ -288,18 +288,17 @@ struct Checker {
           "\"every(16)\"",
           name);
     }
-    const bool exact =
-        codec.element_type() || (!codec.is_summable() && codec.contraction(task.layout) >= 0.99);
+    const bool exact = codec.element_type || (!codec.is_summable && codec.contraction(task.layout) >= 0.99);
     if (schedule.wants_consensus_distance && !exact) {
       fail(
           "global_codec: {} needs nearly exact averages to measure consensus distance, and {} is too lossy; "
           "use int8, bf16 or dense",
           recipe.schedule.name, name);
     }
-    if (codec.decodes_correction()) {
+    if (codec.decodes_correction) {
       fail("global_codec: {} corrects gradients and cannot encode a model; use int8, qsgd or topk", name);
     }
-    if (recipe.delay > 0 && codec.num_passes() > 1) {
+    if (recipe.delay > 0 && codec.num_passes > 1) {
       fail("delay: {} needs two passes and cannot be delayed; use delay = 0, or another global_codec", name);
     }
     check_gathered(codec);

@@ -115,7 +115,7 @@ SlicedAllReduce::SlicedAllReduce(const Codec& codec, const Layout& layout, Outbo
   for (int rank = 0; rank < engine.size(); ++rank) {
     if (rank != engine.rank()) others_.push_back(rank);
   }
-  if (codec.needs_error_feedback()) residual_.resize(own_slice().size);
+  if (codec.needs_error_feedback) residual_.resize(own_slice().size);
 }
 
 // Returns separate random keys for each slice and for the second pass.
@@ -211,7 +211,7 @@ void SlicedAllReduce::roll_back() {
 }
 
 void SlicedAllReduce::serialize(Archive& archive) {
-  if (!codec_.needs_error_feedback()) return;
+  if (!codec_.needs_error_feedback) return;
   std::vector<float> padded = residual_;
   padded.resize(max_slice_size_);  // the same size on every rank
   if (archive.loading() && !archive.contains("slice_residual", padded.size())) {
@@ -227,33 +227,33 @@ CompressedAllReduce::CompressedAllReduce(const Codec& codec, const Layout& layou
       engine_(engine),
       ops_(engine.ops()),
       outbox_(outbox),
-      can_exclude_nodes_(codec.element_type() &&
-                         (codec.bucket_elements() == 0 || layout.size() <= codec.bucket_elements())),
-      dense_(engine, codec.bucket_elements()) {
-  if (codec.element_type()) return;
+      can_exclude_nodes_(codec.element_type &&
+                         (codec.bucket_elements == 0 || layout.size() <= codec.bucket_elements)),
+      dense_(engine, codec.bucket_elements) {
+  if (codec.element_type) return;
   if (uses_slices(codec, engine.size(), outbox.is_delayed)) {
     sliced_.emplace(codec, layout, outbox, engine);
     return;
   }
   compressor_ = codec.make_compressor(layout);
-  if (!codec.is_summable()) return;
+  if (!codec.is_summable) return;
   const std::span<std::byte> bytes = engine.memory(codec.message_bytes(layout));
   summed_ = buffer_over(bytes, bytes.size() / sizeof(float));
 }
 
 void CompressedAllReduce::open(const AllReduceInput& input) {
   input_ = input;
-  input_.residual_scale *= static_cast<float>(codec_.error_decay());
+  input_.residual_scale *= static_cast<float>(codec_.error_decay);
   pass_ = 0;
-  if (codec_.element_type()) return dense_.open(dense_op(input));
+  if (codec_.element_type) return dense_.open(dense_op(input));
   if (sliced_) return sliced_->open(input_);
   encode();
   post();
 }
 
 AllReduceOp CompressedAllReduce::dense_op(const AllReduceInput& input) const {
-  return {input.channel, input.keys.step, input.buffer,          input.scalars,
-          input.group,   input.weight,    *codec_.element_type()};
+  return {input.channel, input.keys.step, input.buffer,        input.scalars,
+          input.group,   input.weight,    *codec_.element_type};
 }
 
 void CompressedAllReduce::encode() {
@@ -271,8 +271,8 @@ void CompressedAllReduce::encode() {
 // Summable messages are all-reduced. The others are all-gathered.
 void CompressedAllReduce::post() {
   Bytes& encoded = message();
-  const long round = input_.keys.step * codec_.num_passes() + pass_;
-  if (codec_.is_summable()) {
+  const long round = input_.keys.step * codec_.num_passes + pass_;
+  if (codec_.is_summable) {
     const Buffer buffer = summed_.slice(0, encoded.size() / sizeof(float));
     ops_.write({reinterpret_cast<const float*>(encoded.data()), buffer.size}, buffer);
     const auto scalars = pass_ == 0 ? input_.scalars : std::span<double>{};
@@ -290,26 +290,26 @@ void CompressedAllReduce::post() {
 }
 
 bool CompressedAllReduce::next_pass() {
-  if (codec_.element_type()) {
+  if (codec_.element_type) {
     dense_.close();
     return false;
   }
   if (sliced_) return sliced_->next_pass();
-  if (!codec_.is_summable()) {
+  if (!codec_.is_summable) {
     decode_gathered();
     return false;
   }
   request_.finish();
   const Vec mean = on_host(ops_, summed_.slice(0, message().size() / sizeof(float)), stage_);
   compressor_->receive_pass(pass_, std::as_bytes(mean));
-  if (++pass_ < codec_.num_passes()) {
+  if (++pass_ < codec_.num_passes) {
     encode();
     post();
     return true;
   }
-  if (codec_.decodes_correction() && input_.weight == 0) return false;
+  if (codec_.decodes_correction && input_.weight == 0) return false;
   const Vec v = on_host(ops_, input_.buffer, residual_stage_);  // `stage_` may hold the mean
-  if (!codec_.decodes_correction()) std::ranges::fill(v, 0.0F);
+  if (!codec_.decodes_correction) std::ranges::fill(v, 0.0F);
   compressor_->decode(std::as_bytes(mean), 1, v);
   write_back(ops_, v, input_.buffer);
   return false;
@@ -328,7 +328,7 @@ void CompressedAllReduce::decode_gathered() {
 void CompressedAllReduce::roll_back() {
   if (sliced_) return sliced_->roll_back();
   if (input_.residual.size == 0 || input_.weight == 0) return;
-  if (pass_ + 1 < codec_.num_passes()) return;  // only the last pass subtracts from the residual
+  if (pass_ + 1 < codec_.num_passes) return;  // only the last pass subtracts from the residual
   const Vec residual = on_host(ops_, input_.residual, residual_stage_);
   compressor_->decode(message(), 1, residual);
   write_back(ops_, residual, input_.residual);
@@ -353,7 +353,7 @@ void CompressedAllReduce::serialize_message(Archive& archive) {
 void CompressedAllReduce::resend_message(Archive& archive, const AllReduceInput& input) {
   input_ = input;
   pass_ = 0;
-  if (codec_.element_type()) return dense_.open(dense_op(input));
+  if (codec_.element_type) return dense_.open(dense_op(input));
   input_.residual = {};  // the saved residual already accounts for this message
   encode();              // decoding depends on state that encoding sets
   input_.residual = input.residual;

@@ -13,11 +13,11 @@ double Method::lr(long step, const Horizon& horizon) const {
 }
 
 const Codec& Method::gradient_codec(SyncAction due) const {
-  return due == SyncAction::gradients && gradients->decodes_correction() ? *exact : *gradients;
+  return due == SyncAction::gradients && gradients->decodes_correction ? *exact : *gradients;
 }
 
 GossipMode Method::gossip_mode() const {
-  const auto dtype = codec->element_type();
+  const auto dtype = codec->element_type;
   if (!dtype) return GossipMode::choco;
   return *dtype == DType::float32 ? GossipMode::exact : GossipMode::quantized;
 }
@@ -26,7 +26,7 @@ Method make_method(const Recipe& recipe) {
   Method method;
   method.recipe = recipe;
   method.global_codec = codecs().make(recipe.global_codec);
-  const bool is_cast = method.global_codec->element_type().has_value();
+  const bool is_cast = method.global_codec->element_type.has_value();
   method.gradients = codecs().make(method.all_reduces_gradients() ? recipe.gradients
                                    : is_cast                      ? recipe.global_codec
                                                                   : Spec{"dense", {}});
@@ -65,7 +65,7 @@ ReusableState reusable_state(const Recipe& old_recipe, const Recipe& new_recipe)
   return {
       same_inner && !would_diverge,
       old_recipe.outer.name == new_recipe.outer.name && after.outer->num_buffers > 0,
-      after.gradients->needs_error_feedback() && print(old_recipe.gradients) == print(new_recipe.gradients)};
+      after.gradients->needs_error_feedback && print(old_recipe.gradients) == print(new_recipe.gradients)};
 }
 
 std::vector<std::string> differing_keys(const Recipe& old_recipe, const Recipe& new_recipe) {

@@ -205,8 +205,8 @@ double codec_s(FormulaContext context) {
   if (context.current_row() == nullptr || layout.tensors.empty()) return unknown;
   const Method method = make_method(context.current_row()->recipe);
   const Codec& codec = *method.gradients;
-  if (!method.all_reduces_gradients() || codec.element_type()) return 0;
-  std::vector<float> gradient(layout.size()), residual(codec.needs_error_feedback() ? layout.size() : 0),
+  if (!method.all_reduces_gradients() || codec.element_type) return 0;
+  std::vector<float> gradient(layout.size()), residual(codec.needs_error_feedback ? layout.size() : 0),
       sum(layout.size());
   const Key key(1);
   for (std::size_t i = 0; i < gradient.size(); ++i) gradient[i] = static_cast<float>(key.uniform(i) - 0.5);
@@ -216,7 +216,7 @@ double codec_s(FormulaContext context) {
   for (int pass = 0; pass < 2; ++pass) {  // the first pass warms up the memory
     const double start_s = monotonic_seconds();
     compressor->encode(0, {pass, key, key}, {gradient, residual}, message);
-    compressor->decode(message, 1, codec.decodes_correction() ? Vec(gradient) : Vec(sum));
+    compressor->decode(message, 1, codec.decodes_correction ? Vec(gradient) : Vec(sum));
     elapsed_s = monotonic_seconds() - start_s;
   }
   return elapsed_s;

@@ -2,7 +2,6 @@
 #pragma once
 
 #include <initializer_list>
-#include <nlohmann/json_fwd.hpp>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -12,33 +11,27 @@
 namespace tacit::bench {
 
 // A lower bound on a speedup (baseline time / tacit time) or an upper bound on a slowdown (tacit time /
-// limit).
+// limit). 0 means no bound.
 struct Target {
-  enum class Side : unsigned char { at_least, at_most, none } side = Side::none;
-  double ratio = 0;
+  double at_least = 0, at_most = 0;
 };
 
 // One row of the result table.
 struct Row {
   std::string name;
-  PairedStats stats;
-  Target target;
+  Target target = {};
+  PairedStats stats = {};
   double limit_fraction = 0;  // of the hardware limit; 0 if unknown
-  std::string limit;          // describes the limit, measured in the same run
-  std::string note;
-  std::string details;  // baseline tuning results; JSON only
-  std::string error;    // why there is no ratio, such as mismatched outputs
+  std::string limit = {};     // describes the limit, measured in the same run
+  std::string note = {};
+  std::string details = {};  // baseline tuning results; JSON only
+  std::string error = {};    // why there is no ratio, such as mismatched outputs
 };
-
-// Returns whether the whole confidence interval meets the target.
-bool meets_target(const Row& row);
-std::string text(const Row& row);
-nlohmann::json json(const Row& row);
 
 struct Benchmark {
   std::string_view name;
   std::string_view description;
-  std::vector<Row> (*run)(const MeasureOptions& effort);
+  std::vector<Row> (*run)(const MeasureOptions& options);
 };
 
 // Registers benchmarks with `tacit_bench`. Define one at namespace scope.

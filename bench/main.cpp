@@ -9,10 +9,63 @@
 #include "base/error.h"
 #include "base/system.h"
 #include "bench/benchmark.h"
-#include "bench/run_main.h"
 
 namespace tacit::bench {
 namespace {
+
+std::string target_text(const Target& target) {
+  if (target.at_least > 0) return fmt::format(">= {:g}", target.at_least);
+  return target.at_most > 0 ? fmt::format("<= {:g}", target.at_most) : "";
+}
+
+// Returns whether the whole confidence interval meets the target.
+bool meets_target(const Row& row) {
+  if (row.target.at_least > 0) return row.stats.low >= row.target.at_least;
+  return row.target.at_most == 0 || row.stats.high <= row.target.at_most;
+}
+
+std::string disturbance(const PairedStats& stats) {
+  if (stats.disturbed == 0) return "";
+  return fmt::format("{} of {} pairs disturbed, by up to {:.2f} cores", stats.disturbed, stats.pairs,
+                     stats.background_cores);
+}
+
+std::string table_line(const Row& row) {
+  if (!row.error.empty()) return fmt::format("{:<26} no ratio: {}", row.name, row.error);
+  const PairedStats& stats = row.stats;
+  const std::string target = target_text(row.target);
+  const char* outcome = meets_target(row) ? "ok" : "MISS";
+  std::string line = fmt::format("{:<26} {:>7.2f}  {:>7.2f} .. {:<7.2f} {:<8} {:<4}", row.name, stats.ratio,
+                                 stats.low, stats.high, target, target.empty() ? "" : outcome);
+  if (row.limit_fraction > 0) line += fmt::format(" {:>4.0f} %  {}", 100 * row.limit_fraction, row.limit);
+  for (const std::string& more : {row.note, disturbance(stats)}) {
+    if (!more.empty()) line += (line.ends_with(' ') ? " " : "; ") + more;
+  }
+  return line;
+}
+
+nlohmann::json json_object(const Row& row) {
+  nlohmann::json result = {{"name", row.name}, {"note", row.note}, {"target", target_text(row.target)}};
+  if (!row.details.empty()) result["details"] = row.details;
+  const PairedStats& stats = row.stats;
+  result["pairs"] = stats.pairs;
+  result["disturbed_pairs"] = stats.disturbed;
+  result["background_cores"] = stats.background_cores;
+  if (!row.error.empty()) {
+    result["error"] = row.error;
+    return result;
+  }
+  result.update({{"ratio", stats.ratio},
+                 {"low", stats.low},
+                 {"high", stats.high},
+                 {"met", meets_target(row)},
+                 {"first_s", stats.first_s},
+                 {"second_s", stats.second_s},
+                 {"limit", row.limit}});
+  result["fraction_of_limit"] =
+      row.limit_fraction > 0 ? nlohmann::json(row.limit_fraction) : nlohmann::json();
+  return result;
+}
 
 std::vector<Benchmark>& benchmarks() {
   static std::vector<Benchmark> all;
@@ -29,8 +82,8 @@ std::vector<const Benchmark*> select_benchmarks(const std::string& name) {
   std::vector<const Benchmark*> found;
   std::vector<std::string> known;
   for (const Benchmark& benchmark : benchmarks()) {
-    const bool inside = benchmark.name.starts_with(name + "-");
-    if (name.empty() || name == benchmark.name || inside) found.push_back(&benchmark);
+    const bool has_prefix = benchmark.name.starts_with(name + "-");
+    if (name.empty() || name == benchmark.name || has_prefix) found.push_back(&benchmark);
     known.emplace_back(benchmark.name);
   }
   if (found.empty()) fail("unknown benchmark '{}'{}", name, suggestion(name, known));
@@ -39,7 +92,7 @@ std::vector<const Benchmark*> select_benchmarks(const std::string& name) {
 
 // Rejects a result if every pair was disturbed, except with --quick.
 void reject_if_disturbed(Row& row, const MeasureOptions& options) {
-  if (!row.error.empty() || options.quick || row.stats.has_undisturbed_pair()) return;
+  if (!row.error.empty() || options.quick || row.stats.disturbed < row.stats.pairs) return;
   row.error =
       fmt::format("background load of up to {:.2f} cores disturbed every pair; retry on an idle machine",
                   row.stats.background_cores);
@@ -50,10 +103,7 @@ std::vector<Row> run_benchmark(const Benchmark& benchmark, const MeasureOptions&
   try {
     return benchmark.run(options);
   } catch (const Error& error) {
-    Row row;
-    row.name = benchmark.name;
-    row.error = error.what();
-    return {row};
+    return {{.name = std::string(benchmark.name), .error = error.what()}};
   }
 }
 
@@ -73,9 +123,9 @@ bool run(const CommandLine& flags) {
     for (Row& row : run_benchmark(*benchmark, options)) {
       reject_if_disturbed(row, options);
       all_succeeded = all_succeeded && row.error.empty();
-      fmt::print("{}\n", text(row));
+      fmt::print("{}\n", table_line(row));
       std::fflush(stdout);
-      document["rows"].push_back(json(row));
+      document["rows"].push_back(json_object(row));
     }
   }
   std::ofstream file(path);
@@ -86,7 +136,7 @@ bool run(const CommandLine& flags) {
   return all_succeeded;
 }
 
-int start(int count, char** args) {
+int start(int argc, char** argv) {
   CLI::App app("Benchmarks tacit against baselines and hardware limits with paired, interleaved runs.");
   CommandLine flags;
   std::string names;
@@ -97,8 +147,8 @@ int start(int count, char** args) {
   app.add_flag("--quick", flags.quick, "Smoke test with few pairs and small sizes; accepts background load");
   app.footer("Benchmarks:\n" + names +
              "A ratio is baseline time / tacit time (target >=) or tacit time / limit (target <=).");
-  CLI11_PARSE(app, count, args);
-  return run_main([&] { return run(flags) ? 0 : 1; });
+  CLI11_PARSE(app, argc, argv);
+  return run(flags) ? 0 : 1;
 }
 
 }  // namespace
@@ -110,6 +160,9 @@ Registration::Registration(std::initializer_list<Benchmark> added) {
 
 }  // namespace tacit::bench
 
-int main(int count, char** args) {
-  return tacit::bench::start(count, args);
+int main(int argc, char** argv) try {
+  return tacit::bench::start(argc, argv);
+} catch (const tacit::Error& error) {
+  fmt::print(stderr, "{}\n", error.what());
+  return 2;
 }

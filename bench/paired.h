@@ -2,18 +2,12 @@
 #pragma once
 
 #include <functional>
-#include <string>
 #include <vector>
 
 namespace tacit::bench {
 
-// One measurement of one side.
-struct Timing {
-  double seconds = 0;
-  double helper_cpu_s = 0;  // CPU time of this side's other processes
-};
-
-using Side = std::function<Timing()>;
+// Takes one measurement and returns its time in seconds.
+using Side = std::function<double()>;
 
 // Measurement settings.
 struct MeasureOptions {
@@ -32,13 +26,16 @@ struct PairedStats {
   double first_s = 0, second_s = 0;  // medians
   double background_cores = 0;       // maximum over the pairs used
   int pairs = 0, disturbed = 0;      // disturbed: pairs used although every retry was disturbed
-
-  [[nodiscard]] bool has_undisturbed_pair() const { return disturbed < pairs; }
 };
 
 PairedStats measure_pairs(const Side& first, const Side& second, const MeasureOptions& options);
 
+// Returns the median, which for an even count is the mean of the middle two.
 double median(std::vector<double> values);
+
+// Calls `work` and returns the average number of cores that were busy meanwhile with anything other than this
+// process and its descendants.
+double background_cores_during(const std::function<void()>& work, const MeasureOptions& options);
 
 // One pair of measurements.
 struct PairSample {

@@ -1,5 +1,7 @@
 #include "bench/probe.h"
 
+#include <sched.h>
+
 #include <atomic>
 #include <barrier>
 #include <cstdint>
@@ -38,7 +40,26 @@ void update(float* buffer, std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) buffer[i] += 1.0F;
 }
 
+int cores() {
+  return static_cast<int>(std::max(1U, std::thread::hardware_concurrency()));
+}
+
+void set_affinity(int first, int last) {
+  cpu_set_t allowed;
+  CPU_ZERO(&allowed);
+  for (int core = first; core < last; ++core) CPU_SET(static_cast<unsigned>(core), &allowed);
+  sched_setaffinity(0, sizeof allowed, &allowed);
+}
+
 }  // namespace
+
+ScopedAffinity::ScopedAffinity(int count) {
+  set_affinity(std::max(0, cores() - count), cores());
+}
+
+ScopedAffinity::~ScopedAffinity() {
+  set_affinity(0, cores());
+}
 
 HugePages::HugePages(std::size_t bytes) : bytes_(bytes) {
   const std::size_t rounded = (bytes + huge_page - 1) / huge_page * huge_page;
@@ -53,7 +74,7 @@ template <class Pass>
 double BandwidthProbe::timed(Pass pass) {
   std::barrier barrier(threads_ + 1);
   std::vector<std::jthread> threads;
-  const std::size_t count = first_.count();
+  const std::size_t count = first_.floats().size();
   for (int t = 0; t < threads_; ++t) {
     const std::size_t begin = count * static_cast<std::size_t>(t) / static_cast<std::size_t>(threads_);
     const std::size_t end = count * static_cast<std::size_t>(t + 1) / static_cast<std::size_t>(threads_);
@@ -70,17 +91,17 @@ double BandwidthProbe::timed(Pass pass) {
 }
 
 double BandwidthProbe::read_s() {
-  return timed([from = first_.floats()](std::size_t at, std::size_t count) { read(from + at, count); });
+  return timed(
+      [from = first_.floats().data()](std::size_t at, std::size_t count) { read(from + at, count); });
 }
 
 double BandwidthProbe::copy_s() {
-  return timed([from = first_.floats(), to = second_.floats()](std::size_t at, std::size_t count) {
-    copy(from + at, to + at, count);
-  });
+  return timed([from = first_.floats().data(), to = second_.floats().data()](
+                   std::size_t at, std::size_t count) { copy(from + at, to + at, count); });
 }
 
 double BandwidthProbe::update_two_s() {
-  return timed([a = first_.floats(), b = second_.floats()](std::size_t at, std::size_t count) {
+  return timed([a = first_.floats().data(), b = second_.floats().data()](std::size_t at, std::size_t count) {
     update(a + at, count);
     update(b + at, count);
   });

@@ -1,19 +1,30 @@
-// Memory bandwidth probes that use the same page size and thread count as the code under test.
+// Memory bandwidth probes that use the same page size and cores as the code under test.
 #pragma once
 
 #include <cstddef>
+#include <span>
 
 #include "base/system.h"
 
 namespace tacit::bench {
+
+// Pins this process and its future children to the last `count` cores until destroyed.
+class ScopedAffinity {
+ public:
+  explicit ScopedAffinity(int count);
+  ~ScopedAffinity();
+  ScopedAffinity(const ScopedAffinity&) = delete;
+  ScopedAffinity& operator=(const ScopedAffinity&) = delete;
+};
 
 // Zero-initialized memory, in huge pages where available.
 class HugePages {
  public:
   explicit HugePages(std::size_t bytes);
 
-  [[nodiscard]] float* floats() const { return reinterpret_cast<float*>(memory_.get()); }
-  [[nodiscard]] std::size_t count() const { return bytes_ / sizeof(float); }
+  [[nodiscard]] std::span<float> floats() const {
+    return {reinterpret_cast<float*>(memory_.get()), bytes_ / sizeof(float)};
+  }
 
  private:
   std::size_t bytes_;

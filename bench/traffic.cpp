@@ -102,7 +102,7 @@ HWY_EXPORT(Add);
 std::atomic<std::uint32_t> read_sink;
 
 std::uint32_t* words(HugePages& pages) {
-  return reinterpret_cast<std::uint32_t*>(pages.floats());
+  return reinterpret_cast<std::uint32_t*>(pages.floats().data());
 }
 
 }  // namespace
@@ -118,7 +118,7 @@ Traffic::Traffic(std::size_t count) : from_(4 * count), to_(4 * count), narrow_(
 
 void Traffic::move(Pass pass) {
   std::uint32_t *const from = words(from_), *const to = words(to_), *const out = words(narrow_);
-  const std::size_t size = from_.count();
+  const std::size_t size = count();
   switch (pass) {
     case Pass::none: break;
     case Pass::read: read_sink += HWY_DYNAMIC_DISPATCH(Read)(from, size); break;

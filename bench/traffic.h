@@ -25,6 +25,7 @@ class Traffic {
   explicit Traffic(std::size_t count);
 
   void move(Pass pass);
+  [[nodiscard]] std::size_t count() const { return from_.floats().size(); }
 
  private:
   HugePages from_, to_, narrow_;

@@ -1,14 +1,13 @@
 """Tuned codec baselines in NumPy."""
+from functools import partial
+
 import numpy as np
 
 BUCKET, LEVELS = 512, 127
-RECEIVED_MEANS = (0.5, -0.25)  # decoded when the residual case is checked
 
 
 class Baseline:
-    """Processes `x` in chunks. `buffer` and `mask` hold one chunk. `message()` returns the result of the last `run()`."""
-
-    tunable = True
+    """Processes `x` in chunks. `buffer` and `mask` hold one chunk. `run()` returns what codec_check.py compares."""
 
     def __init__(self, x, chunk):
         self.x, self.chunk = x, chunk
@@ -30,20 +29,15 @@ class TwoMeans(Baseline):
             total += float(part.sum())
             np.greater_equal(part, 0, out=mask)
             count += np.count_nonzero(mask)
-        self.means = (above / max(count, 1), (total - above) / max(self.x.size - count, 1))
-
-    def message(self):
-        return [np.array(self.means, dtype=np.float32)]
+        return above / max(count, 1), (total - above) / max(self.x.size - count, 1)
 
 
 class Residual(TwoMeans):
     """Computes both means, then shifts each element in place. A timed run decodes its own means, which leaves `x` unchanged."""
 
-    received_means = None
-
-    def run(self):
-        super().run()
-        plus, minus = (np.float32(received - local) for received, local in zip(self.received_means or self.means, self.means))
+    def run(self, received_means=None):
+        means = super().run()
+        plus, minus = (np.float32(received - local) for received, local in zip(received_means or means, means))
         for part in self.chunks:
             buffer, mask = self.scratch(part)
             np.greater_equal(part, 0, out=mask)
@@ -51,13 +45,6 @@ class Residual(TwoMeans):
             np.multiply(buffer, plus - minus, out=buffer)
             np.add(buffer, minus, out=buffer)
             np.add(part, buffer, out=part)
-
-    def message(self):
-        original, self.received_means = self.x.copy(), RECEIVED_MEANS
-        self.run()
-        shifted, self.received_means = self.x.copy(), None
-        self.x[:] = original
-        return [shifted]
 
 
 class Sign(Baseline):
@@ -75,10 +62,7 @@ class Sign(Baseline):
             packed = np.packbits(mask, bitorder="little")
             self.bits[offset : offset + packed.size] = packed
             offset += packed.size
-        self.scale = total / self.x.size
-
-    def message(self):
-        return [np.array([self.scale], dtype=np.float32), self.bits]
+        return total / self.x.size, self.bits
 
 
 class Bf16(Baseline):
@@ -98,9 +82,7 @@ class Bf16(Baseline):
             np.add(words, source, out=words)
             np.right_shift(words, 16, out=words)
             np.copyto(self.out[offset : offset + part.size], words, casting="unsafe")
-
-    def message(self):
-        return [self.out]
+        return self.out
 
 
 def sampled_threshold(x, k):
@@ -115,11 +97,12 @@ def sampled_threshold(x, k):
 class TopK(Baseline):
     """Filters by a sampled threshold, then selects exactly. Ties go to the lower index."""
 
-    density = 0.01
+    def __init__(self, x, chunk, density):
+        super().__init__(x, chunk)
+        self.k = max(1, int(density * x.size))
 
     def run(self):
-        k = max(1, int(self.density * self.x.size))
-        threshold = sampled_threshold(self.x, k)
+        threshold = sampled_threshold(self.x, self.k)
         indices, values = [], []
         for offset, part in zip(range(0, self.x.size, self.chunk), self.chunks):
             buffer, mask = self.scratch(part)
@@ -128,32 +111,22 @@ class TopK(Baseline):
             index = np.flatnonzero(mask)
             values.append(part[index])
             indices.append(index + offset)
-        self.choose(k, np.concatenate(indices), np.concatenate(values))
-
-    def choose(self, k, index, values):
-        assert index.size >= k
+        index, values = np.concatenate(indices), np.concatenate(values)
+        assert index.size >= self.k
         size = np.abs(values)
-        last = np.partition(size, size.size - k)[size.size - k]
+        last = np.partition(size, size.size - self.k)[size.size - self.k]
         keep = size > last
-        missing = k - np.count_nonzero(keep)
+        missing = self.k - np.count_nonzero(keep)
         keep[np.flatnonzero(size == last)[:missing]] = True
-        self.index, self.values = index[keep].astype(np.uint32), values[keep]
-
-    def message(self):
-        return [self.index, self.values]
-
-
-class TopKTenth(TopK):
-    density = 0.001
+        return index[keep].astype(np.uint32), values[keep]
 
 
 class Qsgd(Baseline):
     """Computes floor(v * levels / norm + u), which is unbiased for either sign and cheaper than rounding magnitudes."""
 
-    bits = 16
-
-    def __init__(self, x, chunk):
+    def __init__(self, x, chunk, bits):
         super().__init__(x, chunk)
+        self.bits = bits
         self.random_bits = np.random.SFC64(1).random_raw
         self.noise = np.empty(chunk, dtype=np.float32)
         self.norms = np.empty(x.size // BUCKET, dtype=np.float32)
@@ -172,22 +145,12 @@ class Qsgd(Baseline):
             np.add(buffer, noise, out=buffer)
             np.floor(buffer, out=buffer)
             np.copyto(self.codes[offset : offset + part.size], buffer, casting="unsafe")
-
-    def message(self):
-        rows = [self.norms.view(np.int8).reshape(-1, 4), self.codes.reshape(-1, BUCKET)]
-        return [np.concatenate(rows, axis=1)]
-
-
-class Qsgd8(Qsgd):
-    bits = 8
+        return self.norms, self.codes
 
 
 class Norm(Baseline):
     def run(self):
-        self.norm = sum(float(np.einsum("i,i->", part, part)) for part in self.chunks) ** 0.5
-
-    def message(self):
-        return [np.array([self.norm], dtype=np.float32)]
+        return [sum(float(np.einsum("i,i->", part, part)) for part in self.chunks) ** 0.5]
 
 
 BASELINES = {
@@ -195,9 +158,9 @@ BASELINES = {
     "residual/tuned-numpy": Residual,
     "sign/tuned-numpy": Sign,
     "bf16/tuned-numpy": Bf16,
-    "topk-1%/tuned-numpy": TopK,
-    "topk-0.1%/tuned-numpy": TopKTenth,
-    "qsgd/tuned-numpy-16-bit": Qsgd,
-    "qsgd/tuned-numpy-8-bit": Qsgd8,
+    "topk-1%/tuned-numpy": partial(TopK, density=0.01),
+    "topk-0.1%/tuned-numpy": partial(TopK, density=0.001),
+    "qsgd/tuned-numpy-16-bit": partial(Qsgd, bits=16),
+    "qsgd/tuned-numpy-8-bit": partial(Qsgd, bits=8),
     "norm/tuned-numpy": Norm,
 }

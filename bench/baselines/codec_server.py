@@ -8,13 +8,12 @@ one thread, with vectors in huge pages.
 Reads commands from stdin and replies to each with one line of JSON:
   list              list the baselines, and the reason if some are unavailable
   load FILE         load the float32 input vector
-  tune NAME         select the fastest chunk size
+  tune NAME         select the fastest chunk size, which applies until another baseline is used
   run NAME COUNT    report the mean time of COUNT runs
-  save NAME FILE    write the encoded vector in tacit's message format
+  check NAME FILE   compare the baseline's result with tacit's message in FILE
 """
 import json
 import os
-import resource
 import sys
 import time
 
@@ -24,6 +23,7 @@ sys.dont_write_bytecode = True
 import numpy as np
 
 import codec_numpy
+from codec_check import Mismatch, check
 
 CHUNK_SIZES = [1 << 14, 1 << 15, 1 << 16, 1 << 17, 1 << 18]
 
@@ -38,76 +38,65 @@ def available_baselines():
     return baselines | codec_torch.BASELINES | codec_library.BASELINES, ""
 
 
-def cpu_s():
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
+def mean_seconds(baseline, count):
+    start = time.perf_counter()
+    for _ in range(count):
+        baseline.run()
+    return (time.perf_counter() - start) / count
 
 
 class Server:
+    """Has one method per command. Only one baseline at a time holds buffers."""
+
     def __init__(self):
         self.factories, self.missing = available_baselines()
-        self.x = None
-        self.chunks = {}
-        self.name, self.baseline = None, None
+        self.x = self.name = self.baseline = None
+
+    def activate(self, name, chunk=CHUNK_SIZES[2]):
+        """Replaces the current baseline with a new one, runs it once, and returns it."""
+        self.baseline = None
+        self.name, self.baseline = name, self.factories[name](self.x, min(chunk, self.x.size))
+        self.baseline.run()
+        return self.baseline
+
+    def get(self, name):
+        return self.baseline if self.name == name else self.activate(name)
+
+    def list(self):
+        return {"baselines": [*self.factories], "missing": self.missing}
 
     def load(self, path):
-        self.name, self.baseline = None, None
         values = np.fromfile(path, dtype=np.float32)
         self.x = np.empty(values.size, dtype=np.float32)
         self.x[:] = values
         return {}
 
-    def activate(self, name, chunk=None):
-        """Returns the named baseline, which has run at least once. Frees the previous one's buffers."""
-        if self.name != name or chunk:
-            self.baseline = None
-            chunk = min(chunk or self.chunks.get(name, CHUNK_SIZES[2]), self.x.size)
-            self.name, self.baseline = name, self.factories[name](self.x, chunk)
-            self.baseline.run()
-        return self.baseline
-
     def tune(self, name):
         seconds = {}
-        for chunk in CHUNK_SIZES if self.factories[name].tunable else []:
-            baseline = self.activate(name, chunk)
-            seconds[chunk] = min(self.timed(baseline, 1)["seconds"] for _ in range(3))
-        if seconds:
-            self.chunks[name] = min(seconds, key=seconds.get)
-        self.name, self.baseline = None, None
-        return {"chunk": self.chunks.get(name, self.x.size), "sweep": {str(k): v for k, v in seconds.items()}}
+        for chunk in CHUNK_SIZES:
+            self.activate(name, chunk)
+            seconds[chunk] = min(mean_seconds(self.baseline, 1) for _ in range(3))
+        best = min(seconds, key=seconds.get)
+        self.activate(name, best)
+        return {"summary": f"in chunks of {best}, the best of {len(seconds)} sizes (worst {1e3 * max(seconds.values()):.1f} ms)"}
 
-    def timed(self, baseline, count):
-        used, start = cpu_s(), time.perf_counter()
-        for _ in range(count):
-            baseline.run()
-        return {"seconds": (time.perf_counter() - start) / count, "cpu_s": cpu_s() - used}
+    def run(self, name, count):
+        return {"seconds": mean_seconds(self.get(name), int(count))}
 
-    def save(self, name, path):
-        with open(path, "wb") as file:
-            for array in self.activate(name).message():
-                np.ascontiguousarray(array).tofile(file)
-        return {}
-
-    def handle(self, args):
-        command, *rest = args
-        if command == "list":
-            return {"baselines": list(self.factories), "missing": self.missing}
-        if command == "load":
-            return self.load(rest[0])
-        if command == "tune":
-            return self.tune(rest[0])
-        if command == "run":
-            return self.timed(self.activate(rest[0]), int(rest[1]))
-        if command == "save":
-            return self.save(*rest)
-        return {"error": f"unknown command {command}"}
+    def check(self, name, path):
+        try:
+            check(name.split("/")[0], np.fromfile(path, dtype=np.uint8), self.get(name), self.x)
+        except Mismatch as mismatch:
+            return {"mismatch": str(mismatch)}
+        return {"mismatch": ""}
 
 
 def main():
     server = Server()
-    print(json.dumps({"ready": True}), flush=True)
+    print("{}", flush=True)
     for line in sys.stdin:
-        print(json.dumps(server.handle(line.split())), flush=True)
+        command, *args = line.split()
+        print(json.dumps(getattr(server, command)(*args)), flush=True)
 
 
 if __name__ == "__main__":

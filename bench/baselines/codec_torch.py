@@ -1,9 +1,10 @@
 """Tuned codec baselines in PyTorch."""
+from functools import partial
+
 import numpy as np
 import torch
 
-import codec_numpy
-from codec_numpy import BUCKET, RECEIVED_MEANS, LEVELS
+from codec_numpy import BUCKET, LEVELS, sampled_threshold
 
 torch.set_num_threads(1)
 torch.set_grad_enabled(False)
@@ -14,18 +15,7 @@ def empty(count, dtype=np.float32):
     return torch.from_numpy(np.empty(count, dtype=dtype))
 
 
-def shifted(residual):
-    """Returns the vector after decoding RECEIVED_MEANS, and restores the input."""
-    original, residual.received_means = residual.x.clone(), RECEIVED_MEANS
-    residual.run()
-    result, residual.received_means = residual.x.clone(), None
-    residual.x.copy_(original)
-    return [result.numpy()]
-
-
 class Baseline:
-    tunable = True
-
     def __init__(self, x, chunk):
         self.x, self.chunk = torch.from_numpy(x), chunk
         self.chunks = list(torch.split(self.x, chunk))
@@ -42,26 +32,18 @@ class TwoMeans(Baseline):
             total += float(part.sum())
             torch.ge(part, 0, out=buffer)  # a float output is twice as fast as a bool output
             count += float(buffer.sum())
-        self.means = (above / max(count, 1), (total - above) / max(self.x.numel() - count, 1))
-
-    def message(self):
-        return [np.array(self.means, dtype=np.float32)]
+        return above / max(count, 1), (total - above) / max(self.x.numel() - count, 1)
 
 
 class Residual(TwoMeans):
-    received_means = None
-
-    def run(self):
-        super().run()
-        plus, minus = (received - local for received, local in zip(self.received_means or self.means, self.means))
+    def run(self, received_means=None):
+        means = super().run()
+        plus, minus = (received - local for received, local in zip(received_means or means, means))
         for part in self.chunks:
             buffer = self.buffer[: part.numel()]
             torch.ge(part, 0, out=buffer)
             torch.add(part, buffer, alpha=plus - minus, out=part)
             part.add_(minus)
-
-    def message(self):
-        return shifted(self)
 
 
 class Sign(Baseline):
@@ -86,10 +68,7 @@ class Sign(Baseline):
             torch.mul(self.mask[:count].view(torch.int64), self.gather, out=words)
             torch.bitwise_right_shift(words, 56, out=words)
             self.bits[offset // 8 : (offset + count) // 8].copy_(words)
-        self.scale = total / self.x.numel()
-
-    def message(self):
-        return [np.array([self.scale], dtype=np.float32), self.bits.numpy()]
+        return total / self.x.numel(), self.bits
 
 
 class Bf16(Baseline):
@@ -100,21 +79,17 @@ class Bf16(Baseline):
     def run(self):
         for offset, part in zip(range(0, self.x.numel(), self.chunk), self.chunks):
             self.out[offset : offset + part.numel()].copy_(part)
-
-    def message(self):
-        return [self.out.view(torch.int16).numpy()]
+        return self.out.view(torch.int16)
 
 
 class TopK(Baseline):
-    density = 0.01
-
-    def __init__(self, x, chunk):
+    def __init__(self, x, chunk, density):
         super().__init__(x, chunk)
+        self.k = max(1, int(density * x.size))
         self.mask = empty(chunk, bool)
 
     def run(self):
-        k = max(1, int(self.density * self.x.numel()))
-        threshold = float(codec_numpy.sampled_threshold(self.x.numpy(), k))
+        threshold = float(sampled_threshold(self.x.numpy(), self.k))
         indices, values = [], []
         for offset, part in zip(range(0, self.x.numel(), self.chunk), self.chunks):
             buffer, mask = self.buffer[: part.numel()], self.mask[: part.numel()]
@@ -123,23 +98,14 @@ class TopK(Baseline):
             index = torch.nonzero(mask).view(-1)
             values.append(part[index])
             indices.append(index.add_(offset))
-        self.choose(k, torch.cat(indices), torch.cat(values))
-
-    def choose(self, k, index, values):
-        assert index.numel() >= k
+        index, values = torch.cat(indices), torch.cat(values)
+        assert index.numel() >= self.k
         size = values.abs()
-        last = torch.topk(size, k, sorted=False).values.min()
+        last = torch.topk(size, self.k, sorted=False).values.min()
         keep = size > last
-        missing = k - int(keep.sum())
+        missing = self.k - int(keep.sum())
         keep[torch.nonzero(size == last).view(-1)[:missing]] = True
-        self.index, self.values = index[keep].to(torch.int32), values[keep]
-
-    def message(self):
-        return [self.index.numpy(), self.values.numpy()]
-
-
-class TopKTenth(TopK):
-    density = 0.001
+        return index[keep].to(torch.int32), values[keep]
 
 
 class Qsgd(Baseline):
@@ -164,18 +130,12 @@ class Qsgd(Baseline):
             torch.add(buffer, self.noise[:count], alpha=2.0**-16, out=buffer)
             torch.round(buffer, out=buffer)
             self.codes[offset : offset + count].copy_(buffer)
-
-    def message(self):
-        rows = [self.norms.numpy().view(np.int8).reshape(-1, 4), self.codes.numpy().reshape(-1, BUCKET)]
-        return [np.concatenate(rows, axis=1)]
+        return self.norms, self.codes
 
 
 class Norm(Baseline):
     def run(self):
-        self.norm = sum(float(torch.linalg.vector_norm(part)) ** 2 for part in self.chunks) ** 0.5
-
-    def message(self):
-        return [np.array([self.norm], dtype=np.float32)]
+        return [sum(float(torch.linalg.vector_norm(part)) ** 2 for part in self.chunks) ** 0.5]
 
 
 BASELINES = {
@@ -183,8 +143,8 @@ BASELINES = {
     "residual/tuned-torch": Residual,
     "sign/tuned-torch": Sign,
     "bf16/tuned-torch": Bf16,
-    "topk-1%/tuned-torch": TopK,
-    "topk-0.1%/tuned-torch": TopKTenth,
+    "topk-1%/tuned-torch": partial(TopK, density=0.01),
+    "topk-0.1%/tuned-torch": partial(TopK, density=0.001),
     "qsgd/tuned-torch": Qsgd,
     "norm/tuned-torch": Norm,
 }

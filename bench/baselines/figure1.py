@@ -2,7 +2,7 @@
 """NumPy baseline for the simulator: the logistic regression of Gossip-PGA's Figure 1.
 
 Usage: figure1.py plain|tuned STEPS PROCESSES LOG_EVERY. Generates the data, prints a line when ready, and replies to each
-input line with the timing and error curve of one run as JSON.
+input line with the time of one run and its error after every LOG_EVERY steps, as JSON.
 
 Both variants advance all nodes and trials together. The plain one uses ordinary array expressions. The tuned one uses
 float32, labels folded into the rows, rows padded to a cache line, indices sampled in blocks, a one-element gather that
@@ -10,7 +10,6 @@ prefetches the rows, coordinate-major parameters, and preallocated outputs.
 """
 import json
 import multiprocessing
-import resource
 import signal
 import sys
 import time
@@ -35,40 +34,40 @@ class Dataset:
     """The rows y * h of every node, trial and sample, and the exact minimizer of every trial."""
 
     def __init__(self, trials, seed):
-        self.nodes, self.trials, self.dim, self.samples = NODES, trials, DIM, SAMPLES
+        self.trials = trials
         rng = np.random.default_rng(seed)
-        self.rows = aligned((self.nodes, trials, self.samples, PADDED))
+        self.rows = aligned((NODES, trials, SAMPLES, PADDED))
         self.teachers(rng)  # unused; keeps the data identical to that of the recorded results
-        for node in range(self.nodes):
+        for node in range(NODES):
             teachers = self.teachers(rng)
             for trial in range(trials):
                 self.generate(rng, teachers[trial], self.rows[node, trial])
         self.optimum = np.array([self.minimizer(trial) for trial in range(trials)]).T.astype(np.float32)
 
     def teachers(self, rng):
-        sampled = rng.standard_normal((self.trials, self.dim))
+        sampled = rng.standard_normal((self.trials, DIM))
         return (sampled / np.linalg.norm(sampled, axis=1, keepdims=True)).astype(np.float32)
 
     def generate(self, rng, teacher, rows):
-        h = rng.standard_normal((self.samples, self.dim), dtype=np.float32) * np.float32(VARIANCE**0.5)
+        h = rng.standard_normal((SAMPLES, DIM), dtype=np.float32) * np.float32(VARIANCE**0.5)
         plus = 1 / (1 + np.exp(-(h @ teacher)))
-        sign = np.where(rng.random(self.samples, dtype=np.float32) <= plus, np.float32(1), np.float32(-1))
-        rows[:, : self.dim] = h * sign[:, None]
-        rows[:, self.dim :] = 0
+        sign = np.where(rng.random(SAMPLES, dtype=np.float32) <= plus, np.float32(1), np.float32(-1))
+        rows[:, :DIM] = h * sign[:, None]
+        rows[:, DIM:] = 0
 
     def minimizer(self, trial):
         """Runs Newton's method with the Hessian of every 16th row, which converges linearly by a factor of about 0.01."""
-        x = np.zeros(self.dim)
+        x = np.zeros(DIM)
         for _ in range(8):
-            gradient, hessian, count = np.zeros(self.dim), np.zeros((self.dim, self.dim)), 0
-            for node in range(self.nodes):
-                a = self.rows[node, trial, :, : self.dim]
+            gradient, hessian, count = np.zeros(DIM), np.zeros((DIM, DIM)), 0
+            for node in range(NODES):
+                a = self.rows[node, trial, :, :DIM]
                 p = 1 / (1 + np.exp(a @ x.astype(np.float32)))
                 gradient -= p @ a
                 subset, weight = a[::16].astype(float), (p * (1 - p))[::16, None]
                 hessian += (subset * weight).T @ subset
                 count += len(subset)
-            x -= np.linalg.solve(hessian / count, gradient / (self.nodes * self.samples))
+            x -= np.linalg.solve(hessian / count, gradient / (NODES * SAMPLES))
         return x
 
 
@@ -77,19 +76,19 @@ class Tuned:
 
     def __init__(self, dataset, steps, log_every, seed):
         self.dataset, self.steps, self.log_every, self.rng = dataset, steps, log_every, np.random.default_rng(seed)
-        self.shape = (dataset.dim, dataset.nodes, dataset.trials)
-        self.count = dataset.nodes * dataset.trials
+        self.shape = (DIM, NODES, dataset.trials)
+        self.count = NODES * dataset.trials
         self.rows = dataset.rows.reshape(-1, PADDED)
-        self.base = np.arange(self.count) * dataset.samples
+        self.base = np.arange(self.count) * SAMPLES
         self.first = np.empty(self.count, dtype=np.int64)
         self.touched = np.empty(self.count, dtype=np.float32)
         self.batch = aligned((self.count, PADDED))
-        self.a, self.x, self.y, self.term = (aligned((dataset.dim, self.count)) for _ in range(4))
+        self.a, self.x, self.y, self.term = (aligned((DIM, self.count)) for _ in range(4))
         self.weight = aligned((self.count,))
-        self.mean = aligned((dataset.dim, 1, dataset.trials))
+        self.mean = aligned((DIM, 1, dataset.trials))
 
     def indices(self):
-        sampled = self.rng.integers(0, self.dataset.samples, (BLOCK, self.count))
+        sampled = self.rng.integers(0, SAMPLES, (BLOCK, self.count))
         sampled += self.base
         return sampled
 
@@ -97,10 +96,10 @@ class Tuned:
         np.multiply(index, PADDED, out=self.first)
         np.take(self.rows.reshape(-1), self.first, out=self.touched, mode="wrap")
         np.take(self.rows, index, axis=0, out=self.batch, mode="clip")
-        np.copyto(self.a, self.batch[:, : self.dataset.dim].T)
+        np.copyto(self.a, self.batch[:, :DIM].T)
 
     def descend(self, lr):
-        """y = x + rate * sigmoid(-a.x) a"""
+        """y = x + lr * sigmoid(-a.x) a"""
         w = self.weight
         np.einsum("ij,ij->j", self.a, self.x, out=w)
         np.exp(w, out=w)
@@ -124,7 +123,7 @@ class Tuned:
     def error(self):
         """Returns, per trial, the mean over nodes of the squared distance from the optimum."""
         distance = self.x.reshape(self.shape) - self.dataset.optimum[:, None, :]
-        return np.einsum("dnt,dnt->t", distance, distance, dtype=float) / self.dataset.nodes
+        return np.einsum("dnt,dnt->t", distance, distance, dtype=float) / NODES
 
     def run(self):
         self.x[:] = 0
@@ -147,12 +146,12 @@ class Plain(Tuned):
     """The same steps as array expressions, with parameters of shape (nodes, trials, dim)."""
 
     def run(self):
-        rows, dim = self.dataset.rows, self.dataset.dim
-        node, trial = np.ogrid[: self.dataset.nodes, : self.dataset.trials]
-        x, curve = np.zeros((self.dataset.nodes, self.dataset.trials, dim), dtype=np.float32), []
+        rows = self.dataset.rows
+        node, trial = np.ogrid[: NODES, : self.dataset.trials]
+        x, curve = np.zeros((NODES, self.dataset.trials, DIM), dtype=np.float32), []
         for k in range(self.steps):
-            sampled = self.rng.integers(0, self.dataset.samples, x.shape[:2])
-            a = rows[node, trial, sampled][..., :dim]
+            sampled = self.rng.integers(0, SAMPLES, x.shape[:2])
+            a = rows[node, trial, sampled][..., :DIM]
             gradient = 1 / (1 + np.exp((a * x).sum(axis=2)))
             x = x + np.float32(LR * 0.5 ** (k // HALVING)) * gradient[..., None] * a
             if (k + 1) % PERIOD == 0:
@@ -164,20 +163,13 @@ class Plain(Tuned):
         return curve
 
 
-def cpu_s():
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
-
-
 def run_worker(pipe, plain, steps, log_every, trials, seed):
     """Generates the data for a subset of the trials, then runs on request."""
     np.seterr(over="ignore")
     simulation = (Plain if plain else Tuned)(Dataset(trials, seed), steps, log_every, seed + 1000)
     pipe.send("ready")
     while pipe.recv():
-        before = cpu_s()
-        curve = simulation.run()
-        pipe.send((curve, cpu_s() - before))
+        pipe.send(simulation.run())
 
 
 def main():
@@ -197,16 +189,10 @@ def main():
         start = time.perf_counter()
         for pipe in pipes:
             pipe.send(True)
-        replies = [pipe.recv() for pipe in pipes]
+        curves = [pipe.recv() for pipe in pipes]
         seconds = time.perf_counter() - start
-        by_trial = np.concatenate([np.array(curve) for curve, _ in replies], axis=1)
-        result = {
-            "seconds": seconds,
-            "cpu_s": sum(used for _, used in replies),
-            "steps": list(range(log_every, steps + 1, log_every)),
-            "mse": by_trial.mean(axis=1).tolist(),
-        }
-        print(json.dumps(result), flush=True)
+        by_trial = np.concatenate(curves, axis=1)
+        print(json.dumps({"seconds": seconds, "mse": by_trial.mean(axis=1).tolist()}), flush=True)
 
 
 if __name__ == "__main__":

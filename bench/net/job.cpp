@@ -9,36 +9,30 @@
 
 #include <algorithm>
 #include <cerrno>
-#include <chrono>
+#include <cmath>
 #include <csignal>
+#include <cstdlib>
 #include <cstring>
 #include <filesystem>
-#include <fstream>
+#include <thread>
 
 #include "base/error.h"
-#include "bench/paired.h"
+#include "base/system.h"
 
 namespace tacit::bench {
 namespace {
 
-using Clock = std::chrono::steady_clock;
-
-constexpr auto deadline = std::chrono::seconds(120);
+constexpr int reply_timeout_s = 120;
 constexpr int poll_interval_ms = 200;
 constexpr int grace_ms = 3000;
-constexpr std::streamoff log_tail_bytes = 2000;  // bytes
+constexpr std::size_t log_tail_bytes = 2000;
 
-[[noreturn]] void exec_child(const std::vector<std::string>& command, const std::string& log) {
+[[noreturn]] void exec_child(const std::string& command, const std::string& directory) {
   prctl(PR_SET_PDEATHSIG, SIGTERM);
-  const int file = open(log.c_str(), O_WRONLY | O_CREAT | O_TRUNC, 0600);
-  const int null_input = open("/dev/null", O_RDONLY);
-  dup2(null_input, STDIN_FILENO);
-  dup2(file, STDOUT_FILENO);
-  dup2(file, STDERR_FILENO);
-  std::vector<char*> arguments;
-  for (const std::string& word : command) arguments.push_back(const_cast<char*>(word.c_str()));
-  arguments.push_back(nullptr);
-  execvp(arguments[0], arguments.data());
+  const std::string script =
+      "PYTHON=${TACIT_PYTHON:-/usr/bin/python3}; exec </dev/null >>\"$DIR/log\" 2>&1; exec " + command;
+  execlp("env", "env", ("DIR=" + directory).c_str(), "SOURCE=" TACIT_SOURCE_DIR,
+         "PROGRAMS=" TACIT_BENCH_FOLDER, "sh", "-c", script.c_str(), nullptr);
   _exit(127);
 }
 
@@ -48,147 +42,187 @@ int open_pipe(const std::string& path) {
   return open(path.c_str(), O_RDWR | O_CLOEXEC);
 }
 
-// Sums the threads' nanosecond counters, which are more precise than the ticks in /proc/PID/stat.
-double cpu_s(const std::filesystem::path& process) {
-  double nanoseconds = 0;
-  std::error_code ignored;
-  for (const auto& thread : std::filesystem::directory_iterator(process / "task", ignored)) {
-    double one = 0;
-    if (std::ifstream(thread.path() / "schedstat") >> one) nanoseconds += one;
-  }
-  return nanoseconds * 1e-9;
+// Returns the number of rounds that take about `total_s`.
+long rounds_of(double once_s, double total_s) {
+  return std::max(1L, std::lround(total_s / std::max(once_s, 1e-9)));
 }
 
-double children_cpu_s(const std::filesystem::path& process) {
-  double sum = 0;
-  std::error_code ignored;
-  for (const auto& thread : std::filesystem::directory_iterator(process / "task", ignored)) {
-    std::ifstream children(thread.path() / "children");
-    for (std::string child; children >> child;) {
-      const auto path = std::filesystem::path("/proc") / child;
-      sum += cpu_s(path) + children_cpu_s(path);
-    }
-  }
-  return sum;
+bool oversubscribed(int size) {
+  return size > static_cast<int>(std::thread::hardware_concurrency());
 }
 
 }  // namespace
 
-Subprocess::Subprocess(const std::vector<std::string>& command, const std::string& log) : log_(log) {
-  process_ = fork();
-  if (process_ < 0) fail("bench: cannot start {}: {}", command.front(), std::strerror(errno));
-  if (process_ == 0) exec_child(command, log);
+std::string size_text(std::size_t bytes) {
+  if (bytes >= mib) return fmt::format("{} MiB", bytes / mib);
+  return bytes >= kib ? fmt::format("{} KiB", bytes / kib) : fmt::format("{} B", bytes);
+}
+
+TempDirectory::TempDirectory() : path_(std::filesystem::temp_directory_path() / "tacit-bench-XXXXXX") {
+  if (mkdtemp(path_.data()) == nullptr) {
+    fail("bench: cannot create directory {}: {}; set TMPDIR", path_, std::strerror(errno));
+  }
+}
+
+TempDirectory::~TempDirectory() {
+  std::error_code ignored;
+  std::filesystem::remove_all(path_, ignored);
+}
+
+Subprocess::Subprocess(const std::string& command, const std::string& directory)
+    : pid_(fork()), log_(directory + "/log") {
+  if (pid_ < 0) fail("bench: cannot start {}: {}", command, std::strerror(errno));
+  if (pid_ == 0) exec_child(command, directory);
 }
 
 Subprocess::~Subprocess() {
-  if (process_ < 0) return;
-  kill(process_, SIGTERM);
+  if (pid_ < 0) return;
+  kill(pid_, SIGTERM);
   for (int waited = 0; waited < grace_ms; waited += 10) {
-    if (waitpid(process_, nullptr, WNOHANG) != 0) return;
+    if (waitpid(pid_, nullptr, WNOHANG) != 0) return;
     usleep(10000);
   }
-  kill(process_, SIGKILL);
-  waitpid(process_, nullptr, 0);
+  kill(pid_, SIGKILL);
+  waitpid(pid_, nullptr, 0);
 }
 
 bool Subprocess::has_exited() {
-  if (process_ > 0 && waitpid(process_, nullptr, WNOHANG) == process_) process_ = -1;
-  return process_ < 0;
+  if (pid_ > 0 && waitpid(pid_, nullptr, WNOHANG) == pid_) pid_ = -1;
+  return pid_ < 0;
 }
 
-int Subprocess::wait() {
+bool Subprocess::wait() {
   int status = 0;
-  while (waitpid(process_, &status, 0) < 0 && errno == EINTR) {
+  while (waitpid(pid_, &status, 0) < 0 && errno == EINTR) {
   }
-  process_ = -1;
-  return WIFEXITED(status) ? WEXITSTATUS(status) : -1;
+  pid_ = -1;
+  return status == 0;
 }
 
 std::string Subprocess::log_tail() const {
-  std::ifstream file(log_, std::ios::ate);
-  const std::streamoff size = file.tellg();
-  if (size <= 0) return "(no output)";
-  file.seekg(std::max<std::streamoff>(0, size - log_tail_bytes));
-  return {std::istreambuf_iterator<char>(file), {}};
+  const std::string log = try_read_file(log_).value_or("");
+  return log.empty() ? "(no output)" : log.substr(log.size() - std::min(log.size(), log_tail_bytes));
 }
 
-RankPipes::RankPipes(std::string name, int count)
-    : name_(std::move(name)), pipes_(static_cast<std::size_t>(count)) {
+Job::Job(std::string name, int size) : name_(std::move(name)) {
   std::signal(SIGPIPE, SIG_IGN);
-  for (std::size_t rank = 0; rank < pipes_.size(); ++rank) {
-    pipes_[rank].to = open_pipe(directory() + "/to-" + std::to_string(rank));
-    pipes_[rank].from = open_pipe(directory() + "/from-" + std::to_string(rank));
+  for (int rank = 0; rank < size; ++rank) {
+    pipes_.push_back({open_pipe(fmt::format("{}/to-{}", directory(), rank)),
+                      open_pipe(fmt::format("{}/from-{}", directory(), rank))});
   }
 }
 
-RankPipes::~RankPipes() {
+Job::Job(std::string name, int size, const std::vector<std::string>& commands) : Job(std::move(name), size) {
+  for (const std::string& command : commands) processes_.emplace_back(command, directory());
+  attach(*this);
+}
+
+Job::~Job() {
+  processes_.clear();
   for (const Pipes& pipes : pipes_) {
     close(pipes.to);
     close(pipes.from);
   }
 }
 
-void RankPipes::wait_ready(Subprocess& process) {
-  process_ = &process;
-  for (int rank = 0; rank < static_cast<int>(pipes_.size()); ++rank) (void)read_reply(rank);
+void Job::attach(Job& launcher) {
+  launcher_ = &launcher.processes_.front();
+  for (int rank = 0; rank < size(); ++rank) read_reply(rank);
 }
 
-std::vector<nlohmann::json> RankPipes::request(const std::string& command) {
+std::vector<nlohmann::json> Job::request(const std::string& command) {
   const std::string line = command + '\n';
   for (const Pipes& pipes : pipes_) {
     if (write(pipes.to, line.data(), line.size()) < 0) fail("bench: {}: {}", name_, std::strerror(errno));
   }
   std::vector<nlohmann::json> replies;
-  for (int rank = 0; rank < static_cast<int>(pipes_.size()); ++rank) replies.push_back(read_reply(rank));
+  for (int rank = 0; rank < size(); ++rank) replies.push_back(read_reply(rank));
   return replies;
 }
 
-nlohmann::json RankPipes::read_reply(int rank) {
-  Pipes& pipes = pipes_[static_cast<std::size_t>(rank)];
-  const auto begin = Clock::now();
-  std::size_t end = std::string::npos;
-  while ((end = pipes.unread.find('\n')) == std::string::npos) {
-    pollfd ready{pipes.from, POLLIN, 0};
+// A rank sends one line per command, so nothing follows the newline.
+nlohmann::json Job::read_reply(int rank) {
+  const double deadline = monotonic_seconds() + reply_timeout_s;
+  pollfd ready{pipes_[static_cast<std::size_t>(rank)].from, POLLIN, 0};
+  std::string line;
+  while (!line.ends_with('\n')) {
     if (poll(&ready, 1, poll_interval_ms) > 0) {
       char text[4096];
-      const ssize_t got = read(pipes.from, text, sizeof text);
-      if (got > 0) pipes.unread.append(text, static_cast<std::size_t>(got));
-    } else if (process_->has_exited()) {
-      fail("bench: {} exited before rank {} replied:\n{}", name_, rank, process_->log_tail());
-    } else if (Clock::now() - begin > deadline) {
-      fail("bench: rank {} of {} did not reply within {} s:\n{}", rank, name_, deadline.count(),
-           process_->log_tail());
+      const ssize_t got = read(ready.fd, text, sizeof text);
+      if (got > 0) line.append(text, static_cast<std::size_t>(got));
+    } else if (launcher_->has_exited()) {
+      fail("bench: {} exited before rank {} replied:\n{}", name_, rank, launcher_->log_tail());
+    } else if (monotonic_seconds() > deadline) {
+      fail("bench: rank {} of {} did not reply within {} s:\n{}", rank, name_, reply_timeout_s,
+           launcher_->log_tail());
     }
   }
-  const auto document = nlohmann::json::parse(pipes.unread.substr(0, end));
-  pipes.unread.erase(0, end + 1);
-  if (document.contains("error")) fail("bench: {}: {}", name_, document["error"].get<std::string>());
-  return document;
+  const auto reply = nlohmann::json::parse(line);
+  if (reply.contains("error")) fail("bench: {}: {}", name_, reply["error"].get<std::string>());
+  return reply;
 }
 
-double RankPipes::seconds(const std::string& operation, std::size_t bytes, long rounds, long batches) {
+double Job::seconds(const std::string& operation, std::size_t bytes, long rounds, long batches) {
   const auto replies = request(fmt::format("run {} {} {} {}", operation, bytes, rounds, batches));
   std::vector<double> slowest(static_cast<std::size_t>(batches), 0);
-  for (const auto& one : replies) {
+  for (const auto& reply : replies) {
     for (std::size_t k = 0; k < slowest.size(); ++k) {
-      slowest[k] = std::max(slowest[k], one.at("seconds").at(k).get<double>());
+      slowest[k] = std::max(slowest[k], reply.at("seconds").at(k).get<double>());
     }
   }
   return median(slowest) / static_cast<double>(rounds);
 }
 
-double RankPipes::max_error(const std::string& operation, std::size_t bytes) {
-  double worst = 0;
-  for (const auto& one : request(fmt::format("check {} {}", operation, bytes))) {
-    worst = std::max(worst, one.at("max_error").get<double>());
-  }
-  return worst;
+double Job::estimate_seconds(const std::string& operation, std::size_t bytes) {
+  constexpr double budget_s = 0.02;
+  const double once_s = seconds(operation, bytes, 1, 2);
+  if (once_s > budget_s) return once_s;
+  return seconds(operation, bytes, std::min(rounds_of(once_s, budget_s), 1000L), 3);
 }
 
-Timing with_child_cpu(const std::function<double()>& measure) {
-  const double before_s = children_cpu_s("/proc/self");
-  const double seconds = measure();
-  return {seconds, children_cpu_s("/proc/self") - before_s};
+JobSide::JobSide(Job& job, std::string operation, std::size_t bytes, const MeasureOptions& options)
+    : job_(job), operation_(std::move(operation)), bytes_(bytes) {
+  constexpr double tolerance = 1e-5;
+  constexpr long max_batches = 5;
+  for (const auto& reply : job.request(fmt::format("check {} {}", operation_, bytes))) {
+    const double error = reply.at("max_error");
+    if (!(error < tolerance))
+      fail("bench: {} of {} bytes has a relative error of {:.2g}", operation_, bytes, error);
+  }
+  const double once_s = job.estimate_seconds(operation_, bytes);
+  const double total_s = options.quick ? 0.02 : 0.25;
+  batches_ = std::clamp(std::lround(total_s / once_s), 1L, max_batches);
+  rounds_ = rounds_of(once_s, total_s / static_cast<double>(batches_));
+}
+
+double JobSide::operator()() const {
+  // Warm up: TCP resets its congestion window after an idle period, which does not occur in training.
+  if (rounds_ * batches_ == 1) job_.seconds(operation_, bytes_, 1);
+  return job_.seconds(operation_, bytes_, rounds_, batches_);
+}
+
+std::string mpirun(int size) {
+  return fmt::format("env OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1 mpirun -np {} {}", size,
+                     oversubscribed(size) ? "--oversubscribe --bind-to none --mca mpi_yield_when_idle 1"
+                                          : "--bind-to core --map-by core");
+}
+
+Job start_torch(int size, const std::string& model) {
+  std::vector<std::string> commands;
+  for (int rank = 0; rank < size; ++rank) {
+    commands.push_back(fmt::format(R"({} env OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=lo "$PYTHON" )"
+                                   R"("$SOURCE/bench/net/torch_rank.py" "$DIR" {} {} {})",
+                                   oversubscribed(size) ? "" : fmt::format("taskset -c {}", rank), rank, size,
+                                   model));
+  }
+  return {model.empty() ? "Gloo" : "DDP", size, commands};
+}
+
+Job start_baseline(const std::string& script, const std::string& arguments) {
+  return {script,
+          1,
+          {fmt::format(R"("$PYTHON" "$SOURCE/bench/baselines/{}" {} <"$DIR/to-0" >"$DIR/from-0")", script,
+                       arguments)}};
 }
 
 }  // namespace tacit::bench

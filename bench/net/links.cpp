@@ -26,34 +26,25 @@ double bytes_per_s(const std::string& rate) {
 }  // namespace
 
 EmulatedHosts::EmulatedHosts(int count, const std::vector<std::string>& jobs, const std::string& task)
-    : count_(count), links_("links", 1) {
-  std::vector<std::string> command = {TACIT_SOURCE_DIR "/scripts/hosts",
-                                      "-n",
-                                      std::to_string(count),
-                                      "--",
-                                      "env",
-                                      "LINKS=" + links_.directory(),
-                                      "PROGRAMS=" TACIT_BENCH_FOLDER,
-                                      "TASK=" + task};
+    : count_(count) {
+  std::string command = fmt::format(R"("$SOURCE/scripts/hosts" -n {} -- env TASK='{}')", count, task);
   for (const std::string& name : jobs) {
-    jobs_[name] = std::make_unique<RankPipes>(name, count);
-    command.push_back(name + "=" + jobs_[name]->directory());
+    jobs_.try_emplace(name, name, count);
+    command += fmt::format(" {}='{}'", name, job(name).directory());
   }
-  command.emplace_back(TACIT_SOURCE_DIR "/bench/net/start-jobs");
-  program_ = std::make_unique<Subprocess>(command, links_.directory() + "/log");
-  links_.wait_ready(*program_);
-  for (const auto& [name, ranks] : jobs_) ranks->wait_ready(*program_);
+  links_.emplace("links", 1, std::vector{command + R"( "$SOURCE/bench/net/start-jobs")"});
+  for (const std::string& name : jobs) job(name).attach(*links_);
 }
 
 double EmulatedHosts::probe() {
   const double sent =
       rate_ > 0 ? std::max(probe_seconds * rate_, bursts * std::max(burst, rate_ / 1000)) : unlimited_probe;
-  return links_.request(fmt::format("goodput {:.0f}", sent)).front().at("bytes_per_s").get<double>();
+  return links_->request(fmt::format("goodput {:.0f}", sent)).front().at("bytes_per_s").get<double>();
 }
 
 // Above a few Gbit/s the CPU is the bottleneck, so a lower goodput is accepted.
 void EmulatedHosts::set_rate(const std::string& rate) {
-  (void)links_.request("rate " + rate);
+  links_->request("rate " + rate);
   rate_ = bytes_per_s(rate);
   double deviation = 0;
   for (int tries = 0; tries < max_probes; ++tries) {
@@ -65,25 +56,15 @@ void EmulatedHosts::set_rate(const std::string& rate) {
        100 * deviation);
 }
 
-std::vector<double> EmulatedHosts::sent() {
-  return links_.request("bytes").front().at("sent").get<std::vector<double>>();
-}
-
-void EmulatedHosts::require_sent(const std::vector<double>& before, double bytes) {
-  const auto after = sent();
+double EmulatedHosts::require_traffic(double bytes, const Side& side) {
+  const std::vector<double> before = links_->request("bytes").front().at("sent");
+  const double seconds = side();
+  const std::vector<double> after = links_->request("bytes").front().at("sent");
   for (std::size_t k = 0; k < before.size(); ++k) {
     if (after[k] - before[k] >= bytes) continue;
     fail("bench: host {} sent {:.0f} bytes, expected at least {:.0f}", k + 1, after[k] - before[k], bytes);
   }
-}
-
-Side EmulatedHosts::with_traffic_check(const JobSide& side, double bytes) {
-  return [this, side, bytes] {
-    const auto before = sent();
-    const Timing timing = side();
-    require_sent(before, bytes * side.rounds());
-    return timing;
-  };
+  return seconds;
 }
 
 }  // namespace tacit::bench

@@ -2,8 +2,9 @@
 #pragma once
 
 #include <map>
+#include <optional>
 
-#include "bench/net/side.h"
+#include "bench/net/job.h"
 
 namespace tacit::bench {
 
@@ -19,24 +20,19 @@ class EmulatedHosts {
   [[nodiscard]] double rate() const { return rate_; }
   [[nodiscard]] double goodput() const { return goodput_; }
 
-  // Wraps `side` so that it fails if a host sends fewer than `bytes` per round.
-  Side with_traffic_check(const JobSide& side, double bytes);
-
-  [[nodiscard]] RankPipes& job(const std::string& name) { return *jobs_.at(name); }
-  // Returns the bytes that each host has sent so far.
-  std::vector<double> sent();
-  // Throws Error unless each host has sent at least `bytes` since sent() returned `before`.
-  void require_sent(const std::vector<double>& before, double bytes);
   [[nodiscard]] int count() const { return count_; }
+  [[nodiscard]] Job& job(const std::string& name) { return jobs_.at(name); }
+
+  // Calls `side` and returns its result. Throws Error unless each host sends at least `bytes` meanwhile.
+  double require_traffic(double bytes, const Side& side);
 
  private:
   double probe();
 
   int count_;
   double rate_ = 0, goodput_ = 0;
-  RankPipes links_;
-  std::map<std::string, std::unique_ptr<RankPipes>> jobs_;
-  std::unique_ptr<Subprocess> program_;
+  std::map<std::string, Job> jobs_;
+  std::optional<Job> links_;  // start-jobs, which owns all processes
 };
 
 }  // namespace tacit::bench

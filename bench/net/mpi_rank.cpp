@@ -83,9 +83,9 @@ class Rank {
 }  // namespace
 }  // namespace tacit::bench
 
-int main(int count, char** argv) {
-  MPI_Init(&count, &argv);
-  if (count != 2) {
+int main(int argc, char** argv) {
+  MPI_Init(&argc, &argv);
+  if (argc != 2) {
     std::fprintf(stderr, "usage: mpi_rank DIR\n");
     return 2;
   }

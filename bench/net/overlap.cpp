@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <cmath>
 
-#include "bench/load.h"
+#include "bench/benchmark.h"
 #include "bench/net/links.h"
 
 namespace tacit::bench {
@@ -27,77 +27,62 @@ constexpr int calibration_rounds = 4;
 // A larger relative change in compute time during a measurement means that the machine's speed changed.
 constexpr double max_drift = 0.04;
 
-class Overlap {
- public:
-  explicit Overlap(const OverlapCase& test_case) : case_(test_case), hosts_(2, {"TRAINERS"}, test_case.task) {
-    hosts_.set_rate(test_case.rate);
-    const double target_s = compute_ratio * seconds("exchange", bytes(), 5);
-    // Iterate because the compute time is not linear in the batch size.
-    for (int round = 0; round < calibration_rounds; ++round) {
-      const double factor = target_s / seconds("compute", batch_, 5);
-      batch_ = std::max<std::size_t>(8, static_cast<std::size_t>(factor * static_cast<double>(batch_)));
-    }
-    steps_ = std::max(5L, std::lround(measured_s / target_s));
-  }
-
-  // `ratio` is the overlapped fraction of the shorter of compute and communication. `first_s` is a blocking
-  // step and `second_s` a step with delay = 1.
-  struct Times : PairSample {
-    double compute_s = 0, exchange_s = 0;
-  };
-
-  Times measure(const MeasureOptions& options) {
-    const LoadMonitor load(LoadMonitor::Interrupts::benchmark);
-    Times times;
-    double drift = 0;
-    const Timing total = with_child_cpu([&] {
-      times.exchange_s = seconds("exchange", bytes(), steps_);
-      const double before_s = seconds("compute", batch_, steps_);
-      const auto sent = hosts_.sent();
-      times.second_s = seconds("stale", batch_, steps_);
-      hosts_.require_sent(sent, static_cast<double>(bytes()) * static_cast<double>(steps_));
-      const double after_s = seconds("compute", batch_, steps_);
-      times.compute_s = (before_s + after_s) / 2;
-      drift = std::abs(after_s / before_s - 1);
-      return seconds("blocking", batch_, steps_);
-    });
-    times.first_s = total.seconds;
-    times.background_cores = load.background_cores(total.helper_cpu_s);
-    times.disturbance = std::max(times.background_cores / options.background_cores, drift / max_drift);
-    times.ratio =
-        (times.compute_s + times.exchange_s - times.second_s) / std::min(times.compute_s, times.exchange_s);
-    return times;
-  }
-
-  [[nodiscard]] std::size_t batch() const { return batch_; }
-  [[nodiscard]] double goodput() const { return hosts_.goodput(); }
-  [[nodiscard]] std::size_t bytes() const { return case_.parameters * sizeof(float); }
-
- private:
-  double seconds(const std::string& operation, std::size_t size, long steps) {
-    return hosts_.job("TRAINERS").seconds(operation, size, steps, 1);
-  }
-
-  OverlapCase case_;
-  EmulatedHosts hosts_;
-  std::size_t batch_ = first_batch;
-  long steps_ = 5;
+// `ratio` is the overlapped fraction of the shorter of compute and communication. `first_s` is a blocking
+// step and `second_s` a step with delay = 1.
+struct OverlapSample : PairSample {
+  double compute_s = 0, exchange_s = 0;
 };
 
-std::vector<Row> overlap_rows(const OverlapCase& test_case, const MeasureOptions& options) {
-  Overlap overlap(test_case);
-  Row row;
-  row.name = fmt::format("tcp n=2 {} delay=1 overlap", test_case.rate);
-  row.target = {Target::Side::at_least, 0.9};
-  (void)overlap.measure(options);
+std::vector<Row> overlap_rows(const OverlapCase& test_case, MeasureOptions options) {
+  options.network = true;
+  EmulatedHosts hosts(2, {"TACIT", "TRAINERS"}, test_case.task);
+  hosts.set_rate(test_case.rate);
+  Job& trainers = hosts.job("TRAINERS");
+  const std::size_t bytes = test_case.parameters * sizeof(float);
+  const auto exchange_seconds = [&](long rounds) {
+    hosts.job("TACIT").seconds("gossip", bytes, 3);  // warmup, as before the timed training steps
+    return hosts.job("TACIT").seconds("gossip", bytes, rounds);
+  };
+
+  const double target_s = compute_ratio * exchange_seconds(5);
+  const long steps = std::max(5L, std::lround(measured_s / target_s));
+  std::size_t batch = first_batch;
+  // Iterate because the compute time is not linear in the batch size.
+  for (int round = 0; round < calibration_rounds; ++round) {
+    const double factor = target_s / trainers.seconds("compute", batch, 5);
+    batch = std::max<std::size_t>(8, static_cast<std::size_t>(factor * static_cast<double>(batch)));
+  }
+
+  const auto measure = [&] {
+    OverlapSample sample;
+    double before_s = 0, after_s = 0;
+    const auto run_all = [&] {
+      sample.exchange_s = exchange_seconds(steps);
+      before_s = trainers.seconds("compute", batch, steps);
+      sample.second_s = hosts.require_traffic(static_cast<double>(bytes) * static_cast<double>(steps),
+                                              [&] { return trainers.seconds("stale", batch, steps); });
+      after_s = trainers.seconds("compute", batch, steps);
+      sample.first_s = trainers.seconds("blocking", batch, steps);
+    };
+    sample.background_cores = background_cores_during(run_all, options);
+    const double drift = std::abs(after_s / before_s - 1);
+    sample.disturbance = std::max(sample.background_cores / options.background_cores, drift / max_drift);
+    sample.compute_s = (before_s + after_s) / 2;
+    sample.ratio = (sample.compute_s + sample.exchange_s - sample.second_s) /
+                   std::min(sample.compute_s, sample.exchange_s);
+    return sample;
+  };
+  measure();  // warmup
   std::vector<PairSample> samples;
   std::vector<double> compute, exchange;
   for (int k = 0; k < options.pairs; ++k) {
-    const auto times = least_disturbed([&] { return overlap.measure(options); }, options.retries);
-    samples.push_back(times);
-    compute.push_back(times.compute_s);
-    exchange.push_back(times.exchange_s);
+    const OverlapSample sample = least_disturbed(measure, options.retries);
+    samples.push_back(sample);
+    compute.push_back(sample.compute_s);
+    exchange.push_back(sample.exchange_s);
   }
+
+  Row row{fmt::format("tcp n=2 {} delay=1 overlap", test_case.rate), {.at_least = 0.9}};
   row.stats = summarize(samples);
   const double compute_s = median(compute), exchange_s = median(exchange);
   row.limit_fraction = std::max(compute_s, exchange_s) / row.stats.second_s;
@@ -105,8 +90,8 @@ std::vector<Row> overlap_rows(const OverlapCase& test_case, const MeasureOptions
   row.note = fmt::format(
       "compute {:.4g} ms per step (batch {}), {:.3g} MB sent in {:.4g} ms (single TCP stream: {:.4g} MB/s); "
       "a step takes {:.4g} ms with delay = 1 and {:.4g} ms blocking; one core per process",
-      1e3 * compute_s, overlap.batch(), 1e-6 * static_cast<double>(overlap.bytes()), 1e3 * exchange_s,
-      1e-6 * overlap.goodput(), 1e3 * row.stats.second_s, 1e3 * row.stats.first_s);
+      1e3 * compute_s, batch, 1e-6 * static_cast<double>(bytes), 1e3 * exchange_s, 1e-6 * hosts.goodput(),
+      1e3 * row.stats.second_s, 1e3 * row.stats.first_s);
   return {row};
 }
 

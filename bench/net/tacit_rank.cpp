@@ -1,5 +1,11 @@
-// One tacit rank in the network benchmarks. `all_reduce-copied` copies from and to memory that tacit does not
-// own; `write-all_reduce` overwrites the vector before each round.
+// One tacit rank that accepts the commands of commands.h. Without a task, it times these operations:
+// - mean, gossip: an all-reduce, and a round of one-peer gossip
+// - mean-copied: an all-reduce that copies from and to memory that tacit does not own
+// - write-mean: an all-reduce after overwriting the vector
+// With a task, it times training steps, where BYTES is the batch size:
+// - compute: no communication
+// - stale, blocking: one-peer gossip with delay = 1 or 0
+// - parallel, parallel-X: gradient all-reduce, optionally in buckets of X MB
 #include <fmt/core.h>
 
 #include <cstring>
@@ -8,20 +14,20 @@
 #include "base/error.h"
 #include "base/system.h"
 #include "bench/net/commands.h"
-#include "bench/run_main.h"
 #include "planner/network_benchmark.h"
+#include "runner/run.h"
 
 namespace tacit::bench {
 namespace {
 
 constexpr std::size_t max_bytes = std::size_t{1} << 26;
-constexpr std::size_t line = 64;
+constexpr std::size_t cache_line = 64;
 
-class Rank final : public NodeProgram {
+class CollectiveRank final : public NodeProgram {
  public:
-  Rank(Engine& engine, const std::string& directory)
+  CollectiveRank(Engine& engine, const std::string& directory)
       : engine_(engine), channel_(directory, engine.rank()), own_(max_bytes / sizeof(float), 1) {
-    constexpr std::size_t stride = max_bytes + line;
+    constexpr std::size_t stride = max_bytes + cache_line;
     const auto memory = engine.memory(2 * stride);
     const auto buffer = [&](std::size_t at) {
       return Buffer{reinterpret_cast<float*>(memory.data() + at), max_bytes / sizeof(float)};
@@ -99,22 +105,77 @@ class Rank final : public NodeProgram {
   long step_ = 0;
 };
 
-int start(const std::string& directory, const std::string& backend) {
-  return run_main([&] {
-    const auto instance = backends().make(backend);
-    instance->rendezvous({{"command", "bench"}});
-    instance->run([&](Engine& engine) { return std::make_unique<Rank>(engine, directory); });
-    return 0;
-  });
+constexpr long warmup_steps = 3;  // connections are established during these steps
+
+// Records the start time of each step.
+class TimedTask final : public ShardedTask {
+ public:
+  explicit TimedTask(const ShardedTask& work) : work_(work) {}
+
+  double gradient(const BatchId& at, ConstVec x, Vec gradient, const Workspace& workspace) const override {
+    start_times_.push_back(monotonic_seconds());
+    return work_.gradient(at, x, gradient, workspace);
+  }
+  Score evaluate(ConstVec x, int part, int parts, const Workspace& workspace) const override {
+    return work_.evaluate(x, part, parts, workspace);
+  }
+
+  [[nodiscard]] double step_seconds() const {
+    const auto steps = static_cast<double>(start_times_.size() - 1 - warmup_steps);
+    return (start_times_.back() - start_times_[warmup_steps]) / steps;
+  }
+
+ private:
+  const ShardedTask& work_;
+  mutable std::vector<double> start_times_;  // unsynchronized: a process runs one node
+};
+
+Recipe recipe_for(const std::string& operation) {
+  if (operation == "compute") return recipe_with({{"stop_check_every", "100000"}});
+  if (operation == "parallel") return recipe_with({{"gradients", "dense"}});
+  if (operation.starts_with("parallel-")) {
+    return recipe_with({{"gradients", fmt::format("dense(bucket={})", operation.substr(9))}});
+  }
+  return recipe_with({{"topology", "one_peer"},
+                      {"delay", operation == "stale" ? "1" : "0"},
+                      {"stop_check_every", "100000"}});
+}
+
+double step_seconds(Backend& backend, const std::string& task_name, const RankCommand& command) {
+  const auto task = tasks().make(task_name + fmt::format(", batch={})", command.bytes));
+  const auto work = task->shard(backend.nodes(), Key(1));
+  const TimedTask timed(*work);
+  const Method method = make_method(recipe_for(command.operation));
+  Run run(method, *task, timed, backend);
+  run.options.steps = command.rounds + warmup_steps + 1;
+  run.options.log_every = run.options.steps;
+  run.options.eval_every = 0;
+  (void)run.train(std::span<Sink* const>(), StopFlag());
+  return timed.step_seconds();
+}
+
+void serve(const std::string& directory, const std::string& backend_spec, const std::string& task) {
+  const auto backend = backends().make(backend_spec);
+  if (task.empty()) {
+    backend->rendezvous({{"command", "bench"}});
+    backend->run([&](Engine& engine) { return std::make_unique<CollectiveRank>(engine, directory); });
+    return;
+  }
+  CommandChannel channel(directory, backend->first_rank());
+  for (RankCommand command; channel.next(command);) {
+    channel.reply_seconds({step_seconds(*backend, task, command) * static_cast<double>(command.rounds)});
+  }
 }
 
 }  // namespace
 }  // namespace tacit::bench
 
-int main(int count, char** argv) {
-  if (count != 3) {
-    fmt::print(stderr, "usage: tacit_rank DIR BACKEND\n");
-    return 2;
-  }
-  return tacit::bench::start(argv[1], argv[2]);
+int main(int argc, char** argv) try {
+  if (argc != 3 && argc != 4)
+    tacit::fail("usage: tacit_rank DIR BACKEND [TASK] (omit the closing parenthesis of TASK)");
+  tacit::bench::serve(argv[1], argv[2], argc == 4 ? argv[3] : "");
+  return 0;
+} catch (const tacit::Error& error) {
+  fmt::print(stderr, "{}\n", error.what());
+  return 2;
 }

@@ -1,6 +1,6 @@
 #include <fmt/format.h>
 
-#include "base/error.h"
+#include "bench/benchmark.h"
 #include "bench/net/links.h"
 
 namespace tacit::bench {
@@ -8,19 +8,13 @@ namespace {
 
 struct AllReduceCase {
   std::size_t bytes;
-  double target;      // target speedup over Gloo
-  double target_mpi;  // target speedup over MPI; 0 skips the comparison
+  double gloo_target;  // target speedup over Gloo
+  double mpi_target;   // target speedup over MPI; 0 skips the comparison
 };
 
-// Returns the bytes that each host must send in an all-reduce.
-double all_reduce_bytes(std::size_t bytes, int count) {
-  return 2.0 * (count - 1) / count * static_cast<double>(bytes);
-}
-
-Row named_row(const EmulatedHosts& hosts, const std::string& rate, const std::string& label) {
-  Row row;
-  row.name = fmt::format("tcp n={} {} {}", hosts.count(), rate == "none" ? "no limit" : rate, label);
-  return row;
+// Returns a side that fails if a host sends fewer than `bytes` per round.
+Side with_traffic_check(EmulatedHosts& hosts, const JobSide& side, double bytes) {
+  return [&hosts, side, bytes] { return hosts.require_traffic(bytes * side.rounds(), side); };
 }
 
 void add_link_limit(Row& row, const EmulatedHosts& hosts, double bytes) {
@@ -31,57 +25,47 @@ void add_link_limit(Row& row, const EmulatedHosts& hosts, double bytes) {
                           hosts.rate() > 0 ? "the link rate" : "the stream rate", hosts.goodput() / 1e6);
 }
 
-Row mean_row(EmulatedHosts& hosts, const std::string& rate, const AllReduceCase& test_case,
-             const MeasureOptions& options) {
-  Row row = named_row(hosts, rate, "mean " + size_text(test_case.bytes) + "/Gloo");
-  const Transfer task{"mean", test_case.bytes};
-  const double expected_bytes = all_reduce_bytes(test_case.bytes, hosts.count());
-  const Side gloo = hosts.with_traffic_check(JobSide(hosts.job("GLOO"), task, options), expected_bytes);
-  const Side tacit = hosts.with_traffic_check(JobSide(hosts.job("TACIT"), task, options), expected_bytes);
-  row.stats = measure_pairs(gloo, tacit, options);
-  row.target = {Target::Side::at_least, test_case.target};
-  add_link_limit(row, hosts, expected_bytes);
-  row.note = fmt::format("{:.4g} ms, Gloo {:.4g} ms", 1e3 * row.stats.second_s, 1e3 * row.stats.first_s);
-  return row;
-}
-
-Row mean_row_mpi(EmulatedHosts& hosts, const std::string& rate, const AllReduceCase& test_case,
-                 const MeasureOptions& options) {
-  Row row = named_row(hosts, rate, "mean " + size_text(test_case.bytes) + "/MPI");
-  const Transfer task{"mean", test_case.bytes};
-  const Side tacit = hosts.with_traffic_check(JobSide(hosts.job("TACIT"), task, options),
-                                              all_reduce_bytes(test_case.bytes, hosts.count()));
-  row.stats = measure_pairs(JobSide(hosts.job("MPI"), task, options), tacit, options);
-  row.target = {Target::Side::at_least, test_case.target_mpi};
-  row.note = fmt::format("{:.4g} ms, MPI {:.4g} ms", 1e3 * row.stats.second_s, 1e3 * row.stats.first_s);
+// Compares tacit's all-reduce with that of `baseline`, which is "Gloo" or "MPI".
+Row all_reduce_row(EmulatedHosts& hosts, const std::string& prefix, std::size_t bytes,
+                   const std::string& baseline, double target, const MeasureOptions& options) {
+  const bool is_gloo = baseline == "Gloo";
+  const double sent = 2.0 * (hosts.count() - 1) / hosts.count() * static_cast<double>(bytes);  // per host
+  const JobSide other(hosts.job(is_gloo ? "GLOO" : "MPI"), "mean", bytes, options);
+  const JobSide tacit(hosts.job("TACIT"), "mean", bytes, options);
+  Row row{fmt::format("{} mean {}/{}", prefix, size_text(bytes), baseline), {.at_least = target}};
+  row.stats = measure_pairs(is_gloo ? with_traffic_check(hosts, other, sent) : other,
+                            with_traffic_check(hosts, tacit, sent), options);
+  if (is_gloo) add_link_limit(row, hosts, sent);
+  row.note =
+      fmt::format("{:.4g} ms, {} {:.4g} ms", 1e3 * row.stats.second_s, baseline, 1e3 * row.stats.first_s);
   return row;
 }
 
 // Compares a gossip round with sending the same bytes over one TCP stream.
-Row gossip_row(EmulatedHosts& hosts, const std::string& rate, std::size_t bytes,
+Row gossip_row(EmulatedHosts& hosts, const std::string& prefix, std::size_t bytes,
                const MeasureOptions& options) {
-  Row row = named_row(hosts, rate, "gossip " + size_text(bytes) + "/stream");
   const auto sent = static_cast<double>(bytes);
-  const Side tacit = hosts.with_traffic_check(JobSide(hosts.job("TACIT"), {"gossip", bytes}, options), sent);
-  row.stats = measure_pairs([&] { return Timing{sent / hosts.goodput()}; }, tacit, options);
-  row.target = {Target::Side::at_least, 0.9};
+  const JobSide tacit(hosts.job("TACIT"), "gossip", bytes, options);
+  Row row{fmt::format("{} gossip {}/stream", prefix, size_text(bytes)), {.at_least = 0.9}};
+  row.stats =
+      measure_pairs([&] { return sent / hosts.goodput(); }, with_traffic_check(hosts, tacit, sent), options);
   add_link_limit(row, hosts, sent);
   row.note = fmt::format("{:.4g} ms", 1e3 * row.stats.second_s);
   return row;
 }
 
 std::vector<Row> on_links(EmulatedHosts& hosts, const std::string& rate,
-                          const std::vector<AllReduceCase>& test_cases, const MeasureOptions& base_options) {
-  MeasureOptions options = base_options;
+                          const std::vector<AllReduceCase>& test_cases, MeasureOptions options) {
   options.network = true;
   hosts.set_rate(rate);
+  const std::string prefix = fmt::format("tcp n={} {}", hosts.count(), rate == "none" ? "no limit" : rate);
   std::vector<Row> rows;
-  for (const AllReduceCase& test_case : test_cases) {
-    if (options.quick && test_case.bytes > mib) continue;
-    rows.push_back(mean_row(hosts, rate, test_case, options));
-    if (test_case.target_mpi > 0) rows.push_back(mean_row_mpi(hosts, rate, test_case, options));
+  for (const auto& [bytes, gloo_target, mpi_target] : test_cases) {
+    if (options.quick && bytes > mib) continue;
+    rows.push_back(all_reduce_row(hosts, prefix, bytes, "Gloo", gloo_target, options));
+    if (mpi_target > 0) rows.push_back(all_reduce_row(hosts, prefix, bytes, "MPI", mpi_target, options));
   }
-  if (hosts.rate() > 0 && hosts.count() > 2) rows.push_back(gossip_row(hosts, rate, 4 * mib, options));
+  if (hosts.rate() > 0 && hosts.count() > 2) rows.push_back(gossip_row(hosts, prefix, 4 * mib, options));
   return rows;
 }
 

@@ -1,6 +1,5 @@
 // Time to a target loss for two methods on slow links, both measured and simulated.
 #include <fmt/format.h>
-#include <sys/resource.h>
 
 #include <algorithm>
 #include <fstream>
@@ -21,31 +20,20 @@ constexpr const char* rate = "200mbit";
 constexpr const char* task = "mlp(hidden=200, layers=2)";
 constexpr const char* target_loss = "loss=0.12";
 constexpr const char *baseline_method = "parallel", *tested_method = "gossip-pga";
-constexpr const char* tacit = TACIT_BENCH_FOLDER "/../tacit";
 constexpr int pairs = 5;
-
-using Arguments = std::vector<std::string>;
 
 // One training run to the target loss.
 struct TrainingRun {
   double reached_s = 0;
-  double computing_s = 0;  // per step
-  Series curve;            // loss against time
+  double compute_s = 0;  // per step
+  Series curve;          // loss against time
 };
-
-// Returns the CPU time of all terminated child processes.
-double reaped_children_cpu_s() {
-  rusage used{};
-  getrusage(RUSAGE_CHILDREN, &used);
-  return static_cast<double>(used.ru_utime.tv_sec + used.ru_stime.tv_sec) +
-         1e-6 * static_cast<double>(used.ru_utime.tv_usec + used.ru_stime.tv_usec);
-}
 
 class Testbed {
  public:
   // Measures the links.
   Testbed() {
-    on_hosts({"bench", "net", "--topology", "one_peer", "--sizes", "4..4M", "--json", at("net.json")});
+    on_hosts(R"(bench net --topology one_peer --sizes 4..4M --json "$DIR/net.json")");
     const json edges = read("net.json").at("edges");
     for (const json& edge : edges) {
       latency_s_ += edge.at("latency_s").get<double>() / static_cast<double>(edges.size());
@@ -64,50 +52,35 @@ class Testbed {
   }
 
   // Simulates a run with the measured links and compute time.
-  TrainingRun simulated(const std::string& method, double computing_s) {
-    Arguments args =
-        compare_args(method, fmt::format("sim(nodes={}, latency_us={}, gbit_per_s={}, step_ms={})", hosts,
-                                         1e6 * latency_s_, 8e-9 * bytes_per_s_, 1e3 * computing_s));
-    args.insert(args.begin(), tacit);
-    run(args);
+  TrainingRun simulated(const std::string& method, double compute_s) {
+    const std::string backend = fmt::format("sim(nodes={}, latency_us={}, gbit_per_s={}, step_ms={})", hosts,
+                                            1e6 * latency_s_, 8e-9 * bytes_per_s_, 1e3 * compute_s);
+    run(R"("$PROGRAMS/../tacit" )" + compare_args(method, backend));
     return read_run(method);
   }
 
  private:
-  [[nodiscard]] std::string at(const std::string& name) const { return directory_.path() / name; }
+  [[nodiscard]] std::string at(const std::string& name) const { return directory_.path() + "/" + name; }
   [[nodiscard]] json read(const std::string& name) const { return json::parse(std::ifstream(at(name))); }
   [[nodiscard]] json summary() const { return read("out/summary.json").at("methods").at(0); }
 
-  [[nodiscard]] Arguments compare_args(const std::string& method, const std::string& backend) const {
-    return {"compare",     method, "--task",  task,   "--backend", backend,   "--until", target_loss,
-            "--log-every", "10",   "--steps", "2000", "--out",     at("out"), "--force"};
+  static std::string compare_args(const std::string& method, const std::string& backend) {
+    return fmt::format(R"(compare {} --task '{}' --backend '{}' --until {} --log-every 10 --steps 2000 )"
+                       R"(--out "$DIR/out" --force)",
+                       method, task, backend, target_loss);
   }
 
-  void run(const Arguments& args) const {
-    Subprocess program(args, at("log"));
-    if (program.wait() != 0) fail("{}: {}", args.front(), program.log_tail());
+  void run(const std::string& command) const {
+    Subprocess program(command, directory_.path());
+    if (!program.wait()) fail("{}: {}", command, program.log_tail());
   }
 
   // Runs tacit on the hosts and records each link's byte counter before and after.
-  void on_hosts(const Arguments& args) const {
-    Arguments all = {TACIT_SOURCE_DIR "/scripts/hosts",
-                     "-n",
-                     hosts,
-                     "--rate",
-                     rate,
-                     "--",
-                     "sh",
-                     "-c",
-                     R"(link bytes >"$0/before" && "$@" && link bytes >"$0/after")",
-                     directory_.path(),
-                     tacit,
-                     "launch",
-                     "-H",
-                     "host1,host2,host3,host4",
-                     "--",
-                     "tacit"};
-    all.insert(all.end(), args.begin(), args.end());
-    run(all);
+  void on_hosts(const std::string& args) const {
+    run(fmt::format(R"("$SOURCE/scripts/hosts" -n {} --rate {} -- )"
+                    R"(sh -c 'link bytes >"$DIR/before" && "$@" && link bytes >"$DIR/after"' sh )"
+                    R"("$PROGRAMS/../tacit" launch -H host1,host2,host3,host4 -- tacit {})",
+                    hosts, rate, args));
   }
 
   // Fails if the traffic bypassed the rate-limited links.
@@ -126,17 +99,17 @@ class Testbed {
     if (!found.contains("reached_s")) fail("bench: {} did not reach {}", method, target_loss);
     const json& last = found.at("last");
     const double waited_s = last.at("comm/exposed_seconds");
-    TrainingRun read_run;
-    read_run.reached_s = found.at("reached_s");
-    read_run.computing_s = (last.at("time_s").get<double>() - waited_s) / last.at("step").get<double>();
+    TrainingRun result;
+    result.reached_s = found.at("reached_s");
+    result.compute_s = (last.at("time_s").get<double>() - waited_s) / last.at("step").get<double>();
     std::ifstream rows(at("out/" + method + "/run.jsonl"));
     for (std::string line; std::getline(rows, line);) {
       const json row = json::parse(line);
       if (row.at("type") != "metrics" || !row.contains("val/loss")) continue;
-      read_run.curve.x.push_back(row.at("time_s"));
-      read_run.curve.y.push_back(row.at("val/loss"));
+      result.curve.x.push_back(row.at("time_s"));
+      result.curve.y.push_back(row.at("val/loss"));
     }
-    return read_run;
+    return result;
   }
 
   TempDirectory directory_;
@@ -174,24 +147,18 @@ std::vector<Row> net_time_to_loss(const MeasureOptions& base_options) {
   Testbed testbed;
   std::vector<MethodRuns> methods = {{baseline_method, {}, {}}, {tested_method, {}, {}}};
   const auto side = [&](MethodRuns& entry) {
-    return [&] {
-      const double before_s = reaped_children_cpu_s();
-      entry.measured.push_back(testbed.measured(entry.name));
-      return Timing{entry.measured.back().reached_s, reaped_children_cpu_s() - before_s};
-    };
+    return [&] { return entry.measured.emplace_back(testbed.measured(entry.name)).reached_s; };
   };
   MeasureOptions options = base_options;
   options.pairs = std::min(pairs, base_options.pairs);
   options.warmups = 0;
   options.network = true;
-  Row row;
-  row.name = fmt::format("tcp n={} {} to {}", hosts, rate, target_loss);
-  row.target = {Target::Side::at_least, 1};
+  Row row{fmt::format("tcp n={} {} to {}", hosts, rate, target_loss), {.at_least = 1}};
   row.stats = measure_pairs(side(methods[0]), side(methods[1]), options);
   const double seconds[] = {row.stats.first_s, row.stats.second_s};
   for (std::size_t k = 0; k < methods.size(); ++k) {
     MethodRuns& entry = methods[k];
-    entry.simulated = testbed.simulated(entry.name, entry.median_run().computing_s);
+    entry.simulated = testbed.simulated(entry.name, entry.median_run().compute_s);
     row.note += fmt::format("{} {:.2f} s, simulated {:.2f} s ({:+.1f} %); ", entry.name, seconds[k],
                             entry.simulated.reached_s, 100 * (entry.simulated.reached_s / seconds[k] - 1));
   }

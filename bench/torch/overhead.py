@@ -30,9 +30,9 @@ def main():
     images, labels = torch.randn(128, 64), torch.randint(10, (128,))
     plain, inner = (torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9) for _ in range(2))
     wrapped = tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=1_000_000))
-    ways = (lambda loss: plain.step(), lambda loss: wrapped.step(loss=loss))
-    seconds(model, ways[0], images, labels)
-    pairs = [[seconds(model, way, images, labels) for way in ways] for _ in range(PAIRS)]
+    variants = (lambda loss: plain.step(), lambda loss: wrapped.step(loss=loss))
+    seconds(model, variants[0], images, labels)
+    pairs = [[seconds(model, variant, images, labels) for variant in variants] for _ in range(PAIRS)]
     ratios = sorted(wrapped_s / plain_s for plain_s, wrapped_s in pairs)
     wrapped.session.close()
     print(json.dumps({"torch": torch.__version__, "tensors": len(list(model.parameters())),

@@ -18,19 +18,19 @@ PROGRAM = os.environ["TACIT_PROGRAM"]
 RANKS, STEPS, PAIRS = 4, 60, 7
 BUCKETS = (1, 4, 25)  # MB
 ROUNDS, TENSORS, WIDTH = 7, 300, 408
-MODELS = {"averages": 'schedule = "every(1)"', "gossip": "gossip"}  # " over a group" selects torch.distributed
+RECIPES = {"averages": 'schedule = "every(1)"', "gossip": "gossip"}  # " over a group" selects torch.distributed
 
 
-def gradients(way, bucket):
+def time_steps(variant, bucket):
     """Returns seconds per step."""
     model = torch.nn.Sequential(torch.nn.Linear(784, 1000), torch.nn.ReLU(), torch.nn.Linear(1000, 200), torch.nn.ReLU(),
                                 torch.nn.Linear(200, 10))
     images, labels = torch.randn(32, 784), torch.randint(10, (32,))
-    if way == "ddp":
+    if variant == "ddp":
         dist.init_process_group("gloo")
         model = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=bucket, gradient_as_bucket_view=True)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
-    if way == "parallel":
+    if variant == "parallel":
         import tacit.torch
         optimizer = tacit.torch.Optimizer(optimizer, model, "parallel")
     for step in range(STEPS + 10):
@@ -48,35 +48,35 @@ def resident():
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def models(way):
+def time_rounds(variant):
     """Returns seconds per round and the extra floats held per parameter."""
     dist.init_process_group("gloo")
     model = torch.nn.ParameterList([torch.nn.Parameter(torch.randn(WIDTH, WIDTH)) for _ in range(TENSORS)])
-    if way == "post-local":
+    if variant == "post-local":
         from torch.distributed.algorithms.model_averaging.utils import average_parameters
         before = resident()
-        play = lambda: average_parameters(iter(model), dist.group.WORLD)  # noqa: E731
+        run_round = lambda: average_parameters(iter(model), dist.group.WORLD)  # noqa: E731
     else:
         import tacit.torch
         before = resident()
-        recipe, _, over_group = way.partition(" ")
-        optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=1), model, MODELS[recipe],
+        recipe, _, over_group = variant.partition(" ")
+        optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=1), model, RECIPES[recipe],
                                           process_group=dist.group.WORLD if over_group else None)
-        play = lambda: optimizer.mix(loss=1)  # noqa: E731
+        run_round = lambda: optimizer.mix(loss=1)  # noqa: E731
     times = []
     for _ in range(ROUNDS + 1):
         dist.barrier()
         begin = time.perf_counter()
-        play()
+        run_round()
         dist.barrier()
         times.append(time.perf_counter() - begin)
     return statistics.median(times[1:]), (resident() - before) / (4 * TENSORS * WIDTH * WIDTH)
 
 
-def measure(way, bucket=0):
-    command = [sys.executable, "-B", __file__, way, str(bucket)]
+def measure(variant, bucket=0):
+    command = [sys.executable, "-B", __file__, variant, str(bucket)]
     process = subprocess.run([PROGRAM, "launch", "-n", str(RANKS), "--no-prefix", "--", *command], capture_output=True, text=True,
-                          timeout=200, check=True)
+                             timeout=200, check=True)
     return json.loads(process.stdout)
 
 
@@ -92,18 +92,18 @@ def main():
     pairs = [(measure("ddp", best)[0], measure("parallel")[0]) for _ in range(PAIRS)]
     print(json.dumps({"torch": torch.__version__, "bucket_mb": best, "ddp_ms": 1e3 * statistics.median(one for one, _ in pairs),
                       "tacit_ms": 1e3 * statistics.median(one for _, one in pairs), **ratios(pairs)}), flush=True)
-    ways = ["post-local", *(recipe + where for recipe in MODELS for where in ("", " over a group"))]
-    turns = [{way: measure(way) for way in ways} for _ in range(PAIRS - 2)]
-    for way in ways:
-        print(json.dumps({"variant": way, "ms": 1e3 * statistics.median(turn[way][0] for turn in turns),
-                          **ratios([(turn["post-local"][0], turn[way][0]) for turn in turns]), "floats_per_parameter": turns[0][way][1]}),
+    variants = ["post-local", *(recipe + suffix for recipe in RECIPES for suffix in ("", " over a group"))]
+    trials = [{variant: measure(variant) for variant in variants} for _ in range(PAIRS - 2)]
+    for variant in variants:
+        print(json.dumps({"variant": variant, "ms": 1e3 * statistics.median(trial[variant][0] for trial in trials),
+                          **ratios([(trial["post-local"][0], trial[variant][0]) for trial in trials]), "floats_per_parameter": trials[0][variant][1]}),
               flush=True)
 
 
-def rank(way, bucket):
+def rank(variant, bucket):
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    result = gradients(way, float(bucket)) if way in ("ddp", "parallel") else models(way)
+    result = time_steps(variant, float(bucket)) if variant in ("ddp", "parallel") else time_rounds(variant)
     if os.environ["RANK"] == "0":
         print(json.dumps(result), flush=True)
     os._exit(0)  # Gloo's threads would abort during a normal exit

@@ -1,11 +1,11 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 
 #include "base/error.h"
 #include "bench/benchmark.h"
 #include "bench/net/links.h"
-#include "bench/net/local_jobs.h"
 #include "models/model.h"
 
 namespace tacit::bench {
@@ -20,48 +20,38 @@ constexpr Case cases[] = {{"fnn3", 64}, {"resnet20", 16}};
 constexpr int ranks = 4;
 constexpr double measured_s = 0.5;
 
-// Returns the task's spec string without the closing parenthesis, which trainer_rank appends.
+// Returns the task's spec string without the closing parenthesis, which tacit_rank appends.
 std::string task_of(const Case& test_case) {
   return fmt::format("{}(data=synthetic(size=32, channels=3, samples=512, eval_samples=16)", test_case.model);
 }
 
-// A training job and the operation to time.
-class Trainers {
- public:
-  Trainers(Job job, std::string operation, std::size_t batch)
-      : job_(std::make_shared<Job>(std::move(job))), operation_(std::move(operation)), batch_(batch) {
-    steps_ = std::max(3L, std::lround(measured_s / seconds(3)));
-  }
+// Single-process jobs share one core because the cores of a virtual machine differ in speed.
+const std::string on_one_core = "taskset -c 1 env OMP_NUM_THREADS=1";
 
-  // Returns the time per step.
-  Timing operator()() const {
-    return with_child_cpu([&] { return seconds(steps_); });
-  }
-  // Returns the same job with another operation.
-  [[nodiscard]] Trainers with_operation(const std::string& operation) const {
-    Trainers other = *this;
-    other.operation_ = operation;
-    return other;
-  }
+Job start_trainers(int size, const Case& test_case) {
+  return {"tacit",
+          size,
+          {fmt::format(R"({} "$PROGRAMS/tacit_rank" "$DIR" '{}' '{}')", size > 1 ? mpirun(size) : on_one_core,
+                       size > 1 ? "mpi" : "sim(nodes=1)", task_of(test_case))}};
+}
 
- private:
-  [[nodiscard]] double seconds(long steps) const {
-    return job_->ranks->seconds(operation_, batch_, steps, 1);
-  }
+Job start_libtorch(const Case& test_case) {
+  // Matches tacit's allocator settings, which reuse memory across steps.
+  const char* allocator = "MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=1073741824";
+  return {
+      "LibTorch",
+      1,
+      {fmt::format(R"({} {} "$PROGRAMS/plain_rank" "$DIR" {})", on_one_core, allocator, test_case.model)}};
+}
 
-  std::shared_ptr<Job> job_;
-  std::string operation_;
-  std::size_t batch_;
-  long steps_ = 3;
-};
+// Returns a side that trains for about `measured_s` and reports the time per step.
+Side training_side(Job& job, const std::string& operation, std::size_t batch) {
+  const long steps = std::max(3L, std::lround(measured_s / job.seconds(operation, batch, 3)));
+  return [&job, operation, batch, steps] { return job.seconds(operation, batch, steps); };
+}
 
-Row measure_steps(const std::string& name, const Side& first, const Side& second,
-                  const MeasureOptions& options) {
-  Row row;
-  row.name = name;
-  row.stats = measure_pairs(first, second, options);
-  row.note = fmt::format("{:.4g} and {:.4g} ms per step", 1e3 * row.stats.first_s, 1e3 * row.stats.second_s);
-  return row;
+std::string step_times(const PairedStats& stats) {
+  return fmt::format("{:.4g} and {:.4g} ms per step", 1e3 * stats.first_s, 1e3 * stats.second_s);
 }
 
 // Returns the candidate with the shortest step and appends all times to `details`.
@@ -85,12 +75,13 @@ std::vector<Row> train_step(const MeasureOptions& options) {
   require_libtorch();
   std::vector<Row> rows;
   for (const Case& test_case : cases) {
-    const Trainers tacit_job(start_trainers(1, task_of(test_case)), "compute", test_case.batch);
-    const Trainers plain(start_plain(test_case.model), "plain", test_case.batch);
-    rows.push_back(
-        measure_steps(fmt::format("{} step, one node", test_case.model), tacit_job, plain, options));
-    rows.back().target = {Target::Side::at_most, 1.03};
-    rows.back().note += " with tacit and with plain LibTorch";
+    Job tacit_job = start_trainers(1, test_case);
+    Job libtorch = start_libtorch(test_case);
+    Row row{fmt::format("{} step, one node", test_case.model), {.at_most = 1.03}};
+    row.stats = measure_pairs(training_side(tacit_job, "compute", test_case.batch),
+                              training_side(libtorch, "plain", test_case.batch), options);
+    row.note = step_times(row.stats) + " with tacit and with plain LibTorch";
+    rows.push_back(row);
   }
   return rows;
 }
@@ -100,18 +91,18 @@ std::vector<Row> train_ddp(const MeasureOptions& options) {
   require_libtorch();
   std::vector<Row> rows;
   for (const Case& test_case : cases) {
-    std::string details;
-    const Trainers ddp(start_ddp(ranks, test_case.model), "25", test_case.batch);
-    const Trainers baseline =
-        ddp.with_operation(fastest("DDP", {"1", "4", "8", "25"}, details, [&](const std::string& bucket_mb) {
-          return ddp.with_operation(bucket_mb)().seconds;
-        }));
-    const Trainers tacit_job(start_trainers(ranks, task_of(test_case)), "parallel", test_case.batch);
-    rows.push_back(
-        measure_steps(fmt::format("{} parallel, n=4", test_case.model), baseline, tacit_job, options));
-    rows.back().target = {Target::Side::at_least, 1};
-    rows.back().note += " with PyTorch's DDP over Gloo and with tacit over MPI";
-    rows.back().details = details;
+    Row row{fmt::format("{} parallel, n=4", test_case.model), {.at_least = 1}};
+    Job ddp = start_torch(ranks, test_case.model);
+    const auto ddp_side = [&](const std::string& bucket_mb) {
+      return training_side(ddp, bucket_mb, test_case.batch);
+    };
+    const std::string best_mb = fastest("DDP", {"1", "4", "8", "25"}, row.details,
+                                        [&](const std::string& bucket_mb) { return ddp_side(bucket_mb)(); });
+    Job tacit_job = start_trainers(ranks, test_case);
+    row.stats =
+        measure_pairs(ddp_side(best_mb), training_side(tacit_job, "parallel", test_case.batch), options);
+    row.note = step_times(row.stats) + " with PyTorch's DDP over Gloo and with tacit over MPI";
+    rows.push_back(row);
   }
   return rows;
 }
@@ -127,16 +118,15 @@ class OverlapSetup {
   explicit OverlapSetup(const std::string& rate) : hosts_(2, {"TRAINERS", "DDP"}, overlap_task) {
     hosts_.set_rate(rate);
     for (int round = 0; round < 3; ++round) {
-      const double computing_s = seconds("TRAINERS", "compute"),
-                   waiting_s = seconds("TRAINERS", "parallel-0");
-      const double factor = (waiting_s - computing_s) / computing_s;
+      const double compute_s = seconds("TRAINERS", "compute"), blocking_s = seconds("TRAINERS", "parallel-0");
+      const double factor = (blocking_s - compute_s) / compute_s;
       batch_ = std::max<std::size_t>(
           2, static_cast<std::size_t>(std::lround(factor * static_cast<double>(batch_))));
     }
   }
 
   [[nodiscard]] Side side(const std::string& job, const std::string& operation) {
-    return [this, job, operation] { return with_child_cpu([&] { return seconds(job, operation); }); };
+    return [this, job, operation] { return seconds(job, operation); };
   }
 
   std::string tuned(const std::string& job, const std::vector<std::string>& operations,
@@ -148,7 +138,7 @@ class OverlapSetup {
 
   double seconds(const std::string& job, const std::string& operation) {
     const long steps = std::max(3L, std::lround(probe_s / step_s_));
-    step_s_ = hosts_.job(job).seconds(operation, batch_, steps, 1);
+    step_s_ = hosts_.job(job).seconds(operation, batch_, steps);
     return step_s_;
   }
   [[nodiscard]] std::size_t batch() const { return batch_; }
@@ -162,27 +152,22 @@ class OverlapSetup {
 std::vector<Row> gradient_overlap_rows(const std::string& rate, const MeasureOptions& options) {
   require_libtorch();
   OverlapSetup setup(rate);
-  std::string details;
-  const std::string tacit_operation =
-      setup.tuned("TRAINERS", {"parallel-0.25", "parallel-0.5", "parallel-1", "parallel-2"}, details);
-  const std::string ddp_bucket = setup.tuned("DDP", {"0.25", "0.5", "1", "4", "25"}, details);
-  Row versus_ddp;
-  versus_ddp.name = fmt::format("vgg16 {} against DDP", rate);
-  versus_ddp.target = {Target::Side::at_least, 1};
+  Row versus_ddp{fmt::format("vgg16 {} against DDP", rate), {.at_least = 1}};
+  const std::string tacit_operation = setup.tuned(
+      "TRAINERS", {"parallel-0.25", "parallel-0.5", "parallel-1", "parallel-2"}, versus_ddp.details);
+  const std::string ddp_bucket = setup.tuned("DDP", {"0.25", "0.5", "1", "4", "25"}, versus_ddp.details);
   versus_ddp.stats =
       measure_pairs(setup.side("DDP", ddp_bucket), setup.side("TRAINERS", tacit_operation), options);
-  versus_ddp.details = details;
-  Row gain;
-  gain.name = fmt::format("vgg16 {} overlap", rate);
+  Row gain{fmt::format("vgg16 {} overlap", rate)};
   gain.stats =
       measure_pairs(setup.side("TRAINERS", "parallel-0"), setup.side("TRAINERS", tacit_operation), options);
-  const double computing_s = setup.seconds("TRAINERS", "compute");
-  const double communication_s = gain.stats.first_s - computing_s;
+  const double compute_s = setup.seconds("TRAINERS", "compute");
+  const double communication_s = gain.stats.first_s - compute_s;
   gain.note = fmt::format(
       "compute {:.4g} ms (batch {}) and communication {:.4g} ms per step; overlap hides {:.2f} of the "
       "shorter",
-      1e3 * computing_s, setup.batch(), 1e3 * communication_s,
-      (gain.stats.first_s - gain.stats.second_s) / std::min(computing_s, communication_s));
+      1e3 * compute_s, setup.batch(), 1e3 * communication_s,
+      (gain.stats.first_s - gain.stats.second_s) / std::min(compute_s, communication_s));
   return {versus_ddp, gain};
 }
 

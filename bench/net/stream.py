@@ -4,7 +4,7 @@ import socket
 import sys
 import time
 
-PORT, CHUNK = 29556, 1 << 18
+PORT, CHUNK = 29600, 1 << 18  # the port must differ from those of the jobs in start-jobs
 
 
 def receive(address):

@@ -72,7 +72,7 @@ typedef struct tacit_device {
  * of host memory at `data`. */
 typedef struct tacit_message {
   int peer;
-  int dtype; /* the buffer's elements have been rounded to this tacit_dtype and may be sent in it */
+  int dtype; /* the buffer's elements are rounded to this tacit_dtype and may be sent as that type */
   tacit_buffer buffer;
   void* data;
   size_t size;
@@ -110,9 +110,9 @@ typedef struct tacit_network {
  * tacit_status. */
 int tacit_set_storage(tacit_session* session, const tacit_storage* storage);
 
-/* Makes the session communicate through `network`, which excludes the settings backend, min_ranks and
- * timeout_s. If `device` is null, buffers are in host memory. Must be called before tacit_start. Returns a
- * tacit_status. */
+/* Makes the session communicate through `network`. It cannot be combined with the settings `backend`,
+ * `min_ranks` and `timeout_s`. If `device` is null, buffers are in host memory. Must be called before
+ * tacit_start. Returns a tacit_status. */
 int tacit_set_network(tacit_session* session, const tacit_network* network, const tacit_device* device);
 
 #ifdef __cplusplus

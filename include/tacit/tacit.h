@@ -243,8 +243,9 @@ int tacit_average_model(tacit_session* session);
 int tacit_restore_model(tacit_session* session);
 
 /* Reports that the caller has loaded weights into the parameters, and whether that `changed` them. Before the
- * next step, the weights of the lowest rank with a change become the shared model instead of counting as an
- * update. Collective, except before the first step and directly after tacit_load. */
+ * next step, all ranks adopt the weights of the lowest rank that passed a nonzero `changed`. The difference
+ * is not treated as a training update. Collective, except before the first step and directly after
+ * tacit_load. */
 int tacit_replace_model(tacit_session* session, int changed);
 
 /* Writes this rank's state, including its parameters, to a file. */

@@ -15,13 +15,14 @@ from ._errors import ConfigError
 
 # Several optimizers may control one wrapper.
 _controls: weakref.WeakSet[DdpControl] = weakref.WeakSet()
-_script_flags: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()  # during a forward pass
+# Each wrapper's own `require_backward_grad_sync`, which is restored after the forward pass.
+_saved_grad_sync: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
 
 
 class DdpControl:
     """Turns off the communication of DDP wrappers around `parameters`, whether they are built before or after this object.
 
-    A wrapper over other ranks than tacit's works as before.
+    A wrapper whose process group spans different ranks is not affected.
 
     Args:
         model: The model as the script has passed it, with or without its wrappers.
@@ -34,7 +35,7 @@ class DdpControl:
         self._parameters = {id(parameter) for parameter in parameters}
         self._spans_job = spans_job
         self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
-        self._silenced: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
+        self._sync_disabled: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
         self._static: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()  # built with static_graph=True
         _controls.add(self)
         self.sync_requested = False  # by the last forward pass in training
@@ -49,23 +50,23 @@ class DdpControl:
     @property
     def in_use(self) -> bool:
         """Whether the script runs its model through DDP."""
-        return bool(self._silenced)
+        return bool(self._sync_disabled)
 
     def release(self) -> None:
         """Remove all hooks, so that the wrappers average gradients again."""
         for hook in self._hooks:
             hook.remove()
-        for wrapper, silenced in self._silenced.items():
-            if silenced:
+        for wrapper, disabled in self._sync_disabled.items():
+            if disabled:
                 wrapper.require_backward_grad_sync, wrapper.static_graph = True, wrapper in self._static
         self._hooks.clear()
-        self._silenced.clear()
+        self._sync_disabled.clear()
         _controls.discard(self)
 
-    def silence_all(self) -> None:
+    def disable_all_sync(self) -> None:
         """Turn off wrappers that the script calls as `wrapper.forward(...)`, which bypasses hooks."""
         for wrapper in self._wrappers:
-            self._silence(wrapper)
+            self._disable_sync(wrapper)
 
     def _on_new_child(self, parent: torch.nn.Module, name: str, child: torch.nn.Module | None) -> None:
         if not isinstance(parent, DistributedDataParallel) or name != "module" or child is None or parent in self._wrappers:
@@ -76,18 +77,18 @@ class DdpControl:
                             parent.register_forward_hook(_Hook(self._after_forward), always_call=True)]
 
     def _before_forward(self, wrapper: DistributedDataParallel) -> None:
-        requested = _script_flags.setdefault(wrapper, wrapper.require_backward_grad_sync)
+        requested = _saved_grad_sync.setdefault(wrapper, wrapper.require_backward_grad_sync)
         if torch.is_grad_enabled():
             self.sync_requested = requested
-        self._silence(wrapper)
+        self._disable_sync(wrapper)
 
-    def _silence(self, wrapper: DistributedDataParallel) -> None:
-        if wrapper not in self._silenced:
+    def _disable_sync(self, wrapper: DistributedDataParallel) -> None:
+        if wrapper not in self._sync_disabled:
             spans_job = self._spans_job(wrapper.process_group)
             if spans_job:
                 _require_all_synchronized(wrapper)
-            self._silenced[wrapper] = spans_job
-        if not self._silenced[wrapper]:
+            self._sync_disabled[wrapper] = spans_job
+        if not self._sync_disabled[wrapper]:
             return
         if wrapper._join_config.enable:
             raise ConfigError("DDP's join() cannot be combined with tacit. Remove it, and call optimizer.end() on each rank "
@@ -99,8 +100,8 @@ class DdpControl:
             wrapper.static_graph = False
 
     def _after_forward(self, wrapper: DistributedDataParallel) -> None:
-        if wrapper in _script_flags:
-            wrapper.require_backward_grad_sync = _script_flags.pop(wrapper)
+        if wrapper in _saved_grad_sync:
+            wrapper.require_backward_grad_sync = _saved_grad_sync.pop(wrapper)
 
 
 def _require_all_synchronized(wrapper: DistributedDataParallel) -> None:

@@ -17,7 +17,7 @@ _CHUNK_BYTES = 1 << 25
 
 
 def checksum(tensor: torch.Tensor) -> list[int]:
-    """Return two 24-bit hashes of the tensor's bytes, which float32 represents exactly."""
+    """Return two hashes of the tensor's bytes. Each has 24 bits, so that float32 represents it exactly."""
     total = 0
     for chunk in tensor.detach().contiguous().reshape(-1).view(torch.uint8).split(_CHUNK_BYTES):
         words = torch.nn.functional.pad(chunk, (0, -len(chunk) % 8)).view(torch.int64)  # the copy is aligned

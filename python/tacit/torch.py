@@ -458,7 +458,7 @@ class Optimizer(torch.optim.Optimizer):
         """Run a step of the session around `update`. Communication is labeled for PyTorch's profiler."""
         self._report_replaced_weights()
         if self._ddp is not None and not self._averages_in_backward:  # which follows the script's no_sync()
-            self._ddp.silence_all()
+            self._ddp.disable_all_sync()
         zero_filled = self._bind_gradients() if self._gradient_mode in (GradientMode.MIXED, GradientMode.ONLY) else []
         if self._fingerprints_left:
             self._fingerprints_left -= 1

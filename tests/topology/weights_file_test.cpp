@@ -100,7 +100,8 @@ TEST(File, MixesWithGivenWeights) {
 TEST(File, RejectsMismatchedNodeCount) {
   const auto file =
       topologies().make(fmt::format("file(\"{}\")", write_file("file_two.txt", "0.5 0.5\n0.5 0.5\n")));
-  EXPECT_THAT(file->validate(3).value_or(""), HasSubstr("has 2 nodes, got 3; try 2"));
+  EXPECT_THAT(file->validate(3).value_or(""),
+              HasSubstr("defines 2 nodes, but the job has 3; run with 2 nodes"));
   EXPECT_FALSE(file->validate(2));
   EXPECT_FALSE(file->warning(2));
   EXPECT_THAT(file->warning(1).value_or(""), HasSubstr("is not used"));

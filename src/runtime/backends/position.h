@@ -17,7 +17,7 @@ struct Position {
 
 // Implemented by backends that can share positions outside of their data connections. Its functions may be
 // called from any thread, one call at a time.
-class PositionBoard {
+class PositionStore {
  public:
   // Returns false if this instance has no means of sharing positions.
   [[nodiscard]] virtual bool shares_positions() const { return true; }
@@ -27,7 +27,7 @@ class PositionBoard {
   [[nodiscard]] virtual Position position_of(int rank) = 0;
 
  protected:
-  ~PositionBoard() = default;
+  ~PositionStore() = default;
 };
 
 }  // namespace tacit

@@ -13,7 +13,7 @@
 
 namespace tacit {
 
-class CallbackBackend final : public ProcessBackend, public PositionBoard {
+class CallbackBackend final : public ProcessBackend, public PositionStore {
  public:
   // If `device` is null, buffers are in host memory.
   CallbackBackend(const tacit_network& network, const tacit_device* device);

@@ -186,7 +186,7 @@ struct Checker {
     const bool models_mix = schedule.averages_parameters || method.gossips();
     if (nodes > 1 && !models_mix) {
       warn(
-          "gradients: {} corrects each gradient by only a few means, so the models drift apart as "
+          "gradients: {} exchanges only a few mean values per gradient, so the models drift apart as "
           "if trained independently; add schedule = \"every(16)\"",
           name);
     }

@@ -152,16 +152,16 @@ const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
     round_schedule_.on_wait_fraction(step, std::exchange(wait_fraction_, 0));
   current_.applies_delayed = rounds.applies_delayed;
   if (rounds.applies_delayed && last_round_averaged_) update_schedule(step);
-  if (rounds.opens == Opens::average) {
+  if (rounds.starts == RoundType::average) {
     read_clocks(clocks, step);
     add_average(rounds);
   }
-  if (rounds.opens == Opens::gossip) add_gossip(step);
-  if (rounds.opens != Opens::nothing) last_round_averaged_ = rounds.opens == Opens::average;
-  if (rounds.opens == Opens::average && !rounds.is_delayed) update_schedule(step);
+  if (rounds.starts == RoundType::gossip) add_gossip(step);
+  if (rounds.starts != RoundType::none) last_round_averaged_ = rounds.starts == RoundType::average;
+  if (rounds.starts == RoundType::average && !rounds.is_delayed) update_schedule(step);
   for (CommOp& op : current_.models) op.is_delayed = rounds.is_delayed;
   const bool votes_now = method_.has_global_rounds()
-                             ? method_.schedule->wants_drift && rounds.opens != Opens::average
+                             ? method_.schedule->wants_drift && rounds.starts != RoundType::average
                              : (step + 1) % method_.recipe.stop_check_every == 0;
   if (votes_now) current_.models.push_back({.scalar_bytes = vote_bytes, .members = settings_.horizon.nodes});
   return current_;
@@ -171,7 +171,7 @@ const StepOps& CommunicationPlan::end() {
   current_ = {};
   const StepRounds rounds = round_schedule_.end();
   current_.applies_delayed = rounds.applies_delayed;
-  if (rounds.opens == Opens::average) add_average(rounds);
+  if (rounds.starts == RoundType::average) add_average(rounds);
   return current_;
 }
 

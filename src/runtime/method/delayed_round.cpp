@@ -5,12 +5,12 @@ namespace tacit {
 void DelayedRound::send() {
   const NodeBuffers& buffers = node_.buffers;
   ++count_;
-  kind_ = node_.rounds.opens;
+  kind_ = node_.rounds.starts;
   received_ = false;
   sent_mass_ = node_.mass;
   gossip_.wait_sent(slot());
   node_.ops.copy(buffers.x, snapshot());
-  if (kind_ == Opens::average) {
+  if (kind_ == RoundType::average) {
     node_.ops.copy(buffers.x, buffers.received);
     averaging_.send(buffers.received);
   } else {
@@ -21,7 +21,7 @@ void DelayedRound::send() {
 
 void DelayedRound::receive() {
   if (!is_receiving()) return;
-  if (kind_ == Opens::average) {
+  if (kind_ == RoundType::average) {
     averaging_.receive();  // check() rejects a delay with multi-pass codecs
     received_mass_ = 1;    // the mean of all masses
   } else {
@@ -54,7 +54,7 @@ void DelayedRound::discard() {
 void DelayedRound::serialize(Archive& archive) {
   PrefixedArchive prefixed(archive, "delayed.");
   DelayTiming& timing = node_.schedule.delay_timing();
-  auto kind = static_cast<int>(status_.open ? kind_ : Opens::nothing);
+  auto kind = static_cast<int>(status_.open ? kind_ : RoundType::none);
   prefixed.scalar("kind", kind);
   prefixed.scalar("received", received_);
   prefixed.scalar("count", count_);
@@ -63,8 +63,8 @@ void DelayedRound::serialize(Archive& archive) {
   prefixed.scalar("sent_mass", sent_mass_);
   prefixed.scalar("received_mass", received_mass_);
   if (archive.loading()) {
-    kind_ = static_cast<Opens>(kind);
-    status_.open = timing.open = kind_ != Opens::nothing;
+    kind_ = static_cast<RoundType>(kind);
+    status_.open = timing.open = kind_ != RoundType::none;
   }
   averaging_.serialize_round(prefixed, is_average(), received_);
   if (!is_receiving()) return;

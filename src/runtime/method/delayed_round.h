@@ -23,7 +23,7 @@ class DelayedRound {
   void discard();
 
   [[nodiscard]] bool must_wait() const { return status_.sent_in(node_.phase); }
-  [[nodiscard]] bool is_average() const { return status_.open && kind_ == Opens::average; }
+  [[nodiscard]] bool is_average() const { return status_.open && kind_ == RoundType::average; }
   // Returns whether the engine may still write to the receive buffer.
   [[nodiscard]] bool is_receiving() const { return status_.open && !received_; }
   [[nodiscard]] Buffer snapshot() const { return node_.buffers.snapshots[slot()]; }
@@ -39,7 +39,7 @@ class DelayedRound {
   GossipRound& gossip_;
   AveragingRound& averaging_;
   RoundStatus status_;
-  Opens kind_ = Opens::nothing;
+  RoundType kind_ = RoundType::none;
   bool received_ = false;
   long count_ = 0;  // rounds sent so far
   double sent_mass_ = 1, received_mass_ = 1;

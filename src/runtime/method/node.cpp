@@ -126,20 +126,20 @@ void Node::end_update() {
   if (context_.update_rejected) context_.stats.samples = 0;
   if (check != UpdateCheck::not_checked) return;
   // Checking parameters on a device synchronizes with the host, so gossip checks them only every 16 steps.
-  const bool is_due = context_.config.external_x.size == 0 || context_.rounds.opens != Opens::gossip ||
+  const bool is_due = context_.config.external_x.size == 0 || context_.rounds.starts != RoundType::gossip ||
                       context_.batch.step % 16 == 0;
   if (is_due && !context_.ops.all_finite(x)) context_.fail_not_finite("the parameters are");
 }
 
 bool Node::touches_model() const {
   const StepRounds& rounds = context_.rounds;
-  return rounds.applies_delayed || rounds.opens != Opens::nothing || context_.method.schedule->wants_drift;
+  return rounds.applies_delayed || rounds.starts != RoundType::none || context_.method.schedule->wants_drift;
 }
 
 void Node::open_round() {
   const Method& method = context_.method;
   const StepRounds& rounds = context_.rounds;
-  const bool averages_now = rounds.opens == Opens::average;  // which makes drift estimates obsolete
+  const bool averages_now = rounds.starts == RoundType::average;  // which makes drift estimates obsolete
   if (const auto drift = drift_.close(); drift && !averages_now) context_.schedule.state().on_drift(*drift);
   if (rounds.applies_delayed) delayed_.apply();
   if (rounds.is_delayed) {
@@ -156,13 +156,13 @@ void Node::open_round() {
 }
 
 void Node::open_blocking_round() {
-  if (context_.rounds.opens == Opens::nothing) return;
-  context_.rounds.opens == Opens::average ? averaging_.open() : gossip_.open();
+  if (context_.rounds.starts == RoundType::none) return;
+  context_.rounds.starts == RoundType::average ? averaging_.open() : gossip_.open();
   blocking_.mark_sent(context_.phase);
 }
 
 bool Node::close_round() {
-  if (blocking_.open && context_.rounds.opens == Opens::gossip) {
+  if (blocking_.open && context_.rounds.starts == RoundType::gossip) {
     gossip_.close();
   } else if (blocking_.open && !averaging_.close()) {
     blocking_.mark_sent(context_.phase);

@@ -64,7 +64,7 @@ void Node::load_shared_state(Archive& archive) {
 bool Node::abort_rounds() {
   if (std::exchange(must_store_model_, false)) store_model();
   const bool recompute = gradients_.abort();
-  const bool opens_average = context_.rounds.opens == Opens::average;
+  const bool opens_average = context_.rounds.starts == RoundType::average;
   const bool was_averaging = delayed_.is_average() || (blocking_.open && opens_average);
   if (was_averaging) averaging_.roll_back(delayed_.is_average() ? delayed_.snapshot() : parameters());
   averaging_.abort_inner_state();

@@ -79,7 +79,8 @@ StepRounds RoundSchedule::at(long step) {
   const bool gossips =
       method_.gossips() && rounds.due == SyncAction::none && (step + 1) % method_.recipe.gossip_every == 0;
   if (delay_timing_.open || !(delay_timing_.average_pending || gossips)) return rounds;
-  rounds.opens = std::exchange(delay_timing_.average_pending, false) ? Opens::average : Opens::gossip;
+  rounds.starts =
+      std::exchange(delay_timing_.average_pending, false) ? RoundType::average : RoundType::gossip;
   rounds.fragment = fragment_;
   rounds.is_delayed = method_.recipe.delay > 0 && !blocks;
   if (rounds.is_delayed) {
@@ -94,7 +95,7 @@ StepRounds RoundSchedule::at(long step) {
 StepRounds RoundSchedule::end() {
   StepRounds rounds;
   rounds.applies_delayed = std::exchange(delay_timing_.open, false);
-  if (std::exchange(delay_timing_.average_pending, false)) rounds.opens = Opens::average;
+  if (std::exchange(delay_timing_.average_pending, false)) rounds.starts = RoundType::average;
   rounds.fragment = fragment_;
   return rounds;
 }

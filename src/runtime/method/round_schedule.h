@@ -38,14 +38,14 @@ inline long graph_round(const Recipe& recipe, long step) {
   return step / std::max(recipe.gossip_every, recipe.delay);
 }
 
-enum class Opens : unsigned char { nothing, gossip, average };
+enum class RoundType : unsigned char { none, gossip, average };
 
 struct StepRounds {
-  SyncAction due = SyncAction::none;  // as requested by the schedule
-  bool applies_delayed = false;       // the round in flight is applied, before another one opens
-  Opens opens = Opens::nothing;       // the parameter round that opens
-  std::size_t fragment = 0;           // the fragment to average
-  bool is_delayed = false;            // the round that opens completes in a later step
+  SyncAction due = SyncAction::none;   // as requested by the schedule
+  bool applies_delayed = false;        // the round in flight is applied, before another one opens
+  RoundType starts = RoundType::none;  // the parameter round that opens
+  std::size_t fragment = 0;            // the fragment to average
+  bool is_delayed = false;             // the round that opens completes in a later step
 
   // Returns whether the time that this step waits measures the network.
   [[nodiscard]] bool timed() const { return due == SyncAction::gradients || due == SyncAction::blocking; }

@@ -17,9 +17,9 @@ namespace {
 
 constexpr double first_warning_s = 8;
 
-PositionBoard* board_of(Backend& backend) {
-  auto* const board = dynamic_cast<PositionBoard*>(&backend);
-  return board != nullptr && board->shares_positions() ? board : nullptr;
+PositionStore* store_of(Backend& backend) {
+  auto* const store = dynamic_cast<PositionStore*>(&backend);
+  return store != nullptr && store->shares_positions() ? store : nullptr;
 }
 
 std::string names_of(std::vector<int> ranks) {
@@ -34,8 +34,8 @@ double id_of(const std::string& call, std::int64_t steps) {
 
 }  // namespace
 
-CollectiveMonitor::CollectiveMonitor(Backend& backend) : backend_(backend), board_(board_of(backend)) {
-  if (board_ != nullptr) watchdog_ = std::jthread([this](const std::stop_token& stop) { watch(stop); });
+CollectiveMonitor::CollectiveMonitor(Backend& backend) : backend_(backend), store_(store_of(backend)) {
+  if (store_ != nullptr) watchdog_ = std::jthread([this](const std::stop_token& stop) { watch(stop); });
 }
 
 void CollectiveMonitor::rendezvous(const std::vector<ConfigEntry>& entries) {
@@ -125,7 +125,7 @@ void CollectiveMonitor::poll() {
 }
 
 void CollectiveMonitor::publish() {
-  if (board_ != nullptr) board_->publish_position(position_);
+  if (store_ != nullptr) store_->publish_position(position_);
 }
 
 // Positions only advance within a generation, so an outdated one can delay an error but never cause one.
@@ -134,7 +134,7 @@ void CollectiveMonitor::check(double now_s) {
   std::vector<Position> seen;
   for (const int rank : members_) {
     if (rank == rank_) continue;
-    const Position other = seen.emplace_back(board_->position_of(rank));
+    const Position other = seen.emplace_back(store_->position_of(rank));
     switch (wait_->kind) {
       case Kind::start:  // `ended` is left over from an earlier run over the same connections
         if (other.generation == 0 || other.ended) late.push_back(rank);

@@ -17,7 +17,7 @@ namespace tacit {
 
 // Publishes this rank's position and compares it with the other ranks' while a collective call waits. If a
 // rank can no longer make the call, the run fails. If it may only be slow, a warning goes to stderr. On
-// backends without a PositionBoard, only ranks that enter different calls are detected. Thread-safe.
+// backends without a PositionStore, only ranks that enter different calls are detected. Thread-safe.
 class CollectiveMonitor {
  public:
   // Sums the values over all ranks, in place.
@@ -71,7 +71,7 @@ class CollectiveMonitor {
   void throw_if_aborted() const;
 
   Backend& backend_;
-  PositionBoard* const board_;  // may be null
+  PositionStore* const store_;  // may be null
 
   std::mutex mutex_;
   std::vector<int> members_;

@@ -19,6 +19,20 @@ void reject_unknown_flag(const CLI::App& app, const std::string& command, const 
 
 namespace {
 
+// Shows an option's default after its description, instead of joining it to the type and its constraints.
+class HelpFormatter final : public CLI::Formatter {
+  std::string make_option_opts(const CLI::Option* option) const override {
+    const std::string type = option->get_type_name();
+    if (option->get_type_size() == 0 || type.empty()) return "";
+    return fmt::format(" {}{}", type.substr(0, type.find(':')), option->get_expected_max() > 1 ? " ..." : "");
+  }
+  std::string make_option_desc(const CLI::Option* option) const override {
+    const std::string value = option->get_default_str();
+    if (option->get_required()) return option->get_description() + " (required)";
+    return option->get_description() + (value.empty() ? "" : " (default: " + value + ")");
+  }
+};
+
 // Throws Error if a command has unrecognized arguments. The parser accepts them so that this error can name
 // them.
 void reject_extra_args(const CLI::App& parent, const std::string& prefix = "") {
@@ -54,6 +68,7 @@ void add_help_command(CLI::App& program) {
 
 int run_program(int argc, char** argv) {
   CLI::App program("Communication-efficient data-parallel training.", "tacit");
+  program.formatter(std::make_shared<HelpFormatter>());
   program.set_version_flag("--version", TACIT_VERSION);
   program.allow_extras();
   program.require_subcommand(0, 1);  // later command names are plain arguments

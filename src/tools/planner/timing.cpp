@@ -13,7 +13,7 @@
 namespace tacit {
 namespace {
 
-constexpr int max_pairwise_members = 256;  // a round costs the square of this to simulate
+constexpr int max_pairwise_members = 256;  // the cost of simulating a round is quadratic in its members
 
 // A round in progress: its end time on each node, or the messages in flight to each node.
 struct PendingRound {

@@ -13,7 +13,8 @@ std::unique_ptr<OuterOptimizer> plain_average(Args& /*args*/) {
       OuterOptimizer{.step = step, .num_buffers = 0, .needs_anchor = false});
 }
 
-// Overwrites the anchor with anchor - averaged, which is exact for nearby models. Callers add the model last.
+// Overwrites the anchor with anchor - averaged, which is exact for nearby models.
+// Callers should sum the small terms first and add `averaged` last, to limit rounding errors.
 Buffer pseudo_gradient(const Ops& ops, const OuterStep& context) {
   ops.combine(context.anchor, std::array{Term{1, context.anchor}, Term{-1, context.averaged}});
   return context.anchor;

@@ -134,7 +134,8 @@ class File final : public Topology {
 
   std::optional<std::string> validate(int nodes) const override {
     if (nodes <= 1 || nodes == weights_.nodes) return Topology::validate(nodes);
-    return fmt::format("file: {} has {} nodes, got {}; try {}", path_, weights_.nodes, nodes, weights_.nodes);
+    return fmt::format("file: {} defines {} nodes, but the job has {}; run with {} nodes", path_,
+                       weights_.nodes, nodes, weights_.nodes);
   }
 
   std::optional<std::string> warning(int nodes) const override {

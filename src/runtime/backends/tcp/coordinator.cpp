@@ -189,7 +189,8 @@ void Coordinator::drop(int rank) {
   loop_.post([channel = std::shared_ptr<ControlChannel>(std::move(state(rank).channel))] {});
 }
 
-// A killed rank's connection closes before its replacement can connect.
+// Returns whether a member has sent a message recently. A killed rank's connection closes before its
+// replacement can connect.
 bool Coordinator::is_alive(int rank) const {
   constexpr double recent_s = 1;
   return !state(rank).evicted && state(rank).silent_ticks * tick_s_ < recent_s;
@@ -422,7 +423,8 @@ void Coordinator::complete_round() {
   deliver_when_flushed();
 }
 
-// Sends first, because the coordinator's process may exit without a goodbye as soon as it has the result.
+// Delivers the result to this process only after it has been sent to all active peers, because the process
+// may then exit at once.
 void Coordinator::deliver_when_flushed() {
   const auto flushed = [](const auto& peer) {
     return !peer->is_active() || peer->channel->unsent_bytes() == 0;

@@ -22,7 +22,7 @@ std::string empty_result(const std::vector<std::string>& /*parts*/) {
 // Manages a process's rendezvous, connections and shutdown. Called from the node's thread. Nothing is
 // connected before the rendezvous.
 class TcpBackend final : public ProcessBackend,
-                         public PositionBoard,
+                         public PositionStore,
                          private ConnectionProvider,
                          private AcceptPolicy {
  public:

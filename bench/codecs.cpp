@@ -27,24 +27,30 @@ struct Limit {
   [[nodiscard]] int bytes() const { return bytes_per_element(first) + bytes_per_element(second); }
 };
 
+enum class CodecOperation : unsigned char {
+  encode,
+  residual,  // also decodes the message into the vector
+  norm,      // only computes the L2 norm
+};
+
 // Targets are speedups over the tuned and the library baselines; 0 means no target.
 struct CodecCase {
   std::string_view name;  // prefix of the baselines' names
   const char* codec;
   Limit limit;
   double tuned_target = 0, library_target = 0;
+  CodecOperation operation = CodecOperation::encode;
 };
 
-// `residual` also decodes the message into the vector, and `norm` only computes the L2 norm.
 constexpr CodecCase codec_cases[] = {
     {"two_means", "two_means", {Pass::read, Pass::none, 0.85}, 8, 30},
-    {"residual", "two_means", {Pass::read, Pass::update, 0.85}, 5, 25},
+    {"residual", "two_means", {Pass::read, Pass::update, 0.85}, 5, 25, CodecOperation::residual},
     {"sign", "sign", {Pass::read, Pass::none, 0.85}, 1.7, 0},
     {"bf16", "bf16", {Pass::halve, Pass::none, 0.85}, 1.5, 0},
     {"topk-1%", "topk(density=0.01)", {Pass::read, Pass::none, 0.35}, 2.5, 30},
     {"topk-0.1%", "topk(density=0.001)", {Pass::read, Pass::none, 0.75}, 3.5, 50},
     {"qsgd", "qsgd(bits=8)", {Pass::quarter, Pass::none, 0.5}, 4, 10},
-    {"norm", "dense", {Pass::read, Pass::none, 0}, 0.97, 0},
+    {"norm", "dense", {Pass::read, Pass::none, 0}, 0.97, 0, CodecOperation::norm},
 };
 
 // The sign codec needs the mean magnitude of the whole vector before it can update the residual, which takes
@@ -121,25 +127,28 @@ class CodecRunner {
 class TacitCodec {
  public:
   TacitCodec(const CodecCase& test_case, ConstVec input)
-      : name_(test_case.name), input_(input), pages_(input.size_bytes()), runner_(test_case.codec, x_) {
+      : operation_(test_case.operation),
+        input_(input),
+        pages_(input.size_bytes()),
+        runner_(test_case.codec, x_) {
     std::ranges::copy(input_, x_.begin());
   }
 
   void run() {
-    if (name_ == "norm") {
+    if (operation_ == CodecOperation::norm) {
       const Buffer buffer{x_.data(), x_.size()};
       norm_ = static_cast<float>(std::sqrt(host_ops().dot(buffer, buffer)));
       return;
     }
     runner_.encode();
-    if (name_ == "residual") runner_.decode(runner_.message(), x_);
+    if (operation_ == CodecOperation::residual) runner_.decode(runner_.message(), x_);
   }
 
   // Writes the result of one run for bench/baselines/codec_check.py.
   void save_result(const std::string& path) {
     run();
-    if (name_ == "norm") return write_bytes(path, std::as_bytes(std::span(&norm_, 1)));
-    if (name_ != "residual") return write_bytes(path, runner_.message());
+    if (operation_ == CodecOperation::norm) return write_bytes(path, std::as_bytes(std::span(&norm_, 1)));
+    if (operation_ == CodecOperation::encode) return write_bytes(path, runner_.message());
     constexpr std::array received_means = {0.5F, -0.25F};  // must match codec_check.py
     runner_.decode(std::as_bytes(std::span(received_means)), x_);
     write_bytes(path, std::as_bytes(x_));
@@ -147,7 +156,7 @@ class TacitCodec {
   }
 
  private:
-  std::string_view name_;
+  CodecOperation operation_;
   ConstVec input_;
   HugePages pages_;
   Vec x_ = pages_.floats();  // a copy of the input, which `residual` modifies

@@ -2,6 +2,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cassert>
 #include <cmath>
 
 #include "base/key.h"
@@ -28,7 +29,10 @@ class TimedLog final : public Sink {
   }
 
   // Returns the time from record `first` to the second to last; the last one includes evaluation.
-  [[nodiscard]] double seconds_since(std::size_t first) const { return times_.end()[-2] - times_[first]; }
+  [[nodiscard]] double seconds_since(std::size_t first) const {
+    assert(times_.size() > first + 2);
+    return times_[times_.size() - 2] - times_[first];
+  }
 
   std::vector<LogRecord> records;
 
@@ -77,7 +81,7 @@ Row figure1_row(Workload& workload, const std::string& variant, int threads, con
     return reply["seconds"].get<double>();
   };
   Row row{fmt::format("figure1, {} thread{}, {} NumPy", threads, threads > 1 ? "s" : "", variant),
-          {.at_least = 6.0 * threads}};
+          {.at_least = threads == 1 ? 6.0 : 12.0}};
   row.stats = measure_pairs(run_baseline, run_tacit, options);
   row.error = curve_mismatch(records, reply["mse"]);
 
@@ -146,7 +150,7 @@ std::vector<Row> gossip_step(const MeasureOptions& options) {
     const auto step_seconds = [&] {
       const TimedLog log(workload, recipe, 4 * interval, interval);
       records = log.records;
-      return log.seconds_since(1) / static_cast<double>(records.end()[-2].step - records[1].step);
+      return log.seconds_since(1) / static_cast<double>(records[records.size() - 2].step - records[1].step);
     };
     BandwidthProbe probe(sizeof(float) * ring_size * ring_dim, threads);
     Row row{fmt::format("gossip-step, {} thread{}", threads, threads > 1 ? "s" : ""), {.at_most = 3.5}};

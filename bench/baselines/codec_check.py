@@ -59,7 +59,11 @@ def check(case, message, baseline, x):
         compare_bytes(message, index[order].astype(np.uint32), values[order])
     elif case == "qsgd":
         norms, codes = map(np.asarray, baseline.run())
-        buckets = message.view([("norm", np.float32), ("codes", np.int8, BUCKET)])
+        bucket = np.dtype([("norm", np.float32), ("codes", np.int8, BUCKET)])
+        expected_bytes = norms.size * bucket.itemsize
+        if message.size != expected_bytes:
+            raise Mismatch(f"the message has {message.size} bytes, but {expected_bytes} in the baseline")
+        buckets = message.view(bucket)
         compare_floats(buckets["norm"], norms, "bucket norm")
         check_rounding("tacit's", buckets["norm"], buckets["codes"], x, 16)
         check_rounding("the baseline's", norms, codes, x, 8)

@@ -78,7 +78,8 @@ class Server:
             seconds[chunk] = min(mean_seconds(self.baseline, 1) for _ in range(3))
         best = min(seconds, key=seconds.get)
         self.activate(name, best)
-        return {"summary": f"in chunks of {best}, the best of {len(seconds)} sizes (worst {1e3 * max(seconds.values()):.1f} ms)"}
+        worst_ms = 1e3 * max(seconds.values())
+        return {"summary": f"in chunks of {best}, the best of {len(seconds)} sizes (worst {worst_ms:.1f} ms)"}
 
     def run(self, name, count):
         return {"seconds": mean_seconds(self.get(name), int(count))}

@@ -84,6 +84,7 @@ struct ShmOperation {
   const char* tacit;
   std::vector<std::string> mpi;          // equivalent operations, of which the fastest is used
   double (*limit_s)(std::size_t bytes);  // lower bound on the time for two processes; null if unknown
+  bool is_all_reduce = true;
 };
 
 // All-reduces the same vectors repeatedly, as MPI benchmarks do.
@@ -94,7 +95,11 @@ const ShmOperation shm_written{
 // Copies from and to memory that tacit does not own.
 const ShmOperation shm_copied{"copied mean", "mean-copied", shm_mean.mpi,
                               [](std::size_t bytes) { return 3 * local_update_seconds(bytes); }};
-const ShmOperation shm_gossip{"gossip", "gossip", {"gossip"}, cross_core_mix_seconds};
+const ShmOperation shm_gossip{.label = "gossip",
+                              .tacit = "gossip",
+                              .mpi = {"gossip"},
+                              .limit_s = cross_core_mix_seconds,
+                              .is_all_reduce = false};
 
 struct ShmCase {
   const ShmOperation& operation;
@@ -159,7 +164,7 @@ struct FastestMpi {
 
 std::vector<FastestMpi> tune_mpi(std::span<const ShmCase> test_cases, int size) {
   std::vector<FastestMpi> fastest(test_cases.size());
-  for (const MpiTuning& tuning : mpi_tunings(&test_cases.front().operation != &shm_gossip)) {
+  for (const MpiTuning& tuning : mpi_tunings(test_cases.front().operation.is_all_reduce)) {
     Job job = start_mpi(size, tuning);
     for (std::size_t k = 0; k < test_cases.size(); ++k) {
       FastestMpi& best = fastest[k];

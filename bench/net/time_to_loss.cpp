@@ -2,6 +2,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <filesystem>
 #include <fstream>
 
 #include "base/error.h"
@@ -71,6 +72,7 @@ class Testbed {
   }
 
   void run(const std::string& command) const {
+    std::filesystem::remove(at("log"));  // Subprocess appends to the log
     Subprocess program(command, directory_.path());
     if (!program.wait()) fail("{}: {}", command, program.log_tail());
   }

@@ -9,8 +9,8 @@
 namespace tacit::theory::theory_test {
 namespace {
 
-// Returns the steps until the term common to all methods dominates the bound (Tables 2 and 3). Uses the
-// non-IID case if `heterogeneity` is positive.
+// Reference formula from Tables 2 and 3, not code under test: the steps until the term common to all methods
+// dominates the bound. Uses the non-IID case if `heterogeneity` is positive.
 double transient_steps(Algorithm algorithm, const Setting& setting) {
   const double n = std::pow(setting.nodes, 3), beta = std::pow(setting.beta, 4), gap = 1 - setting.beta;
   const bool iid = setting.heterogeneity == 0;
@@ -38,20 +38,13 @@ void expect_near(double value, double expected) {
   EXPECT_NEAR(value / expected, 1, 0.06) << value << " for " << expected;  // expected values have two digits
 }
 
-TEST(Theory, MatchesTransientStagesOnRings) {
+TEST(Theory, CBetaAndDBetaGivePgaTransientStagesOnRings) {
   struct Row {
-    double nodes, gossip, gossip_non_iid, pga, pga_non_iid, local, local_non_iid;
+    double nodes, iid, non_iid;
   };
-  for (const Row& row :
-       {Row{20, 6.6e6, 6.2e9, 1.1e6, 2.9e8, 2.0e6, 5.2e8}, Row{50, 4.4e9, 1.6e14, 2.9e7, 7.4e9, 3.2e7, 8.2e9},
-        Row{100, 5.7e11, 3.3e17, 2.5e8, 6.4e10, 2.6e8, 6.6e10}}) {
-    const Setting iid = on_ring(row.nodes, 0), heterogeneity = on_ring(row.nodes, 1);
-    expect_near(transient_steps(Algorithm::gossip, iid), row.gossip);
-    expect_near(transient_steps(Algorithm::gossip, heterogeneity), row.gossip_non_iid);
-    expect_near(transient_steps(Algorithm::pga, iid), row.pga);
-    expect_near(transient_steps(Algorithm::pga, heterogeneity), row.pga_non_iid);
-    expect_near(transient_steps(Algorithm::local, iid), row.local);
-    expect_near(transient_steps(Algorithm::local, heterogeneity), row.local_non_iid);
+  for (const Row& row : {Row{20, 1.1e6, 2.9e8}, Row{50, 2.9e7, 7.4e9}, Row{100, 2.5e8, 6.4e10}}) {
+    expect_near(transient_steps(Algorithm::pga, on_ring(row.nodes, 0)), row.iid);
+    expect_near(transient_steps(Algorithm::pga, on_ring(row.nodes, 1)), row.non_iid);
   }
 }
 

@@ -6,6 +6,7 @@
 
 #include "cli/command.h"
 #include "cli/flags.h"
+#include "cli/reproduce.h"
 #include "cli/signals.h"
 #include "method/adjust.h"
 #include "report/chart.h"

@@ -7,7 +7,6 @@
 #include <string>
 
 #include "cli/output.h"
-#include "experiments/experiment.h"
 #include "runner/run.h"
 
 namespace tacit::cli {
@@ -53,9 +52,5 @@ void warn(const Summary& summary);
 // Format the output of --dry-run.
 Json dry_run_json(const Run& run);
 void print_dry_run(const Run& run);
-
-// Runs a built-in experiment or a user's experiment file. A new output directory is named after `name`.
-void run_experiment(const experiments::Experiment& experiment, experiments::ExperimentOptions options,
-                    const std::string& name, const OutputFlags& output);
 
 }  // namespace tacit::cli

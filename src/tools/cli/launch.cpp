@@ -165,7 +165,7 @@ void add_process_flags(CLI::App& app, LaunchFlags& flags) {
       ->capture_default_str();
 }
 
-void add_network_and_timeout_flags(CLI::App& app, LaunchFlags& flags) {
+void add_network_flags(CLI::App& app, LaunchFlags& flags) {
   launch::Settings& settings = flags.settings;
   app.add_option("--master-addr,--master_addr", settings.master_address,
                  "Address of rank 0 (default: the first host)");
@@ -178,6 +178,9 @@ void add_network_and_timeout_flags(CLI::App& app, LaunchFlags& flags) {
   app.add_option("--ssh-port", settings.ssh_port, "SSH port")->check(CLI::Range(1, 65535));
   app.add_option("--remote-tacit", settings.remote_path,
                  "Path of tacit on remote hosts (default: the local path)");
+}
+
+void add_timeout_flags(CLI::App& app, launch::Settings& settings) {
   const auto seconds = [&app](const char* name, double& value, const char* help) {
     app.add_option(name, value, help)->check(at_least(0))->capture_default_str();
   };
@@ -230,7 +233,8 @@ void add_launch_command(CLI::App& program) {
   app.prefix_command();
   app.footer("Put the command after the flags: tacit launch -n 4 -- tacit run --backend tcp");
   add_process_flags(app, flags);
-  add_network_and_timeout_flags(app, flags);
+  add_network_flags(app, flags);
+  add_timeout_flags(app, flags.settings);
   add_environment_flags(app, flags);
   flags.app = &app;
 }

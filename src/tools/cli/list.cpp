@@ -78,6 +78,10 @@ Json all_kinds() {
           {"backends", list_registry(backends())}};
 }
 
+std::string string_at(const Json& object, const char* key) {
+  return object.at(key).get<std::string>();
+}
+
 // Returns the kind with this name, or all components with this name.
 Json select_kinds(const Json& kinds, const std::string& name) {
   Json found;
@@ -86,7 +90,7 @@ Json select_kinds(const Json& kinds, const std::string& name) {
     if (kind == name) return {{kind, entries}};
     known.push_back(kind);
     for (const Json& entry : entries) {
-      known.push_back(entry["name"]);
+      known.push_back(string_at(entry, "name"));
       if (known.back() == name) found[kind].push_back(entry);
     }
   }
@@ -99,7 +103,7 @@ void print_names(const std::string& title, const Json& entries, bool recommended
   Table table{{title, ""}, {}, 2};
   for (const Json& entry : entries) {
     if (entry.value("recommended", false) == recommended)
-      table.rows.push_back({entry.value("name", ""), entry.value("help", "")});
+      table.rows.push_back({string_at(entry, "name"), string_at(entry, "help")});
   }
   fmt::print("{}\n", print(table));
 }
@@ -108,18 +112,18 @@ void print_keys(const Json& keys) {
   Table table{{"key", "type", "default", ""}, {}, 4};
   for (const Json& key : keys) {
     table.rows.push_back(
-        {key.value("name", ""), key.value("type", ""), key.value("default", ""), key.value("help", "")});
+        {string_at(key, "name"), string_at(key, "type"), string_at(key, "default"), string_at(key, "help")});
   }
   fmt::print("{}\n", print(table));
 }
 
 void print_entry(const Json& entry) {
-  fmt::print("{}: {}\n", entry.value("name", ""), entry.value("help", ""));
-  if (entry.contains("toml")) fmt::print("\n{}", entry.value("toml", ""));
+  fmt::print("{}: {}\n", string_at(entry, "name"), string_at(entry, "help"));
+  if (entry.contains("toml")) fmt::print("\n{}", string_at(entry, "toml"));
   for (const Json& parameter : entry.value("parameters", Json::array())) {
-    const std::string name = parameter["name"], fallback = parameter["default"];
+    const std::string name = string_at(parameter, "name"), fallback = string_at(parameter, "default");
     fmt::print("  {:<28} {:<16} {}\n", fallback.empty() ? name : name + " = " + fallback,
-               parameter.value("type", ""), parameter.value("help", ""));
+               string_at(parameter, "type"), string_at(parameter, "help"));
   }
   fmt::print("\n");
 }

@@ -1,3 +1,5 @@
+#include "cli/reproduce.h"
+
 #include <fmt/core.h>
 
 #include <algorithm>

@@ -379,8 +379,9 @@ class BenchmarkProgram final : public NodeProgram {
     long repeats = simulated_ ? benchmark.iterations : 1;  // rounds per batch
     double elapsed_s = 0;
     std::vector<double> times;
-    for (int batch = simulated_ ? 0 : -warmup_batches; batch < (simulated_ ? 1 : benchmark.iterations);
-         ++batch) {
+    const int first_batch = simulated_ ? 0 : -warmup_batches;
+    const long end_batch = simulated_ ? 1 : benchmark.iterations;
+    for (int batch = first_batch; batch < end_batch; ++batch) {
       if (batch >= min_batches && elapsed_s >= benchmark.seconds) break;
       const double start_s = engine_.now();
       for (long round = 0; round < repeats; ++round, step_ += steps_per_round) {

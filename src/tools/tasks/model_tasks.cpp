@@ -380,17 +380,22 @@ class ShardedTextTask final : public ShardedTask {
   const Key run_;
 };
 
+// Returns a model factory that determines the vocabulary size on first use, because that may require reading
+// the text. Its mutable state is thread-safe because ModelPool calls the factory only while holding its
+// mutex.
+std::function<std::unique_ptr<Model>()> text_model_factory(
+    const std::shared_ptr<const data::TextSource>& source, const Architecture& architecture) {
+  return [source, sized = architecture, has_size = false]() mutable {
+    if (!has_size) sized.classes = source->vocab_size();
+    has_size = true;
+    return make_model(sized);
+  };
+}
+
 class TextTask final : public ModelTask {
  public:
-  // The vocabulary size is determined on first use, because that may require reading the text.
   TextTask(const std::shared_ptr<const data::TextSource>& source, const Architecture& architecture)
-      : ModelTask([source, sized = architecture, has_size = false]() mutable {
-          if (!has_size) sized.classes = source->vocab_size();
-          has_size = true;
-          return make_model(sized);
-        }),
-        source_(source),
-        architecture_(architecture) {}
+      : ModelTask(text_model_factory(source, architecture)), source_(source), architecture_(architecture) {}
 
   bool has_perplexity() const override { return true; }
   std::size_t scratch_bytes() const override { return TextBatch::bytes(architecture_); }

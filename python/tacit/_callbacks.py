@@ -138,28 +138,40 @@ interrupt_callback = _native.InterruptCallback(_poller.send)
 
 
 class InterruptibleCalls:
-    """Runs blocking calls on a helper thread, so that the caller can run signal handlers while it waits for them."""
+    """Runs blocking calls on a helper thread, so that the main thread can run signal handlers while it waits for them.
+
+    Attributes:
+        interrupted: Whether a signal handler has raised. The abandoned call may still be running, and later calls fail.
+    """
 
     def __init__(self) -> None:
+        self.interrupted = False
         self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._errors: queue.SimpleQueue[Exception | None] = queue.SimpleQueue()
         # Unlike a ThreadPoolExecutor, a daemon thread still works in exit handlers.
-        threading.Thread(target=self._serve, args=(self._calls, self._errors), name="tacit-wait", daemon=True).start()
+        self._thread = threading.Thread(target=self._serve, args=(self._calls, self._errors), name="tacit-wait", daemon=True)
+        self._thread.start()
         weakref.finalize(self, self._calls.put, None).atexit = False
 
-    def run(self, call: Callable[[], object]) -> None:
+    def run(self, call: Callable[[], None]) -> None:
         """Wait for `call` and raise its exception, if any. Raise InterruptedError as soon as a signal handler raises."""
-        self._calls.put(call)
-        while True:
+        if not self.interrupted:
+            if threading.current_thread() is not threading.main_thread():
+                return call()
+            self._calls.put(call)
+        while not self.interrupted:
             try:
-                error = self._errors.get(timeout=0.1)
-            except queue.Empty:
-                if threading.current_thread() is threading.main_thread() and next(_poller):
-                    raise InterruptedError from None
-            else:
-                if error is not None:
+                if error := self._errors.get(timeout=0.1):
                     raise error
                 return
+            except queue.Empty:
+                self.interrupted = bool(next(_poller))
+        raise InterruptedError
+
+    def stop(self, timeout_s: float) -> None:
+        """Wait for an abandoned call to return, and end the thread."""
+        self._calls.put(None)
+        self._thread.join(timeout_s)
 
     @staticmethod
     def _serve(calls: queue.SimpleQueue[Callable[[], object] | None], errors: queue.SimpleQueue[Exception | None]) -> None:

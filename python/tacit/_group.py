@@ -174,7 +174,8 @@ class Network:
                 for request in requests:
                     request.wait()
                 for staged, destination in copies:
-                    destination.copy_(staged)
+                    if not self._waiter.interrupted:
+                        destination.copy_(staged)
 
         with self._communicating():
             self._waiter.run(complete)
@@ -192,8 +193,12 @@ class Network:
 
     def abort(self) -> None:
         """Fail all pending messages of the group, which cannot be used afterwards."""
-        if not self.is_connected():
-            return
+        if self.is_connected():
+            self._close_connections()
+        if self._waiter.interrupted:  # the library frees the memory that an abandoned wait writes to
+            self._waiter.stop(timeout_s=10)
+
+    def _close_connections(self) -> None:
         if self._staging.type != "cpu":
             self._group.abort()
             return

@@ -13,6 +13,7 @@
 #include <utility>
 
 #include "base/error.h"
+#include "base/scope_exit.h"
 #include "base/text.h"
 #include "capi/bound_tensors.h"
 #include "capi/callback_backend.h"
@@ -41,6 +42,7 @@ namespace {
 using tacit::ErrorKind;
 using tacit::ExternalLoop;
 using tacit::fail;
+using tacit::ScopeExit;
 
 thread_local std::string last_error;
 
@@ -111,7 +113,7 @@ int with_loop(tacit_session* session, const Body& body, tacit_status fallback = 
     if (!session->loop)
       fail<ErrorKind::call_order>("the session has not been started; call tacit_start first");
     session->in_call = true;
-    const std::unique_ptr<bool, void (*)(bool*)> reset(&session->in_call, [](bool* flag) { *flag = false; });
+    const ScopeExit reset([session] { session->in_call = false; });
     return body(*session->loop);
   });
 }

@@ -10,6 +10,7 @@
 
 #include "base/error.h"
 #include "base/key.h"
+#include "base/scope_exit.h"
 
 namespace tacit {
 namespace {
@@ -99,13 +100,10 @@ bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
   // The interrupt callback and the collective monitor are active only while the script is blocked here.
   backend_.set_poll_callback([this] { poll_interrupt(); });
   collectives_.set_blocked(true);
-  const struct Unblock {
-    ExternalLoop& loop;
-    ~Unblock() {
-      loop.collectives_.set_blocked(false);
-      loop.backend_.set_poll_callback({});
-    }
-  } unblock{*this};
+  const ScopeExit unblock([this] {
+    collectives_.set_blocked(false);
+    backend_.set_poll_callback({});
+  });
   try {
     try {
       action();

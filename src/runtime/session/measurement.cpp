@@ -162,8 +162,8 @@ void Measurement::receive() {
   to_variances(statistics);
 }
 
-void Measurement::evaluate(Totals own, bool logs, bool evaluates) {
-  if (evaluates && task_ != nullptr) {
+void Measurement::evaluate(Totals own, Options options) {
+  if (options.evaluates && task_ != nullptr) {
     const LocalTask::Totals part = task_->evaluate(average(), averaged_buffers_);
     own.loss = part.loss;
     own.correct = part.correct;
@@ -188,7 +188,7 @@ void Measurement::evaluate(Totals own, bool logs, bool evaluates) {
   const int batches = task_ != nullptr ? task_->batches_per_step() : 1;
   own.examples_per_step = static_cast<double>(run_.model.batch_size * batches);
   own.dropped_steps = static_cast<double>(node_.dropped_steps());
-  if (logs) {
+  if (options.logs) {
     own.train_loss = std::exchange(loss_sum_, 0);
     own.train_count = std::exchange(loss_count_, 0);
   }

@@ -65,8 +65,11 @@ class Measurement {
   // The phases, in order. Each waits for the round that the previous one has posted.
   void open(long step);
   void receive();  // waits for the averaged model
-  // Unless it `logs`, the batch losses so far are kept for the next record.
-  void evaluate(Totals own, bool logs, bool evaluates);
+  struct Options {
+    bool logs;  // if false, the batch losses so far are kept for the next record
+    bool evaluates;
+  };
+  void evaluate(Totals own, Options options);
   LogRecord close();
 
   // Sums scalars over all ranks and blocks until that is done. Must not be called during a measurement.

@@ -64,8 +64,13 @@ bool Resync::next(long step) {
         .completed_generation = static_cast<double>(state.log->completed),
         .last = state.last,
         .previous = state.previous};
-    post({}, {reinterpret_cast<double*>(reports_.data()), std::span(reports_).size_bytes() / sizeof(double)});
+    report_scalars_.resize(std::span(reports_).size_bytes() / sizeof(double));
+    std::ranges::copy(std::as_bytes(std::span(reports_)),
+                      std::as_writable_bytes(std::span(report_scalars_)).begin());
+    post({}, report_scalars_);
   } else if (round_ == 1) {
+    std::ranges::copy(std::as_bytes(std::span(report_scalars_)),
+                      std::as_writable_bytes(std::span(reports_)).begin());
     read_reports();
     post({}, common_scalars_);
   } else if (!average(round_ - 2)) {

@@ -16,6 +16,9 @@ namespace tacit {
 struct MembershipLog {
   long completed = 1;  // last generation whose resynchronization completed; 0 if this process has just joined
   std::vector<MembershipChange> pending;  // since then
+
+  // Marks the resynchronization of the current generation as complete.
+  void complete() { completed = std::exchange(pending, {}).back().generation; }
 };
 
 // The state that a rank takes from one generation to the next.
@@ -76,7 +79,7 @@ class Resync {
   const Local local_;
   std::vector<Report> reports_;  // by rank
   Report& own_;
-  std::vector<double> common_scalars_;
+  std::vector<double> report_scalars_, common_scalars_;  // all-reduce buffers
   double max_rounds_ = 0;
   std::vector<Buffer> to_average_;  // averaged one at a time
   Buffer model_buffers_;

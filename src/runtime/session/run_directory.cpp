@@ -160,15 +160,18 @@ RunDirectory::RunDirectory(const fs::path& directory, std::optional<long> resume
 }
 
 void RunDirectory::on_start(const RunInfo& info) {
-  if (!jsonl_->resumed()) {
+  const auto to_jsonl = [&] {
+    if (jsonl_->resumed()) return;
     nlohmann::ordered_json fields = {{"format_version", run_format_version}};
     fields.update(to_json_value(info));
     fields["host"] = query_host_info();
     write_json("run", fields);
-  }
-  if (!csv_->resumed())
-    csv_->write(csv_row([](const MetricField& field) { return std::string(field.name); }));
-  open_event_file(info.recipe);
+  };
+  const auto to_csv = [&] {
+    if (!csv_->resumed())
+      csv_->write(csv_row([](const MetricField& field) { return std::string(field.name); }));
+  };
+  write_all({to_jsonl, to_csv, [&] { open_event_file(info.recipe); }});
 }
 
 void RunDirectory::on_metrics(const LogRecord& record) {

@@ -81,7 +81,7 @@ void Trainer::evaluate() {
   own.failed_saves = write_error_.empty() ? 0 : 1;
   own.failed_ranks = own.failed_saves * engine_.rank();
   own.hosts = writes_host_files() ? 1 : 0;
-  measurement_.evaluate(own, logs, evaluates);
+  measurement_.evaluate(own, {.logs = logs, .evaluates = evaluates});
   has_posted_ = true;
   phase_ = Phase::log;
 }

@@ -182,8 +182,7 @@ void Trainer::resync() {
   has_posted_ = resync_->next(step_);
   if (has_posted_) return;
   resync_.reset();
-  if (engine_.rank() == run_.backend.first_rank())
-    *saved_->log = {saved_->log->pending.back().generation, {}};
+  if (engine_.rank() == run_.backend.first_rank()) saved_->log->complete();
   measurement_.put_model_buffers();
   if (!task_) node_.optimizers_diverged();  // a script's optimizer state is not shared
   node_.store_model();

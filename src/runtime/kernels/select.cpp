@@ -1,6 +1,7 @@
 #include "kernels/select.h"
 
 #include <algorithm>
+#include <array>
 #include <cassert>
 #include <cmath>
 
@@ -15,6 +16,28 @@ HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 
 using Floats = hn::CappedTag<float, 16>;
+
+// Moves the selected lanes to the front. The other lanes are unspecified.
+template <class V>
+HWY_INLINE V compress(V v, hn::Mask<Floats> mask) {
+  const hn::DFromV<V> d;
+#if HWY_TARGET == HWY_AVX2
+  // With GCC, hn::Compress of Highway 1.0.3 copies its 1 KiB table to the stack in every call.
+  static constexpr auto lanes_of_mask = [] {
+    std::array<std::array<std::int32_t, 8>, 256> table{};
+    for (unsigned bits = 0; bits < table.size(); ++bits) {
+      for (unsigned rest = bits, i = 0; rest != 0; rest &= rest - 1)
+        table[bits][i++] = std::countr_zero(rest);
+    }
+    return table;
+  }();
+  std::uint8_t bits[8];
+  hn::StoreMaskBits(Floats(), mask, bits);
+  return hn::TableLookupLanes(v, hn::SetTableIndices(d, lanes_of_mask[bits[0]].data()));
+#else
+  return hn::Compress(v, hn::RebindMask(d, mask));
+#endif
+}
 
 // A read-only input.
 struct PlainInput {
@@ -63,8 +86,8 @@ HWY_INLINE void select_from(Source source, IndexRange range, Magnitude threshold
   const bool rare = count * 256 < range.begin;
   const auto append = [&](std::size_t i, auto x, auto mask) HWY_ATTR {
     const auto index = hn::Add(lane_offsets, hn::Set(uints, static_cast<std::uint32_t>(i)));
-    hn::StoreU(hn::Compress(x, mask), d, values + count);
-    hn::StoreU(hn::Compress(index, hn::RebindMask(uints, mask)), uints, indices + count);
+    hn::StoreU(compress(x, mask), d, values + count);
+    hn::StoreU(compress(index, mask), uints, indices + count);
     count += hn::CountTrue(d, mask);
   };
   std::size_t i = range.begin;

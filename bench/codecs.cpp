@@ -43,6 +43,7 @@ constexpr CodecCase codec_cases[] = {
     {"bf16", "bf16", {Pass::halve, Pass::none, 0.85}, 1.5, 0},
     {"topk-1%", "topk(density=0.01)", {Pass::read, Pass::none, 0.35}, 2.5, 30},
     {"topk-0.1%", "topk(density=0.001)", {Pass::read, Pass::none, 0.75}, 3.5, 50},
+    {"sparse-1%", "sparse(density=0.01)", {Pass::read, Pass::none, 0}},
     {"qsgd", "qsgd(bits=8)", {Pass::quarter, Pass::none, 0.5}, 4, 10},
     {"norm", "dense", {Pass::read, Pass::none, 0}, 0.97, 0},
 };
@@ -52,6 +53,7 @@ constexpr CodecCase codec_cases[] = {
 constexpr CodecCase feedback_cases[] = {
     {"topk-1%", "topk(density=0.01)", {Pass::add, Pass::none, 0}},
     {"topk-0.1%", "topk(density=0.001)", {Pass::add, Pass::none, 0.85}},
+    {"sparse-1%", "sparse(density=0.01)", {Pass::add, Pass::none, 0.33}},
     {"sign", "sign", {Pass::add, Pass::update, 0.85}},
     {"int8", "int8", {Pass::add_quarter, Pass::none, 0.85}},
 };

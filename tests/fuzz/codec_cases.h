@@ -14,7 +14,8 @@ inline std::vector<std::string> codec_cases() {
   for (const auto& item : codecs().items()) all.emplace_back(item.name);
   for (const char* spec : {"topk(density=0.2)", "topk(density=0.01, warmup=1)", "gaussiank(density=0.2)",
                            "randk(density=0.2, unbiased=true)", "qsgd(bits=3, bucket=7)", "int8(bucket=9)",
-                           "two_means(empty=exclude, scope=tensor)", "powersgd(rank=1, min_compression=1)"}) {
+                           "two_means(empty=exclude, scope=tensor)", "powersgd(rank=1, min_compression=1)",
+                           "sparse(density=0.2, bits=4)", "sparse(density=1)", "sparse(density=1, bits=2)"}) {
     all.emplace_back(spec);
   }
   return all;

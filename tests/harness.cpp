@@ -163,7 +163,7 @@ std::string shortened_recipe(const std::string& name) {
   }
   replace_schedule("every", recipe.fragments > 1 ? "every(8)" : recipe.delay > 4 ? "every(9)" : "every(5)");
   replace_schedule("warmup", "warmup(steps=7, then=every(5))");
-  replace_schedule("trial", "trial(steps=7, wait_fraction=0, then=every(5))");  // independent of timing
+  replace_schedule("auto", "every(2)");  // independent of timing
   replace_schedule("growing", "growing(initial_period=3, growth=0.5, rounds=6)");
   replace_schedule("lupa", "lupa(initial_period=3)");
   replace_schedule("adacomm", "adacomm(initial_period=6)");

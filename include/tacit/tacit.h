@@ -143,6 +143,7 @@ int tacit_open(const char* method, tacit_session** session);
  *   batch_size           Samples per step on this rank, which is its weight in averages.
  *   steps_per_epoch      For schedules that are defined in epochs.
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
+ *   adaptive_optimizer   1 if the optimizer normalizes gradients, as Adam does. `auto` then trains faster.
  *   guard                0 accepts non-finite and outlier updates, which saves a copy of the model.
  *   average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
  */

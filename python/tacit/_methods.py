@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import dataclasses
+import json
 import os
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
@@ -49,6 +50,8 @@ class Recipe(Method):
         fragments: Number of parts of the model that are averaged in turn.
         merge: Weight that the local model keeps in a global average.
         delay: Steps for which a round overlaps with training.
+        delay_correction: What a rank adds to the shared model while an average is in flight.
+        rescale: Whether updates are scaled to undo the effect of averaging on optimizers such as Adam.
         inner: Inner optimizer of `tacit run`. A training script uses its own instead.
         lr_scale: How `tacit run` scales the learning rate with the number of ranks.
         optimizer_state: What happens to momentum and similar state at a global average.
@@ -74,6 +77,8 @@ class Recipe(Method):
     fragments: int | None = None
     merge: float | None = None
     delay: int | None = None
+    delay_correction: Literal["local_steps", "lookahead"] | None = None
+    rescale: Literal["none", "adaptive"] | None = None
     inner: str | None = None
     lr_scale: Literal["none", "linear", "root"] | None = None
     optimizer_state: Literal["keep", "reset", "average"] | None = None
@@ -99,20 +104,26 @@ def resolve(method: MethodLike | None) -> tuple[str, dict[str, object]]:
 
 @dataclass(frozen=True, kw_only=True)
 class Auto(Method):
-    """The default method: synchronous training while the network keeps up, and otherwise local SGD with an adaptive period.
+    """The default method: synchronous training on a fast link, and otherwise sparse updates that overlap with computation.
+
+    It measures the link and chooses how often to communicate and how much to send.
 
     Args:
-        wait_fraction: Fraction of the time that ranks may spend waiting for the network.
-        max_period: Longest period between averages.
+        wait_fraction: Fraction of the time that ranks may spend waiting for the network, or compressing.
+        max_mbit_per_s: Limit on each rank's average sending rate, for metered or shared links.
+        max_period: Longest period between rounds.
+        replay: The run.jsonl of an earlier run, whose decisions are repeated instead of measuring the link.
     """
 
     wait_fraction: float = 0.1
+    max_mbit_per_s: float | None = None
     max_period: int = 1000
+    replay: str | os.PathLike[str] | None = None
 
     def _recipe(self) -> Recipe:
-        local = (f"budget(wait_fraction={self.wait_fraction}, initial_period=2, min_period=2, max_period={self.max_period}, "
-                 "drift=256)")
-        return Recipe("auto", schedule=f"trial(steps=10, wait_fraction={self.wait_fraction}, then={local})")
+        replay = json.dumps(os.fspath(self.replay or ""), ensure_ascii=False)
+        return Recipe("auto", schedule=f"auto(wait_fraction={self.wait_fraction}, max_mbit_per_s={self.max_mbit_per_s or 0}, "
+                                       f"max_period={self.max_period}, replay={replay})")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -61,6 +61,7 @@ class Session:
         keep_checkpoints: Number of checkpoints to keep.
         resume: Checkpoint to resume from, or "auto" for the latest one in `output_dir`, if any.
         state_count: Number of `Role.OPTIMIZER_STATE` lists that the caller can bind, such as 2 for Adam.
+        adaptive_optimizer: Whether the length of an update is independent of the scale of the gradient, as with Adam.
         average_in_backward: Whether the caller supports `GradientMode.EXPLICIT`.
 
     Raises:
@@ -74,7 +75,8 @@ class Session:
                  batch_size: int | None = None, backend: str | None = None, min_ranks: int | None = None,
                  timeout_s: float | None = None, guard: bool = True, output_dir: str | os.PathLike[str] | None = None,
                  log_every: int | None = None, save_every: int | None = None, keep_checkpoints: int | None = None,
-                 resume: str | os.PathLike[str] | None = None, state_count: int = 0, average_in_backward: bool = False) -> None:
+                 resume: str | os.PathLike[str] | None = None, state_count: int = 0, adaptive_optimizer: bool = False,
+                 average_in_backward: bool = False) -> None:
         self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
         self._callbacks: list[object] = []
         self._call_context: _callbacks.ContextFactory = contextlib.nullcontext  # entered for calls that may access arrays
@@ -90,7 +92,7 @@ class Session:
         keys.update(steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend, min_ranks=min_ranks,
                     timeout_s=timeout_s, guard=int(guard), output_dir=self._output_dir, log_every=log_every,
                     save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume and os.fspath(resume),
-                    state_count=state_count, average_in_backward=int(average_in_backward))
+                    state_count=state_count, adaptive_optimizer=int(adaptive_optimizer), average_in_backward=int(average_in_backward))
         for key, value in keys.items():
             if value is not None:
                 check(library.tacit_set(self._handle, key.encode(), os.fsencode(str(value))))

@@ -138,7 +138,8 @@ class Optimizer(torch.optim.Optimizer):
         self.session = Session(method, steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend,
                                min_ranks=min_ranks, timeout_s=timeout_s, guard=guard, output_dir=output_dir, log_every=log_every,
                                save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume,
-                               state_count=len(self._state_names), average_in_backward=not overlap_backward)
+                               state_count=len(self._state_names), adaptive_optimizer=_is_adaptive(optimizer),
+                               average_in_backward=not overlap_backward)
         _convolutions.check(model)
         self._broadcaster = _frozen.Broadcaster(process_group, backend, min_ranks, timeout_s)
         self._broadcaster.broadcast_frozen(model)
@@ -653,6 +654,7 @@ def averaged(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
     """Replace the model's parameters and running statistics with their average over all ranks, for the duration of the block.
 
     All ranks must enter the block after the same step. After `Optimizer.end` it does nothing, and any rank may use it alone.
+    `tacit.Auto` keeps a shared model on every rank, so any rank may use it alone unless the model has running statistics.
 
     Args:
         model: The model that was passed to `Optimizer`.
@@ -729,6 +731,11 @@ def _reshard(model: torch.nn.Module) -> None:
     for module in model.modules():
         if callable(reshard := getattr(module, "reshard", None)):
             reshard()
+
+
+def _is_adaptive(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether the optimizer normalizes gradients. Its options reveal that even through a framework's wrapper."""
+    return any(key in group for group in optimizer.param_groups for key in ("betas", "eps", "ns_steps"))
 
 
 def _sets_optimizer_state(method: MethodLike) -> bool:

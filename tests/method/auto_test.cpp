@@ -1,177 +1,246 @@
-// Tests when the `auto` recipe and its `trial` schedule switch between synchronous and local steps.
+// Tests how the `auto` recipe measures the link, chooses its rounds and keeps a shared model.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include <functional>
-#include <utility>
+#include <fstream>
+#include <nlohmann/json.hpp>
 
 #include "harness.h"
-#include "method/wait_fraction.h"
+#include "method/extremes.h"
+#include "method/update_scale.h"
 #include "planner/timing.h"
+#include "program.h"
+#include "session/json.h"
 #include "temp_directory.h"
 
 namespace tacit::test::auto_test {
 namespace {
 
-using testing::ElementsAre;
-using testing::Pair;
+using testing::HasSubstr;
+using testing::SizeIs;
+using testing::ThrowsMessage;
 
-constexpr const char* task = "quadratic(dim=1000, noise=0.1)";
+constexpr const char* task = "quadratic(dim=10000, heterogeneity=0.1)";
+constexpr double step_s = 0.02;
 constexpr const char* fast = "latency_us=1, gbit_per_s=1000";
-constexpr const char* slow = "latency_us=1000";
 
-std::string with_adamw(const std::string& name) {
+// Returns the link on which a float32 all-reduce among four nodes takes `ratio` steps.
+std::string link_of(double ratio) {
+  return fmt::format("gbit_per_s={}", 10000 * 48 / (ratio * step_s) / 1e9);
+}
+
+std::string with_adamw(const std::string& name, const std::string& schedule = "") {
   Recipe recipe = load_recipe(name);
   recipe.inner = parse_spec("adamw(lr=0.003)");
+  if (!schedule.empty()) recipe.schedule = parse_spec(schedule);
   return print(recipe);
 }
 
-std::string backend(const std::string& link) {
-  return "sim(nodes=4, step_ms=1, " + link + ")";
+RunCase run_of(const std::string& link, long steps, const std::string& schedule = "") {
+  return {with_adamw("auto", schedule), task, "sim(nodes=4, step_ms=20, " + link + ")", steps, steps};
 }
 
-RunCase run_of(const std::string& link, long steps) {
-  return {with_adamw("auto"), task, backend(link), steps, 1};
+struct LoggedRun {
+  RunResult result;
+  std::vector<PeriodChange> plans;
+
+  [[nodiscard]] const LogRecord& last() const { return result.records.back(); }
+};
+
+LoggedRun run_logged(const RunCase& test_case) {
+  LoggedRun run;
+  run.result = run_case(test_case, [&](int rank, Trainer& trainer) {
+    const PeriodStep& change = trainer.node().period_change();
+    if (rank != 0 || change.step < 0 || (!run.plans.empty() && run.plans.back().step == change.step)) return;
+    run.plans.push_back(
+        {change.step, change.from, change.to, "", 0, change.message.bits, change.message.overlaps});
+  });
+  return run;
 }
 
-// Returns the steps after which training changes between synchronous and local.
-std::vector<long> switches(const RunResult& result) {
-  std::vector<long> steps;
-  bool local = false;
-  for (const LogRecord& sample : result.records) {
-    if (std::exchange(local, sample.period > 1) != (sample.period > 1)) steps.push_back(sample.step);
+// Returns the plans of a run that trains for 40 steps on one link and then continues on another.
+std::vector<PeriodChange> plans_after_change(const std::string& before, const std::string& after) {
+  const TempDirectory directory;
+  RunCase first = run_of(before, 45), second = run_of(after, 200);
+  first.output_dir = second.resume = directory.path().string();
+  first.save_every = 40;
+  run_case(first);
+  return run_logged(second).plans;
+}
+
+TEST(Auto, EqualsSynchronousTrainingOnAFastLink) {
+  RunCase synchronous = run_of(fast, 100);
+  synchronous.recipe = with_adamw("bf16");
+  const RunResult result = run_case(run_of(fast, 100));
+  EXPECT_EQ(result.records.back().consensus, 0);
+  EXPECT_EQ(parameter_bits(result), parameter_bits(run_case(synchronous)));
+}
+
+TEST(Auto, TrainsAloneLikeThePlainOptimizer) {
+  const auto alone = [](const char* name) { return run_case({with_adamw(name), task, "sim(nodes=1)", 20}); };
+  EXPECT_EQ(parameter_bits(alone("auto")), parameter_bits(alone("bf16")));
+}
+
+TEST(Auto, FillsASlowLinkWithoutWaitingForIt) {
+  for (const double ratio : {10, 30, 100}) {
+    const LoggedRun run = run_logged(run_of(link_of(ratio), 300));
+    EXPECT_LT(run.last().time_s, 1.03 * 300 * step_s) << "including the probe, at " << ratio;
+    const double capacity = 10000 * 6 / (ratio * step_s) * run.last().time_s;
+    EXPECT_GT(run.last().bytes, 0.65 * capacity) << ratio;
   }
-  return steps;
 }
 
-TEST(Auto, EqualsSynchronousTrainingOnAFastNetwork) {
-  const RunResult result = run_case(run_of(fast, 300));
-  for (const LogRecord& sample : result.records) ASSERT_EQ(sample.consensus, 0) << "step " << sample.step;
-  EXPECT_EQ(parameter_bits(result), parameter_bits(run_case({with_adamw("bf16"), task, backend(fast), 300})));
+TEST(Auto, KeepsItsPlanOnAConstantLink) {
+  for (const double ratio : {0.1, 0.2, 0.25, 0.4, 1.0, 3.0, 12.0, 100.0, 140.0, 1000.0}) {
+    for (const int latency_us : {50, 25000}) {
+      const std::string link = fmt::format("{}, latency_us={}", link_of(ratio), latency_us);
+      EXPECT_THAT(run_logged(run_of(link, 100)).plans, SizeIs(1)) << link;
+    }
+  }
 }
 
-TEST(Auto, DoesNotMistakeStragglersForASlowNetwork) {
+TEST(Auto, DoesNotMistakeStragglersForASlowLink) {
   for (const std::string stragglers : {", stragglers=0.002, slowdown=100", ", stragglers=0.3, slowdown=5"}) {
-    EXPECT_THAT(switches(run_case(run_of(fast + stragglers, 1000))), ElementsAre()) << stragglers;
+    for (const PeriodChange& plan : run_logged(run_of(fast + stragglers, 300)).plans) EXPECT_EQ(plan.bits, 0);
+    const double bits = run_logged(run_of(link_of(30), 2)).plans.at(0).bits;
+    for (const PeriodChange& plan : run_logged(run_of(link_of(30) + stragglers, 300)).plans) {
+      EXPECT_EQ(plan.to, 1) << stragglers;
+      EXPECT_GE(plan.bits, 0.7 * bits) << stragglers << ", step " << plan.step;
+    }
   }
 }
 
-TEST(Auto, SwitchesAfterTenStepsOnASlowNetwork) {
-  const RunResult result = run_case(run_of(slow, 200));
-  EXPECT_THAT(switches(result), ElementsAre(10));
-  EXPECT_GT(result.records.back().averages, 60) << "two steps hide an average";
-}
-
-TEST(Auto, DoesNotOscillateOnAConstantLink) {
-  for (const int latency_us : {20, 30, 50, 55, 60, 100}) {  // around both thresholds
-    const RunResult result = run_case(run_of(fmt::format("latency_us={}, gbit_per_s=1000", latency_us), 600));
-    EXPECT_EQ(switches(result).size(), latency_us < 56 ? 0 : 1) << latency_us;
+TEST(Auto, SettlesWithinTwentyRoundsAfterATenfoldChangeOfBandwidth) {
+  for (const auto& [before, after] : {std::pair{30.0, 300.0}, {300, 30}, {3, 30}, {30, 3}, {0.15, 1.5}}) {
+    SCOPED_TRACE(fmt::format("{} to {}", before, after));
+    const std::vector<PeriodChange> plans = plans_after_change(link_of(before), link_of(after));
+    const PeriodChange expected = run_logged(run_of(link_of(after), 2)).plans.at(0);
+    ASSERT_FALSE(plans.empty());
+    EXPECT_LE(plans.back().step, 40 + 20 * plans.back().from);
+    EXPECT_NEAR(plans.back().to, expected.to, 0.2 * expected.to);
+    EXPECT_NEAR(plans.back().bits, expected.bits, 0.2 * expected.bits);
   }
 }
 
-// A stale anchor would round the whole displacement of the first phase to bf16.
-TEST(Auto, KeepsFullPrecisionWhenItSwitches) {
-  const std::string recipe = R"toml(
-    schedule = "trial(steps=100, wait_fraction=0, then=every(2))"
-    global_codec = "bf16"
-    inner = "sgd(lr=0.1, schedule=step(milestones=[100], factor=1e-9))"
-  )toml";
-  EXPECT_LT(relative_gap(run_case({recipe, task, backend(fast), 105}),
-                         run_case({recipe, task, backend(fast), 100})),
-            1e-6);
+TEST(Auto, AveragesAfterEveryStepOnceTheLinkBecomesFast) {
+  const std::vector<PeriodChange> plans = plans_after_change(link_of(30), fast);
+  ASSERT_FALSE(plans.empty());
+  EXPECT_LE(plans.back().step, 40 + 20);
+  EXPECT_EQ(plans.back().to, 1);
+  EXPECT_FALSE(plans.back().overlaps);
 }
 
-TEST(Auto, ReturnsToIdenticalReplicasWhenTheNetworkBecomesFast) {
-  const TempDirectory folder;
-  RunCase before = run_of(slow, 60), after = run_of(fast, 500);
-  before.output_dir = after.resume = folder.path().string();
-  before.save_every = 50;
-  ASSERT_GT(run_case(before).records.back().consensus, 0);
-  const RunResult result = run_case(after);
-  const std::vector<long> steps = switches(result);
-  ASSERT_EQ(steps.size(), 2);  // the first log record, and the switch back
-  EXPECT_LT(steps[1], 300);
-  for (const LogRecord& sample : result.records) {
-    ASSERT_TRUE(sample.step <= steps[1] || sample.consensus == 0) << "step " << sample.step;
+TEST(Auto, RespectsABandwidthCap) {
+  const LogRecord last = run_case(run_of(fast, 300, "auto(max_mbit_per_s=0.4)")).records.back();
+  const double probe_bytes = 1.3e5;
+  EXPECT_LT(last.bytes, 0.4e6 / 8 * last.time_s + probe_bytes);
+  EXPECT_GT(last.bytes, 0.7 * 0.4e6 / 8 * last.time_s);
+}
+
+TEST(Auto, ReplaysItsDecisionsBitwiseOnAnotherBackend) {
+  const TempDirectory directory;
+  const LoggedRun run = run_logged(run_of(link_of(100) + ", stragglers=0.5, slowdown=3", 120));
+  ASSERT_GT(run.plans.size(), 1);
+  const std::string file = (directory.path() / "run.jsonl").string();
+  std::ofstream lines(file);
+  for (const PeriodChange& plan : run.plans) {
+    auto record = to_json_value(plan);
+    record["type"] = "period";
+    lines << record << std::endl;
+  }
+  RunCase replay = run_of(fast, 120, fmt::format("auto(replay=\"{}\")", file));
+  replay.backend = "threads(nodes=4)";
+  EXPECT_EQ(parameter_bits(run_case(replay)), parameter_bits(run.result));
+}
+
+TEST(Auto, EndsWithTheSameModelOnAllNodes) {
+  for (const long steps : {30, 31, 32}) {
+    const RunResult result = run_case(run_of(link_of(300), steps));
+    for (const auto& parameters : result.parameters) EXPECT_EQ(parameters, result.parameters[0]) << steps;
   }
 }
 
-TEST(Auto, ResumesBitwiseAroundTheSwitchAndAProbe) {
-  const RunCase uninterrupted = run_of(slow, 130);
+TEST(Auto, ResumesBitwise) {
+  const RunCase uninterrupted = run_of(link_of(300), 30);
   const std::vector<unsigned> expected = parameter_bits(run_case(uninterrupted));
-  for (const long step : {9, 10, 11, 12, 110, 111, 112, 113, 114}) {
-    const TempDirectory folder;
+  for (const long step : {1, 2, 3, 4, 11, 12, 13}) {
+    const TempDirectory directory;
     RunCase first = uninterrupted, second = uninterrupted;
-    first.output_dir = second.resume = folder.path().string();
+    first.output_dir = second.resume = directory.path().string();
     first.save_every = step;
-    first.steps = step + 5;
+    first.steps = step + 1;
     run_case(first);
     EXPECT_EQ(parameter_bits(run_case(second)), expected) << "step " << step;
   }
 }
 
+TEST(Auto, SurvivesMembershipChanges) {
+  for (int seed = 0; seed < 8; ++seed) {
+    const std::string link = seed % 2 == 0 ? link_of(100) : fast;
+    const std::string churn = fmt::format(", failure_prob=0.02, rejoin_prob=0.2, min_ranks=1, seed={}", seed);
+    const ProcessResult run = Program()({"run", "--method", "auto", "--backend",
+                                         run_of(link + churn, 0).backend, "--steps", "100", "--json"});
+    ASSERT_EQ(run.code, 0) << run.err;
+    const auto summary = nlohmann::json::parse(run.out);
+    EXPECT_LT(summary["last"]["comm/consensus_distance"], 1e-9) << seed;
+    EXPECT_GT(summary["accuracy"], 0.8) << seed;
+  }
+}
+
+// The prediction leaves out the probe.
 TEST(Auto, TakesThePredictedTime) {
-  constexpr long steps = 400;
-  for (const std::string link :
-       {fast, slow, "latency_us=1, stragglers=0.1", "gbit_per_s=0.2, stragglers=0.1"}) {
-    const RunCase test_case{with_adamw("auto"), task, backend(link), steps, steps};
+  constexpr long steps = 300;
+  for (const std::string& link : {std::string(fast), link_of(0.3), link_of(3), link_of(100)}) {
+    const RunCase test_case = run_of(link, steps);
     Args args(parse_spec(test_case.backend));
     const Timing predicted = simulate_timing(make_method(parse_recipe(test_case.recipe)),
                                              make_task(task)->layout(), {parse_sim_settings(args)}, steps);
-    EXPECT_NEAR(run_case(test_case).records.back().time_s, predicted.time_s, 1e-9 * predicted.time_s) << link;
+    EXPECT_NEAR(run_case(test_case).records.back().time_s, predicted.time_s, 5 * step_s) << link;
   }
 }
 
-TEST(WaitFraction, ApproximatesTheSlowestRank) {
-  EXPECT_NEAR(wait_fraction(4 * wait_fraction_term(1, 3), 4), 0.25, 1e-12);
-  EXPECT_NEAR(wait_fraction(wait_fraction_term(1, 99) + 1023 * wait_fraction_term(99, 1), 1024), 0.0124,
-              1e-4);
-  EXPECT_NEAR(wait_fraction(1e6 * wait_fraction_term(0, 1), 1e6), 1e-6, 1e-12);
-  EXPECT_EQ(wait_fraction(wait_fraction_term(1, 0), 1), 0) << "not measured";
-}
-
-// Runs `trial` on the given wait fractions, each reported one step late. Returns the first step of every run
-// of equal decisions; a delayed average counts as `none`.
-std::vector<std::pair<long, SyncAction>> phases(long steps,
-                                                const std::function<double(long)>& wait_fraction_at,
-                                                long diverges_at = -1) {
-  const auto schedule = schedules().make("trial(steps=10, wait_fraction=0.1, then=every(2))");
-  const auto state = schedule->start({.steps = steps});
-  std::vector<std::pair<long, SyncAction>> found;
-  bool timed = false;
-  for (long step = 0; step < steps; ++step) {
-    if (step == diverges_at) state->optimizers_diverged();
-    SyncAction due = state->at(step);
-    if (std::exchange(timed, due == SyncAction::gradients || due == SyncAction::blocking))
-      state->on_wait_fraction(step, wait_fraction_at(step - 1));
-    if (due == SyncAction::parameters) due = SyncAction::none;
-    if (found.empty() || found.back().second != due) found.emplace_back(step, due);
+TEST(Auto, RejectsSettingsThatItCannotAdapt) {
+  for (const auto& [key, value] : {std::pair{"global_codec", "topk"},
+                                   {"global_codec", "bf16"},
+                                   {"delay", "0"},
+                                   {"topology", "ring"},
+                                   {"merge", "0.5"}}) {
+    Recipe recipe = load_recipe("auto");
+    set(recipe, key, value);
+    EXPECT_THAT([&] { run_case({print(recipe)}); }, ThrowsMessage<Error>(HasSubstr("requires"))) << key;
   }
-  return found;
 }
 
-TEST(Trial, IgnoresAShortStallOfTheNetwork) {
-  const auto stalls = [](long step) { return step < 4 || (step > 70 && step < 95) ? 0.99 : 0.01; };
-  EXPECT_THAT(phases(300, stalls), ElementsAre(Pair(0, SyncAction::gradients)));
+TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers) {
+  UpdateScale adam(true), coherent(true), sgd(false);
+  adam.observe({1, 1, 0.25}, 4);
+  coherent.observe({1, 1, 1}, 4);
+  sgd.observe({1, 1, 0.25}, 4);
+  EXPECT_EQ(adam.factor(), 2);
+  EXPECT_EQ(coherent.factor(), 1);
+  EXPECT_EQ(sgd.factor(), 1);
 }
 
-TEST(Trial, FollowsTheNetworkInBothDirections) {
-  const auto changes = [](long step) { return (step >= 70 && step < 150) || step >= 280 ? 0.5 : 0.01; };
-  EXPECT_THAT(phases(400, changes), ElementsAre(Pair(0, SyncAction::gradients), Pair(110, SyncAction::exact),
-                                                Pair(111, SyncAction::none), Pair(210, SyncAction::blocking),
-                                                Pair(211, SyncAction::none), Pair(212, SyncAction::blocking),
-                                                Pair(213, SyncAction::none), Pair(214, SyncAction::blocking),
-                                                Pair(215, SyncAction::none), Pair(216, SyncAction::blocking),
-                                                Pair(217, SyncAction::none), Pair(218, SyncAction::blocking),
-                                                Pair(219, SyncAction::none), Pair(220, SyncAction::blocking),
-                                                Pair(320, SyncAction::none)));
+TEST(UpdateScale, StabilizesALearningRateThatDivergesWithADelay) {
+  const auto final_error = [](const char* rescale) {
+    Recipe recipe = load_recipe("auto");
+    set(recipe, "schedule", "every(1)");
+    set(recipe, "inner", "sgd(lr=1.2)");
+    set(recipe, "global_codec", "sparse(density=0.2)");
+    set(recipe, "rescale", rescale);
+    return run_case({print(recipe), "quadratic(dim=1000, heterogeneity=0.1)", "sim(nodes=4)", 60})
+        .records.back()
+        .error;
+  };
+  EXPECT_GT(final_error("none"), 1e10);
+  EXPECT_LT(final_error("adaptive"), 10);
 }
 
-TEST(Trial, AveragesModelsOnceOptimizersHaveDiverged) {
-  EXPECT_THAT(phases(
-                  300, [](long) { return 0.01; }, 30),
-              ElementsAre(Pair(0, SyncAction::gradients), Pair(30, SyncAction::exact),
-                          Pair(31, SyncAction::blocking)));
+TEST(Extremes, ApproximateTheMinimumAndMaximumOverRanks) {
+  EXPECT_NEAR(minimum_of(4 * minimum_term(0.25), 4), 0.25, 1e-12);
+  EXPECT_NEAR(minimum_of(minimum_term(0.01) + 1023 * minimum_term(0.99), 1024), 0.0124, 1e-4);
+  EXPECT_NEAR(maximum_of(maximum_term(2) + 3 * maximum_term(0), 4), 1.915, 1e-3);
+  EXPECT_EQ(minimum_of(0, 4), 0) << "not measured";
 }
 
 }  // namespace

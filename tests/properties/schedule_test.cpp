@@ -35,9 +35,6 @@ const std::vector<std::string> specs = {"every(1)",
                                         "fda(initial_period=3)",
                                         "fda(theta=2, max_period=40)",
                                         "budget(wait_fraction=0.3, initial_period=8, min_period=2)",
-                                        "trial(steps=10, wait_fraction=0.4)",
-                                        "trial(steps=10, wait_fraction=1)",
-                                        "trial(steps=10, wait_fraction=0, then=every(5))",
                                         "stages(steps=[0, 40, 90], periods=[4, 11, 23])"};
 
 Horizon horizon() {
@@ -58,10 +55,10 @@ AverageStats synthetic_stats(long step) {
   return stats;
 }
 
-// Reports a network that is slow, then fast, then slow again.
+// Reports a link that is fast at first and then slow.
 void report_wait(ScheduleState& state, SyncAction action, long step) {
-  if (action == SyncAction::gradients || action == SyncAction::blocking)
-    state.on_wait_fraction(step, step < 100 || step > 450 ? 0.8 : 0.01);
+  if (action == SyncAction::gradients) state.on_wait_fraction(step < 100 ? 0.01 : 0.8);
+  if (state.wants_probe()) state.on_probe({1e6, 0, step < 100 ? 1e-12 : 1e-6, 0.01, 0, true});
 }
 
 void report_stats(ScheduleState& state, SyncAction action, long step) {
@@ -133,10 +130,9 @@ TEST(Schedules, ResumeExactlyFromCheckpointAtAnyStep) {
 
 TEST(Schedules, AdaptiveSchedulesAverageOnLastStep) {
   for (const auto& [name, schedule] : all_registered(schedules(), specs)) {
-    if (!schedule->is_adaptive || name.ends_with("then=every(5))")) continue;
+    if (!schedule->is_adaptive || schedule->adapts_to_link) continue;
     const SyncAction last = run_range(*schedule->start(horizon()), 0, steps).back();
-    EXPECT_TRUE(name.starts_with("trial") ? last != SyncAction::none : last == SyncAction::parameters)
-        << name;
+    EXPECT_EQ(last, SyncAction::parameters) << name;
   }
 }
 

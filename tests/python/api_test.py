@@ -24,7 +24,7 @@ from training import default_group, loss_of, make_model, make_optimizer, recorde
 
 # Each class with its recipe and another value for each of its fields.
 METHODS = {
-    tacit.Auto: ("auto", {"wait_fraction": 0.9, "max_period": 3}),
+    tacit.Auto: ("auto", {"wait_fraction": 1, "max_mbit_per_s": 1, "max_period": 1, "replay": "plans.jsonl"}),
     tacit.Synchronous: ("parallel", {"compression": "int8"}),
     tacit.LocalSGD: ("local", {"period": 7, "warmup_steps": 9, "delay": 2, "compression": "int8"}),
     tacit.DiLoCo: ("diloco", {"period": 50, "outer_lr": 0.5, "outer_momentum": 0.5, "compression": "int8"}),
@@ -43,7 +43,7 @@ def simulate(method, directory):
     """Return the result of a deterministic run on a slow simulated network."""
     base, keys = _methods.resolve(method)
     flags = [text for key, value in keys.items() for text in (f"--{key.replace('_', '-')}", str(value))]
-    done = subprocess.run([job.PROGRAM, "run", "--method", base, *flags, "--backend", "sim(nodes=4, gbit_per_s=0.01)", "--steps",
+    done = subprocess.run([job.PROGRAM, "run", "--method", base, *flags, "--backend", "sim(nodes=4, gbit_per_s=0.002)", "--steps",
                            "520", "--json"], cwd=directory, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     summary = json.loads(done.stdout)
@@ -53,6 +53,7 @@ def simulate(method, directory):
 @pytest.mark.parametrize("method", METHODS)
 def test_method_defaults_equal_the_recipe_and_each_field_takes_effect(method, tmp_path):
     recipe, changes = METHODS[method]
+    (tmp_path / "plans.jsonl").write_text('{"type": "period", "step": 0, "to": 5, "bits": 1}')
     assert set(changes) == {field.name for field in dataclasses.fields(method)}
     default = simulate(method(), tmp_path)
     assert default == simulate(recipe, tmp_path)

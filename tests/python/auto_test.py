@@ -9,7 +9,11 @@ import job
 import tacit.torch
 from training import loss_of, make_model, make_optimizer, rank, recorded_warnings, wrap
 
-ALWAYS_FAST = "trial(steps=10, wait_fraction=1)"  # the wait fraction never reaches 1, however loaded the machine is
+ALWAYS_FAST = "auto(wait_fraction=1)"  # any wait is acceptable, however loaded the machine is
+
+
+def digest(model):
+    return hashlib.sha256(repr([p.tolist() for p in model.parameters()]).encode()).hexdigest()
 
 
 def train_step(model, optimizer, step):
@@ -17,7 +21,7 @@ def train_step(model, optimizer, step):
     optimizer.zero_grad()
     loss_of(model, step).backward()
     optimizer.step()
-    return hashlib.sha256(repr([p.tolist() for p in model.parameters()]).encode()).hexdigest()
+    return digest(model)
 
 
 def trajectory(method, **settings):
@@ -34,6 +38,44 @@ def test_auto_equals_synchronous_training_on_a_fast_network():
     assert auto[0] == auto[1] == synchronous[0]
 
 
+def evaluate_alone():
+    """Train with sparse updates. Rank 1 alone enters averaged() at step 10, and all ranks do at step 20."""
+    model = make_model()
+    optimizer = tacit.torch.Optimizer(make_optimizer(model, "adam"), model, tacit.Auto(max_mbit_per_s=0.5, max_period=3))
+    for step in range(30):
+        own = train_step(model, optimizer, step)
+        if step == 20 or (step, rank()) == (10, 1):
+            with tacit.torch.averaged(model):
+                shared = digest(model)
+            assert digest(model) == own
+    optimizer.end()
+    return shared, digest(model)
+
+
+def test_auto_has_a_shared_model_that_one_rank_can_use_alone():
+    first, second = job.run("auto_test.evaluate_alone", ranks=2)
+    assert first == second and first[0] != first[1]
+
+
+def replay(directory):
+    """Return the final models of a run and of its replay."""
+    models = []
+    for method, output_dir in ((tacit.Auto(max_mbit_per_s=0.2), directory), (tacit.Auto(replay=f"{directory}/run.jsonl"), None)):
+        model = make_model()
+        with tacit.torch.Optimizer(make_optimizer(model, "adam"), model, method, output_dir=output_dir) as optimizer:
+            for step in range(60):
+                time.sleep(0.002 if step < 20 else 0.01)
+                train_step(model, optimizer, step)
+        models.append(digest(model))
+    return models
+
+
+def test_auto_replays_its_decisions_bitwise(tmp_path):
+    for original, replayed in job.run("auto_test.replay", ranks=2, directory=str(tmp_path)):
+        assert original == replayed
+    assert (tmp_path / "run.jsonl").read_text().count('"overlaps"') > 1
+
+
 def rejoin():
     """Kill rank 1, and return the hashes of the ten steps after it has rejoined with a fresh optimizer."""
     model = make_model()
@@ -44,9 +86,9 @@ def rejoin():
         if rank() == 1 and step == 20 and optimizer.session.generation == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         complete = optimizer.session.generation >= 3 and step > first  # a joining rank starts one step behind
-        digest = train_step(model, optimizer, step)
+        latest = train_step(model, optimizer, step)
         if complete:
-            hashes.append(digest)
+            hashes.append(latest)
         step += 1
         time.sleep(0.005)
     optimizer.end()

@@ -176,7 +176,8 @@ def costs(methods, guard):
         model = torch.nn.ParameterList([torch.nn.Parameter(torch.ones(100, 100)) for _ in range(30)])
         size = sum(p.numel() for p in model)
         with mock.patch.object(_group, "Device", RecordingDevice):
-            wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, method,
+            slow = tacit.Auto(max_mbit_per_s=1, max_period=2) if method == "auto" else method  # on any link
+            wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, slow,
                                             process_group=default_group(), steps=STEPS, guard=guard)
         assert len({p.untyped_storage().data_ptr() for p in model}) == len(model), "serializers would drop parameters"
         steps = []

@@ -85,7 +85,6 @@ class TestProcessGroups:
         documented = {recipe: float(floats) for floats, recipes in re.findall(r"^\| (\d+\.\d) \| (`.*`) \|$", pages, re.MULTILINE)
                       for recipe in re.findall("`(.*?)`", recipes)}
         assert sorted(documented) == RECIPES
-        del documented["auto"]  # depends on timing
         for costs in job.run("frameworks.costs", methods=list(documented), guard=False):
             (operations, passes), _ = costs["gossip"]
             assert 0 < operations <= 5 and passes <= 7.01

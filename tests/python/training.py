@@ -232,7 +232,7 @@ def train_over_tcp_and_group(methods, steps=STEPS):
     """Train with each method over TCP and over a process group, where the library cannot dereference buffers."""
     results = {}
     for method in methods:
-        fixed = {"schedule": "trial(steps=10, wait_fraction=0, then=every(2))"} if method == "auto" else {}  # independent of clocks
+        fixed = {"schedule": "every(2)"} if method == "auto" else {}  # independent of clocks
         results[method] = [train_with_tacit(method, norm=True, steps=steps, **fixed, **kwargs)
                            for kwargs in ({}, {"process_group": default_group()})]
     return results

@@ -88,9 +88,8 @@ struct Scenario {
   explicit Scenario(long seed) {
     static const auto recipes = [] {
       std::vector<std::pair<std::string, Recipe>> all;
-      for (const std::string& one : recipe_names()) {
-        if (one != "auto") all.emplace_back(one, parse_recipe(shortened_recipe(one)));  // depends on timing
-      }
+      for (const std::string& one : recipe_names())
+        all.emplace_back(one, parse_recipe(shortened_recipe(one)));
       return all;
     }();
     const Key key = Key(static_cast<std::uint64_t>(seed)).at(Purpose::membership);

@@ -62,6 +62,8 @@ class Engine {
   [[nodiscard]] virtual bool sends_copies() const { return false; }
   // Returns true if rounds make progress while this thread computes.
   [[nodiscard]] virtual bool has_async_progress() const { return false; }
+  // Returns true if the time of a delayed round is hidden by computation, in reality or in the simulation.
+  [[nodiscard]] virtual bool overlaps_rounds() const { return has_async_progress(); }
   // Returns true if the membership may change. Request::wait() and begin_compute() may then throw
   // MembershipChanged.
   [[nodiscard]] virtual bool is_elastic() const { return false; }
@@ -82,6 +84,7 @@ class Engine {
   friend class Request;
   virtual std::span<const Message> wait(int id) = 0;
   [[nodiscard]] virtual double last_arrival_s(int id) const = 0;
+  [[nodiscard]] virtual double received_s(int /*id*/) const { return now(); }
   [[nodiscard]] virtual bool is_complete(int /*id*/) const { return false; }
   virtual void release(int id) = 0;
   virtual void wait_sent(int id) = 0;
@@ -115,6 +118,8 @@ class Request {
   }
   // Returns the time at which the last member entered a completed all-reduce, by that member's clock.
   [[nodiscard]] double last_arrival_s() const { return engine_->last_arrival_s(id_); }
+  // Returns the time at which the last message of an exchange arrived. Call it directly after wait().
+  [[nodiscard]] double received_s() const { return engine_->received_s(id_); }
   // Releases the received messages.
   void release() { engine_->release(id_); }
   // Returns true if wait() is known not to block.

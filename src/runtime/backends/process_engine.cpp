@@ -163,6 +163,7 @@ void ProcessEngine::on_received(int peer, const Tag& tag, const ByteRange& bytes
   Round& current = find_round(tag);
   assert(current.step == tag.step);
   bytes_transferred_ += bytes.last - bytes.first;
+  current.received_s = now();
   current.active->on_received(peer, tag, bytes);
 }
 

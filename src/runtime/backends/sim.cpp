@@ -135,6 +135,7 @@ class SimEngine final : public MailboxEngine {
   std::span<std::byte> workspace(std::size_t bytes) override {
     return shared_block(worker_.workspace, workspace_blocks_++, bytes, host_ops());
   }
+  bool overlaps_rounds() const override { return true; }
   double now() const override { return clock_.now_s; }
 
   void begin_compute() override {
@@ -172,6 +173,7 @@ class SimEngine final : public MailboxEngine {
     if (op.group.first == rank_) network_.add_all_reduce(op);
   }
 
+  double received_s(int /*id*/) const override { return clock_.receives_until_s; }
   void check_interrupted() override { churn_.check_interrupted(rank_, progress_); }
 
   void await(int peer, const Round& round, Event event) override {

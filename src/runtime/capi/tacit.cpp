@@ -144,6 +144,7 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   if (key == "batch_size") return parse_count(key, value, settings.batch_size);
   if (key == "steps_per_epoch") return parse_count(key, value, settings.steps_per_epoch);
   if (key == "state_count") return parse_count(key, value, settings.optimizer_states);
+  if (key == "adaptive_optimizer") return parse_flag(key, value, settings.adaptive_optimizer);
   if (key == "guard") return parse_flag(key, value, settings.guard);
   if (key == "average_in_backward") return parse_flag(key, value, settings.average_in_backward);
   if (key == "timeout_s") {

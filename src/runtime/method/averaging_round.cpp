@@ -1,9 +1,13 @@
 #include "method/averaging_round.h"
 
+#include "method/extremes.h"
+
 namespace tacit {
 
 AveragingRound::AveragingRound(NodeContext& node)
-    : node_(node), exact_(*node.method.exact, node.layout, outbox_, node.engine) {
+    : node_(node),
+      exact_(*node.method.exact, node.layout, outbox_, node.engine),
+      scale_(node.method.inner->normalizes_updates()) {
   outbox_.is_delayed = node.method.recipe.delay > 0;
   for (const Fragment& fragment : node.fragments)
     compressed_.emplace_back(*node.method.global_codec, fragment.layout, outbox_, node.engine);
@@ -60,20 +64,63 @@ void AveragingRound::send(Buffer model) {
            stats.loss_count,
            measures ? node_.ops.squared_distance(model, node_.buffers.anchor) : 0.0,
            stats.timed_steps > 0 ? stats.computed_s / stats.timed_steps : 0.0,
-           stats.waited_s,
-           std::exchange(node_.wait_term, 0)};
+           stats.waited_s};
+  if (node_.method.schedule->adapts_to_link) share_times(stats);
+  const double begin_s = busy_s();
+  factor_ = scale_.factor();
+  if (node_.method.rescales && !is_exact_ && weight_ > 0) {
+    UpdateScale::measure(node_.ops, model, node_.buffers.anchor, stats.lr_sum,
+                         node_.keys(Channel::average, node_.batch.step).shared,
+                         std::span(sums_).subspan(first_of_scale));
+  }
   sent_scalars_ = sums_;
   track_displacement(-1);
   all_reduce().open(prepare_input(model, node_.batch.step));
+  cost_ = {.codec_s = busy_s() - begin_s};
+  if (node_.rounds.bits > 0 && !is_exact_)
+    cost_.bytes = static_cast<double>(node_.method.global_codec->bytes_within(model.size, node_.rounds.bits));
   if (node_.method.optimizer_state == OptimizerStatePolicy::average && !node_.buffers.inner.empty())
     send_inner_state();
 }
 
-// Subtracts the anchor from `model` in place if the codec sends differences.
+void AveragingRound::share_times(const PeriodStats& stats) {
+  shared_bytes_ = cost_.bytes;
+  sums_[step_term] = maximum_term(stats.computed_s / std::max(1.0, stats.timed_steps));
+  sums_[codec_term] = maximum_term(cost_.codec_s);
+  sums_[shortest_term] = minimum_term(cost_.transfer_s);
+  sums_[longest_term] = maximum_term(cost_.transfer_s);
+}
+
+RoundTimes AveragingRound::shared_times() const {
+  const double nodes = node_.engine.size();
+  std::array values = {shared_bytes_, minimum_of(sums_[shortest_term], nodes),
+                       maximum_of(sums_[longest_term], nodes), maximum_of(sums_[step_term], nodes),
+                       maximum_of(sums_[codec_term], nodes)};
+  node_.average_over_shards(values);
+  return {values[0], values[1], values[2], values[3], values[4], node_.engine.overlaps_rounds()};
+}
+
+bool AveragingRound::receive() {
+  const double begin_s = busy_s();
+  if (all_reduce().next_pass()) return false;
+  cost_.codec_s += busy_s() - begin_s;
+  cost_.transfer_s = all_reduce().transfer_s();
+  return true;
+}
+
+// A node's own message predicts the mean that is in flight. The extra step compensates for the updates that
+// are held back in the residuals.
+void AveragingRound::look_ahead(long steps) {
+  node_.ops.copy(node_.buffers.anchor, node_.buffers.x);
+  all_reduce().add_own_message(1 + 1 / static_cast<float>(steps), node_.buffers.x);
+}
+
+// Turns `model` into the scaled update in place if the codec sends differences.
 AllReduceInput AveragingRound::prepare_input(Buffer model, long step) {
   const Buffer part = fragment().of(model);
   if (sends_difference())
     node_.ops.combine(part, std::array{Term{1, part}, Term{-1, fragment().of(node_.buffers.anchor)}});
+  if (sends_difference() && factor_ != 1) node_.ops.combine(part, std::array{Term{factor_, part}});
   return {Channel::average,
           part,
           fragment().of(node_.buffers.model_residual),
@@ -81,7 +128,8 @@ AllReduceInput AveragingRound::prepare_input(Buffer model, long step) {
           {sums_.data(), node_.method.average_scalars()},
           node_.all_nodes(),
           weight_,
-          node_.keys(Channel::average, step)};
+          node_.keys(Channel::average, step),
+          node_.rounds.bits};
 }
 
 // D2 treats an average like a mixing step: the correction gains the model after it minus the model before it.
@@ -121,9 +169,18 @@ void AveragingRound::apply(Buffer average) {
   // After a training script's last update, outer momentum alone must not move its model.
   const int nodes = node_.engine.size();
   if (node_.storage == nullptr || totals.out_of_data < nodes || totals.abstained < nodes) apply_outer(part);
-  node_.observe_wait_fraction(sums_[wait_term]);
+  node_.anchor_is_stale = false;
+  if (node_.method.rescales) update_scale();
   // A training script that is out of data does not know the current learning rate, so the period is frozen.
   if (node_.storage == nullptr || totals.out_of_data == 0) node_.schedule.on_average(stats);
+}
+
+void AveragingRound::update_scale() {
+  const int nodes = node_.engine.size();
+  auto energies =
+      UpdateScale::energies(std::span(sums_).subspan(first_of_scale), nodes - node_.vote_totals.abstained);
+  node_.average_over_shards(energies);
+  scale_.observe(energies, nodes);
 }
 
 AverageStats AveragingRound::statistics(Buffer average) const {
@@ -144,6 +201,7 @@ AverageStats AveragingRound::statistics(Buffer average) const {
     stats.compute_s = computed_s;
     stats.wait_s = waited_s;
   }
+  if (schedule.adapts_to_link) stats.times = shared_times();
   return stats;
 }
 
@@ -178,8 +236,8 @@ void AveragingRound::roll_back(Buffer model) {
   const Buffer residual = fragment().of(node_.buffers.model_residual);
   if (residual.size == 0 || is_exact_) return;
   all_reduce().roll_back();
-  node_.ops.combine(residual, std::array{Term{1, residual}, Term{-1, fragment().of(model)},
-                                         Term{1, fragment().of(node_.buffers.anchor)}});
+  node_.ops.combine(residual, std::array{Term{1, residual}, Term{-factor_, fragment().of(model)},
+                                         Term{factor_, fragment().of(node_.buffers.anchor)}});
 }
 
 void AveragingRound::abort_inner_state() {
@@ -191,7 +249,15 @@ void AveragingRound::serialize(Archive& archive) {
   prefixed.scalar("samples", node_.stats.samples);
   prefixed.scalar("loss_sum", node_.stats.loss_sum);
   prefixed.scalar("loss_count", node_.stats.loss_count);
-  if (node_.method.schedule->wants_times) {
+  if (node_.method.rescales) prefixed.scalar("lr_sum", node_.stats.lr_sum);
+  if (node_.method.schedule->adapts_to_link) {
+    prefixed.scalar("bytes", cost_.bytes);
+    prefixed.scalar("transfer_s", cost_.transfer_s);
+    prefixed.scalar("codec_s", cost_.codec_s);
+    prefixed.scalar("shared_bytes", shared_bytes_);
+  }
+  if (node_.method.schedule->wants_times || node_.method.schedule->adapts_to_link ||
+      node_.method.looks_ahead) {
     prefixed.scalar("compute_s", node_.stats.computed_s);
     prefixed.scalar("timed_steps", node_.stats.timed_steps);
     prefixed.scalar("wait_s", node_.stats.waited_s);
@@ -200,6 +266,10 @@ void AveragingRound::serialize(Archive& archive) {
     PrefixedArchive compressor(prefixed, fmt::format("{}.", k));
     compressed_[k].serialize(compressor);
   }
+}
+
+void AveragingRound::serialize_common(Archive& archive) {
+  if (node_.method.rescales) scale_.serialize(archive);
 }
 
 void AveragingRound::serialize_round(Archive& archive, bool in_flight, bool received) {

@@ -1,6 +1,6 @@
 #include "algorithms/topology/analysis.h"
 #include "base/error.h"
-#include "method/method.h"
+#include "method/round_schedule.h"
 
 namespace tacit {
 namespace {
@@ -51,6 +51,29 @@ struct Checker {
     if (recipe.optimizer_state == "average") {
       fail("optimizer_state: \"average\" cannot be delayed; use \"keep\" or \"reset\", or delay = 0");
     }
+  }
+
+  // These features assume that nodes exchange nothing but compressed updates of the whole model.
+  void check_update_exchange() {
+    const char* key = schedule.adapts_to_link ? "schedule"
+                      : method.looks_ahead    ? "delay_correction"
+                                              : "rescale";
+    if (!schedule.adapts_to_link && !method.looks_ahead && !method.rescales) return;
+    const auto require = [&](bool holds, const char* setting) {
+      if (!holds) fail("{}: this setting requires {}", key, setting);
+    };
+    const Codec& codec = *method.global_codec;
+    require(schedule.averages_parameters, "a schedule that averages models, such as \"every(2)\"");
+    require(!codec.element_type && !codec.is_summable, "a compressing global_codec, such as \"sparse\"");
+    require(!method.gossips() && !method.all_reduces_gradients() && recipe.group_size == 1,
+            "topology = \"none\", gradients = \"none\" and group_size = 1");
+    require(!is_streaming(recipe) && recipe.outer_every == 1, "fragments = 1, merge = 0 and outer_every = 1");
+    require(!schedule.wants_consensus_distance, "a schedule that does not measure the consensus distance");
+    require(!method.looks_ahead || recipe.delay > 0, "a delay");
+    if (!schedule.adapts_to_link)
+      return require(!schedule.averages_gradients, "a schedule without a warm-up");
+    require(codec.bytes_within != nullptr, "global_codec = \"sparse\"");
+    require(recipe.delay == 1, "delay = 1; it chooses the actual delay itself");
   }
 
   void check_gossip_every() {
@@ -388,6 +411,7 @@ std::vector<std::string> check(const Method& method, const TaskTraits& task, int
   Checker checker{method, task, nodes};
   checker.check_nodes();
   checker.check_delay();
+  checker.check_update_exchange();
   checker.check_gossip_every();
   checker.check_outer();
   checker.check_gradients();

@@ -107,6 +107,8 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
                  {.scalar_bytes = static_cast<double>(method_.average_scalars() * sizeof(double)),
                   .members = nodes,
                   .is_delayed = method_.recipe.delay > 0});
+  if (rounds.bits > 0 && rounds.due != SyncAction::exact)
+    current_.models.back().bytes = static_cast<double>(codec.bytes_within(layout_.size(), rounds.bits));
   const int state_buffers =
       method_.optimizer_state == OptimizerStatePolicy::average ? method_.inner->num_buffers() : 0;
   if (state_buffers > 0) current_.models.push_back({.bytes = state_buffers * model_bytes_, .members = nodes});
@@ -128,7 +130,7 @@ void CommunicationPlan::add_gossip(long step) {
 void CommunicationPlan::read_clocks(const Clocks& clocks, long step) {
   const double computed_s = clocks.computed_s - last_average_clocks_.computed_s;
   reported_ = {computed_s / static_cast<double>(step - std::exchange(last_average_step_, step)),
-               clocks.waited_s - last_average_clocks_.waited_s, std::exchange(wait_fraction_, 0)};
+               clocks.waited_s - last_average_clocks_.waited_s};
   last_average_clocks_ = clocks;
 }
 
@@ -137,7 +139,6 @@ void CommunicationPlan::update_schedule(long step) {
   if (method_.schedule->is_adaptive && !method_.schedule->wants_times) return;
   const Horizon& horizon = settings_.horizon;
   const double previous_lr = step > 0 ? method_.lr(step - 1, horizon) : 0;
-  round_schedule_.on_wait_fraction(step, reported_.wait_fraction);
   round_schedule_.on_average({step, std::nan(""), std::nan(""), method_.lr(step, horizon), previous_lr,
                               reported_.computed_s, reported_.waited_s});
 }
@@ -145,11 +146,10 @@ void CommunicationPlan::update_schedule(long step) {
 const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
   current_.gradients.clear();
   current_.models.clear();
+  if (settings_.link && round_schedule_.state().wants_probe())
+    round_schedule_.on_probe(step, *settings_.link);
   const StepRounds rounds = round_schedule_.at(step);
-  if (std::exchange(timed_, rounds.timed())) wait_fraction_ = clocks.wait_fraction;
   add_gradients(rounds.due);
-  if (method_.all_reduces_gradients() || rounds.due == SyncAction::gradients)
-    round_schedule_.on_wait_fraction(step, std::exchange(wait_fraction_, 0));
   current_.applies_delayed = rounds.applies_delayed;
   if (rounds.applies_delayed && last_round_averaged_) update_schedule(step);
   if (rounds.starts == RoundType::average) {

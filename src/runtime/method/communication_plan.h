@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -36,14 +37,14 @@ struct StepOps {
 
 struct CommunicationPlanSettings {
   Horizon horizon;
-  bool push_sum = false;            // whether messages include a push-sum mass
-  bool overlaps_gradients = false;  // whether gradients are sent during the backward pass
+  bool push_sum = false;               // whether messages include a push-sum mass
+  bool overlaps_gradients = false;     // whether gradients are sent during the backward pass
+  std::optional<LinkStats> link = {};  // for a schedule that would measure it; by default, infinitely fast
 };
 
 // Cumulative times since the start of the run, averaged over nodes, for schedules that depend on them.
 struct Clocks {
   double computed_s = 0, waited_s = 0;
-  double wait_fraction = 0;  // of the previous step only; see wait_fraction.h
 };
 
 class CommunicationPlan {
@@ -76,9 +77,7 @@ class CommunicationPlan {
   bool last_round_averaged_ = false;
   long last_average_step_ = -1;
   Clocks last_average_clocks_;
-  Clocks reported_;     // sent with that average: compute time per step, and wait time since the previous one
-  bool timed_ = false;  // whether the previous step measured the network
-  double wait_fraction_ = 0;  // the last measurement, until a round sends it
+  Clocks reported_;  // sent with that average: compute time per step, and wait time since the previous one
   StepOps current_;
 };
 

@@ -259,6 +259,7 @@ AllReduceOp CompressedAllReduce::dense_op(const AllReduceInput& input) const {
 void CompressedAllReduce::encode() {
   Bytes& encoded = outbox_.next_buffer();
   CodecInput source{on_host(ops_, input_.buffer, stage_)};
+  source.bits_per_element = input_.bits_per_element;
   const bool has_residual = input_.residual.size > 0 && input_.weight > 0;
   if (has_residual) {
     source.residual = on_host(ops_, input_.residual, residual_stage_);
@@ -286,6 +287,7 @@ void CompressedAllReduce::post() {
   }
   const auto scalars = with_weight(input_, outbox_);
   const std::size_t max_bytes = max_message_bytes(input_.buffer.size);
+  posted_s_ = engine_.now();
   request_ = engine_.exchange({input_.channel, round, {{}, encoded, scalars}, others_, others_, max_bytes});
 }
 
@@ -319,6 +321,7 @@ void CompressedAllReduce::decode_gathered() {
   const auto own_index =
       static_cast<std::size_t>((engine_.rank() - input_.group.first) / input_.group.stride);
   const GroupMessages all{request_.wait(), {{}, message(), outbox_.scalars[outbox_.slot]}, own_index};
+  transfer_s_ = request_.received_s() - posted_s_;
   const Vec v = on_host(ops_, input_.buffer, stage_);
   decode_mean(*compressor_, all, v, input_.scalars);
   write_back(ops_, v, input_.buffer);
@@ -327,11 +330,15 @@ void CompressedAllReduce::decode_gathered() {
 
 void CompressedAllReduce::roll_back() {
   if (sliced_) return sliced_->roll_back();
-  if (input_.residual.size == 0 || input_.weight == 0) return;
-  if (pass_ + 1 < codec_.num_passes) return;  // only the last pass subtracts from the residual
-  const Vec residual = on_host(ops_, input_.residual, residual_stage_);
-  compressor_->decode(message(), 1, residual);
-  write_back(ops_, residual, input_.residual);
+  // Only the last pass subtracts from the residual.
+  if (input_.residual.size > 0 && pass_ + 1 >= codec_.num_passes) add_own_message(1, input_.residual);
+}
+
+void CompressedAllReduce::add_own_message(float weight, Buffer sum) {
+  if (input_.weight == 0) return;
+  const Vec values = on_host(ops_, sum, residual_stage_);
+  compressor_->decode(message(), weight, values);
+  write_back(ops_, values, sum);
 }
 
 void CompressedAllReduce::serialize(Archive& archive) {

@@ -56,6 +56,7 @@ struct AllReduceInput {
   Group group = {};
   double weight = 1;  // 0: receive only
   StepKeys keys = {};
+  double bits_per_element = 0;  // see CodecInput
 };
 
 // The two alternating send buffers of a channel. Receivers may still be reading the previous one.
@@ -142,6 +143,10 @@ class CompressedAllReduce {
   void open(const AllReduceInput& input);
   // Completes the current pass. Returns true if it has sent another; otherwise the buffer holds the average.
   bool next_pass();
+  // For messages that are all-gathered: adds a multiple of this node's last message to `sum`, and returns the
+  // time from sending it until the others had arrived.
+  void add_own_message(float weight, Buffer sum);
+  [[nodiscard]] double transfer_s() const { return transfer_s_; }
   // Adds the last message back to the residual, because no node has applied it. Also valid for an aborted
   // round, which leaves the buffer unchanged unless the codec sends the buffer itself.
   void roll_back();
@@ -169,6 +174,7 @@ class CompressedAllReduce {
   std::vector<float> stage_, residual_stage_;  // host copies of device buffers
   Request request_;
   std::vector<int> others_;
+  double posted_s_ = 0, transfer_s_ = 0;
   Buffer summed_;  // reduction buffer for summable messages
 };
 

@@ -9,10 +9,15 @@ void DelayedRound::send() {
   received_ = false;
   sent_mass_ = node_.mass;
   gossip_.wait_sent(slot());
-  node_.ops.copy(buffers.x, snapshot());
+  if (!node_.method.looks_ahead) node_.ops.copy(buffers.x, snapshot());
   if (kind_ == RoundType::average) {
     node_.ops.copy(buffers.x, buffers.received);
     averaging_.send(buffers.received);
+    if (node_.method.looks_ahead) {
+      const DelayTiming& timing = node_.schedule.delay_timing();
+      averaging_.look_ahead(timing.due_step - timing.sent_step);
+      node_.ops.copy(buffers.x, snapshot());
+    }
   } else {
     gossip_.send(node_.batch.step, snapshot(), sent_mass_, slot());
   }

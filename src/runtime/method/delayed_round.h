@@ -27,6 +27,8 @@ class DelayedRound {
   // Returns whether the engine may still write to the receive buffer.
   [[nodiscard]] bool is_receiving() const { return status_.open && !received_; }
   [[nodiscard]] Buffer snapshot() const { return node_.buffers.snapshots[slot()]; }
+  // Returns a model-sized buffer that an averaging round does not use.
+  [[nodiscard]] Buffer spare() const { return node_.buffers.snapshots[1 - slot()]; }
 
   // A round that was saved before it was received is sent again on loading, which all nodes must do together.
   void serialize(Archive& archive);

@@ -27,11 +27,12 @@ Method make_method(const Recipe& recipe) {
   method.recipe = recipe;
   method.global_codec = codecs().make(recipe.global_codec);
   const bool is_cast = method.global_codec->element_type.has_value();
-  method.gradients = codecs().make(method.all_reduces_gradients() ? recipe.gradients
-                                   : is_cast                      ? recipe.global_codec
-                                                                  : Spec{"dense", {}});
   method.topology = topologies().make(recipe.topology);
   method.schedule = schedules().make(recipe.schedule);
+  const Spec fallback{method.schedule->adapts_to_link ? "bf16" : "dense", {}};
+  method.gradients = codecs().make(method.all_reduces_gradients() ? recipe.gradients
+                                   : is_cast                      ? recipe.global_codec
+                                                                  : fallback);
   method.codec = codecs().make(recipe.codec);
   method.exact = codecs().make("dense(bucket=0)");
   method.outer = outer_optimizers().make(recipe.outer);
@@ -45,6 +46,8 @@ Method make_method(const Recipe& recipe) {
   if (recipe.lr_scale != "none")
     method.lr_scale = recipe.lr_scale == "linear" ? LrScale::linear : LrScale::root;
   if (recipe.outer_on == "gossip") method.outer_on = OuterOn::gossip;
+  method.looks_ahead = recipe.delay_correction == "lookahead";
+  method.rescales = recipe.rescale == "adaptive";
   return method;
 }
 

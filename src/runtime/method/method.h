@@ -29,7 +29,8 @@ enum class OuterOn : unsigned char { averages, gossip };
 
 struct Method {
   Recipe recipe;
-  std::unique_ptr<Codec> gradients;  // if the recipe has none: global_codec if that is a cast, else dense
+  std::unique_ptr<Codec>
+      gradients;  // if the recipe has none: bf16 for `auto`, else global_codec if that is a cast, else dense
   std::unique_ptr<Topology> topology;
   std::unique_ptr<Schedule> schedule;
   std::unique_ptr<Codec> codec, global_codec;
@@ -40,6 +41,7 @@ struct Method {
   OptimizerStatePolicy optimizer_state = OptimizerStatePolicy::keep;
   LrScale lr_scale = LrScale::none;
   OuterOn outer_on = OuterOn::averages;
+  bool looks_ahead = false, rescales = false;
 
   // Returns the inner learning rate, scaled for the number of nodes.
   [[nodiscard]] double lr(long step, const Horizon& horizon) const;
@@ -64,10 +66,10 @@ struct Method {
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
-    return schedule->wants_wait_fraction ? 8 : schedule->wants_times ? 7 : 5;
+    return schedule->adapts_to_link || rescales ? 15 : schedule->wants_times ? 7 : 5;
   }
   // Returns the number of scalars that are sent with a gradient.
-  [[nodiscard]] std::size_t gradient_scalars() const { return schedule->wants_wait_fraction ? 4 : 3; }
+  [[nodiscard]] std::size_t gradient_scalars() const { return schedule->adapts_to_link ? 4 : 3; }
 };
 
 // Returns whether an all-reduce uses SlicedAllReduce. With two nodes, or in a delayed round, each node

@@ -1,6 +1,6 @@
 #include "method/node.h"
 
-#include "method/wait_fraction.h"
+#include "method/extremes.h"
 
 namespace tacit {
 
@@ -10,7 +10,8 @@ Node::Node(const NodeSettings& settings, Engine& engine)
       gradients_(context_),
       averaging_(context_),
       delayed_(context_, gossip_, averaging_),
-      drift_(context_) {}
+      drift_(context_),
+      probe_(context_) {}
 
 Buffer Node::model() {
   const NodeBuffers& buffers = context_.buffers;
@@ -63,14 +64,33 @@ void Node::rebase() {
 
 void Node::open_gradients(const Batch& batch) {
   context_.batch = batch;
+  if (!context_.schedule.state().wants_probe()) return begin_step();
+  context_.rounds = {};
+  in_step_ = context_.storage != nullptr;  // a training script cannot compute the batch again
+  probe_.open(delayed_.spare());
+}
+
+bool Node::close_gradients() {
+  if (probe_.is_open()) {
+    if (!probe_.close()) return false;
+    begin_step();
+    if (gradients_.must_wait()) return false;
+  }
+  return gradients_.close();
+}
+
+void Node::begin_step() {
+  const Batch& batch = context_.batch;
   context_.peak_lr = std::max(context_.peak_lr, context_.lr());
   context_.rounds = context_.schedule.at(batch.step);
+  if (context_.rounds.due == SyncAction::gradients) context_.anchor_is_stale = true;
   context_.vote_totals = {};
   in_step_ = true;
   waited_before_s_ = context_.engine.traffic().waited_s;
   PeriodStats& stats = context_.stats;
   stats.computed_s += batch.computed_s;
   ++stats.timed_steps;
+  stats.lr_sum += context_.lr();
   gradients_.check();
   if (gradients_.usable()) {
     const bool last_only = context_.method.schedule->wants_last_loss;
@@ -172,7 +192,8 @@ bool Node::close_round() {
   if (voting_.close()) context_.vote_totals = Votes::unpack(voting_.scalars[0], voting_.scalars[1]);
   const double waited_s = context_.engine.traffic().waited_s - waited_before_s_;
   context_.stats.waited_s += waited_s;
-  if (context_.rounds.timed()) context_.wait_term = wait_fraction_term(waited_s, context_.batch.computed_s);
+  if (context_.rounds.due == SyncAction::gradients && context_.batch.computed_s > 0)
+    context_.wait_term = minimum_term(waited_s / (waited_s + context_.batch.computed_s));
   in_step_ = false;
   context_.schedule.close(context_.batch.step);
   if (std::exchange(must_store_model_, false)) store_model();
@@ -182,10 +203,15 @@ bool Node::close_round() {
 void Node::finish() {
   drift_.close();
   if (context_.storage != nullptr) context_.storage->finish(averaging_.weight());
+  // The run ends with the shared model, so the steps since the last round must reach it.
+  if (shared_model().size > 0 && context_.stats.timed_steps > 0)
+    context_.schedule.delay_timing().average_pending = true;
   context_.rounds = context_.schedule.end();
   must_store_model_ = touches_model();
   if (must_store_model_) fetch_model();
   if (context_.rounds.applies_delayed) delayed_.apply();
+  if (shared_model().size > 0 && context_.rounds.starts == RoundType::none)
+    context_.ops.copy(shared_model(), parameters());
   open_blocking_round();
 }
 

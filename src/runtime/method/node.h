@@ -3,6 +3,7 @@
 #include "method/delayed_round.h"
 #include "method/drift_round.h"
 #include "method/gradient_round.h"
+#include "method/link_probe.h"
 
 namespace tacit {
 
@@ -22,6 +23,11 @@ class Node {
   Buffer model();
   [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   [[nodiscard]] Buffer gradient() const { return context_.buffers.gradient; }
+  // Returns the model that is identical on all nodes and stands for the run, or an empty buffer if that is
+  // the average of their own models.
+  [[nodiscard]] Buffer shared_model() const {
+    return context_.method.looks_ahead && !context_.anchor_is_stale ? context_.buffers.anchor : Buffer{};
+  }
   // Copy the model from and to its ModelStorage, if it has one. `check` validates the local update.
   UpdateCheck fetch_model(bool check = false);
   void store_model();
@@ -36,8 +42,8 @@ class Node {
   // Reports that the gradient elements from `first` to the end are final, and sends complete buckets.
   void gradients_ready(long step, std::size_t first) { gradients_.send_ready(step, first); }
   void open_gradients(const Batch& batch);
-  // Returns false if the codec has sent another pass; call it again in the next phase.
-  bool close_gradients() { return gradients_.close(); }
+  // Returns false if the codec or a link probe has sent another message; call it again in the next phase.
+  bool close_gradients();
   // Prepares gradient() for the optimizer. Returns false if the optimizer must skip this step.
   bool begin_update();
   // Runs the method's inner optimizer. A training script runs its own optimizer instead.
@@ -52,7 +58,7 @@ class Node {
   void finish();
 
   void begin_phase() { ++context_.phase; }
-  [[nodiscard]] bool gradients_must_wait() const { return gradients_.must_wait(); }
+  [[nodiscard]] bool gradients_must_wait() const { return probe_.must_wait() || gradients_.must_wait(); }
   [[nodiscard]] bool open_must_wait() const {
     return (delayed_.must_wait() && context_.rounds.applies_delayed) || drift_.must_wait();
   }
@@ -99,6 +105,7 @@ class Node {
  private:
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
+  void begin_step();
   void open_blocking_round();
   [[nodiscard]] bool is_resynchronized(BufferKind kind) const;
 
@@ -108,6 +115,7 @@ class Node {
   AveragingRound averaging_;
   DelayedRound delayed_;
   DriftRound drift_;
+  LinkProbe probe_;
   ScalarRound voting_;    // for methods without a global round to piggyback votes on
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
   bool in_step_ = false;

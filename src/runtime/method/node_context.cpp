@@ -1,7 +1,7 @@
 #include "method/node_context.h"
 
 #include "base/error.h"
-#include "method/wait_fraction.h"
+#include "method/extremes.h"
 
 namespace tacit {
 
@@ -61,14 +61,15 @@ void NodeContext::reset_public_copies(Buffer model) const {
   ops.copy(model, buffers.neighbor_average);
 }
 
+// Ranks that arrive early at an all-reduce also wait for the slowest rank, which waits only for the network.
 void NodeContext::observe_wait_fraction(double sum_of_terms) {
-  if (!method.schedule->wants_wait_fraction) return;
+  if (!method.schedule->adapts_to_link) return;
   std::array sums = {sum_of_terms, static_cast<double>(engine.size()),
                      storage != nullptr ? vote_totals.out_of_data : 0};
   if (storage != nullptr) storage->sum_over_shards(sums);
   const auto [terms, ranks, out_of_data] = sums;
   // A training script that is out of data has a stale model, so the schedule keeps its phase from then on.
-  if (out_of_data == 0) schedule.on_wait_fraction(batch.step, wait_fraction(terms, ranks));
+  if (out_of_data == 0 && terms > 0) schedule.state().on_wait_fraction(minimum_of(terms, ranks));
 }
 
 void NodeContext::fail_not_finite(std::string_view subject) const {

@@ -12,6 +12,7 @@ struct PeriodStats {
   long long samples = 0;
   double loss_sum = 0, loss_count = 0;
   double computed_s = 0, timed_steps = 0, waited_s = 0;
+  double lr_sum = 0;
 };
 
 struct NodeContext {
@@ -28,7 +29,18 @@ struct NodeContext {
   void clear_residuals() const;
   // Resets the public copies of CHOCO-SGD to a model that all nodes hold.
   void reset_public_copies(Buffer model) const;
-  // Reports the all-reduced sum of wait_fraction_term() to the schedule.
+  // Replaces values with their means over the shards of a sharded model, whose nodes must make the same
+  // decisions.
+  template <std::size_t count>
+  void average_over_shards(std::array<double, count>& values) const {
+    if (storage == nullptr) return;
+    std::array<double, count + 1> sums{};
+    std::ranges::copy(values, sums.begin());
+    sums.back() = 1;
+    storage->sum_over_shards(sums);
+    for (std::size_t k = 0; k < count; ++k) values[k] = sums[k] / sums.back();
+  }
+  // Reports the all-reduced sum of `wait_term` to the schedule.
   void observe_wait_fraction(double sum_of_terms);
   [[noreturn]] void fail_not_finite(std::string_view subject) const;
 
@@ -56,7 +68,8 @@ struct NodeContext {
   long global_rounds = 0;     // completed rounds that involved all nodes
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far
-  double wait_term = 0;       // wait_fraction_term() of the last timed step, until a round sends it
+  double wait_term = 0;       // minimum_term() of the last synchronous step's wait fraction, until it is sent
+  bool anchor_is_stale = false;  // gradient averaging has moved the model since the last global average
 
  private:
   std::vector<Buffer> outer_state_;  // scratch for step_outer()

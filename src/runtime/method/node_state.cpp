@@ -16,7 +16,7 @@ void Node::serialize(Archive& archive) {
   });
   serialize_common(archive);
   archive.scalar("push_sum_mass", context_.mass);
-  if (context_.method.schedule->wants_wait_fraction) archive.scalar("wait_term", context_.wait_term);
+  if (context_.method.schedule->adapts_to_link) archive.scalar("wait_term", context_.wait_term);
   if (context_.method.schedule->wants_drift) drift_.serialize(archive);
   delayed_.serialize(archive);
   gossip_.serialize(archive);
@@ -29,6 +29,8 @@ void Node::serialize(Archive& archive) {
 void Node::serialize_common(Archive& archive) {
   archive.scalar("inner_start_step", context_.inner_start_step);
   archive.scalar("average_count", context_.average_count);
+  if (context_.method.looks_ahead) archive.scalar("anchor_is_stale", context_.anchor_is_stale);
+  averaging_.serialize_common(archive);
   gradients_.serialize_lr(archive);
   context_.schedule.serialize(archive);
 }
@@ -66,7 +68,9 @@ bool Node::abort_rounds() {
   const bool recompute = gradients_.abort();
   const bool opens_average = context_.rounds.starts == RoundType::average;
   const bool was_averaging = delayed_.is_average() || (blocking_.open && opens_average);
-  if (was_averaging) averaging_.roll_back(delayed_.is_average() ? delayed_.snapshot() : parameters());
+  // After a lookahead, the model contains the lost message, so the next update will.
+  if (was_averaging && !(delayed_.is_average() && context_.method.looks_ahead))
+    averaging_.roll_back(delayed_.is_average() ? delayed_.snapshot() : parameters());
   averaging_.abort_inner_state();
   DelayTiming& timing = context_.schedule.delay_timing();
   timing.open = false;

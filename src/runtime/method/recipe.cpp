@@ -150,6 +150,18 @@ const std::vector<RecipeKey>& recipe_keys() {
       {"merge", "Weight of the local model when a global average is applied", &Recipe::merge},
       {"delay", "Local steps that overlap with a parameter exchange; 0 makes rounds blocking",
        &Recipe::delay},
+      {"delay_correction",
+       "What a node adds to the shared model while an average is in flight: its local steps, or an "
+       "extrapolation of its compressed update",
+       &Recipe::delay_correction,
+       0,
+       {"local_steps", "lookahead"}},
+      {"rescale",
+       "With adaptive, updates are lengthened to undo the effect of averaging on optimizers such as Adam, "
+       "and shortened if training becomes unstable",
+       &Recipe::rescale,
+       0,
+       {"none", "adaptive"}},
       {"inner", "Inner (local) optimizer", &Recipe::inner},
       {"lr_scale",
        "Scale the learning rate by the node count (linear) or by its square root (root)",

@@ -31,6 +31,8 @@ struct Recipe {
   long fragments = 1;
   double merge = 0;
   long delay = 0;
+  std::string delay_correction = "local_steps";
+  std::string rescale = "none";
   Spec inner{"sgd", {{"lr", 0.1}}};
   std::string lr_scale = "none";
   std::string optimizer_state = "keep";

@@ -69,6 +69,7 @@ StepRounds RoundSchedule::at(long step) {
   const bool schedule_sets_delay = !method_.gossips() && !is_streaming(method_.recipe);
   StepRounds rounds;
   rounds.due = due(step);
+  rounds.bits = bits_ = state_->message_plan().bits;
   const bool blocks = rounds.due == SyncAction::blocking || rounds.due == SyncAction::exact;
   rounds.applies_delayed = delay_timing_.open && (delay_timing_.due_step <= step || blocks);
   if (rounds.applies_delayed) {
@@ -97,14 +98,17 @@ StepRounds RoundSchedule::end() {
   rounds.applies_delayed = std::exchange(delay_timing_.open, false);
   if (std::exchange(delay_timing_.average_pending, false)) rounds.starts = RoundType::average;
   rounds.fragment = fragment_;
+  rounds.bits = bits_;
   return rounds;
 }
 
 void RoundSchedule::close(long step) {
   const long current = period();
   const Reason reason = state_->reason();
-  if (current == period_ && reason.label == reason_) return;
-  change_ = {step + 1, period_, current, reason};
+  const MessagePlan message = state_->message_plan();
+  if (current == period_ && reason.label == reason_ && message == message_) return;
+  change_ = {step + 1, period_, current, reason, message};
+  message_ = message;
   period_ = current;
   reason_ = reason.label;
 }
@@ -117,6 +121,7 @@ void RoundSchedule::serialize(Archive& archive) {
   state_->serialize(archive);
   period_ = period();
   reason_ = state_->reason().label;
+  message_ = state_->message_plan();
 }
 
 }  // namespace tacit

@@ -46,9 +46,7 @@ struct StepRounds {
   RoundType starts = RoundType::none;  // the parameter round that opens
   std::size_t fragment = 0;            // the fragment to average
   bool is_delayed = false;             // the round that opens completes in a later step
-
-  // Returns whether the time that this step waits measures the network.
-  [[nodiscard]] bool timed() const { return due == SyncAction::gradients || due == SyncAction::blocking; }
+  double bits = 0;                     // the message size per element, if the schedule chooses it
 };
 
 // The timing of the delayed round. At most one is in flight; an average that falls due in the meantime is
@@ -58,11 +56,12 @@ struct DelayTiming {
   long sent_step = 0, due_step = 0;
 };
 
-// A change of the period, or of the reason for it.
+// A change of the period, of the message plan, or of the reason for them.
 struct PeriodStep {
   long step = -1;  // completed steps; -1 if there has been no change
   long from = 0, to = 0;
   Reason reason;
+  MessagePlan message = {};
 };
 
 class RoundSchedule {
@@ -83,9 +82,10 @@ class RoundSchedule {
     stats.in_flight_steps = last_delay_;
     state_->on_average(stats);
   }
-  // Passes a measurement to the schedule; 0 means that there is none.
-  void on_wait_fraction(long step, double wait_fraction) {
-    if (wait_fraction > 0) state_->on_wait_fraction(step - start_step_, wait_fraction);
+  // Passes the result of a probe to the schedule, whose decision applies to `step` already.
+  void on_probe(long step, const LinkStats& link) {
+    state_->on_probe(link);
+    close(step - 1);
   }
   [[nodiscard]] ScheduleState& state() { return *state_; }
   // Records any change of the period in this step.
@@ -108,6 +108,8 @@ class RoundSchedule {
   DelayTiming delay_timing_;
   long last_delay_ = 0;                   // of the last delayed round, if the schedule chose it
   std::string_view reason_ = "schedule";  // for the current period
+  MessagePlan message_;                   // after the last step
+  double bits_ = 0;                       // of the last step
   PeriodStep change_;
 };
 

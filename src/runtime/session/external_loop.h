@@ -28,6 +28,7 @@ struct LoopSettings {
   std::function<bool()> interrupted = {};
   std::vector<ConfigEntry> config_entries = {};  // further settings that must be equal on all processes
   bool guard = true;                             // reject non-finite and outsized updates; see UpdateGuard
+  bool adaptive_optimizer = false;               // see InnerOptimizer::normalizes_updates
   bool average_in_backward = false;  // the script calls `average_gradients` if the recipe allows it
 };
 

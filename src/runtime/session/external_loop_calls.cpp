@@ -24,6 +24,7 @@ std::vector<ConfigEntry> config_entries(const LoopSettings& settings) {
   std::vector<ConfigEntry> entries = settings.config_entries;
   entries.push_back({"guard", fmt::format("{}", settings.guard)});
   entries.push_back({"average_in_backward", fmt::format("{}", settings.average_in_backward)});
+  entries.push_back({"adaptive_optimizer", fmt::format("{}", settings.adaptive_optimizer)});
   entries.push_back({"tensors", fmt::format("{}", settings.layout.tensors.size())});
   for (const TensorInfo& tensor : settings.layout.tensors) {
     entries.push_back({"shape of " + tensor.name, fmt::format("{}x{}", tensor.rows, tensor.cols)});
@@ -77,6 +78,7 @@ class ExternalLoop::ScriptOptimizer final : public InnerOptimizer {
   int num_buffers() const override {
     return loop_.method_.optimizer_state == OptimizerStatePolicy::keep ? 0 : loop_.settings_.optimizer_states;
   }
+  bool normalizes_updates() const override { return loop_.settings_.adaptive_optimizer; }
   double lr(long step, long /*steps*/) const override {
     return step < loop_.step_ ? loop_.previous_lr_ : loop_.batch_.lr;
   }
@@ -324,9 +326,13 @@ void ExternalLoop::average() {
   expect_no_gradients();
   if (stage_ == Stage::ended && !failure_) return;
   call_between_steps("average the model", [&] {
-    if (!is_behind()) expect_all_ranks("averaged()");
+    // With a shared model, only running statistics differ between ranks.
+    const bool communicates = !is_behind() && (!method_.looks_ahead || settings_.statistics.size() > 0);
+    if (communicates) expect_all_ranks("averaged()");
     replica_->snapshot();
-    if (!is_behind()) replica_->average();
+    if (communicates) replica_->average(/*with_parameters=*/!method_.looks_ahead);
+    if (const Buffer shared = trainer_->node().shared_model(); shared.size > 0)
+      storage_.put(Role::parameters, 0, shared);
   });
 }
 

@@ -76,6 +76,9 @@ std::string describe(const PeriodChange& change, long count) {
   std::string result = fmt::format("step {}: period ", change.step);
   result += change.from == change.to ? fmt::format("stays {}", change.to)
                                      : fmt::format("{} -> {}", change.from, change.to);
+  if (change.bits > 0)
+    result += fmt::format(", {:.2g} bits per parameter, {}", change.bits,
+                          change.overlaps ? "overlapped" : "blocking");
   if (count > 1) result += fmt::format(" ({} changes)", count);
   result += ": " + change.reason;
   if (std::isfinite(change.value) && change.value != 0) result += fmt::format(" {:.3g}", change.value);

@@ -85,6 +85,8 @@ struct PeriodChange {
   long from = 0, to = 0;
   std::string reason;
   double value = 0;
+  double bits = 0;  // per element of a message, if the schedule chooses its size
+  bool overlaps = false;
 };
 
 // Returns e.g. "step 20: period 4 -> 5: loss ratio 0.5". `count` is the number of changes merged into

@@ -128,7 +128,8 @@ void Measurement::open(long step) {
   step_ = step;
   tag_ = std::max(tag_ + 1, step);  // the last step may be measured twice
   node_.fetch_model();
-  ops_.copy(node_.parameters(), average_);
+  const Buffer shared = node_.shared_model();
+  ops_.copy(shared.size > 0 ? shared : node_.parameters(), average_);
   fetch_model_buffers();
   if (num_means_ > 0) {
     const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
@@ -137,7 +138,8 @@ void Measurement::open(long step) {
     ops_.write(statistics, moments_);
   }
   const Buffer both{average_.data, average_.size + moments_.size};
-  request_ = engine_.all_reduce({Channel::measure, tag_, both, {}, {0, 1, engine_.size()}});
+  request_ = engine_.all_reduce(
+      {Channel::measure, tag_, shared.size > 0 ? moments_ : both, {}, {0, 1, engine_.size()}});
 }
 
 void Measurement::fetch_model_buffers() {

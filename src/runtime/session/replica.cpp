@@ -96,10 +96,10 @@ void Replica::average_statistics(Buffer statistics) {
   ops_.write(values, statistics);
 }
 
-void Replica::average() {
+void Replica::average(bool with_parameters) {
   const Buffer all = fetch_all(), parameters = all.slice(0, parameters_);
   add_rounding_residual(parameters);
-  all_reduce(parameters, {});
+  if (with_parameters) all_reduce(parameters, {});
   average_statistics(statistics_of(all));
   put_all(all);
 }

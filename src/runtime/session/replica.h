@@ -44,8 +44,8 @@ class Replica {
     all_reduce({}, {rows.front().data(), count * rows.size()});
     return rows;
   }
-  // Collective: replaces parameters and statistics with their averages.
-  void average();
+  // Collective: replaces the statistics, and optionally the parameters, with their averages.
+  void average(bool with_parameters);
   // Collective: copies the parameters and statistics of `source` to the ranks that pass `receive`.
   void broadcast(int source, bool receive = true);
   // Collective: makes all ranks' models bitwise identical. Parameters are weighted by `weight`; statistics

@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "method/communication_plan.h"
-#include "method/wait_fraction.h"
 #include "planner/network_profile.h"
 
 namespace tacit {
@@ -29,13 +28,11 @@ class ClockSimulator {
         graph_(graph),
         group_size_(group_size),
         clocks_(static_cast<std::size_t>(backend.nodes)),
-        computed_s_(clocks_.size()),
-        waited_s_(clocks_.size()) {}
+        computed_s_(clocks_.size()) {}
 
   void compute(long step) {
     for (std::size_t k = 0; k < clocks_.size(); ++k) {
       computed_s_[k] = backend_.compute.seconds(static_cast<int>(k), step);
-      waited_s_[k] = 0;
       clocks_[k].now_s += computed_s_[k];
       total_.computed_s += computed_s_[k];
     }
@@ -45,13 +42,6 @@ class ClockSimulator {
     run_rounds(ops.gradients);
     if (ops.applies_delayed) complete_all(in_flight_);
     run_rounds(ops.models);
-  }
-
-  // Returns what the ranks of a real run would estimate for this step.
-  [[nodiscard]] double measured_wait_fraction() const {
-    double sum = 0;
-    for (std::size_t k = 0; k < clocks_.size(); ++k) sum += wait_fraction_term(waited_s_[k], computed_s_[k]);
-    return wait_fraction(sum, backend_.nodes);
   }
 
   Timing result(long steps) const {
@@ -170,7 +160,6 @@ class ClockSimulator {
       } else {
         clock.now_s = std::max(clock.now_s, round.ends_s[k]);
       }
-      waited_s_[k] += clock.now_s - before_s;
       total_.waited_s += clock.now_s - before_s;
     }
   }
@@ -179,7 +168,7 @@ class ClockSimulator {
   const Graph& graph_;
   const int group_size_;
   std::vector<NodeClock> clocks_;
-  std::vector<double> computed_s_, waited_s_;              // in this step
+  std::vector<double> computed_s_;                         // in this step
   std::vector<PendingRound> pending_, in_flight_, spare_;  // `spare_` recycles allocations
   Neighbors peers_;
   std::vector<int> to_;  // destination ranks
@@ -215,16 +204,20 @@ std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, d
 Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps) {
   const int group_size = static_cast<int>(method.recipe.group_size);
   const auto graph = method.topology->build(cluster.backend.nodes / group_size);
-  CommunicationPlan plan(method, layout,
-                         {{steps, 0, cluster.backend.nodes},
-                          graph->stochasticity() == Stochasticity::columns,
-                          cluster.overlap_gradients});
+  constexpr double probe_bytes = 1 << 20;
+  const Link& link = cluster.backend.network.link({0, 1, cluster.backend.nodes});
+  CommunicationPlan plan(
+      method, layout,
+      {{steps, 0, cluster.backend.nodes},
+       graph->stochasticity() == Stochasticity::columns,
+       cluster.overlap_gradients,
+       LinkStats{static_cast<double>(layout.size()), link.latency_s, link.busy_s(probe_bytes) / probe_bytes,
+                 cluster.backend.compute.step_s, 0, true}});
   ClockSimulator nodes(cluster.backend, *graph, group_size);
   for (long step = 0; step < steps; ++step) {
-    const double wait_fraction = method.schedule->wants_wait_fraction ? nodes.measured_wait_fraction() : 0;
     nodes.compute(step);
     const Timing so_far = nodes.result(step);
-    nodes.communicate(plan.at(step, {so_far.computed_s, so_far.waited_s, wait_fraction}));
+    nodes.communicate(plan.at(step, {so_far.computed_s, so_far.waited_s}));
   }
   nodes.communicate(plan.end());
   return nodes.result(steps);

@@ -97,6 +97,7 @@ class Sgd final : public ScheduledOptimizer {
 class Adam : public ScheduledOptimizer {
  public:
   int num_buffers() const final { return 2; }
+  bool normalizes_updates() const final { return true; }
 
  protected:
   Adam(Args& args, double epsilon, const char* decay_help, double lr = 0.001)

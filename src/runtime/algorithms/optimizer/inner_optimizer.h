@@ -22,6 +22,8 @@ class InnerOptimizer {
   // Returns the number of state buffers (momentum, second moments), which a global average averages, resets
   // or keeps.
   [[nodiscard]] virtual int num_buffers() const { return 0; }
+  // Returns whether the length of an update is independent of the scale of the gradient, as with Adam.
+  [[nodiscard]] virtual bool normalizes_updates() const { return false; }
   // Returns the learning rate at `step` of a run of length `steps`.
   [[nodiscard]] virtual double lr(long step, long steps) const = 0;
   // Returns the global norm to which gradients are clipped, or 0 for no clipping.

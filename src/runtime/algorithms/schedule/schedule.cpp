@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "algorithms/schedule/adaptive.h"
+#include "algorithms/schedule/auto.h"
 
 namespace tacit {
 namespace schedule {
@@ -56,10 +57,6 @@ class WarmupState final : public ScheduleState {
     then_->on_average(shifted);
   }
   void on_drift(double bound) override { then_->on_drift(bound); }
-  void on_wait_fraction(long step, double wait_fraction) override {
-    if (step >= steps_) then_->on_wait_fraction(step - steps_, wait_fraction);
-  }
-  void optimizers_diverged() override { then_->optimizers_diverged(); }
   long period() const override { return then_->period(); }
   long in_flight_steps(long delay) const override { return then_->in_flight_steps(delay); }
   Reason reason() const override { return then_->reason(); }
@@ -74,157 +71,9 @@ std::unique_ptr<Schedule> warmup(Args& args) {
   const long steps =
       args.integer("steps", required, "Number of initial steps that average gradients", at_least(0));
   const auto then = schedules().make(args.policy("then", "every(16)", "Schedule to use after the warmup"));
+  if (then->adapts_to_link) fail("warmup: `then` cannot be auto, which decides when to average gradients");
   auto schedule = make_schedule<WarmupState>(*then, steps, *then);
   if (steps > 0) schedule->averages_gradients = true;
-  return schedule;
-}
-
-// Trains synchronously while the network is fast, and follows another schedule while it is slow.
-//
-// A run starts by averaging gradients. Local steps make optimizer states differ between ranks, after which
-// equal gradients no longer give equal models, so a later synchronous phase averages models in every step.
-class TrialState final : public ScheduleState {
- public:
-  TrialState(const Horizon& horizon, long first_window, double threshold, Schedule then)
-      : first_window_(first_window),
-        threshold_(threshold),
-        schedule_(std::move(then)),
-        horizon_(horizon),
-        window_{.last_step = first_window - 1} {}
-
-  SyncAction at(long step) override {
-    if (!diverged_) return SyncAction::gradients;
-    // Gradient averaging has not moved the anchor. One exact average resets it, identically on all ranks.
-    if (!std::exchange(anchored_, true)) return SyncAction::exact;
-    if (then_ == nullptr) return SyncAction::blocking;
-    const SyncAction action = then_->at(step - local_start_);
-    if (action != SyncAction::parameters || --until_probe_ > 0) return action;
-    // An average in flight hides its duration, so a blocking one occasionally probes the network.
-    until_probe_ = probe_every;
-    probe_step_ = step;
-    return SyncAction::blocking;
-  }
-  void on_wait_fraction(long step, double wait_fraction) override {
-    then_ == nullptr ? observe_synchronous(step, wait_fraction) : observe_probe(step, wait_fraction);
-  }
-  void optimizers_diverged() override { diverged_ = true; }
-  void on_average(const AverageStats& stats) override {
-    if (then_ == nullptr || stats.step < local_start_ || stats.step == probe_step_) return;
-    AverageStats shifted = stats;
-    shifted.step -= local_start_;
-    then_->on_average(shifted);
-  }
-  void on_drift(double bound) override {
-    if (then_ != nullptr) then_->on_drift(bound);
-  }
-  long period() const override { return then_ == nullptr ? 1 : then_->period(); }
-  long in_flight_steps(long delay) const override {
-    return then_ == nullptr ? delay : then_->in_flight_steps(delay);
-  }
-  Reason reason() const override {
-    if (then_ == nullptr && diverged_) return {"synchronous model averaging, wait fraction", wait_fraction_};
-    const Reason reason = then_ == nullptr ? Reason{"schedule"} : then_->reason();
-    if (reason.label != "schedule" || wait_fraction_ == 0) return reason;
-    return {"wait fraction with parallel SGD", wait_fraction_};
-  }
-  void serialize(Archive& archive) override {
-    long local_start = local_start_;
-    archive.scalar("trial.window_end", window_.last_step);
-    archive.scalar("trial.fast_steps", window_.fast.steps);
-    archive.scalar("trial.fast_sum", window_.fast.sum);
-    archive.scalar("trial.slow_steps", window_.slow.steps);
-    archive.scalar("trial.slow_sum", window_.slow.sum);
-    archive.scalar("trial.wait_fraction", wait_fraction_);
-    archive.scalar("trial.diverged", diverged_);
-    archive.scalar("trial.anchored", anchored_);
-    archive.scalar("trial.until_probe", until_probe_);
-    archive.scalar("trial.fast_probes", fast_probes_);
-    archive.scalar("trial.probe_step", probe_step_);
-    archive.scalar("trial.local_start", local_start);
-    if (local_start == 0) then_.reset();
-    if (local_start != 0 && local_start != local_start_) start_local(local_start);
-    local_start_ = local_start;
-    if (then_ != nullptr) then_->serialize(archive);
-  }
-
- private:
-  static constexpr long later_window = 5;  // in multiples of the first window
-  static constexpr long probe_every = 50;  // averages
-  static constexpr long probes_to_return = 5;
-
-  // The wait fractions of the synchronous steps since the last decision.
-  struct Window {
-    struct Tally {
-      long steps = 0;
-      double sum = 0;
-    };
-    long last_step = 0;
-    Tally fast{}, slow{};
-  };
-
-  // Switches to the other schedule if most steps of a window were slow.
-  void observe_synchronous(long step, double wait_fraction) {
-    Window::Tally& tally = wait_fraction < threshold_ ? window_.fast : window_.slow;
-    ++tally.steps;
-    tally.sum += wait_fraction;
-    if (step < window_.last_step) return;
-    const bool slow = window_.slow.steps > window_.fast.steps;
-    const Window::Tally majority = slow ? window_.slow : window_.fast;
-    wait_fraction_ = majority.sum / static_cast<double>(majority.steps);
-    window_ = {.last_step = step + later_window * first_window_};
-    if (!slow) return;
-    start_local(step + (anchored_ ? 1 : 2));
-    diverged_ = true;
-    until_probe_ = probe_every;
-    fast_probes_ = 0;
-  }
-
-  // Returns to synchronous training after consecutive fast probes. The lower threshold prevents oscillation.
-  void observe_probe(long step, double wait_fraction) {
-    probe_step_ = step;
-    fast_probes_ = wait_fraction < threshold_ / 2 ? fast_probes_ + 1 : 0;
-    if (fast_probes_ > 0) until_probe_ = 1;
-    if (fast_probes_ < probes_to_return) return;
-    then_.reset();
-    local_start_ = 0;
-    wait_fraction_ = wait_fraction;
-    window_ = {.last_step = step + later_window * first_window_};
-  }
-
-  void start_local(long step) {
-    local_start_ = step;
-    then_ = schedule_.start(after(horizon_, step));
-  }
-
-  long first_window_;  // steps
-  double threshold_;   // the wait fraction from which a step counts as slow
-  Schedule schedule_;
-  Horizon horizon_;
-  Window window_;
-  double wait_fraction_ = 0;  // the wait fraction behind the last decision
-  bool diverged_ = false;     // whether optimizer states may differ between ranks
-  bool anchored_ = false;     // whether models have been averaged
-  long until_probe_ = 0;      // averages
-  long fast_probes_ = 0;      // consecutive
-  long probe_step_ = -1;  // the last step that ran or reported a probe, whose timings would mislead `then_`
-  long local_start_ = 0;  // the first step of `then_`; 0 in synchronous phases
-  std::unique_ptr<ScheduleState> then_;
-};
-
-std::unique_ptr<Schedule> trial(Args& args) {
-  const long steps = args.integer(
-      "steps", 20, "Number of initial steps that average gradients and measure the network", between(2, 1e9));
-  const double wait_fraction = args.number(
-      "wait_fraction", 0.2, "Fraction of a step spent waiting for the network at which `then` takes over",
-      between(0, 1));
-  const auto then = schedules().make(args.policy("then", "budget(initial_period=4, min_period=4)",
-                                                 "Schedule to use while the network is slow"));
-  auto schedule = make_schedule<TrialState>(*then, steps, wait_fraction, *then);
-  schedule->min_period = std::min(then->min_period, steps);
-  schedule->averages_gradients = true;
-  schedule->is_adaptive = true;
-  schedule->wants_times = true;
-  schedule->wants_wait_fraction = true;
   return schedule;
 }
 
@@ -346,7 +195,8 @@ const Registry<Schedule>& schedules() {
       {"qsr", "The period grows with the inverse square of the learning rate (QSR)", qsr},
       {"fda", "Global averaging whenever the drift exceeds a threshold (FDA)", fda},
       {"budget", "The period adapts to limit the fraction of time spent waiting for averages", budget},
-      {"trial", "Parallel SGD while the network is fast, otherwise another schedule", trial},
+      {"auto", "Parallel SGD on a fast link; otherwise the period and message size that fit the link",
+       make_auto},
       {"stages", "A given period for each range of steps", stages},
   };
   static constexpr Registry<Schedule> registry("schedule", items);

@@ -26,6 +26,32 @@ struct Horizon {
   int nodes = 1;
 };
 
+// The properties of the link and of the work that determine which rounds are affordable.
+struct LinkStats {
+  double elements = 0;    // of the model
+  double latency_s = 0;   // one way
+  double s_per_byte = 0;  // sent by a node
+  double step_s = 0;      // of the slowest node
+  double codec_s = 0;     // per round
+  bool overlaps = false;  // rounds make progress while nodes compute
+};
+
+// The timing of the previous average.
+struct RoundTimes {
+  double bytes = 0;                      // of one message; 0 if there is no measurement
+  double shortest_s = 0, longest_s = 0;  // over nodes, from sending until all messages had arrived
+  double step_s = 0, codec_s = 0;        // of the slowest node
+  bool overlaps = false;
+};
+
+// The message size and overlap of an average, if the schedule chooses them.
+struct MessagePlan {
+  double bits = 0;  // per element
+  bool overlaps = false;
+
+  bool operator==(const MessagePlan&) const = default;
+};
+
 // Statistics from a global average, bitwise identical on all nodes.
 struct AverageStats {
   long step;
@@ -38,6 +64,7 @@ struct AverageStats {
   double compute_s = 0;      // per step; 0 unless `wants_times`
   double wait_s = 0;         // total since the previous average; 0 unless `wants_times`
   long in_flight_steps = 0;  // 0 for a blocking average
+  RoundTimes times = {};     // if the schedule `adapts_to_link`
 };
 
 // The reason for the current period, such as {"loss ratio", 0.31}.
@@ -55,9 +82,13 @@ class ScheduleState {
   virtual void on_average(const AverageStats& /*stats*/) {}
   // Receives an upper bound on the previous step's consensus distance, if the schedule `wants_drift`.
   virtual void on_drift(double /*bound*/) {}
-  // Receives the fraction of an earlier `gradients` or `blocking` step spent on the network. Called in the
-  // step whose round delivers the measurement, before `on_average`, if the schedule `wants_wait_fraction`.
-  virtual void on_wait_fraction(long /*step*/, double /*wait_fraction*/) {}
+  // Returns whether the nodes must measure the link and call `on_probe` before the next call of `at`.
+  [[nodiscard]] virtual bool wants_probe() const { return false; }
+  virtual void on_probe(const LinkStats& /*link*/) {}
+  // Receives the fraction of the previous `gradients` step spent on the network, if the schedule
+  // `adapts_to_link`.
+  virtual void on_wait_fraction(double /*wait_fraction*/) {}
+  [[nodiscard]] virtual MessagePlan message_plan() const { return {}; }
   // Reports that optimizer states may now differ between ranks. Called between steps, on all ranks.
   virtual void optimizers_diverged() {}
   // Returns the current number of steps between global averages, for logging, or 0 if none will follow.
@@ -76,10 +107,11 @@ struct Schedule {
   bool averages_gradients = false;
   // Whether decisions depend on measurements, in which case runs stacked into one vector would interfere.
   bool is_adaptive = false;
+  // Whether it measures the link and chooses a MessagePlan.
+  bool adapts_to_link = false;
   // The measurements that nodes must provide.
   bool wants_consensus_distance = false;
   bool wants_times = false;
-  bool wants_wait_fraction = false;
   bool wants_drift = false;
   bool wants_loss = false;
   bool wants_last_loss = false;  // AverageStats::loss covers only the last batch

@@ -1,0 +1,77 @@
+#include "method/link_probe.h"
+
+#include <limits>
+
+#include "method/extremes.h"
+
+namespace tacit {
+namespace {
+
+constexpr std::size_t first_probe_size = 64, probe_growth = 4;
+constexpr int probe_repeats = 3;  // of a probe that seems conclusive, which may have been a stall
+
+}  // namespace
+
+void LinkProbe::open(Buffer scratch) {
+  scratch_ = scratch;
+  size_ = 0;
+  repeats_ = 0;
+  latency_s_ = probe_s_ = std::numeric_limits<double>::infinity();
+  scalars_ = {maximum_term(node_.batch.computed_s), 0, 0};
+  post({}, scalars_);
+}
+
+void LinkProbe::post(Buffer buffer, std::span<double> scalars) {
+  is_sharing_ = !scalars.empty();
+  posted_s_ = node_.engine.now();
+  request_ = node_.engine.all_reduce({Channel::schedule, count_++, buffer, scalars, node_.all_nodes()});
+  status_.mark_sent(node_.phase);
+}
+
+bool LinkProbe::close() {
+  request_.finish();
+  const double elapsed_s = node_.engine.now() - posted_s_;
+  if (!is_sharing_) {
+    scalars_ = {maximum_term(node_.batch.computed_s), minimum_term(own_latency_s_), minimum_term(elapsed_s)};
+    post({}, scalars_);
+    return false;
+  }
+  own_latency_s_ = elapsed_s;
+  if (const std::size_t size = next_size(); size > 0) {
+    size_ = size;
+    node_.ops.fill(scratch_.slice(0, size), 0);
+    post(scratch_.slice(0, size), {});
+    return false;
+  }
+  status_.open = false;
+  report();
+  return true;
+}
+
+std::size_t LinkProbe::next_size() {
+  if (size_ == 0) return std::min(first_probe_size, scratch_.size);
+  const double nodes = node_.engine.size();
+  step_s_ = maximum_of(scalars_[step_term], nodes);
+  latency_s_ = std::min(latency_s_, minimum_of(scalars_[latency_term], nodes));
+  probe_s_ = std::min(probe_s_, minimum_of(scalars_[probe_term], nodes));
+  // Half of the model is as many bytes as a gradient in bf16.
+  const std::size_t largest = (scratch_.size + 1) / 2;
+  if (size_ >= largest || probe_s_ - latency_s_ > std::max(latency_s_, step_s_ / 8))
+    return ++repeats_ < probe_repeats ? size_ : 0;
+  repeats_ = 0;
+  probe_s_ = std::numeric_limits<double>::infinity();
+  return std::min(probe_growth * size_, largest);
+}
+
+void LinkProbe::report() {
+  const double nodes = node_.engine.size();
+  const double sent_bytes = 2 * (nodes - 1) / nodes * static_cast<double>(size_ * sizeof(float));
+  const double s_per_byte = std::max(probe_s_ - latency_s_, probe_s_ / 20) / sent_bytes;
+  // An all-reduce crosses the link twice.
+  std::array values = {static_cast<double>(scratch_.size), latency_s_ / 2, s_per_byte, step_s_};
+  node_.average_over_shards(values);
+  node_.schedule.on_probe(node_.batch.step,
+                          {values[0], values[1], values[2], values[3], 0, node_.engine.overlaps_rounds()});
+}
+
+}  // namespace tacit

@@ -1,0 +1,69 @@
+#include "method/update_scale.h"
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+
+namespace tacit {
+
+float UpdateScale::factor() const {
+  return static_cast<float>(gain_ * length_ratio_);
+}
+
+// A projection is a short run of elements with random signs. Dividing by the learning rate keeps the moving
+// averages valid while that changes.
+void UpdateScale::measure(const Ops& ops, Buffer model, Buffer anchor, double lr_sum, Key key,
+                          std::span<double> out) {
+  std::ranges::fill(out, 0.0);
+  if (!(lr_sum > 0)) return;
+  out[0] = ops.squared_distance(model, anchor) / (lr_sum * lr_sum);
+  std::array<float, 64> after, before;
+  const std::size_t length = std::min(after.size(), model.size);
+  for (std::size_t k = 0; k < projections; ++k) {
+    const std::size_t first = key.below(model.size - length + 1, 2 * k);
+    const std::uint64_t signs = key.bits(2 * k + 1);
+    ops.read(model.slice(first, length), {after.data(), length});
+    ops.read(anchor.slice(first, length), {before.data(), length});
+    double sum = 0;
+    for (std::size_t i = 0; i < length; ++i)
+      sum += (signs >> i & 1) != 0 ? after[i] - before[i] : before[i] - after[i];
+    out[2 + k] = sum / lr_sum;
+    out[1] += out[2 + k] * out[2 + k];
+  }
+}
+
+std::array<double, 3> UpdateScale::energies(std::span<const double> sums, double contributors) {
+  if (contributors == 0) return {};
+  double of_sum = 0;
+  for (const double projection : sums.subspan(2)) of_sum += projection * projection;
+  return {sums[0] / contributors, sums[1] / contributors, of_sum / (contributors * contributors)};
+}
+
+void UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
+  constexpr double length_decay = 0.98, usual_decay = 0.95;
+  constexpr double unstable_growth = 16, back_off = 0.5, recovery = 1.01, min_gain = 1.0 / 16;
+  const auto [energy, own, mean] = energies;
+  if (!(energy > 0) || !std::isfinite(energy)) return;
+
+  own_energy_ = length_decay * own_energy_ + own;
+  mean_energy_ = length_decay * mean_energy_ + mean;
+  if (restores_length_ && mean_energy_ > 0)
+    length_ratio_ = std::sqrt(std::clamp(own_energy_ / mean_energy_, 1.0, static_cast<double>(nodes)));
+
+  const bool is_unstable = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
+  gain_ = is_unstable ? std::max(back_off * gain_, min_gain) : std::min(recovery * gain_, 1.0);
+  usual_energy_ = is_unstable || usual_energy_ == 0
+                      ? energy
+                      : usual_decay * usual_energy_ + (1 - usual_decay) * std::min(energy, 2 * usual_energy_);
+}
+
+void UpdateScale::serialize(Archive& base) {
+  PrefixedArchive archive(base, "rescale.");
+  archive.scalar("own_energy", own_energy_);
+  archive.scalar("mean_energy", mean_energy_);
+  archive.scalar("length_ratio", length_ratio_);
+  archive.scalar("usual_energy", usual_energy_);
+  archive.scalar("gain", gain_);
+}
+
+}  // namespace tacit

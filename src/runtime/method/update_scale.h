@@ -1,0 +1,44 @@
+#pragma once
+
+#include <array>
+#include <span>
+
+#include "base/archive.h"
+#include "base/key.h"
+#include "kernels/ops.h"
+
+namespace tacit {
+
+// The factor by which all nodes multiply their updates before they send them (the recipe's `rescale`).
+//
+// An optimizer such as Adam normalizes each node's own noisy gradient, so the mean of n updates is up to
+// sqrt(n) times shorter than a synchronous step. The factor restores that length. It is estimated from a few
+// random projections of the updates, which earlier rounds have summed.
+//
+// The factor also backs off if the updates suddenly grow, which is how a delayed method becomes unstable.
+class UpdateScale {
+ public:
+  // The scalars that a round sums: the energy of the update, that of its projections, and the projections.
+  static constexpr std::size_t projections = 4, scalars = 2 + projections;
+
+  explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
+
+  [[nodiscard]] float factor() const;
+  // Writes this node's scalars for the update from `anchor` to `model`, which took steps whose learning rates
+  // sum to `lr_sum`. `key` must be the same on all nodes.
+  static void measure(const Ops& ops, Buffer model, Buffer anchor, double lr_sum, Key key,
+                      std::span<double> out);
+  // Returns the energy of the updates, of their projections and of the projections' mean, each per node.
+  static std::array<double, 3> energies(std::span<const double> sums, double contributors);
+  void observe(const std::array<double, 3>& energies, int nodes);
+  void serialize(Archive& archive);
+
+ private:
+  const bool restores_length_;
+  double own_energy_ = 0, mean_energy_ = 0;  // moving sums
+  double length_ratio_ = 1;
+  double usual_energy_ = 0;  // moving average of the whole updates' energy
+  double gain_ = 1;
+};
+
+}  // namespace tacit

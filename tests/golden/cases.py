@@ -3,6 +3,7 @@ import dataclasses
 import typing
 
 from compressors import Bf16, ChunkTopK, Dense, Fp16, GaussianK, Int8, Qsgd, Radial, RandK, Sign, TopK, TwoMeans
+from lookahead import Sparse
 from methods import Quadratic, Recipe
 from policies import (AdaComm, AdamW, Aga, Drops, Every, Growing, HeavyBall, Lupa, Nesterov, Qsr, Sgd, SlowMo, Stages, Variance,
                       Velocity, Warmup)
@@ -19,6 +20,7 @@ class Case:
     recipe: typing.Callable
     nodes: tuple = FEW_SIZES
     task: Quadratic = Quadratic(1)
+    steps: int = 60
 
 
 def plain_cases():
@@ -226,6 +228,19 @@ def infrequent_sync_cases():
     yield Case("int8 averages in flight", lambda: Recipe(schedule=Every(6), global_codec=Int8(5), delay=2), MORE_SIZES)
 
 
+def lookahead_cases():
+    def recipe(period, codec, inner):
+        return Recipe(schedule=Every(period), delay=period, global_codec=codec, inner=inner,
+                      delay_correction="lookahead", rescale="adaptive")
+
+    # A large epsilon separates the magnitudes of the first update. The 80 elements exceed the width of a projection.
+    yield Case("lookahead with AdamW", lambda: recipe(1, Sparse(0.25, 1), AdamW(0.1, epsilon=0.1)),
+               task=Quadratic(1, dim=80), steps=32)
+    yield Case("lookahead with momentum, ending mid-period", lambda: recipe(3, Sparse(0.5, 2), Sgd(0.05, 0.5)), steps=32)
+    yield Case("lookahead with back-off", lambda: recipe(1, Sparse(0.5, 1), Sgd(1.5)),
+               task=Quadratic(1, heterogeneity=0.05), steps=16)
+
+
 FAMILIES = (plain_cases, outer_cases, delay_cases, group_and_push_cases, gradient_cases, compressed_gossip_cases,
-            compressed_average_cases, corrected_cases, streaming_cases, adaptive_cases, infrequent_sync_cases)
+            compressed_average_cases, corrected_cases, streaming_cases, adaptive_cases, infrequent_sync_cases, lookahead_cases)
 CASES = [case for family in FAMILIES for case in family()]

@@ -56,6 +56,8 @@ class Recipe:
     fragments: int = 1
     merge: float = 0
     delay: int = 0
+    delay_correction: str = "local_steps"
+    rescale: str = "none"
 
     def spec(self):
         default = Recipe()

@@ -15,21 +15,23 @@ import numpy as np
 
 import identities
 from cases import CASES
+from lookahead import LookaheadRun
 from methods import Run
 from powersgd import PowerSgd
 
-STEPS, MARGIN = 60, 1e-6
-RECORDED = (4, 31, 58, STEPS)
+MARGIN = 1e-6
+RECORDED = (4, 31, 58)  # and the last step
 
 
 def simulate(case, nodes, seed, start=0.0):
-    run, results = Run(case.recipe(), dataclasses.replace(case.task, nodes=nodes, seed=seed), STEPS), {}
+    recipe, task = case.recipe(), dataclasses.replace(case.task, nodes=nodes, seed=seed)
+    run, results = (LookaheadRun if recipe.delay_correction == "lookahead" else Run)(recipe, task, case.steps), {}
     run.x += run.x.dtype.type(start)
-    for step in range(STEPS):
+    for step in range(case.steps):
         run.step(step)
-        if step + 1 == STEPS:
+        if step + 1 == case.steps:
             run.finish()
-        if step + 1 in RECORDED:
+        if step + 1 in (*RECORDED, case.steps):
             results[str(step + 1)] = [[float(f"{v:.7g}") for v in row] for row in run.model()]
     return run, results
 
@@ -51,7 +53,7 @@ def make_record(case, nodes):
         "recipe": run.recipe.spec() | {"seed": run.task.seed},
         "task": run.task.spec,
         "nodes": nodes,
-        "steps": STEPS,
+        "steps": case.steps,
         "x": results,
         "globals": run.globals,
         "messages": round(run.traffic.messages.mean(), 6),

@@ -1,0 +1,100 @@
+"""Reference implementation of "The update rule" in docs/concepts/schedules.md: sparse updates, lookahead and rescaling."""
+import numpy as np
+
+from compressors import AVERAGE, F32, Bf16, Codec, mean
+from methods import Run
+from policies import AdamW
+from sparse import sparse_message
+
+
+class Sparse(Codec):
+    """The `sparse` codec for one chunk and at most two levels. Margins are absolute, like the rounding errors of x."""
+    error_decay = 0.95
+
+    def __init__(self, density, bits):
+        assert bits <= 2
+        self.density, self.bits, self.spec = density, bits, f"sparse(density={density}, bits={bits})"
+
+    def roundtrip(self, v, keys):
+        k, decoded = int(self.density * v.shape[1] + 0.5), np.zeros_like(v)
+        self.bytes[:] = len(sparse_message(v[0], self.density, self.bits))
+        for row, out in zip(v, decoded):
+            order = np.argsort(-np.abs(row), kind="stable")
+            kept, sizes = order[:k], np.abs(row[order[:k]]).astype(float)
+            edge = sizes.min() + 5 * (sizes.mean() - sizes.min()) / 4 if self.bits == 2 else np.inf
+            self.update_margin([sizes.min() - abs(row[order[k]]), *np.abs(sizes - edge)])
+            for members in filter(np.any, (sizes < edge, sizes >= edge)):
+                exact = sizes[members].mean()
+                level = Bf16.cast(exact)[0]
+                out[kept[members]] = np.sign(row[kept[members]]) * level
+                self.update_margin([2 ** (np.floor(np.log2(exact)) - 8) - abs(exact - level)])
+        return decoded
+
+
+class UpdateScale:
+    """The factor s = gain * length."""
+
+    def __init__(self, restores_length):
+        self.restores_length, self.gain, self.length, self.margin = restores_length, 1, 1, np.inf
+        self.own = self.common = self.usual = 0
+
+    def observe(self, u, key):
+        """Updates s from a completed round. u holds each node's update divided by the sum of its learning rates."""
+        nodes, dim = u.shape
+        width, directions = min(64, dim), np.zeros((4, dim))
+        for k, direction in enumerate(directions):
+            first, signs = key.below(dim - width + 1, 2 * k), int(key.bits(2 * k + 1))
+            direction[first:first + width] = [1 if signs >> i & 1 else -1 for i in range(width)]
+        projections = u @ directions.T
+        self.own = 0.98 * self.own + (projections**2).sum() / nodes
+        self.common = 0.98 * self.common + (projections.mean(axis=0) ** 2).sum()
+        if self.restores_length:
+            self.length = np.clip(self.own / self.common, 1, nodes) ** 0.5
+        energy = (u**2).sum() / nodes
+        usual = self.usual or energy
+        self.margin = min(self.margin, abs(energy / (16 * usual) - 1))
+        if energy > 16 * usual:
+            self.gain, self.usual = max(self.gain / 2, 1 / 16), energy
+        else:
+            self.gain, self.usual = min(1.01 * self.gain, 1), 0.95 * usual + 0.05 * min(energy, 2 * usual)
+
+
+class LookaheadRun(Run):
+    """A run whose delay equals its period, so that each round completes when the next one starts."""
+
+    def __init__(self, recipe, task, steps):
+        super().__init__(recipe, task, steps)
+        assert recipe.delay == recipe.schedule.period and recipe.rescale == "adaptive"
+        self.x0, self.lr_sum, self.scale = self.x.copy(), 0, UpdateScale(isinstance(recipe.inner, AdamW))
+
+    def step(self, step):
+        self.local(step, "none")
+        self.lr_sum += self.recipe.inner.lr(step)
+        if self.recipe.schedule.due(step) == "parameters":
+            self.receive(step)
+            self.send(step)
+
+    def send(self, step):
+        u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
+        q = codec.roundtrip_with_feedback(F32(self.scale.gain * self.scale.length) * u, keys, 1)
+        self.x = self.x0 = self.anchor + F32(1 + 1 / self.recipe.delay) * q
+        self.pending, self.lr_sum = (q, u.astype(float) / self.lr_sum, keys.shared), 0
+        self.traffic.send(self.n - 1, codec.bytes + 8 * 16)  # 15 scalars and the weight
+
+    def receive(self, step):
+        if self.pending:
+            (q, u, key), self.pending = self.pending, None
+            self.anchor = self.anchor + mean(q)
+            self.scale.observe(u, key)
+            self.globals += 1
+
+    def finish(self):
+        """Completes the round in flight, sends any steps taken since, and sets x to the shared model."""
+        self.receive(self.steps - 1)
+        if self.lr_sum:
+            self.send(self.steps - 1)
+            self.receive(self.steps - 1)
+        self.x = np.broadcast_to(self.anchor, self.x.shape)
+
+    def margin(self):
+        return min(super().margin(), self.scale.margin)

@@ -33,8 +33,10 @@ compile_in_batches(tacit_c "^$")
 target_link_libraries(tacit_c PRIVATE tacit_runtime nlohmann_json::nlohmann_json)
 target_compile_definitions(tacit_c PRIVATE TACIT_VERSION="${PROJECT_VERSION}")
 target_include_directories(tacit_c INTERFACE $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include> $<INSTALL_INTERFACE:include>)
-target_link_options(tacit_c PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
-  $<$<NOT:$<BOOL:${TACIT_SANITIZE}>>:LINKER:--no-undefined>)
+target_link_options(tacit_c PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map)
+if(NOT TACIT_SANITIZE)  # the executable provides the sanitizer's runtime
+  target_link_options(tacit_c PRIVATE LINKER:--no-undefined)
+endif()
 set_target_properties(tacit_c PROPERTIES SOVERSION 2 LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
   LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/src)
 

@@ -38,9 +38,9 @@ class Error : public std::runtime_error {
 [[noreturn]] void throw_error(ErrorKind kind, fmt::string_view format, fmt::format_args args);
 
 // Throws an Error with a formatted message.
-template <ErrorKind Kind = ErrorKind::unspecified, class... T>
+template <ErrorKind kind = ErrorKind::unspecified, class... T>
 [[noreturn]] void fail(fmt::format_string<T...> format, T&&... args) {
-  throw_error(Kind, format, fmt::make_format_args(args...));
+  throw_error(kind, format, fmt::make_format_args(args...));
 }
 
 // Returns the kind with which other ranks fail after this rank has failed with `error`. A timeout remains a

@@ -122,7 +122,7 @@ void print_entry(const Json& entry) {
   if (entry.contains("toml")) fmt::print("\n{}", string_at(entry, "toml"));
   for (const Json& parameter : entry.value("parameters", Json::array())) {
     const std::string name = string_at(parameter, "name"), fallback = string_at(parameter, "default");
-    fmt::print("  {:<28} {:<16} {}\n", fallback.empty() ? name : name + " = " + fallback,
+    fmt::print("  {:<28} {:<16} {}\n", fallback.empty() ? name : fmt::format("{} = {}", name, fallback),
                string_at(parameter, "type"), string_at(parameter, "help"));
   }
   fmt::print("\n");

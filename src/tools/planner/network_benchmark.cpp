@@ -190,7 +190,7 @@ double free_bytes_per_node(const std::vector<HostMemory>& nodes) {
 // The return type of a coroutine that runs one phase per call of resume().
 class Phases {
  public:
-  struct promise_type {
+  struct promise_type {  // NOLINT(readability-identifier-naming): the language requires this name
     std::exception_ptr error;
 
     Phases get_return_object() { return Phases(*this); }

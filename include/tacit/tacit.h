@@ -95,7 +95,7 @@ typedef enum tacit_gradient_mode {
 /* The caller's assessment of its local gradient, for tacit_average_gradients. */
 typedef enum tacit_gradient_status {
   TACIT_GRADIENT_NORMAL = 0,
-  TACIT_GRADIENT_OUTLIER = 1, /* its norm has spiked; this rank's model is checked against the others' */
+  TACIT_GRADIENT_OUTLIER = 1, /* its norm has spiked; a corrupt model is restored from another rank */
   TACIT_GRADIENT_NOT_FINITE = 2
 } tacit_gradient_status;
 

@@ -667,6 +667,8 @@ def averaged(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
         tacit.Error: Another rank continued training or made a different collective call.
     """
     optimizer = _optimizer_of(model, "averaged")
+    if optimizer.session.active:
+        optimizer._report_replaced_weights()
     optimizer.session.average_model()
     _reshard(model)
     try:

@@ -199,6 +199,19 @@ TEST(Auto, TakesThePredictedTime) {
   }
 }
 
+// A membership change may abort the exact average. Compressing the distance from the old anchor would lose
+// the progress.
+TEST(Auto, RepeatsAnExactAverageUntilOneCompletes) {
+  const Method method = make_method(load_recipe("auto"));
+  RoundSchedule schedule(method, {.nodes = 4});
+  EXPECT_EQ(schedule.at(0).due, SyncAction::gradients);
+  schedule.on_probe(1, {.elements = 1e6, .s_per_byte = 1e-6, .step_s = 0.01, .overlaps = true});
+  EXPECT_EQ(schedule.at(1).due, SyncAction::exact);
+  EXPECT_EQ(schedule.at(2).due, SyncAction::exact);
+  schedule.on_anchor_updated();
+  EXPECT_EQ(schedule.at(1000).due, SyncAction::parameters);
+}
+
 TEST(Auto, RejectsSettingsThatItCannotAdapt) {
   for (const auto& [key, value] : {std::pair{"global_codec", "topk"},
                                    {"global_codec", "bf16"},

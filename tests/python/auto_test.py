@@ -1,5 +1,6 @@
 """The method `auto` and the warning about a slow rank, in PyTorch scripts."""
 
+import copy
 import hashlib
 import os
 import signal
@@ -55,6 +56,31 @@ def evaluate_alone():
 def test_auto_has_a_shared_model_that_one_rank_can_use_alone():
     first, second = job.run("auto_test.evaluate_alone", ranks=2)
     assert first == second and first[0] != first[1]
+
+
+def load_and_save_around_averaged():
+    """Return whether averaged() shows freshly loaded weights, and whether saving inside it equals saving outside."""
+    model = make_model()
+    initial, expected = copy.deepcopy(model.state_dict()), digest(model)
+    optimizer = wrap(make_optimizer(model, "adam"), model, "auto", schedule="every(1)")
+    for step in range(5):
+        train_step(model, optimizer, step)
+    own = digest(model)
+    with tacit.torch.averaged(model):
+        shared, state = digest(model), optimizer.state_dict()
+        assert digest(model) == shared != own
+    optimizer.load_state_dict(state)
+    resumed = digest(model)
+    train_step(model, optimizer, 5)
+    model.load_state_dict(initial)
+    with tacit.torch.averaged(model):
+        loaded = digest(model)
+    optimizer.end()
+    return loaded == expected, resumed == own
+
+
+def test_the_shared_model_does_not_replace_loaded_weights_or_the_saved_state():
+    assert job.run("auto_test.load_and_save_around_averaged", ranks=2) == [[True, True]] * 2
 
 
 def replay(directory):

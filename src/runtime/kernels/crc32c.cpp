@@ -67,7 +67,7 @@ constexpr std::uint32_t power_of_x(std::size_t n) {
 }
 
 // Advances `crc` over `stride` zero bytes, computing crc * x^(8 stride) by carry-less multiplication. The CRC
-// instruction contributes x^32 and the reflected product x, hence the 33.
+// instruction multiplies by x^32 and bit reflection by another x, so the exponent is reduced by 33.
 template <std::size_t stride>
 __attribute__((target("sse4.2,pclmul"))) std::uint64_t shift_crc(std::uint64_t crc) {
   constexpr std::uint32_t factor = power_of_x(8 * stride - 33);

@@ -168,8 +168,9 @@ void AveragingRound::apply(Buffer average) {
   const AverageStats stats = statistics(average);
   // After a training script's last update, outer momentum alone must not move its model.
   const int nodes = node_.engine.size();
-  if (node_.storage == nullptr || totals.out_of_data < nodes || totals.abstained < nodes) apply_outer(part);
-  node_.anchor_is_stale = false;
+  if (node_.storage == nullptr || is_exact_ || totals.out_of_data < nodes || totals.abstained < nodes)
+    apply_outer(part);
+  node_.schedule.on_anchor_updated();
   if (node_.method.rescales) update_scale();
   // A training script that is out of data does not know the current learning rate, so the period is frozen.
   if (node_.storage == nullptr || totals.out_of_data == 0) node_.schedule.on_average(stats);

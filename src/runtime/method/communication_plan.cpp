@@ -155,6 +155,7 @@ const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
   if (rounds.starts == RoundType::average) {
     read_clocks(clocks, step);
     add_average(rounds);
+    round_schedule_.on_anchor_updated();
   }
   if (rounds.starts == RoundType::gossip) add_gossip(step);
   if (rounds.starts != RoundType::none) last_round_averaged_ = rounds.starts == RoundType::average;

@@ -42,7 +42,9 @@ class GradientRound {
   Outbox outbox_;
   CompressedAllReduce compressed_, exact_;
   RoundStatus status_;
-  std::array<double, 4> scalars_{};  // usable gradients, two packed votes, wait term
+  // Summed over nodes: 1 if the gradient is usable, the packed Votes, and the estimator term for the fraction
+  // of a step spent waiting.
+  std::array<double, 4> scalars_{};
   bool usable_ = true, is_global_ = false;
   bool awaits_result_ = false;  // unlike status_.open, set before the first bucket is sent
   // The clamped learning rate, now and when the residual was last written.

@@ -83,7 +83,6 @@ void Node::begin_step() {
   const Batch& batch = context_.batch;
   context_.peak_lr = std::max(context_.peak_lr, context_.lr());
   context_.rounds = context_.schedule.at(batch.step);
-  if (context_.rounds.due == SyncAction::gradients) context_.anchor_is_stale = true;
   context_.vote_totals = {};
   in_step_ = true;
   waited_before_s_ = context_.engine.traffic().waited_s;

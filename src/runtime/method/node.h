@@ -26,7 +26,8 @@ class Node {
   // Returns the model that is identical on all nodes and stands for the run, or an empty buffer if that is
   // the average of their own models.
   [[nodiscard]] Buffer shared_model() const {
-    return context_.method.looks_ahead && !context_.anchor_is_stale ? context_.buffers.anchor : Buffer{};
+    return context_.method.looks_ahead && !context_.schedule.anchor_is_stale() ? context_.buffers.anchor
+                                                                               : Buffer{};
   }
   // Copy the model from and to its ModelStorage, if it has one. `check` validates the local update.
   UpdateCheck fetch_model(bool check = false);

@@ -69,7 +69,6 @@ struct NodeContext {
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far
   double wait_term = 0;       // minimum_term() of the last synchronous step's wait fraction, until it is sent
-  bool anchor_is_stale = false;  // gradient averaging has moved the model since the last global average
 
  private:
   std::vector<Buffer> outer_state_;  // scratch for step_outer()

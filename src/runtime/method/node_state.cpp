@@ -29,7 +29,6 @@ void Node::serialize(Archive& archive) {
 void Node::serialize_common(Archive& archive) {
   archive.scalar("inner_start_step", context_.inner_start_step);
   archive.scalar("average_count", context_.average_count);
-  if (context_.method.looks_ahead) archive.scalar("anchor_is_stale", context_.anchor_is_stale);
   averaging_.serialize_common(archive);
   gradients_.serialize_lr(archive);
   context_.schedule.serialize(archive);

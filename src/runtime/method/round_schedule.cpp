@@ -69,6 +69,11 @@ StepRounds RoundSchedule::at(long step) {
   const bool schedule_sets_delay = !method_.gossips() && !is_streaming(method_.recipe);
   StepRounds rounds;
   rounds.due = due(step);
+  if (rounds.due == SyncAction::gradients) {
+    anchor_is_stale_ = method_.schedule->adapts_to_link;
+  } else if (anchor_is_stale_) {
+    rounds.due = SyncAction::exact;
+  }
   rounds.bits = bits_ = state_->message_plan().bits;
   const bool blocks = rounds.due == SyncAction::blocking || rounds.due == SyncAction::exact;
   rounds.applies_delayed = delay_timing_.open && (delay_timing_.due_step <= step || blocks);
@@ -99,6 +104,7 @@ StepRounds RoundSchedule::end() {
   if (std::exchange(delay_timing_.average_pending, false)) rounds.starts = RoundType::average;
   rounds.fragment = fragment_;
   rounds.bits = bits_;
+  if (anchor_is_stale_) rounds.due = SyncAction::exact;
   return rounds;
 }
 
@@ -115,6 +121,7 @@ void RoundSchedule::close(long step) {
 
 void RoundSchedule::serialize(Archive& archive) {
   archive.scalar("average_pending", delay_timing_.average_pending);
+  if (method_.schedule->adapts_to_link) archive.scalar("anchor_is_stale", anchor_is_stale_);
   long start_step = start_step_;
   archive.scalar("schedule_start_step", start_step);
   if (start_step != start_step_) begin(start_step);

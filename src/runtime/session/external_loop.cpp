@@ -249,7 +249,7 @@ void ExternalLoop::connect(Engine& engine) {
   member_ = backend_.members()[static_cast<std::size_t>(backend_.first_rank())];
   engine_ = &engine;
   storage_.connect(engine);
-  needs_repair_ = step_counted_ = false;
+  needs_repair_ = step_counted_ = holds_shared_model_ = false;
   replica_.emplace(storage_, engine, settings_.layout, settings_.statistics.size());
   if (exchanges_models_ && (settings_.guard || replica_->has_16_bit_tensors())) replica_->keep_reference();
   if (exchanges_models_ && settings_.guard)

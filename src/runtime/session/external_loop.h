@@ -207,9 +207,10 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool out_of_data_ = false, exiting_ = false;
   bool state_loaded_ = false;                           // `load` may have changed the step
   bool model_loaded_ = false, model_replaced_ = false;  // see `replace_model`
-  bool is_first_step_ = false;  // after the start or `load`, when any rank may have replaced its weights
-  bool exact_values_ = false;   // fetch parameters without their rounding residual
-  bool needs_repair_ = false;   // some rank's gradient was unusable in the last step
+  bool is_first_step_ = false;       // after the start or `load`, when any rank may have replaced its weights
+  bool exact_values_ = false;        // fetch parameters without their rounding residual
+  bool needs_repair_ = false;        // some rank's gradient was unusable in the last step
+  bool holds_shared_model_ = false;  // `average` has put it into the script's parameters
   bool warned_of_no_updates_ = false;
   double final_weight_ = 0;
 

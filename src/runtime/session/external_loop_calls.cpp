@@ -275,12 +275,15 @@ void ExternalLoop::serialize(Archive& archive, bool is_foreign) {
 
 void ExternalLoop::save(const std::filesystem::path& file) {
   call_between_steps("save the state", [&] {
+    // The round in flight refers to this rank's own model.
+    if (holds_shared_model_) replica_->restore_parameters();
     write_state(file, [this](Archive& archive) {
       int rank = engine_->rank(), size = engine_->size();
       archive.scalar("rank", rank);
       archive.scalar("ranks", size);
       serialize(archive, false);
     });
+    if (holds_shared_model_) storage_.put(Role::parameters, 0, trainer_->node().shared_model());
   });
 }
 
@@ -331,8 +334,10 @@ void ExternalLoop::average() {
     if (communicates) expect_all_ranks("averaged()");
     replica_->snapshot();
     if (communicates) replica_->average(/*with_parameters=*/!method_.looks_ahead);
-    if (const Buffer shared = trainer_->node().shared_model(); shared.size > 0)
-      storage_.put(Role::parameters, 0, shared);
+    // Weights that the script has just loaded are newer than the shared model.
+    const Buffer shared = trainer_->node().shared_model();
+    holds_shared_model_ = shared.size > 0 && !model_replaced_;
+    if (holds_shared_model_) storage_.put(Role::parameters, 0, shared);
   });
 }
 
@@ -342,6 +347,7 @@ void ExternalLoop::restore() {
     if (!replica_->has_snapshot())
       fail<ErrorKind::call_order>("restore: the model has not been averaged, so there is nothing to restore");
     replica_->restore();
+    holds_shared_model_ = false;
   });
 }
 

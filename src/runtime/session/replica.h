@@ -16,7 +16,7 @@ class Replica {
   // The references must outlive the replica. `num_means` is the number of running means.
   Replica(ModelStorage& storage, Engine& engine, const Layout& layout, std::size_t num_means);
 
-  // Starts keeping a float32 copy of the model after each round.
+  // Allocates the float32 copy of the parameters that `set_reference` updates after each round.
   void keep_reference() { allocate(reference_, parameters_); }
   // Returns that copy; empty until `set_reference` has been called, or if none is kept.
   [[nodiscard]] Buffer reference() const { return has_reference_ ? reference_ : Buffer{}; }
@@ -33,6 +33,7 @@ class Replica {
   void snapshot();
   [[nodiscard]] bool has_snapshot() const { return snapshot_.size > 0; }
   void restore() { put_all(snapshot_); }
+  void restore_parameters() { storage_.put(Role::parameters, 0, snapshot_.slice(0, parameters_)); }
 
   // Collective: replaces the buffer with the weighted mean, and the scalars with their sums.
   void all_reduce(Buffer buffer, std::span<double> scalars, double weight = 1);
@@ -48,13 +49,14 @@ class Replica {
   void average(bool with_parameters);
   // Collective: copies the parameters and statistics of `source` to the ranks that pass `receive`.
   void broadcast(int source, bool receive = true);
-  // Collective: makes all ranks' models bitwise identical. Parameters are weighted by `weight`; statistics
-  // count equally. Sends no parameters if they are identical already.
+  // Collective: makes all ranks' models bitwise identical. Copies the parameters that a majority of the
+  // contributing ranks hold, or else averages them by `weight`. Statistics are averaged with equal weights.
+  // Sends no parameters if they are identical already.
   void reconcile(double weight);
 
   enum class Health : unsigned char { healthy, suspect, out_of_data };
-  // Collective, for methods whose replicas are identical: gives the model of a healthy rank to each suspect
-  // rank whose model differs from it. Returns the ranks that were repaired.
+  // Collective, for methods whose replicas are identical: copies a healthy rank's model to each suspect rank
+  // whose squared parameter norm differs from it by more than 1%. Returns the ranks that were repaired.
   std::vector<int> repair(Health health);
 
  private:

@@ -268,7 +268,7 @@ void add_reproduce_command(CLI::App& program) {
       program, "reproduce", "Rerun an experiment from a paper and compare with the expected values", execute);
   std::vector<std::string> names = {prediction_experiment};
   std::string help =
-      "Experiment: hours (the papers' training times, predicted from their hardware constants)";
+      "Experiment: hours (the papers' training times, predicted from fitted compute and network times)";
   for (const experiments::BuiltinExperiment& item : experiments::builtin_experiments()) {
     names.emplace_back(item.name);
     help += fmt::format(", {} ({})", item.name, item.title());

@@ -128,13 +128,9 @@ class AutoState final : public ScheduleState {
   SyncAction at(long step) override {
     if (const auto next = rule_.replay.upper_bound(step); next != rule_.replay.begin())
       plan_ = std::prev(next)->second;
-    if (is_synchronous()) {
-      anchor_is_stale_ = true;
-      return SyncAction::gradients;
-    }
+    if (is_synchronous()) return SyncAction::gradients;
     if (step < next_round_) return SyncAction::none;
     next_round_ = step + plan_.period;
-    if (std::exchange(anchor_is_stale_, false)) return SyncAction::exact;
     return plan_.message.overlaps ? SyncAction::parameters : SyncAction::blocking;
   }
 
@@ -200,7 +196,6 @@ class AutoState final : public ScheduleState {
     archive.scalar("next_round", next_round_);
     archive.scalar("wants_probe", wants_probe_);
     archive.scalar("may_average_gradients", may_average_gradients_);
-    archive.scalar("anchor_is_stale", anchor_is_stale_);
     archive.scalar("excess_wait", excess_wait_);
     archive.scalar("ratio", ratio_);
     archive.scalar("elements", link_.elements);
@@ -225,9 +220,8 @@ class AutoState final : public ScheduleState {
   long next_round_ = 0;
   bool wants_probe_;
   bool may_average_gradients_ = true;
-  bool anchor_is_stale_ = false;  // gradient averaging has moved the model but not the anchor
-  double excess_wait_ = 0;        // of synchronous steps
-  double ratio_ = 0;              // the reason for the plan
+  double excess_wait_ = 0;  // of synchronous steps
+  double ratio_ = 0;        // the reason for the plan
   LinkStats link_;
   History s_per_byte_, min_s_per_byte_, step_s_, codec_s_;
 };

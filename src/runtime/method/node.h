@@ -21,6 +21,7 @@ class Node {
 
   // Returns the model to train and evaluate: the parameters, divided by the mass under push-sum.
   Buffer model();
+  [[nodiscard]] Engine& engine() const { return context_.engine; }
   [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   [[nodiscard]] Buffer gradient() const { return context_.buffers.gradient; }
   // Returns the model that is identical on all nodes and stands for the run, or an empty buffer if that is

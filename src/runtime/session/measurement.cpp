@@ -63,27 +63,26 @@ RankStats StatsCollector::read(long step, std::span<const double> scalars) const
   return stats;
 }
 
-Measurement::Measurement(const RunConfig& run, Node& node, Engine& engine, const LocalTask* task,
-                         Vec model_buffers)
+Measurement::Measurement(const RunConfig& run, Node& node, const LocalTask* task, Vec model_buffers)
     : run_(run),
       node_(node),
-      engine_(engine),
-      ops_(engine.ops()),
+      engine_(node.engine()),
+      ops_(engine_.ops()),
       task_(task),
       model_buffers_(model_buffers),
       num_means_(run.model.buffers.num_means()),
-      num_equal_models_(run.method.keeps_models_equal() ? static_cast<std::size_t>(engine.size()) : 0),
+      num_equal_models_(run.method.keeps_models_equal() ? static_cast<std::size_t>(engine_.size()) : 0),
       averaged_buffers_(model_buffers.size()),
-      stats_(engine.rank(), engine.size()) {
+      stats_(engine_.rank(), engine_.size()) {
   const std::size_t size = node.parameters().size;
   const std::size_t buffer_bytes = size * sizeof(float);
   const Buffer both =
-      buffer_over(engine.memory(buffer_bytes + 2 * num_means_ * sizeof(float)), size + 2 * num_means_);
+      buffer_over(engine_.memory(buffer_bytes + 2 * num_means_ * sizeof(float)), size + 2 * num_means_);
   average_ = both.slice(0, size);
   moments_ = both.slice(size, 2 * num_means_);
   const ConstVec optimum = task != nullptr ? task->optimum() : ConstVec{};
   if (!optimum.empty()) {
-    optimum_ = buffer_over(engine.scratch(buffer_bytes), size);
+    optimum_ = buffer_over(engine_.scratch(buffer_bytes), size);
     ops_.write(optimum, optimum_);
     copies_ = static_cast<std::size_t>(run.model.traits.copies);
   }

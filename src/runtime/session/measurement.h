@@ -40,7 +40,7 @@ class StatsCollector {
 class Measurement {
  public:
   // `task` is null for a training script. `model_buffers` are this node's own.
-  Measurement(const RunConfig& run, Node& node, Engine& engine, const LocalTask* task, Vec model_buffers);
+  Measurement(const RunConfig& run, Node& node, const LocalTask* task, Vec model_buffers);
 
   // Adds a batch's loss to the next log record.
   void add_loss(double loss);

@@ -19,7 +19,7 @@ Trainer::Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask
              std::max(1L, run.model.batch_size) * (task_ ? task_->batches_per_step() : 1)},
             engine),
       model_buffers_(run.model.buffers.initial_values()),
-      measurement_(run, node_, engine, task_.get(), model_buffers_) {
+      measurement_(run, node_, task_.get(), model_buffers_) {
   if (follows_membership_change()) {
     begin_resync();
     return;

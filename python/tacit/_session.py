@@ -92,7 +92,8 @@ class Session:
         keys.update(steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend, min_ranks=min_ranks,
                     timeout_s=timeout_s, guard=int(guard), output_dir=self._output_dir, log_every=log_every,
                     save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume and os.fspath(resume),
-                    state_count=state_count, adaptive_optimizer=int(adaptive_optimizer), average_in_backward=int(average_in_backward))
+                    state_count=state_count, adaptive_optimizer=int(adaptive_optimizer),
+                    average_in_backward=int(average_in_backward))
         for key, value in keys.items():
             if value is not None:
                 check(library.tacit_set(self._handle, key.encode(), os.fsencode(str(value))))

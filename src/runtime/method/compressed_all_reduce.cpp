@@ -358,14 +358,18 @@ void CompressedAllReduce::serialize_message(Archive& archive) {
 }
 
 void CompressedAllReduce::resend_message(Archive& archive, const AllReduceInput& input) {
+  // A script may load the state that it has just saved, but consecutive rounds must have different tags.
+  const long tag = input.keys.step + (input.keys.step == input_.keys.step ? 1L << 30 : 0);
   input_ = input;
   pass_ = 0;
-  if (codec_.element_type) return dense_.open(dense_op(input));
-  input_.residual = {};  // the saved residual already accounts for this message
-  encode();              // decoding depends on state that encoding sets
-  input_.residual = input.residual;
-  serialize_message(archive);
-  post();
+  if (!codec_.element_type) {
+    input_.residual = {};  // the saved residual already accounts for this message
+    encode();              // decoding depends on state that encoding sets
+    input_.residual = input.residual;
+    serialize_message(archive);
+  }
+  input_.keys.step = tag;
+  codec_.element_type ? dense_.open(dense_op(input_)) : post();
 }
 
 }  // namespace tacit

@@ -80,7 +80,7 @@ def load_and_save_around_averaged():
 
 
 def test_the_shared_model_does_not_replace_loaded_weights_or_the_saved_state():
-    assert job.run("auto_test.load_and_save_around_averaged", ranks=2) == [[True, True]] * 2
+    assert job.run("auto_test.load_and_save_around_averaged", ranks=2) == ([True, True], [True, True])
 
 
 def replay(directory):

@@ -69,7 +69,7 @@ void AveragingRound::send(Buffer model) {
   const double begin_s = busy_s();
   factor_ = scale_.factor();
   if (node_.method.rescales && !is_exact_ && weight_ > 0) {
-    UpdateScale::measure(node_.ops, model, node_.buffers.anchor, stats.lr_sum,
+    UpdateScale::measure(node_.ops, {node_.buffers.anchor, model, stats.lr_sum},
                          node_.keys(Channel::average, node_.batch.step).shared,
                          std::span(sums_).subspan(first_of_scale));
   }

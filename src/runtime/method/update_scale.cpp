@@ -12,8 +12,8 @@ float UpdateScale::factor() const {
 
 // A projection is a short run of elements with random signs. Dividing by the learning rate keeps the moving
 // averages valid while that changes.
-void UpdateScale::measure(const Ops& ops, Buffer model, Buffer anchor, double lr_sum, Key key,
-                          std::span<double> out) {
+void UpdateScale::measure(const Ops& ops, const Update& update, Key key, std::span<double> out) {
+  const auto& [anchor, model, lr_sum] = update;
   std::ranges::fill(out, 0.0);
   if (!(lr_sum > 0)) return;
   out[0] = ops.squared_distance(model, anchor) / (lr_sum * lr_sum);

@@ -24,10 +24,12 @@ class UpdateScale {
   explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
 
   [[nodiscard]] float factor() const;
-  // Writes this node's scalars for the update from `anchor` to `model`, which took steps whose learning rates
-  // sum to `lr_sum`. `key` must be the same on all nodes.
-  static void measure(const Ops& ops, Buffer model, Buffer anchor, double lr_sum, Key key,
-                      std::span<double> out);
+  struct Update {
+    Buffer anchor, model;  // before and after
+    double lr_sum;         // over its steps
+  };
+  // Writes this node's scalars. `key` must be the same on all nodes.
+  static void measure(const Ops& ops, const Update& update, Key key, std::span<double> out);
   // Returns the energy of the updates, of their projections and of the projections' mean, each per node.
   static std::array<double, 3> energies(std::span<const double> sums, double contributors);
   void observe(const std::array<double, 3>& energies, int nodes);

@@ -117,9 +117,15 @@ class Quantizer {
   Levels levels_{};
 };
 
-// Writes the selected entries to zeroed bytes and their quantization error to the residual.
-void write_payload(const Selection& selection, const Quantizer& quantizer, Payload payload, Vec residual,
-                   std::span<std::byte> out) {
+// Where the entries of a chunk go, and their quantization error.
+struct PayloadOutput {
+  std::span<std::byte> bytes;  // zeroed
+  Vec residual;
+};
+
+void write_payload(const Selection& selection, const Quantizer& quantizer, Payload payload,
+                   PayloadOutput output) {
+  const auto [out, residual] = output;
   std::uint64_t pending = 0;
   std::size_t written = 0;
   int pending_bits = 0;
@@ -161,7 +167,7 @@ void encode_chunk(const ChunkFormat& format, const CodecInput& v, std::span<std:
     kernels::extract_signs(values, quantizer.levels()[0], out.data(), 0);
     if (!v.residual.empty()) std::ranges::copy(values, v.residual.begin());
   } else {
-    write_payload(selection, quantizer, payload, v.residual, out);
+    write_payload(selection, quantizer, payload, {out, v.residual});
   }
 }
 

@@ -3,7 +3,8 @@ include_directories(${PROJECT_SOURCE_DIR})
 file(GLOB bench_sources CONFIGURE_DEPENDS *.cpp net/*.cpp train/*.cpp)
 list(FILTER bench_sources EXCLUDE REGEX "_rank.cpp$")
 add_executable(tacit_bench ${bench_sources})
-compile_in_batches(tacit_bench "^$")
+compile_in_batches(tacit_bench "/probe.cpp$")
+set_source_files_properties(probe.cpp PROPERTIES COMPILE_OPTIONS -O3)  # scalar loops would not saturate memory
 target_link_libraries(tacit_bench PRIVATE tacit_tools CLI11::CLI11 nlohmann_json::nlohmann_json ${HWY_LIBRARY})
 target_compile_definitions(tacit_bench PRIVATE
   TACIT_SOURCE_DIR="${PROJECT_SOURCE_DIR}" TACIT_BENCH_FOLDER="${CMAKE_CURRENT_BINARY_DIR}")

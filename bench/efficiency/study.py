@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from runs import Request
-from workloads import BASELINES, REFERENCE_LENGTHS, SCALING_LENGTHS, SEEDS, STEP_S
+from workloads import BASELINES, SCALING_LENGTHS, SEEDS, STEP_S
 
 SYNCHRONOUS, AUTO = "--method parallel", "--method auto"
 
@@ -112,8 +112,8 @@ class Study:
     def references(self):
         """Returns the synchronous runs of all lengths on an infinitely fast network, by seed."""
         lr, tuned = self.lrs["reference"]
-        return {seed: [self.train("reference", SYNCHRONOUS, lr, length=length, seed=seed, ready=tuned) for length in REFERENCE_LENGTHS]
-                for seed in SEEDS}
+        return {seed: [self.train("reference", SYNCHRONOUS, lr, length=length, seed=seed, ready=tuned)
+                       for length in self.workload.reference_lengths] for seed in self.workload.seeds}
 
     def measure(self, method, flags, ratio, seed, ready=True, length=1):
         """Returns a method's result on the link of `ratio`, at the tuned learning rate."""
@@ -138,8 +138,8 @@ class Study:
                    f"--backend '{self.backend(workload.nodes, ratio)}' --steps {workload.steps}")
         return self.cache.get(command, Request(0, self.name, method, 1, True))
 
-    def row(self, method, flags, ratio, seeds=SEEDS, ready=True):
-        runs = {seed: self.measure(method, flags, ratio, seed, ready) for seed in seeds}
+    def row(self, method, flags, ratio, seeds=None, ready=True):
+        runs = {seed: self.measure(method, flags, ratio, seed, ready) for seed in seeds or self.workload.seeds}
         efficiencies = [relative_time(run, self.references[seed]) for seed, run in runs.items()]
         return Row(method, ratio, flags, list(filter(None, runs.values())), list(filter(None, efficiencies)))
 

@@ -4,8 +4,7 @@ from dataclasses import dataclass, replace
 
 STEP_S = 0.02
 SEEDS = (0, 1, 2)
-REFERENCE_LENGTHS = (0.05, 0.125, 0.25, 0.35, 0.5, 0.7, 0.85, 1, 1.25)  # multiples of a workload's steps
-SCALING_LENGTHS = (0.5, 0.7, 1, 1.4, 2)
+SCALING_LENGTHS = (0.7, 1, 1.4)  # multiples of a workload's steps
 
 
 @dataclass(frozen=True)
@@ -18,6 +17,8 @@ class Workload:
     overhead_s: float = 2  # CPU seconds to start and to evaluate
     nodes: int = 4
     steps: int = 2000
+    seeds: tuple[int, ...] = SEEDS
+    reference_lengths: tuple[float, ...] = (0.05, 0.125, 0.25, 0.35, 0.5, 0.7, 0.85, 1, 1.25)  # multiples of `steps`
     baselines: str = ""  # "all", or the workload whose best two baselines to run
     scales: str = ""  # the workload with fewer workers whose final loss is the target
 
@@ -82,8 +83,10 @@ WORKLOADS = {
     "transformer": TRANSFORMER,
     "cnn": CNN,
     "cnn-non-iid": replace(CNN, task="cnn(batch=16,augment=true,partition=dirichlet,data=cifar10(path=data/cifar10))"),
-    "workers": replace(TRANSFORMER, nodes=16, steps=1000, ratios=(30,), baselines="", scales="transformer"),
+    "workers": replace(TRANSFORMER, nodes=16, steps=1000, lrs=(0.006, 0.009, 0.014), ratios=(30,), baselines="",
+                       reference_lengths=(0.25, 0.5, 0.7, 1), scales="transformer"),
     "transformer-1m": replace(
         TRANSFORMER, task="transformer(width=200,batch=8,context=32,data=characters(path=data/wikitext-2))",
-        lrs=(0.0003, 0.0006, 0.0012, 0.0024, 0.0048), ratios=(300,), cpu_s=0.052, overhead_s=60, baselines=""),
+        lrs=(0.0006, 0.0012, 0.0024), ratios=(300,), cpu_s=0.052, overhead_s=60, seeds=SEEDS[:1],
+        reference_lengths=(0.25, 0.5, 0.7, 0.85, 1), baselines=""),
 }

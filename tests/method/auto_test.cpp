@@ -40,6 +40,12 @@ RunCase run_of(const std::string& link, long steps, const std::string& schedule 
   return {with_adamw("auto", schedule), task, "sim(nodes=4, step_ms=20, " + link + ")", steps, steps};
 }
 
+// Returns a run with so many nodes that an all-gather would need a long period.
+RunCase scattering_run(long steps, const std::string& settings = "") {
+  return {with_adamw("auto"), "quadratic(dim=100000, heterogeneity=0.1)",
+          fmt::format("sim(nodes=12, step_ms=20, {}{})", link_of(30), settings), steps, steps};
+}
+
 struct LoggedRun {
   RunResult result;
   std::vector<PeriodChange> plans;
@@ -52,8 +58,8 @@ LoggedRun run_logged(const RunCase& test_case) {
   run.result = run_case(test_case, [&](int rank, Trainer& trainer) {
     const PeriodStep& change = trainer.node().period_change();
     if (rank != 0 || change.step < 0 || (!run.plans.empty() && run.plans.back().step == change.step)) return;
-    run.plans.push_back(
-        {change.step, change.from, change.to, "", 0, change.message.bits, change.message.overlaps});
+    const auto [bits, overlaps, scatters] = change.message;
+    run.plans.push_back({change.step, change.from, change.to, "", 0, bits, overlaps, scatters});
   });
   return run;
 }
@@ -130,6 +136,24 @@ TEST(Auto, AveragesAfterEveryStepOnceTheLinkBecomesFast) {
   EXPECT_FALSE(plans.back().overlaps);
 }
 
+TEST(Auto, ScattersWithoutWaitingIfThereAreManyNodes) {
+  const LoggedRun run = run_logged(scattering_run(100));
+  ASSERT_THAT(run.plans, SizeIs(1));
+  EXPECT_TRUE(run.plans[0].scatters && run.plans[0].overlaps);
+  EXPECT_LT(run.last().time_s, 1.1 * 100 * step_s);
+  for (const auto& parameters : run.result.parameters) EXPECT_EQ(parameters, run.result.parameters[0]);
+}
+
+TEST(Auto, KeepsPeriodAndDensityAsNodesAreAdded) {
+  const Method method = make_method(load_recipe("auto"));
+  for (const int nodes : {16, 64, 256}) {
+    RoundSchedule schedule(method, {.nodes = nodes});
+    schedule.on_probe(0, {.elements = 124e6, .s_per_byte = 8 / 100e6, .step_s = 0.2, .overlaps = true});
+    EXPECT_EQ(schedule.period(), nodes == 16 ? 1 : 2) << nodes;
+    EXPECT_NEAR(schedule.at(0).message.bits / static_cast<double>(schedule.period()), 0.07, 0.005) << nodes;
+  }
+}
+
 TEST(Auto, RespectsABandwidthCap) {
   const LogRecord last = run_case(run_of(fast, 300, "auto(max_mbit_per_s=0.4)")).records.back();
   const double probe_bytes = 1.3e5;
@@ -161,16 +185,17 @@ TEST(Auto, EndsWithTheSameModelOnAllNodes) {
 }
 
 TEST(Auto, ResumesBitwise) {
-  const RunCase uninterrupted = run_of(link_of(300), 30);
-  const std::vector<unsigned> expected = parameter_bits(run_case(uninterrupted));
-  for (const long step : {1, 2, 3, 4, 11, 12, 13}) {
-    const TempDirectory directory;
-    RunCase first = uninterrupted, second = uninterrupted;
-    first.output_dir = second.resume = directory.path().string();
-    first.save_every = step;
-    first.steps = step + 1;
-    run_case(first);
-    EXPECT_EQ(parameter_bits(run_case(second)), expected) << "step " << step;
+  for (const RunCase& uninterrupted : {run_of(link_of(300), 30), scattering_run(16)}) {
+    const std::vector<unsigned> expected = parameter_bits(run_case(uninterrupted));
+    for (const long step : {1, 2, 3, 4, 11, 12, 13}) {
+      const TempDirectory directory;
+      RunCase first = uninterrupted, second = uninterrupted;
+      first.output_dir = second.resume = directory.path().string();
+      first.save_every = step;
+      first.steps = step + 1;
+      run_case(first);
+      EXPECT_EQ(parameter_bits(run_case(second)), expected) << uninterrupted.backend << ", step " << step;
+    }
   }
 }
 
@@ -185,6 +210,17 @@ TEST(Auto, SurvivesMembershipChanges) {
     EXPECT_LT(summary["last"]["comm/consensus_distance"], 1e-9) << seed;
     EXPECT_GT(summary["accuracy"], 0.8) << seed;
   }
+}
+
+TEST(Auto, SurvivesMembershipChangesWhileItScatters) {
+  const RunCase test_case = scattering_run(0, ", failure_prob=0.01, rejoin_prob=0.2, min_ranks=1");
+  const ProcessResult run = Program()({"run", "--method", "auto", "--task", "mlp(hidden=256)", "--backend",
+                                       test_case.backend, "--steps", "100", "--json"});
+  ASSERT_EQ(run.code, 0) << run.err;
+  EXPECT_THAT(run.err, HasSubstr("reduce-scatter"));
+  const auto summary = nlohmann::json::parse(run.out);
+  EXPECT_LT(summary["last"]["comm/consensus_distance"], 1e-9);
+  EXPECT_GT(summary["accuracy"], 0.8);
 }
 
 // The prediction leaves out the probe.

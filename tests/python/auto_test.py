@@ -2,12 +2,15 @@
 
 import copy
 import hashlib
+import json
 import os
 import signal
 import time
 
 import job
+import pytest
 import tacit.torch
+import torch
 from training import loss_of, make_model, make_optimizer, rank, recorded_warnings, wrap
 
 ALWAYS_FAST = "auto(wait_fraction=1)"  # any wait is acceptable, however loaded the machine is
@@ -100,6 +103,35 @@ def test_auto_replays_its_decisions_bitwise(tmp_path):
     for original, replayed in job.run("auto_test.replay", ranks=2, directory=str(tmp_path)):
         assert original == replayed
     assert (tmp_path / "run.jsonl").read_text().count('"overlaps"') > 1
+
+
+def scatter_constant_gradients(plans, directory, load_from):
+    """Return the weights, times their gradient's sign, after 30 steps whose updates the codec represents exactly."""
+    signs = torch.tensor([1.0, -1.0, -1.0]).repeat(1000)
+    model = torch.nn.ParameterList([torch.zeros(3000)])
+    method = tacit.Recipe("auto", schedule=f'auto(replay="{plans}")', global_codec="sparse(error_decay=1)")
+    optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.5), model, method)
+    for step in range(30):
+        optimizer.zero_grad()
+        ((rank() + 1) * model[0] @ signs).backward()
+        optimizer.step()
+        if step == 4:
+            torch.save(optimizer.state_dict(), f"{directory}/{rank()}.pt")
+        if step == 14 and load_from:  # the blocking rounds since step 10 ensure that every rank has saved
+            optimizer.load_state_dict(torch.load(f"{directory}/{rank() if load_from == 'own' else 0}.pt"))
+    optimizer.end()
+    return (model[0] * signs).unique().tolist()
+
+
+@pytest.mark.parametrize("load_from", [None, "own", "first"])
+def test_reduce_scatter_applies_each_update_once(tmp_path, load_from):
+    plans = tmp_path / "run.jsonl"
+    plans.write_text("\n".join(json.dumps({"type": "period", "step": step, "to": 2, "bits": 1, "overlaps": overlaps, "scatters": True})
+                               for step, overlaps in ((0, True), (10, False), (16, True))))
+    first, second, third = job.run("auto_test.scatter_constant_gradients", 3, plans=str(plans), directory=str(tmp_path), load_from=load_from)
+    assert first == second == third
+    if load_from != "first":  # another rank's state lacks this rank's updates
+        assert first == [-20 if load_from else -30]
 
 
 def rejoin():

@@ -9,6 +9,7 @@ AveragingRound::AveragingRound(NodeContext& node)
       exact_(*node.method.exact, node.layout, outbox_, node.engine),
       scale_(node.method.inner->normalizes_updates()) {
   outbox_.is_delayed = node.method.recipe.delay > 0;
+  outbox_.may_slice = node.method.schedule->adapts_to_link;
   for (const Fragment& fragment : node.fragments)
     compressed_.emplace_back(*node.method.global_codec, fragment.layout, outbox_, node.engine);
 }
@@ -77,8 +78,10 @@ void AveragingRound::send(Buffer model) {
   track_displacement(-1);
   all_reduce().open(prepare_input(model, node_.batch.step));
   cost_ = {.codec_s = busy_s() - begin_s};
-  if (node_.rounds.bits > 0 && !is_exact_)
-    cost_.bytes = static_cast<double>(node_.method.global_codec->bytes_within(model.size, node_.rounds.bits));
+  if (node_.rounds.message.bits > 0 && !is_exact_) {
+    cost_.bytes = static_cast<double>(
+        planned_bytes(*node_.method.global_codec, model.size, node_.engine.size(), node_.rounds));
+  }
   if (node_.method.optimizer_state == OptimizerStatePolicy::average && !node_.buffers.inner.empty())
     send_inner_state();
 }
@@ -102,17 +105,18 @@ RoundTimes AveragingRound::shared_times() const {
 
 bool AveragingRound::receive() {
   const double begin_s = busy_s();
-  if (all_reduce().next_pass()) return false;
+  const bool is_complete = !all_reduce().next_pass();
   cost_.codec_s += busy_s() - begin_s;
   cost_.transfer_s = all_reduce().transfer_s();
-  return true;
+  return is_complete;
 }
 
-// A node's own message predicts the mean that is in flight. The extra step compensates for the updates that
+// A node's own message predicts the means that are in flight. The extra step compensates for the updates that
 // are held back in the residuals.
 void AveragingRound::look_ahead(long steps) {
   node_.ops.copy(node_.buffers.anchor, node_.buffers.x);
-  all_reduce().add_own_message(1 + 1 / static_cast<float>(steps), node_.buffers.x);
+  const float rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
+  all_reduce().add_own_message(rounds_in_flight + 1 / static_cast<float>(steps), node_.buffers.x);
 }
 
 // Turns `model` into the scaled update in place if the codec sends differences.
@@ -129,7 +133,8 @@ AllReduceInput AveragingRound::prepare_input(Buffer model, long step) {
           node_.all_nodes(),
           weight_,
           node_.keys(Channel::average, step),
-          node_.rounds.bits};
+          node_.rounds.message.bits,
+          node_.rounds.slicing()};
 }
 
 // D2 treats an average like a mixing step: the correction gains the model after it minus the model before it.
@@ -168,8 +173,9 @@ void AveragingRound::apply(Buffer average) {
   const AverageStats stats = statistics(average);
   // After a training script's last update, outer momentum alone must not move its model.
   const int nodes = node_.engine.size();
-  if (node_.storage == nullptr || is_exact_ || totals.out_of_data < nodes || totals.abstained < nodes)
-    apply_outer(part);
+  const bool is_idle = node_.storage != nullptr && totals.out_of_data == nodes && totals.abstained == nodes;
+  const bool carries_previous = outbox_.may_slice && !node_.method.outer->needs_anchor;  // if pipelined
+  if (!is_idle || is_exact_ || carries_previous) apply_outer(part);
   node_.schedule.on_anchor_updated();
   if (node_.method.rescales) update_scale();
   // A training script that is out of data does not know the current learning rate, so the period is frozen.

@@ -34,6 +34,10 @@ class AveragingRound {
 
   // Restores the residual after a membership change has aborted the round that sent `model`.
   void roll_back(Buffer model);
+  // Drops the updates that this node has received for its slice and not yet passed on.
+  void clear_residual() {
+    for (CompressedAllReduce& all_reduce : compressed_) all_reduce.clear_residual();
+  }
   // Resets the inner optimizer's state if an aborted all-reduce may have overwritten part of it.
   void abort_inner_state();
 

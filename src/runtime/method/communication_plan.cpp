@@ -107,8 +107,14 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
                  {.scalar_bytes = static_cast<double>(method_.average_scalars() * sizeof(double)),
                   .members = nodes,
                   .is_delayed = method_.recipe.delay > 0});
-  if (rounds.bits > 0 && rounds.due != SyncAction::exact)
-    current_.models.back().bytes = static_cast<double>(codec.bytes_within(layout_.size(), rounds.bits));
+  if (rounds.message.bits > 0 && rounds.due != SyncAction::exact) {
+    const auto bytes = static_cast<double>(planned_bytes(codec, layout_.size(), nodes, rounds));
+    current_.models.back().bytes = bytes;
+    if (rounds.slicing() == Slicing::two_passes) {
+      current_.models.push_back(
+          {.kind = CommOp::Kind::all_gather, .bytes = bytes, .members = nodes, .after_previous = true});
+    }
+  }
   const int state_buffers =
       method_.optimizer_state == OptimizerStatePolicy::average ? method_.inner->num_buffers() : 0;
   if (state_buffers > 0) current_.models.push_back({.bytes = state_buffers * model_bytes_, .members = nodes});

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "algorithms/compression/codec.h"
+#include "algorithms/schedule/schedule.h"
 #include "backends/engine.h"
 
 namespace tacit {
@@ -56,7 +57,8 @@ struct AllReduceInput {
   Group group = {};
   double weight = 1;  // 0: receive only
   StepKeys keys = {};
-  double bits_per_element = 0;  // see CodecInput
+  double bits_per_element = 0;      // see CodecInput
+  Slicing slicing = Slicing::none;  // as chosen by the schedule; see also uses_slices()
 };
 
 // The two alternating send buffers of a channel. Receivers may still be reading the previous one.
@@ -65,8 +67,15 @@ struct Outbox {
   std::array<std::vector<double>, 2> scalars;
   std::array<Request, 2> requests;
   std::size_t slot = 0;
+  std::array<long, 2> tags = {-1, -1};
   bool is_delayed = false;  // rounds complete in a later step
+  bool may_slice = false;   // the schedule chooses `AllReduceInput::slicing` for each round
 
+  // Returns a tag for the current slot's exchange: `wanted`, unless one of the last two exchanges used it.
+  long tag(long wanted) {
+    while (wanted == tags[0] || wanted == tags[1]) wanted += 1L << 30;
+    return tags[slot] = wanted;
+  }
   // Switches to the other buffer, waits until it is free, and returns it.
   Bytes& next_buffer() {
     slot = 1 - slot;
@@ -83,6 +92,10 @@ struct Outbox {
 // Averages messages that cannot be summed, by reduce-scatter and all-gather. Each rank decodes and averages
 // one slice and encodes the result again, with a separate residual. A rank thus receives about two messages'
 // worth of data, regardless of the number of ranks.
+//
+// A pipelined round has a single pass, so that it can overlap with computation: the message to each rank
+// carries both that rank's slice of the input and the mean of the previous round. The result is therefore the
+// average of the previous round's inputs. Until it is sent, a slice's mean waits in the residual.
 class SlicedAllReduce {
  public:
   SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
@@ -90,9 +103,14 @@ class SlicedAllReduce {
   void open(const AllReduceInput& input);
   // Completes the current pass. Returns true if it has sent the second pass.
   bool next_pass();
-  // See CompressedAllReduce::roll_back().
+  // See the functions of CompressedAllReduce.
+  void add_own_message(float weight, Vec sum) const;
+  [[nodiscard]] double transfer_s() const { return transfer_s_; }
   void roll_back();
+  void clear_residual() { std::ranges::fill(residual_, 0.0F); }
   void serialize(Archive& archive);
+  void save_message(Archive& archive);
+  void resend_message(Archive& archive, const AllReduceInput& input);
 
  private:
   struct Slice {
@@ -104,9 +122,14 @@ class SlicedAllReduce {
   [[nodiscard]] static Vec of(const Slice& slice, Vec v) {
     return v.empty() ? v : v.subspan(slice.offset, slice.size);
   }
+  [[nodiscard]] bool is_pipelined() const { return input_.slicing == Slicing::pipelined; }
   [[nodiscard]] StepKeys keys(std::size_t index) const;
-  void post(std::span<const std::size_t> ends, std::span<const double> scalars);
-  void send_slice_mean();
+  // Returns the first-pass message for a rank. The outbox holds them in rank order, but this rank's last.
+  [[nodiscard]] ByteView message_for(int rank) const;
+  template <class WriteSlice>
+  void send_first_pass(const WriteSlice& write_slice);
+  void encode_mean(float decay, Bytes& out);
+  void post(long tag, const Message& message, std::span<const std::size_t> ends);
 
   const Codec& codec_;
   Engine& engine_;
@@ -119,10 +142,9 @@ class SlicedAllReduce {
   std::vector<float> mean_;               // of this rank's slice
   AllReduceInput input_{};
   int pass_ = 0;
-  Bytes encoded_slice_;            // scratch
-  Bytes own_message_;              // this rank's slice, as encoded in the current pass
-  Bytes own_first_message_;        // its message of the first pass, kept during the second for roll_back()
-  std::vector<std::size_t> ends_;  // end offsets of the other ranks' slices in the message
+  Bytes encoded_slice_, encoded_mean_;    // the parts of a first-pass message
+  std::vector<std::size_t> ends_;         // end offsets of the other ranks' messages in the first pass
+  double posted_s_ = 0, transfer_s_ = 0;  // of the first pass
   std::vector<int> others_;
   std::vector<float> stage_, residual_stage_;  // host copies of device buffers
   Request request_;
@@ -143,10 +165,14 @@ class CompressedAllReduce {
   void open(const AllReduceInput& input);
   // Completes the current pass. Returns true if it has sent another; otherwise the buffer holds the average.
   bool next_pass();
-  // For messages that are all-gathered: adds a multiple of this node's last message to `sum`, and returns the
+  // For messages that cannot be summed: adds a multiple of this node's last message to `sum`, and returns the
   // time from sending it until the others had arrived.
   void add_own_message(float weight, Buffer sum);
-  [[nodiscard]] double transfer_s() const { return transfer_s_; }
+  [[nodiscard]] double transfer_s() const { return is_sliced_ ? sliced_->transfer_s() : transfer_s_; }
+  // Drops the updates that this node holds for its slice.
+  void clear_residual() {
+    if (sliced_) sliced_->clear_residual();
+  }
   // Adds the last message back to the residual, because no node has applied it. Also valid for an aborted
   // round, which leaves the buffer unchanged unless the codec sends the buffer itself.
   void roll_back();
@@ -168,7 +194,8 @@ class CompressedAllReduce {
   const bool can_exclude_nodes_;
   DenseAllReduce dense_;
   std::optional<SlicedAllReduce> sliced_;
-  std::unique_ptr<Compressor> compressor_;
+  std::unique_ptr<Compressor> compressor_;  // null if every round is sliced
+  bool is_sliced_ = false;                  // the current round
   AllReduceInput input_{};
   int pass_ = 0;
   std::vector<float> stage_, residual_stage_;  // host copies of device buffers

@@ -8,7 +8,8 @@ namespace tacit {
 namespace {
 
 constexpr std::size_t first_probe_size = 64, probe_growth = 4;
-constexpr int probe_repeats = 3;  // of a probe that seems conclusive, which may have been a stall
+constexpr int probe_repeats = 3;    // of a probe that seems conclusive, which may have been a stall
+constexpr double enough_s = 0.025;  // for a conclusive probe, however long a step takes
 
 }  // namespace
 
@@ -56,7 +57,7 @@ std::size_t LinkProbe::next_size() {
   probe_s_ = std::min(probe_s_, minimum_of(scalars_[probe_term], nodes));
   // Half of the model is as many bytes as a gradient in bf16.
   const std::size_t largest = (scratch_.size + 1) / 2;
-  if (size_ >= largest || probe_s_ - latency_s_ > std::max(latency_s_, step_s_ / 8))
+  if (size_ >= largest || probe_s_ - latency_s_ > std::max(latency_s_, std::min(step_s_ / 8, enough_s)))
     return ++repeats_ < probe_repeats ? size_ : 0;
   repeats_ = 0;
   probe_s_ = std::numeric_limits<double>::infinity();
@@ -70,8 +71,8 @@ void LinkProbe::report() {
   // An all-reduce crosses the link twice.
   std::array values = {static_cast<double>(scratch_.size), latency_s_ / 2, s_per_byte, step_s_};
   node_.average_over_shards(values);
-  node_.schedule.on_probe(node_.batch.step,
-                          {values[0], values[1], values[2], values[3], 0, node_.engine.overlaps_rounds()});
+  node_.schedule.on_probe(node_.batch.step, {values[0], values[1], values[2], values[3], 0,
+                                             node_.engine.overlaps_rounds(), node_.batch.step == 0});
 }
 
 }  // namespace tacit

@@ -59,6 +59,7 @@ void Node::rebase() {
   if (context_.buffers.anchor.size > 0) context_.ops.copy(parameters(), context_.buffers.anchor);
   context_.reset_public_copies(parameters());
   context_.clear_residuals();
+  averaging_.clear_residual();
   store_model();
 }
 

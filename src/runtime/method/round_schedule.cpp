@@ -42,6 +42,13 @@ std::vector<Fragment> split_layout(const Layout& layout, long count) {
   return fragments;
 }
 
+std::size_t planned_bytes(const Codec& codec, std::size_t elements, int nodes, const StepRounds& rounds) {
+  if (rounds.slicing() == Slicing::none) return codec.bytes_within(elements, rounds.message.bits);
+  const std::size_t slice =
+      codec.bytes_within(elements / static_cast<std::size_t>(nodes), rounds.message.bits);
+  return rounds.slicing() == Slicing::pipelined ? sizeof(std::uint32_t) + 2 * slice : slice;
+}
+
 RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)
     : method_(method),
       horizon_(horizon),
@@ -74,7 +81,7 @@ StepRounds RoundSchedule::at(long step) {
   } else if (anchor_is_stale_) {
     rounds.due = SyncAction::exact;
   }
-  rounds.bits = bits_ = state_->message_plan().bits;
+  rounds.message = sent_ = state_->message_plan();
   const bool blocks = rounds.due == SyncAction::blocking || rounds.due == SyncAction::exact;
   rounds.applies_delayed = delay_timing_.open && (delay_timing_.due_step <= step || blocks);
   if (rounds.applies_delayed) {
@@ -101,9 +108,11 @@ StepRounds RoundSchedule::at(long step) {
 StepRounds RoundSchedule::end() {
   StepRounds rounds;
   rounds.applies_delayed = std::exchange(delay_timing_.open, false);
-  if (std::exchange(delay_timing_.average_pending, false)) rounds.starts = RoundType::average;
+  // A pipelined round leaves its all-gather to the next one.
+  if (std::exchange(delay_timing_.average_pending, false) || (rounds.applies_delayed && sent_.scatters))
+    rounds.starts = RoundType::average;
   rounds.fragment = fragment_;
-  rounds.bits = bits_;
+  rounds.message = sent_;
   if (anchor_is_stale_) rounds.due = SyncAction::exact;
   return rounds;
 }
@@ -128,7 +137,7 @@ void RoundSchedule::serialize(Archive& archive) {
   state_->serialize(archive);
   period_ = period();
   reason_ = state_->reason().label;
-  message_ = state_->message_plan();
+  message_ = sent_ = state_->message_plan();
 }
 
 }  // namespace tacit

@@ -46,8 +46,15 @@ struct StepRounds {
   RoundType starts = RoundType::none;  // the parameter round that opens
   std::size_t fragment = 0;            // the fragment to average
   bool is_delayed = false;             // the round that opens completes in a later step
-  double bits = 0;                     // the message size per element, if the schedule chooses it
+  MessagePlan message;
+
+  [[nodiscard]] Slicing slicing() const {
+    return !message.scatters ? Slicing::none : is_delayed ? Slicing::pipelined : Slicing::two_passes;
+  }
 };
+
+// Returns the mean size of the first message that a round with a MessagePlan sends to each other node.
+std::size_t planned_bytes(const Codec& codec, std::size_t elements, int nodes, const StepRounds& rounds);
 
 // The timing of the delayed round. At most one is in flight; an average that falls due in the meantime is
 // pending and opens next.
@@ -113,7 +120,7 @@ class RoundSchedule {
   long last_delay_ = 0;                   // of the last delayed round, if the schedule chose it
   std::string_view reason_ = "schedule";  // for the current period
   MessagePlan message_;                   // after the last step
-  double bits_ = 0;                       // of the last step
+  MessagePlan sent_;                      // of the last step
   bool anchor_is_stale_ = false;
   PeriodStep change_;
 };

@@ -79,6 +79,7 @@ std::string describe(const PeriodChange& change, long count) {
   if (change.bits > 0)
     result += fmt::format(", {:.2g} bits per parameter, {}", change.bits,
                           change.overlaps ? "overlapped" : "blocking");
+  if (change.scatters) result += ", reduce-scatter";
   if (count > 1) result += fmt::format(" ({} changes)", count);
   result += ": " + change.reason;
   if (std::isfinite(change.value) && change.value != 0) result += fmt::format(" {:.3g}", change.value);

@@ -180,8 +180,9 @@ void Trainer::end_step() {
   if (const PeriodStep& change = node_.period_change();
       summary_ != nullptr && change.step != reported_period_step_) {
     reported_period_step_ = change.step;
-    emit(&Sink::on_period_change, {change.step, change.from, change.to, std::string(change.reason.label),
-                                   change.reason.value, change.message.bits, change.message.overlaps});
+    emit(&Sink::on_period_change,
+         {change.step, change.from, change.to, std::string(change.reason.label), change.reason.value,
+          change.message.bits, change.message.overlaps, change.message.scatters});
   }
   const Votes& votes = node_.vote_totals();
   if (step_ == options.steps && !options.endless) is_ending_ = true;

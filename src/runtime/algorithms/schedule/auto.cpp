@@ -24,6 +24,7 @@ constexpr double min_bits = 0.07;     // per element; sparser messages are worse
 constexpr double max_bits = 4;        // with error feedback, more precision does not help
 constexpr double scalar_bytes = 140;  // piggybacked on every message
 constexpr double utilization = 0.85;  // of the link, by overlapped rounds
+constexpr long scatter_gain = 3;
 constexpr double infinity = std::numeric_limits<double>::infinity();
 
 struct Plan {
@@ -43,6 +44,7 @@ struct LinkModel {
   const AutoRule& rule;
   LinkStats link;
   int nodes;
+  bool scatters = false;  // see MessagePlan
 
   // Returns the model with a faster or slower link and codec.
   [[nodiscard]] LinkModel scaled(double speed) const {
@@ -64,15 +66,17 @@ struct LinkModel {
   [[nodiscard]] double link_s_per_step() const {
     return (link.overlaps ? utilization : rule.wait_per_compute) * link.step_s;
   }
+  [[nodiscard]] double elements_per_peer() const {
+    return scatters ? 2 * link.elements / nodes : link.elements;
+  }
+  [[nodiscard]] double latency_s() const { return (scatters && !link.overlaps ? 2 : 1) * link.latency_s; }
   [[nodiscard]] double sent_bytes(double bits) const {
-    return (nodes - 1) * (scalar_bytes + bits / 8 * link.elements);
+    return (nodes - 1) * (scalar_bytes + bits / 8 * elements_per_peer());
   }
-  [[nodiscard]] double round_s(double bits) const {
-    return link.latency_s + sent_bytes(bits) * link.s_per_byte;
-  }
+  [[nodiscard]] double round_s(double bits) const { return latency_s() + sent_bytes(bits) * link.s_per_byte; }
   // Returns the shortest period that carries a useful message. Latency may take half of it.
   [[nodiscard]] long period() const {
-    const double steps = std::max({1.0, std::max(round_s(min_bits), 2 * link.latency_s) / link_s_per_step(),
+    const double steps = std::max({1.0, std::max(round_s(min_bits), 2 * latency_s()) / link_s_per_step(),
                                    sent_bytes(min_bits) / (rule.max_bytes_per_s * link.step_s),
                                    link.codec_s / (rule.wait_per_compute * link.step_s)});
     return static_cast<long>(std::min(std::ceil(steps), static_cast<double>(rule.max_period)));
@@ -81,23 +85,34 @@ struct LinkModel {
   // that rounding errors of the clock do not change them.
   [[nodiscard]] MessagePlan message(long period) const {
     const auto steps = static_cast<double>(period);
-    const double bytes = std::min((steps * link_s_per_step() - link.latency_s) / link.s_per_byte,
+    const double bytes = std::min((steps * link_s_per_step() - latency_s()) / link.s_per_byte,
                                   steps * rule.max_bytes_per_s * link.step_s);
-    const double fitting = 8 * (bytes / (nodes - 1) - scalar_bytes) / link.elements;
+    const double fitting = 8 * (bytes / (nodes - 1) - scalar_bytes) / elements_per_peer();
     int exponent = 0;
     const double fraction = std::frexp(std::max(min_bits, std::min(max_bits, fitting)), &exponent);
     const double bits = std::ldexp(std::floor(32 * fraction), exponent - 5);
-    return {bits, link.overlaps && round_s(bits) > rule.wait_per_compute / 2 * steps * link.step_s};
+    return {bits, link.overlaps && round_s(bits) > rule.wait_per_compute / 2 * steps * link.step_s, scatters};
   }
-  [[nodiscard]] Plan plan() const { return {period(), message(period())}; }
+  [[nodiscard]] LinkModel with_scatter(bool enabled) const { return {rule, link, nodes, enabled}; }
+  // A reduce-scatter compresses twice and is applied a round later, so it must shorten the period enough.
+  [[nodiscard]] bool prefers_scatter() const {
+    return nodes > 2 && with_scatter(false).period() >= scatter_gain * with_scatter(true).period();
+  }
+  [[nodiscard]] Plan plan() const {
+    const LinkModel chosen = with_scatter(prefers_scatter());
+    return {chosen.period(), chosen.message(chosen.period())};
+  }
 
   // Returns whether a plan would be chosen for a slightly different link, so that noise does not change it.
   [[nodiscard]] bool tolerates(const Plan& plan) const {
-    const LinkModel slower = scaled(0.8), faster = scaled(1.12);
+    const LinkModel current = with_scatter(plan.message.scatters);
+    const LinkModel slower = current.scaled(0.8), faster = current.scaled(1.12);
     const MessagePlan small = slower.message(plan.period), large = faster.message(plan.period);
     return faster.period() <= plan.period && plan.period <= slower.period() &&
            small.bits <= plan.message.bits && plan.message.bits <= large.bits &&
-           (plan.message.overlaps == small.overlaps || plan.message.overlaps == large.overlaps);
+           (plan.message.overlaps == small.overlaps || plan.message.overlaps == large.overlaps) &&
+           (current.scatters == slower.prefers_scatter() || current.scatters == prefers_scatter() ||
+            current.scatters == faster.prefers_scatter());
   }
 };
 
@@ -118,6 +133,39 @@ class History {
 
  private:
   std::array<double, 6> values_{};
+};
+
+// Limits how fast the estimated time per byte may fall. A traffic shaper delivers bursts at once, so a link
+// that is not saturated can seem far faster than it is. The estimate therefore falls gradually, and after a
+// slowdown it holds for some rounds: longer if the slowdown recurs as soon as a hold has ended.
+class SpeedupLimiter {
+ public:
+  double next(double previous, double measured) {
+    constexpr double max_speedup = 1.3, min_slowdown = 1.15;
+    constexpr long min_hold = 8, max_hold = 128, recurs_within = 32;
+    if (++rounds_ > hold_ && measured > min_slowdown * previous) {
+      const bool recurs = hold_ > 0 && rounds_ < hold_ + recurs_within;
+      hold_ = recurs ? std::min(4 * hold_, max_hold) : min_hold;
+      previous_peak_ = recurs ? peak_ : 0;
+      peak_ = 0;
+      rounds_ = 0;
+    }
+    if (rounds_ > hold_) return std::max(measured, previous / max_speedup);
+    peak_ = std::max(peak_, measured);
+    // Two slowdowns must agree, so that a single stall cannot determine a long hold.
+    const double held = previous_peak_ > 0 ? std::min(peak_, previous_peak_) : peak_;
+    return std::max({measured, previous / max_speedup, held});
+  }
+  void serialize(Archive& archive) {
+    archive.scalar("rounds_since_slowdown", rounds_);
+    archive.scalar("hold", hold_);
+    archive.scalar("peak", peak_);
+    archive.scalar("previous_peak", previous_peak_);
+  }
+
+ private:
+  long rounds_ = 0, hold_ = 0;
+  double peak_ = 0, previous_peak_ = 0;  // the largest measurement during this hold and the previous one
 };
 
 class AutoState final : public ScheduleState {
@@ -142,6 +190,7 @@ class AutoState final : public ScheduleState {
     min_s_per_byte_.fill(0);
     step_s_.fill(link.step_s);
     adopt(may_average_gradients_ && model().affords_gradients() ? Plan{} : model().plan());
+    if (link.is_first_step) plan_.message.bits = std::min(plan_.message.bits, min_bits);
   }
 
   // Gives up synchronous training once the waits above the budget add up. One stall does not suffice.
@@ -176,7 +225,8 @@ class AutoState final : public ScheduleState {
     min_s_per_byte_.add(per_byte(times.shortest_s));
     step_s_.add(times.step_s);
     codec_s_.add(times.codec_s);
-    link_.s_per_byte = std::max(s_per_byte_.min(), min_s_per_byte_.min_of_last_two());
+    link_.s_per_byte =
+        limiter_.next(link_.s_per_byte, std::max(s_per_byte_.min(), min_s_per_byte_.min_of_last_two()));
     link_.step_s = step_s_.min();
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
@@ -193,6 +243,7 @@ class AutoState final : public ScheduleState {
     archive.scalar("period", plan_.period);
     archive.scalar("bits", plan_.message.bits);
     archive.scalar("overlaps", plan_.message.overlaps);
+    archive.scalar("scatters", plan_.message.scatters);
     archive.scalar("next_round", next_round_);
     archive.scalar("wants_probe", wants_probe_);
     archive.scalar("may_average_gradients", may_average_gradients_);
@@ -200,6 +251,8 @@ class AutoState final : public ScheduleState {
     archive.scalar("ratio", ratio_);
     archive.scalar("elements", link_.elements);
     archive.scalar("latency_s", link_.latency_s);
+    archive.scalar("estimate", link_.s_per_byte);
+    limiter_.serialize(archive);
     s_per_byte_.serialize(archive, "s_per_byte");
     min_s_per_byte_.serialize(archive, "min_s_per_byte");
     step_s_.serialize(archive, "step_s");
@@ -224,6 +277,7 @@ class AutoState final : public ScheduleState {
   double ratio_ = 0;        // the reason for the plan
   LinkStats link_;
   History s_per_byte_, min_s_per_byte_, step_s_, codec_s_;
+  SpeedupLimiter limiter_;
 };
 
 // Reads the plans that a run has logged.
@@ -233,7 +287,9 @@ std::map<long, Plan> read_plans(const std::string& file) {
   for (std::string line; std::getline(lines, line);) {
     const auto record = nlohmann::json::parse(line, nullptr, false);
     if (!record.is_object() || record.value("type", "") != "period") continue;
-    const Plan plan{record.value("to", 0L), {record.value("bits", 0.0), record.value("overlaps", false)}};
+    const Plan plan{
+        record.value("to", 0L),
+        {record.value("bits", 0.0), record.value("overlaps", false), record.value("scatters", false)}};
     if (plan.period < 1 || plan.message.bits < 0) fail("auto: {} has an invalid record: {}", file, line);
     plans[record.value("step", 0L)] = plan;
   }

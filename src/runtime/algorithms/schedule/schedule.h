@@ -28,12 +28,13 @@ struct Horizon {
 
 // The properties of the link and of the work that determine which rounds are affordable.
 struct LinkStats {
-  double elements = 0;    // of the model
-  double latency_s = 0;   // one way
-  double s_per_byte = 0;  // sent by a node
-  double step_s = 0;      // of the slowest node
-  double codec_s = 0;     // per round
-  bool overlaps = false;  // rounds make progress while nodes compute
+  double elements = 0;         // of the model
+  double latency_s = 0;        // one way
+  double s_per_byte = 0;       // sent by a node
+  double step_s = 0;           // of the slowest node
+  double codec_s = 0;          // per round
+  bool overlaps = false;       // rounds make progress while nodes compute
+  bool is_first_step = false;  // `step_s` may include start-up work such as compilation
 };
 
 // The timing of the previous average.
@@ -44,10 +45,18 @@ struct RoundTimes {
   bool overlaps = false;
 };
 
-// The message size and overlap of an average, if the schedule chooses them.
+// How compressed messages are averaged. See SlicedAllReduce.
+enum class Slicing : unsigned char {
+  none,        // all-gather
+  two_passes,  // reduce-scatter, then all-gather
+  pipelined,   // the all-gather is part of the next round
+};
+
+// The message size, overlap and pattern of an average, if the schedule chooses them.
 struct MessagePlan {
   double bits = 0;  // per element
   bool overlaps = false;
+  bool scatters = false;  // uses a reduce-scatter instead of an all-gather
 
   bool operator==(const MessagePlan&) const = default;
 };

@@ -45,6 +45,35 @@ TEST(Clock, ChargesAllReducesByAlgorithm) {
               50 * (step_s + 14 * latency_s + sent), 1e-9);
 }
 
+TEST(Clock, ChargesCodecsAtTheCopySpeed) {
+  // Returns the time per step that compression adds if copying the model takes 1 ms, in milliseconds.
+  const auto copies = [](const std::string& recipe, int nodes) {
+    const std::string full = recipe + "\nstop_check_every = 1000";
+    return 1e3 / 50 *
+           (simulated_time(full, nodes, 50, ", copy_gb_per_s=0.004") -
+            simulated_time(full, nodes, 50, ", copy_gb_per_s=0"));
+  };
+  EXPECT_EQ(copies("gradients = \"dense\"", 2), 0);
+  EXPECT_EQ(copies("topology = \"ring\"", 4), 0);
+  const auto cast = codecs().make("bf16"), topk = codecs().make("topk");
+  const double pack = cast->encode_cost.vector_copies, unpack = cast->decode_cost.vector_copies;
+  EXPECT_NEAR(copies("gradients = \"bf16\"", 2), pack + unpack, 1e-9);
+  EXPECT_NEAR(copies("topology = \"ring\"\ncodec = \"bf16\"", 4), pack + 3 * unpack, 1e-9);
+  // A message of 10 indices and values is a fiftieth of the model. Each node decodes two.
+  EXPECT_NEAR(copies("gradients = \"topk(density=0.01)\"", 2),
+              topk->encode_cost.vector_copies +
+                  0.02 * (topk->encode_cost.message_copies + 2 * topk->decode_cost.message_copies),
+              1e-9);
+}
+
+TEST(Clock, HasACostForEveryCodecButFloat32) {
+  for (const std::string& name : codecs().names()) {
+    const auto codec = codecs().make(name);
+    for (const CodecCost& cost : {codec->encode_cost, codec->decode_cost})
+      EXPECT_EQ(cost.copied_bytes(1000, 100) > 0, codec->element_type != DType::float32) << name;
+  }
+}
+
 TEST(Clock, ChargesPeriodicAveragesOncePerPeriod) {
   const double average = 2 * latency_s + 2.0 * 7 / 8 * (bytes + 5 * 8) * s_per_byte;
   EXPECT_NEAR(simulated_time("schedule = \"every(10)\"", 8, 50), 50 * step_s + 5 * average, 1e-9);

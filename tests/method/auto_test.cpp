@@ -199,6 +199,18 @@ TEST(Auto, TakesThePredictedTime) {
   }
 }
 
+TEST(Auto, LengthensThePeriodIfCompressionIsSlow) {
+  // Copying the model takes a tenth of a step.
+  const RunCase test_case = run_of(link_of(100) + ", copy_gb_per_s=0.02", 300);
+  const LoggedRun run = run_logged(test_case);
+  EXPECT_GT(run.plans.back().to, run.plans.front().to);
+  EXPECT_LT(run.last().mixing_s, 0.15 * run.last().time_s) << "the budget is 10%, after the first rounds";
+  Args args(parse_spec(test_case.backend));
+  const Timing predicted = simulate_timing(make_method(parse_recipe(test_case.recipe)),
+                                           make_task(task)->layout(), {parse_sim_settings(args)}, 300);
+  EXPECT_NEAR(run.last().time_s, predicted.time_s, 5 * step_s);
+}
+
 // A membership change may abort the exact average. Compressing the distance from the old anchor would lose
 // the progress.
 TEST(Auto, RepeatsAnExactAverageUntilOneCompletes) {

@@ -60,10 +60,30 @@ TEST(Timing, SamplesSameStragglersAsSimulatedRun) {
   }
 }
 
+TEST(Timing, ChargesTheSameCodecTimesAsSimulatedRun) {
+  const std::string task = "quadratic(dim=4096, rows=64)";
+  for (const std::string recipe :
+       {"gradients = \"powersgd\"", "gradients = \"sparse\"", "topology = \"star\"\ncodec = \"bf16\"",
+        "topology = \"ring\"\ncodec = \"topk\"\nconsensus_step_size = 0.001",
+        "schedule = \"every(4)\"\nfragments = 2\nglobal_codec = \"int8\"",
+        "schedule = \"every(2)\"\nglobal_codec = \"fp16\"\noptimizer_state = \"average\"\ninner = "
+        "\"sgd(momentum=0.5)\"",
+        "schedule = \"every(2)\"\ndelay = 2\nglobal_codec = \"sparse\"\ndelay_correction = \"lookahead\""}) {
+    for (const int nodes : {2, 4}) {
+      const std::string backend = fmt::format("sim(nodes={}, gbit_per_s=0.01, copy_gb_per_s=0.02)", nodes);
+      const LogRecord last = run_case({recipe, task, backend, 40, 40}).records.back();
+      const Timing predicted = predict_timing(recipe, task, backend, 40);
+      EXPECT_GT(last.mixing_s, 0.005) << recipe;
+      EXPECT_NEAR(predicted.time_s, last.time_s, 1e-9) << recipe << backend;
+      EXPECT_NEAR(predicted.waited_s, last.wait_s, 1e-9) << recipe << backend;
+    }
+  }
+}
+
 TEST(Timing, OverlapsBucketsWithBackwardPass) {
   const Method method = make_method(parse_recipe("gradients = \"bf16(bucket=0.1)\""));
   const Layout layout = tasks().make("quadratic(dim=1000000)")->layout();
-  Cluster cluster{parse_sim("sim(nodes=4, gbit_per_s=1, latency_us=0, step_ms=100)")};
+  Cluster cluster{parse_sim("sim(nodes=4, gbit_per_s=1, latency_us=0, step_ms=100, copy_gb_per_s=0)")};
   const double sent_s = 1.5 * 2e6 * 8e-9;  // 24 ms
   EXPECT_NEAR(simulate_timing(method, layout, cluster, 10).step_s(), 0.1 + sent_s, 1e-4);
   cluster.overlap_gradients = true;

@@ -73,6 +73,8 @@ class Engine {
   // Mark the start and end of a local step's computation, which advances a simulated clock.
   virtual void begin_compute() = 0;
   virtual void end_compute(long step) = 0;
+  // Advances a simulated clock by the time of copying `bytes` in memory. A real clock has advanced already.
+  virtual void charge_copy(double /*bytes*/) {}
   // Returns the seconds since the start by this backend's clock.
   [[nodiscard]] virtual double now() const = 0;
   [[nodiscard]] virtual const Traffic& traffic() const = 0;

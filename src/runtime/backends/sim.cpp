@@ -155,6 +155,8 @@ class SimEngine final : public MailboxEngine {
     }
   }
 
+  void charge_copy(double bytes) override { clock_.now_s += bytes * settings_.compute.copy_s_per_byte; }
+
  private:
   // Each node sends to its successor first, so that no node receives from all peers at once.
   void on_exchange(const Exchange& exchange, Slot& slot) override {
@@ -360,6 +362,11 @@ SimSettings parse_sim_settings(Args& args) {
       args.flag("measured", false, "Use the measured step time on this machine instead of step_ms");
   sim.compute.stragglers = args.number("stragglers", 0, "Fraction of steps that are slow", between(0, 1));
   sim.compute.slowdown = args.number("slowdown", 4, "Factor by which a slow step takes longer", at_least(1));
+  const double copy_gb_per_s = args.number(
+      "copy_gb_per_s", 9.4,
+      "Memory copy speed in GB/s, which determines the time of encoding and decoding; 0 makes them free",
+      at_least(0));
+  sim.compute.copy_s_per_byte = copy_gb_per_s > 0 ? 1e-9 / copy_gb_per_s : 0;
   const std::vector<std::string> algorithms = {"direct", "ring", "halving", "tree"};
   const std::string algorithm =
       args.choice("all_reduce", algorithms, "All-reduce algorithm of the cost model");

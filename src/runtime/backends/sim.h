@@ -11,12 +11,13 @@
 
 namespace tacit {
 
-// Models the duration of a local step.
+// Models the duration of a local step and of compression.
 struct ComputeModel {
   double step_s = 0.001;
   bool measured = false;  // use this thread's measured CPU time instead of `step_s`
   double stragglers = 0;  // fraction of steps that take `slowdown` times as long
   double slowdown = 4;
+  double copy_s_per_byte = 0;  // the unit of CodecCost
   Key key{0};
 
   [[nodiscard]] double seconds(int node, long step) const;

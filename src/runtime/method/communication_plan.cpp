@@ -38,6 +38,18 @@ void add_traffic(Footprint& cost, const CommOp& op, const Graph& graph, int grou
   cost.bytes_per_step += bytes;
 }
 
+// Returns what LinkProbe would measure.
+std::optional<LinkStats> probe_link(const SimSettings* cluster, const Layout& layout) {
+  if (cluster == nullptr) return std::nullopt;
+  constexpr double probe_bytes = 1 << 20;
+  const Link& link = cluster->network.link({0, 1, cluster->nodes});
+  return LinkStats{.elements = static_cast<double>(layout.size()),
+                   .latency_s = link.latency_s,
+                   .s_per_byte = link.busy_s(probe_bytes) / probe_bytes,
+                   .step_s = cluster->compute.step_s,
+                   .overlaps = true};
+}
+
 }  // namespace
 
 CommunicationPlan::CommunicationPlan(const Method& method, const Layout& layout,
@@ -46,6 +58,7 @@ CommunicationPlan::CommunicationPlan(const Method& method, const Layout& layout,
       layout_(layout),
       settings_(settings),
       fragments_(split_layout(layout, method.recipe.fragments)),
+      link_(probe_link(settings.cluster, layout)),
       model_bytes_(static_cast<double>(layout.size() * sizeof(float))),
       gradient_scalar_bytes_(static_cast<double>(method.gradient_scalars() * sizeof(double))),
       round_schedule_(method, settings.horizon) {}
@@ -71,6 +84,28 @@ void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Co
   for (int pass = 0; pass < codec.num_passes; ++pass) {
     operations.push_back(prototype);
     prototype.scalar_bytes = 0;
+    prototype.after_previous = true;
+  }
+}
+
+double CommunicationPlan::seconds(const CodecCost& cost, double elements, double message_bytes) const {
+  if (settings_.cluster == nullptr) return 0;
+  return cost.copied_bytes(elements, message_bytes) * settings_.cluster->compute.copy_s_per_byte;
+}
+
+// Sets the times that CompressedAllReduce charges in the passes of one all-reduce. With `looks_ahead`, a node
+// also decodes its own message after sending it.
+void CommunicationPlan::set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements,
+                                        bool looks_ahead) const {
+  for (CommOp& op : passes) {
+    const bool gathers = op.kind == CommOp::Kind::all_gather;
+    const bool is_first = &op == &passes.front(), is_last = &op == &passes.back();
+    const int slices = gathers && passes.size() > 1 ? op.members : 1;
+    const int encoded = is_first ? slices : 1, decoded = gathers ? op.members : is_last ? 1 : 0;
+    const double decode_s = seconds(codec.decode_cost, elements / slices, op.bytes);
+    op.codec = {.before_send_s = encoded * seconds(codec.encode_cost, elements / slices, op.bytes),
+                .after_send_s = looks_ahead && is_first ? encoded * decode_s : 0,
+                .after_receive_s = decoded * decode_s};
   }
 }
 
@@ -82,6 +117,7 @@ void CommunicationPlan::add_buckets(const Codec& codec) {
     CommOp part{.bytes = whole / count, .members = settings_.horizon.nodes};
     part.remaining_compute = backward_fraction * (1 - static_cast<double>(k) / count);
     if (k == parts) part.scalar_bytes = gradient_scalar_bytes_;
+    set_codec_times({&part, 1}, codec, static_cast<double>(layout_.size()) / count);
     current_.gradients.push_back(part);
   }
 }
@@ -94,6 +130,7 @@ void CommunicationPlan::add_gradients(SyncAction due) {
       return add_buckets(codec);
     add_all_reduce(current_.gradients, codec, layout_,
                    {.scalar_bytes = gradient_scalar_bytes_, .members = nodes});
+    set_codec_times(current_.gradients, codec, static_cast<double>(layout_.size()));
   } else if (group > 1) {
     add_all_reduce(current_.gradients, *method_.exact, layout_,
                    {.scalar_bytes = gradient_scalar_bytes_, .members = group});
@@ -109,6 +146,8 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
                   .is_delayed = method_.recipe.delay > 0});
   if (rounds.bits > 0 && rounds.due != SyncAction::exact)
     current_.models.back().bytes = static_cast<double>(codec.bytes_within(layout_.size(), rounds.bits));
+  set_codec_times(current_.models, codec, static_cast<double>(fragments_[rounds.fragment].layout.size()),
+                  method_.looks_ahead && rounds.is_delayed);
   const int state_buffers =
       method_.optimizer_state == OptimizerStatePolicy::average ? method_.inner->num_buffers() : 0;
   if (state_buffers > 0) current_.models.push_back({.bytes = state_buffers * model_bytes_, .members = nodes});
@@ -119,10 +158,17 @@ void CommunicationPlan::add_gossip(long step) {
             .bytes = static_cast<double>(method_.codec->message_bytes(layout_))};
   if (settings_.push_sum) op.scalar_bytes = sizeof(double);
   op.round = graph_round(method_.recipe, step);
+  const auto elements = static_cast<double>(layout_.size());
+  const double decode_s = seconds(method_.codec->decode_cost, elements, op.bytes);
+  const int own_decodes = method_.gossip_mode() == GossipMode::choco ? 2 : 1;
+  op.codec = {.before_send_s = seconds(method_.codec->encode_cost, elements, op.bytes),
+              .after_receive_s = own_decodes * decode_s,
+              .per_neighbor_s = decode_s};
   current_.models.push_back(op);
   if (method_.correction != Correction::tracking) return;
   op.bytes = model_bytes_;
   op.scalar_bytes = 0;
+  op.codec = {};
   current_.models.push_back(op);
 }
 
@@ -134,20 +180,31 @@ void CommunicationPlan::read_clocks(const Clocks& clocks, long step) {
   last_average_clocks_ = clocks;
 }
 
+// Returns what AveragingRound would measure for the average that was just added.
+RoundTimes CommunicationPlan::round_times() const {
+  const CommOp& op = current_.models.front();
+  if (!link_ || op.kind != CommOp::Kind::all_gather) return {};
+  const LinkStats& link = *link_;
+  const double transfer_s =
+      link.latency_s + (op.members - 1) * (op.bytes + op.scalar_bytes) * link.s_per_byte;
+  const double codec_s = op.codec.before_send_s + op.codec.after_receive_s;
+  return {op.bytes, transfer_s, transfer_s, link.step_s, codec_s, link.overlaps};
+}
+
 // Updates schedules that depend on the learning rate or on timing.
 void CommunicationPlan::update_schedule(long step) {
-  if (method_.schedule->is_adaptive && !method_.schedule->wants_times) return;
+  const Schedule& schedule = *method_.schedule;
+  if (schedule.is_adaptive && !schedule.wants_times && !schedule.adapts_to_link) return;
   const Horizon& horizon = settings_.horizon;
   const double previous_lr = step > 0 ? method_.lr(step - 1, horizon) : 0;
   round_schedule_.on_average({step, std::nan(""), std::nan(""), method_.lr(step, horizon), previous_lr,
-                              reported_.computed_s, reported_.waited_s});
+                              reported_.computed_s, reported_.waited_s, 0, reported_times_});
 }
 
 const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
   current_.gradients.clear();
   current_.models.clear();
-  if (settings_.link && round_schedule_.state().wants_probe())
-    round_schedule_.on_probe(step, *settings_.link);
+  if (link_ && round_schedule_.state().wants_probe()) round_schedule_.on_probe(step, *link_);
   const StepRounds rounds = round_schedule_.at(step);
   add_gradients(rounds.due);
   current_.applies_delayed = rounds.applies_delayed;
@@ -155,6 +212,7 @@ const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
   if (rounds.starts == RoundType::average) {
     read_clocks(clocks, step);
     add_average(rounds);
+    reported_times_ = std::exchange(last_times_, round_times());
     round_schedule_.on_anchor_updated();
   }
   if (rounds.starts == RoundType::gossip) add_gossip(step);
@@ -170,9 +228,14 @@ const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
 
 const StepOps& CommunicationPlan::end() {
   current_ = {};
+  // As in Node::finish(), the last steps must reach the shared model.
+  if (method_.looks_ahead && !round_schedule_.anchor_is_stale() &&
+      last_average_step_ + 1 < settings_.horizon.steps)
+    round_schedule_.delay_timing().average_pending = true;
   const StepRounds rounds = round_schedule_.end();
   current_.applies_delayed = rounds.applies_delayed;
   if (rounds.starts == RoundType::average) add_average(rounds);
+  for (CommOp& op : current_.models) op.is_delayed = false;
   return current_;
 }
 

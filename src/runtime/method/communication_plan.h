@@ -3,13 +3,21 @@
 
 #include <cstddef>
 #include <optional>
+#include <span>
 #include <string>
 #include <utility>
 #include <vector>
 
+#include "backends/sim.h"
 #include "method/round_schedule.h"
 
 namespace tacit {
+
+// The time that each node spends encoding and decoding for an operation.
+struct CodecTimes {
+  double before_send_s = 0, after_send_s = 0, after_receive_s = 0;
+  double per_neighbor_s = 0;  // after receiving, for each gossip message
+};
 
 // One predicted communication operation.
 struct CommOp {
@@ -26,6 +34,7 @@ struct CommOp {
   double remaining_compute = 0;  // fraction of the step's computation that remains when it is sent
   bool is_delayed = false;       // completes in a later step
   bool after_previous = false;   // starts after the preceding operations have completed
+  CodecTimes codec = {};
 };
 
 // The operations of one step, in order.
@@ -37,9 +46,9 @@ struct StepOps {
 
 struct CommunicationPlanSettings {
   Horizon horizon;
-  bool push_sum = false;               // whether messages include a push-sum mass
-  bool overlaps_gradients = false;     // whether gradients are sent during the backward pass
-  std::optional<LinkStats> link = {};  // for a schedule that would measure it; by default, infinitely fast
+  bool push_sum = false;                 // whether messages include a push-sum mass
+  bool overlaps_gradients = false;       // whether gradients are sent during the backward pass
+  const SimSettings* cluster = nullptr;  // without it, links and codecs are infinitely fast
 };
 
 // Cumulative times since the start of the run, averaged over nodes, for schedules that depend on them.
@@ -49,7 +58,7 @@ struct Clocks {
 
 class CommunicationPlan {
  public:
-  // `method` must outlive this object.
+  // `method` and the cluster must outlive this object.
   CommunicationPlan(const Method& method, const Layout& layout, const CommunicationPlanSettings& settings);
 
   // Returns the operations of a step, valid until the next call. Must be called once per step, in order,
@@ -61,23 +70,29 @@ class CommunicationPlan {
  private:
   void add_all_reduce(std::vector<CommOp>& operations, const Codec& codec, const Layout& layout,
                       CommOp prototype) const;
+  [[nodiscard]] double seconds(const CodecCost& cost, double elements, double message_bytes) const;
+  void set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements,
+                       bool looks_ahead = false) const;
   void add_buckets(const Codec& codec);
   void add_gradients(SyncAction due);
   void add_average(const StepRounds& rounds);
   void add_gossip(long step);
   void read_clocks(const Clocks& clocks, long step);
+  [[nodiscard]] RoundTimes round_times() const;
   void update_schedule(long step);
 
   const Method& method_;
   const Layout layout_;
   const CommunicationPlanSettings settings_;
   const std::vector<Fragment> fragments_;
+  const std::optional<LinkStats> link_;
   const double model_bytes_, gradient_scalar_bytes_;
   RoundSchedule round_schedule_;
   bool last_round_averaged_ = false;
   long last_average_step_ = -1;
   Clocks last_average_clocks_;
   Clocks reported_;  // sent with that average: compute time per step, and wait time since the previous one
+  RoundTimes last_times_, reported_times_;  // of that average, and of the one before it
   StepOps current_;
 };
 

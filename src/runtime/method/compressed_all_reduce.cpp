@@ -4,6 +4,7 @@
 #include <cstring>
 
 #include "kernels/kernels.h"
+#include "method/charged_compressor.h"
 #include "method/node_buffers.h"
 #include "method/round_schedule.h"
 
@@ -109,7 +110,8 @@ void DenseAllReduce::close() {
 SlicedAllReduce::SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine)
     : codec_(codec), engine_(engine), ops_(engine.ops()), outbox_(outbox) {
   for (const Fragment& slice : split_layout(layout, engine.size())) {
-    slices_.push_back({slice.offset, slice.layout.size(), codec.make_compressor(slice.layout)});
+    slices_.push_back({slice.offset, slice.layout.size(),
+                       std::make_unique<ChargedCompressor>(codec, slice.layout, engine)});
     max_slice_size_ = std::max(max_slice_size_, slice.layout.size());
   }
   for (int rank = 0; rank < engine.size(); ++rank) {
@@ -235,7 +237,7 @@ CompressedAllReduce::CompressedAllReduce(const Codec& codec, const Layout& layou
     sliced_.emplace(codec, layout, outbox, engine);
     return;
   }
-  compressor_ = codec.make_compressor(layout);
+  compressor_ = std::make_unique<ChargedCompressor>(codec, layout, engine);
   if (!codec.is_summable) return;
   const std::span<std::byte> bytes = engine.memory(codec.message_bytes(layout));
   summed_ = buffer_over(bytes, bytes.size() / sizeof(float));
@@ -245,7 +247,10 @@ void CompressedAllReduce::open(const AllReduceInput& input) {
   input_ = input;
   input_.residual_scale *= static_cast<float>(codec_.error_decay);
   pass_ = 0;
-  if (codec_.element_type) return dense_.open(dense_op(input));
+  if (codec_.element_type) {
+    engine_.charge_copy(codec_.encode_cost.copied_bytes(static_cast<double>(input.buffer.size)));
+    return dense_.open(dense_op(input));
+  }
   if (sliced_) return sliced_->open(input_);
   encode();
   post();
@@ -294,6 +299,7 @@ void CompressedAllReduce::post() {
 bool CompressedAllReduce::next_pass() {
   if (codec_.element_type) {
     dense_.close();
+    engine_.charge_copy(codec_.decode_cost.copied_bytes(static_cast<double>(input_.buffer.size)));
     return false;
   }
   if (sliced_) return sliced_->next_pass();

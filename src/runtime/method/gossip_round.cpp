@@ -1,5 +1,7 @@
 #include "method/gossip_round.h"
 
+#include "method/charged_compressor.h"
+
 namespace tacit {
 
 GossipRound::GossipRound(NodeContext& node, const Graph& graph)
@@ -10,7 +12,7 @@ GossipRound::GossipRound(NodeContext& node, const Graph& graph)
       mode_(node.method.gossip_mode()),
       step_size_(static_cast<float>(node.method.recipe.consensus_step_size)) {
   if (node.method.gossips() && mode_ != GossipMode::exact)
-    compressor_ = node.method.codec->make_compressor(node.layout);
+    compressor_ = std::make_unique<ChargedCompressor>(*node.method.codec, node.layout, node.engine);
 }
 
 // Encoded messages alternate between the slots. Exact gossip sends the model buffer itself.

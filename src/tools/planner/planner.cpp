@@ -107,11 +107,14 @@ Cluster with_bandwidth(Cluster cluster, double gbit_per_s) {
 }
 
 Planner::Planner(Scenario scenario) : scenario_(std::move(scenario)) {
-  const double megabytes = 2e-6 * static_cast<double>(scenario_.layout.size());
-  for (const double buckets : {0.0, 4.0, 16.0, 64.0}) {
-    const std::string gradients =
-        fmt::format("bf16(bucket={:.3g})", buckets > 0 ? std::max(min_bucket_mb, megabytes / buckets) : 0);
-    tuned_.push_back(make_method(recipe_with({{"gradients", gradients}})));
+  // On a fast network, casting to bf16 takes longer than sending float32.
+  for (const auto& [codec, element_bytes] : {std::pair{"bf16", 2}, {"dense", 4}}) {
+    const double megabytes = 1e-6 * element_bytes * static_cast<double>(scenario_.layout.size());
+    for (const double buckets : {0.0, 4.0, 16.0, 64.0}) {
+      const double bucket_mb = buckets > 0 ? std::max(min_bucket_mb, megabytes / buckets) : 0;
+      const std::string gradients = fmt::format("{}(bucket={:.3g})", codec, bucket_mb);
+      tuned_.push_back(make_method(recipe_with({{"gradients", gradients}})));
+    }
   }
   for (const double bandwidth : bandwidths())
     parallel_steps_.push_back(parallel_s(with_bandwidth(scenario_.cluster, bandwidth)));

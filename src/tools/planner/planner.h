@@ -64,8 +64,8 @@ class Planner {
   explicit Planner(Scenario scenario);
 
   [[nodiscard]] const Scenario& scenario() const { return scenario_; }
-  // Returns the baseline: parallel SGD with bf16 gradients, overlapped with the backward pass, at the best
-  // bucket size.
+  // Returns the baseline: parallel SGD that overlaps with the backward pass, at the best precision and bucket
+  // size.
   [[nodiscard]] const Estimate& parallel() const { return parallel_; }
   [[nodiscard]] double parallel_s(const Cluster& cluster) const;
   // Returns the baseline's step time in seconds at each of bandwidths().
@@ -84,7 +84,7 @@ class Planner {
   [[nodiscard]] BandwidthRange find_faster_range(const Estimate& estimate, const Method& method) const;
 
   const Scenario scenario_;
-  std::vector<Method> tuned_;  // parallel SGD with several bucket sizes
+  std::vector<Method> tuned_;  // parallel SGD with several precisions and bucket sizes
   std::vector<double> parallel_steps_;
   Estimate parallel_;
 };

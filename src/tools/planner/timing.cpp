@@ -70,7 +70,9 @@ class ClockSimulator {
     pending.push_back(std::move(spare_.back()));
     spare_.pop_back();
     pending.back().exchange = exchange;
+    for (NodeClock& clock : clocks_) clock.now_s += exchange.codec.before_send_s;
     is_pairwise(exchange) ? start_pairwise(pending.back()) : start_collective(pending.back());
+    for (NodeClock& clock : clocks_) clock.now_s += exchange.codec.after_send_s;
   }
 
   // Simulates a collective over consecutive ranks, which starts once all have arrived and their links are
@@ -154,13 +156,16 @@ class ClockSimulator {
     for (std::size_t k = 0; k < clocks_.size(); ++k) {
       NodeClock& clock = clocks_[k];
       const double before_s = clock.now_s;
+      double decode_s = round.exchange.codec.after_receive_s;
       if (is_pairwise(round.exchange)) {
         clock.receive(round.arrivals[k]);
+        decode_s += static_cast<double>(round.arrivals[k].size()) * round.exchange.codec.per_neighbor_s;
         round.arrivals[k].clear();
       } else {
         clock.now_s = std::max(clock.now_s, round.ends_s[k]);
       }
       total_.waited_s += clock.now_s - before_s;
+      clock.now_s += decode_s;
     }
   }
 
@@ -204,15 +209,11 @@ std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, d
 Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps) {
   const int group_size = static_cast<int>(method.recipe.group_size);
   const auto graph = method.topology->build(cluster.backend.nodes / group_size);
-  constexpr double probe_bytes = 1 << 20;
-  const Link& link = cluster.backend.network.link({0, 1, cluster.backend.nodes});
-  CommunicationPlan plan(
-      method, layout,
-      {{steps, 0, cluster.backend.nodes},
-       graph->stochasticity() == Stochasticity::columns,
-       cluster.overlap_gradients,
-       LinkStats{static_cast<double>(layout.size()), link.latency_s, link.busy_s(probe_bytes) / probe_bytes,
-                 cluster.backend.compute.step_s, 0, true}});
+  CommunicationPlan plan(method, layout,
+                         {.horizon = {steps, 0, cluster.backend.nodes},
+                          .push_sum = graph->stochasticity() == Stochasticity::columns,
+                          .overlaps_gradients = cluster.overlap_gradients,
+                          .cluster = &cluster.backend});
   ClockSimulator nodes(cluster.backend, *graph, group_size);
   for (long step = 0; step < steps; ++step) {
     nodes.compute(step);
@@ -262,6 +263,7 @@ TimeBreakdown time_breakdown(const Run& run, const Cluster& cluster, const Summa
   result.waited_s = std::max(0.0, result.step_s - result.computed_s - result.mixed_s);
   Cluster calibrated = cluster;
   const bool simulated = summary.info.simulated_time && !calibrated.backend.compute.measured;
+  // The mixing time includes compression, which must not be charged again.
   if (!simulated) calibrated.backend.compute = {.step_s = result.computed_s + result.mixed_s};
   const long max_steps = std::max(1000L, static_cast<long>(max_simulated_steps / calibrated.backend.nodes));
   result.predicted_s =

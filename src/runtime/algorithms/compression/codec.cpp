@@ -62,6 +62,10 @@ std::unique_ptr<Codec> make_cast(Args& args) {
     return std::make_unique<CastCompressor>(dtype, name);
   };
   codec->message_bytes = [](const Layout& layout) { return layout.size() * element_size(dtype); };
+  if (dtype != DType::float32) {
+    codec->encode_cost = {.vector_copies = 0.6};
+    codec->decode_cost = {.vector_copies = 0.9};
+  }
   codec->element_type = dtype;
   codec->bucket_elements = static_cast<std::size_t>(1e6 * megabytes / element_size(dtype));
   return codec;

@@ -1,8 +1,10 @@
 // Vector compression. A Codec holds the configuration; a Compressor holds the state of one node and channel.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <functional>
+#include <limits>
 #include <memory>
 #include <optional>
 #include <span>
@@ -55,6 +57,23 @@ class Compressor {
   virtual void serialize(Archive& /*archive*/) {}
 };
 
+// The approximate CPU time of encoding or decoding one message, which the simulator charges. It is measured
+// on one core with a vector of 64 MiB, and expressed in memory copies so that it carries over between
+// machines.
+struct CodecCost {
+  double vector_copies = 0;   // of the float32 vector
+  double message_copies = 0;  // of the encoded message
+  // Limits the total, because scattered accesses stop getting slower once they touch every cache line.
+  double max_vector_copies = std::numeric_limits<float>::max();
+
+  // Returns the size of a single copy that takes as long.
+  [[nodiscard]] double copied_bytes(double elements, double message_bytes = 0) const {
+    const double vector_bytes = elements * sizeof(float);
+    return std::min(vector_copies * vector_bytes + message_copies * message_bytes,
+                    max_vector_copies * vector_bytes);
+  }
+};
+
 struct Codec {
   std::function<std::unique_ptr<Compressor>(const Layout&)> make_compressor;
   // Returns the encoded size in bytes, summed over all passes. For a variable size, returns the steady-state
@@ -66,6 +85,8 @@ struct Codec {
   // Estimates the fraction of the squared norm that a message preserves for Gaussian input, or 0 if the error
   // can exceed the input. This bounds the consensus step size of gossip.
   std::function<double(const Layout&)> contraction = [](const Layout&) { return 1.0; };
+  CodecCost encode_cost;  // per pass, including error feedback
+  CodecCost decode_cost;
 
   // The transfer dtype of an element-wise cast, for which the buffer is passed to the backend directly.
   std::optional<DType> element_type;

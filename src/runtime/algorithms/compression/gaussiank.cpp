@@ -109,6 +109,8 @@ std::unique_ptr<Codec> make_gaussiank(Args& args) {
   };
   codec->contraction = [=](const Layout&) { return topk_energy_fraction(density); };
   codec->has_variable_size = true;
+  codec->encode_cost = {.vector_copies = 1.9, .message_copies = 4};
+  codec->decode_cost = {.message_copies = 9, .max_vector_copies = 0.7};
   return codec;
 }
 

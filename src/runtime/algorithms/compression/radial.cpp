@@ -64,6 +64,8 @@ std::unique_ptr<Codec> make_radial(Args& /*args*/) {
   codec->make_compressor = [](const Layout& layout) { return std::make_unique<RadialCompressor>(layout); };
   codec->message_bytes = RadialCompressor::bytes;
   codec->is_summable = true;
+  codec->encode_cost = {.vector_copies = 1.4};
+  codec->decode_cost = {.vector_copies = 2.3};
   return codec;
 }
 

@@ -76,6 +76,8 @@ std::unique_ptr<Codec> make_randk(Args& args) {
   codec->contraction = [=](const Layout&) { return unbiased ? std::max(0.0, 2 - 1 / density) : density; };
   codec->is_summable = true;
   codec->needs_error_feedback = !unbiased;
+  codec->encode_cost = {.vector_copies = unbiased ? 0.0 : 1.0, .message_copies = 10};
+  codec->decode_cost = {.message_copies = 13, .max_vector_copies = 0.7};
   return codec;
 }
 

@@ -322,6 +322,8 @@ std::unique_ptr<Codec> make_sparse(Args& args) {
     return MessageFormat(elements, setting_within(elements, bits_per_element)).bytes();
   };
   codec->contraction = [=](const Layout&) { return gaussian_contraction(density, bits); };
+  codec->encode_cost = {.vector_copies = 2.3, .message_copies = 100};
+  codec->decode_cost = {.message_copies = 120, .max_vector_copies = 2};
   return codec;
 }
 

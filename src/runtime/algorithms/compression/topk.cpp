@@ -150,6 +150,8 @@ std::unique_ptr<Codec> make_topk(Args& args) {
   };
   codec->contraction = [=](const Layout&) { return topk_energy_fraction(density.final_density()); };
   codec->has_variable_size = density.has_warmup();
+  codec->encode_cost = {.vector_copies = 1.3, .message_copies = 8};
+  codec->decode_cost = {.message_copies = 9, .max_vector_copies = 0.7};
   return codec;
 }
 

@@ -105,6 +105,8 @@ std::unique_ptr<Codec> make_two_means(Args& args) {
   };
   codec->is_summable = true;
   codec->decodes_correction = true;
+  codec->encode_cost = {.vector_copies = 0.5};
+  codec->decode_cost = {.vector_copies = 0.6};
   return codec;
 }
 

@@ -152,29 +152,49 @@ TEST(Compare, PrintsTableAndOutputDirectory) {
   const Program tacit;
   const ProcessResult result = tacit(with({"compare"}, small));
   EXPECT_EQ(result.code, 0) << result.err;
-  for (const char* message : {"parallel", "local", "gossip", "gossip-pga", "averaged", "16.7%",
-                              "run-time speedup", "best loss: ", "runs/compare-1"}) {
+  for (const char* message :
+       {"parallel", "local", "gossip", "gossip-pga", "simulated time s", "best loss: ", "runs/compare-1"}) {
     EXPECT_THAT(result.out, HasSubstr(message));
   }
   EXPECT_EQ(finished_files(tacit).size(), 9U);
 }
 
-// The terminal compares total run times, whereas the report compares times to a loss threshold.
-TEST(Compare, LabelsRunTimeAndTimeToLossSpeedupsDifferently) {
+TEST(Compare, ReportsSpeedupOnlyToTarget) {
   const Program tacit;
   const std::vector<std::string> args = {"compare", "parallel", "local", "-n", "4", "--steps", "100"};
-  const std::string terminal = tacit(with(args, {"--out", "results"})).out;
-  EXPECT_THAT(terminal, HasSubstr("run-time speedup"));
-  EXPECT_THAT(terminal, testing::Not(HasSubstr("speedup to")));
-  const std::string report = TempDirectory::read(tacit.directory().path() / "results/report.html");
-  EXPECT_THAT(report, HasSubstr("speedup to loss "));
-  EXPECT_THAT(report, testing::Not(HasSubstr("run-time speedup")));
+  EXPECT_THAT(tacit(args).out, testing::Not(HasSubstr("speedup")));
+  EXPECT_FALSE(json::parse(tacit(with(args, {"--json"})).out)["methods"][1].contains("speedup"));
 
+  EXPECT_THAT(tacit(with(args, {"--until", "accuracy=0.3", "--out", "results"})).out,
+              HasSubstr("speedup to accuracy=0.3"));
   const json summary = json::parse(TempDirectory::read(tacit.directory().path() / "results/summary.json"));
   const json& methods = summary["methods"];
   EXPECT_DOUBLE_EQ(methods[1]["speedup"].get<double>(),
-                   methods[0]["time_s"].get<double>() / methods[1]["time_s"].get<double>());
-  EXPECT_THAT(tacit(with(args, {"--until", "accuracy=0.3"})).out, HasSubstr("speedup to accuracy=0.3"));
+                   methods[0]["reached_s"].get<double>() / methods[1]["reached_s"].get<double>());
+}
+
+TEST(Compare, RunsOneWorkerWithoutCommunication) {
+  const Program tacit;
+  const json summary =
+      json::parse(tacit({"compare", "one-worker", "parallel", "--backend", "sim(nodes=4, step_ms=5)",
+                         "--steps", "100", "--out", "results", "--json"})
+                      .out);
+  EXPECT_EQ(summary["nodes"], 4);
+  const json& single = summary["methods"][0];
+  EXPECT_EQ(single["mb_sent"], 0);
+  EXPECT_NEAR(single["time_s"].get<double>(), 0.5, 0.01);
+  EXPECT_THAT(TempDirectory::read(tacit.directory().path() / "results/report.html"),
+              HasSubstr("speedup to loss "));
+}
+
+// Each node has its own quadratic, so a worker with only one of them would end at another loss.
+TEST(Compare, TrainsOneWorkerOnDataOfAllNodesForEverySeed) {
+  const Program tacit;
+  const json methods =
+      json::parse(tacit({"compare", "one-worker", "parallel", "--task", "quadratic(dim=5)", "-n", "4",
+                         "--inner", "sgd(lr=0.1, schedule=cosine)", "--seeds", "2", "--json"})
+                      .out)["methods"];
+  EXPECT_NEAR(methods[0]["loss"].get<double>() / methods[1]["loss"].get<double>(), 1, 1e-3);
 }
 
 TEST(Compare, TunesEveryMethodOnTheSameGrid) {

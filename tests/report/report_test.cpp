@@ -96,6 +96,14 @@ TEST(TimeToLoss, DoesNotCompareSimulatedWithMeasuredTime) {
   EXPECT_EQ(time_to_loss(groups).conclusion(groups), "");
 }
 
+TEST(TimeToLoss, ComparesDifferentNodeCountsOnlyForOneWorkerBaseline) {
+  std::deque<RunLog> runs = {make_run("one-worker", 0.2), make_run("parallel", 0.1)};
+  runs[0].nodes = 1;
+  EXPECT_NEAR(time_to_loss(group_runs(pointers_to(runs))).speedup(0), 2, 0.02);
+  runs[0].method = "local";
+  EXPECT_TRUE(std::isnan(time_to_loss(group_runs(pointers_to(runs))).threshold));
+}
+
 TEST(Prometheus, DistinguishesRunsWithEqualNames) {
   std::deque<RunLog> runs = {make_run("local", 0.1), make_run("gossip", 0.1)};
   runs[0].directory = "runs/mine/local/seed-0/";

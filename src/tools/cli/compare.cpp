@@ -11,6 +11,7 @@
 #include "method/adjust.h"
 #include "report/chart.h"
 #include "report/report.h"
+#include "runner/one_worker.h"
 #include "runner/progress.h"
 #include "runner/run.h"
 #include "runner/table.h"
@@ -27,8 +28,13 @@ struct CompareFlags : RunFlags {
   const CLI::App* app = nullptr;  // to find out which flags were given
 };
 
+Recipe recipe_of(const CompareFlags& flags, const std::string& method) {
+  return resolve_recipe(flags, method == one_worker ? "parallel" : method);
+}
+
 struct Candidate {
   std::string name;
+  bool is_one_worker = false;
   Recipe recipe;
   bool has_target = false;  // whether time() is the time to reach a target
   std::optional<TuningResult> tuned = {};
@@ -51,8 +57,9 @@ struct Candidate {
   [[nodiscard]] MeanStd time() const {
     return over_runs([this](const Summary& run) { return has_target ? run.reached_s : run.last.time_s; });
   }
+  // Returns NaN without a target, because runs that end at different losses have no meaningful speedup.
   [[nodiscard]] double speedup_over(const Candidate& baseline) const {
-    return baseline.time().mean / time().mean;
+    return has_target ? baseline.time().mean / time().mean : unknown;
   }
 };
 
@@ -63,15 +70,16 @@ class Comparison {
   explicit Comparison(const CompareFlags& flags) : flags_(flags), options_(resolve_options(flags)) {
     if (!flags.tune.empty()) grid_ = parse_grid(flags.tune);
     for (const std::string& method : flags.methods) {
-      candidates_.push_back(
-          {unique_name(method_name(method)), resolve_recipe(flags, method), options_.until.has_value()});
+      candidates_.push_back({unique_name(method_name(method)), method == one_worker, recipe_of(flags, method),
+                             options_.until.has_value()});
       if (grid_) adjust(candidates_.back().recipe, grid_->key, grid_->low);
     }
     workload_ = make_workload(flags.task, resolve_backend(flags), {}, candidates_.front().recipe.seed);
     if (workload_.backend->is_joining())
       fail("compare: cannot join a job that is already running; only `tacit run` supports joining");
+    update_one_worker();
     for (const Candidate& candidate : candidates_) {
-      const Run run(workload_, candidate.name, candidate.recipe, options_);
+      const Run run(workload_of(candidate), candidate.name, candidate.recipe, options_);
       if (is_primary()) warn(run.info);
     }
   }
@@ -91,6 +99,7 @@ class Comparison {
         for (Candidate& candidate : candidates_) ++candidate.recipe.seed;
         reseed(workload_, candidates_.front().recipe.seed);
       }
+      update_one_worker();
       for (Candidate& candidate : candidates_) {
         if (grid_ && k == 0) tune_candidate(candidate);
         const std::string seed = flags_.seeds > 1 ? fmt::format("seed-{}", candidate.recipe.seed) : "";
@@ -113,6 +122,15 @@ class Comparison {
     return count == 0 ? name : fmt::format("{}-{}", name, count + 1);
   }
 
+  // Derives the workload of `one-worker` from the current data and step time.
+  void update_one_worker() {
+    if (std::ranges::any_of(candidates_, &Candidate::is_one_worker))
+      one_worker_workload_ = one_worker_workload(workload_, candidates_.front().recipe.seed);
+  }
+  [[nodiscard]] const Workload& workload_of(const Candidate& candidate) const {
+    return candidate.is_one_worker ? one_worker_workload_ : workload_;
+  }
+
   void rendezvous() const {
     const ExitOnSignal exit_on_signal;
     Run(workload_, candidates_.front().name, candidates_.front().recipe, options_).rendezvous();
@@ -132,7 +150,7 @@ class Comparison {
     candidate.tuned = tune(*grid_, [&](double value) {
       Recipe recipe = candidate.recipe;
       adjust(recipe, grid_->key, value);
-      const Run run(workload_, candidate.name, recipe, quiet);
+      const Run run(workload_of(candidate), candidate.name, recipe, quiet);
       if (should_stop(run)) return unknown;
       double loss = unknown;
       try {
@@ -155,7 +173,7 @@ class Comparison {
 
   // Returns false if a signal arrived before the run started.
   bool run_candidate(Candidate& candidate, const std::filesystem::path& directory) const {
-    const Run run(workload_, candidate.name, candidate.recipe, options_);
+    const Run run(workload_of(candidate), candidate.name, candidate.recipe, options_);
     if (should_stop(run)) return false;
     try {
       std::optional<RunDirectory> files;
@@ -179,7 +197,8 @@ class Comparison {
   RunOptions options_;
   std::optional<Grid> grid_;
   std::vector<Candidate> candidates_;
-  Workload workload_;  // initially for the first seed
+  Workload workload_;             // initially for the first seed
+  Workload one_worker_workload_;  // empty unless a candidate needs it
   std::string step_time_note_;
 };
 
@@ -191,6 +210,14 @@ const Candidate* lowest_loss(const std::vector<Candidate>& candidates) {
     if (best == nullptr || candidate.loss().mean < best->loss().mean) best = &candidate;
   }
   return best;
+}
+
+// Returns the settings of the first finished run with the most nodes. At least one run must have finished.
+const RunInfo& cluster_info(const std::vector<Candidate>& candidates) {
+  const auto nodes = [](const Candidate& candidate) {
+    return candidate.runs.empty() ? 0 : candidate.runs.front().info.nodes;
+  };
+  return std::ranges::max_element(candidates, {}, nodes)->runs.front().info;
 }
 
 Json json_of(const TuningResult& tuned) {
@@ -221,14 +248,12 @@ Json json_of(const Candidate& candidate, const Candidate& first) {
 }
 
 Json json_of(const std::vector<Candidate>& candidates, const std::filesystem::path& directory) {
-  Json document = {{"output_dir", directory.string()}};
-  for (const Candidate& candidate : candidates) {
-    if (candidate.runs.empty()) continue;
-    const RunInfo& info = candidate.runs.front().info;
-    document.update(
-        {{"task", info.task}, {"backend", info.backend}, {"nodes", info.nodes}, {"steps", info.steps}});
-    break;
-  }
+  const RunInfo& info = cluster_info(candidates);
+  Json document = {{"output_dir", directory.string()},
+                   {"task", info.task},
+                   {"backend", info.backend},
+                   {"nodes", info.nodes},
+                   {"steps", info.steps}};
   for (const Candidate& candidate : candidates)
     document["methods"].push_back(json_of(candidate, candidates.front()));
   if (const Candidate* best = lowest_loss(candidates)) document["best"] = best->name;
@@ -237,12 +262,14 @@ Json json_of(const std::vector<Candidate>& candidates, const std::filesystem::pa
 
 // Plots loss against time, with one line per method.
 Chart loss_chart(const std::vector<Candidate>& candidates) {
-  Chart chart{"", "", "loss of the averaged model", true, {Panel{}}};
+  const RunInfo& info = cluster_info(candidates);
+  Chart chart{fmt::format("{} on {} nodes", info.task, info.nodes),
+              info.simulated_time ? "simulated time, s" : "time, s",
+              "loss of the averaged model",
+              true,
+              {Panel{}}};
   for (const Candidate& candidate : candidates) {
     if (candidate.runs.empty()) continue;
-    const RunInfo& info = candidate.runs.front().info;
-    chart.title = fmt::format("{} on {} nodes", info.task, info.nodes);
-    chart.x_label = info.simulated_time ? "simulated time, s" : "time, s";
     Series series{candidate.name, {}, {}};
     for (const LogRecord& record : candidate.curve) {
       series.x.push_back(record.time_s);
@@ -255,41 +282,35 @@ Chart loss_chart(const std::vector<Candidate>& candidates) {
 
 void print_table(const std::vector<Candidate>& candidates, const CompareFlags& flags,
                  const std::string& step_time_note) {
-  const bool simulated = std::any_of(candidates.begin(), candidates.end(), [](const Candidate& candidate) {
-    return !candidate.runs.empty() && candidate.runs.front().info.simulated_time;
-  });
   std::string time = flags.until.empty() ? "time s" : "s to " + flags.until;
-  if (simulated) time = "simulated " + time;
-  // The label names the quantity, because the report's speedup is measured to a loss threshold of its own.
-  const std::string speedup_label = flags.until.empty() ? "run-time speedup" : "speedup to " + flags.until;
-  Table table{{"method", "loss", "accuracy", "averaged", "MB sent/node", time, speedup_label}, {}};
+  if (cluster_info(candidates).simulated_time) time = "simulated " + time;
+  Table table{{"method", "loss", "accuracy", time, "MB sent/node"}, {}};
+  if (!flags.until.empty()) table.header.push_back("speedup to " + flags.until);
   if (!flags.tune.empty()) table.header.push_back(parse_grid(flags.tune).key);
   for (const Candidate& candidate : candidates) {
     const double speedup = candidate.speedup_over(candidates.front());
-    const MeanStd averaged =
-        candidate.over_runs([](const Summary& run) { return averaged_fraction(run.last); });
     const MeanStd megabytes = candidate.over_runs([](const Summary& run) { return run.last.bytes / 1e6; });
     table.rows.push_back({candidate.name, format_cell(candidate.loss()), format_cell(candidate.accuracy()),
-                          format_percent(averaged.mean), format_cell(megabytes.mean),
-                          format_cell(candidate.time().mean),
-                          std::isnan(speedup) ? "-" : fmt::format("{:.2f}x", speedup)});
+                          format_cell(candidate.time().mean), format_cell(megabytes.mean)});
+    if (!flags.until.empty())
+      table.rows.back().push_back(std::isnan(speedup) ? "-" : fmt::format("{:.2f}x", speedup));
     if (candidate.tuned) table.rows.back().push_back(format_cell(candidate.tuned->value));
     table.rows.back().resize(table.header.size(), "-");
   }
   fmt::print("{}{}\n", print(table), step_time_note);
-  if (const Candidate* best = lowest_loss(candidates)) {
-    fmt::print("best loss: {} ({}), {} {:.2f}x over {}\n", best->name, format_cell(best->loss()),
-               speedup_label, best->speedup_over(candidates.front()), candidates.front().name);
-  }
+  if (const Candidate* best = lowest_loss(candidates))
+    fmt::print("best loss: {} ({})\n", best->name, format_cell(best->loss()));
 }
 
 void dry_run(const CompareFlags& flags) {
   auto documents = Json::array();
   for (const std::string& method : flags.methods) {
-    const Recipe recipe = resolve_recipe(flags, method);
-    const Workload workload = make_workload(flags.task, resolve_backend(flags), {}, recipe.seed);
-    if (!workload.is_primary()) return;
-    const Run run(workload, method_name(method), recipe, resolve_options(flags));
+    const Recipe recipe = recipe_of(flags, method);
+    const Workload cluster = make_workload(flags.task, resolve_backend(flags), {}, recipe.seed);
+    if (!cluster.is_primary()) return;
+    const Workload single = method == one_worker ? one_worker_workload(cluster, recipe.seed) : Workload{};
+    const Run run(method == one_worker ? single : cluster, method_name(method), recipe,
+                  resolve_options(flags));
     warn(run.info);
     if (flags.json) {
       documents.push_back(dry_run_json(run));
@@ -349,7 +370,8 @@ void add_compare_command(CLI::App& program) {
   auto [app, flags] = add_command<CompareFlags>(
       program, "compare", "Train several methods on the same data and compare them", execute);
   app.add_option("methods", flags.methods,
-                 "Recipe names (see tacit list recipes) or TOML files, or a single experiment file")
+                 "Recipe names (see tacit list recipes), TOML files or one-worker (a single node as a "
+                 "baseline), or a single experiment file")
       ->capture_default_str();
   app.add_option("--tune", flags.tune,
                  "Tune one parameter of every method on the grid KEY=LOW..HIGHxCOUNT, such as lr=0.01..1x7");

@@ -10,6 +10,8 @@
 #include <numeric>
 #include <set>
 
+#include "runner/one_worker.h"
+
 namespace tacit {
 namespace {
 
@@ -86,11 +88,14 @@ std::vector<double> select_rows(const std::vector<double>& all, const std::vecto
 constexpr double min_useful_speedup = 1.05;  // smaller speedups are within run-to-run noise
 
 // Returns the best loss metric that all groups logged, or "" if the groups are not comparable: losses of
-// different tasks are not, and neither are simulated and measured times.
+// different tasks are not, and neither are simulated and measured times. The node count can change a task's
+// data, except for the one-worker baseline.
 std::string common_loss_field(std::span<const RunGroup> groups) {
+  std::set<long> node_counts;
   for (const RunGroup& group : groups) {
     const RunLog &run = group.first(), &first = groups.front().first();
-    if (run.task != first.task || run.nodes != first.nodes || run.simulated_time != first.simulated_time)
+    if (run.method != one_worker) node_counts.insert(run.nodes);
+    if (run.task != first.task || node_counts.size() > 1 || run.simulated_time != first.simulated_time)
       return "";
   }
   for (const char* name : {"val/mse", "val/loss", "train/loss"}) {

@@ -1,0 +1,17 @@
+// The baseline that does not communicate: one node that trains on the data of a whole cluster.
+#pragma once
+
+#include <string_view>
+
+#include "runner/run.h"
+
+namespace tacit {
+
+// The baseline's name in lists of methods and in run logs.
+constexpr std::string_view one_worker = "one-worker";
+
+// Returns a workload with one node of `cluster` and the data of all its nodes. It is valid until `cluster` is
+// reseeded or destroyed. Throws Error unless the backend is sim or threads.
+Workload one_worker_workload(const Workload& cluster, long seed);
+
+}  // namespace tacit

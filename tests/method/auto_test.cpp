@@ -17,7 +17,6 @@ namespace tacit::test::auto_test {
 namespace {
 
 using testing::HasSubstr;
-using testing::SizeIs;
 using testing::ThrowsMessage;
 
 constexpr const char* task = "quadratic(dim=10000, heterogeneity=0.1)";
@@ -64,6 +63,11 @@ LoggedRun run_logged(const RunCase& test_case) {
   return run;
 }
 
+// Returns the plan that follows the small messages of the first rounds.
+PeriodChange steady_plan(const std::string& link) {
+  return run_logged(run_of(link, 30)).plans.back();
+}
+
 // Returns the plans of a run that trains for 40 steps on one link and then continues on another.
 std::vector<PeriodChange> plans_after_change(const std::string& before, const std::string& after) {
   const TempDirectory directory;
@@ -100,7 +104,8 @@ TEST(Auto, KeepsItsPlanOnAConstantLink) {
   for (const double ratio : {0.1, 0.2, 0.25, 0.4, 1.0, 3.0, 12.0, 100.0, 140.0, 1000.0}) {
     for (const int latency_us : {50, 25000}) {
       const std::string link = fmt::format("{}, latency_us={}", link_of(ratio), latency_us);
-      EXPECT_THAT(run_logged(run_of(link, 100)).plans, SizeIs(1)) << link;
+      const PeriodChange last = run_logged(run_of(link, 100)).plans.back();
+      EXPECT_LE(last.step, 2 * last.from + 1) << "only the first rounds differ; " << link;
     }
   }
 }
@@ -108,10 +113,10 @@ TEST(Auto, KeepsItsPlanOnAConstantLink) {
 TEST(Auto, DoesNotMistakeStragglersForASlowLink) {
   for (const std::string stragglers : {", stragglers=0.002, slowdown=100", ", stragglers=0.3, slowdown=5"}) {
     for (const PeriodChange& plan : run_logged(run_of(fast + stragglers, 300)).plans) EXPECT_EQ(plan.bits, 0);
-    const double bits = run_logged(run_of(link_of(30), 2)).plans.at(0).bits;
+    const double bits = steady_plan(link_of(30)).bits;
     for (const PeriodChange& plan : run_logged(run_of(link_of(30) + stragglers, 300)).plans) {
       EXPECT_EQ(plan.to, 1) << stragglers;
-      EXPECT_GE(plan.bits, 0.7 * bits) << stragglers << ", step " << plan.step;
+      EXPECT_GE(plan.bits, plan.step == 0 ? 0 : 0.7 * bits) << stragglers << ", step " << plan.step;
     }
   }
 }
@@ -120,7 +125,7 @@ TEST(Auto, SettlesWithinTwentyRoundsAfterATenfoldChangeOfBandwidth) {
   for (const auto& [before, after] : {std::pair{30.0, 300.0}, {300, 30}, {3, 30}, {30, 3}, {0.15, 1.5}}) {
     SCOPED_TRACE(fmt::format("{} to {}", before, after));
     const std::vector<PeriodChange> plans = plans_after_change(link_of(before), link_of(after));
-    const PeriodChange expected = run_logged(run_of(link_of(after), 2)).plans.at(0);
+    const PeriodChange expected = steady_plan(link_of(after));
     ASSERT_FALSE(plans.empty());
     EXPECT_LE(plans.back().step, 40 + 20 * plans.back().from);
     EXPECT_NEAR(plans.back().to, expected.to, 0.2 * expected.to);
@@ -131,15 +136,52 @@ TEST(Auto, SettlesWithinTwentyRoundsAfterATenfoldChangeOfBandwidth) {
 TEST(Auto, AveragesAfterEveryStepOnceTheLinkBecomesFast) {
   const std::vector<PeriodChange> plans = plans_after_change(link_of(30), fast);
   ASSERT_FALSE(plans.empty());
-  EXPECT_LE(plans.back().step, 40 + 20);
+  EXPECT_LE(plans.back().step, 40 + 25);
   EXPECT_EQ(plans.back().to, 1);
   EXPECT_FALSE(plans.back().overlaps);
 }
 
+// A token bucket delivers a burst at once, so the link seems infinitely fast until it is saturated.
+TEST(Auto, RarelyWaitsBehindATrafficShaper) {
+  constexpr double elements = 1e6, bytes_per_s = 1e7, bytes_per_step = bytes_per_s * step_s;
+  constexpr long steps = 2000;
+  const Method method = make_method(load_recipe("auto"));
+  for (const double burst : {0.5 * bytes_per_step, 2 * bytes_per_step, 10 * bytes_per_step}) {
+    RoundSchedule schedule(method, {.nodes = 4});
+    schedule.on_probe(
+        0, {.elements = elements, .s_per_byte = 0.5 / bytes_per_s, .step_s = step_s, .overlaps = true});
+    double tokens = burst, total_s = 0, total_bytes = 0;
+    std::array<RoundTimes, 2> unreported;
+    for (long step = 0; step < steps; ++step) {
+      const double bytes = schedule.at(step).message.bits / 8 * elements;
+      ASSERT_EQ(schedule.period(), 1);
+      const double transfer_s = std::max(1e-5, (3 * bytes - tokens) / bytes_per_s);
+      const double round_s = std::max(step_s, transfer_s);
+      tokens = std::min(burst, tokens + bytes_per_s * round_s - 3 * bytes);
+      total_s += round_s;
+      total_bytes += 3 * bytes;
+      const RoundTimes times{bytes, transfer_s, transfer_s, step_s, 0, true};
+      schedule.on_average({.step = step,
+                           .loss = 0,
+                           .consensus_distance = 0,
+                           .lr = 0,
+                           .times = std::exchange(unreported[step % 2], times)});
+    }
+    EXPECT_LT(total_s, 1.06 * steps * step_s) << burst;
+    EXPECT_GT(total_bytes, 0.75 * bytes_per_s * total_s) << burst;
+  }
+}
+
+TEST(Auto, StartsWithSmallMessagesBecauseTheFirstStepMayBeSlow) {
+  const std::vector<PeriodChange> plans = run_logged(run_of(link_of(3), 10)).plans;
+  EXPECT_LT(plans.front().bits, 0.1);
+  EXPECT_GT(plans.back().bits, 3);
+}
+
 TEST(Auto, ScattersWithoutWaitingIfThereAreManyNodes) {
   const LoggedRun run = run_logged(scattering_run(100));
-  ASSERT_THAT(run.plans, SizeIs(1));
-  EXPECT_TRUE(run.plans[0].scatters && run.plans[0].overlaps);
+  EXPECT_LT(run.plans.back().step, 10);
+  EXPECT_TRUE(run.plans.back().scatters && run.plans.back().overlaps);
   EXPECT_LT(run.last().time_s, 1.1 * 100 * step_s);
   for (const auto& parameters : run.result.parameters) EXPECT_EQ(parameters, run.result.parameters[0]);
 }

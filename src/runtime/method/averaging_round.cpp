@@ -111,12 +111,12 @@ bool AveragingRound::receive() {
   return is_complete;
 }
 
-// A node's own message predicts the means that are in flight. The extra step compensates for the updates that
-// are held back in the residuals.
+// A node's own message predicts the mean that is in flight, or the two means of a pipelined round. The extra
+// step compensates for the updates that are held back in the residuals.
 void AveragingRound::look_ahead(long steps) {
   node_.ops.copy(node_.buffers.anchor, node_.buffers.x);
-  const float rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
-  all_reduce().add_own_message(rounds_in_flight + 1 / static_cast<float>(steps), node_.buffers.x);
+  const bool is_pipelined = node_.rounds.slicing() == Slicing::pipelined;
+  all_reduce().add_own_message(is_pipelined ? 2 : 1 + 1 / static_cast<float>(steps), node_.buffers.x);
 }
 
 // Turns `model` into the scaled update in place if the codec sends differences.

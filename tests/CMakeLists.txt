@@ -44,7 +44,7 @@ include(GoogleTest)
 if(TACIT_SANITIZE STREQUAL "address,undefined")
   # Skip the slow numerical tests, which the other builds cover.
   set(slow_tests *EveryMethod* Bands* GossipAga.* Adpsgd.* EveryTopology.* Analysis.* ProcessEngine.ConcurrentAllReducesComplete*
-    Plan.RecommendsParallelSgdOnly* Plan.PilotUsesWholeHosts Plan.ConsidersAll* Pilot.DetectsExtraSteps* Trajectories.*
+    Plan.Recommends* Plan.PilotUsesWholeHosts Plan.ConsidersAll* Pilot.* Trajectories.*
     Reproduce* Figure1.* Corrections.Reach* CompressedGradients.ConvergeToTheDenseOptimum Faults.ConvergesToOptimumOfRemainingNodes
     Footprint.PredictsTheTraffic* TopK.IsExact* Report.StaysBelowFiveMegabytes* Steps.DoNotAllocateAfterWarmup
     Sizes/ManyProcesses*/2 Sizes/ManyProcesses*/8)

@@ -94,6 +94,17 @@ TEST(Run, DryRunPredictsMessageCount) {
   }
 }
 
+TEST(Run, DryRunPredictsTheTrafficOfAutoOnlyOnASimulatedLink) {
+  const Program tacit;
+  const std::vector<std::string> run = {"run", "--method", "auto", "--steps", "300", "--json", "--backend"};
+  const std::string slow = "sim(nodes=4, gbit_per_s=0.05)";
+  const json plan = json::parse(tacit(with(run, {slow, "--dry-run"})).out);
+  const json last = json::parse(tacit(with(run, {slow})).out)["last"];
+  EXPECT_EQ(plan["choice"]["averages_gradients"], false);
+  EXPECT_NEAR(plan["bytes_per_step"].get<double>() * 300 / last["comm/bytes"].get<double>(), 1, 0.15);
+  EXPECT_FALSE(json::parse(tacit(with(run, {"threads", "--dry-run"})).out).contains("bytes_per_step"));
+}
+
 TEST(Run, StopsWhenTargetIsReached) {
   const Program tacit;
   for (const char* target : {"accuracy=0.3", "accuracy=0.6", "accuracy=0.7"}) {

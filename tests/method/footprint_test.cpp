@@ -13,7 +13,7 @@ TEST(Footprint, PredictsTheTrafficOfARun) {
     const std::string spec = fmt::format("quadratic(dim={})", dim);
     const auto task = tasks().make(spec);
     const Footprint predicted =
-        footprint(make_method(parse_recipe(recipe)), task->layout(), nodes, {steps, 0, nodes});
+        footprint(make_method(parse_recipe(recipe)), task->layout(), {steps, 0, nodes});
     Traffic sent;
     for (const Traffic& one : run_case({recipe, spec, "sim(nodes=8)", steps, steps}).traffic) {
       sent.bytes += one.bytes / nodes / static_cast<double>(steps);

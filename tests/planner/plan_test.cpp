@@ -36,6 +36,7 @@ TEST(Plan, ConsidersAllApplicableRecipesByDefault) {
   const json plan = run_plan({"-n", "6", "--step-ms", "5", "--pilot", "0"});
   EXPECT_GT(plan["methods"].size(), 25U);
   EXPECT_TRUE(plan["skipped"].contains("hierarchical"));
+  EXPECT_FALSE(plan["skipped"].contains("auto"));
 }
 
 TEST(Plan, AcceptsParameterCountInsteadOfTask) {
@@ -46,11 +47,50 @@ TEST(Plan, AcceptsParameterCountInsteadOfTask) {
   EXPECT_THAT(plan["recommendation"]["reason"], HasSubstr("only a pilot run on a task can verify"));
 }
 
+std::vector<std::string> at_gpt2_size(std::vector<std::string> args) {
+  args.insert(args.end(), {"--parameters", "124e6", "--step-ms", "200", "--gbit", "0.1", "-n", "4"});
+  return args;
+}
+
+TEST(Plan, RecommendsOneMachineIfNoMethodBeatsIt) {
+  const json plan = run_plan(at_gpt2_size({"parallel"}));
+  EXPECT_EQ(plan["recommendation"]["one_machine"], true);
+  EXPECT_EQ(plan["recommendation"]["nodes"], 1);
+  EXPECT_NEAR(plan["one_machine"]["time_s"].get<double>(), 4 * 1000 * 0.2, 1e-6);
+  EXPECT_THAT(Program()(at_gpt2_size({"plan", "parallel"})).out,
+              testing::AllOf(HasSubstr("\none machine "), HasSubstr("Use one machine: ")));
+  const json with_auto = run_plan(at_gpt2_size({"parallel", "auto"}));
+  EXPECT_EQ(with_auto["recommendation"]["one_machine"], false);
+  EXPECT_EQ(with_auto["recommendation"]["recipe"], "auto");
+  EXPECT_GT(with_auto["methods"].back().at("choice")["period"], 1);
+}
+
+TEST(Simulate, ComparesWithOneMachine) {
+  const json found = json::parse(Program()(at_gpt2_size({"simulate", "parallel", "--json"})).out);
+  EXPECT_NEAR(found["one_machine"]["time_s"].get<double>(), 1000 * 0.2, 1e-6);
+  const double all_reduce_s = 1.5 * 124e6 * 32 / 1e8;
+  EXPECT_NEAR(found["methods"][0]["throughput"].get<double>(), 4 * 0.2 / all_reduce_s, 1e-4);
+}
+
+TEST(Simulate, ShowsThatCompressionLengthensThePeriodOfAuto) {
+  const auto simulate = [](const std::string& backend) {
+    const auto args = at_gpt2_size({"simulate", "auto", "--json", "--backend", backend});
+    return json::parse(Program()(args).out)["methods"][0];
+  };
+  const json charged = simulate("sim"), free = simulate("sim(copy_gb_per_s=0)");
+  EXPECT_EQ(free["codec_s"], 0);
+  EXPECT_GT(charged["choice"]["period"], 2 * free["choice"]["period"].get<int>());
+  EXPECT_GT(charged["choice"]["message_bytes"], free["choice"]["message_bytes"]);
+  EXPECT_LT(charged["codec_s"], 0.2 * charged["time_s"].get<double>());
+}
+
 TEST(Plan, PilotUsesWholeHosts) {
   const json plan =
       run_plan({"local", "--backend", "sim(nodes=18, nodes_per_host=3, gbit_per_s=0.1)", "--pilot", "50"});
   EXPECT_EQ(plan["pilot"]["nodes"], 15);
-  EXPECT_THAT(plan["recommendation"]["command"], HasSubstr("tacit run --task 'mlp' -n 18"));
+  EXPECT_EQ(plan["one_machine"]["nodes"], 3);
+  EXPECT_THAT(plan["recommendation"]["command"],
+              HasSubstr(plan["recommendation"]["one_machine"].get<bool>() ? "'mlp' -n 3 " : "'mlp' -n 18 "));
 }
 
 TEST(Plan, ReadsBenchNetOutput) {

@@ -55,10 +55,41 @@ TEST(Planner, PrefersParallelSgdWhenLatencyDominates) {
 }
 
 TEST(Planner, PrefersLocalSgdOnSlowLinks) {
-  const Planner planner(make_scenario("nodes=8, gbit_per_s=0.1, step_ms=5", 1.05));
+  const Planner planner(make_scenario("nodes=32, gbit_per_s=0.1, step_ms=5", 1.05));
   const Recommendation recommendation = recommend(planner, evaluate_all(planner, basic_recipes));
   EXPECT_EQ(recommendation.recipe, "local");
   EXPECT_GT(recommendation.speedup, 2.5);
+}
+
+// Parallel SGD takes about 285 ms per step, and `local` about 98 ms.
+TEST(Planner, PrefersOneMachineUnlessTheClusterBeatsGradientAccumulation) {
+  const Planner planner(make_scenario("nodes=8, gbit_per_s=0.1, step_ms=5", 1));
+  EXPECT_NEAR(planner.one_machine().time_s(1), 8 * 0.005, 1e-12);
+  const Recommendation recommendation = recommend(planner, evaluate_all(planner, basic_recipes));
+  EXPECT_TRUE(recommendation.one_machine);
+  EXPECT_NEAR(recommendation.speedup, 285.0 / 40, 0.1);
+  const Planner slower_steps(make_scenario("nodes=8, gbit_per_s=0.1, step_ms=20", 1));
+  EXPECT_FALSE(recommend(slower_steps, evaluate_all(slower_steps, basic_recipes)).one_machine);
+}
+
+TEST(Planner, PrefersOneMachineIfALargerBatchSavesFewSteps) {
+  const auto prefers_one_machine = [](StepRatio steps) {
+    Scenario scenario = make_scenario("nodes=8, gbit_per_s=1, step_ms=10", 3);
+    scenario.one_machine_steps = steps;
+    const Planner planner(scenario);
+    EXPECT_LE(planner.one_machine().steps->high, 8);
+    return recommend(planner, {}).one_machine;
+  };
+  EXPECT_TRUE(prefers_one_machine({1, 2}));
+  EXPECT_FALSE(prefers_one_machine({1, INFINITY}));
+}
+
+TEST(Planner, CountsAllNodesOfAHostAsOneMachine) {
+  const Planner planner(make_scenario("nodes=8, nodes_per_host=4, gbit_per_s=0.1, step_ms=50", 1));
+  EXPECT_EQ(planner.one_machine().nodes, 4);
+  EXPECT_NEAR(planner.one_machine().time_s(1), 2 * 0.05, 0.001);
+  const Planner one_host(make_scenario("nodes=4, nodes_per_host=4, step_ms=50", 1));
+  EXPECT_FALSE(recommend(one_host, {}).one_machine) << "it is the cluster";
 }
 
 // Tuned parallel SGD overlaps all but one bucket of its 2 MB; `local` sends 4 MB once per period.
@@ -85,7 +116,7 @@ TEST(Planner, EstimatesStepCountOnlyForFasterMethods) {
 }
 
 TEST(Planner, NotesAssumptionWithoutPilot) {
-  Scenario scenario = make_scenario("nodes=8, gbit_per_s=0.1, step_ms=5", 1);
+  Scenario scenario = make_scenario("nodes=32, gbit_per_s=0.1, step_ms=5", 1);
   scenario.estimate_steps = {};
   const Planner planner(scenario);
   EXPECT_NE(recommend(planner, evaluate_all(planner, basic_recipes)).reason.find("only a pilot"),
@@ -102,9 +133,28 @@ TEST(Planner, FitsPeriodAndTopologyToTheNetwork) {
 }
 
 TEST(Planner, HasNoBreakEvenForRecipeThatMissesTargetLoss) {
-  const Planner planner(make_scenario("nodes=8, gbit_per_s=0.1, step_ms=5", INFINITY));
+  const Planner planner(make_scenario("nodes=8, gbit_per_s=0.1, step_ms=50", INFINITY));
   EXPECT_FALSE(evaluate_all(planner, {"local"}).front().faster_range);
   EXPECT_EQ(recommend(planner, evaluate_all(planner, basic_recipes)).recipe, "parallel");
+}
+
+TEST(Pilot, NeedsMoreStepsOnOneNodeOnlyIfGradientsAreNoisy) {
+  const StopFlag no_stop;
+  const auto steps_alone = [&](const std::string& task) {
+    return Pilot({task, 8, 80, parse_spec("sgd(lr=0.05)"), 0}, no_stop).estimate_steps_on(1);
+  };
+  EXPECT_LT(steps_alone("mlp(batch=256)").high, 1.5);
+  EXPECT_GT(steps_alone("mlp(batch=1)").high, 4);
+}
+
+TEST(Pilot, RunsAutoOnThePlannedLink) {
+  const StopFlag no_stop;
+  const Pilot pilot({"mlp(iid_fraction=0)", 4, 80, Recipe{}.inner, 0}, no_stop);
+  const auto steps_on = [&](const std::string& link) {
+    return pilot.estimate_steps(load_recipe("auto"), 4, sim_with(link)).value().low;
+  };
+  EXPECT_LT(steps_on("gbit_per_s=100, latency_us=1"), 1);
+  EXPECT_GT(steps_on("gbit_per_s=0.0003"), 1.3);
 }
 
 // With non-IID data, less frequent averaging needs more steps.
@@ -112,7 +162,7 @@ TEST(Pilot, DetectsExtraStepsOnNonIidData) {
   const StopFlag no_stop;
   const Pilot pilot({"mlp(iid_fraction=0)", 8, 100, Recipe{}.inner, 0}, no_stop);
   const auto step_ratio = [&](const std::string& recipe) {
-    return pilot.estimate_steps("it", parse_recipe(recipe), 4).value();
+    return pilot.estimate_steps(parse_recipe(recipe), 4, {}).value();
   };
   const StepRatio often = step_ratio("schedule = \"every(2)\""),
                   seldom = step_ratio("schedule = \"every(32)\"");

@@ -76,6 +76,8 @@ TEST(Timing, ChargesTheSameCodecTimesAsSimulatedRun) {
       EXPECT_GT(last.mixing_s, 0.005) << recipe;
       EXPECT_NEAR(predicted.time_s, last.time_s, 1e-9) << recipe << backend;
       EXPECT_NEAR(predicted.waited_s, last.wait_s, 1e-9) << recipe << backend;
+      EXPECT_NEAR(predicted.computed_s + predicted.codec_s, last.compute_s + last.mixing_s, 1e-9)
+          << recipe << backend;
     }
   }
 }

@@ -239,8 +239,9 @@ const StepOps& CommunicationPlan::end() {
   return current_;
 }
 
-Footprint footprint(const Method& method, const Layout& layout, int nodes, const Horizon& horizon) {
-  const int group_count = nodes / static_cast<int>(method.recipe.group_size);
+Footprint footprint(const Method& method, const Layout& layout, const Horizon& horizon,
+                    const SimSettings* cluster) {
+  const int group_count = horizon.nodes / static_cast<int>(method.recipe.group_size);
   const auto graph = method.topology->build(group_count);
   const bool push_sum = graph->stochasticity() == Stochasticity::columns;
   Footprint result;
@@ -250,7 +251,7 @@ Footprint footprint(const Method& method, const Layout& layout, int nodes, const
   }
   result.period = RoundSchedule(method, horizon).period();
 
-  CommunicationPlan plan(method, layout, {{horizon.steps, horizon.steps_per_epoch, nodes}, push_sum});
+  CommunicationPlan plan(method, layout, {.horizon = horizon, .push_sum = push_sum, .cluster = cluster});
   const long steps = std::clamp(horizon.steps, 1L, max_predicted_steps);
   for (long step = 0; step < steps; ++step) {
     const StepOps& operations = plan.at(step);
@@ -266,6 +267,11 @@ Footprint footprint(const Method& method, const Layout& layout, int nodes, const
   result.messages_per_step /= static_cast<double>(steps);
   result.bytes_per_step /= static_cast<double>(steps);
   result.averaged_fraction /= static_cast<double>(steps * method.recipe.fragments);
+  if (!method.schedule->adapts_to_link) return result;
+  result.period = plan.schedule().period();
+  result.message = plan.schedule().message_plan();
+  if (const double bits = result.message->bits; bits > 0)
+    result.message_bytes = static_cast<double>(method.global_codec->bytes_within(layout.size(), bits));
   return result;
 }
 

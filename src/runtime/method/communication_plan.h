@@ -66,6 +66,7 @@ class CommunicationPlan {
   const StepOps& at(long step, const Clocks& clocks = {});
   // Returns the operations that remain at the end of a run.
   const StepOps& end();
+  [[nodiscard]] ScheduleState& schedule() { return round_schedule_.state(); }
 
  private:
   void add_all_reduce(std::vector<CommOp>& operations, const Codec& codec, const Layout& layout,
@@ -104,9 +105,14 @@ struct Footprint {
   double bytes_per_step = 0;
   double averaged_fraction = 0;  // fraction of the steps that end in a global model average
   long period = 0;               // steps between global averages at the start; 0: none
+  // A schedule that adapts to the link chooses the messages. These and `period` are then its last choice.
+  std::optional<MessagePlan> message;
+  double message_bytes = 0;  // of the compressed model update; 0 if gradients are averaged
 };
 
-// Computes the footprint by stepping through the schedule and the graph.
-Footprint footprint(const Method& method, const Layout& layout, int nodes, const Horizon& horizon);
+// Computes the footprint by stepping through the schedule and the graph. A schedule that adapts to the link
+// sees that of `cluster`, or else an infinitely fast one.
+Footprint footprint(const Method& method, const Layout& layout, const Horizon& horizon,
+                    const SimSettings* cluster = nullptr);
 
 }  // namespace tacit

@@ -6,7 +6,6 @@
 #include "base/error.h"
 #include "base/text.h"
 #include "method/adjust.h"
-#include "method/communication_plan.h"
 #include "session/host.h"
 
 namespace tacit::cli {
@@ -41,8 +40,35 @@ bool is_single_process(const Spec& backend) {
   return backend.name == "sim" || backend.name == "threads";
 }
 
-Footprint run_footprint(const Run& run) {
-  return footprint(run.method, run.task.layout(), run.backend.nodes(), run.horizon());
+// Returns the links and the step time of a run, if they are known before it starts.
+std::optional<SimSettings> known_cluster(const Run& run) {
+  if (!run.backend.simulated()) return std::nullopt;
+  const Spec backend = parse_spec(run.info.backend);
+  Args args(backend);
+  const SimSettings cluster = parse_sim_settings(args);
+  const bool is_calibrated =
+      run.task.reports_gradient_progress() && !has_backend_argument(backend, "step_ms");
+  return cluster.compute.measured || is_calibrated ? std::nullopt : std::optional(cluster);
+}
+
+struct DryRun {
+  Footprint cost;
+  bool knows_traffic;
+};
+
+DryRun predict_run(const Run& run) {
+  const std::optional<SimSettings> cluster = known_cluster(run);
+  return {footprint(run.method, run.task.layout(), run.horizon(), cluster ? &*cluster : nullptr),
+          cluster || !run.method.schedule->adapts_to_link};
+}
+
+void print_traffic(const Footprint& cost, const Schedule& schedule) {
+  fmt::print("messages/step/node  {}\n", format_cell(cost.messages_per_step));
+  fmt::print("bytes/step/node     {}\n", format_cell(cost.bytes_per_step, 6));
+  if (cost.message) return fmt::print("on this link        {}\n\n", choice_text(cost));
+  fmt::print("period              {}{}\n\n",
+             cost.period > 0 ? std::to_string(cost.period) : "no global averages",
+             schedule.is_adaptive ? " (initial value; assumed constant in this estimate)" : "");
 }
 
 }  // namespace
@@ -163,13 +189,33 @@ void require_single_process(const std::string& command, const std::string& backe
        identity.launcher, identity.size);
 }
 
+std::string choice_text(const Footprint& traffic) {
+  if (traffic.message->bits == 0) return "averages gradients in every step";
+  const bool is_small = traffic.message_bytes < 1e6;
+  return fmt::format("sends an update of {} {} ({:.2g} bits per parameter) every {}, {}",
+                     format_cell(traffic.message_bytes / (is_small ? 1e3 : 1e6), 3), is_small ? "kB" : "MB",
+                     traffic.message->bits,
+                     traffic.period == 1 ? "step" : fmt::format("{} steps", traffic.period),
+                     traffic.message->overlaps ? "overlapped with computation" : "and waits for the average");
+}
+
+Json choice_json(const Footprint& traffic) {
+  return {{"averages_gradients", traffic.message->bits == 0},
+          {"period", traffic.period},
+          {"bits", traffic.message->bits},
+          {"message_bytes", traffic.message_bytes},
+          {"overlaps", traffic.message->overlaps}};
+}
+
 Json dry_run_json(const Run& run) {
-  const Footprint cost = run_footprint(run);
+  const auto [cost, knows_traffic] = predict_run(run);
   Json document = to_json_value(run.info);
   document.erase("step_ms");  // only known once a model has been timed
   auto& buffers = document["buffers"] = Json::object();
   for (const auto& [name, bytes] : cost.buffers) buffers[name] = bytes;
   document["bytes_per_node"] = cost.bytes;
+  if (!knows_traffic) return document;
+  if (cost.message) document["choice"] = choice_json(cost);
   document["messages_per_step"] = cost.messages_per_step;
   document["bytes_per_step"] = cost.bytes_per_step;
   document["period"] = cost.period;
@@ -178,19 +224,18 @@ Json dry_run_json(const Run& run) {
 
 void print_dry_run(const Run& run) {
   const RunInfo& info = run.info;
-  const Footprint cost = run_footprint(run);
+  const auto [cost, knows_traffic] = predict_run(run);
   fmt::print("{} on {}, {} nodes on backend {}, {} steps, {} parameters\n\n", info.name, info.task,
              info.nodes, info.backend, info.steps, info.parameters);
   Table buffers{{"buffer", "bytes/node"}, {}};
   for (const auto& [name, bytes] : cost.buffers) buffers.rows.push_back({name, std::to_string(bytes)});
   buffers.rows.push_back({"total", std::to_string(cost.bytes)});
   fmt::print("{}\n", print(buffers));
-  fmt::print("messages/step/node  {}\n", format_cell(cost.messages_per_step));
-  fmt::print("bytes/step/node     {}\n", format_cell(cost.bytes_per_step, 6));
-  const char* note =
-      run.method.schedule->is_adaptive ? " (initial value; assumed constant in this estimate)" : "";
-  fmt::print("period              {}{}\n\n",
-             cost.period > 0 ? std::to_string(cost.period) : "no global averages", note);
+  if (knows_traffic) {
+    print_traffic(cost, *run.method.schedule);
+  } else {
+    fmt::print("The traffic and the period depend on the link and the step time; see tacit simulate.\n\n");
+  }
   fmt::print("{}", print(info.recipe));
 }
 

@@ -7,6 +7,7 @@
 #include <string>
 
 #include "cli/output.h"
+#include "method/communication_plan.h"
 #include "runner/run.h"
 
 namespace tacit::cli {
@@ -48,6 +49,10 @@ std::string method_name(const std::string& method);
 void warn(const RunInfo& info);
 // Prints a warning about the outcome of a run, if there is one.
 void warn(const Summary& summary);
+
+// Describe the rounds that a schedule has chosen for the link. `traffic.message` must be set.
+std::string choice_text(const Footprint& traffic);
+Json choice_json(const Footprint& traffic);
 
 // Format the output of --dry-run.
 Json dry_run_json(const Run& run);

@@ -20,7 +20,7 @@ namespace {
 
 using Methods = std::vector<std::pair<std::string, Method>>;
 
-constexpr std::size_t max_chart_lines = 6;  // per chart, in addition to parallel SGD
+constexpr std::size_t max_chart_lines = 6;  // per chart, in addition to the baselines
 constexpr int max_pilot_nodes = 16;
 constexpr int max_chart_nodes = 10'000;
 constexpr std::chrono::milliseconds max_simulation_time{100};
@@ -97,6 +97,7 @@ double step_time_on(const Planner& planner, const Method& method, int nodes) {
 
 Json json_of(const Estimate& estimate, long steps) {
   Json document = {{"method", estimate.name},
+                   {"nodes", estimate.nodes},
                    {"bytes_per_step", estimate.traffic.bytes_per_step},
                    {"messages_per_step", estimate.traffic.messages_per_step},
                    {"averaged_fraction", estimate.traffic.averaged_fraction},
@@ -108,6 +109,7 @@ Json json_of(const Estimate& estimate, long steps) {
     set_if_finite(document, "steps_min", estimate.steps->low * static_cast<double>(steps));
     set_if_finite(document, "steps_max", estimate.steps->high * static_cast<double>(steps));
   }
+  if (estimate.traffic.message) document["choice"] = choice_json(estimate.traffic);
   if (!estimate.flags.empty()) document["flags"] = estimate.flags;
   if (estimate.faster_range && !estimate.faster_range->empty()) {
     document["faster_from_gbit_per_s"] = estimate.faster_range->from;
@@ -120,8 +122,10 @@ Table estimate_table(const Planner& planner, const std::vector<Estimate>& estima
   Table table{{"method", "MB/step", "messages", "averaged", "ms/step", "comm ms", "waiting ms", "steps", "s",
                "faster"},
               {}};
-  table.rows.push_back(table_row(planner.parallel(), planner.scenario().steps));
-  table.rows.back().back() = "";
+  for (const Estimate* baseline : {&planner.one_machine(), &planner.parallel()}) {
+    table.rows.push_back(table_row(*baseline, planner.scenario().steps));
+    table.rows.back().back() = "";
+  }
   for (const Estimate& estimate : estimates)
     table.rows.push_back(table_row(estimate, planner.scenario().steps));
   return table;
@@ -131,7 +135,11 @@ Table estimate_table(const Planner& planner, const std::vector<Estimate>& estima
 std::string table_legend(const Planner& planner) {
   const std::string target = fmt::format("the loss of parallel SGD after {} steps", planner.scenario().steps);
   if (!planner.scenario().estimate_steps) {
-    return fmt::format("s: time to reach {}, assuming that no extra steps are needed (not verified)", target);
+    return fmt::format(
+        "s: time to reach {}, assuming that the methods need no extra steps (not verified) and that one "
+        "machine "
+        "must process as many samples as the cluster",
+        target);
   }
   return fmt::format(
       "steps: needed to reach {}, predicted from short pilot runs (-: not tried, because its steps are no "
@@ -148,6 +156,7 @@ Json json_of(const Planner& planner, const std::vector<Estimate>& estimates) {
                    {"gbit_per_s", bandwidth_of(scenario.cluster)},
                    {"latency_s", scenario.cluster.backend.network.inter_host.latency_s},
                    {"computed_s", scenario.cluster.backend.compute.step_s}};
+  document["one_machine"] = json_of(planner.one_machine(), scenario.steps);
   document["parallel"] = json_of(planner.parallel(), scenario.steps);
   for (const Estimate& estimate : estimates) document["methods"].push_back(json_of(estimate, scenario.steps));
   return document;
@@ -158,6 +167,9 @@ std::vector<Chart> plan_charts(const Planner& planner, const Methods& methods,
                                const std::vector<Estimate>& estimates) {
   Series baseline{planner.parallel().name, bandwidths(), planner.parallel_steps()};
   for (double& seconds : baseline.y) seconds *= static_cast<double>(planner.scenario().steps);
+  const Series alone{
+      planner.one_machine().name, bandwidths(),
+      std::vector(bandwidths().size(), planner.one_machine().time_s(planner.scenario().steps))};
   std::vector<Series> by_bandwidth = {baseline};
   std::vector<Series> by_nodes = {step_time_vs_nodes(baseline.name, [&](int nodes) {
     return planner.parallel_s(with_nodes(planner.scenario().cluster, nodes));
@@ -171,6 +183,7 @@ std::vector<Chart> plan_charts(const Planner& planner, const Methods& methods,
     by_nodes.push_back(
         step_time_vs_nodes(estimate.name, [&](int nodes) { return step_time_on(planner, method, nodes); }));
   }
+  by_bandwidth.push_back(alone);
   return {{"Time to equal loss", "link bandwidth per node, Gbit/s", "s", true, {{"", by_bandwidth}}, true},
           {"Step time by node count", "nodes", "ms", true, {{"", by_nodes}}, true}};
 }
@@ -196,13 +209,18 @@ std::optional<Pilot> run_pilot(const PlanFlags& flags, const SimSettings& backen
 
 Scenario make_scenario(const PlanFlags& flags, const ClusterSetup& setup, const std::optional<Pilot>& pilot) {
   Scenario scenario{setup.task->layout(), setup.cluster, flags.steps};
-  if (pilot) {
-    scenario.estimate_steps = [&pilot](const std::string& name, const Recipe& recipe, double max_ratio) {
-      fmt::print(stderr, "trying {}\n", name);
-      return pilot->estimate_steps(name, recipe, max_ratio);
-    };
-  }
   if (!setup.has_step_time) scenario.cluster.backend.compute.step_s = pilot->step_s();
+  if (pilot) {
+    scenario.estimate_steps = [&pilot, cluster = scenario.cluster.backend](
+                                  const std::string& name, const Recipe& recipe, double max_ratio) {
+      fmt::print(stderr, "trying {}\n", name);
+      return pilot->estimate_steps(recipe, max_ratio, cluster);
+    };
+    // A cluster that is larger than the pilot's may need proportionally fewer steps than it.
+    StepRatio alone = pilot->estimate_steps_on(one_machine_of(setup.cluster).backend.nodes);
+    alone.high *= static_cast<double>(setup.cluster.backend.nodes) / pilot->settings().nodes;
+    scenario.one_machine_steps = alone;
+  }
   return scenario;
 }
 
@@ -258,15 +276,19 @@ Json report_recommendation(const Planner& planner, std::vector<Estimate> estimat
   const Recommendation recommendation = recommend(planner, estimates);
   const std::string recipe =
       recommendation.recipe + (recommendation.flags.empty() ? "" : " " + recommendation.flags);
-  output.add_text(fmt::format("Use {}: {}.", recipe, recommendation.reason));
-  Json fields = {{"recipe", recommendation.recipe},
+  const int nodes = (recommendation.one_machine ? planner.one_machine() : planner.parallel()).nodes;
+  output.add_text(
+      fmt::format("Use {}: {}.", recommendation.one_machine ? "one machine" : recipe, recommendation.reason));
+  Json fields = {{"one_machine", recommendation.one_machine},
+                 {"nodes", nodes},
+                 {"recipe", recommendation.recipe},
                  {"flags", recommendation.flags},
                  {"predicted_speedup", recommendation.speedup},
                  {"reason", recommendation.reason}};
   if (!flags.parameters) {
-    const std::string command = fmt::format("tacit run --task '{}' -n {} --method {}{}", flags.task,
-                                            planner.scenario().cluster.backend.nodes, recipe,
-                                            flags.inner.empty() ? "" : " --inner '" + flags.inner + "'");
+    const std::string command =
+        fmt::format("tacit run --task '{}' -n {} --method {}{}", flags.task, nodes, recipe,
+                    flags.inner.empty() ? "" : " --inner '" + flags.inner + "'");
     fields["command"] = command;
     output.add_text(command);
   }
@@ -290,6 +312,10 @@ void execute(const PlanFlags& flags) {
       scenario.layout.size(), cluster_text(scenario.cluster), 1e3 * scenario.cluster.backend.compute.step_s));
   output.add_table(estimate_table(planner, estimates));
   output.add_text(table_legend(planner));
+  for (const Estimate& estimate : estimates) {
+    if (estimate.traffic.message)
+      output.add_text(fmt::format("On this network, {} {}.", estimate.name, choice_text(estimate.traffic)));
+  }
   Json document = cli::json_of(planner, estimates);
   if (pilot) document["pilot"] = report_theory(*pilot, scenario, output);
   document["recommendation"] = report_recommendation(planner, estimates, flags, output);

@@ -42,7 +42,7 @@ double averaged(FormulaContext context) {
   if (method.schedule->is_adaptive) return context.number("paper.averaged");
   Layout layout;
   layout.add("model", 1, 1000);
-  return footprint(method, layout, context.panel->nodes, {960, 0, context.panel->nodes}).averaged_fraction;
+  return footprint(method, layout, {960, 0, context.panel->nodes}).averaged_fraction;
 }
 
 // Returns the number of all-reduce rounds, of gradients or of models.
@@ -192,7 +192,7 @@ double comm_cost(const Formulas& arguments, FormulaContext context) {
   constexpr long steps = 960;  // a multiple of all constant periods
   const Method method = make_method(context.current_row()->recipe);
   const int nodes = static_cast<int>(arguments[0](context));
-  const Footprint sent = footprint(method, layout, nodes, {steps, 0, nodes});
+  const Footprint sent = footprint(method, layout, {steps, 0, nodes});
   const bool adapts = method.schedule->is_adaptive && !method.gossips() && sent.period > 0;
   const double factor = adapts ? averaged_after_first_epoch(context) * static_cast<double>(sent.period) : 1;
   return factor *

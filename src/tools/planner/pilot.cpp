@@ -47,6 +47,26 @@ class ModelSaver final : public NodeProgram {
   std::vector<float>& model_;
 };
 
+// Distributes the batches of `shard_count` shards over fewer nodes, which process them in turn.
+class InterleavedShards final : public ShardedTask {
+ public:
+  InterleavedShards(const ShardedTask& shards, int shard_count) : shards_(shards), count_(shard_count) {}
+
+  double gradient(const BatchId& id, ConstVec x, Vec gradient, const Workspace& workspace) const override {
+    const long index = id.step * id.nodes + id.node;
+    return shards_.gradient({static_cast<int>(index % count_), count_, index / count_, id.key}, x, gradient,
+                            workspace);
+  }
+  Score evaluate(ConstVec x, int part, int parts, const Workspace& workspace) const override {
+    return shards_.evaluate(x, part, parts, workspace);
+  }
+  long batch_size() const override { return shards_.batch_size(); }
+
+ private:
+  const ShardedTask& shards_;
+  const int count_;
+};
+
 // Returns the running minimum of the loss.
 std::vector<double> running_min_loss(const std::vector<LogRecord>& curve) {
   std::vector<double> losses;
@@ -108,9 +128,7 @@ Pilot::Pilot(const PilotSettings& settings, const StopFlag& stop)
       stop_(stop),
       workload_(make_workload(settings.task, "sim", settings.nodes, settings.seed)),
       log_every_(std::max(1L, settings.steps / pilot_records)) {
-  Recipe recipe = recipe_with({{"gradients", "dense"}, {"seed", std::to_string(settings.seed)}});
-  recipe.inner = settings.inner;
-  const Method method = make_method(recipe);
+  const Method method = make_method(baseline());
   Run run(method, *workload_.task, *workload_.shards, *workload_.backend);
   run.options = {.steps = settings.steps, .log_every = log_every_};
   MemorySink curve;
@@ -131,27 +149,46 @@ Pilot::Pilot(const PilotSettings& settings, const StopFlag& stop)
   }
 }
 
+Recipe Pilot::baseline() const {
+  Recipe recipe = recipe_with({{"gradients", "dense"}, {"seed", std::to_string(settings_.seed)}});
+  recipe.inner = settings_.inner;
+  return recipe;
+}
+
 double Pilot::step_s() const {
   return measure_step_time(*workload_.task, *workload_.shards, workload_.nodes);
 }
 
-std::optional<StepRatio> Pilot::estimate_steps(const std::string& name, const Recipe& recipe,
-                                               double max_ratio) const {
-  RunOptions options{.steps = std::lround(max_ratio * static_cast<double>(settings_.steps)),
-                     .log_every = log_every_};
-  options.until = StopTarget{"loss", last_loss()};
-  std::optional<Run> run;
+std::optional<StepRatio> Pilot::estimate_steps(Recipe recipe, double max_ratio,
+                                               const SimSettings& cluster) const {
+  recipe.seed = settings_.seed;  // use the same batches as the baseline
   try {
-    Recipe seeded = recipe;
-    seeded.seed = settings_.seed;  // use the same batches as the baseline
-    run.emplace(workload_, name, seeded, options);
+    return compare(recipe, *workload_.shards, {settings_.nodes, 1, cluster.network, cluster.compute, {}},
+                   max_ratio);
   } catch (const Error&) {
     return std::nullopt;
   }
+}
+
+StepRatio Pilot::estimate_steps_on(int nodes) const {
+  SimSettings cluster;
+  cluster.nodes = nodes;
+  return compare(baseline(), InterleavedShards(*workload_.shards, settings_.nodes), cluster,
+                 static_cast<double>(settings_.nodes) / nodes);
+}
+
+StepRatio Pilot::compare(const Recipe& recipe, const ShardedTask& shards, const SimSettings& cluster,
+                         double max_ratio) const {
+  const Method method = make_method(recipe);
+  const auto backend = make_sim_backend(cluster, host_ops());
+  Run run(method, *workload_.task, shards, *backend);
+  run.options = {.steps = std::lround(max_ratio * static_cast<double>(settings_.steps)),
+                 .log_every = log_every_};
+  run.options.until = StopTarget{"loss", last_loss()};
   MemorySink curve;
   Sink* const sinks[] = {&curve};
   try {
-    run->train(sinks, stop_);
+    run.train(sinks, stop_);
   } catch (const Error&) {  // the run diverged
     return StepRatio{max_ratio, never};
   }

@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "backends/sim.h"
 #include "planner/theory.h"
 #include "runner/run.h"
 
@@ -32,8 +33,12 @@ class Pilot {
 
   // Estimates the steps that a recipe needs to reach the baseline's halfway and final losses. Gives up after
   // `max_ratio` times the baseline's steps. Returns nullopt if the recipe cannot run on the pilot's nodes.
-  [[nodiscard]] std::optional<StepRatio> estimate_steps(const std::string& name, const Recipe& recipe,
-                                                        double max_ratio) const;
+  // Schedules that depend on timing see the links and the step time of `cluster`.
+  [[nodiscard]] std::optional<StepRatio> estimate_steps(Recipe recipe, double max_ratio,
+                                                        const SimSettings& cluster) const;
+  // Estimates the steps that parallel SGD needs on fewer nodes, with the same data and learning rate. Gives
+  // up once they have processed as many batches as the baseline.
+  [[nodiscard]] StepRatio estimate_steps_on(int nodes) const;
 
   [[nodiscard]] const PilotSettings& settings() const { return settings_; }
   [[nodiscard]] const Workload& workload() const { return workload_; }
@@ -46,6 +51,11 @@ class Pilot {
   [[nodiscard]] ConstVec model() const { return model_; }
 
  private:
+  [[nodiscard]] Recipe baseline() const;
+  // Trains a recipe and compares its losses with the baseline's. Throws Error if the recipe cannot run.
+  [[nodiscard]] StepRatio compare(const Recipe& recipe, const ShardedTask& shards, const SimSettings& cluster,
+                                  double max_ratio) const;
+
   const PilotSettings settings_;
   const StopFlag& stop_;
   const Workload workload_;

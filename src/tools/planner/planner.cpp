@@ -47,6 +47,29 @@ std::string explain_baseline(const Planner& planner, std::span<const Estimate> e
   return fmt::format("no method is faster here, but some are {}", slower.text());
 }
 
+Recommendation recommend_on_cluster(const Planner& planner, std::span<const Estimate> estimates) {
+  const long steps = planner.scenario().steps;
+  const bool has_pilot = planner.scenario().estimate_steps != nullptr;
+  const Estimate& parallel = planner.parallel();
+  const Estimate* best = nullptr;
+  for (const Estimate& candidate : estimates) {
+    if (has_pilot && !candidate.steps) continue;
+    if (best == nullptr || candidate.time_s(steps) < best->time_s(steps)) best = &candidate;
+  }
+  if (best == nullptr) return {"parallel", parallel.flags, 1, "no other method could be evaluated"};
+  const double speedup = parallel.time_s(steps) / best->time_s(steps);
+  if (!(speedup > min_useful_speedup))
+    return {"parallel", parallel.flags, 1, explain_baseline(planner, estimates)};
+  std::string reason = fmt::format(
+      "it reaches the same loss {:.3g} times as fast as parallel SGD, which spends {:.0f} % of its time "
+      "waiting for the network; it is faster {}",
+      speedup, 100 * parallel.exposed_s / parallel.step_s,
+      best->faster_range ? best->faster_range->text() : "here");
+  if (!has_pilot)
+    reason += "; this assumes that it needs no extra steps, which only a pilot run on a task can verify";
+  return {best->name, best->flags, speedup, reason};
+}
+
 // A built-in recipe with some keys overridden.
 struct Candidate {
   std::string name, flags;
@@ -118,12 +141,21 @@ Planner::Planner(Scenario scenario) : scenario_(std::move(scenario)) {
   }
   for (const double bandwidth : bandwidths())
     parallel_steps_.push_back(parallel_s(with_bandwidth(scenario_.cluster, bandwidth)));
-  const Cluster overlapped = with_overlap(scenario_.cluster);
+  parallel_ = estimate_parallel("parallel SGD, tuned", scenario_.cluster);
+  one_machine_ = estimate_parallel("one machine", one_machine_of(scenario_.cluster));
+  const double accumulated = static_cast<double>(parallel_.nodes) / one_machine_.nodes;
+  const StepRatio steps = scenario_.one_machine_steps.value_or(StepRatio{1, accumulated});
+  one_machine_.steps = {std::min(steps.low, accumulated), std::min(steps.high, accumulated)};
+}
+
+Estimate Planner::estimate_parallel(const std::string& name, const Cluster& cluster) const {
+  const Cluster overlapped = with_overlap(cluster);
   const auto best =
       std::ranges::min_element(tuned_, {}, [&](const Method& method) { return step_s(method, overlapped); });
-  parallel_ = estimate_cost("parallel SGD, tuned", *best, overlapped);
-  parallel_.flags = fmt::format("--gradients '{}'", print(best->recipe.gradients));
-  parallel_.steps = StepRatio{};
+  Estimate estimate = estimate_cost(name, *best, overlapped);
+  if (estimate.nodes > 1) estimate.flags = fmt::format("--gradients '{}'", print(best->recipe.gradients));
+  estimate.steps = StepRatio{};
+  return estimate;
 }
 
 long Planner::steps_within_budget(const Cluster& cluster, double nodes_times_steps) const {
@@ -152,7 +184,8 @@ Estimate Planner::estimate_cost(const std::string& name, const Method& method, c
       simulate_timing(method, scenario_.layout, cluster, steps_within_budget(cluster, table_budget));
   Estimate estimate;
   estimate.name = name;
-  estimate.traffic = footprint(method, scenario_.layout, nodes, {scenario_.steps, 0, nodes});
+  estimate.nodes = nodes;
+  estimate.traffic = footprint(method, scenario_.layout, {scenario_.steps, 0, nodes}, &cluster.backend);
   estimate.step_s = timing.step_s();
   estimate.comm_s = timing.comm_s / static_cast<double>(timing.steps);
   estimate.exposed_s = timing.exposed_s();
@@ -217,26 +250,21 @@ std::string BandwidthRange::text() const {
 }
 
 Recommendation recommend(const Planner& planner, std::span<const Estimate> estimates) {
+  Recommendation best = recommend_on_cluster(planner, estimates);
+  const Estimate &parallel = planner.parallel(), &alone = planner.one_machine();
+  if (alone.nodes == parallel.nodes) return best;
   const long steps = planner.scenario().steps;
-  const bool has_pilot = planner.scenario().estimate_steps != nullptr;
-  const Estimate& parallel = planner.parallel();
-  const Estimate* best = nullptr;
-  for (const Estimate& candidate : estimates) {
-    if (has_pilot && !candidate.steps) continue;
-    if (best == nullptr || candidate.time_s(steps) < best->time_s(steps)) best = &candidate;
+  const double alone_s = alone.time_s(steps), best_s = parallel.time_s(steps) / best.speedup;
+  if (alone_s > min_useful_speedup * best_s) {
+    best.reason += fmt::format("; one machine takes at most {:.3g} times as long", alone_s / best_s);
+    return best;
   }
-  if (best == nullptr) return {"parallel", parallel.flags, 1, "no other method could be evaluated"};
-  const double speedup = parallel.time_s(steps) / best->time_s(steps);
-  if (!(speedup > min_useful_speedup))
-    return {"parallel", parallel.flags, 1, explain_baseline(planner, estimates)};
-  std::string reason = fmt::format(
-      "it reaches the same loss {:.2g} times as fast as parallel SGD, which spends {:.0f} % of its time "
-      "waiting for the network; it is faster {}",
-      speedup, 100 * parallel.exposed_s / parallel.step_s,
-      best->faster_range ? best->faster_range->text() : "here");
-  if (!has_pilot)
-    reason += "; this assumes that it needs no extra steps, which only a pilot run on a task can verify";
-  return {best->name, best->flags, speedup, reason};
+  const bool accumulates = alone.steps->high >= static_cast<double>(parallel.nodes) / alone.nodes;
+  const std::string reason = fmt::format(
+      "{}, it reaches the same loss in {:.5g} s; the best method considered for {} nodes, {}, takes {:.5g} s",
+      accumulates ? "with gradient accumulation" : "according to the pilot run", alone_s, parallel.nodes,
+      best.recipe, best_s);
+  return {"parallel", alone.flags, parallel.time_s(steps) / alone_s, reason, true};
 }
 
 std::optional<Estimate> tune_recipe(const Planner& planner, const Spec& inner) {

@@ -1,5 +1,5 @@
 // Predicts the cost of recipes on a network relative to tuned parallel SGD, finds the bandwidths at which
-// they are faster, and recommends one, which may be parallel SGD itself.
+// they are faster, and recommends one, which may be parallel SGD itself, or one machine.
 #pragma once
 
 #include <functional>
@@ -21,8 +21,9 @@ using StepEstimator =
 struct Scenario {
   Layout layout;
   Cluster cluster;
-  long steps = 1000;                  // steps that parallel SGD needs to reach the target
-  StepEstimator estimate_steps = {};  // empty if there is no pilot run
+  long steps = 1000;                                // steps that parallel SGD needs to reach the target
+  StepEstimator estimate_steps = {};                // empty if there is no pilot run
+  std::optional<StepRatio> one_machine_steps = {};  // as estimated by the pilot run
 };
 
 // Smallest speedup over parallel SGD that exceeds the error of the prediction.
@@ -39,6 +40,7 @@ struct BandwidthRange {
 
 struct Estimate {
   std::string name, flags;  // arguments for `tacit run --method`
+  int nodes = 1;
   Footprint traffic;
   // Per step: total time, communication time, and the part of it spent waiting.
   double step_s = 0, comm_s = 0, exposed_s = 0;
@@ -67,6 +69,9 @@ class Planner {
   // Returns the baseline: parallel SGD that overlaps with the backward pass, at the best precision and bucket
   // size.
   [[nodiscard]] const Estimate& parallel() const { return parallel_; }
+  // Returns parallel SGD on one host. With gradient accumulation it can repeat the cluster's updates, which
+  // bounds its steps from above.
+  [[nodiscard]] const Estimate& one_machine() const { return one_machine_; }
   [[nodiscard]] double parallel_s(const Cluster& cluster) const;
   // Returns the baseline's step time in seconds at each of bandwidths().
   [[nodiscard]] const std::vector<double>& parallel_steps() const { return parallel_steps_; }
@@ -81,22 +86,24 @@ class Planner {
   // Estimates the traffic and the step time.
   [[nodiscard]] Estimate estimate_cost(const std::string& name, const Method& method,
                                        const Cluster& cluster) const;
+  [[nodiscard]] Estimate estimate_parallel(const std::string& name, const Cluster& cluster) const;
   [[nodiscard]] BandwidthRange find_faster_range(const Estimate& estimate, const Method& method) const;
 
   const Scenario scenario_;
   std::vector<Method> tuned_;  // parallel SGD with several precisions and bucket sizes
   std::vector<double> parallel_steps_;
-  Estimate parallel_;
+  Estimate parallel_, one_machine_;
 };
 
 struct Recommendation {
   std::string recipe, flags;  // "parallel" if no other recipe is faster
   double speedup = 1;         // predicted time-to-loss speedup over tuned parallel SGD
   std::string reason;         // one sentence
+  bool one_machine = false;   // the recipe should run on one host instead of the cluster
 };
 
 // Picks the fastest method that has a step estimate. Without a step estimator, considers all methods and
-// notes this in the reason.
+// notes this in the reason. Picks one machine unless that method is faster by `min_useful_speedup`.
 Recommendation recommend(const Planner& planner, std::span<const Estimate> estimates);
 
 // Searches Gossip-PGA and asynchronous averaging for the fastest period and group size. Returns nullopt if

@@ -49,6 +49,7 @@ class ClockSimulator {
     result.steps = steps;
     const auto count = static_cast<double>(clocks_.size());
     result.computed_s /= count;
+    result.codec_s /= count;
     result.comm_s /= count;
     result.waited_s /= count;
     for (const NodeClock& clock : clocks_) result.time_s = std::max(result.time_s, clock.now_s);
@@ -56,6 +57,11 @@ class ClockSimulator {
   }
 
  private:
+  void run_codec(NodeClock& clock, double seconds) {
+    clock.now_s += seconds;
+    total_.codec_s += seconds;
+  }
+
   void run_rounds(const std::vector<CommOp>& exchanges) {
     for (const CommOp& exchange : exchanges) {
       if (exchange.after_previous) complete_all(pending_);
@@ -70,9 +76,9 @@ class ClockSimulator {
     pending.push_back(std::move(spare_.back()));
     spare_.pop_back();
     pending.back().exchange = exchange;
-    for (NodeClock& clock : clocks_) clock.now_s += exchange.codec.before_send_s;
+    for (NodeClock& clock : clocks_) run_codec(clock, exchange.codec.before_send_s);
     is_pairwise(exchange) ? start_pairwise(pending.back()) : start_collective(pending.back());
-    for (NodeClock& clock : clocks_) clock.now_s += exchange.codec.after_send_s;
+    for (NodeClock& clock : clocks_) run_codec(clock, exchange.codec.after_send_s);
   }
 
   // Simulates a collective over consecutive ranks, which starts once all have arrived and their links are
@@ -165,7 +171,7 @@ class ClockSimulator {
         clock.now_s = std::max(clock.now_s, round.ends_s[k]);
       }
       total_.waited_s += clock.now_s - before_s;
-      clock.now_s += decode_s;
+      run_codec(clock, decode_s);
     }
   }
 
@@ -222,6 +228,11 @@ Timing simulate_timing(const Method& method, const Layout& layout, const Cluster
   }
   nodes.communicate(plan.end());
   return nodes.result(steps);
+}
+
+Cluster one_machine_of(Cluster cluster) {
+  cluster.backend.nodes = std::min(cluster.backend.nodes, cluster.backend.network.nodes_per_host);
+  return cluster;
 }
 
 std::optional<Cluster> probe_cluster(const Workload& workload) {

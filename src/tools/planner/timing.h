@@ -18,6 +18,7 @@ struct Timing {
   long steps = 0;
   double time_s = 0;      // total time of the slowest node
   double computed_s = 0;  // in local steps
+  double codec_s = 0;     // encoding and decoding
   double comm_s = 0;      // with messages or an all-reduce in flight
   double waited_s = 0;    // exposed waiting for other nodes and the network
 
@@ -27,6 +28,9 @@ struct Timing {
 
 // Assumes that loss-adaptive schedules keep their initial period.
 Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps);
+
+// Returns the first host of a cluster, with the nodes that it has.
+Cluster one_machine_of(Cluster cluster);
 
 // Returns the simulated cluster, or measures the real one in a few tens of milliseconds. All processes must
 // call this. Returns nullopt for a single node and on all but the primary process.

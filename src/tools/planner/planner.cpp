@@ -263,7 +263,7 @@ Recommendation recommend(const Planner& planner, std::span<const Estimate> estim
   const std::string reason = fmt::format(
       "{}, it reaches the same loss in {:.5g} s; the best method considered for {} nodes, {}, takes {:.5g} s",
       accumulates ? "with gradient accumulation" : "according to the pilot run", alone_s, parallel.nodes,
-      best.recipe, best_s);
+      best.flags.empty() ? best.recipe : "tuned " + best.recipe, best_s);
   return {"parallel", alone.flags, parallel.time_s(steps) / alone_s, reason, true};
 }
 

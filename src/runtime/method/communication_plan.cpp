@@ -144,10 +144,24 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
                  {.scalar_bytes = static_cast<double>(method_.average_scalars() * sizeof(double)),
                   .members = nodes,
                   .is_delayed = method_.recipe.delay > 0});
-  if (rounds.bits > 0 && rounds.due != SyncAction::exact)
-    current_.models.back().bytes = static_cast<double>(codec.bytes_within(layout_.size(), rounds.bits));
-  set_codec_times(current_.models, codec, static_cast<double>(fragments_[rounds.fragment].layout.size()),
-                  method_.looks_ahead && rounds.is_delayed);
+  const Slicing slicing = rounds.due == SyncAction::exact ? Slicing::none : rounds.slicing();
+  if (rounds.message.bits > 0 && rounds.due != SyncAction::exact)
+    current_.models.back().bytes = static_cast<double>(planned_bytes(codec, layout_.size(), nodes, rounds));
+  if (slicing == Slicing::two_passes) {
+    current_.models.push_back({.kind = CommOp::Kind::all_gather,
+                               .bytes = current_.models.back().bytes,
+                               .members = nodes,
+                               .after_previous = true});
+  }
+  const auto elements = static_cast<double>(fragments_[rounds.fragment].layout.size());
+  if (slicing == Slicing::pipelined) {  // a message holds two slices
+    CommOp& op = current_.models.back();
+    const double encode_s = seconds(codec.encode_cost, elements / nodes, op.bytes / 2);
+    const double decode_s = nodes * seconds(codec.decode_cost, elements / nodes, op.bytes / 2);
+    op.codec = {(nodes + 1) * encode_s, method_.looks_ahead ? decode_s : 0, 2 * decode_s};
+  } else {
+    set_codec_times(current_.models, codec, elements, method_.looks_ahead && rounds.is_delayed);
+  }
   const int state_buffers =
       method_.optimizer_state == OptimizerStatePolicy::average ? method_.inner->num_buffers() : 0;
   if (state_buffers > 0) current_.models.push_back({.bytes = state_buffers * model_bytes_, .members = nodes});

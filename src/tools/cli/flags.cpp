@@ -204,7 +204,8 @@ Json choice_json(const Footprint& traffic) {
           {"period", traffic.period},
           {"bits", traffic.message->bits},
           {"message_bytes", traffic.message_bytes},
-          {"overlaps", traffic.message->overlaps}};
+          {"overlaps", traffic.message->overlaps},
+          {"scatters", traffic.message->scatters}};
 }
 
 Json dry_run_json(const Run& run) {

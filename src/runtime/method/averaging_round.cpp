@@ -114,9 +114,11 @@ bool AveragingRound::receive() {
 // A node's own message predicts the mean that is in flight, or the two means of a pipelined round. The extra
 // step compensates for the updates that are held back in the residuals.
 void AveragingRound::look_ahead(long steps) {
+  const double begin_s = busy_s();
   node_.ops.copy(node_.buffers.anchor, node_.buffers.x);
   const bool is_pipelined = node_.rounds.slicing() == Slicing::pipelined;
   all_reduce().add_own_message(is_pipelined ? 2 : 1 + 1 / static_cast<float>(steps), node_.buffers.x);
+  cost_.codec_s += busy_s() - begin_s;
 }
 
 // Turns `model` into the scaled update in place if the codec sends differences.

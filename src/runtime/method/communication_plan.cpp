@@ -201,7 +201,7 @@ RoundTimes CommunicationPlan::round_times() const {
   const LinkStats& link = *link_;
   const double transfer_s =
       link.latency_s + (op.members - 1) * (op.bytes + op.scalar_bytes) * link.s_per_byte;
-  const double codec_s = op.codec.before_send_s + op.codec.after_receive_s;
+  const double codec_s = op.codec.before_send_s + op.codec.after_send_s + op.codec.after_receive_s;
   return {op.bytes, transfer_s, transfer_s, link.step_s, codec_s, link.overlaps};
 }
 

@@ -24,7 +24,10 @@ constexpr double min_bits = 0.07;     // per element; sparser messages are worse
 constexpr double max_bits = 4;        // with error feedback, more precision does not help
 constexpr double scalar_bytes = 140;  // piggybacked on every message
 constexpr double utilization = 0.85;  // of the link, by overlapped rounds
-constexpr long scatter_gain = 3;
+constexpr long scatter_gain = 3;      // the factor by which a reduce-scatter must shorten the period
+// A round's compression time is LinkStats::codec_s times 1 + codec_slope * (bits sent per element). If that
+// time determines the period, the period affords at least `codec_bound_bits`.
+constexpr double codec_slope = 3, codec_bound_bits = 0.75;
 constexpr double infinity = std::numeric_limits<double>::infinity();
 
 struct Plan {
@@ -74,19 +77,25 @@ struct LinkModel {
     return (nodes - 1) * (scalar_bytes + bits / 8 * elements_per_peer());
   }
   [[nodiscard]] double round_s(double bits) const { return latency_s() + sent_bytes(bits) * link.s_per_byte; }
+  // Returns the compression time that a step may add, in units of LinkStats::codec_s.
+  [[nodiscard]] double codec_budget() const { return rule.wait_per_compute * link.step_s / link.codec_s; }
   // Returns the shortest period that carries a useful message. Latency may take half of it.
   [[nodiscard]] long period() const {
-    const double steps = std::max({1.0, std::max(round_s(min_bits), 2 * latency_s()) / link_s_per_step(),
-                                   sent_bytes(min_bits) / (rule.max_bytes_per_s * link.step_s),
-                                   link.codec_s / (rule.wait_per_compute * link.step_s)});
+    const double min_sent_bits = (nodes - 1) * min_bits * elements_per_peer() / link.elements;
+    const double steps =
+        std::max({1.0, std::max(round_s(min_bits), 2 * latency_s()) / link_s_per_step(),
+                  sent_bytes(min_bits) / (rule.max_bytes_per_s * link.step_s),
+                  (1 + codec_slope * std::max(codec_bound_bits, min_sent_bits)) / codec_budget()});
     return static_cast<long>(std::min(std::ceil(steps), static_cast<double>(rule.max_period)));
   }
   // Returns the largest message that fits into a period. Sizes are rounded down to 16 values per octave, so
   // that rounding errors of the clock do not change them.
   [[nodiscard]] MessagePlan message(long period) const {
     const auto steps = static_cast<double>(period);
-    const double bytes = std::min((steps * link_s_per_step() - latency_s()) / link.s_per_byte,
-                                  steps * rule.max_bytes_per_s * link.step_s);
+    const double bytes = std::min(
+        {(steps * link_s_per_step() - latency_s()) / link.s_per_byte,
+         steps * rule.max_bytes_per_s * link.step_s,
+         (steps * codec_budget() - 1) / codec_slope * link.elements / 8 + (nodes - 1) * scalar_bytes});
     const double fitting = 8 * (bytes / (nodes - 1) - scalar_bytes) / elements_per_peer();
     int exponent = 0;
     const double fraction = std::frexp(std::max(min_bits, std::min(max_bits, fitting)), &exponent);
@@ -224,7 +233,7 @@ class AutoState final : public ScheduleState {
     s_per_byte_.add(per_byte(transfer_s));
     min_s_per_byte_.add(per_byte(times.shortest_s));
     step_s_.add(times.step_s);
-    codec_s_.add(times.codec_s);
+    codec_s_.add(times.codec_s / (1 + codec_slope * 8 * (nodes_ - 1) * times.bytes / link_.elements));
     link_.s_per_byte =
         limiter_.next(link_.s_per_byte, std::max(s_per_byte_.min(), min_s_per_byte_.min_of_last_two()));
     link_.step_s = step_s_.min();

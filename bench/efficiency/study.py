@@ -26,7 +26,7 @@ class Row(NamedTuple):
 
     def rank(self):
         """Returns a key that sorts better rows first."""
-        if not self.efficiencies:
+        if not self.efficiencies or not succeeded(self.runs[0]):
             return 2, 0
         value, bound = self.efficiencies[0]
         return (1, self.runs[0]["loss"]) if bound == "below" else (0, -value)
@@ -47,10 +47,15 @@ def time_to(loss, runs):
 
 
 def relative_time(run, curve):
-    """Returns the time that `curve` needs for the loss of `run` over the time of `run`, or None if results are missing."""
+    """Returns the time that `curve` needs for the loss of `run` over the time of `run`, or None if results are missing.
+
+    The result is 0 if the run failed.
+    """
     finished = [point for point in curve if succeeded(point)]
-    if not succeeded(run) or None in curve or not finished:
+    if run is None or None in curve or not finished:
         return None
+    if not succeeded(run):
+        return Estimate(0)
     time_s, bound = time_to(run["loss"], finished)
     return Estimate(time_s / run["time_s"], bound)
 
@@ -167,4 +172,4 @@ class Study:
         fewer = Study(self.workload.scales, self.workloads, self.cache)
         times = [relative_time(fewer.measure("auto", AUTO, ratio, seed),
                                [self.measure("auto", AUTO, ratio, seed, length=length) for length in SCALING_LENGTHS]) for seed in SEEDS]
-        return list(filter(None, times))
+        return [time for time in times if time and time.value > 0]

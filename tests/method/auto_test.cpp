@@ -40,9 +40,9 @@ RunCase run_of(const std::string& link, long steps, const std::string& schedule 
 }
 
 // Returns a run with so many nodes that an all-gather would need a long period.
-RunCase scattering_run(long steps, const std::string& settings = "") {
+RunCase scattering_run(long steps) {
   return {with_adamw("auto"), "quadratic(dim=100000, heterogeneity=0.1)",
-          fmt::format("sim(nodes=12, step_ms=20, {}{})", link_of(30), settings), steps, steps};
+          "sim(nodes=12, step_ms=20, " + link_of(30) + ")", steps, steps};
 }
 
 struct LoggedRun {
@@ -127,7 +127,9 @@ TEST(Auto, SettlesWithinTwentyRoundsAfterATenfoldChangeOfBandwidth) {
     const std::vector<PeriodChange> plans = plans_after_change(link_of(before), link_of(after));
     const PeriodChange expected = steady_plan(link_of(after));
     ASSERT_FALSE(plans.empty());
-    EXPECT_LE(plans.back().step, 40 + 20 * plans.back().from);
+    long rounds = 0, step = 40;
+    for (const PeriodChange& plan : plans) rounds += (plan.step - std::exchange(step, plan.step)) / plan.from;
+    EXPECT_LE(rounds, 20);
     EXPECT_NEAR(plans.back().to, expected.to, 0.2 * expected.to);
     EXPECT_NEAR(plans.back().bits, expected.bits, 0.2 * expected.bits);
   }
@@ -170,6 +172,14 @@ TEST(Auto, RarelyWaitsBehindATrafficShaper) {
     EXPECT_LT(total_s, 1.06 * steps * step_s) << burst;
     EXPECT_GT(total_bytes, 0.75 * bytes_per_s * total_s) << burst;
   }
+}
+
+TEST(Auto, KeepsItsPlanWhileANodeIsAlone) {
+  const Method method = make_method(load_recipe("auto"));
+  RoundSchedule schedule(method, {.nodes = 1});
+  schedule.on_average(
+      {.step = 0, .loss = 0, .consensus_distance = 0, .lr = 0, .times = {1e3, 1e-3, 1e-3, step_s}});
+  EXPECT_EQ(schedule.at(1).due, SyncAction::gradients);
 }
 
 TEST(Auto, StartsWithSmallMessagesBecauseTheFirstStepMayBeSlow) {
@@ -255,9 +265,10 @@ TEST(Auto, SurvivesMembershipChanges) {
 }
 
 TEST(Auto, SurvivesMembershipChangesWhileItScatters) {
-  const RunCase test_case = scattering_run(0, ", failure_prob=0.01, rejoin_prob=0.2, min_ranks=1");
+  const std::string backend = fmt::format(
+      "sim(nodes=12, step_ms=20, {}, failure_prob=0.01, rejoin_prob=0.2, min_ranks=1)", link_of(60));
   const ProcessResult run = Program()({"run", "--method", "auto", "--task", "mlp(hidden=256)", "--backend",
-                                       test_case.backend, "--steps", "100", "--json"});
+                                       backend, "--steps", "100", "--json"});
   ASSERT_EQ(run.code, 0) << run.err;
   EXPECT_THAT(run.err, HasSubstr("reduce-scatter"));
   const auto summary = nlohmann::json::parse(run.out);

@@ -134,6 +134,29 @@ def test_reduce_scatter_applies_each_update_once(tmp_path, load_from):
         assert first == [-20 if load_from else -30]
 
 
+def save_or_resume(plans, file):
+    """Save rank 0's state with a round in flight, or resume from it. Return the final model."""
+    model = make_model()
+    optimizer = wrap(make_optimizer(model, "adam"), model, "auto", schedule=f'auto(replay="{plans}")')
+    resumes = os.path.exists(file)
+    if resumes:
+        optimizer.load_state_dict(torch.load(file))
+    for step in range(6):
+        train_step(model, optimizer, step)
+    if rank() == 0 and not resumes:
+        torch.save(optimizer.state_dict(), file)
+    optimizer.end()
+    return digest(model)
+
+
+@pytest.mark.parametrize("before, after", [(2, 3), (3, 4), (3, 2)])
+def test_auto_resumes_with_another_number_of_ranks(tmp_path, before, after):
+    plans = tmp_path / "run.jsonl"
+    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 1, "bits": 1, "overlaps": True, "scatters": True}))
+    for ranks in (before, after):
+        assert len(set(job.run("auto_test.save_or_resume", ranks, plans=str(plans), file=str(tmp_path / "state.pt")))) == 1
+
+
 def rejoin():
     """Kill rank 1, and return the hashes of the ten steps after it has rejoined with a fresh optimizer."""
     model = make_model()

@@ -111,8 +111,8 @@ bool AveragingRound::receive() {
   return is_complete;
 }
 
-// A node's own message predicts the mean that is in flight, or the two means of a pipelined round. The extra
-// step compensates for the updates that are held back in the residuals.
+// A node uses its own message as an estimate of each mean that has not arrived yet: one, or two if rounds are
+// pipelined. The extra 1/steps compensates for the updates that are held back in the residuals.
 void AveragingRound::look_ahead(long steps) {
   const double begin_s = busy_s();
   node_.ops.copy(node_.buffers.anchor, node_.buffers.x);
@@ -176,8 +176,9 @@ void AveragingRound::apply(Buffer average) {
   // After a training script's last update, outer momentum alone must not move its model.
   const int nodes = node_.engine.size();
   const bool is_idle = node_.storage != nullptr && totals.out_of_data == nodes && totals.abstained == nodes;
-  const bool carries_previous = outbox_.may_slice && !node_.method.outer->needs_anchor;  // if pipelined
-  if (!is_idle || is_exact_ || carries_previous) apply_outer(part);
+  // A pipelined round without new updates still delivers those of the previous round.
+  const bool may_deliver = outbox_.may_slice && !node_.method.outer->needs_anchor;
+  if (!is_idle || is_exact_ || may_deliver) apply_outer(part);
   node_.schedule.on_anchor_updated();
   if (node_.method.rescales) update_scale();
   // A training script that is out of data does not know the current learning rate, so the period is frozen.

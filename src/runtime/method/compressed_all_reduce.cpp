@@ -429,7 +429,8 @@ void CompressedAllReduce::serialize(Archive& archive) {
 
 void CompressedAllReduce::serialize_message(Archive& archive) {
   if (!compressor_) return;
-  if (sliced_) archive.scalar("is_sliced", is_sliced_);
+  int slices = is_sliced_ ? engine_.size() : 0;
+  if (outbox_.may_slice) archive.scalar("slices", slices);
   is_sliced_ ? sliced_->save_message(archive) : serialize_bytes(archive, "message", message());
 }
 
@@ -439,9 +440,14 @@ void CompressedAllReduce::resend_message(Archive& archive, const AllReduceInput&
   input_ = input;
   input_.residual_scale *= static_cast<float>(codec_.error_decay);
   pass_ = 0;
-  if (sliced_) archive.scalar("is_sliced", is_sliced_);
+  int slices = 0;
+  if (outbox_.may_slice) archive.scalar("slices", slices);
+  is_sliced_ = sliced_ && slices == engine_.size();
   if (is_sliced_) return sliced_->resend_message(archive, input_);
-  if (!codec_.element_type) {
+  if (slices > 0) {  // for another number of nodes, so the message is dropped
+    input_.weight = 0;
+    outbox_.next_buffer();
+  } else if (!codec_.element_type) {
     input_.residual = {};  // the saved residual already accounts for this message
     encode();              // decoding depends on state that encoding sets
     input_.residual = input.residual;

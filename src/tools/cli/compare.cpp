@@ -125,7 +125,7 @@ class Comparison {
   // Derives the workload of `one-worker` from the current data and step time.
   void update_one_worker() {
     if (std::ranges::any_of(candidates_, &Candidate::is_one_worker))
-      one_worker_workload_ = one_worker_workload(workload_, candidates_.front().recipe.seed);
+      one_worker_workload_ = redistribute(workload_, 1, candidates_.front().recipe.seed);
   }
   [[nodiscard]] const Workload& workload_of(const Candidate& candidate) const {
     return candidate.is_one_worker ? one_worker_workload_ : workload_;
@@ -308,7 +308,7 @@ void dry_run(const CompareFlags& flags) {
     const Recipe recipe = recipe_of(flags, method);
     const Workload cluster = make_workload(flags.task, resolve_backend(flags), {}, recipe.seed);
     if (!cluster.is_primary()) return;
-    const Workload single = method == one_worker ? one_worker_workload(cluster, recipe.seed) : Workload{};
+    const Workload single = method == one_worker ? redistribute(cluster, 1, recipe.seed) : Workload{};
     const Run run(method == one_worker ? single : cluster, method_name(method), recipe,
                   resolve_options(flags));
     warn(run.info);

@@ -216,7 +216,7 @@ Scenario make_scenario(const PlanFlags& flags, const ClusterSetup& setup, const 
       fmt::print(stderr, "trying {}\n", name);
       return pilot->estimate_steps(recipe, max_ratio, cluster);
     };
-    // A cluster that is larger than the pilot's may need proportionally fewer steps than it.
+    // The pilot may have fewer nodes than the cluster. At best, the cluster needs proportionally fewer steps.
     StepRatio alone = pilot->estimate_steps_on(one_machine_of(setup.cluster).backend.nodes);
     alone.high *= static_cast<double>(setup.cluster.backend.nodes) / pilot->settings().nodes;
     scenario.one_machine_steps = alone;

@@ -6,6 +6,7 @@
 
 #include "base/error.h"
 #include "kernels/kernels.h"
+#include "runner/one_worker.h"
 #include "session/log_record.h"
 #include "session/trainer.h"
 
@@ -45,26 +46,6 @@ class ModelSaver final : public NodeProgram {
   std::unique_ptr<Trainer> trainer_;
   Engine& engine_;
   std::vector<float>& model_;
-};
-
-// Distributes the batches of `shard_count` shards over fewer nodes, which process them in turn.
-class InterleavedShards final : public ShardedTask {
- public:
-  InterleavedShards(const ShardedTask& shards, int shard_count) : shards_(shards), count_(shard_count) {}
-
-  double gradient(const BatchId& id, ConstVec x, Vec gradient, const Workspace& workspace) const override {
-    const long index = id.step * id.nodes + id.node;
-    return shards_.gradient({static_cast<int>(index % count_), count_, index / count_, id.key}, x, gradient,
-                            workspace);
-  }
-  Score evaluate(ConstVec x, int part, int parts, const Workspace& workspace) const override {
-    return shards_.evaluate(x, part, parts, workspace);
-  }
-  long batch_size() const override { return shards_.batch_size(); }
-
- private:
-  const ShardedTask& shards_;
-  const int count_;
 };
 
 // Returns the running minimum of the loss.
@@ -173,7 +154,7 @@ std::optional<StepRatio> Pilot::estimate_steps(Recipe recipe, double max_ratio,
 StepRatio Pilot::estimate_steps_on(int nodes) const {
   SimSettings cluster;
   cluster.nodes = nodes;
-  return compare(baseline(), InterleavedShards(*workload_.shards, settings_.nodes), cluster,
+  return compare(baseline(), *redistribute(workload_, nodes, settings_.seed).shards, cluster,
                  static_cast<double>(settings_.nodes) / nodes);
 }
 

@@ -10,8 +10,8 @@ namespace tacit {
 // The baseline's name in lists of methods and in run logs.
 constexpr std::string_view one_worker = "one-worker";
 
-// Returns a workload with one node of `cluster` and the data of all its nodes. It is valid until `cluster` is
-// reseeded or destroyed. Throws Error unless the backend is sim or threads.
-Workload one_worker_workload(const Workload& cluster, long seed);
+// Returns a workload with `nodes` nodes of `cluster` and the data of all its nodes. It is valid until
+// `cluster` is reseeded or destroyed. Throws Error unless the backend is sim or threads.
+Workload redistribute(const Workload& cluster, int nodes, long seed);
 
 }  // namespace tacit

@@ -13,6 +13,7 @@
 #include <map>
 #include <nlohmann/json.hpp>
 #include <numeric>
+#include <optional>
 #include <utility>
 
 #include "base/error.h"
@@ -20,13 +21,14 @@
 namespace tacit::schedule {
 namespace {
 
-constexpr double min_bits = 0.07;     // per element; sparser messages are worse than a longer period
-constexpr double max_bits = 4;        // with error feedback, more precision does not help
-constexpr double scalar_bytes = 140;  // piggybacked on every message
-constexpr double utilization = 0.85;  // of the link, by overlapped rounds
-constexpr long scatter_gain = 3;      // the factor by which a reduce-scatter must shorten the period
-// A round's compression time is LinkStats::codec_s times 1 + codec_slope * (bits sent per element). If that
-// time determines the period, the period affords at least `codec_bound_bits`.
+constexpr double min_bits = 0.07;         // per element; sparser messages are worse than a longer period
+constexpr double max_bits = 4;            // with error feedback, more precision does not help
+constexpr double scalar_bytes = 140;      // piggybacked on every message
+constexpr double utilization = 0.85;      // of the link, by overlapped rounds
+constexpr double max_step_growth = 1.02;  // per round, so that a series of slow steps is ignored
+constexpr long scatter_gain = 3;          // the factor by which a reduce-scatter must shorten the period
+// Compressing a round takes LinkStats::codec_s * (1 + codec_slope * bits sent per element). The period is
+// long enough to compress `codec_bound_bits` sent bits per element within the budget.
 constexpr double codec_slope = 3, codec_bound_bits = 0.75;
 constexpr double infinity = std::numeric_limits<double>::infinity();
 
@@ -77,7 +79,7 @@ struct LinkModel {
     return (nodes - 1) * (scalar_bytes + bits / 8 * elements_per_peer());
   }
   [[nodiscard]] double round_s(double bits) const { return latency_s() + sent_bytes(bits) * link.s_per_byte; }
-  // Returns the compression time that a step may add, in units of LinkStats::codec_s.
+  // Returns the time per step that compression may take, divided by LinkStats::codec_s.
   [[nodiscard]] double codec_budget() const { return rule.wait_per_compute * link.step_s / link.codec_s; }
   // Returns the shortest period that carries a useful message. Latency may take half of it.
   [[nodiscard]] long period() const {
@@ -107,21 +109,24 @@ struct LinkModel {
   [[nodiscard]] bool prefers_scatter() const {
     return nodes > 2 && with_scatter(false).period() >= scatter_gain * with_scatter(true).period();
   }
-  [[nodiscard]] Plan plan() const {
-    const LinkModel chosen = with_scatter(prefers_scatter());
+  [[nodiscard]] Plan plan(bool scatter) const {
+    const LinkModel chosen = with_scatter(scatter);
     return {chosen.period(), chosen.message(chosen.period())};
   }
 
-  // Returns whether a plan would be chosen for a slightly different link, so that noise does not change it.
-  [[nodiscard]] bool tolerates(const Plan& plan) const {
-    const LinkModel current = with_scatter(plan.message.scatters);
-    const LinkModel slower = current.scaled(0.8), faster = current.scaled(1.12);
-    const MessagePlan small = slower.message(plan.period), large = faster.message(plan.period);
-    return faster.period() <= plan.period && plan.period <= slower.period() &&
-           small.bits <= plan.message.bits && plan.message.bits <= large.bits &&
-           (plan.message.overlaps == small.overlaps || plan.message.overlaps == large.overlaps) &&
-           (current.scatters == slower.prefers_scatter() || current.scatters == prefers_scatter() ||
-            current.scatters == faster.prefers_scatter());
+  // Returns a new plan, unless `current` would be chosen for a slightly different link. This keeps noise from
+  // changing the plan.
+  [[nodiscard]] std::optional<Plan> revise(const Plan& current) const {
+    const auto [bits, overlaps, scatter] = current.message;
+    const LinkModel slower = with_scatter(scatter).scaled(0.8), faster = with_scatter(scatter).scaled(1.12);
+    if (scatter != slower.prefers_scatter() && scatter != prefers_scatter() &&
+        scatter != faster.prefers_scatter())
+      return plan(!scatter);
+    const MessagePlan small = slower.message(current.period), large = faster.message(current.period);
+    const bool fits = faster.period() <= current.period && current.period <= slower.period() &&
+                      small.bits <= bits && bits <= large.bits &&
+                      (overlaps == small.overlaps || overlaps == large.overlaps);
+    return fits ? std::nullopt : std::optional(plan(scatter));
   }
 };
 
@@ -145,36 +150,45 @@ class History {
 };
 
 // Limits how fast the estimated time per byte may fall. A traffic shaper delivers bursts at once, so a link
-// that is not saturated can seem far faster than it is. The estimate therefore falls gradually, and after a
-// slowdown it holds for some rounds: longer if the slowdown recurs as soon as a hold has ended.
+// that is not saturated can seem far faster than it is, and sending more then causes a slowdown. After a
+// slowdown, the estimate therefore holds for some rounds. If slowdowns recur, it holds for longer and then
+// falls more slowly.
 class SpeedupLimiter {
  public:
   double next(double previous, double measured) {
-    constexpr double max_speedup = 1.3, min_slowdown = 1.15;
-    constexpr long min_hold = 8, max_hold = 128, recurs_within = 32;
-    if (++rounds_ > hold_ && measured > min_slowdown * previous) {
-      const bool recurs = hold_ > 0 && rounds_ < hold_ + recurs_within;
-      hold_ = recurs ? std::min(4 * hold_, max_hold) : min_hold;
-      previous_peak_ = recurs ? peak_ : 0;
-      peak_ = 0;
+    constexpr double min_slowdown = 1.15, real_speedup = 3;
+    if (measured < last_.best / real_speedup) *this = {};  // the link has changed
+    if (++rounds_ > hold_ + recurs_within) *this = {};
+    if (rounds_ > hold_ && measured > min_slowdown * previous) {
+      hold_ = hold_ == 0 ? min_hold : std::min(4 * hold_, max_hold);
+      last_ = std::exchange(current_, {measured, measured});
       rounds_ = 0;
     }
-    if (rounds_ > hold_) return std::max(measured, previous / max_speedup);
-    peak_ = std::max(peak_, measured);
-    // Two slowdowns must agree, so that a single stall cannot determine a long hold.
-    const double held = previous_peak_ > 0 ? std::min(peak_, previous_peak_) : peak_;
-    return std::max({measured, previous / max_speedup, held});
+    current_.best = std::min(current_.best, measured);
+    if (rounds_ > hold_ || hold_ == 0) return std::max(measured, previous / (hold_ > min_hold ? 1.05 : 1.3));
+    current_.worst = std::max(current_.worst, measured);
+    // The better of the last two holds is used, so that one stall cannot throttle many rounds.
+    return std::max(measured, hold_ > min_hold ? std::min(current_.worst, last_.worst) : current_.worst);
   }
   void serialize(Archive& archive) {
     archive.scalar("rounds_since_slowdown", rounds_);
     archive.scalar("hold", hold_);
-    archive.scalar("peak", peak_);
-    archive.scalar("previous_peak", previous_peak_);
+    archive.scalar("current.best", current_.best);
+    archive.scalar("current.worst", current_.worst);
+    archive.scalar("last.best", last_.best);
+    archive.scalar("last.worst", last_.worst);
   }
 
  private:
-  long rounds_ = 0, hold_ = 0;
-  double peak_ = 0, previous_peak_ = 0;  // the largest measurement during this hold and the previous one
+  static constexpr long min_hold = 8, max_hold = 128, recurs_within = 48;  // rounds
+
+  // The measurements from one slowdown to the next. `worst` covers only the hold.
+  struct Cycle {
+    double best = 0, worst = 0;
+  };
+
+  long rounds_ = 0, hold_ = 0;  // since the last slowdown; 0 if there was none
+  Cycle current_, last_;
 };
 
 class AutoState final : public ScheduleState {
@@ -198,7 +212,8 @@ class AutoState final : public ScheduleState {
     s_per_byte_.fill(link.s_per_byte);
     min_s_per_byte_.fill(0);
     step_s_.fill(link.step_s);
-    adopt(may_average_gradients_ && model().affords_gradients() ? Plan{} : model().plan());
+    adopt(may_average_gradients_ && model().affords_gradients() ? Plan{}
+                                                                : model().plan(model().prefers_scatter()));
     if (link.is_first_step) plan_.message.bits = std::min(plan_.message.bits, min_bits);
   }
 
@@ -220,7 +235,7 @@ class AutoState final : public ScheduleState {
   // unless even the last rank has measured more.
   void on_average(const AverageStats& stats) override {
     const RoundTimes& times = stats.times;
-    if (times.bytes == 0 || !(times.step_s > 0) || !rule_.replay.empty()) return;
+    if (nodes_ == 1 || times.bytes == 0 || !(times.step_s > 0) || !rule_.replay.empty()) return;
     const double period_s = static_cast<double>(plan_.period) * times.step_s;
     const double transfer_s =
         std::midpoint(times.shortest_s,
@@ -233,13 +248,15 @@ class AutoState final : public ScheduleState {
     s_per_byte_.add(per_byte(transfer_s));
     min_s_per_byte_.add(per_byte(times.shortest_s));
     step_s_.add(times.step_s);
-    codec_s_.add(times.codec_s / (1 + codec_slope * 8 * (nodes_ - 1) * times.bytes / link_.elements));
+    const int passes = plan_.message.scatters && !plan_.message.overlaps ? 2 : 1;
+    codec_s_.add(times.codec_s /
+                 (1 + codec_slope * 8 * passes * (nodes_ - 1) * times.bytes / link_.elements));
     link_.s_per_byte =
         limiter_.next(link_.s_per_byte, std::max(s_per_byte_.min(), min_s_per_byte_.min_of_last_two()));
-    link_.step_s = step_s_.min();
+    link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
-    if (!model().tolerates(plan_)) adopt(model().plan());
+    if (const std::optional<Plan> plan = model().revise(plan_)) adopt(*plan);
   }
 
   long period() const override { return plan_.period; }
@@ -260,7 +277,8 @@ class AutoState final : public ScheduleState {
     archive.scalar("ratio", ratio_);
     archive.scalar("elements", link_.elements);
     archive.scalar("latency_s", link_.latency_s);
-    archive.scalar("estimate", link_.s_per_byte);
+    archive.scalar("estimated_s_per_byte", link_.s_per_byte);
+    archive.scalar("estimated_step_s", link_.step_s);
     limiter_.serialize(archive);
     s_per_byte_.serialize(archive, "s_per_byte");
     min_s_per_byte_.serialize(archive, "min_s_per_byte");

@@ -32,7 +32,7 @@ struct LinkStats {
   double latency_s = 0;        // one way
   double s_per_byte = 0;       // sent by a node
   double step_s = 0;           // of the slowest node
-  double codec_s = 0;          // per round, if its messages were empty
+  double codec_s = 0;          // the part of a round's compression time that is independent of message size
   bool overlaps = false;       // rounds make progress while nodes compute
   bool is_first_step = false;  // `step_s` may include start-up work such as compilation
 };

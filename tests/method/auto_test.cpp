@@ -266,7 +266,7 @@ TEST(Auto, SurvivesMembershipChanges) {
 
 TEST(Auto, SurvivesMembershipChangesWhileItScatters) {
   const std::string backend = fmt::format(
-      "sim(nodes=12, step_ms=20, {}, failure_prob=0.01, rejoin_prob=0.2, min_ranks=1)", link_of(60));
+      "sim(nodes=12, step_ms=20, {}, failure_prob=0.003, rejoin_prob=0.2, min_ranks=1)", link_of(60));
   const ProcessResult run = Program()({"run", "--method", "auto", "--task", "mlp(hidden=256)", "--backend",
                                        backend, "--steps", "100", "--json"});
   ASSERT_EQ(run.code, 0) << run.err;

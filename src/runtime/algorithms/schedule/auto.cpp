@@ -236,7 +236,7 @@ class AutoState final : public ScheduleState {
   void on_average(const AverageStats& stats) override {
     const RoundTimes& times = stats.times;
     if (nodes_ == 1 || times.bytes == 0 || !(times.step_s > 0) || !rule_.replay.empty()) return;
-    const double period_s = static_cast<double>(plan_.period) * times.step_s;
+    const double period_s = static_cast<double>(plan_.period) * std::min(times.step_s, link_.step_s);
     const double transfer_s =
         std::midpoint(times.shortest_s,
                       std::clamp(period_s, times.shortest_s, std::max(times.shortest_s, times.longest_s)));

@@ -60,7 +60,7 @@ def execute(command):
     if "--dry-run" in command:
         return {"parameters": output["parameters"]}
     if "tacit simulate" in command:
-        return {"time_s": round(output["methods"][-1]["time_s"], 3)}
+        return {"time_s": round(output["methods"][0]["time_s"], 3)}
     if output.get("loss") is None:
         return {"error": "diverged"}
     return {"loss": round(output["loss"], 5), "accuracy": round(output["accuracy"], 4), "time_s": round(output["time_s"], 3),

@@ -101,7 +101,9 @@ TEST(Run, DryRunPredictsTheTrafficOfAutoOnlyOnASimulatedLink) {
   const json plan = json::parse(tacit(with(run, {slow, "--dry-run"})).out);
   const json last = json::parse(tacit(with(run, {slow})).out)["last"];
   EXPECT_EQ(plan["choice"]["averages_gradients"], false);
-  EXPECT_NEAR(plan["bytes_per_step"].get<double>() * 300 / last["comm/bytes"].get<double>(), 1, 0.15);
+  const double scalar_bytes = 3 * 16 * sizeof(double);  // per step; the prediction excludes them
+  EXPECT_NEAR((plan["bytes_per_step"].get<double>() + scalar_bytes) * 300 / last["comm/bytes"].get<double>(),
+              1, 0.15);
   EXPECT_FALSE(json::parse(tacit(with(run, {"threads", "--dry-run"})).out).contains("bytes_per_step"));
 }
 

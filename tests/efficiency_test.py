@@ -60,7 +60,7 @@ class Caching(unittest.TestCase):
         self.assertRaises(RuntimeError, self.benchmark, interrupt_after=10)
         study = self.benchmark()
         self.assertEqual(len(self.executed), len(set(self.executed)))
-        self.assertEqual(study.lrs["reference"], (0.1, True))
+        self.assertEqual(study.lrs["reference"], ([0.1, 0.001, 1e30], True))
         self.assertEqual([len(row.efficiencies) for row in study.rows(TINY.ratios)], [3] * 5 + [1] * 4)
         self.assertFalse([command for command, result in study.cache.results.items() if "error" in result and "1e+30" not in command])
 

@@ -12,7 +12,7 @@ COLORS = {"auto": "#d55e00", "one-worker": "#222", "synchronous": "#8a8a8a", "sp
 def print_table(study, rows, scaling):
     workload = study.workload
     print(f"\n## {study.name}: {workload.nodes} workers, {workload.steps} steps\n")
-    for method, (lr, tuned) in study.lrs.items():
+    for method, ((lr, *_), tuned) in study.lrs.items():
         edge = " (warning: at the edge of the grid)" if lr in (workload.lrs[0], workload.lrs[-1]) else ""
         print(f"* Learning rate of {method}: " + (f"{lr}{edge}" if tuned else "not tuned yet"))
     reference = (f"{run['time_s']:.0f} s: {run['loss']:.3f}" for run in study.references[0] if succeeded(run))

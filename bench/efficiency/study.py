@@ -101,31 +101,38 @@ class Study:
         cpu_s = workload.overhead_s + nodes * steps * workload.cpu_s
         return self.cache.get(command, Request(priority, self.name, method, cpu_s, ready))
 
-    def tune(self, method, nodes):
-        """Returns the best learning rate, or the middle of the grid if runs are missing, and whether tuning is complete."""
-        lrs = self.workload.lrs
-        runs = {lr: self.train(method, SYNCHRONOUS, lr, nodes=nodes) for lr in lrs}
+    def tune(self, method, lrs, **settings):
+        """Returns the learning rates, best first, and whether tuning is complete. Until then, the middle one is first."""
+        runs = {lr: self.train(method, SYNCHRONOUS, lr, **settings) for lr in lrs}
         if None in runs.values():
-            return lrs[len(lrs) // 2], False
-        return min(lrs, key=lambda lr: runs[lr].get("loss", math.inf)), True
+            return [*lrs[len(lrs) // 2:], *lrs[:len(lrs) // 2]], False
+        return sorted(lrs, key=lambda lr: runs[lr].get("loss", math.inf)), True
 
     @cached_property
     def lrs(self):
-        return {"reference": self.tune("reference", self.workload.nodes), "one-worker": self.tune("one-worker", 1)}
+        lrs = self.workload.lrs
+        return {"reference": self.tune("reference", lrs), "one-worker": self.tune("one-worker", lrs, nodes=1)}
 
     @cached_property
     def references(self):
-        """Returns the synchronous runs of all lengths on an infinitely fast network, by seed."""
-        lr, tuned = self.lrs["reference"]
-        return {seed: [self.train("reference", SYNCHRONOUS, lr, length=length, seed=seed, ready=tuned)
-                       for length in self.workload.reference_lengths] for seed in self.workload.seeds}
+        """Returns the synchronous runs of all lengths on an infinitely fast network, by seed.
+
+        Each length uses the better of the two best learning rates of the full length.
+        """
+        candidates, ready = self.lrs["reference"]
+        references = {seed: [] for seed in self.workload.seeds}
+        for length in self.workload.reference_lengths:
+            (lr, _), tuned = self.tune("reference", candidates[:2], length=length, ready=ready)
+            for seed, runs in references.items():
+                runs.append(self.train("reference", SYNCHRONOUS, lr, length=length, seed=seed, ready=ready and tuned))
+        return references
 
     def measure(self, method, flags, ratio, seed, ready=True, length=1):
         """Returns a method's result on the link of `ratio`, at the tuned learning rate."""
         if method == "one-worker":
-            lr, tuned = self.lrs[method]
+            (lr, *_), tuned = self.lrs[method]
             return self.train(method, flags, lr, nodes=1, seed=seed, ready=tuned)
-        lr, tuned = self.lrs["reference"]
+        (lr, *_), tuned = self.lrs["reference"]
         if flags.startswith(SYNCHRONOUS):
             # The loss of gradient averaging does not depend on the link, so one run serves all ratios.
             run = self.train(method, flags, lr, seed=seed, ready=ready and tuned)

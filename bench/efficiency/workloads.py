@@ -18,7 +18,7 @@ class Workload:
     nodes: int = 4
     steps: int = 2000
     seeds: tuple[int, ...] = SEEDS
-    reference_lengths: tuple[float, ...] = (0.05, 0.125, 0.25, 0.35, 0.5, 0.7, 0.85, 1, 1.25)  # multiples of `steps`
+    reference_lengths: tuple[float, ...] = (0.05, 0.125, 0.25, 0.35, 0.5, 0.7, 0.85, 1)  # multiples of `steps`
     baselines: str = ""  # "all", or the workload whose best two baselines to run
     scales: str = ""  # the workload with fewer workers whose final loss is the target
 

@@ -117,12 +117,12 @@ class Study:
     def references(self):
         """Returns the synchronous runs of all lengths on an infinitely fast network, by seed.
 
-        Each length uses the better of the two best learning rates of the full length.
+        Each length is tuned again on the first seed, among the better half of the learning rates.
         """
         candidates, ready = self.lrs["reference"]
         references = {seed: [] for seed in self.workload.seeds}
         for length in self.workload.reference_lengths:
-            (lr, _), tuned = self.tune("reference", candidates[:2], length=length, ready=ready)
+            (lr, *_), tuned = self.tune("reference", candidates[:len(candidates) // 2 + 1], length=length, ready=ready)
             for seed, runs in references.items():
                 runs.append(self.train("reference", SYNCHRONOUS, lr, length=length, seed=seed, ready=ready and tuned))
         return references

@@ -111,6 +111,17 @@ TEST(Hosts, LimitBandwidthAndCountBytes) {
   EXPECT_EQ(hosts.code(), 0);
 }
 
+TEST(Hosts, DelayFrames) {
+  const std::string stream = test::source_path("/bench/net/stream.py");
+  Hosts hosts(
+      {"-n", "2", "--rtt-ms", "100", "--", "sh", "-c",
+       "on-host 1 " + stream + " receive 10.77.0.1 & on-host 2 " + stream + " send 10.77.0.1 262144"});
+  const std::string output = hosts.output();
+  SKIP_WITHOUT_NAMESPACES(hosts);
+  ASSERT_EQ(hosts.code(), 0);
+  EXPECT_LT(std::stod(output), 262144 / 0.1);  // the sender waits for a reply, however fast the machine is
+}
+
 TEST(Hosts, SupportSshWithCleanEnvironment) {
   Hosts hosts({"-n", "2", "--", "sh", "-c",
                "export MINE=here; on-host 1 ssh -T -o BatchMode=yes host2 'hostname; echo [$MINE]' a 'b  c'; "

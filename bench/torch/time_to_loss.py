@@ -1,260 +1,273 @@
-"""Time-to-loss benchmark on slow links: PyTorch's built-in methods, torchft, and tacit recipes.
+"""Trains from PyTorch on four hosts with rate-limited TCP links, and compares `auto` with other methods and with the simulator.
 
-    scripts/bench time-to-loss [text | muon | images | adapters] [--nodes 4] [--methods REGEX]
-
-All methods train the same model on the same batches, each with its best learning rate from one grid. The steps needed to
-come within 2% of parallel SGD's final loss are counted on unlimited links. Step times are measured on four hosts with
-100 Mbit/s and 1 Gbit/s links; `tacit simulate` predicts them for other networks and node counts. The lower bound is parallel
-SGD on an infinitely fast network. Results are cached in build/time-to-loss, so an interrupted benchmark resumes. Delete that
-directory after changing tacit.
+R is the time of a float32 all-reduce of the trainable parameters divided by the compute time of a step, which a sleep pads to a
+fixed length. Results are cached, so an interrupted benchmark resumes. See docs/results/benchmarks.md.
 """
 
 import argparse
+import contextlib
+import functools
+import itertools
 import json
+import math
 import os
-import pathlib
 import re
-import statistics
+import secrets
 import subprocess
 import sys
-import tempfile
+from pathlib import Path
+from typing import NamedTuple
 
-HERE = pathlib.Path(__file__).parent
-OUTPUT_DIR = HERE.parents[1] / "build/time-to-loss"
-EVAL_EVERY, ROUNDS, TIMED_STEPS = 50, 2, 128
-LOSS_TOLERANCE = 1.02  # loss tolerance: the curves end flat, so noise would dominate an exact target
-GBIT = {"100mbit": 0.1, "1gbit": 1, "10gbit": 10}
-MEASURED = ("100mbit", "1gbit")
-BUCKETS = (0.1, 0.25, 25)
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT / "bench/efficiency"))
 
-# Steps of parallel SGD, and the learning rate grid shared by all methods.
-WORKLOADS = {
-    "text": {"model": "text", "inner": "adamw", "steps": 2000, "lrs": (0.004, 0.008, 0.016)},
-    "muon": {"model": "text", "inner": "muon", "steps": 2000, "lrs": (0.004, 0.008, 0.016)},
-    "images": {"model": "images", "inner": "sgd", "steps": 2000, "lrs": (0.01, 0.02, 0.04)},
-    "adapters": {"model": "adapters", "inner": "adamw", "steps": 400, "lrs": (0.002, 0.004, 0.008)},
+from runs import Cache
+from study import Estimate, relative_time, summarize, time_to
+
+NODES, BURST_BYTES, RTT_MS, TIMED_STEPS = 4, 2 * 1514, 50, 50
+STEP_S = {"transformer": 0.05, "lora": 0.15}
+LRS = {"transformer": (0.002, 0.004, 0.008, 0.016), "lora": (0.001, 0.002, 0.004, 0.008)}
+
+# The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own learning-rate schedule.
+RATIOS, TARGET_STEPS, LENGTHS = (30, 300), 768, (512, 768, 1024, 1536, 2048, 3072)
+FIRST_LENGTH = {"auto": 1024, "ddp": TARGET_STEPS, "ddp-fp16": TARGET_STEPS}  # where the search starts, if not in the middle
+NAMES = {"auto": "tacit auto", "one-worker": "One worker", "ddp": "DDP", "ddp-fp16": "DDP, fp16 hook", "powersgd": "DDP, PowerSGD hook",
+         "post-local": "PostLocalSGD", "torchft": "torchft DiLoCo"}
+
+
+def peer_settings(ratio):
+    """Returns each peer's settings. An all-reduce takes about `ratio` steps, or a quarter of that for one of four fragments."""
+    period = 2 ** round(math.log2(ratio))
+    diloco = ((2 * period, 4, ratio // 3), (period, 4, period // 4 - 1), (period, 1, 0))
+    return {"one-worker": [{}], "ddp": [{}], "ddp-fp16": [{}], "powersgd": [{"rank": rank} for rank in (2, 1, 4)],
+            "post-local": [{"period": steps} for steps in (2 * period, period, 4 * period if ratio < 100 else period // 2)],
+            "torchft": [{"period": steps, "fragments": parts, "delay": delay, "momentum": 0.6} for steps, parts, delay in diloco]}
+
+
+def refinements(method, lr):
+    """Returns the changes to try, one after the other, on a peer's best setting."""
+    return [] if method.startswith("ddp") else [{"momentum": 0.3}] * (method == "torchft") + [{"lr": 2 * lr}, {"lr": lr / 2}]
+
+
+LORA_MODEL = "EleutherAI/pythia-14m"
+LORA_RATIO, LORA_STEPS, LORA_LENGTHS, LORA_SEEDS = 30, 300, (40, 100, 180, 300), (0, 1, 2)
+LORA_SETTINGS = {
+    "auto": [{"rtt_ms": 0}],
+    "sparseloco": [{"schedule": f"every({period})", "delay": period, "global_codec": f"chunk_topk(k={k},error_decay={decay})"}
+                   for period, k, decay in ((2, 240, 0.95), (2, 120, 0.99), (4, 240, 0.99))],
+    "diloco": [{"schedule": f"every({period})", "global_codec": "bf16", "outer": f"nesterov(momentum={momentum})"}
+               for period, momentum in ((20, 0.6), (50, 0.6), (50, 0.3))],
 }
 
 
-def delayed_recipe(period, delay):
-    return f'schedule = "every({period})"\ndelay = {delay}\nglobal_codec = "bf16"'
+class Missing(Exception):
+    """A result is not cached, and the command line rules out measuring it."""
 
 
-# The library, the variant for time_to_loss_rank.py, and a recipe with the same traffic for the simulator.
-METHODS = {
-    "DDP": ("PyTorch", "ddp", 'gradients = "dense(bucket={bucket})"'),
-    "DDP, fp16 hook": ("PyTorch", "fp16", 'gradients = "bf16(bucket={bucket})"'),
-    "DDP, PowerSGD hook, rank 4": ("PyTorch", "powersgd 4", 'gradients = "powersgd(rank=4)"'),
-    **{f"PostLocalSGDOptimizer, period {period}": ("PyTorch", f"post-local {period}", f'schedule = "every({period})"')
-       for period in (4, 8, 16)},
-    "torchft, DiLoCo, period 64, delay 3": ("torchft", "64 3", 'schedule = "every(64)"\ndelay = 3'),
-    "tacit, bf16 gradients, overlapped": ("tacit", 'gradients = "bf16(bucket=0.1)"', 'gradients = "bf16(bucket=0.1)"'),
-    **{f"tacit, local SGD, period {period}, delay {delay}": ("tacit", *2 * [delayed_recipe(period, delay)])
-       for period, delay in ((2, 2), (4, 1), (8, 1), (8, 5))},
-}
+@contextlib.contextmanager
+def unless_missing(what):
+    try:
+        yield
+    except Missing:
+        print(f"Not measured: {what}", file=sys.stderr)
 
 
-class ResultCache:
-    """Results by configuration, stored in an append-only JSON Lines file."""
-
-    def __init__(self, file):
-        self.file = file
-        lines = file.read_text().splitlines() if file.exists() else []
-        self.results = {json.dumps(config): result for config, result in map(json.loads, lines)}
-
-    def get(self, config, compute):
-        key = json.dumps(config)
-        if key not in self.results:
-            self.results[key] = compute(config)
-            with self.file.open("a") as file:
-                print(json.dumps([config, self.results[key]]), file=file)
-        return self.results[key]
+class Result(NamedTuple):
+    time_s: Estimate
+    steps: float
+    setting: dict
+    run: dict  # the run that was timed
 
 
-def run(config):
-    """Runs one rank per host and returns rank 0's result."""
-    hosts = os.environ["TACIT_HOSTS"].split()[:config["nodes"]]
-    for k in range(len(hosts)):
-        subprocess.run(["link", str(k + 1), "rate", config["link"]], check=True)
-    variables = {"WORLD_SIZE": len(hosts), "MASTER_ADDR": hosts[0], "MASTER_PORT": 29555, "GLOO_SOCKET_IFNAME": "eth0",
-                 "OMP_NUM_THREADS": 1}
-    command = [*(f"{name}={value}" for name, value in variables.items()), sys.executable, "-B", HERE / "time_to_loss_rank.py", json.dumps(config)]
-    with tempfile.TemporaryFile("w+") as errors:
-        ranks = [subprocess.Popen(["on-host", host, "env", f"RANK={k}", f"HOST={host}", *command], text=True,
-                                  stdout=subprocess.PIPE, stderr=errors) for k, host in enumerate(hosts)]
-        output = [rank.communicate()[0] for rank in ranks]
-        if any(rank.returncode for rank in ranks):
-            errors.seek(0)
-            sys.exit(f"{config} failed:\n{errors.read()[-3000:]}")
-    return json.loads(output[0].splitlines()[-1])
+def describe(config):
+    return " ".join(f"{key}={value}" for key, value in config.items())
 
 
-def smoothed(losses):
-    return [statistics.fmean(losses[k:k + 3]) for k in range(len(losses) - 2)]
+def output_of(*command):
+    """Returns the JSON that a command prints."""
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
+    if done.returncode != 0:
+        sys.exit(f"{done.stderr[-3000:]}\nFinished runs are cached; repeat the command to resume.")
+    return json.loads(done.stdout)
 
 
-def steps_to(loss, losses):
-    """Returns the step at which `loss` is reached, interpolated between evaluations, or None."""
-    curve = smoothed(losses)
-    for k, now in enumerate(curve):
-        if now <= loss:
-            return EVAL_EVERY * (k + 2 + ((curve[k - 1] - loss) / (curve[k - 1] - now) if k else 1))
-    return None
+class Runs:
+    """The runs of one workload, cached by their configuration. Without a `ratio`, a run is neither throttled nor padded."""
+
+    def __init__(self, workload, cache, only):
+        self.workload, self.cache, self.only, self.step_s = workload, cache, only, STEP_S[workload]
+
+    def get(self, method, seed=0, **setting):
+        config = {"workload": self.workload, "method": method, "seed": seed, **dict(sorted(setting.items()))}
+        if "ratio" in config:
+            config["step_s"] = self.step_s
+        key = describe(config)
+        if key not in self.cache.results:
+            if not re.search(self.only, key):
+                raise Missing
+            print(key, file=sys.stderr)
+            self.cache.add(key, self.execute(config))
+        return self.cache.results[key]
+
+    def execute(self, config):
+        hosts = [ROOT / "scripts/hosts", "-n", 1 if config["method"] == "one-worker" else NODES]
+        if "ratio" in config:
+            parameters = self.get("one-worker", lr=0, steps=5)["parameters"]
+            bit_per_s = round(2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * self.step_s))
+            hosts += ["--rate", f"{bit_per_s}bit", "--burst", BURST_BYTES, "--rtt-ms", config.get("rtt_ms", 0)]
+        if self.workload == "lora":  # the hosts cannot reach the Hub
+            from huggingface_hub import snapshot_download
+            os.environ["PRETRAINED"] = snapshot_download(LORA_MODEL, allow_patterns=["*.json", "*.safetensors"])
+        result = output_of(*hosts, sys.executable, "-B", Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config))
+        if config["method"] == "auto":
+            simulated = output_of(os.environ["TACIT_PROGRAM"], "simulate", "auto", "--parameters", parameters, "--nodes", NODES,
+                                  "--step-ms", 1e3 * self.step_s, "--gbit", bit_per_s / 1e9, "--latency-us", 500 * config["rtt_ms"],
+                                  "--steps", config["steps"], "--json")
+            result["simulated_s"] = round(simulated["methods"][0]["time_s"], 2)
+        return result
+
+    def tune(self, method, steps):
+        """Returns the best learning rate and its loss."""
+        losses = {lr: self.get(method, lr=lr, steps=steps)["loss"] for lr in LRS[self.workload]}
+        return min(losses.items(), key=lambda entry: entry[1])
 
 
-class Benchmark:
-    def __init__(self, name, nodes, cache):
-        self.plan, self.nodes, self.cache = WORKLOADS[name], nodes, cache
-        self.steps = self.plan["steps"] // (2 if nodes > 4 else 1)  # the global batch is larger
-
-    def train(self, library, variant, **overrides):
-        config = {"model": self.plan["model"], "inner": self.plan["inner"], "nodes": self.nodes, "link": "none", "library": library,
-                 "variant": variant, "lr": self.plan["lrs"][1], "bucket": 25, "eval_every": 0, "until": 0, **overrides}
-        return self.cache.get(config, run)
-
-    def count_steps(self):
-        """Returns the target loss and each method's fewest steps to reach it, with the learning rate."""
-        curves = {lr: self.train(*METHODS["DDP"][:2], lr=lr, steps=self.steps, eval_every=EVAL_EVERY)["losses"] for lr in self.plan["lrs"]}
-        loss = LOSS_TOLERANCE * min(smoothed(losses)[-1] for losses in curves.values())
-        reached = ((steps_to(loss, losses), lr) for lr, losses in curves.items())
-        ddp = min(entry for entry in reached if entry[0])
-        return loss, {variant: ddp if variant == "DDP" else self.search_lr(*spec[:2], loss) for variant, spec in METHODS.items()}
-
-    def search_lr(self, library, variant, loss, link="none"):
-        """Searches the learning rate grid from its middle, stopping runs that fall behind the best so far."""
-        best, chosen = None, None
-        low, middle, high = self.plan["lrs"]
-        for lr in (middle, high, low):
-            if lr == low and chosen == high:
-                break
-            max_steps = EVAL_EVERY * -(-(best or 1.5 * self.steps) // EVAL_EVERY)
-            steps = steps_to(loss, self.train(library, variant, lr=lr, steps=int(max_steps), eval_every=EVAL_EVERY, until=loss, link=link)["losses"])
-            if steps and (not best or steps < best):
-                best, chosen = steps, lr
-        return best, chosen
-
-    def step_time(self, library, variant, link, k, bucket=BUCKETS[-1]):
-        """Returns seconds per step after 16 warmup steps."""
-        ends = self.train(library, variant, steps=TIMED_STEPS + 16, link=link, bucket=bucket, round=k, nodes=min(self.nodes, 4))["ends"]
-        return (ends[-1] - ends[15]) / TIMED_STEPS
-
-    def measure(self):
-        """Returns the mean step time without communication, and per method and link with the best bucket size."""
-        compute_s, result = [], {}
-        for k in range(ROUNDS):
-            for link in MEASURED:
-                compute_s.append(self.step_time("", "", link, k))
-                for variant, (library, spec, recipe) in METHODS.items():
-                    if k == 0:
-                        sizes = BUCKETS if "{bucket}" in recipe else BUCKETS[-1:]
-                        best = min(sizes, key=lambda size: self.step_time(library, spec, link, 0, size))
-                        result[variant, link] = best, []
-                    bucket, times = result[variant, link]
-                    times.append(self.step_time(library, spec, link, k, bucket))
-        return statistics.fmean(compute_s), {key: (bucket, statistics.fmean(times)) for key, (bucket, times) in result.items()}
-
-    def predict(self, recipe, compute_s, gbit):
-        """Returns the simulated seconds per step, given the compute time and link rate."""
-        parameters = self.train("", "", steps=TIMED_STEPS + 16, link=MEASURED[0], round=0, nodes=min(self.nodes, 4))["parameters"]
-        with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
-            file.write(recipe)
-            file.flush()
-            output = subprocess.run([os.environ["TACIT_PROGRAM"], "simulate", file.name, "--parameters", str(parameters), "--gbit",
-                                   str(gbit), "--step-ms", str(1e3 * compute_s), "-n", str(self.nodes), "--json"], check=True,
-                                  stdout=subprocess.PIPE)
-        (method,) = json.loads(output.stdout)["methods"]
-        return method["time_s"] / method["steps"]
-
-    def auto(self, loss, link, compute_s):
-        """Returns the steps, learning rate and time of `auto`, which adapts to the network and so must run on the real link."""
-        steps, lr = self.search_lr("tacit", "auto", loss, link)
-        if not steps:
-            return None, None, None
-        ends = self.train("tacit", "auto", lr=lr, steps=int(steps), link=link)["ends"]  # rerun without evaluation
-        return steps, lr, ends[-1] * compute_s / self.step_time("", "", link, "auto reference")
+def reach(target, run_of, start, give_up_s=math.inf):
+    """Runs lengths from `start` until two of them bracket the target, and interpolates its time and steps between them."""
+    runs, k = {}, LENGTHS.index(start)
+    while 0 <= k < len(LENGTHS) and k not in runs:
+        run = runs[k] = run_of(LENGTHS[k])
+        if run["loss"] > target and run["time_s"] >= give_up_s:
+            break
+        k += 1 if run["loss"] > target else -1
+    return time_to(target, runs.values()), time_to(target, [{**run, "time_s": run["steps"]} for run in runs.values()]).value
 
 
-def format_link(link):
-    return link.replace("mbit", " Mbit/s").replace("gbit", " Gbit/s")
+def measure_auto(runs, ratio, rtt_ms):
+    """Returns the result of `auto`, which adapts to the link and so must run on it from start to end."""
+    lr, target = runs.tune("ddp", TARGET_STEPS)
+
+    def run_of(steps):
+        return {**runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms), "steps": steps}
+
+    return Result(*reach(target, run_of, FIRST_LENGTH["auto"]), {"lr": lr}, run_of(FIRST_LENGTH["auto"]))
 
 
-def table(headers, rows):
-    print("", f"| {' | '.join(headers)} |", f"| --- |{' --: |' * (len(headers) - 1)}", sep="\n")
-    for row in rows:
-        print(f"| {' | '.join(row)} |", flush=True)
+def measure_peer(runs, method, ratio):
+    """Returns a peer's best result. Its loss does not depend on the link, so only the step time is measured there."""
+    lr, target = runs.tune("ddp", TARGET_STEPS)
+
+    def better(best, setting):
+        period, best_s = setting.get("period", 1), best.time_s.value if best else math.inf
+        traffic = {key: value for key, value in setting.items() if key not in ("lr", "momentum")}
+        untimed, timed = 2 if period == 1 else period, period * math.ceil(TIMED_STEPS / period)
+        timing = runs.get(method, **traffic, lr=LRS[runs.workload][0], ratio=ratio, steps=untimed + timed, untimed=untimed)
+        step_s = timing["time_s"] / timed
+
+        def run_of(length):
+            steps = period * math.ceil(length / period)
+            return {**runs.get(method, **setting, steps=steps), "steps": steps, "time_s": steps * step_s}
+
+        # Unless the shortest run that is slower than the best setting reaches the target, this setting is worse.
+        start = next((length for length in LENGTHS if length * step_s >= best_s), LENGTHS[-1]) if best else FIRST_LENGTH.get(method, 1536)
+        result = Result(*reach(target, run_of, start, best_s), setting, {**timing, "steps": timed})
+        return result if result.time_s.value < best_s else best
+
+    best = functools.reduce(better, ({**setting, "lr": lr} for setting in peer_settings(ratio)[method]), None)
+    for change in refinements(method, lr):
+        best = better(best, best.setting | change)
+    return best
 
 
-def bars(title, seconds, bound):
-    """Returns an SVG bar chart of the times, with the lower bound marked."""
-    width, left, row_height = 420, 310, 24
-    scale = width / max(seconds.values())
-    lines = [f'<text x="{left}" y="22" font-size="15">{title}</text>']
-    for k, (variant, time) in enumerate(sorted(seconds.items(), key=lambda entry: entry[1])):
-        y = 38 + row_height * k
-        color = "#d55e00" if variant.startswith("tacit") else "#8a8a8a"
-        lines += [f'<text x="{left - 8}" y="{y + 14}" text-anchor="end">{variant}</text>',
-                  f'<rect x="{left}" y="{y}" width="{scale * time:.1f}" height="{row_height - 6}" fill="{color}"/>',
-                  f'<text x="{left + scale * time + 6:.1f}" y="{y + 14}">{time:.0f} s</text>']
-    bottom, at = 38 + row_height * len(seconds), left + scale * bound
-    lines += [f'<path d="M{at:.1f} 32V{bottom}" stroke="#0072b2" stroke-width="2" stroke-dasharray="5 3"/>',
-              f'<text x="{at:.1f}" y="{bottom + 16}" fill="#0072b2" text-anchor="middle">infinitely fast network: {bound:.0f} s</text>']
-    size = f'width="{left + width + 60}" height="{bottom + 28}"'
-    return (f'<svg xmlns="http://www.w3.org/2000/svg" {size} viewBox="0 0 {left + width + 60} {bottom + 28}" font-family="sans-serif" '
-            f'font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n' + "\n".join(lines) + "\n</svg>\n")
+def print_table(headers, rows):
+    print("", f"| {' | '.join(headers)} |", "| --- " * len(headers) + "|", *(f"| {' | '.join(row)} |" for row in rows), sep="\n")
 
 
-def report(name, benchmark):
-    loss, convergence = benchmark.count_steps()
-    compute_s, measured = benchmark.measure() if benchmark.nodes <= 4 else (benchmark.step_time("", "", MEASURED[0], 0), {})
-    ddp_steps, lr = convergence["DDP"]
-    bound = ddp_steps * compute_s
-    print(f"\n{name}, {benchmark.nodes} nodes, to a loss of {loss:.3f}; a step without communication takes {1e3 * compute_s:.1f} ms")
+def format_time(time_s):
+    return f"{time_s.bound} {time_s.value:,.0f}".strip()
 
-    simulated, seconds = {}, {}
-    for variant, (_, _, recipe) in METHODS.items():
-        for link, gbit in GBIT.items():
-            bucket, time = measured.get((variant, link), (None, None))
-            simulated[variant, link] = min(benchmark.predict(recipe.replace("{bucket}", str(size)), compute_s, gbit)
-                                      for size in ([bucket] if bucket else BUCKETS))
-            seconds[variant, link] = convergence[variant][0] and convergence[variant][0] * (time or simulated[variant, link])
-    if benchmark.nodes <= 4:
-        auto_runs = {link: benchmark.auto(loss, link, compute_s) for link in MEASURED}
-        seconds |= {("tacit, auto", link): time for link, (_, _, time) in auto_runs.items()}
-        convergence["tacit, auto"] = auto_runs[MEASURED[0]][:2]
 
-    headers = [header for link in GBIT for header in (f"s at {format_link(link)}" + ("" if measured and link in MEASURED else ", simulated"), "fraction of bound")]
-    rows = [["infinitely fast network", f"{lr}", f"{ddp_steps:.0f}"] + [f"{bound:.1f}", "1"] * len(GBIT)]
-    for variant, (steps, best) in convergence.items():
-        cells = [seconds.get((variant, link)) for link in GBIT]
-        rows.append([variant, f"{best or '–'}", f"{steps:.0f}" if steps else "not reached",
-                     *(cell for time in cells for cell in ((f"{time:.1f}", f"{bound / time:.2f}") if time else ("–", "–")))])
-    table(["method", "lr", "steps", *headers], rows)
-    if measured:
-        table(["ms per step: measured, simulated", *map(format_link, MEASURED)],
-              [[variant, *(f"{1e3 * measured[variant, link][1]:.1f}, {1e3 * simulated[variant, link]:.1f}" for link in MEASURED)] for variant in METHODS])
-    slowest = MEASURED[0]
-    chart = OUTPUT_DIR / f"{name}-{benchmark.nodes}.svg"
-    chart.write_text(bars(f"Seconds to the same loss on links of {format_link(slowest)}{'' if measured else ', simulated'}",
-                            {variant: time for (variant, link), time in seconds.items() if link == slowest and time}, bound))
-    print(f"\nwrote {chart}")
+def chart(results):
+    """Returns an SVG chart with one panel of bars per ratio. Bars that do not fit are cut."""
+    left, width, panel, row_height = 150, 250, 320, 26
+    bottom = 62 + row_height * len(NAMES)
+    scale = width / (6 * min(result.time_s.value for result in results.values()))
+    parts = [f'<text x="{left}" y="22" font-size="16">Seconds to the same loss: four hosts, rate-limited TCP</text>']
+    parts += [f'<text x="{left - 8}" y="{76 + row_height * k}" text-anchor="end">{name}</text>' for k, name in enumerate(NAMES.values())]
+    for column, ratio in enumerate(RATIOS):
+        x = left + column * panel
+        parts.append(f'<text x="{x}" y="50" font-weight="bold">An all-reduce takes {ratio} steps</text>')
+        for k, method in enumerate(NAMES):
+            if result := results.get((ratio, method)):
+                y, length = 62 + row_height * k, round(min(width, scale * result.time_s.value), 1)
+                parts += [f'<rect x="{x}" y="{y}" width="{length}" height="19" fill="{"#d55e00" if method == "auto" else "#8a8a8a"}"/>',
+                          f'<text x="{x + length + 6}" y="{y + 14}">{format_time(result.time_s).replace("above", "&gt;")}</text>']
+                if length == width:
+                    parts.append(f'<path d="M{x + width - 24} {y + 21}l8 -23" stroke="#fff" stroke-width="5"/>')
+    return (f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {left + 2 * panel} {bottom}" width="{left + 2 * panel}" height="{bottom}" '
+            'font-family="sans-serif" font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n'
+            + "\n".join(parts) + "\n</svg>\n")
+
+
+def report_transformer(runs):
+    lr, target = runs.tune("ddp", TARGET_STEPS)
+    print(f"\nTransformer: DDP reaches a loss of {target:.3f} in {TARGET_STEPS} steps, with a learning rate of {lr}.")
+    results, accuracy = {}, []
+    for ratio, method in itertools.product(RATIOS, NAMES):
+        with unless_missing(f"{method} at R = {ratio}"):
+            results[ratio, method] = measure_auto(runs, ratio, 0) if method == "auto" else measure_peer(runs, method, ratio)
+    print_table(["R", "Method", "Setting", "Steps", "ms per step", "kB per step", "Seconds"],
+                ([str(ratio), NAMES[method], describe(setting), format_time(Estimate(steps, time_s.bound)), f"{1e3 * run['time_s'] / run['steps']:,.0f}",
+                  f"{run['bytes'] / run['steps'] / 1e3:.1f}", format_time(time_s)] for (ratio, method), (time_s, steps, setting, run) in results.items()))
+    for ratio, rtt_ms in itertools.product(RATIOS, (0, RTT_MS)):
+        with unless_missing(f"auto at R = {ratio} with a round trip of {rtt_ms} ms"):
+            time_s, _, _, run = measure_auto(runs, ratio, rtt_ms)
+            accuracy.append([str(ratio), str(rtt_ms), f"{run['time_s']:.1f}", f"{run['simulated_s']:.1f}",
+                             f"{run['time_s'] / run['simulated_s'] - 1:+.0%}", format_time(time_s)])
+    print_table(["R", "Round trip, ms", f"Seconds for {FIRST_LENGTH['auto']:,} steps", "Simulated", "Difference", "Seconds to the target"], accuracy)
+    if results:
+        (ROOT / "docs/images/time-to-loss.svg").write_text(chart(results))
+
+
+def report_lora(runs):
+    """Prints each method's efficiency, as defined by the efficiency benchmark. Settings are tuned on the first seed."""
+    def ideal(method, seed, lr, steps):
+        return {**runs.get(method, seed, lr=lr, steps=steps), "time_s": steps * runs.step_s}
+
+    def efficiency(seed, run):
+        return relative_time(run, [ideal("ddp", seed, lr, steps) for steps in LORA_LENGTHS])
+
+    def measure(method, setting, seed):
+        if method in LORA_SETTINGS:
+            return runs.get(method, seed, **setting, lr=lr, steps=LORA_STEPS, ratio=LORA_RATIO)
+        return ideal(method, seed, setting["lr"], LORA_STEPS)
+
+    lr, rows = runs.tune("ddp", LORA_STEPS)[0], []
+    print(f"\nLoRA: {LORA_STEPS} steps at R = {LORA_RATIO}, with a learning rate of {lr}.")
+    for method in ("ddp", "one-worker", *LORA_SETTINGS):
+        with unless_missing(f"{method} on lora"):
+            settings = LORA_SETTINGS.get(method) or [{"lr": runs.tune(method, LORA_STEPS)[0]}]
+            best = max(settings, key=lambda setting: efficiency(0, measure(method, setting, 0)).value)
+            seeds = {seed: measure(method, best, seed) for seed in LORA_SEEDS}
+            loss, time_s = ([Estimate(run[key]) for run in seeds.values()] for key in ("loss", "time_s"))
+            rows.append([method, describe(best), summarize(loss, 3), summarize(time_s, 1), summarize([*itertools.starmap(efficiency, seeds.items())])])
+    print_table(["Method", "Setting", "Loss", "Seconds", "Efficiency"], rows)
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("workloads", nargs="*", metavar="workload", help=", ".join(WORKLOADS))
-    parser.add_argument("--nodes", type=int, default=4)
-    parser.add_argument("--methods", default="", help="Run only DDP and the methods that match this regular expression")
+    reports = {"transformer": report_transformer, "lora": report_lora}
+    parser = argparse.ArgumentParser("scripts/bench time-to-loss", description=__doc__)
+    parser.add_argument("--only", default="", metavar="PATTERN", help="measure only the runs whose key matches this regular expression")
+    parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose key matches, such as method=auto")
+    parser.add_argument("--report", dest="only", action="store_const", const="^$", help="report the cached results without measuring")
     arguments = parser.parse_args()
-    for variant in [variant for variant in METHODS if variant != "DDP" and not re.search(arguments.methods, variant)]:
-        del METHODS[variant]
-    OUTPUT_DIR.mkdir(parents=True, exist_ok=True)
-    secret = OUTPUT_DIR / "secret"
-    secret.touch(mode=0o600)
-    secret.write_text("5" * 64)
-    os.environ["TACIT_SECRET_FILE"] = str(secret)
-    cache = ResultCache(OUTPUT_DIR / "runs.jsonl")
-    for name in arguments.workloads or WORKLOADS:
-        report(name, Benchmark(name, arguments.nodes, cache))
+    cache = Cache(ROOT / "bench/results/time-to-loss.jsonl")
+    if arguments.rerun:
+        cache.drop(arguments.rerun)
+    os.environ["TACIT_SECRET"] = secrets.token_hex(32)
+    for workload, report in reports.items():
+        with unless_missing(workload):
+            report(Runs(workload, cache, arguments.only))
 
 
 if __name__ == "__main__":

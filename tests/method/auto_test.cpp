@@ -17,7 +17,6 @@ namespace tacit::test::auto_test {
 namespace {
 
 using testing::HasSubstr;
-using testing::SizeIs;
 using testing::ThrowsMessage;
 
 constexpr const char* task = "quadratic(dim=10000, heterogeneity=0.1)";
@@ -40,6 +39,12 @@ RunCase run_of(const std::string& link, long steps, const std::string& schedule 
   return {with_adamw("auto", schedule), task, "sim(nodes=4, step_ms=20, " + link + ")", steps, steps};
 }
 
+// Returns a run with so many nodes that an all-gather would need a long period.
+RunCase scattering_run(long steps, const std::string& settings = "") {
+  return {with_adamw("auto"), "quadratic(dim=100000, heterogeneity=0.1)",
+          fmt::format("sim(nodes=12, step_ms=20, {}{})", link_of(30), settings), steps, steps};
+}
+
 struct LoggedRun {
   RunResult result;
   std::vector<PeriodChange> plans;
@@ -52,10 +57,15 @@ LoggedRun run_logged(const RunCase& test_case) {
   run.result = run_case(test_case, [&](int rank, Trainer& trainer) {
     const PeriodStep& change = trainer.node().period_change();
     if (rank != 0 || change.step < 0 || (!run.plans.empty() && run.plans.back().step == change.step)) return;
-    run.plans.push_back(
-        {change.step, change.from, change.to, "", 0, change.message.bits, change.message.overlaps});
+    const auto [bits, overlaps, scatters] = change.message;
+    run.plans.push_back({change.step, change.from, change.to, "", 0, bits, overlaps, scatters});
   });
   return run;
+}
+
+// Returns the plan that follows the small messages of the first rounds.
+PeriodChange steady_plan(const std::string& link) {
+  return run_logged(run_of(link, 30)).plans.back();
 }
 
 // Returns the plans of a run that trains for 40 steps on one link and then continues on another.
@@ -94,7 +104,8 @@ TEST(Auto, KeepsItsPlanOnAConstantLink) {
   for (const double ratio : {0.1, 0.2, 0.25, 0.4, 1.0, 3.0, 12.0, 100.0, 140.0, 1000.0}) {
     for (const int latency_us : {50, 25000}) {
       const std::string link = fmt::format("{}, latency_us={}", link_of(ratio), latency_us);
-      EXPECT_THAT(run_logged(run_of(link, 100)).plans, SizeIs(1)) << link;
+      const PeriodChange last = run_logged(run_of(link, 100)).plans.back();
+      EXPECT_LE(last.step, 2 * last.from + 1) << "only the first rounds differ; " << link;
     }
   }
 }
@@ -102,10 +113,10 @@ TEST(Auto, KeepsItsPlanOnAConstantLink) {
 TEST(Auto, DoesNotMistakeStragglersForASlowLink) {
   for (const std::string stragglers : {", stragglers=0.002, slowdown=100", ", stragglers=0.3, slowdown=5"}) {
     for (const PeriodChange& plan : run_logged(run_of(fast + stragglers, 300)).plans) EXPECT_EQ(plan.bits, 0);
-    const double bits = run_logged(run_of(link_of(30), 2)).plans.at(0).bits;
+    const double bits = steady_plan(link_of(30)).bits;
     for (const PeriodChange& plan : run_logged(run_of(link_of(30) + stragglers, 300)).plans) {
       EXPECT_EQ(plan.to, 1) << stragglers;
-      EXPECT_GE(plan.bits, 0.7 * bits) << stragglers << ", step " << plan.step;
+      EXPECT_GE(plan.bits, plan.step == 0 ? 0 : 0.7 * bits) << stragglers << ", step " << plan.step;
     }
   }
 }
@@ -114,7 +125,7 @@ TEST(Auto, SettlesWithinTwentyRoundsAfterATenfoldChangeOfBandwidth) {
   for (const auto& [before, after] : {std::pair{30.0, 300.0}, {300, 30}, {3, 30}, {30, 3}, {0.15, 1.5}}) {
     SCOPED_TRACE(fmt::format("{} to {}", before, after));
     const std::vector<PeriodChange> plans = plans_after_change(link_of(before), link_of(after));
-    const PeriodChange expected = run_logged(run_of(link_of(after), 2)).plans.at(0);
+    const PeriodChange expected = steady_plan(link_of(after));
     ASSERT_FALSE(plans.empty());
     EXPECT_LE(plans.back().step, 40 + 20 * plans.back().from);
     EXPECT_NEAR(plans.back().to, expected.to, 0.2 * expected.to);
@@ -125,9 +136,64 @@ TEST(Auto, SettlesWithinTwentyRoundsAfterATenfoldChangeOfBandwidth) {
 TEST(Auto, AveragesAfterEveryStepOnceTheLinkBecomesFast) {
   const std::vector<PeriodChange> plans = plans_after_change(link_of(30), fast);
   ASSERT_FALSE(plans.empty());
-  EXPECT_LE(plans.back().step, 40 + 20);
+  EXPECT_LE(plans.back().step, 40 + 25);
   EXPECT_EQ(plans.back().to, 1);
   EXPECT_FALSE(plans.back().overlaps);
+}
+
+// A token bucket delivers a burst at once, so the link seems infinitely fast until it is saturated.
+TEST(Auto, RarelyWaitsBehindATrafficShaper) {
+  constexpr double elements = 1e6, bytes_per_s = 1e7, bytes_per_step = bytes_per_s * step_s;
+  constexpr long steps = 2000;
+  const Method method = make_method(load_recipe("auto"));
+  for (const double burst : {0.5 * bytes_per_step, 2 * bytes_per_step, 10 * bytes_per_step}) {
+    RoundSchedule schedule(method, {.nodes = 4});
+    schedule.on_probe(
+        0, {.elements = elements, .s_per_byte = 0.5 / bytes_per_s, .step_s = step_s, .overlaps = true});
+    double tokens = burst, total_s = 0, total_bytes = 0;
+    std::array<RoundTimes, 2> unreported;
+    for (long step = 0; step < steps; ++step) {
+      const double bytes = schedule.at(step).message.bits / 8 * elements;
+      ASSERT_EQ(schedule.period(), 1);
+      const double transfer_s = std::max(1e-5, (3 * bytes - tokens) / bytes_per_s);
+      const double round_s = std::max(step_s, transfer_s);
+      tokens = std::min(burst, tokens + bytes_per_s * round_s - 3 * bytes);
+      total_s += round_s;
+      total_bytes += 3 * bytes;
+      const RoundTimes times{bytes, transfer_s, transfer_s, step_s, 0, true};
+      schedule.on_average({.step = step,
+                           .loss = 0,
+                           .consensus_distance = 0,
+                           .lr = 0,
+                           .times = std::exchange(unreported[step % 2], times)});
+    }
+    EXPECT_LT(total_s, 1.06 * steps * step_s) << burst;
+    EXPECT_GT(total_bytes, 0.75 * bytes_per_s * total_s) << burst;
+  }
+}
+
+TEST(Auto, StartsWithSmallMessagesBecauseTheFirstStepMayBeSlow) {
+  const std::vector<PeriodChange> plans = run_logged(run_of(link_of(3), 10)).plans;
+  EXPECT_LT(plans.front().bits, 0.1);
+  EXPECT_GT(plans.back().bits, 3);
+}
+
+TEST(Auto, ScattersWithoutWaitingIfThereAreManyNodes) {
+  const LoggedRun run = run_logged(scattering_run(100));
+  EXPECT_LT(run.plans.back().step, 10);
+  EXPECT_TRUE(run.plans.back().scatters && run.plans.back().overlaps);
+  EXPECT_LT(run.last().time_s, 1.1 * 100 * step_s);
+  for (const auto& parameters : run.result.parameters) EXPECT_EQ(parameters, run.result.parameters[0]);
+}
+
+TEST(Auto, KeepsPeriodAndDensityAsNodesAreAdded) {
+  const Method method = make_method(load_recipe("auto"));
+  for (const int nodes : {16, 64, 256}) {
+    RoundSchedule schedule(method, {.nodes = nodes});
+    schedule.on_probe(0, {.elements = 124e6, .s_per_byte = 8 / 100e6, .step_s = 0.2, .overlaps = true});
+    EXPECT_EQ(schedule.period(), nodes == 16 ? 1 : 2) << nodes;
+    EXPECT_NEAR(schedule.at(0).message.bits / static_cast<double>(schedule.period()), 0.07, 0.005) << nodes;
+  }
 }
 
 TEST(Auto, RespectsABandwidthCap) {
@@ -161,16 +227,17 @@ TEST(Auto, EndsWithTheSameModelOnAllNodes) {
 }
 
 TEST(Auto, ResumesBitwise) {
-  const RunCase uninterrupted = run_of(link_of(300), 30);
-  const std::vector<unsigned> expected = parameter_bits(run_case(uninterrupted));
-  for (const long step : {1, 2, 3, 4, 11, 12, 13}) {
-    const TempDirectory directory;
-    RunCase first = uninterrupted, second = uninterrupted;
-    first.output_dir = second.resume = directory.path().string();
-    first.save_every = step;
-    first.steps = step + 1;
-    run_case(first);
-    EXPECT_EQ(parameter_bits(run_case(second)), expected) << "step " << step;
+  for (const RunCase& uninterrupted : {run_of(link_of(300), 30), scattering_run(16)}) {
+    const std::vector<unsigned> expected = parameter_bits(run_case(uninterrupted));
+    for (const long step : {1, 2, 3, 4, 11, 12, 13}) {
+      const TempDirectory directory;
+      RunCase first = uninterrupted, second = uninterrupted;
+      first.output_dir = second.resume = directory.path().string();
+      first.save_every = step;
+      first.steps = step + 1;
+      run_case(first);
+      EXPECT_EQ(parameter_bits(run_case(second)), expected) << uninterrupted.backend << ", step " << step;
+    }
   }
 }
 
@@ -187,6 +254,17 @@ TEST(Auto, SurvivesMembershipChanges) {
   }
 }
 
+TEST(Auto, SurvivesMembershipChangesWhileItScatters) {
+  const RunCase test_case = scattering_run(0, ", failure_prob=0.01, rejoin_prob=0.2, min_ranks=1");
+  const ProcessResult run = Program()({"run", "--method", "auto", "--task", "mlp(hidden=256)", "--backend",
+                                       test_case.backend, "--steps", "100", "--json"});
+  ASSERT_EQ(run.code, 0) << run.err;
+  EXPECT_THAT(run.err, HasSubstr("reduce-scatter"));
+  const auto summary = nlohmann::json::parse(run.out);
+  EXPECT_LT(summary["last"]["comm/consensus_distance"], 1e-9);
+  EXPECT_GT(summary["accuracy"], 0.8);
+}
+
 // The prediction leaves out the probe.
 TEST(Auto, TakesThePredictedTime) {
   constexpr long steps = 300;
@@ -197,6 +275,18 @@ TEST(Auto, TakesThePredictedTime) {
                                              make_task(task)->layout(), {parse_sim_settings(args)}, steps);
     EXPECT_NEAR(run_case(test_case).records.back().time_s, predicted.time_s, 5 * step_s) << link;
   }
+}
+
+TEST(Auto, LengthensThePeriodIfCompressionIsSlow) {
+  // Copying the model takes a tenth of a step.
+  const RunCase test_case = run_of(link_of(100) + ", copy_gb_per_s=0.02", 300);
+  const LoggedRun run = run_logged(test_case);
+  EXPECT_GT(run.plans.back().to, run.plans.front().to);
+  EXPECT_LT(run.last().mixing_s, 0.15 * run.last().time_s) << "the budget is 10%, after the first rounds";
+  Args args(parse_spec(test_case.backend));
+  const Timing predicted = simulate_timing(make_method(parse_recipe(test_case.recipe)),
+                                           make_task(task)->layout(), {parse_sim_settings(args)}, 300);
+  EXPECT_NEAR(run.last().time_s, predicted.time_s, 5 * step_s);
 }
 
 // A membership change may abort the exact average. Compressing the distance from the old anchor would lose

@@ -49,6 +49,7 @@ class ClockSimulator {
     result.steps = steps;
     const auto count = static_cast<double>(clocks_.size());
     result.computed_s /= count;
+    result.codec_s /= count;
     result.comm_s /= count;
     result.waited_s /= count;
     for (const NodeClock& clock : clocks_) result.time_s = std::max(result.time_s, clock.now_s);
@@ -56,6 +57,11 @@ class ClockSimulator {
   }
 
  private:
+  void run_codec(NodeClock& clock, double seconds) {
+    clock.now_s += seconds;
+    total_.codec_s += seconds;
+  }
+
   void run_rounds(const std::vector<CommOp>& exchanges) {
     for (const CommOp& exchange : exchanges) {
       if (exchange.after_previous) complete_all(pending_);
@@ -70,7 +76,9 @@ class ClockSimulator {
     pending.push_back(std::move(spare_.back()));
     spare_.pop_back();
     pending.back().exchange = exchange;
+    for (NodeClock& clock : clocks_) run_codec(clock, exchange.codec.before_send_s);
     is_pairwise(exchange) ? start_pairwise(pending.back()) : start_collective(pending.back());
+    for (NodeClock& clock : clocks_) run_codec(clock, exchange.codec.after_send_s);
   }
 
   // Simulates a collective over consecutive ranks, which starts once all have arrived and their links are
@@ -154,13 +162,16 @@ class ClockSimulator {
     for (std::size_t k = 0; k < clocks_.size(); ++k) {
       NodeClock& clock = clocks_[k];
       const double before_s = clock.now_s;
+      double decode_s = round.exchange.codec.after_receive_s;
       if (is_pairwise(round.exchange)) {
         clock.receive(round.arrivals[k]);
+        decode_s += static_cast<double>(round.arrivals[k].size()) * round.exchange.codec.per_neighbor_s;
         round.arrivals[k].clear();
       } else {
         clock.now_s = std::max(clock.now_s, round.ends_s[k]);
       }
       total_.waited_s += clock.now_s - before_s;
+      run_codec(clock, decode_s);
     }
   }
 
@@ -204,15 +215,11 @@ std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, d
 Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps) {
   const int group_size = static_cast<int>(method.recipe.group_size);
   const auto graph = method.topology->build(cluster.backend.nodes / group_size);
-  constexpr double probe_bytes = 1 << 20;
-  const Link& link = cluster.backend.network.link({0, 1, cluster.backend.nodes});
-  CommunicationPlan plan(
-      method, layout,
-      {{steps, 0, cluster.backend.nodes},
-       graph->stochasticity() == Stochasticity::columns,
-       cluster.overlap_gradients,
-       LinkStats{static_cast<double>(layout.size()), link.latency_s, link.busy_s(probe_bytes) / probe_bytes,
-                 cluster.backend.compute.step_s, 0, true}});
+  CommunicationPlan plan(method, layout,
+                         {.horizon = {steps, 0, cluster.backend.nodes},
+                          .push_sum = graph->stochasticity() == Stochasticity::columns,
+                          .overlaps_gradients = cluster.overlap_gradients,
+                          .cluster = &cluster.backend});
   ClockSimulator nodes(cluster.backend, *graph, group_size);
   for (long step = 0; step < steps; ++step) {
     nodes.compute(step);
@@ -221,6 +228,11 @@ Timing simulate_timing(const Method& method, const Layout& layout, const Cluster
   }
   nodes.communicate(plan.end());
   return nodes.result(steps);
+}
+
+Cluster one_machine_of(Cluster cluster) {
+  cluster.backend.nodes = std::min(cluster.backend.nodes, cluster.backend.network.nodes_per_host);
+  return cluster;
 }
 
 std::optional<Cluster> probe_cluster(const Workload& workload) {
@@ -262,6 +274,7 @@ TimeBreakdown time_breakdown(const Run& run, const Cluster& cluster, const Summa
   result.waited_s = std::max(0.0, result.step_s - result.computed_s - result.mixed_s);
   Cluster calibrated = cluster;
   const bool simulated = summary.info.simulated_time && !calibrated.backend.compute.measured;
+  // The mixing time includes compression, which must not be charged again.
   if (!simulated) calibrated.backend.compute = {.step_s = result.computed_s + result.mixed_s};
   const long max_steps = std::max(1000L, static_cast<long>(max_simulated_steps / calibrated.backend.nodes));
   result.predicted_s =

@@ -25,8 +25,8 @@ from runs import Cache
 from study import Estimate, relative_time, summarize, time_to
 
 NODES, BURST_BYTES, RTT_MS, TIMED_STEPS = 4, 2 * 1514, 50, 50
-STEP_S = {"transformer": 0.05, "lora": 0.15}
-LRS = {"transformer": (0.002, 0.004, 0.008, 0.016), "lora": (0.001, 0.002, 0.004, 0.008)}
+STEP_S = 0.05
+LRS = {"transformer": (0.004, 0.008, 0.016), "lora": (0.002, 0.004, 0.008)}
 
 # The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own learning-rate schedule.
 RATIOS, TARGET_STEPS, LENGTHS = (30, 300), 768, (512, 768, 1024, 1536, 2048, 3072)
@@ -49,8 +49,8 @@ def refinements(method, lr):
     return [] if method.startswith("ddp") else [{"momentum": 0.3}] * (method == "torchft") + [{"lr": 2 * lr}, {"lr": lr / 2}]
 
 
-LORA_MODEL = "EleutherAI/pythia-14m"
-LORA_RATIO, LORA_STEPS, LORA_LENGTHS, LORA_SEEDS = 30, 300, (40, 100, 180, 300), (0, 1, 2)
+LORA_MODEL = "google/bert_uncased_L-2_H-128_A-2"
+LORA_RATIO, LORA_STEPS, LORA_LENGTHS, LORA_SEEDS = 30, 300, (75, 150, 300), (0, 1, 2)
 LORA_SETTINGS = {
     "auto": [{"rtt_ms": 0}],
     "sparseloco": [{"schedule": f"every({period})", "delay": period, "global_codec": f"chunk_topk(k={k},error_decay={decay})"}
@@ -95,12 +95,12 @@ class Runs:
     """The runs of one workload, cached by their configuration. Without a `ratio`, a run is neither throttled nor padded."""
 
     def __init__(self, workload, cache, only):
-        self.workload, self.cache, self.only, self.step_s = workload, cache, only, STEP_S[workload]
+        self.workload, self.cache, self.only = workload, cache, only
 
     def get(self, method, seed=0, **setting):
         config = {"workload": self.workload, "method": method, "seed": seed, **dict(sorted(setting.items()))}
         if "ratio" in config:
-            config["step_s"] = self.step_s
+            config["step_s"] = STEP_S
         key = describe(config)
         if key not in self.cache.results:
             if not re.search(self.only, key):
@@ -113,15 +113,15 @@ class Runs:
         hosts = [ROOT / "scripts/hosts", "-n", 1 if config["method"] == "one-worker" else NODES]
         if "ratio" in config:
             parameters = self.get("one-worker", lr=0, steps=5)["parameters"]
-            bit_per_s = round(2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * self.step_s))
+            bit_per_s = round(2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * STEP_S))
             hosts += ["--rate", f"{bit_per_s}bit", "--burst", BURST_BYTES, "--rtt-ms", config.get("rtt_ms", 0)]
         if self.workload == "lora":  # the hosts cannot reach the Hub
             from huggingface_hub import snapshot_download
-            os.environ["PRETRAINED"] = snapshot_download(LORA_MODEL, allow_patterns=["*.json", "*.safetensors"])
+            os.environ["PRETRAINED"] = snapshot_download(LORA_MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])
         result = output_of(*hosts, sys.executable, "-B", Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config))
         if config["method"] == "auto":
             simulated = output_of(os.environ["TACIT_PROGRAM"], "simulate", "auto", "--parameters", parameters, "--nodes", NODES,
-                                  "--step-ms", 1e3 * self.step_s, "--gbit", bit_per_s / 1e9, "--latency-us", 500 * config["rtt_ms"],
+                                  "--step-ms", 1e3 * STEP_S, "--gbit", bit_per_s / 1e9, "--latency-us", 500 * config["rtt_ms"],
                                   "--steps", config["steps"], "--json")
             result["simulated_s"] = round(simulated["methods"][0]["time_s"], 2)
         return result
@@ -161,7 +161,7 @@ def measure_peer(runs, method, ratio):
         period, best_s = setting.get("period", 1), best.time_s.value if best else math.inf
         traffic = {key: value for key, value in setting.items() if key not in ("lr", "momentum")}
         untimed, timed = 2 if period == 1 else period, period * math.ceil(TIMED_STEPS / period)
-        timing = runs.get(method, **traffic, lr=LRS[runs.workload][0], ratio=ratio, steps=untimed + timed, untimed=untimed)
+        timing = runs.get(method, **traffic, lr=0.002, ratio=ratio, steps=untimed + timed, untimed=untimed)
         step_s = timing["time_s"] / timed
 
         def run_of(length):
@@ -232,7 +232,7 @@ def report_transformer(runs):
 def report_lora(runs):
     """Prints each method's efficiency, as defined by the efficiency benchmark. Settings are tuned on the first seed."""
     def ideal(method, seed, lr, steps):
-        return {**runs.get(method, seed, lr=lr, steps=steps), "time_s": steps * runs.step_s}
+        return {**runs.get(method, seed, lr=lr, steps=steps), "time_s": steps * STEP_S}
 
     def efficiency(seed, run):
         return relative_time(run, [ideal("ddp", seed, lr, steps) for steps in LORA_LENGTHS])

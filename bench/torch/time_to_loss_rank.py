@@ -47,7 +47,7 @@ class Block(nn.Module):
 class Transformer(nn.Module):
     """A character-level transformer, trained from scratch."""
 
-    BATCH, EVAL_SEQUENCES = 8, 3000
+    BATCH = 8
 
     def __init__(self, text, width=64):
         super().__init__()
@@ -58,27 +58,33 @@ class Transformer(nn.Module):
         for parameter in self.parameters():
             nn.init.normal_(parameter, std=0.02)
 
-    def forward(self, tokens):
-        return self.output(normalize(self.blocks(self.token(tokens) + self.position.weight)))
+    def forward(self, sequences):
+        logits = self.output(normalize(self.blocks(self.token(sequences[:, :-1]) + self.position.weight)))
+        return functional.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten())
 
 
 class Lora(nn.Module):
-    """A pretrained model with LoRA adapters in all linear layers. To shorten a step, it predicts only the text's tokens."""
+    """A pretrained BERT with LoRA adapters. It predicts every seventh token, among those of the text, which shortens a step."""
 
-    BATCH, EVAL_SEQUENCES = 2, 600
+    BATCH = 4
 
     def __init__(self, text):
         from peft import LoraConfig, get_peft_model
-        from transformers import AutoModelForCausalLM, AutoTokenizer
+        from transformers import AutoTokenizer, BertForMaskedLM
         super().__init__()
-        tokens = torch.tensor(AutoTokenizer.from_pretrained(os.environ["PRETRAINED"]).encode(text))
-        self.vocabulary, self.tokens = tokens.unique(return_inverse=True)
-        pretrained = AutoModelForCausalLM.from_pretrained(os.environ["PRETRAINED"], dtype=torch.float32)
-        self.output = pretrained.get_output_embeddings().weight.detach()[self.vocabulary]
-        self.body = get_peft_model(pretrained.base_model, LoraConfig(r=8, lora_alpha=8, target_modules="all-linear"))
+        self.tokenizer = AutoTokenizer.from_pretrained(os.environ["PRETRAINED"])
+        self.vocabulary, self.tokens = torch.tensor(self.tokenizer.encode(text)).unique(return_inverse=True)
+        pretrained = BertForMaskedLM.from_pretrained(os.environ["PRETRAINED"]).requires_grad_(False)
+        self.bert = get_peft_model(pretrained.bert, LoraConfig(r=16, lora_alpha=16, target_modules="all-linear"))
+        self.transform, decoder = pretrained.cls.predictions.transform, pretrained.get_output_embeddings()
+        self.decoder = decoder.weight[self.vocabulary], decoder.bias[self.vocabulary]
 
-    def forward(self, tokens):
-        return functional.linear(self.body(input_ids=self.vocabulary[tokens], use_cache=False).last_hidden_state, self.output)
+    def forward(self, sequences):
+        inputs, masked = self.vocabulary[sequences], slice(5, -1, 7)
+        inputs[:, 0], inputs[:, -1] = self.tokenizer.cls_token_id, self.tokenizer.sep_token_id
+        inputs[:, masked] = self.tokenizer.mask_token_id
+        logits = functional.linear(self.transform(self.bert(inputs).last_hidden_state[:, masked]), *self.decoder)
+        return functional.cross_entropy(logits.flatten(0, 1), sequences[:, masked].flatten())
 
 
 def ddp(config, model, optimizer):
@@ -129,21 +135,29 @@ PEERS = {"one-worker": lambda _, *unchanged: unchanged, "ddp": ddp, "ddp-fp16": 
 
 
 class Padding:
-    """Extends the forward and backward passes to `seconds`. It sleeps before any method can send the last gradient."""
+    """Extends the forward pass, the backward pass and AdamW's update to `seconds`. A method's own work comes on top.
 
-    def __init__(self, parameters, seconds):
-        self.seconds, self.started, self.overrun_s = seconds, 0.0, 0.0
+    It sleeps before any method can send the last gradient, and assumes that the update takes as long as the previous one.
+    """
+
+    def __init__(self, adamw, seconds):
+        self.seconds = seconds
+        self.step_started = self.update_started = self.update_s = self.overrun_s = 0.0
         if seconds:
-            torch.autograd.graph.register_multi_grad_hook(parameters, self.sleep)
+            torch.autograd.graph.register_multi_grad_hook(adamw.param_groups[0]["params"], self.sleep)
+            adamw.register_step_pre_hook(self.before_update)
+            adamw.register_step_post_hook(self.after_update)
 
     def sleep(self, _gradients):
-        deadline = self.started + self.seconds
+        deadline = self.step_started + self.seconds - self.update_s
         time.sleep(max(0, deadline - time.monotonic()))
         self.overrun_s += time.monotonic() - deadline
 
+    def before_update(self, *_):
+        self.update_started = time.monotonic()
 
-def loss_of(model, sequences):
-    return functional.cross_entropy(model(sequences[:, :-1]).flatten(0, 1), sequences[:, 1:].flatten())
+    def after_update(self, *_):
+        self.update_s = time.monotonic() - self.update_started
 
 
 def clock_and_bytes(barrier):
@@ -169,8 +183,8 @@ def train(config, model, rank, barrier):
         dist.init_process_group("gloo")
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     adamw = torch.optim.AdamW(parameters, betas=(0.9, 0.99), fused=True)
+    padding = Padding(adamw, getattr(config, "step_s", 0))  # first, because torchft communicates in a hook
     forward, optimizer = PEERS.get(config.method, tacit_recipe)(config, model, adamw)
-    padding = Padding(parameters, getattr(config, "step_s", 0))
     split, warmup = len(model.tokens) * 9 // 10, min(100, config.steps // 5)
     sequences = model.tokens[:split].unfold(0, CONTEXT + 1, 1)
     generator = torch.Generator().manual_seed(1000 * config.seed + rank)
@@ -178,20 +192,20 @@ def train(config, model, rank, barrier):
     for step in range(config.steps):
         if step == getattr(config, "untimed", 0):
             start_s, start_bytes = clock_and_bytes(barrier)
-        padding.started = time.monotonic()
+        padding.step_started = time.monotonic()
         cosine = 0.5 + 0.5 * math.cos(math.pi * max(0, step - warmup) / (config.steps - warmup))
         adamw.param_groups[0]["lr"] = config.lr * min((step + 1) / warmup, cosine)
         adamw.zero_grad()
-        loss_of(forward, sequences[torch.randint(len(sequences), (model.BATCH,), generator=generator)]).backward()
+        forward(sequences[torch.randint(len(sequences), (model.BATCH,), generator=generator)]).backward()
         optimizer.step()
     if config.method not in PEERS:
         optimizer.end()
     end_s, end_bytes = clock_and_bytes(barrier)
 
     if rank == 0:
-        held_out = model.tokens[split:].unfold(0, CONTEXT + 1, CONTEXT)[:model.EVAL_SEQUENCES]
+        held_out = model.tokens[split:].unfold(0, CONTEXT + 1, CONTEXT)[:3000]
         with torch.no_grad():
-            loss = torch.stack([loss_of(model, batch) for batch in held_out.split(20)]).mean().item()
+            loss = torch.stack([model(batch) for batch in held_out.split(20)]).mean().item()
         result = {"parameters": sum(map(torch.numel, parameters)), "loss": round(loss, 4) if math.isfinite(loss) else math.inf}
         if padding.seconds:
             result |= {"time_s": round(end_s - start_s, 2), "overrun_s": round(padding.overrun_s, 2), "bytes": end_bytes - start_bytes}
@@ -205,7 +219,7 @@ def main():
     torch.manual_seed(config.seed)
     text = pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text()
     model = {"transformer": Transformer, "lora": Lora}[config.workload](text)
-    loss_of(model, model.tokens[None, :CONTEXT + 1]).backward()  # initializes PyTorch, which would lengthen the first step
+    model(model.tokens[None, :CONTEXT + 1]).backward()  # initializes PyTorch, which would lengthen the first step
     torch.multiprocessing.start_processes(lambda rank, barrier: train(config, model, rank, barrier),
                                           (multiprocessing.Barrier(len(HOSTS)),), len(HOSTS), start_method="fork")
 

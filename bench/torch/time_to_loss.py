@@ -25,13 +25,12 @@ from runs import Cache
 from study import Estimate, relative_time, summarize, time_to
 
 NODES, BURST_BYTES, RTT_MS, TIMED_STEPS = 4, 2 * 1514, 50, 50
-STEP_S = 0.05
+STEP_S = {"transformer": 0.05, "lora": 0.1}
 LRS = {"transformer": (0.004, 0.008, 0.016), "lora": (0.002, 0.004, 0.008)}
 
 # The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own learning-rate schedule.
-RATIOS, TARGET_STEPS, LENGTHS = (30, 300), 768, (512, 768, 1024, 1536, 2048, 3072)
-FIRST_LENGTH = {"auto": 1024, "ddp": TARGET_STEPS, "ddp-fp16": TARGET_STEPS}  # where the search starts, if not in the middle
-NAMES = {"auto": "tacit auto", "one-worker": "One worker", "ddp": "DDP", "ddp-fp16": "DDP, fp16 hook", "powersgd": "DDP, PowerSGD hook",
+RATIOS, TARGET_STEPS, AUTO_STEPS, LENGTHS = (30, 300), 768, 1024, (768, 1024, 1536, 2048, 3072)
+NAMES = {"auto": "tacit auto", "one-worker": "One worker", "ddp": "DDP", "powersgd": "DDP, PowerSGD hook",
          "post-local": "PostLocalSGD", "torchft": "torchft DiLoCo"}
 
 
@@ -39,14 +38,14 @@ def peer_settings(ratio):
     """Returns each peer's settings. An all-reduce takes about `ratio` steps, or a quarter of that for one of four fragments."""
     period = 2 ** round(math.log2(ratio))
     diloco = ((2 * period, 4, ratio // 3), (period, 4, period // 4 - 1), (period, 1, 0))
-    return {"one-worker": [{}], "ddp": [{}], "ddp-fp16": [{}], "powersgd": [{"rank": rank} for rank in (2, 1, 4)],
-            "post-local": [{"period": steps} for steps in (2 * period, period, 4 * period if ratio < 100 else period // 2)],
+    return {"one-worker": [{}], "ddp": [{}], "powersgd": [{"rank": rank} for rank in (2, 1, 4)],
+            "post-local": [{"period": steps} for steps in ((64, 32, 128, 256) if ratio < 100 else (512, 256, 128))],
             "torchft": [{"period": steps, "fragments": parts, "delay": delay, "momentum": 0.6} for steps, parts, delay in diloco]}
 
 
 def refinements(method, lr):
     """Returns the changes to try, one after the other, on a peer's best setting."""
-    return [] if method.startswith("ddp") else [{"momentum": 0.3}] * (method == "torchft") + [{"lr": 2 * lr}, {"lr": lr / 2}]
+    return [] if method == "ddp" else [{"momentum": 0.3}] * (method == "torchft") + [{"lr": 2 * lr}, {"lr": lr / 2}]
 
 
 LORA_MODEL = "google/bert_uncased_L-2_H-128_A-2"
@@ -54,9 +53,9 @@ LORA_RATIO, LORA_STEPS, LORA_LENGTHS, LORA_SEEDS = 30, 300, (75, 150, 300), (0, 
 LORA_SETTINGS = {
     "auto": [{"rtt_ms": 0}],
     "sparseloco": [{"schedule": f"every({period})", "delay": period, "global_codec": f"chunk_topk(k={k},error_decay={decay})"}
-                   for period, k, decay in ((2, 240, 0.95), (2, 120, 0.99), (4, 240, 0.99))],
+                   for period, k, decay in ((2, 150, 0.95), (2, 150, 0.99), (4, 300, 0.99))],
     "diloco": [{"schedule": f"every({period})", "global_codec": "bf16", "outer": f"nesterov(momentum={momentum})"}
-               for period, momentum in ((20, 0.6), (50, 0.6), (50, 0.3))],
+               for period, momentum in ((20, 0.6), (50, 0.6), (100, 0.3))],
 }
 
 
@@ -74,9 +73,9 @@ def unless_missing(what):
 
 class Result(NamedTuple):
     time_s: Estimate
-    steps: float
     setting: dict
-    run: dict  # the run that was timed
+    curve: list  # complete runs of different lengths
+    timing: dict  # a run on the throttled link
 
 
 def describe(config):
@@ -95,12 +94,12 @@ class Runs:
     """The runs of one workload, cached by their configuration. Without a `ratio`, a run is neither throttled nor padded."""
 
     def __init__(self, workload, cache, only):
-        self.workload, self.cache, self.only = workload, cache, only
+        self.workload, self.cache, self.only, self.step_s = workload, cache, only, STEP_S[workload]
 
     def get(self, method, seed=0, **setting):
         config = {"workload": self.workload, "method": method, "seed": seed, **dict(sorted(setting.items()))}
         if "ratio" in config:
-            config["step_s"] = STEP_S
+            config["step_s"] = self.step_s
         key = describe(config)
         if key not in self.cache.results:
             if not re.search(self.only, key):
@@ -113,7 +112,7 @@ class Runs:
         hosts = [ROOT / "scripts/hosts", "-n", 1 if config["method"] == "one-worker" else NODES]
         if "ratio" in config:
             parameters = self.get("one-worker", lr=0, steps=5)["parameters"]
-            bit_per_s = round(2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * STEP_S))
+            bit_per_s = round(2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * self.step_s))
             hosts += ["--rate", f"{bit_per_s}bit", "--burst", BURST_BYTES, "--rtt-ms", config.get("rtt_ms", 0)]
         if self.workload == "lora":  # the hosts cannot reach the Hub
             from huggingface_hub import snapshot_download
@@ -121,7 +120,7 @@ class Runs:
         result = output_of(*hosts, sys.executable, "-B", Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config))
         if config["method"] == "auto":
             simulated = output_of(os.environ["TACIT_PROGRAM"], "simulate", "auto", "--parameters", parameters, "--nodes", NODES,
-                                  "--step-ms", 1e3 * STEP_S, "--gbit", bit_per_s / 1e9, "--latency-us", 500 * config["rtt_ms"],
+                                  "--step-ms", 1e3 * self.step_s, "--gbit", bit_per_s / 1e9, "--latency-us", 500 * config["rtt_ms"],
                                   "--steps", config["steps"], "--json")
             result["simulated_s"] = round(simulated["methods"][0]["time_s"], 2)
         return result
@@ -132,25 +131,20 @@ class Runs:
         return min(losses.items(), key=lambda entry: entry[1])
 
 
-def reach(target, run_of, start, give_up_s=math.inf):
-    """Runs lengths from `start` until two of them bracket the target, and interpolates its time and steps between them."""
+def reach(target, run_of, start):
+    """Runs lengths from `start` until two of them bracket the target, and returns those runs."""
     runs, k = {}, LENGTHS.index(start)
     while 0 <= k < len(LENGTHS) and k not in runs:
-        run = runs[k] = run_of(LENGTHS[k])
-        if run["loss"] > target and run["time_s"] >= give_up_s:
-            break
-        k += 1 if run["loss"] > target else -1
-    return time_to(target, runs.values()), time_to(target, [{**run, "time_s": run["steps"]} for run in runs.values()]).value
+        runs[k] = run_of(LENGTHS[k])
+        k += 1 if runs[k]["loss"] > target else -1
+    return list(runs.values())
 
 
 def measure_auto(runs, ratio, rtt_ms):
     """Returns the result of `auto`, which adapts to the link and so must run on it from start to end."""
     lr, target = runs.tune("ddp", TARGET_STEPS)
-
-    def run_of(steps):
-        return {**runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms), "steps": steps}
-
-    return Result(*reach(target, run_of, FIRST_LENGTH["auto"]), {"lr": lr}, run_of(FIRST_LENGTH["auto"]))
+    curve = reach(target, lambda steps: {**runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms), "steps": steps}, AUTO_STEPS)
+    return Result(time_to(target, curve), {"lr": lr}, curve, curve[0])
 
 
 def measure_peer(runs, method, ratio):
@@ -158,20 +152,23 @@ def measure_peer(runs, method, ratio):
     lr, target = runs.tune("ddp", TARGET_STEPS)
 
     def better(best, setting):
-        period, best_s = setting.get("period", 1), best.time_s.value if best else math.inf
+        period = setting.get("period", 1)
         traffic = {key: value for key, value in setting.items() if key not in ("lr", "momentum")}
-        untimed, timed = 2 if period == 1 else period, period * math.ceil(TIMED_STEPS / period)
-        timing = runs.get(method, **traffic, lr=0.002, ratio=ratio, steps=untimed + timed, untimed=untimed)
+        untimed, timed = period if method == "torchft" else 2, period * math.ceil(TIMED_STEPS / period)
+        timing = {**runs.get(method, **traffic, lr=0.002, ratio=ratio, steps=untimed + timed, untimed=untimed), "steps": timed}
         step_s = timing["time_s"] / timed
 
         def run_of(length):
             steps = period * math.ceil(length / period)
-            return {**runs.get(method, **setting, steps=steps), "steps": steps, "time_s": steps * step_s}
+            return {**runs.get(method, **setting, steps=steps), "time_s": steps * step_s}
 
-        # Unless the shortest run that is slower than the best setting reaches the target, this setting is worse.
-        start = next((length for length in LENGTHS if length * step_s >= best_s), LENGTHS[-1]) if best else FIRST_LENGTH.get(method, 1536)
-        result = Result(*reach(target, run_of, start, best_s), setting, {**timing, "steps": timed})
-        return result if result.time_s.value < best_s else best
+        start = TARGET_STEPS if method == "ddp" else 2048
+        if best:  # one run of about the same duration rules out most settings
+            start = min(LENGTHS, key=lambda length: abs(math.log(length * step_s / best.time_s.value)))
+            if relative_time(run_of(start), best.curve).value <= 1 and run_of(start)["loss"] > target:
+                return best
+        curve = reach(target, run_of, start)
+        return min(filter(None, [best, Result(time_to(target, curve), setting, curve, timing)]), key=lambda result: result.time_s.value)
 
     best = functools.reduce(better, ({**setting, "lr": lr} for setting in peer_settings(ratio)[method]), None)
     for change in refinements(method, lr):
@@ -216,15 +213,15 @@ def report_transformer(runs):
     for ratio, method in itertools.product(RATIOS, NAMES):
         with unless_missing(f"{method} at R = {ratio}"):
             results[ratio, method] = measure_auto(runs, ratio, 0) if method == "auto" else measure_peer(runs, method, ratio)
-    print_table(["R", "Method", "Setting", "Steps", "ms per step", "kB per step", "Seconds"],
-                ([str(ratio), NAMES[method], describe(setting), format_time(Estimate(steps, time_s.bound)), f"{1e3 * run['time_s'] / run['steps']:,.0f}",
-                  f"{run['bytes'] / run['steps'] / 1e3:.1f}", format_time(time_s)] for (ratio, method), (time_s, steps, setting, run) in results.items()))
+    print_table(["R", "Method", "Setting", "ms per step", "kB per step", "Seconds"],
+                ([str(ratio), NAMES[method], describe(setting), f"{1e3 * run['time_s'] / run['steps']:,.0f}",
+                  f"{run['bytes'] / run['steps'] / 1e3:.1f}", format_time(time_s)] for (ratio, method), (time_s, setting, _, run) in results.items()))
     for ratio, rtt_ms in itertools.product(RATIOS, (0, RTT_MS)):
         with unless_missing(f"auto at R = {ratio} with a round trip of {rtt_ms} ms"):
             time_s, _, _, run = measure_auto(runs, ratio, rtt_ms)
             accuracy.append([str(ratio), str(rtt_ms), f"{run['time_s']:.1f}", f"{run['simulated_s']:.1f}",
                              f"{run['time_s'] / run['simulated_s'] - 1:+.0%}", format_time(time_s)])
-    print_table(["R", "Round trip, ms", f"Seconds for {FIRST_LENGTH['auto']:,} steps", "Simulated", "Difference", "Seconds to the target"], accuracy)
+    print_table(["R", "Round trip, ms", f"Seconds for {AUTO_STEPS:,} steps", "Simulated", "Difference", "Seconds to the target"], accuracy)
     if results:
         (ROOT / "docs/images/time-to-loss.svg").write_text(chart(results))
 
@@ -232,7 +229,7 @@ def report_transformer(runs):
 def report_lora(runs):
     """Prints each method's efficiency, as defined by the efficiency benchmark. Settings are tuned on the first seed."""
     def ideal(method, seed, lr, steps):
-        return {**runs.get(method, seed, lr=lr, steps=steps), "time_s": steps * STEP_S}
+        return {**runs.get(method, seed, lr=lr, steps=steps), "time_s": steps * runs.step_s}
 
     def efficiency(seed, run):
         return relative_time(run, [ideal("ddp", seed, lr, steps) for steps in LORA_LENGTHS])

@@ -14,11 +14,14 @@ import torch
 import torch._dynamo  # otherwise every rank's optimizer would import it, which takes seconds
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
+from torchft import Manager, ProcessGroupGloo
+from torchft.coordination import LighthouseServer
+from torchft.local_sgd import DiLoCo
 
 import tacit.torch
 
@@ -89,9 +92,7 @@ class Lora(nn.Module):
 
 def ddp(config, model, optimizer):
     parallel = DistributedDataParallel(model, gradient_as_bucket_view=True, init_sync=False)
-    if config.method == "ddp-fp16":  # the bf16 hook does not support Gloo
-        parallel.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    elif config.method == "powersgd":
+    if config.method == "powersgd":
         state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=config.rank, start_powerSGD_iter=2)
         parallel.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return parallel, optimizer
@@ -104,9 +105,6 @@ def post_local(config, model, optimizer):
 
 def torchft_diloco(config, model, optimizer):
     """Uses one replica group per rank. With several fragments and a delay, this is Streaming DiLoCo."""
-    from torchft import Manager, ProcessGroupGloo
-    from torchft.coordination import LighthouseServer
-    from torchft.local_sgd import DiLoCo
     rank, host = dist.get_rank(), HOSTS[dist.get_rank()]
     lighthouse = LighthouseServer(bind=f"0.0.0.0:{PORT + 1}", min_replicas=len(HOSTS)) if rank == 0 else None
     dist.barrier()
@@ -130,7 +128,7 @@ def tacit_recipe(config, model, optimizer):
     return model, tacit.torch.Optimizer(optimizer, model, tacit.Recipe(config.method, **keys))
 
 
-PEERS = {"one-worker": lambda _, *unchanged: unchanged, "ddp": ddp, "ddp-fp16": ddp, "powersgd": ddp, "post-local": post_local,
+PEERS = {"one-worker": lambda _, *unchanged: unchanged, "ddp": ddp, "powersgd": ddp, "post-local": post_local,
          "torchft": torchft_diloco}
 
 

@@ -6,7 +6,6 @@ fixed length. Results are cached, so an interrupted benchmark resumes. See docs/
 
 import argparse
 import contextlib
-import functools
 import itertools
 import json
 import math
@@ -24,29 +23,27 @@ sys.path.append(str(ROOT / "bench/efficiency"))
 from runs import Cache
 from study import Estimate, relative_time, summarize, time_to
 
-NODES, BURST_BYTES, RTT_MS, TIMED_STEPS = 4, 2 * 1514, 50, 50
+NODES, BURST_BYTES, RTT_MS = 4, 2 * 1514, 50
+TIMED_STEPS, TIMED_LR = 50, 0.002  # of the runs that only measure a peer's step time
 STEP_S = {"transformer": 0.05, "lora": 0.1}
 LRS = {"transformer": (0.004, 0.008, 0.016), "lora": (0.002, 0.004, 0.008)}
 
 # The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own learning-rate schedule.
-RATIOS, TARGET_STEPS, AUTO_STEPS, LENGTHS = (30, 300), 768, 1024, (768, 1024, 1536, 2048, 3072)
-NAMES = {"auto": "tacit auto", "one-worker": "One worker", "ddp": "DDP", "powersgd": "DDP, PowerSGD hook",
+TARGET_STEPS, LENGTHS = 768, (512, 768, 1024, 1536, 2048, 3072)
+AUTO_STEPS, PEER_STEPS = 1024, 2048  # the first lengths to try
+NAMES = {"auto": "tacit auto", "one-worker": "One worker", "ddp": "DDP", "powersgd": "DDP with PowerSGD",
          "post-local": "PostLocalSGD", "torchft": "torchft DiLoCo"}
 
 
-def peer_settings(ratio):
-    """Returns each peer's settings. An all-reduce takes about `ratio` steps, or a quarter of that for one of four fragments."""
-    period = 2 ** round(math.log2(ratio))
-    diloco = ((2 * period, 4, ratio // 3), (period, 4, period // 4 - 1), (period, 1, 0))
-    return {"one-worker": [{}], "ddp": [{}], "powersgd": [{"rank": rank} for rank in (2, 1, 4)],
-            "post-local": [{"period": steps} for steps in ((64, 32, 128, 256) if ratio < 100 else (512, 256, 128))],
-            "torchft": [{"period": steps, "fragments": parts, "delay": delay, "momentum": 0.6} for steps, parts, delay in diloco]}
+def peer_settings(periods, diloco):
+    return {"one-worker": [{"lr": lr} for lr in (0.008, 0.004, 0.002)], "ddp": [{}],
+            "powersgd": [{"rank": rank} for rank in (2, 1, 4)], "post-local": [{"period": period} for period in periods],
+            "torchft": [dict(zip(("period", "fragments", "delay"), setting), momentum=0.6) for setting in diloco]}
 
 
-def refinements(method, lr):
-    """Returns the changes to try, one after the other, on a peer's best setting."""
-    return [] if method == "ddp" else [{"momentum": 0.3}] * (method == "torchft") + [{"lr": 2 * lr}, {"lr": lr / 2}]
-
+# By R. An all-reduce takes about R steps, or a quarter of that for one of four fragments.
+PEERS = {30: peer_settings((64, 32, 128, 256), ((64, 4, 10), (32, 4, 7), (32, 1, 0))),
+         300: peer_settings((512, 256, 128), ((512, 4, 100), (256, 4, 63), (256, 1, 0)))}
 
 LORA_MODEL = "google/bert_uncased_L-2_H-128_A-2"
 LORA_RATIO, LORA_STEPS, LORA_LENGTHS, LORA_SEEDS = 30, 300, (75, 150, 300), (0, 1, 2)
@@ -80,6 +77,10 @@ class Result(NamedTuple):
 
 def describe(config):
     return " ".join(f"{key}={value}" for key, value in config.items())
+
+
+def without(config, *keys):
+    return {key: value for key, value in config.items() if key not in keys}
 
 
 def output_of(*command):
@@ -136,7 +137,7 @@ def reach(target, run_of, start):
     runs, k = {}, LENGTHS.index(start)
     while 0 <= k < len(LENGTHS) and k not in runs:
         runs[k] = run_of(LENGTHS[k])
-        k += 1 if runs[k]["loss"] > target else -1
+        k += (runs[k]["loss"] > target) - (runs[k]["loss"] < target)
     return list(runs.values())
 
 
@@ -147,32 +148,33 @@ def measure_auto(runs, ratio, rtt_ms):
     return Result(time_to(target, curve), {"lr": lr}, curve, curve[0])
 
 
+def measure_setting(runs, method, setting, best):
+    """Returns the better of `best` and a peer's setting. Its loss does not depend on the link, so only steps are timed there."""
+    target, period = runs.tune("ddp", TARGET_STEPS)[1], setting.get("period", 1)
+    untimed, timed = period if method == "torchft" else 2, period * math.ceil(TIMED_STEPS / period)
+    timing = runs.get(method, **without(setting, "lr", "momentum"), lr=TIMED_LR, steps=untimed + timed, untimed=untimed)
+    step_s, setting = timing["time_s"] / timed, without(setting, "ratio")
+
+    def run_of(length):
+        steps = period * math.ceil(length / period)
+        return {**runs.get(method, **setting, steps=steps), "time_s": steps * step_s}
+
+    start = TARGET_STEPS if method == "ddp" else PEER_STEPS
+    if best:  # one run of about the same duration rules out most settings
+        start = min(LENGTHS, key=lambda length: abs(math.log(length * step_s / best.time_s.value)))
+        if run_of(start)["loss"] > target and relative_time(run_of(start), best.curve).value <= 1:
+            return best
+    curve = reach(target, run_of, start)
+    result = Result(time_to(target, curve), setting, curve, {**timing, "steps": timed})
+    return best if best and best.time_s.value <= result.time_s.value else result
+
+
 def measure_peer(runs, method, ratio):
-    """Returns a peer's best result. Its loss does not depend on the link, so only the step time is measured there."""
-    lr, target = runs.tune("ddp", TARGET_STEPS)
-
-    def better(best, setting):
-        period = setting.get("period", 1)
-        traffic = {key: value for key, value in setting.items() if key not in ("lr", "momentum")}
-        untimed, timed = period if method == "torchft" else 2, period * math.ceil(TIMED_STEPS / period)
-        timing = {**runs.get(method, **traffic, lr=0.002, ratio=ratio, steps=untimed + timed, untimed=untimed), "steps": timed}
-        step_s = timing["time_s"] / timed
-
-        def run_of(length):
-            steps = period * math.ceil(length / period)
-            return {**runs.get(method, **setting, steps=steps), "time_s": steps * step_s}
-
-        start = TARGET_STEPS if method == "ddp" else 2048
-        if best:  # one run of about the same duration rules out most settings
-            start = min(LENGTHS, key=lambda length: abs(math.log(length * step_s / best.time_s.value)))
-            if relative_time(run_of(start), best.curve).value <= 1 and run_of(start)["loss"] > target:
-                return best
-        curve = reach(target, run_of, start)
-        return min(filter(None, [best, Result(time_to(target, curve), setting, curve, timing)]), key=lambda result: result.time_s.value)
-
-    best = functools.reduce(better, ({**setting, "lr": lr} for setting in peer_settings(ratio)[method]), None)
-    for change in refinements(method, lr):
-        best = better(best, best.setting | change)
+    """Returns the result of a peer's best setting, or None if none has been measured."""
+    lr, best = runs.tune("ddp", TARGET_STEPS)[0], None
+    for setting in PEERS[ratio][method]:
+        with unless_missing(f"{method} {describe(setting)} at R = {ratio}"):
+            best = measure_setting(runs, method, {"lr": lr, "ratio": ratio, **setting}, best)
     return best
 
 
@@ -191,7 +193,7 @@ def chart(results):
     scale = width / (6 * min(result.time_s.value for result in results.values()))
     parts = [f'<text x="{left}" y="22" font-size="16">Seconds to the same loss: four hosts, rate-limited TCP</text>']
     parts += [f'<text x="{left - 8}" y="{76 + row_height * k}" text-anchor="end">{name}</text>' for k, name in enumerate(NAMES.values())]
-    for column, ratio in enumerate(RATIOS):
+    for column, ratio in enumerate(PEERS):
         x = left + column * panel
         parts.append(f'<text x="{x}" y="50" font-weight="bold">An all-reduce takes {ratio} steps</text>')
         for k, method in enumerate(NAMES):
@@ -210,13 +212,14 @@ def report_transformer(runs):
     lr, target = runs.tune("ddp", TARGET_STEPS)
     print(f"\nTransformer: DDP reaches a loss of {target:.3f} in {TARGET_STEPS} steps, with a learning rate of {lr}.")
     results, accuracy = {}, []
-    for ratio, method in itertools.product(RATIOS, NAMES):
+    for ratio, method in itertools.product(PEERS, NAMES):
         with unless_missing(f"{method} at R = {ratio}"):
-            results[ratio, method] = measure_auto(runs, ratio, 0) if method == "auto" else measure_peer(runs, method, ratio)
+            if result := measure_auto(runs, ratio, 0) if method == "auto" else measure_peer(runs, method, ratio):
+                results[ratio, method] = result
     print_table(["R", "Method", "Setting", "ms per step", "kB per step", "Seconds"],
                 ([str(ratio), NAMES[method], describe(setting), f"{1e3 * run['time_s'] / run['steps']:,.0f}",
                   f"{run['bytes'] / run['steps'] / 1e3:.1f}", format_time(time_s)] for (ratio, method), (time_s, setting, _, run) in results.items()))
-    for ratio, rtt_ms in itertools.product(RATIOS, (0, RTT_MS)):
+    for ratio, rtt_ms in itertools.product(PEERS, (0, RTT_MS)):
         with unless_missing(f"auto at R = {ratio} with a round trip of {rtt_ms} ms"):
             time_s, _, _, run = measure_auto(runs, ratio, rtt_ms)
             accuracy.append([str(ratio), str(rtt_ms), f"{run['time_s']:.1f}", f"{run['simulated_s']:.1f}",
@@ -245,10 +248,13 @@ def report_lora(runs):
         with unless_missing(f"{method} on lora"):
             settings = LORA_SETTINGS.get(method) or [{"lr": runs.tune(method, LORA_STEPS)[0]}]
             best = max(settings, key=lambda setting: efficiency(0, measure(method, setting, 0)).value)
-            seeds = {seed: measure(method, best, seed) for seed in LORA_SEEDS}
-            loss, time_s = ([Estimate(run[key]) for run in seeds.values()] for key in ("loss", "time_s"))
-            rows.append([method, describe(best), summarize(loss, 3), summarize(time_s, 1), summarize([*itertools.starmap(efficiency, seeds.items())])])
-    print_table(["Method", "Setting", "Loss", "Seconds", "Efficiency"], rows)
+            seeds = []
+            for seed in LORA_SEEDS:
+                with unless_missing(f"seed {seed} of {method} on lora"):
+                    run = measure(method, best, seed)
+                    seeds.append((Estimate(run["loss"]), Estimate(run["time_s"]), efficiency(seed, run)))
+            rows.append([method, describe(best), str(len(seeds)), *map(summarize, zip(*seeds), (3, 1, 2))])
+    print_table(["Method", "Setting", "Seeds", "Loss", "Seconds", "Efficiency"], rows)
 
 
 def main():

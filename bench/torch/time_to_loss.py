@@ -26,7 +26,8 @@ from study import Estimate, relative_time, summarize, time_to
 NODES, BURST_BYTES, RTT_MS = 4, 2 * 1514, 50
 TIMED_STEPS, TIMED_LR = 50, 0.002  # of the runs that only measure a peer's step time
 STEP_S = {"transformer": 0.05, "lora": 0.1}
-LRS = {"transformer": (0.004, 0.008, 0.016), "lora": (0.002, 0.004, 0.008)}
+LRS = {("transformer", "ddp"): (0.004, 0.008, 0.016), ("lora", "ddp"): (0.002, 0.004, 0.008),
+       ("lora", "one-worker"): (0.001, 0.002, 0.004)}
 
 # The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own learning-rate schedule.
 TARGET_STEPS, LENGTHS = 768, (512, 768, 1024, 1536, 2048, 3072)
@@ -128,7 +129,7 @@ class Runs:
 
     def tune(self, method, steps):
         """Returns the best learning rate and its loss."""
-        losses = {lr: self.get(method, lr=lr, steps=steps)["loss"] for lr in LRS[self.workload]}
+        losses = {lr: self.get(method, lr=lr, steps=steps)["loss"] for lr in LRS[self.workload, method]}
         return min(losses.items(), key=lambda entry: entry[1])
 
 
@@ -144,8 +145,8 @@ def reach(target, run_of, start):
 def measure_auto(runs, ratio, rtt_ms):
     """Returns the result of `auto`, which adapts to the link and so must run on it from start to end."""
     lr, target = runs.tune("ddp", TARGET_STEPS)
-    curve = reach(target, lambda steps: {**runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms), "steps": steps}, AUTO_STEPS)
-    return Result(time_to(target, curve), {"lr": lr}, curve, curve[0])
+    curve = reach(target, lambda steps: runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms), AUTO_STEPS)
+    return Result(time_to(target, curve), {"lr": lr}, curve, {**curve[0], "steps": AUTO_STEPS})
 
 
 def measure_setting(runs, method, setting, best):
@@ -179,7 +180,7 @@ def measure_peer(runs, method, ratio):
 
 
 def print_table(headers, rows):
-    print("", f"| {' | '.join(headers)} |", "| --- " * len(headers) + "|", *(f"| {' | '.join(row)} |" for row in rows), sep="\n")
+    print("", *(f"| {' | '.join(map(str, row))} |" for row in (headers, ["---"] * len(headers), *rows)), sep="\n")
 
 
 def format_time(time_s):
@@ -189,21 +190,23 @@ def format_time(time_s):
 def chart(results):
     """Returns an SVG chart with one panel of bars per ratio. Bars that do not fit are cut."""
     left, width, panel, row_height = 150, 250, 320, 26
-    bottom = 62 + row_height * len(NAMES)
-    scale = width / (6 * min(result.time_s.value for result in results.values()))
+    right, bottom = left + len(PEERS) * panel, 62 + row_height * len(NAMES)
+    scale = width / (7 * min(result.time_s.value for result in results.values()))
     parts = [f'<text x="{left}" y="22" font-size="16">Seconds to the same loss: four hosts, rate-limited TCP</text>']
-    parts += [f'<text x="{left - 8}" y="{76 + row_height * k}" text-anchor="end">{name}</text>' for k, name in enumerate(NAMES.values())]
+    for k, name in enumerate(NAMES.values()):
+        parts.append(f'<text x="{left - 8}" y="{76 + row_height * k}" text-anchor="end">{name}</text>')
     for column, ratio in enumerate(PEERS):
         x = left + column * panel
         parts.append(f'<text x="{x}" y="50" font-weight="bold">An all-reduce takes {ratio} steps</text>')
         for k, method in enumerate(NAMES):
             if result := results.get((ratio, method)):
                 y, length = 62 + row_height * k, round(min(width, scale * result.time_s.value), 1)
-                parts += [f'<rect x="{x}" y="{y}" width="{length}" height="19" fill="{"#d55e00" if method == "auto" else "#8a8a8a"}"/>',
+                color = "#d55e00" if method == "auto" else "#8a8a8a"
+                parts += [f'<rect x="{x}" y="{y}" width="{length}" height="19" fill="{color}"/>',
                           f'<text x="{x + length + 6}" y="{y + 14}">{format_time(result.time_s).replace("above", "&gt;")}</text>']
                 if length == width:
                     parts.append(f'<path d="M{x + width - 24} {y + 21}l8 -23" stroke="#fff" stroke-width="5"/>')
-    return (f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {left + 2 * panel} {bottom}" width="{left + 2 * panel}" height="{bottom}" '
+    return (f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {right} {bottom}" width="{right}" height="{bottom}" '
             'font-family="sans-serif" font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n'
             + "\n".join(parts) + "\n</svg>\n")
 
@@ -216,15 +219,17 @@ def report_transformer(runs):
         with unless_missing(f"{method} at R = {ratio}"):
             if result := measure_auto(runs, ratio, 0) if method == "auto" else measure_peer(runs, method, ratio):
                 results[ratio, method] = result
-    print_table(["R", "Method", "Setting", "ms per step", "kB per step", "Seconds"],
-                ([str(ratio), NAMES[method], describe(setting), f"{1e3 * run['time_s'] / run['steps']:,.0f}",
-                  f"{run['bytes'] / run['steps'] / 1e3:.1f}", format_time(time_s)] for (ratio, method), (time_s, setting, _, run) in results.items()))
+    print_table(["R", "Method", "Best setting", "ms per step", "kB per step", "Seconds"],
+                ([ratio, NAMES[method], describe(setting), f"{1e3 * run['time_s'] / run['steps']:,.0f}",
+                  f"{run['bytes'] / run['steps'] / 1e3:.1f}", format_time(time_s)]
+                 for (ratio, method), (time_s, setting, _, run) in results.items()))
     for ratio, rtt_ms in itertools.product(PEERS, (0, RTT_MS)):
         with unless_missing(f"auto at R = {ratio} with a round trip of {rtt_ms} ms"):
             time_s, _, _, run = measure_auto(runs, ratio, rtt_ms)
-            accuracy.append([str(ratio), str(rtt_ms), f"{run['time_s']:.1f}", f"{run['simulated_s']:.1f}",
+            accuracy.append([ratio, rtt_ms, f"{run['time_s']:.1f}", f"{run['simulated_s']:.1f}",
                              f"{run['time_s'] / run['simulated_s'] - 1:+.0%}", format_time(time_s)])
-    print_table(["R", "Round trip, ms", f"Seconds for {AUTO_STEPS:,} steps", "Simulated", "Difference", "Seconds to the target"], accuracy)
+    print_table(["R", "Round trip, ms", f"Seconds for {AUTO_STEPS:,} steps", "Simulated", "Difference", "Seconds to the target"],
+                accuracy)
     if results:
         (ROOT / "docs/images/time-to-loss.svg").write_text(chart(results))
 
@@ -253,17 +258,19 @@ def report_lora(runs):
                 with unless_missing(f"seed {seed} of {method} on lora"):
                     run = measure(method, best, seed)
                     seeds.append((Estimate(run["loss"]), Estimate(run["time_s"]), efficiency(seed, run)))
-            rows.append([method, describe(best), str(len(seeds)), *map(summarize, zip(*seeds), (3, 1, 2))])
+            rows.append([method, describe(best), len(seeds), *map(summarize, zip(*seeds), (3, 1, 2))])
     print_table(["Method", "Setting", "Seeds", "Loss", "Seconds", "Efficiency"], rows)
 
 
 def main():
     reports = {"transformer": report_transformer, "lora": report_lora}
     parser = argparse.ArgumentParser("scripts/bench time-to-loss", description=__doc__)
-    parser.add_argument("--only", default="", metavar="PATTERN", help="measure only the runs whose key matches this regular expression")
+    parser.add_argument("--only", default="", metavar="PATTERN", help="measure only runs whose key matches this regular expression")
     parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose key matches, such as method=auto")
-    parser.add_argument("--report", dest="only", action="store_const", const="^$", help="report the cached results without measuring")
+    parser.add_argument("--report", dest="only", action="store_const", const="^$", help="only report the cached results")
     arguments = parser.parse_args()
+    if arguments.only != "^$" and "TACIT_DATA" not in os.environ:
+        sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/.")
     cache = Cache(ROOT / "bench/results/time-to-loss.jsonl")
     if arguments.rerun:
         cache.drop(arguments.rerun)

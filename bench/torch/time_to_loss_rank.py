@@ -26,7 +26,7 @@ from torchft.local_sgd import DiLoCo
 import tacit.torch
 
 HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29555
-CONTEXT = 32
+CONTEXT, EVAL_SEQUENCES = 32, 3000
 
 
 def normalize(x):
@@ -115,8 +115,7 @@ def torchft_diloco(config, model, optimizer):
     fragments = [nn.ParameterList() for _ in range(config.fragments)]
     for parameter in sorted(model.parameters(), key=torch.numel, reverse=True):
         min(fragments, key=lambda part: sum(map(torch.numel, part))).append(parameter)
-    momentum = getattr(config, "momentum", 0.9)
-    outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=momentum, nesterov=True) for part in fragments]
+    outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=config.momentum, nesterov=True) for part in fragments]
     diloco = DiLoCo(manager, fragments, optimizer, outer, config.period, use_bucketization=True, fragment_sync_delay=config.delay,
                     fragment_update_alpha=0.5 if config.delay else 0)
     optimizer.keep_alive = lighthouse, store, diloco.__enter__()
@@ -172,7 +171,8 @@ def enter_host(rank):
         with open(f"/proc/{pid}/ns/{namespace}") as file:
             if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0) != 0:
                 raise OSError(ctypes.get_errno(), f"cannot enter {file.name}")
-    os.environ.update(RANK=str(rank), WORLD_SIZE=str(len(HOSTS)), MASTER_ADDR=HOSTS[0], MASTER_PORT=str(PORT), GLOO_SOCKET_IFNAME="eth0")
+    os.environ.update(RANK=str(rank), WORLD_SIZE=str(len(HOSTS)), MASTER_ADDR=HOSTS[0], MASTER_PORT=str(PORT),
+                      GLOO_SOCKET_IFNAME="eth0")
 
 
 def train(config, model, rank, barrier):
@@ -181,14 +181,14 @@ def train(config, model, rank, barrier):
         dist.init_process_group("gloo")
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     adamw = torch.optim.AdamW(parameters, betas=(0.9, 0.99), fused=True)
-    padding = Padding(adamw, getattr(config, "step_s", 0))  # first, because torchft communicates in a hook
+    padding = Padding(adamw, config.step_s)  # first, because torchft communicates in a hook
     forward, optimizer = PEERS.get(config.method, tacit_recipe)(config, model, adamw)
     split, warmup = len(model.tokens) * 9 // 10, min(100, config.steps // 5)
     sequences = model.tokens[:split].unfold(0, CONTEXT + 1, 1)
     generator = torch.Generator().manual_seed(1000 * config.seed + rank)
 
     for step in range(config.steps):
-        if step == getattr(config, "untimed", 0):
+        if step == config.untimed:
             start_s, start_bytes = clock_and_bytes(barrier)
         padding.step_started = time.monotonic()
         cosine = 0.5 + 0.5 * math.cos(math.pi * max(0, step - warmup) / (config.steps - warmup))
@@ -201,18 +201,18 @@ def train(config, model, rank, barrier):
     end_s, end_bytes = clock_and_bytes(barrier)
 
     if rank == 0:
-        held_out = model.tokens[split:].unfold(0, CONTEXT + 1, CONTEXT)[:3000]
+        held_out = model.tokens[split:].unfold(0, CONTEXT + 1, CONTEXT)[:EVAL_SEQUENCES]
         with torch.no_grad():
             loss = torch.stack([model(batch) for batch in held_out.split(20)]).mean().item()
         result = {"parameters": sum(map(torch.numel, parameters)), "loss": round(loss, 4) if math.isfinite(loss) else math.inf}
         if padding.seconds:
-            result |= {"time_s": round(end_s - start_s, 2), "overrun_s": round(padding.overrun_s, 2), "bytes": end_bytes - start_bytes}
+            result.update(time_s=round(end_s - start_s, 2), overrun_s=round(padding.overrun_s, 2), bytes=end_bytes - start_bytes)
         print(json.dumps(result), flush=True)
     os._exit(0)  # some hooks' threads would abort during a normal exit
 
 
 def main():
-    config = types.SimpleNamespace(**json.loads(sys.argv[1]))
+    config = types.SimpleNamespace(**{"step_s": 0, "untimed": 0, "momentum": 0.9} | json.loads(sys.argv[1]))
     torch.set_num_threads(1)
     torch.manual_seed(config.seed)
     text = pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text()

@@ -192,7 +192,7 @@ def chart(results):
     left, width, panel, row_height = 150, 250, 320, 26
     right, bottom = left + len(PEERS) * panel, 62 + row_height * len(NAMES)
     scale = width / (7 * min(result.time_s.value for result in results.values()))
-    parts = [f'<text x="{left}" y="22" font-size="16">Seconds to the same loss: four hosts, rate-limited TCP</text>']
+    parts = [f'<text x="{left}" y="22" font-size="15">Seconds to the same loss: four hosts over TCP, steps padded to 50 ms</text>']
     for k, name in enumerate(NAMES.values()):
         parts.append(f'<text x="{left - 8}" y="{76 + row_height * k}" text-anchor="end">{name}</text>')
     for column, ratio in enumerate(PEERS):

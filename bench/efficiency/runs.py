@@ -28,7 +28,7 @@ class Cache:
 
     def get(self, command, request):
         if command not in self.results:
-            self.missing[command] = min(request, self.missing.get(command, request), key=lambda r: (not r.ready, r.priority))
+            self.missing[command] = min(self.missing.get(command, request), request, key=lambda r: (not r.ready, r.priority))
         return self.results.get(command)
 
     def add(self, command, result):

@@ -97,7 +97,7 @@ class Study:
         inner = workload.inner.format(lr=lr, warmup=min(100, steps // 5))
         command = (f"tacit run {flags} --task '{workload.task}' --backend '{self.backend(nodes, ratio)}' --inner '{inner}' "
                    f"--steps {steps} --seed {seed} --eval-every 0")
-        priority = 2 if seed else 1 if method in BASELINES else 0
+        priority = -1 if method == "auto" else 2 if seed else 1 if method in BASELINES else 0
         cpu_s = workload.overhead_s + nodes * steps * workload.cpu_s
         return self.cache.get(command, Request(priority, self.name, method, cpu_s, ready))
 

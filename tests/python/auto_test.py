@@ -7,10 +7,11 @@ import os
 import signal
 import time
 
-import job
 import pytest
-import tacit.torch
 import torch
+
+import job
+import tacit.torch
 from training import loss_of, make_model, make_optimizer, rank, recorded_warnings, wrap
 
 ALWAYS_FAST = "auto(wait_fraction=1)"  # any wait is acceptable, however loaded the machine is
@@ -126,9 +127,10 @@ def scatter_constant_gradients(plans, directory, load_from):
 @pytest.mark.parametrize("load_from", [None, "own", "first"])
 def test_reduce_scatter_applies_each_update_once(tmp_path, load_from):
     plans = tmp_path / "run.jsonl"
-    plans.write_text("\n".join(json.dumps({"type": "period", "step": step, "to": 2, "bits": 1, "overlaps": overlaps, "scatters": True})
-                               for step, overlaps in ((0, True), (10, False), (16, True))))
-    first, second, third = job.run("auto_test.scatter_constant_gradients", 3, plans=str(plans), directory=str(tmp_path), load_from=load_from)
+    plan = {"type": "period", "to": 2, "bits": 1, "scatters": True}
+    plans.write_text("\n".join(json.dumps({**plan, "step": step, "overlaps": step != 10}) for step in (0, 10, 16)))
+    first, second, third = job.run("auto_test.scatter_constant_gradients", 3, plans=str(plans), directory=str(tmp_path),
+                                   load_from=load_from)
     assert first == second == third
     if load_from != "first":  # another rank's state lacks this rank's updates
         assert first == [-20 if load_from else -30]

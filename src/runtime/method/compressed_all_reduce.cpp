@@ -325,7 +325,7 @@ void CompressedAllReduce::open(const AllReduceInput& input) {
   }
   is_sliced_ = !compressor_ || (sliced_ && input.slicing != Slicing::none);
   if (is_sliced_) return sliced_->open(input_);
-  clear_residual();  // which would be stale by the next sliced round
+  clear_residual();  // means left by a pipelined round would be stale by the next sliced one
   encode();
   post();
 }

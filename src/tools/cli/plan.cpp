@@ -137,8 +137,7 @@ std::string table_legend(const Planner& planner) {
   if (!planner.scenario().estimate_steps) {
     return fmt::format(
         "s: time to reach {}, assuming that the methods need no extra steps (not verified) and that one "
-        "machine "
-        "must process as many samples as the cluster",
+        "machine must process as many samples as the cluster",
         target);
   }
   return fmt::format(

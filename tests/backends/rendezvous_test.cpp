@@ -54,6 +54,27 @@ TEST(Rendezvous, WaitsForALateRankZero) {
   }
 }
 
+TEST(Rendezvous, WaitsUntilRankZeroHasClosedThePreviousJob) {
+  for (const bool by_file : {true, false}) {
+    for (const bool first_fails : {true, false}) {
+      const Ranks ranks(2, by_file ? Configure() : at_port(free_port()));
+      const auto run_two_jobs = [&](int rank) {
+        const auto first_job = [&](Backend& backend) {
+          backend.run(averaging(3));
+          if (rank == 1) return;
+          if (first_fails) {
+            EXPECT_THROW(backend.run(averaging(3)), Error);
+          }
+          std::this_thread::sleep_for(std::chrono::milliseconds(300));
+        };
+        EXPECT_EQ(ranks.run_one(rank, first_job), "");
+        EXPECT_EQ(ranks.run_one(rank, [](Backend& backend) { backend.run(averaging(3)); }), "");
+      };
+      const std::jthread zero(run_two_jobs, 0), one(run_two_jobs, 1);
+    }
+  }
+}
+
 TEST(Rendezvous, TriesTheNextPortsIfTheLauncherUsesTheFirst) {
   const RawListener launcher;
   const Ranks ranks(

@@ -30,6 +30,12 @@ Coordinator& ControlPlane::lead(const std::optional<std::string>& failover_reaso
   return *coordinator_;
 }
 
+bool ControlPlane::expects(const Hello& client) const {
+  if (control() == nullptr) return client.purpose == ConnectionKind::probe;
+  if (coordinator_ != nullptr) return !coordinator_->is_for_next_job(client);
+  return elastic_ && policy_.min_ranks > 0;
+}
+
 void ControlPlane::accept(AuthenticatedPeer peer) {
   coordinator_ != nullptr ? coordinator_->accept(std::move(peer)) : pending_peers_.push_back(std::move(peer));
 }

@@ -26,7 +26,8 @@ class ControlPlane {
   [[nodiscard]] ControlEndpoint* control() const { return control_; }
   // Makes this process the coordinator. `failover_reason` is set if it replaces a lost coordinator.
   Coordinator& lead(const std::optional<std::string>& failover_reason = {});
-  [[nodiscard]] bool is_coordinator() const { return coordinator_ != nullptr; }
+  // Returns whether a client's control connection is welcome. A client that is refused tries again.
+  [[nodiscard]] bool expects(const Hello& client) const;
   [[nodiscard]] int coordinator_rank() const { return coordinator_rank_; }
   // Follows a newly connected coordinator. `joining` is true if this process has not been a member yet.
   void follow(DialResult connection, bool joining);

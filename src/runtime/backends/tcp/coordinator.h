@@ -21,6 +21,8 @@ class Coordinator final : public ControlEndpoint {
   ~Coordinator() override;
 
   void retire(int coordinator) override;
+  // Returns whether the client is looking for a later job at this address. Call on the event loop thread.
+  [[nodiscard]] bool is_for_next_job(const Hello& client) const;
   // Accepts an authenticated rank. Call on the event loop thread.
   void accept(AuthenticatedPeer peer);
   // Takes over from a coordinator that was lost at time `since_s`. Starts a new generation once all younger

@@ -356,9 +356,7 @@ void TcpBackend::fail(int failed_rank, const std::string& message) {
 }
 
 bool TcpBackend::accepts(const Hello& client) {
-  if (client.purpose != ConnectionKind::data)
-    return control_plane_.control() == nullptr ? client.purpose == ConnectionKind::probe
-                                               : control_plane_.is_coordinator() || is_elastic();
+  if (client.purpose != ConnectionKind::data) return control_plane_.expects(client);
   return transport_ && client.epoch == hello_.epoch && client.config_hash == hello_.config_hash &&
          transport_->accepts_from(static_cast<int>(client.rank)) && client.index < settings_.streams;
 }

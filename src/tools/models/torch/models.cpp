@@ -123,8 +123,10 @@ class Cnn final : public TorchModel {
   using TorchModel::TorchModel;
 
   at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& /*context*/) override {
-    const at::Tensor half = at::max_pool2d(at::relu(first_(images(examples))), 2);
-    return last_(at::max_pool2d(at::relu(second_(half)), 2).flatten(1));
+    // Pooling is vectorized only in this memory format. It commutes with ReLU, which then has less to do.
+    const at::Tensor full = images(examples).contiguous(at::MemoryFormat::ChannelsLast);
+    const at::Tensor half = at::relu(at::max_pool2d(first_(full), 2));
+    return last_(at::relu(at::max_pool2d(second_(half), 2)).flatten(1));
   }
 
   Convolution first_{weights_, "conv1", {to_int64(architecture_.channels), hidden(), 1, true}};
@@ -297,6 +299,7 @@ class TransformerLayer {
         up_(weights, name + ".fc1", width, 4 * width),
         down_(weights, name + ".fc2", 4 * width, width) {}
 
+  // `x` has one row per token. `causal_mask` is added to the attention scores of each sequence.
   at::Tensor operator()(at::Tensor x, const at::Tensor& causal_mask, ForwardContext& context) const {
     x = x + dropout(projection_(attend(first_norm_(x), causal_mask)), context);
     return x + dropout(down_(at::gelu(up_(second_norm_(x)))), context);
@@ -304,13 +307,13 @@ class TransformerLayer {
 
  private:
   [[nodiscard]] at::Tensor attend(const at::Tensor& x, const at::Tensor& causal_mask) const {
-    const std::int64_t count = x.size(0), length = x.size(1), width = x.size(2);
-    const at::Tensor all = qkv_(x).view({count, length, 3, heads_, width / heads_}).permute({2, 0, 3, 1, 4});
-    const double scale = 1 / std::sqrt(static_cast<double>(width / heads_));
-    const at::Tensor attention_scores =
-        (at::matmul(all[0], all[1].transpose(2, 3)) * scale)
-            .masked_fill(causal_mask, -std::numeric_limits<double>::infinity());
-    return at::matmul(attention_scores.softmax(-1), all[2]).transpose(1, 2).reshape({count, length, width});
+    const std::int64_t length = causal_mask.size(0), head_size = x.size(1) / heads_;
+    const at::Tensor by_head = qkv_(x).view({-1, length, 3, heads_, head_size}).permute({2, 0, 3, 1, 4});
+    const std::vector<at::Tensor> qkv = by_head.flatten(1, 2).unbind();
+    const double scale = 1 / std::sqrt(static_cast<double>(head_size));
+    const at::Tensor scores = at::baddbmm(causal_mask, qkv[0], qkv[1].transpose(1, 2), 1, scale);
+    const at::Tensor mixed = at::bmm(scores.softmax(-1), qkv[2]);
+    return mixed.view({-1, heads_, length, head_size}).transpose(1, 2).reshape_as(x);
   }
 
   std::int64_t heads_;
@@ -335,10 +338,11 @@ class Transformer final : public TorchModel {
   at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
     const at::Tensor input = tokens(examples);
     const std::int64_t length = input.size(1);
-    const at::Tensor causal_mask = at::ones({length, length}, at::kBool).triu(1);
-    at::Tensor x = dropout(at::embedding(embedding_, input) + positions_.slice(0, 0, length), context);
+    const at::Tensor causal_mask = at::full({length, length}, -std::numeric_limits<float>::infinity()).triu(1);
+    const at::Tensor embedded = at::embedding(embedding_, input) + positions_.slice(0, 0, length);
+    at::Tensor x = dropout(embedded.flatten(0, 1), context);
     for (const TransformerLayer& layer : layers_) x = layer(x, causal_mask, context);
-    return (*last_)((*norm_)(x)).flatten(0, 1);
+    return (*last_)((*norm_)(x));
   }
 
   const at::Tensor& embedding_ = weights_.embedding("tokens.weight", {classes(), hidden()}, 0.02);

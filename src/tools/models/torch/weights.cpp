@@ -10,6 +10,7 @@ namespace tacit::torch {
 namespace {
 
 using ::torch::autograd::variable_list;
+using NodePointer = decltype(::torch::autograd::Edge::function);  // differs between LibTorch releases
 
 // Reports during the backward pass which suffix of the gradient is final.
 class GradientTracker : public std::enable_shared_from_this<GradientTracker> {
@@ -49,7 +50,7 @@ class GradientTracker : public std::enable_shared_from_this<GradientTracker> {
   const GradientReadyCallback& on_ready_;
   std::vector<bool> done_;
   std::size_t first_ready_;  // tensors from this index onward are final
-  std::vector<std::shared_ptr<::torch::autograd::Node>> accumulators_;
+  std::vector<NodePointer> accumulators_;
 };
 
 }  // namespace

@@ -18,7 +18,7 @@ class Workload:
     nodes: int = 4
     steps: int = 2000
     seeds: tuple[int, ...] = SEEDS
-    reference_lengths: tuple[float, ...] = (0.05, 0.125, 0.25, 0.35, 0.5, 0.7, 0.85, 1)  # multiples of `steps`
+    reference_lengths: tuple[float, ...] = (0.125, 0.25, 0.5, 0.7, 1)  # multiples of `steps`
     baselines: str = ""  # "all", or the workload whose best two baselines to run
     scales: str = ""  # the workload with fewer workers whose final loss is the target
 
@@ -73,7 +73,8 @@ BASELINES = {"sparseloco": sparseloco, "local": local_sgd, "diloco": diloco, "st
 TRANSFORMER = Workload(
     task="transformer(batch=8,context=32,data=characters(path=data/tinyshakespeare/input.txt))",
     inner="adamw(lr={lr},beta2=0.99,schedule=cosine(warmup={warmup}))",
-    lrs=(0.0015, 0.003, 0.006, 0.009, 0.014), ratios=(3, 30, 300), cpu_s=0.0083, baselines="all")
+    lrs=(0.0015, 0.003, 0.006, 0.009, 0.014), ratios=(3, 30, 300), cpu_s=0.0083,
+    reference_lengths=(0.05, 0.125, 0.25, 0.35, 0.5, 0.7, 0.85, 1, 1.25), baselines="all")
 CNN = Workload(
     task="cnn(batch=16,augment=true,data=cifar10(path=data/cifar10))",
     inner="sgd(lr={lr},momentum=0.9,weight_decay=0.0005,schedule=cosine(warmup={warmup}))",

@@ -22,16 +22,20 @@ class VectorStorage final : public ModelStorage {
       : x(size), gradient(size), moments(static_cast<std::size_t>(state), x) {}
 
   void connect(Engine& /*engine*/) override {}
-  void fetch(Role role, std::size_t index, Buffer to) override { host_ops().write(select(role, index), to); }
-  void put(Role role, std::size_t index, Buffer from) override { host_ops().read(from, select(role, index)); }
+  void fetch(TensorList list, std::size_t first, Buffer to) override {
+    host_ops().write(select(list).subspan(first, to.size), to);
+  }
+  void put(TensorList list, std::size_t first, Buffer from) override {
+    host_ops().read(from, select(list).subspan(first, from.size));
+  }
 
   std::vector<float> x, gradient;
   std::vector<std::vector<float>> moments;
 
  private:
-  Vec select(Role role, std::size_t index) {
-    if (role == Role::state) return moments[index];
-    return role == Role::gradient ? gradient : x;
+  Vec select(TensorList list) {
+    if (list.role == Role::state) return moments[list.index];
+    return list.role == Role::gradient ? gradient : x;
   }
 };
 

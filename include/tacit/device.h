@@ -1,5 +1,5 @@
 /* Callbacks for tensors and networks that the library cannot access directly, such as GPU tensors and an NCCL
- * process group. Every method works through these callbacks, with bitwise identical results.
+ * process group. Every method works through these callbacks.
  *
  * A callback that returns int returns 0 on success. Any other value ends the run with TACIT_ERROR_CALLBACK,
  * except as described for tacit_network. Unless noted otherwise, callbacks run one at a time on the thread
@@ -30,22 +30,39 @@ typedef struct tacit_term {
   tacit_buffer buffer;
 } tacit_term;
 
+/* The elements from `first` on of the concatenation of the tensors that are bound to `role` and `index`. */
+typedef struct tacit_range {
+  int role, index;
+  size_t first;
+} tacit_range;
+
 /* Access to the caller's tensors. They must still be bound to declare their names and shapes, but their
  * `data` may be any non-null pointer. */
 typedef struct tacit_storage {
   size_t struct_size; /* sizeof(tacit_storage) */
   void* user;
-  /* Copy the concatenation of the tensors bound to `role` and `index` to or from a buffer. Required. */
-  int (*read)(void* user, int role, int index, const tacit_buffer* to);
-  int (*write)(void* user, int role, int index, const tacit_buffer* from);
+  /* Copy a range of the bound tensors to or from a buffer of the same size. Required. */
+  int (*read)(void* user, const tacit_range* from, const tacit_buffer* to);
+  int (*write)(void* user, const tacit_range* to, const tacit_buffer* from);
   /* Replaces `values` with their sums over all shards of this replica. Corresponding shards of all replicas
    * form one job, and these sums keep the decisions of those jobs consistent.
    * Null if the model is not sharded. */
   int (*sum_over_shards)(void* user, double* values, size_t count);
-  /* Returns the device address of all `size` parameters if they are contiguous for the whole run, which saves
-   * a copy per round, and null otherwise. Called once, in tacit_start. Optional. */
-  float* (*flat_parameters)(void* user, size_t size);
+  /* Blocks until the work that is queued on the tensors' device has finished, so that it can be timed.
+   * Optional. */
+  int (*synchronize)(void* user);
 } tacit_storage;
+
+/* Consecutive, equally long chunks of a message of the `sparse` codec; see docs/reference/wire-format.md. */
+typedef struct tacit_sparse_chunks {
+  size_t count, size;      /* chunks, and elements in each */
+  size_t entries;          /* values in each chunk; equal to `size` if the payload is dense */
+  size_t fallback_entries; /* values in a dense chunk whose fallback flag is set */
+  size_t levels;           /* magnitudes in each chunk */
+  int bits;                /* per value */
+  size_t chunk_bytes;
+  void* data; /* count * chunk_bytes bytes of host memory */
+} tacit_sparse_chunks;
 
 /* Device memory and arithmetic. The first four callbacks are required. If one of the others is null, the
  * library performs that operation on host copies. */
@@ -66,6 +83,11 @@ typedef struct tacit_device {
   int (*round)(void* user, const tacit_buffer* x, int dtype);
   int (*all_finite)(void* user, const tacit_buffer* x, int* result);
   int (*squared_distance)(void* user, const tacit_buffer* a, const tacit_buffer* b, double* result);
+  int (*dot)(void* user, const tacit_buffer* a, const tacit_buffer* b, double* result);
+  /* Encodes `values` into `chunks`, and replaces them with the compression error. */
+  int (*encode_sparse)(void* user, const tacit_sparse_chunks* chunks, const tacit_buffer* values);
+  /* Adds `weight` times the decoded chunks, which are well formed, to `sum`. */
+  int (*decode_sparse)(void* user, const tacit_sparse_chunks* chunks, float weight, const tacit_buffer* sum);
 } tacit_device;
 
 /* A message to or from another rank. It is `buffer` if buffer.size is nonzero, and otherwise the `size` bytes
@@ -94,7 +116,7 @@ typedef struct tacit_network {
    * may never be called for them; their memory then remains valid until tacit_close. */
   int (*wait)(void* user, int id);
 
-  /* The remaining callbacks are optional; provide all three or none. They let the library report collective
+  /* The next three callbacks are optional; provide all or none. They let the library report collective
    * calls that only some ranks make, and may be called from another thread while `wait` blocks. */
 
   /* Sets a key in a key-value store that the ranks of this session share. Should not block. */
@@ -104,6 +126,15 @@ typedef struct tacit_network {
   int (*lookup)(void* user, const char* key, char* value, size_t size);
   /* Makes pending and future calls of `wait` fail, on this rank and on ranks that wait for it. */
   int (*abort)(void* user);
+
+  /* Sets `*seconds` to the time since everything posted under `id` completed, or to a negative number if it
+   * has not. Provide it if transfers progress in the background: `auto` then overlaps them with training.
+   * It may be called after `wait`, until `id` is posted again. */
+  int (*poll)(void* user, int id, double* seconds);
+  /* Starts replacing `buffer` with its sum over all ranks, which must be identical on all of them. `wait`
+   * completes it. The elements are rounded to `dtype` and may be summed in that type. Optional. Without it,
+   * results are bitwise identical to those of the other backends. */
+  int (*all_reduce)(void* user, int id, const tacit_buffer* buffer, int dtype);
 } tacit_network;
 
 /* Makes the session access the bound tensors through `storage`. Must be called before tacit_start. Returns a

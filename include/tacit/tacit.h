@@ -29,7 +29,7 @@
  * failure. The session remains usable after
  *   - TACIT_ERROR_CALL_ORDER,
  *   - any failure of tacit_set, tacit_bind or a tacit_set_* function, and
- *   - TACIT_ERROR_IO from tacit_save or tacit_load.
+ *   - TACIT_ERROR_IO from a function that saves or loads a state.
  * After any other failure, the session can only be closed.
  *
  * Compatibility. Functions and structs do not change as long as TACIT_ABI stays the same.
@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 2
+#define TACIT_ABI 3
 
 typedef struct tacit_session tacit_session;
 
@@ -114,6 +114,19 @@ typedef enum tacit_step_flag {
   TACIT_STEP_OPTIMIZER_RESET = 8
 } tacit_step_flag;
 
+/* A named part of a rank's state. The one named "metadata" holds bytes, and the others hold float32. */
+typedef struct tacit_state_tensor {
+  const char* name;
+  void* data;
+  size_t bytes;
+  int on_device; /* `data` is an address of the session's tacit_device */
+} tacit_state_tensor;
+
+typedef struct tacit_state {
+  const tacit_state_tensor* tensors;
+  size_t count;
+} tacit_state;
+
 /* ---- Library ---- */
 
 /* Returns the TACIT_ABI with which the library was built. */
@@ -144,7 +157,8 @@ int tacit_open(const char* method, tacit_session** session);
  *   steps_per_epoch      For schedules that are defined in epochs.
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
  *   adaptive_optimizer   1 if the optimizer normalizes gradients, as Adam does. `auto` then trains faster.
- *   guard                0 accepts non-finite and outlier updates, which saves a copy of the model.
+ *   guard                0 accepts non-finite and outlier updates.
+ *   threads              Threads that compress and apply updates in host memory. Default: 1.
  *   average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
  */
 int tacit_set(tacit_session* session, const char* key, const char* value);
@@ -165,9 +179,9 @@ int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void
  * May connect to the job, so all settings must have been made. */
 int tacit_is_joining(tacit_session* session);
 
-/* Connects to the other ranks and copies rank 0's model to all of them. All ranks must have bound parameters
- * of the same names, shapes and types. After resuming or joining, the training loop should continue from the
- * "steps" entry of tacit_stats. Collective. Returns a tacit_status. */
+/* Connects to the other ranks and copies rank 0's model to those whose checksums differ. All ranks must have
+ * bound parameters of the same names, shapes and types. After resuming or joining, the training loop should
+ * continue from the "steps" entry of tacit_stats. Collective. Returns a tacit_status. */
 int tacit_start(tacit_session* session);
 
 /* ---- Queries. These do not communicate. ---- */
@@ -218,7 +232,7 @@ int tacit_end_step_async(tacit_session* session);
 /* Reports during the backward pass that the gradient at position `tensor` in the bound list is final and
  * stored at `data`. Call it at most once per tensor and step, preferably from the last tensor to the first.
  * Methods with bucketed gradients, such as `gradients = "bf16(bucket=1)"`, then send it early over the tcp
- * backend. Optional. Returns a tacit_status. */
+ * backend, or a tacit_network that has `poll` and `all_reduce`. Optional. Returns a tacit_status. */
 int tacit_gradient_ready(tacit_session* session, size_t tensor, void* data);
 
 /* Replaces the gradients with their average over all ranks, so that the caller can clip it before the step.
@@ -255,6 +269,16 @@ int tacit_save(tacit_session* session, const char* path);
  * per-rank state such as error-feedback residuals is reset. If any rank's file is unusable, all ranks fail
  * with TACIT_ERROR_IO and keep their state. Collective. */
 int tacit_load(tacit_session* session, const char* path);
+
+/* Stores the state that tacit_save writes in `*state`, as tensors for the caller's own checkpoint format. If
+ * `copy` is nonzero, they are copies in host memory. Otherwise most of them are the session's own buffers:
+ * save them before the next call on the session, or overwrite them with a checkpoint and pass them to
+ * tacit_import_state. Their memory remains valid until tacit_free_state. */
+int tacit_export_state(tacit_session* session, int copy, tacit_state** state);
+/* Like tacit_load, for tensors from tacit_export_state. Collective. */
+int tacit_import_state(tacit_session* session, const tacit_state_tensor* tensors, size_t count);
+/* Frees a state, which may be null. It may outlive its session, unless it has tensors on a device. */
+void tacit_free_state(tacit_state* state);
 
 /* ---- Shutdown ---- */
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import torch
 import torch.distributed as dist
 
 from . import _arrays, _callbacks, _group, _shards
-from ._callbacks import Buffer
+from ._callbacks import Buffer, Range
 from ._errors import ConfigError
 from ._native import Role
 from ._session import Session
@@ -27,21 +29,27 @@ class Storage:
     Args:
         tensor_of: Returns the tensor behind a buffer.
         mesh: The ranks over which the model is sharded.
-        allocate: If given, allocates a buffer into which the parameters are moved, so that rounds need no copies.
     """
 
-    def __init__(self, tensor_of: Callable[[Buffer], torch.Tensor], mesh: DeviceMesh | None = None,
-                 allocate: Callable[[int], int] | None = None) -> None:
-        self._tensor_of, self._mesh, self._allocate = tensor_of, mesh, allocate
-        self._flat: Buffer | None = None
+    def __init__(self, tensor_of: Callable[[Buffer], torch.Tensor], mesh: DeviceMesh | None = None) -> None:
+        self._tensor_of, self._mesh = tensor_of, mesh
         self.bound: dict[tuple[int, int], list[torch.Tensor]] = {}
+        self._offsets: dict[tuple[int, int], list[int]] = {}
 
-    def read(self, role: int, index: int, buffer: Pointer[Buffer]) -> None:
-        tensors, slices = self._tensors_and_slices(role, index, buffer[0])
-        torch._foreach_copy_(slices, tensors)
+    def read(self, source: Pointer[Range], buffer: Pointer[Buffer]) -> None:
+        pieces = list(self._pieces(source[0], buffer[0]))
+        torch._foreach_copy_([part for _, _, part in pieces], [tensor.reshape(-1)[span] for tensor, span, _ in pieces])
 
-    def write(self, role: int, index: int, buffer: Pointer[Buffer]) -> None:
-        torch._foreach_copy_(*self._tensors_and_slices(role, index, buffer[0]))
+    def write(self, target: Pointer[Range], buffer: Pointer[Buffer]) -> None:
+        pieces = [(tensor, tensor.reshape(-1), span, part) for tensor, span, part in self._pieces(target[0], buffer[0])]
+        torch._foreach_copy_([flat[span] for _, flat, span, _ in pieces], [part for *_, part in pieces])
+        for tensor, flat, _, _ in pieces:
+            if flat.data_ptr() != tensor.data_ptr():  # a copy, because the tensor is not contiguous
+                tensor.copy_(flat.view(tensor.shape))
+
+    def synchronize(self) -> None:
+        if (device := self.bound[Role.PARAMETERS, 0][0].device).type == "cuda":
+            torch.cuda.current_stream(device).synchronize()
 
     def sum_over_shards(self, address: int, count: int) -> None:
         if self._mesh is not None:
@@ -51,37 +59,16 @@ class Storage:
                 dist.all_reduce(total, group=self._mesh.get_group(k))
             values.copy_(total)
 
-    def flat_parameters(self, size: int) -> int:
-        if self._allocate is None or not all(isinstance(p, torch.nn.Parameter) and p.dtype == torch.float32 and p.is_contiguous()
-                                             for p in self.bound[Role.PARAMETERS, 0]):
-            return 0
-        self._flat = Buffer(address := self._allocate(size), size)
-        self.flatten()
-        return address
-
-    def flatten(self) -> None:
-        """Move parameters into the flat buffer, if there is one and they are elsewhere, as after `model.to`."""
-        if self._flat is None:
-            return
-        tensors, slices = self._tensors_and_slices(Role.PARAMETERS, 0, self._flat)
-        for parameter, tensor, view in zip(self.bound[Role.PARAMETERS, 0], tensors, slices):
-            if (tensor.device, tensor.dtype) != (view.device, view.dtype):
-                raise ConfigError(f"the model was converted to {tensor.dtype} on {tensor.device} after its optimizer was "
-                                  "wrapped; wrap it again, or pass flatten=False")
-            if tensor.data_ptr() != view.data_ptr():
-                parameter.data = _with_own_storage(view.copy_(tensor))
-
-    def _tensors_and_slices(self, role: int, index: int, buffer: Buffer) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        tensors = [tensor.detach() for tensor in self.bound[role, index]]
-        slices = self._tensor_of(buffer).split([tensor.numel() for tensor in tensors])
-        return tensors, [part.view(tensor.shape) for tensor, part in zip(tensors, slices)]
-
-
-def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
-    """Return the same memory under a separate storage object. Some serializers keep only one tensor per storage."""
-    first = int(view.storage_offset()) * view.element_size()
-    storage = view.untyped_storage()[first:first + view.numel() * view.element_size()]
-    return view.new_empty(0).set_(storage, 0, view.shape, view.stride())
+    def _pieces(self, where: Range, buffer: Buffer) -> Iterator[tuple[torch.Tensor, slice, torch.Tensor]]:
+        """Yield each tensor that overlaps a range, its elements within the range, and their part of the buffer."""
+        key, first, end = (where.role, where.index), where.first, where.first + buffer.size
+        tensors, values = self.bound[key], self._tensor_of(buffer)
+        if key not in self._offsets:  # sizes are fixed
+            self._offsets[key] = [0, *itertools.accumulate(tensor.numel() for tensor in tensors)]
+        offsets = self._offsets[key]
+        for k in range(bisect.bisect_right(offsets, first) - 1, bisect.bisect_left(offsets, end)):
+            low, high = max(first, offsets[k]), min(end, offsets[k + 1])
+            yield tensors[k].detach(), slice(low - offsets[k], high - offsets[k]), values[low - first:high - first]
 
 
 class Stream:
@@ -106,7 +93,7 @@ def _callback_context(stream: Stream | None) -> contextlib.AbstractContextManage
     stack = contextlib.ExitStack()
     if torch.is_inference_mode_enabled():
         stack.enter_context(torch.inference_mode(False))
-    if stream is not None:
+    if stream is not None and torch.cuda.current_stream(stream.stream.device) != stream.stream:
         stack.enter_context(torch.cuda.stream(stream.stream))
     return stack
 
@@ -119,34 +106,42 @@ class Binder:
         parameters: The tensors that will be bound as parameters.
         group: The process group to communicate over, if any.
         mesh: The ranks over which the parameters are sharded.
-        flatten: Whether the parameters may be moved into one buffer.
+        deterministic: Whether to avoid the group's own all-reduce.
+        owns_group: Whether the group is from `default_group` and serves only this session.
+        state_location: Where the session keeps its buffers; see `tacit.torch.Optimizer`.
+
+    Attributes:
+        device: The session's memory, unless that is host memory.
     """
 
     def __init__(self, session: Session, parameters: Iterable[torch.Tensor], group: dist.ProcessGroup | None,
-                 mesh: DeviceMesh | None = None, flatten: bool = False) -> None:
+                 mesh: DeviceMesh | None = None, *, deterministic: bool = True, owns_group: bool = False,
+                 state_location: Literal["host", "device"] | None = None) -> None:
         self._session, self._mesh = session, mesh
         self._storage: Storage | None = None
         self._layouts: dict[tuple[int, int], list[tuple[int, torch.dtype]]] = {}  # addresses and dtypes as last bound
         shards = list(map(_shards.local, parameters))
         device = shards[0].device
-        self.in_place = group is None and device.type == "cpu" and all(shard.is_contiguous() for shard in shards)
+        if state_location not in (None, "host", "device") or (state_location == "device" and group is None):
+            raise ConfigError(f"state_location must be 'host', or 'device' with a process group, got {state_location!r}")
+        on_device = group is not None and (state_location == "device" or (state_location is None and device.type != "cpu"))
+        self.device = _group.Device(device) if on_device else None
+        self.in_place = not on_device and mesh is None and device.type == "cpu" and all(s.is_contiguous() for s in shards)
         stream = Stream(device) if device.type == "cuda" else None
         if stream is not None:
-            session._call_context = stream.synchronized
+            session._stream_context = stream.synchronized
 
         def context() -> contextlib.AbstractContextManager[object]:
             return _callback_context(stream)
 
+        memory = self.device or _group.Host(device)
         if group is not None:
-            memory = _group.Device(device)
-            network = _group.Network(group, memory)
-            self._storage = Storage(memory.tensor, mesh, memory.allocate if flatten and mesh is None else None)
-            session._is_connected = network.is_connected
+            network = _group.Network(group, memory, deterministic=deterministic, owns_group=owns_group)
+            session._network = network
             session._set_network(_callbacks.Network(network, context, rank=dist.get_rank(group), size=dist.get_world_size(group)),
-                                 _callbacks.Device(memory, context))
-        elif not self.in_place:
-            self._storage = Storage(_group.host_tensor)
-        if self._storage is not None:
+                                 _callbacks.Device(self.device, context) if self.device else None)
+        if not self.in_place:
+            self._storage = Storage(memory.tensor, mesh)
             session._set_storage(_callbacks.Storage(self._storage, context))
 
     def bind(self, role: Role, named: Mapping[str, torch.Tensor], index: int = 0) -> None:
@@ -161,8 +156,6 @@ class Binder:
         if self._storage is None:
             self._session.bind(role, named, index)
         else:
-            if role == Role.PARAMETERS:
-                self._storage.flatten()
             if [dtype for _, dtype in self._layouts.get(key, ())] != [tensor.dtype for tensor in tensors]:  # shapes are fixed
                 shapes = [_arrays.make_tensor(name, tensor.shape, str(tensor.dtype), address=1) for name, tensor in named.items()]
                 self._session._bind_tensors(role, shapes, index)

@@ -7,6 +7,7 @@ import ctypes
 import queue
 import signal
 import threading
+import time
 import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager
@@ -30,11 +31,21 @@ class Term(ctypes.Structure):
     _fields_ = [("weight", ctypes.c_float), ("buffer", Buffer)]
 
 
+class Range(ctypes.Structure):
+    _fields_ = [("role", _int), ("index", _int), ("first", _size)]
+
+
+class SparseChunks(ctypes.Structure):
+    _fields_ = [("count", _size), ("size", _size), ("entries", _size), ("fallback_entries", _size), ("levels", _size),
+                ("bits", _int), ("chunk_bytes", _size), ("data", _pointer)]
+
+
 class Message(ctypes.Structure):
     _fields_ = [("peer", _int), ("dtype", _int), ("buffer", Buffer), ("data", _pointer), ("size", _size)]
 
 
-_buffer, _messages = ctypes.POINTER(Buffer), ctypes.POINTER(Message)
+_buffer, _messages, _range = ctypes.POINTER(Buffer), ctypes.POINTER(Message), ctypes.POINTER(Range)
+_chunks, _double = ctypes.POINTER(SparseChunks), ctypes.POINTER(ctypes.c_double)
 
 
 def _callback(*arguments: type, result: type | None = _int) -> type:
@@ -42,12 +53,12 @@ def _callback(*arguments: type, result: type | None = _int) -> type:
 
 
 class _Callbacks(ctypes.Structure):
-    """A struct whose callbacks are the methods of `target` with the same names. Each runs inside `context()`."""
+    """A struct whose callbacks are the methods of `target` with the same names, unless None. Each runs in `context()`."""
 
     def __init__(self, target: object, context: ContextFactory, **fields: int) -> None:
         super().__init__(struct_size=ctypes.sizeof(self), **fields)
         for name, field_type, *_ in self._fields_:
-            if hasattr(field_type, "_restype_"):
+            if hasattr(field_type, "_restype_") and getattr(target, name) is not None:
                 setattr(self, name, field_type(_guarded(getattr(target, name), field_type._restype_ is _int, context)))
 
 
@@ -65,9 +76,9 @@ def _guarded(function: Callable[..., object], returns_status: bool, context: Con
 
 
 class Storage(_Callbacks):
-    _fields_ = [("struct_size", _size), ("user", _pointer), ("read", _callback(_int, _int, _buffer)),
-                ("write", _callback(_int, _int, _buffer)), ("sum_over_shards", _callback(_pointer, _size)),
-                ("flat_parameters", _callback(_size, result=_pointer))]
+    _fields_ = [("struct_size", _size), ("user", _pointer), ("read", _callback(_range, _buffer)),
+                ("write", _callback(_range, _buffer)), ("sum_over_shards", _callback(_pointer, _size)),
+                ("synchronize", _callback())]
 
 
 class Device(_Callbacks):
@@ -76,13 +87,16 @@ class Device(_Callbacks):
                 ("copy_from_host", _callback(_pointer, _buffer)), ("combine", _callback(_buffer, ctypes.POINTER(Term), _size)),
                 ("mean", _callback(_buffer, _buffer, _size)), ("round", _callback(_buffer, _int)),
                 ("all_finite", _callback(_buffer, ctypes.POINTER(_int))),
-                ("squared_distance", _callback(_buffer, _buffer, ctypes.POINTER(ctypes.c_double)))]
+                ("squared_distance", _callback(_buffer, _buffer, _double)), ("dot", _callback(_buffer, _buffer, _double)),
+                ("encode_sparse", _callback(_chunks, _buffer)),
+                ("decode_sparse", _callback(_chunks, ctypes.c_float, _buffer))]
 
 
 class Network(_Callbacks):
     _fields_ = [("struct_size", _size), ("user", _pointer), ("rank", _int), ("size", _int),
                 ("post", _callback(_int, _messages, _size, _messages, _size)), ("wait", _callback(_int)),
-                ("store", _callback(_text, _text)), ("lookup", _callback(_text, _pointer, _size)), ("abort", _callback())]
+                ("store", _callback(_text, _text)), ("lookup", _callback(_text, _pointer, _size)), ("abort", _callback()),
+                ("poll", _callback(_int, _double)), ("all_reduce", _callback(_int, _buffer, _int))]
 
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
@@ -137,48 +151,56 @@ next(_poller)
 interrupt_callback = _native.InterruptCallback(_poller.send)
 
 
-class InterruptibleCalls:
-    """Runs blocking calls on a helper thread, so that the main thread can run signal handlers while it waits for them.
+class BackgroundCall:
+    """A blocking call that runs on a helper thread.
 
     Attributes:
-        interrupted: Whether a signal handler has raised. The abandoned call may still be running, and later calls fail.
+        finished_s: When it returned, by `time.monotonic`. Valid once `done` is set.
     """
 
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function: Callable[[], None] | None = function
+        self._error: Exception | None = None
+        self.done = threading.Event()
+        self.finished_s = 0.0
+
+    def run(self) -> None:
+        function, self._function = self._function, None  # releases its tensors afterwards
+        try:
+            if function is not None:
+                function()
+        except Exception as error:
+            self._error = error
+        self.finished_s = time.monotonic()
+        self.done.set()
+
+    def result(self) -> None:
+        """Wait for the call and raise its exception, if any. Raise InterruptedError as soon as a signal handler raises."""
+        while not self.done.wait(0.1):
+            if threading.current_thread() is threading.main_thread() and next(_poller):
+                raise InterruptedError
+        if self._error is not None:
+            raise self._error
+
+
+class HelperThreads:
+    """Runs each call on a thread of its own. Unlike a ThreadPoolExecutor, it still works in exit handlers."""
+
     def __init__(self) -> None:
-        self.interrupted = False
-        self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._errors: queue.SimpleQueue[Exception | None] = queue.SimpleQueue()
-        # Unlike a ThreadPoolExecutor, a daemon thread still works in exit handlers.
-        self._thread = threading.Thread(target=self._serve, args=(self._calls, self._errors), name="tacit-wait", daemon=True)
-        self._thread.start()
+        self._calls: queue.SimpleQueue[BackgroundCall | None] = queue.SimpleQueue()
+        self._idle = threading.Semaphore(0)
         weakref.finalize(self, self._calls.put, None).atexit = False
 
-    def run(self, call: Callable[[], None]) -> None:
-        """Wait for `call` and raise its exception, if any. Raise InterruptedError as soon as a signal handler raises."""
-        if not self.interrupted:
-            if threading.current_thread() is not threading.main_thread():
-                return call()
-            self._calls.put(call)
-        while not self.interrupted:
-            try:
-                if error := self._errors.get(timeout=0.1):
-                    raise error
-                return
-            except queue.Empty:
-                self.interrupted = bool(next(_poller))
-        raise InterruptedError
-
-    def stop(self, timeout_s: float) -> None:
-        """Wait for an abandoned call to return, and end the thread."""
-        self._calls.put(None)
-        self._thread.join(timeout_s)
+    def submit(self, function: Callable[[], None]) -> BackgroundCall:
+        if not self._idle.acquire(blocking=False):
+            with contextlib.suppress(RuntimeError):  # Python 3.12 starts no threads at exit, so the call waits for a busy one
+                threading.Thread(target=self._serve, args=(self._calls, self._idle), name="tacit-wait", daemon=True).start()
+        self._calls.put(call := BackgroundCall(function))
+        return call
 
     @staticmethod
-    def _serve(calls: queue.SimpleQueue[Callable[[], object] | None], errors: queue.SimpleQueue[Exception | None]) -> None:
+    def _serve(calls: queue.SimpleQueue[BackgroundCall | None], idle: threading.Semaphore) -> None:
         while call := calls.get():
-            try:
-                call()
-                del call  # releases its tensors
-                errors.put(None)
-            except Exception as error:
-                errors.put(error)
+            call.run()
+            idle.release()
+        calls.put(None)  # for the next thread

@@ -21,7 +21,7 @@ def checksum(tensor: torch.Tensor) -> list[int]:
     total = 0
     for chunk in tensor.detach().contiguous().reshape(-1).view(torch.uint8).split(_CHUNK_BYTES):
         words = torch.nn.functional.pad(chunk, (0, -len(chunk) % 8)).view(torch.int64)  # the copy is aligned
-        weights = torch.arange(1, 2 * len(words), 2, device=words.device)  # odd, so that the products lose no bits
+        weights = torch.arange(1, 2 * len(words) + 1, 2, device=words.device)  # odd, so that the products lose no bits
         total = (31 * total + int((words * weights).sum())) % (1 << 64)
     total = total * 0x9E3779B97F4A7C15 % (1 << 64)
     return [total >> 40, total >> 16 & 0xffffff]

@@ -11,12 +11,19 @@ from . import _shards
 from ._native import GradientStatus
 
 
+def _suits_blas(gradient: torch.Tensor) -> bool:
+    """Return whether a dot product is faster than PyTorch's norm, which on the CPU is not limited by memory bandwidth."""
+    return gradient.numel() >= 1 << 16 and gradient.is_cpu and gradient.dtype == torch.float32 and gradient.is_contiguous()
+
+
+@torch.no_grad()
 def norm(parameters: Iterable[torch.Tensor]) -> float:
     """Return the L2 norm of the gradients on this rank. Waits for the device once."""
     gradients = [_shards.local(p.grad) for p in parameters if p.grad is not None]
     gradients = [g.coalesce().values() if g.is_sparse else g for g in gradients]
-    wide = [g for g in gradients if g.dtype != torch.float16]
-    norms = list(torch._foreach_norm(wide)) if wide else []
+    norms = [g.view(-1).dot(g.view(-1)).sqrt() for g in gradients if _suits_blas(g)]
+    wide = [g for g in gradients if g.dtype != torch.float16 and not _suits_blas(g)]
+    norms += torch._foreach_norm(wide) if wide else []
     norms += [torch.linalg.vector_norm(g, dtype=torch.float32) for g in gradients if g.dtype == torch.float16]
     return float(torch.linalg.vector_norm(torch.stack([n.to(norms[0].device) for n in norms]))) if norms else 0.0
 

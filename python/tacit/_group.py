@@ -8,7 +8,9 @@ import ctypes
 import datetime
 import functools
 import math
+import os
 import re
+import time
 import weakref
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -16,15 +18,17 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
-from . import _native
-from ._callbacks import Buffer, InterruptibleCalls, Message, Term
+from . import _native, _sparse
+from ._callbacks import BackgroundCall, Buffer, HelperThreads, Message, SparseChunks, Term
 from ._errors import Error, PeerLostError, TimeoutError
+from ._session import Session
 
 if TYPE_CHECKING:
     from ctypes import _Pointer as Pointer
 
 _DTYPES = {_native.FLOAT16: torch.float16, _native.BFLOAT16: torch.bfloat16}
-_CHUNK = 1 << 22  # elements per float64 temporary
+_CHUNK = 1 << 22  # elements per temporary
+_DRAIN_TIMEOUT_S, _POLL_INTERVAL_S = 2, 2e-4
 _PEERS_PER_BATCH = 32  # NCCL can hang on a batch with hundreds of peers
 _UNUSED_TAGS = range(1 << 20, (1 << 20) + 8)
 
@@ -39,6 +43,15 @@ def host_tensor(buffer: Buffer) -> torch.Tensor:
     return host_bytes(buffer.data, 4 * buffer.size).view(torch.float32)
 
 
+class Host:
+    """Gives a network access to buffers in host memory. `device` is that of the model."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+
+    tensor = staticmethod(host_tensor)
+
+
 class Device:
     """Implements `tacit_device`, with the same rounding as the host's kernels.
 
@@ -51,17 +64,19 @@ class Device:
         self._starts: list[int] = []
         self._sizes: dict[int, int] = {}
         self._allocations: dict[int, torch.Tensor] = {}
-        self._views: dict[tuple[int, int], torch.Tensor] = {}
 
     def tensor(self, buffer: Buffer) -> torch.Tensor:
-        address, size = key = buffer.data or 0, buffer.size
-        if key not in self._views:
-            start = self._starts[bisect.bisect_right(self._starts, address) - 1]
-            if start not in self._allocations:
-                self._allocations[start] = torch.zeros(self._sizes[start], dtype=torch.float32, device=self.device)
-            offset = (address - start) // 4
-            self._views[key] = self._allocations[start][offset:offset + size]
-        return self._views[key]
+        address = buffer.data or 0
+        start = self._starts[bisect.bisect_right(self._starts, address) - 1]
+        if start not in self._allocations:
+            self._allocations[start] = torch.zeros(self._sizes[start], dtype=torch.float32, device=self.device)
+        offset = (address - start) // 4
+        return self._allocations[start][offset:offset + buffer.size]
+
+    def address_of(self, first: torch.Tensor, size: int) -> int | None:
+        """Return the address of the allocation of `size` bytes that begins with a tensor, if there is one."""
+        return next((start for start, own in self._allocations.items()
+                     if (own.device, own.data_ptr(), own.nbytes) == (first.device, first.data_ptr(), size)), None)
 
     def allocate(self, size: int) -> int:
         start = self._next_address
@@ -74,7 +89,6 @@ class Device:
         self._allocations.pop(start, None)
         del self._sizes[start]
         self._starts.remove(start)
-        self._views.clear()
 
     def copy_to_host(self, buffer: Pointer[Buffer], address: int) -> None:
         if buffer[0].size:
@@ -85,24 +99,10 @@ class Device:
             self.tensor(buffer[0]).copy_(host_tensor(Buffer(address, buffer[0].size)))
 
     def combine(self, out: Pointer[Buffer], terms: Pointer[Term], count: int) -> None:
-        """Add the terms in order, without fused operations. Addition commutes, so a sum may overwrite either operand."""
-        target = self.tensor(out[0])
-        total, total_writable = None, False
-        for term in terms[:count] if count else ():
-            part = self.tensor(term.buffer)
-            writable = part is target
-            if term.weight != 1:
-                part, writable = part.mul_(term.weight) if writable else part * term.weight, True
-            if total is None:
-                total, total_writable = part, writable
-            elif total_writable and (total is target or not writable):
-                total.add_(part)
-            else:
-                total, total_writable = part.add_(total) if writable else total + part, True
-        if total is None:
-            target.zero_()
-        elif total is not target:
-            target.copy_(total)
+        for first in range(0, out[0].size, _CHUNK):
+            buffers = [out[0], *(terms[k].buffer for k in range(count))]
+            parts = {b.data: self.tensor(Buffer(b.data + 4 * first, min(_CHUNK, b.size - first))) for b in buffers}
+            _combine(parts[out[0].data], [(terms[k].weight, parts[terms[k].buffer.data]) for k in range(count)])
 
     def mean(self, out: Pointer[Buffer], buffers: Pointer[Buffer], count: int) -> None:
         total = self.tensor(buffers[0])
@@ -125,22 +125,94 @@ class Device:
         chunks = zip(self.tensor(first[0]).split(_CHUNK), self.tensor(second[0]).split(_CHUNK))
         result[0] = float(functools.reduce(torch.add, ((a - b).double().square_().sum() for a, b in chunks)))
 
+    def dot(self, first: Pointer[Buffer], second: Pointer[Buffer], result: Pointer[ctypes.c_double]) -> None:
+        chunks = zip(self.tensor(first[0]).split(_CHUNK), self.tensor(second[0]).split(_CHUNK))
+        result[0] = float(functools.reduce(torch.add, (a.double().mul_(b).sum() for a, b in chunks)))
+
+    def encode_sparse(self, chunks: Pointer[SparseChunks], values: Pointer[Buffer]) -> None:
+        layout, message = _sparse_message(chunks[0])
+        message.copy_(_sparse.encode(self.tensor(values[0]).view(len(message), -1), layout))
+
+    def decode_sparse(self, chunks: Pointer[SparseChunks], weight: float, total: Pointer[Buffer]) -> None:
+        layout, message = _sparse_message(chunks[0])
+        _sparse.decode(message.to(self.device), layout, weight, self.tensor(total[0]).view(len(message), -1))
+
+
+def _combine(target: torch.Tensor, terms: list[tuple[float, torch.Tensor]]) -> None:
+    """Add the terms in order, without fused operations. Addition commutes, so a sum may overwrite either operand."""
+    total, total_writable = None, False
+    for weight, part in terms:
+        writable = part is target
+        if weight != 1:
+            part, writable = part.mul_(weight) if writable else part * weight, True
+        if total is None:
+            total, total_writable = part, writable
+        elif total_writable and (total is target or not writable):
+            total.add_(part)
+        else:
+            total, total_writable = part.add_(total) if writable else total + part, True
+    if total is None:
+        target.zero_()
+    elif total is not target:
+        target.copy_(total)
+
+
+def _sparse_message(chunks: SparseChunks) -> tuple[_sparse.Format, torch.Tensor]:
+    """Return the layout of the chunks, and their bytes in host memory with one row each."""
+    layout = _sparse.Format(chunks.size, chunks.entries, chunks.fallback_entries, chunks.levels, chunks.bits, chunks.chunk_bytes)
+    return layout, host_bytes(chunks.data, chunks.count * chunks.chunk_bytes).view(chunks.count, -1)
+
+
+_idle_groups: weakref.WeakKeyDictionary[dist.ProcessGroup, list[dist.ProcessGroup]] = weakref.WeakKeyDictionary()
+
+
+def default_group(session: Session) -> dist.ProcessGroup | None:
+    """Return a group of all the script's ranks if they are those of the job, and None otherwise. Collective.
+
+    It is separate from the script's own group, whose collectives would otherwise queue behind an overlapped round.
+    """
+    if not dist.is_available() or not dist.is_initialized() or int(os.environ.get("TACIT_MIN_RANKS") or 0) > 0:
+        return None
+    if dist.get_world_size() == 1 or session.size not in (1, dist.get_world_size()):
+        return None
+    Session._end_abandoned()  # other ranks may still need them before they can get here
+    world = dist.distributed_c10d._get_default_group()
+    idle = _idle_groups.setdefault(world, [])
+    timeout = world._get_backend(world._device_types[0]).options._timeout
+    return idle.pop() if idle else dist.new_group(timeout=timeout)
+
+
+def _transfer_device(group: dist.ProcessGroup, preferred: torch.device) -> torch.device:
+    """Return the device of all messages. A group with a backend per device would not keep them in order otherwise."""
+    if dist.get_backend(group) == "gloo":
+        return torch.device("cpu")
+    types = [device.type for device in group._device_types]
+    if preferred.type in types or "cuda" not in types:
+        return preferred
+    return torch.device("cuda", torch.cuda.current_device())
+
 
 _session_counts: weakref.WeakKeyDictionary[dist.ProcessGroup, int] = weakref.WeakKeyDictionary()
 
 
 class Network:
-    """Implements `tacit_network` over a process group. Rounded buffers are sent as float16 or bfloat16."""
+    """Implements `tacit_network` over a process group. Rounded buffers are sent as float16 or bfloat16.
 
-    def __init__(self, group: dist.ProcessGroup, device: Device) -> None:
+    Helper threads wait for the transfers, so that their times are known and signals can interrupt the training thread.
+    """
+
+    def __init__(self, group: dist.ProcessGroup, device: Device | Host, *, deterministic: bool = True,
+                 owns_group: bool = False) -> None:
+        self._owns_group = owns_group
+        self.all_reduce = None if deterministic else self._all_reduce
         self._group, self._device, self._rank = group, device, dist.get_rank(group)
         self._ranks = [dist.get_global_rank(group, k) if group is not dist.group.WORLD else k
                        for k in range(dist.get_world_size(group))]
-        # All messages use one device. A group with a backend per device would not keep them in order otherwise.
-        self._staging = torch.device("cpu") if dist.get_backend(group) == "gloo" else device.device
-        # By id: the requests, the (staging, destination) pairs to copy, and the operations, which keep their tensors alive.
-        self._pending: dict[int, tuple[list[dist.Work], list[tuple[torch.Tensor, torch.Tensor]], object]] = {}
-        self._waiter = InterruptibleCalls()
+        self._staging = _transfer_device(group, device.device)
+        gpu = next((place for place in (self._staging, device.device) if place.type == "cuda"), None)
+        self._side_stream = torch.cuda.Stream(gpu) if gpu else None  # copies received data without blocking the training stream
+        self._threads = HelperThreads()
+        self._transfers: dict[int, BackgroundCall] = {}  # the last one of each id
 
     def is_connected(self) -> bool:
         """Return False after `destroy_process_group`."""
@@ -163,22 +235,15 @@ class Network:
             for first in range(0, size, _PEERS_PER_BATCH):
                 if batch := [operation for distance, operation in operations if first <= distance < first + _PEERS_PER_BATCH]:
                     requests += dist.batch_isend_irecv(batch)
-        self._pending[tag] = requests, copies, operations
+        self._complete_in_background(tag, requests, copies, operations)
 
     def wait(self, tag: int) -> None:
-        requests, copies, _operations = self._pending.pop(tag)
-        stream = torch.cuda.current_stream(self._device.device) if self._device.device.type == "cuda" else None
-
-        def complete() -> None:  # with NCCL, it is the copies to the host that block
-            with torch.cuda.stream(stream) if stream else contextlib.nullcontext():
-                for request in requests:
-                    request.wait()
-                for staged, destination in copies:
-                    if not self._waiter.interrupted:
-                        destination.copy_(staged)
-
         with self._communicating():
-            self._waiter.run(complete)
+            self._transfers[tag].result()
+
+    def poll(self, tag: int, seconds: Pointer[ctypes.c_double]) -> None:
+        transfer = self._transfers[tag]
+        seconds[0] = time.monotonic() - transfer.finished_s if transfer.done.is_set() else -1
 
     # The store serves diagnostics only, and its host may already have exited: its errors must not end a run.
     def store(self, key: bytes, value: bytes) -> None:
@@ -193,21 +258,70 @@ class Network:
 
     def abort(self) -> None:
         """Fail all pending messages of the group, which cannot be used afterwards."""
-        if self.is_connected():
+        with contextlib.suppress(RuntimeError):  # the group may have been destroyed
             self._close_connections()
-        if self._waiter.interrupted:  # the library frees the memory that an abandoned wait writes to
-            self._waiter.stop(timeout_s=10)
+
+    def on_end(self) -> None:
+        """Let a later session use a group from `default_group`."""
+        if self._owns_group:
+            _idle_groups.setdefault(dist.distributed_c10d._get_default_group(), []).append(self._group)
+
+    def on_failure(self, reason: str) -> None:
+        """Make the other ranks fail too, unless that would break a group that belongs to the script."""
+        if self._owns_group and self.is_connected():
+            self.store(b"abort", f"rank {self._rank} failed: {reason}".encode())
+            with contextlib.suppress(RuntimeError):
+                self._store.check(["abort"])  # returns once the store has the reason
+            self.abort()
+
+    def drain(self) -> bool:
+        """End all transfers, and return whether that has succeeded."""
+        if self._is_idle():
+            return True
+        self.abort()
+        return self._is_idle()
+
+    def _is_idle(self) -> bool:
+        return all(transfer.done.wait(_DRAIN_TIMEOUT_S) for transfer in self._transfers.values())
+
+    def _all_reduce(self, tag: int, buffer: Pointer[Buffer], dtype: int) -> None:
+        with self._communicating():
+            staged, destination = self._tensors(Message(0, dtype, buffer[0]))
+            request = dist.all_reduce(staged, group=self._group, async_op=True)
+        self._complete_in_background(tag, [request], [] if staged is destination else [(staged, destination)], staged)
+
+    def _complete_in_background(self, tag: int, requests: list[dist.Work], copies: list[tuple[torch.Tensor, torch.Tensor]],
+                                _kept_alive: object) -> None:
+        """Wait for the requests, and then copy each staged tensor to its destination."""
+        stream = self._side_stream
+        earlier_work = None if stream is None else torch.cuda.current_stream(stream.device).record_event()
+
+        def complete(_kept_alive: object = _kept_alive) -> None:
+            if stream is not None and earlier_work is not None:
+                torch.cuda.set_device(stream.device)
+                torch.cuda.set_stream(stream)
+                stream.wait_event(earlier_work)
+            for request in requests:
+                # NCCL's wait() does not block. It would stall the stream, which PyTorch may also have given to others.
+                while self._staging.type == "cuda" and not request.is_completed():
+                    time.sleep(_POLL_INTERVAL_S)
+                request.wait()
+            for staged, destination in copies:
+                destination.copy_(staged)
+            if stream is not None:
+                stream.synchronize()
+
+        self._transfers[tag] = self._threads.submit(complete)
 
     def _close_connections(self) -> None:
         if self._staging.type != "cpu":
             self._group.abort()
             return
         # Gloo ignores abort(), but closes all connections when a receive times out. The tag selects the network interface.
-        peer = self._ranks[(self._rank + 1) % len(self._ranks)]
+        peer = (self._rank + 1) % len(self._ranks)
         for tag in _UNUSED_TAGS if len(self._ranks) > 1 else ():
             with contextlib.suppress(RuntimeError):
-                if request := dist.irecv(torch.empty(1), peer, self._group, tag):
-                    request.wait(datetime.timedelta(milliseconds=1))
+                self._group.recv([torch.empty(1)], peer, tag).wait(datetime.timedelta(milliseconds=1))
 
     @functools.cached_property
     def _store(self) -> torch._C._distributed_c10d.Store:

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import GradBucket
 
-from . import _convolutions
+from . import _convolutions, _group, _state
 from ._binder import Binder
 from ._errors import ConfigError
 from ._methods import MethodLike
@@ -16,7 +16,7 @@ from ._session import Session
 
 
 class HookState:
-    """The state of `comm_hook`. Each step is one round over all gradients, regardless of DDP's buckets.
+    """The state of `comm_hook`. By default, float32 and bfloat16 gradients are sent during the backward pass.
 
     ```python
     state = tacit.torch.HookState(model, "powersgd")
@@ -27,7 +27,9 @@ class HookState:
         model: The model, with or without its DDP wrapper.
         method: A method that exchanges only gradients, such as `Synchronous(compression="int8")`. To choose other settings,
             pass a `Session` that has not been started.
-        process_group: The process group to communicate over. By default, tacit opens its own TCP connections.
+        process_group: The process group to communicate over. Default: a new group of all ranks, unless `method` is a
+            `Session`, which then uses its own backend.
+        deterministic: Whether results must be bitwise identical to those of the other backends; see `Optimizer`.
 
     Attributes:
         session: The underlying session. Call its `end` after the last step.
@@ -38,7 +40,7 @@ class HookState:
     """
 
     def __init__(self, model: torch.nn.Module, method: MethodLike | Session = "bf16", *,
-                 process_group: dist.ProcessGroup | None = None) -> None:
+                 process_group: dist.ProcessGroup | None = None, deterministic: bool = False) -> None:
         model = getattr(model, "module", model)
         _convolutions.check(model)
         self.session = method if isinstance(method, Session) else Session(method)
@@ -47,7 +49,11 @@ class HookState:
         self._positions: dict[torch.Tensor, int] = {p: k for k, p in enumerate(self._parameters.values())}
         self._buckets: list[tuple[torch.Tensor, torch.futures.Future[torch.Tensor]]] = []
         self._gradients: dict[torch.Tensor, torch.Tensor] = {}
-        self._binder = Binder(self.session, self._parameters.values(), process_group)
+        owns_group = process_group is None and not isinstance(method, Session)
+        if owns_group:
+            process_group = _group.default_group(self.session)
+        self._binder = Binder(self.session, self._parameters.values(), process_group, deterministic=deterministic,
+                              owns_group=owns_group)
         self._binder.bind(Role.PARAMETERS, {name: p.data for name, p in self._parameters.items()})
         self.session.start()
         if self.session.gradient_mode != GradientMode.ONLY:
@@ -55,11 +61,11 @@ class HookState:
             raise ConfigError("a DDP hook requires a method that exchanges only gradients; for other methods, use "
                               "tacit.torch.Optimizer(optimizer, model, method)")
 
-    def state_dict(self) -> dict[str, bytes]:
+    def state_dict(self) -> dict[str, torch.Tensor]:
         """Return this rank's state, including its error-feedback residuals."""
-        return {"tacit": bytes(self.session.save_state())}
+        return _state.export_tensors(self.session, self._binder.device, copy=True)
 
-    def load_state_dict(self, state_dict: Mapping[str, bytes]) -> None:
+    def load_state_dict(self, state_dict: Mapping[str, torch.Tensor]) -> None:
         """Resume from a saved state. All ranks must call this after the same step.
 
         Args:
@@ -68,7 +74,7 @@ class HookState:
         Raises:
             Error: The state is corrupt or belongs to another method.
         """
-        self.session.load_state(state_dict["tacit"])
+        _state.import_tensors(self.session, self._binder.device, state_dict)
 
     def _add(self, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         buffer = bucket.buffer()
@@ -77,9 +83,11 @@ class HookState:
         self._gradients.update(zip(bucket.parameters(), bucket.gradients()))
         if bucket.is_last():
             self._average()
-        elif not buffer.is_cuda:
+        else:
+            if not self._binder.in_place:  # the library reads only the gradients that are ready
+                self._binder.bind(Role.GRADIENTS, {name: self._gradients.get(p, p) for name, p in self._parameters.items()})
             for parameter, gradient in zip(bucket.parameters(), bucket.gradients()):
-                if gradient.is_contiguous():
+                if gradient.is_contiguous() or not self._binder.in_place:
                     self.session.gradient_ready(self._positions[parameter], gradient.data_ptr())
         return future
 

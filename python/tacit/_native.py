@@ -9,7 +9,7 @@ import pathlib
 
 from ._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 2
+ABI = 3
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -76,6 +76,21 @@ class Tensor(ctypes.Structure):
                 ("columns", ctypes.c_size_t), ("dtype", ctypes.c_int)]
 
 
+class StateTensor(ctypes.Structure):
+    _fields_ = [("name", ctypes.c_char_p), ("data", ctypes.c_void_p), ("bytes", ctypes.c_size_t), ("on_device", ctypes.c_int)]
+
+
+class State(ctypes.Structure):
+    _fields_ = [("tensors", ctypes.POINTER(StateTensor)), ("count", ctypes.c_size_t)]
+
+
+def view_of(tensor: StateTensor, owner: object) -> ctypes.Array[ctypes.c_ubyte]:
+    """Return the host memory of a tensor, as an object that keeps `owner` alive."""
+    memory: ctypes.Array[ctypes.c_ubyte] = (ctypes.c_ubyte * tensor.bytes).from_address(tensor.data)
+    memory.owner = owner  # type: ignore[attr-defined]
+    return memory
+
+
 InterruptCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
 
 
@@ -95,7 +110,7 @@ def _load() -> ctypes.CDLL:
                     "same release")
     pointer, text, integer, size, real = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_double
     library.tacit_version.restype = library.tacit_last_error.restype = text
-    library.tacit_close.restype = None
+    library.tacit_close.restype = library.tacit_free_state.restype = None
     library.tacit_open.argtypes = text, pointer
     arguments_after_session: dict[str, tuple[type, ...]] = {
         "set": (text, text), "bind": (integer, integer, pointer, size), "set_interrupt_callback": (InterruptCallback, pointer),
@@ -104,7 +119,8 @@ def _load() -> ctypes.CDLL:
         "stats": (pointer,), "warning_count": (), "begin_step": (real, real, integer), "end_step": (), "end_step_async": (),
         "gradient_ready": (size, pointer), "average_gradients": (integer, pointer), "fingerprint_batch": (real,),
         "average_model": (), "restore_model": (), "replace_model": (integer,), "save": (text,), "load": (text,), "end": (),
-        "request_leave": (), "exit_barrier": (real,), "close": ()}
+        "export_state": (integer, pointer), "import_state": (pointer, size), "free_state": (), "request_leave": (),
+        "exit_barrier": (real,), "close": ()}
     for name, arguments in arguments_after_session.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments
     return library

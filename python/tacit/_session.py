@@ -8,13 +8,11 @@ import ctypes
 import json
 import math
 import os
-import pathlib
 import subprocess
 import sys
-import tempfile
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from . import _arrays, _callbacks, _methods, _native
 from ._errors import Error, warn
@@ -25,6 +23,15 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 _EXIT_TIMEOUT_S = 5.0  # how long a process that exits without end() waits for idle ranks to do the same
+
+
+class _Network(Protocol):
+    """What a session needs from a process group, besides its callbacks."""
+
+    def is_connected(self) -> bool: ...
+    def on_end(self) -> None: ...
+    def on_failure(self, reason: str) -> None: ...
+    def drain(self) -> bool: ...
 
 
 class Session:
@@ -54,7 +61,8 @@ class Session:
         min_ranks: Enables fault tolerance: training continues while this many ranks are alive, and restarted ranks rejoin.
             By default, the loss of a rank ends the job.
         timeout_s: Seconds without progress after which waiting for a peer fails. Default: 300.
-        guard: Whether to reject non-finite and outlier updates, which costs a float32 copy of the model.
+        guard: Whether to reject non-finite and outlier updates.
+        threads: Threads that compress and apply updates in host memory. Default: 1.
         output_dir: Directory for logs, checkpoints and an HTML report. By default, no files are written.
         log_every: Steps between log records. Each record costs an average of the model.
         save_every: Steps between checkpoints.
@@ -73,15 +81,17 @@ class Session:
 
     def __init__(self, method: MethodLike = "auto", *, steps: int | None = None, steps_per_epoch: int | None = None,
                  batch_size: int | None = None, backend: str | None = None, min_ranks: int | None = None,
-                 timeout_s: float | None = None, guard: bool = True, output_dir: str | os.PathLike[str] | None = None,
+                 timeout_s: float | None = None, guard: bool = True, threads: int | None = None,
+                 output_dir: str | os.PathLike[str] | None = None,
                  log_every: int | None = None, save_every: int | None = None, keep_checkpoints: int | None = None,
                  resume: str | os.PathLike[str] | None = None, state_count: int = 0, adaptive_optimizer: bool = False,
                  average_in_backward: bool = False) -> None:
         self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
         self._callbacks: list[object] = []
         self._call_context: _callbacks.ContextFactory = contextlib.nullcontext  # entered for calls that may access arrays
-        self._is_connected: Callable[[], bool] = lambda: True
-        self._ended = self._failed = False
+        self._stream_context: _callbacks.ContextFactory = contextlib.nullcontext  # entered for calls that may use a device
+        self._network: _Network | None = None
+        self._ended = self._failed = self._exits_together = False
         self._warnings_logged = 0
         self._output_dir = os.path.abspath(output_dir) if output_dir else None
         base, keys = _methods.resolve("auto" if method is None else method)
@@ -90,7 +100,7 @@ class Session:
         self._finalizer = weakref.finalize(self, library.tacit_close, self._pointer)
         self._finalizer.atexit = False
         keys.update(steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend, min_ranks=min_ranks,
-                    timeout_s=timeout_s, guard=int(guard), output_dir=self._output_dir, log_every=log_every,
+                    timeout_s=timeout_s, guard=int(guard), threads=threads, output_dir=self._output_dir, log_every=log_every,
                     save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume and os.fspath(resume),
                     state_count=state_count, adaptive_optimizer=int(adaptive_optimizer),
                     average_in_backward=int(average_in_backward))
@@ -177,11 +187,7 @@ class Session:
             ConfigError: The settings are inconsistent, or the ranks' models or methods differ.
             TimeoutError: A rank did not connect in time.
         """
-        while Session._abandoned:
-            session = Session._abandoned.pop()
-            if session._failed or not session._is_connected():
-                session.close()
-            session.end()
+        Session._end_abandoned()
         check(library.tacit_set_interrupt_callback(self._handle, _callbacks.interrupt_callback, None))
         self._call(library.tacit_start)
         atexit.register(self._at_exit)  # also keeps the session alive after the function that created it has returned
@@ -216,7 +222,7 @@ class Session:
             address: The address of its first element.
         """
         if self.active:  # the script may continue to train after end()
-            check(library.tacit_gradient_ready(self._handle, position, address))
+            self._call_library(library.tacit_gradient_ready, position, address)
 
     def average_gradients(self, status: GradientStatus, present: Sequence[bool]) -> list[bool] | None:
         """Replace the bound gradients with their average. All ranks must call this equally often in a step.
@@ -255,17 +261,11 @@ class Session:
         """
         check(library.tacit_replace_model(self._handle, changed))
 
-    def save_state(self) -> bytearray:
-        """Return everything this rank needs to resume, including its parameters."""
-        with tempfile.TemporaryDirectory() as directory:
-            path = pathlib.Path(directory, "state")
-            self._call(library.tacit_save, bytes(path))
-            state = bytearray(path.stat().st_size)
-            with path.open("rb") as file:
-                file.readinto(state)
-            return state
+    def save_state(self) -> dict[str, memoryview]:
+        """Return a copy of everything this rank needs to resume, including its parameters, as named arrays of bytes."""
+        return {name: memoryview(_native.view_of(tensor, owner)).cast("B") for name, tensor, owner in self._export_state(True)}
 
-    def load_state(self, state: ReadableBuffer) -> None:
+    def load_state(self, state: Mapping[str, ReadableBuffer]) -> None:
         """Resume from a saved state. Collective.
 
         Args:
@@ -274,13 +274,11 @@ class Session:
         Raises:
             Error: The state of some rank is corrupt or belongs to another method. Nothing has been changed.
         """
-        with tempfile.TemporaryDirectory() as directory:
-            path = pathlib.Path(directory, "state")
-            path.write_bytes(state)
-            try:
-                self._call(library.tacit_load, bytes(path))
-            except Error as error:
-                raise type(error)(str(error).replace(str(path), "the saved state")) from error.__cause__
+        views = {name: memoryview(data).cast("B") for name, data in state.items()}
+        arrays = {name: (ctypes.c_ubyte * len(view)).from_buffer(bytearray(view) if view.readonly else view)
+                  for name, view in views.items()}
+        self._import_state([_native.StateTensor(name.encode(), ctypes.addressof(array), len(array), False)
+                            for name, array in arrays.items()])
 
     def end(self) -> None:
         """Finish training on this rank and wait for the others, which may have more batches. All then hold the same model.
@@ -290,6 +288,8 @@ class Session:
         if self.active:
             self._ended = True
             self._call(library.tacit_end)
+            if self._network is not None:
+                self._network.on_end()
             atexit.unregister(self._at_exit)
             if self._output_dir and self.rank == 0:
                 _write_report(self._output_dir)
@@ -309,7 +309,10 @@ class Session:
     def close(self) -> None:
         """Free the session. If it has not ended, the other ranks fail with an error that names this one."""
         if self._finalizer.detach():
-            library.tacit_close(self._pointer)
+            if self._network is not None and not (self._ended or self._failed or self._exits_together):
+                self._network.on_failure("it exited or closed its session without calling end()")
+            if self._network is None or self._network.drain():  # otherwise a transfer may still access the session's memory
+                library.tacit_close(self._pointer)
             atexit.unregister(self._at_exit)
 
     @property
@@ -321,16 +324,37 @@ class Session:
     def _call(self, function: Callable[..., int], *arguments: object) -> int:
         """Call a C function that may communicate or access the bound arrays, and log any new warnings."""
         handle = self._handle
-        with self._call_context(), _callbacks.deferring_signals() if self._callbacks else contextlib.nullcontext():
-            result = function(handle, *arguments)
-            if result < 0 and result != Status.CALL_ORDER:
-                self._failed |= result != Status.IO or function not in (library.tacit_save, library.tacit_load)
-            check(result)
+        with self._call_context():
+            result = self._call_library(function, *arguments)
         if library.tacit_warning_count(handle) > self._warnings_logged:
             for message in self.stats()["warnings"][self._warnings_logged:]:
                 self._warnings_logged += 1
                 warn(message)
         return result
+
+    def _call_library(self, function: Callable[..., int], *arguments: object) -> int:
+        with self._stream_context(), _callbacks.deferring_signals() if self._callbacks else contextlib.nullcontext():
+            result = function(self._handle, *arguments)
+            is_state_error = result == Status.IO and function in (library.tacit_export_state, library.tacit_import_state)
+            if result < 0 and result != Status.CALL_ORDER and not is_state_error:
+                # The library has aborted the network in these cases, and errors of the start are the same on all ranks.
+                is_known = result in (Status.PEER_LOST, Status.INTERRUPTED) or function is library.tacit_start
+                if self._network is not None and not self._failed and not is_known:
+                    self._network.on_failure(library.tacit_last_error().decode(errors="replace"))
+                self._failed = True
+            return check(result)
+
+    def _export_state(self, copy: bool) -> list[tuple[str, _native.StateTensor, object]]:
+        """Return the name and description of each tensor, and an object that owns their memory."""
+        state = ctypes.POINTER(_native.State)()
+        self._call(library.tacit_export_state, copy, ctypes.byref(state))
+        # Freeing the state may call back into the device, even after the session is gone.
+        weakref.finalize(state, lambda address, _: library.tacit_free_state(address), ctypes.addressof(state.contents),
+                         self._callbacks).atexit = False
+        return [(tensor.name.decode(), tensor, state) for tensor in state.contents.tensors[:state.contents.count]]
+
+    def _import_state(self, tensors: list[_native.StateTensor]) -> None:
+        self._call(library.tacit_import_state, (_native.StateTensor * len(tensors))(*tensors), len(tensors))
 
     def _bind_tensors(self, role: Role, tensors: list[_native.Tensor], index: int) -> None:
         check(library.tacit_bind(self._handle, role, index, (_native.Tensor * len(tensors))(*tensors), len(tensors)))
@@ -339,9 +363,9 @@ class Session:
         self._callbacks.append(storage)
         check(library.tacit_set_storage(self._handle, ctypes.byref(storage)))
 
-    def _set_network(self, network: _callbacks.Network, device: _callbacks.Device) -> None:
+    def _set_network(self, network: _callbacks.Network, device: _callbacks.Device | None) -> None:
         self._callbacks += network, device
-        check(library.tacit_set_network(self._handle, ctypes.byref(network), ctypes.byref(device)))
+        check(library.tacit_set_network(self._handle, ctypes.byref(network), device and ctypes.byref(device)))
 
     def _at_exit(self) -> None:
         """Shut down without knowing whether the script has succeeded: exit handlers cannot see the code of `sys.exit`.
@@ -356,6 +380,7 @@ class Session:
                          "call end() before destroy_process_group()")
                 else:
                     self._call(library.tacit_exit_barrier, _EXIT_TIMEOUT_S)
+                    self._exits_together = True
                     if self._output_dir:
                         self.end()
             except Error:  # the ranks that are still training report it
@@ -363,6 +388,17 @@ class Session:
                     warn("the final model and report were not written to output_dir; call end() on all ranks")
         if not self._ended:
             self.close()
+
+    def _is_connected(self) -> bool:
+        return self._network is None or self._network.is_connected()
+
+    @staticmethod
+    def _end_abandoned() -> None:
+        while Session._abandoned:
+            session = Session._abandoned.pop()
+            if session._failed or not session._is_connected():
+                session.close()
+            session.end()
 
     def _abandon(self) -> None:
         """Note that the script has dropped the session. It is ended if the script starts another one."""

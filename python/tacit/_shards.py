@@ -22,6 +22,15 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
         return cast("DTensor", tensor).to_local()
 
 
+def like(parameter: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
+    """Return `shard` as a tensor that is sharded like the parameter, if it has the shape of the parameter's own shard."""
+    if not hasattr(parameter, "to_local") or shard.shape != local(parameter).shape:
+        return shard
+    whole = torch.empty_like(parameter, dtype=shard.dtype)
+    local(whole).copy_(shard)
+    return whole
+
+
 def mesh_of(model: torch.nn.Module) -> DeviceMesh | None:
     """Return the mesh over which the model is sharded, if any."""
     if type(model).__name__ == "FullyShardedDataParallel":

@@ -12,7 +12,6 @@ from __future__ import annotations
 import collections
 import contextlib
 import copy
-import ctypes
 import functools
 import gc
 import math
@@ -22,7 +21,7 @@ import re
 import types
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, ParamSpec, Protocol, SupportsFloat, TypeVar, overload
+from typing import Any, Literal, ParamSpec, Protocol, SupportsFloat, TypeVar, overload
 
 import torch
 import torch.distributed as dist
@@ -30,9 +29,8 @@ import torch.distributed as dist
 if torch.__version__ < "2.3":  # compares as a version
     raise ImportError(f"tacit.torch requires PyTorch 2.3 or newer, found {torch.__version__}")
 
-from . import _convolutions, _frozen, _gradients, _lightning, _methods, _shards
+from . import _convolutions, _frozen, _gradients, _group, _lightning, _methods, _shards, _state
 from ._binder import Binder
-from ._callbacks import ContextFactory
 from ._errors import ConfigError, Error, warn
 from ._masters import MasterWeights, optimized_parameters
 from ._methods import MethodLike
@@ -53,6 +51,7 @@ _Loss = TypeVar("_Loss", bound=SupportsFloat | None)
 
 _optimizers: weakref.WeakKeyDictionary[torch.nn.Module, Optimizer] = weakref.WeakKeyDictionary()
 _MAX_SKIPPED_STEPS = 100  # in a row, under synchronous training
+_MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
 _FINGERPRINTED_STEPS = 8  # the ranks compare their first batches
 
 
@@ -77,15 +76,19 @@ class Optimizer(torch.optim.Optimizer):
         steps_per_epoch: Steps per epoch, which some schedules need.
         batch_size: This rank's batch size, which is its weight in averages.
         max_norm: If positive, clips the gradient norm after any averaging of gradients and before the update.
-        process_group: A process group to communicate over, with tensors staying on their device. By default, tacit opens its
-            own TCP connections, or for a sharded model creates a group of the ranks that hold the same shard. It excludes
-            `backend`, `min_ranks` and `timeout_s`. Call `end` before destroying it.
-        backend: Backend spec, such as "tcp(rank=1, nodes=4, rendezvous=/shared/job)". Default: chosen from the launcher's
-            environment variables.
+        process_group: The process group to communicate over. If the script has initialized torch.distributed, the default is
+            a new group of all ranks, or for a sharded model of the ranks that hold the same shard. Otherwise, or with
+            `backend`, `min_ranks` or `timeout_s`, tacit opens its own connections. Call `end` before destroying the group.
+        deterministic: Whether results over a process group must be bitwise identical to those of the other backends. By
+            default, values that can be summed use the group's own all-reduce, which is faster.
+        state_location: Where tacit keeps its state and compresses updates: "host", or "device", which requires a process
+            group. Default: on an accelerator if possible.
+        backend: Backend spec, such as "tcp" or "tcp(rank=1, nodes=4, rendezvous=/shared/job)". Default: chosen from the
+            launcher's environment variables.
         min_ranks: Enables fault tolerance: training continues while this many ranks are alive, and restarted ranks rejoin.
             By default, the loss of a rank ends the job.
         timeout_s: Seconds without progress after which waiting for a peer fails. Default: 300.
-        guard: Whether to reject non-finite and outlier updates, which costs a float32 copy of the model.
+        guard: Whether to reject non-finite and outlier updates.
         output_dir: Directory for logs, checkpoints and an HTML report. By default, no files are written.
         log_every: Steps between log records. Each record costs an average of the model.
         save_every: Steps between checkpoints in `output_dir`.
@@ -93,7 +96,6 @@ class Optimizer(torch.optim.Optimizer):
         resume: Checkpoint to resume from, or "auto" for the latest one in `output_dir`, if any.
         overlap_backward: Whether to send buckets of gradients during the backward pass. Requires one backward pass per step,
             and that the script does not modify gradients.
-        flatten: Whether to move float32 parameters into one buffer when using a process group, which avoids copies.
         master_weights: Maps parameters to the higher-precision copies that `optimizer` updates in their place. It is read
             again after each step. By default, such copies are detected by value; an empty mapping turns that off.
         distributed_checkpoint: Whether `state_dict` uses a layout that `get_state_dict` of torch.distributed.checkpoint
@@ -111,12 +113,12 @@ class Optimizer(torch.optim.Optimizer):
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module, method: MethodLike = "auto", *,
                  steps: int | None = None, steps_per_epoch: int | None = None, batch_size: int | None = None,
-                 max_norm: float = 0, process_group: dist.ProcessGroup | None = None, backend: str | None = None,
+                 max_norm: float = 0, process_group: dist.ProcessGroup | None = None, deterministic: bool = False,
+                 state_location: Literal["host", "device"] | None = None, backend: str | None = None,
                  min_ranks: int | None = None, timeout_s: float | None = None, guard: bool = True,
                  output_dir: str | os.PathLike[str] | None = None, log_every: int | None = None, save_every: int | None = None,
                  keep_checkpoints: int | None = None, resume: str | os.PathLike[str] | None = None,
-                 overlap_backward: bool = False, flatten: bool = True,
-                 master_weights: Mapping[torch.Tensor, torch.Tensor] | None = None,
+                 overlap_backward: bool = False, master_weights: Mapping[torch.Tensor, torch.Tensor] | None = None,
                  distributed_checkpoint: bool | None = None) -> None:
         _check_arguments(optimizer, model)
         self.optimizer = optimizer
@@ -139,15 +141,18 @@ class Optimizer(torch.optim.Optimizer):
                                min_ranks=min_ranks, timeout_s=timeout_s, guard=guard, output_dir=output_dir, log_every=log_every,
                                save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume,
                                state_count=len(self._state_names), adaptive_optimizer=_is_adaptive(optimizer),
-                               average_in_backward=not overlap_backward)
+                               average_in_backward=not overlap_backward, threads=min(torch.get_num_threads(), _MAX_THREADS))
+        owns_group = (process_group, backend, min_ranks, timeout_s) == (None, None, None, None)
+        if owns_group:
+            process_group = _group.default_group(self.session)
         _convolutions.check(model)
         self._broadcaster = _frozen.Broadcaster(process_group, backend, min_ranks, timeout_s)
         self._broadcaster.broadcast_frozen(model)
-        self._binder = Binder(self.session, self._parameters.values(), process_group, mesh, flatten)
+        self._binder = Binder(self.session, self._parameters.values(), process_group, mesh, deterministic=deterministic,
+                              owns_group=owns_group, state_location=state_location)
         self._norm_layers: dict[str, Any] = {name: layer for name, layer in model.named_modules()
                                              if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
-        self.session._call_context = functools.partial(_call_context, _weakly(self._bind_model), self.session._call_context,
-                                                       self._masters)
+        self.session._call_context = functools.partial(_call_context, _weakly(self._bind_model), self._masters)
         self.session.start()
         self._initial_size, self._uses_loss = self.session.size, self.session.uses_loss
         self._gradient_mode, self._sends_state = self.session.gradient_mode, self.session.optimizer_state_count > 0
@@ -156,7 +161,7 @@ class Optimizer(torch.optim.Optimizer):
             raise ConfigError(f"{type(optimizer).__name__} uses the gradients of its master weights, but the method averages "
                               "those of the model; use a method that only averages models, such as tacit.LocalSGD()")
         self._nests_state = mesh is not None if distributed_checkpoint is None else distributed_checkpoint
-        self._state_key = f"tacit.{self.session.rank if mesh is None else dist.get_rank()}"  # unique across shards
+        self._state_key = f"tacit.{self.session.rank if mesh is None else dist.get_rank()}."  # unique across shards
         self._fingerprints_left = _FINGERPRINTED_STEPS
         self._skipped = self._skipped_in_a_row = 0
         self._at_fault = False  # this rank's own gradient was unusable in the current step
@@ -302,20 +307,22 @@ class Optimizer(torch.optim.Optimizer):
         """Return the wrapped optimizer's state and, before `end`, this rank's synchronization state. Any rank may call this alone.
 
         Returns:
-            The usual dictionary with one more tensor, under "tacit" or with `distributed_checkpoint` in the state of the first
-                parameter. If each rank saves its own, training resumes bitwise identically. All ranks may also load rank 0's.
+            The usual dictionary, with copies of tacit's tensors under "tacit". With `distributed_checkpoint`, they are in the
+                state of the first parameter and are not copied, so save them before the next step. If each rank saves its own
+                state, training resumes bitwise identically. All ranks may also load rank 0's.
         """
         state_dict = self.optimizer.state_dict()
         if self.session._ended:
             return state_dict
-        saved = torch.frombuffer(self.session.save_state(), dtype=torch.uint8)
+        saved = _state.export_tensors(self.session, self._binder.device, copy=not self._nests_state)
         if not self._nests_state:
             return {**state_dict, "tacit": saved}
         # torch.distributed.checkpoint keeps only per-parameter state, and one rank's value of each key. It requires tensors to
         # have a fixed size, but treats a tuple as opaque.
         indices = [index for group in state_dict["param_groups"] for index in group["params"]]
         states = {index: dict(state_dict["state"].get(index, {})) for index in indices}
-        states[indices[0]][self._state_key] = (saved,)
+        metadata = (saved[_state.METADATA],)
+        states[indices[0]].update(_state.with_prefix(self._state_key, {**_state.split(saved), _state.METADATA: metadata}))
         return {**state_dict, "state": states}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -325,11 +332,18 @@ class Optimizer(torch.optim.Optimizer):
             state_dict: The result of `state_dict` in a job with the same method, or the state of an unwrapped optimizer.
 
         Raises:
-            tacit.Error: The state is corrupt or belongs to another method. The model and the optimizer are unchanged.
+            tacit.Error: The state is corrupt or belongs to another method. The model and the optimizer are unchanged, unless
+                torch.distributed.checkpoint has already loaded it in place.
         """
         states = {index: dict(state) for index, state in state_dict["state"].items()}
-        nested = {key: state.pop(key)[0] for state in states.values() for key in list(state) if str(key).startswith("tacit.")}
-        saved = nested.get(self._state_key, next(iter(nested.values()), state_dict.get("tacit")))
+        nested = {key: state.pop(key) for state in states.values() for key in list(state) if str(key).startswith("tacit.")}
+        saved = state_dict.get("tacit")
+        if nested:
+            prefixes = [key.removesuffix(_state.METADATA) for key in nested if key.endswith(_state.METADATA)]
+            if not prefixes:
+                raise Error("the saved state has no metadata; it is incomplete, or from another version of tacit")
+            saved = _state.under_prefix(self._state_key if self._state_key in prefixes else prefixes[0], nested)
+            saved[_state.METADATA] = saved[_state.METADATA][0]
         previous = self.optimizer.state, self.optimizer.param_groups  # loading replaces both
         self.optimizer.load_state_dict({**{key: value for key, value in state_dict.items() if key != "tacit"},
                                         "state": {index: state for index, state in states.items() if state}})
@@ -340,14 +354,39 @@ class Optimizer(torch.optim.Optimizer):
                 warn("the checkpoint has no synchronization state, so schedules, outer momentum and error feedback restart. With "
                      "torch.distributed.checkpoint, pass distributed_checkpoint=True to tacit.torch.Optimizer")
             return
-        host = saved.cpu().contiguous()
         try:
-            self.session.load_state((ctypes.c_ubyte * (host.numel() * host.element_size())).from_address(host.data_ptr()))
+            _state.import_tensors(self.session, self._binder.device, saved if isinstance(saved, Mapping) else {})
         except Error:
             self.optimizer.state, self.optimizer.param_groups = previous
             self._masters.refresh()
             raise
         self._monitor.mark_weights()
+
+    def state_tensors(self) -> dict[str, torch.Tensor]:
+        """Return the contents of `state_dict` as a flat dictionary of tensors, for formats such as safetensors.
+
+        ```python
+        safetensors.torch.save_file(optimizer.state_tensors(), f"optimizer-{rank}.safetensors")
+        ```
+
+        The tensors are not copies, so save them before the next step. Any rank may call this alone.
+        """
+        own = {} if self.session._ended else _state.export_tensors(self.session, self._binder.device, copy=False)
+        return _state.with_prefix("optimizer.", _state.flatten(self.optimizer.state_dict())) | _state.with_prefix("tacit.", own)
+
+    def load_state_tensors(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Like `load_state_dict`, for the result of `state_tensors`.
+
+        Args:
+            tensors: The tensors by name, such as the result of `safetensors.torch.load_file`.
+
+        Raises:
+            tacit.Error: The state is corrupt or belongs to another method. The model and the optimizer are unchanged.
+        """
+        if f"optimizer.{_state.METADATA}" not in tensors:
+            raise Error("these tensors were not returned by state_tensors()")
+        self.load_state_dict({**_state.unflatten(_state.under_prefix("optimizer.", tensors), optimized_parameters(self)),
+                              "tacit": _state.under_prefix("tacit.", tensors) or None})
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients of the wrapped optimizer's parameters.
@@ -591,7 +630,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _gradient_ready(self, position: int, parameter: torch.Tensor) -> None:
         gradient = parameter.grad
-        if self.session.active and gradient is not None and gradient.device.type == "cpu" and gradient.is_contiguous():
+        if self.session.active and gradient is not None and self._binder.in_place and gradient.is_contiguous():
             self._report_replaced_weights()
             self._early_versions[position] = gradient._version
             self.session.gradient_ready(position, gradient.data_ptr())
@@ -766,11 +805,10 @@ def _state_names(optimizer: torch.optim.Optimizer) -> list[str]:
 
 
 @contextlib.contextmanager
-def _call_context(bind_model: Callable[[], None], inner: ContextFactory, masters: MasterWeights) -> Iterator[None]:
+def _call_context(bind_model: Callable[[], None], masters: MasterWeights) -> Iterator[None]:
     """Surround a call of the library: bind tensors that the script has moved, and afterwards apply the master weights."""
     bind_model()
-    with inner():
-        yield
+    yield
     masters.copy_to_parameters()
 
 

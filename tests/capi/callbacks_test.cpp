@@ -174,7 +174,7 @@ TEST(DeviceCallbacks, FailureIsReportedAsACallbackError) {
 TEST(StorageCallbacks, FailureIsReportedAsACallbackError) {
   MessageQueues queues;
   ThreadNetwork network(queues, host_ops(), 0, 1);
-  const auto failing = [](void*, int, int, const tacit_buffer*) { return 1; };
+  const auto failing = [](void*, const tacit_range*, const tacit_buffer*) { return 1; };
   const tacit_storage storage{sizeof(tacit_storage), nullptr, failing, failing, nullptr, nullptr};
   CapiRank run("parallel");
   ASSERT_EQ(network.attach(run.session), TACIT_OK);
@@ -233,7 +233,8 @@ TEST(NetworkCallbacks, MayReadPostedMessagesAfterAFailure) {
 
 TEST(NetworkCallbacks, RejectNullPostAndWait) {
   const CapiRank run("parallel");
-  const tacit_network network{sizeof(network), nullptr, 0, 1, nullptr, nullptr, nullptr, nullptr, nullptr};
+  const tacit_network network{sizeof(network), nullptr, 0,       1,       nullptr, nullptr,
+                              nullptr,         nullptr, nullptr, nullptr, nullptr};
   EXPECT_EQ(tacit_set_network(run.session, &network, nullptr), TACIT_ERROR_INVALID_ARGUMENT);
 }
 

@@ -2,6 +2,7 @@
 
 #include <numeric>
 
+#include "algorithms/compression/sparse_codec.h"
 #include "base/error.h"
 #include "encoded.h"
 #include "every_target.h"
@@ -112,13 +113,14 @@ TEST(Sparse, ZerosDoNotDiluteTheMagnitude) {
 
 TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
   const Floats v = test::normals(70'001);
-  const auto codec = codecs().make("sparse");
-  const auto compressor = codec->make_compressor(layout_of(v.size()));
+  const auto compressor = codecs().make("sparse")->make_compressor(layout_of(v.size()));
   double previous_error = squared_norm(v);
   for (const double budget : {0.01, 0.1, 0.5, 0.99, 1.0, 1.13, 1.5, 1.99, 2.0, 3.13, 3.99, 4.0}) {
-    Bytes message;
-    compressor->encode(0, {}, {.input = v, .bits_per_element = budget}, message);
-    EXPECT_EQ(message.size(), codec->bytes_within(v.size(), budget));
+    const codec::sparse::MessageFormat format(v.size(), codec::sparse::setting_within(v.size(), budget));
+    Bytes message(format.bytes());
+    Floats input = v;
+    codec::sparse::MessageWriter(format, message)
+        .encode(host_ops(), {0, format.chunks()}, {input.data(), input.size()});
     EXPECT_NEAR(8 * double(message.size()) / double(v.size()), budget, 0.005);
     Floats error = v;
     compressor->decode(message, -1, error);
@@ -128,7 +130,7 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
 }
 
 TEST(Sparse, OnlyDenseAndSmallestSettingsExceedTheBudget) {
-  const auto bytes_within = codecs().make("sparse")->bytes_within;
+  using codec::sparse::bytes_within;
   for (const std::size_t size : {0, 1, 7, 100, 5000, 1'000'003}) {
     const std::size_t smallest = message_bytes(1e-9, 1, size);
     EXPECT_EQ(bytes_within(size, 1e-9), smallest);
@@ -137,7 +139,6 @@ TEST(Sparse, OnlyDenseAndSmallestSettingsExceedTheBudget) {
       EXPECT_LE(bytes_within(size, budget), std::max(smallest, std::size_t(budget * double(size) / 8)));
     }
   }
-  EXPECT_FALSE(codecs().make("topk")->bytes_within);
 }
 
 TEST(Sparse, NonFiniteInputIsRejectedByTheDecoder) {

@@ -4,6 +4,7 @@
 #include <vector>
 
 #include "base/key.h"
+#include "every_target.h"
 #include "kernels/ops.h"
 
 namespace tacit::host_ops_test {
@@ -83,6 +84,18 @@ TEST(HostOps, ReadWriteCopyAndFillPreserveValues) {
   ops.fill(second, 2.5f);
   EXPECT_EQ(b, std::vector<float>(100, 2.5f));
   EXPECT_EQ(ops.squared_distance(first, first), 0);
+}
+
+TEST(HostOps, FusedAccumulationEqualsTheSeparateOperations) {
+  for (const std::size_t size : {0, 5, 16, 37, 9001}) {
+    test::on_every_target([&] {
+      auto fused = random_vectors(3, size), separate = fused;
+      const std::vector<Buffer> a = buffers_of(fused), b = buffers_of(separate);
+      EXPECT_EQ(host_ops().accumulate_change({a[0], a[1], 1.7F, 0.95F}, a[2]),
+                host_ops().Ops::accumulate_change({b[0], b[1], 1.7F, 0.95F}, b[2]));
+      EXPECT_EQ(fused[2], separate[2]);
+    });
+  }
 }
 
 }  // namespace

@@ -89,8 +89,7 @@ class Tacit(Side):
         steps = s.steps + 2 if s.early_exit else None  # The script announces more steps than it takes.
         if s.ddp == "before":
             model = self.make_ddp(model)
-        group = dist.group.WORLD if s.process_group else None
-        self.optimizer = tacit.torch.Optimizer(optimizer, model, method, process_group=group, steps=steps)
+        self.optimizer = tacit.torch.Optimizer(optimizer, model, method, backend=None if s.process_group else "tcp", steps=steps)
         return self.make_ddp(model) if s.ddp == "after" else model
 
     def no_sync(self):

@@ -35,7 +35,7 @@ class Scenario:
     steps: int = 2
     optimizer: str = "sgd"
     ddp: str | None = None  # Built "before" or "after" wrapping.
-    process_group: bool = False  # Pass `process_group=` instead of using the TCP backend.
+    process_group: bool = False  # Communicate over torch.distributed instead of the TCP backend.
     with_block: bool = False  # Leave `with optimizer:` instead of calling end().
     accumulation: int = 1  # Batches per step.
     sync: str = "always"  # How the script avoids averaging the gradients of a step's earlier batches.

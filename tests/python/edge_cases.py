@@ -20,6 +20,7 @@ from training import (
     loss_of,
     make_model,
     make_optimizer,
+    on_device,
     rank,
     recorded_warnings,
     resume,
@@ -205,7 +206,7 @@ def hook_with_zero_lr(method):
 def train_with_bfloat16_default(method):
     """Train a float32 model over TCP and over a process group while the default dtype is bfloat16."""
     results = []
-    for kwargs in ({}, {"process_group": default_group()}):
+    for kwargs in ({"backend": "tcp"}, on_device()):
         model = make_model()
         torch.set_default_dtype(torch.bfloat16)
         try:
@@ -232,7 +233,7 @@ def saving(method, savers, **settings):
 
 
 def resume_over_group(method, **settings):
-    return resume(method, process_group=default_group(), **settings)
+    return resume(method, **on_device(), **settings)
 
 
 def startup_warnings():
@@ -300,12 +301,12 @@ def count_loss_reads(steps=20):
 
 def overlap(method):
     """Return the model trained with overlap_backward, and the errors for modifying gradients that were already sent."""
-    final = train_with_tacit(method, overlap_backward=True)
+    final = train_with_tacit(method, overlap_backward=True, backend="tcp")
     errors = []
     for modify in (lambda model: loss_of(model, 0).backward(),
                    lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)):
         model = make_model()
-        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, overlap_backward=True)
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, overlap_backward=True, backend="tcp")
         try:
             for step in range(2):
                 loss_of(model, step).backward()

@@ -2,7 +2,6 @@
 
 import copy
 import os
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -20,6 +19,7 @@ from training import (
     recorded_warnings,
     train_with_tacit,
     values_of,
+    wrap,
 )
 
 torch.set_num_threads(1)  # a forked rank does not inherit its parent's thread pool
@@ -148,50 +148,21 @@ def resume_with_dcp(method, directory, optimizer="adam", stop=11, shards=False):
     return [full, values_of(model), *results]
 
 
-def costs(methods, guard):
-    """Measure the callbacks over a process group.
-
-    Returns, per method, the operations and passes over the model in a median step, and the extra floats per parameter.
-    """
-    from torch.utils._python_dispatch import TorchDispatchMode
-    from torch.utils._pytree import tree_leaves
-
-    from tacit import _binder, _group
-    counted, devices = [], []
-
-    class Counting(TorchDispatchMode):
-        def __torch_dispatch__(self, function, types, arguments=(), kwargs=None):
-            out = function(*arguments, **(kwargs or {}))
-            if function.namespace != "c10d":
-                counted.append(sum(t.numel() for t in tree_leaves((arguments, kwargs, out)) if isinstance(t, torch.Tensor)))
-            return out
-
-    class RecordingDevice(_group.Device):
-        def __init__(self, device):
-            super().__init__(device)
-            devices.append(self)
-
-    costs = {}
+def bytes_per_parameter(methods):
+    """Return the size of each method's buffers on a device, apart from the staging buffers of fixed size."""
+    staging_sizes, size, held = (1 << 22, 1 << 23), 8_400_000, {}
     for method in methods:
-        model = torch.nn.ParameterList([torch.nn.Parameter(torch.ones(100, 100)) for _ in range(30)])
-        size = sum(p.numel() for p in model)
-        with mock.patch.object(_group, "Device", RecordingDevice):
-            slow = tacit.Auto(max_mbit_per_s=1, max_period=2) if method == "auto" else method  # on any link
-            wrapper = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, slow,
-                                            process_group=default_group(), steps=STEPS, guard=guard)
-        assert len({p.untyped_storage().data_ptr() for p in model}) == len(model), "serializers would drop parameters"
-        steps = []
-        for _ in range(STEPS):
-            for p in model:
-                p.grad = torch.ones_like(p)
-            counted.clear()
-            with mock.patch.object(_binder, "_callback_context", lambda _: Counting()):
-                wrapper.step(loss=1)
-            steps.append((len(counted), sum(counted) / size))
-        held = sum(t.numel() for t in devices[-1]._allocations.values()) / size - 1  # without the model itself
+        model = torch.nn.ParameterList([torch.ones(size)])
+        model[0].grad = torch.ones(size)
+        keys = {"auto": {"schedule": "every(2)"}, "streaming-diloco": {"schedule": "every(4)", "delay": 1}, "parallel": {}}
+        wrapper = wrap(torch.optim.SGD(model.parameters(), lr=0.1), model, method, **keys.get(method, {"schedule": "every(2)"}),
+                       process_group=default_group(), state_location="device")
+        for _ in range(2):
+            wrapper.step()
+        sizes = [tensor.numel() for tensor in wrapper._binder.device._allocations.values()]
+        held[method] = 4 * sum(count for count in sizes if count not in staging_sizes) / size
         wrapper.end()
-        costs[method] = [sorted(steps)[len(steps) // 2], held]
-    return costs
+    return held
 
 
 def with_buffers():

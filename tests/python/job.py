@@ -56,7 +56,8 @@ def serve(listener):
     import torch
 
     torch.optim.SGD([torch.zeros(1)], lr=0.1)  # the first optimizer triggers more imports
-    for module in ("tacit.torch", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", "pytest"):
+    for module in ("tacit.torch", "safetensors.torch", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp",
+                   "pytest"):
         importlib.import_module(module)
     gc.freeze()  # shortens the ranks' garbage collections, and each wrapper's search for DDP objects
 

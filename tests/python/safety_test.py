@@ -479,7 +479,7 @@ def load_truncated_state(truncated_on):
     state = copy.deepcopy(optimizer.state_dict())
     train(model, optimizer, 3, 2)
     if rank() in truncated_on:
-        state["tacit"] = state["tacit"][:-100]
+        state["tacit"]["metadata"] = state["tacit"]["metadata"][:-100]
     message = None
     try:
         if truncated_on:
@@ -506,7 +506,7 @@ def round_trip_a_large_state():
     model.weight.data.zero_()
     optimizer.load_state_dict(state)
     optimizer.session.close()
-    return state["tacit"].numel(), all(bool((row == k).all()) for k, row in enumerate(model.weight.data))
+    return state["tacit"]["parameters"].nbytes, all(bool((row == k).all()) for k, row in enumerate(model.weight.data))
 
 
 @pytest.mark.full

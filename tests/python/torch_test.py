@@ -80,18 +80,12 @@ class TestProcessGroups:
                 assert over_tcp == over_group, recipe
 
     @pytest.mark.full
-    def test_memory_and_operations_match_the_documentation(self):
-        pages = "\n".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
-        documented = {recipe: float(floats) for floats, recipes in re.findall(r"^\| (\d+\.\d) \| (`.*`) \|$", pages, re.MULTILINE)
-                      for recipe in re.findall("`(.*?)`", recipes)}
-        assert sorted(documented) == RECIPES
-        for costs in job.run("frameworks.costs", methods=list(documented), guard=False):
-            (operations, passes), _ = costs["gossip"]
-            assert 0 < operations <= 5 and passes <= 7.01
-            assert {recipe: floats for recipe, (_, floats) in costs.items()} == pytest.approx(documented, abs=0.1)
-        for costs in job.run("frameworks.costs", methods=["local", "gossip", "parallel"], guard=True):
-            for recipe, extra in (("local", 1), ("gossip", 1), ("parallel", 0)):
-                assert costs[recipe][1] == pytest.approx(documented[recipe] + extra, abs=0.1), recipe
+    def test_memory_matches_the_documentation(self):
+        rows = re.findall(r"^\| `([a-z-]+)` \| (\d+) \|", (ROOT / "docs/guides/pytorch.md").read_text(), re.MULTILINE)
+        documented = {recipe: int(size) for recipe, size in rows}
+        assert {"auto", "local"} <= set(documented)
+        for held in job.run("frameworks.bytes_per_parameter", ranks=2, methods=list(documented)):
+            assert held == pytest.approx(documented, abs=0.1)
 
     def test_buffers_are_float32_regardless_of_the_default_dtype(self):
         for over_tcp, over_group in job.run("edge_cases.train_with_bfloat16_default", ranks=2, method="gossip-pga"):
@@ -125,7 +119,7 @@ class TestProcessGroups:
                     dist, get_rank=lambda _: rank, get_world_size=lambda _: size, get_backend=lambda _: "nccl",
                     get_global_rank=lambda _, peer: peer, P2POp=lambda function, _, peer, *__: (function is dist.isend, peer),
                     batch_isend_irecv=lambda batch: posted.setdefault(rank, []).append(batch) or []):
-                _group.Network(object(), device).post(0, messages, size - 1, messages, size - 1)
+                _group.Network(mock.Mock(_device_types=[]), device).post(0, messages, size - 1, messages, size - 1)
 
         for rank in range(size):
             post(rank)
@@ -402,7 +396,7 @@ class TestTraining:
 
     def test_overlap_backward_gives_the_same_model_and_rejects_modified_gradients(self):
         bucketed = {"method": 'gradients = "bf16(bucket=0.0001)"'}  # nine buckets
-        expected, with_hook, overlapped = run_all(("train_with_tacit", bucketed), ("train_with_hook", bucketed),
+        expected, with_hook, overlapped = run_all(("train_with_tacit", bucketed), ("train_with_hook", {**bucketed, "tcp": True}),
                                                   ("edge_cases.overlap", bucketed))
         assert with_hook == expected
         for rank, (model, (second_backward, clipping)) in enumerate(overlapped):

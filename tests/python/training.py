@@ -109,6 +109,11 @@ def default_group():
     return dist.group.WORLD
 
 
+def on_device():
+    """Return the settings with which the CPU runs the code for accelerators, with the results of TCP."""
+    return {"process_group": default_group(), "state_location": "device", "deterministic": True}
+
+
 def compress(model, hook):
     """Register one of PyTorch's communication hooks."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
@@ -234,11 +239,11 @@ def train_over_tcp_and_group(methods, steps=STEPS):
     for method in methods:
         fixed = {"schedule": "every(2)"} if method == "auto" else {}  # independent of clocks
         results[method] = [train_with_tacit(method, norm=True, steps=steps, **fixed, **kwargs)
-                           for kwargs in ({}, {"process_group": default_group()})]
+                           for kwargs in ({"backend": "tcp"}, on_device())]
     return results
 
 
-def train_with_hook(method="parallel", steps=STEPS, buckets_mb=0.0005, stop=None):
+def train_with_hook(method="parallel", steps=STEPS, buckets_mb=0.0005, stop=None, tcp=False):
     """Train with DDP and comm_hook, in several buckets that DDP rebuilds after the first step.
 
     After `stop` steps, resume with a new hook from the old one's state.
@@ -246,7 +251,7 @@ def train_with_hook(method="parallel", steps=STEPS, buckets_mb=0.0005, stop=None
     default_group()
     model = DistributedDataParallel(make_model(), bucket_cap_mb=buckets_mb)
     inner = make_optimizer(model)
-    state = tacit.torch.HookState(model, method)
+    state = tacit.torch.HookState(model, tacit.Session(method) if tcp else method)
     model.register_comm_hook(state, tacit.torch.comm_hook)
     for step in range(steps):
         if step == stop:

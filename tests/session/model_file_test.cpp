@@ -19,7 +19,10 @@ class ModelFile : public testing::Test {
     layout_.tensors.back().shape = {2, 1, 3, 1};
     layout_.add("conv.bias", 1, 2, false);
     buffers_.statistics.add("norm", 1, 2);
-    write_model(file_, {layout_, buffers_}, x_, running_);
+    ModelWriter writer(file_, {layout_, buffers_});
+    writer.append(std::span(x_).first(5));
+    writer.append(std::span(x_).subspan(5));
+    writer.commit(running_);
   }
 
   void read(const Layout& layout) {

@@ -25,8 +25,8 @@ class ScalarModel final : public ModelStorage {
     return one;
   }
   void connect(Engine& /*engine*/) override {}
-  void fetch(Role /*what*/, std::size_t /*number*/, Buffer to) override { host_ops().write(x_, to); }
-  void put(Role /*what*/, std::size_t /*number*/, Buffer from) override { host_ops().read(from, x_); }
+  void fetch(TensorList /*list*/, std::size_t /*first*/, Buffer to) override { host_ops().write(x_, to); }
+  void put(TensorList /*list*/, std::size_t /*first*/, Buffer from) override { host_ops().read(from, x_); }
 
  private:
   std::vector<float> x_ = {1};

@@ -43,7 +43,9 @@ void TransportExchange::open(const Exchange& exchange) {
     return dense ? std::as_bytes(std::span(outgoing.buffer.data, buffer_size_))
                  : exchange.message_for(k).bytes;
   };
-  const std::size_t max_bytes = dense ? buffer_size_ * sizeof(float) : exchange.max_bytes;
+  const auto max_bytes = [&](std::size_t k) {
+    return dense ? buffer_size_ * sizeof(float) : exchange.max_bytes_from(k);
+  };
   std::size_t unsent = 0;
   for (std::size_t k = 0; k < exchange.to.size(); ++k) unsent += at_least_one(body(k).size());
   unsent_bytes_ = unsent;
@@ -52,10 +54,11 @@ void TransportExchange::open(const Exchange& exchange) {
   const Tag tag{exchange.channel, 0, exchange.step};
   // Initialize all entries first: the transport may report a message as soon as its receive is posted.
   for (std::size_t k = 0; k < source_count_; ++k)
-    incoming_[k]->expect(exchange.from[k], outgoing.scalars.size(), pool_.acquire(max_bytes), max_bytes);
+    incoming_[k]->expect(exchange.from[k], outgoing.scalars.size(), pool_.acquire(max_bytes(k)),
+                         max_bytes(k));
   for (std::size_t k = 0; k < source_count_; ++k) {
     Incoming& state = *incoming_[k];
-    transport_.receive({state.peer, tag, state.scalars, state.payload.bytes(0, max_bytes), dense});
+    transport_.receive({state.peer, tag, state.scalars, state.payload.bytes(0, max_bytes(k)), dense});
   }
   for (std::size_t k = 0; k < exchange.to.size(); ++k)
     transport_.send({exchange.to[k], tag, outgoing.scalars, body(k), 0, body(k).size()});

@@ -67,7 +67,13 @@ struct Exchange {
   std::size_t max_bytes = 0;  // upper bound on the size of an encoded message
   // Optionally splits the encoded bytes: to[k] receives the range [ends[k - 1], ends[k]).
   std::span<const std::size_t> ends = {};
+  // If `max_bytes` is 0, the size of the encoded message from each rank in `from`. If these are equal and
+  // `to` is the same as `from`, a message may also be empty.
+  std::span<const std::size_t> sizes = {};
 
+  [[nodiscard]] std::size_t max_bytes_from(std::size_t k) const {
+    return sizes.empty() ? max_bytes : sizes[k];
+  }
   [[nodiscard]] Message message_for(std::size_t k) const {
     Message part = message;
     if (!ends.empty()) {

@@ -1,13 +1,35 @@
 // State serialization. An object passes its named scalars and buffers to an Archive.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
+#include <functional>
 #include <span>
 #include <string>
 #include <string_view>
 #include <utility>
+#include <vector>
 
 namespace tacit {
+
+// A model-sized vector. It may be on a device or scattered over tensors, so it is copied piece by piece.
+struct StateVector {
+  std::size_t size;
+  // Copies the elements from `first` on to `values` when saving, and from `values` when loading.
+  std::function<void(std::size_t first, std::span<float> values)> transfer;
+  float* data = nullptr;       // its address, possibly on a device, if it is contiguous
+  bool is_rank_local = false;  // it is meaningless to other ranks, like an error-feedback residual
+  bool is_small = false;       // it need not be exported as a tensor of its own
+
+  // Calls `body(first, piece)` for consecutive pieces of the vector, with scratch memory of their size.
+  template <class Body>
+  void for_each_piece(const Body& body) const {
+    constexpr std::size_t max_piece_size = std::size_t{1} << 20;
+    std::vector<float> piece(std::min(size, max_piece_size));
+    for (std::size_t first = 0; first < size; first += piece.size())
+      body(first, std::span(piece).first(std::min(piece.size(), size - first)));
+  }
+};
 
 // A visitor used for both saving and loading, so the two cannot diverge. Entry names are part of the
 // checkpoint format.
@@ -20,10 +42,26 @@ class Archive {
   [[nodiscard]] virtual bool contains(std::string_view /*name*/, std::size_t /*count*/) const { return true; }
   virtual void scalar(std::string_view name, double& value) = 0;
   virtual void scalar(std::string_view name, std::int64_t& value) = 0;
-  virtual void buffer(std::string_view name, std::span<float> values) = 0;
-  // Visits a buffer that is meaningless to other ranks, such as an error-feedback residual.
-  virtual void rank_local_buffer(std::string_view name, std::span<float> values) { buffer(name, values); }
+  virtual void vector(std::string_view name, const StateVector& values) = 0;
 
+  void buffer(std::string_view name, std::span<float> values, bool is_rank_local = false) {
+    const auto transfer = [&](std::size_t first, std::span<float> piece) {
+      const std::span<float> own = values.subspan(first, piece.size());
+      loading() ? std::ranges::copy(piece, own.begin()) : std::ranges::copy(own, piece.begin());
+    };
+    vector(name, {values.size(), transfer, nullptr, is_rank_local, true});
+  }
+  // Visits a string of bytes, whose size may change in loading.
+  void bytes(const std::string& name, std::vector<std::byte>& values) {
+    auto size = static_cast<std::int64_t>(values.size());
+    scalar(name + "_bytes", size);
+    const std::size_t words = (static_cast<std::size_t>(size) + sizeof(float) - 1) / sizeof(float);
+    std::vector<float> padded(words);
+    const std::span<std::byte> view = std::as_writable_bytes(std::span(padded));
+    if (!loading()) std::ranges::copy(values, view.begin());
+    buffer(name, padded);
+    if (loading()) values.assign(view.begin(), view.begin() + size);
+  }
   void scalar(std::string_view name, long long& value) {
     std::int64_t converted = value;
     scalar(name, converted);
@@ -52,11 +90,8 @@ class PrefixedArchive : public Archive {
   }
   void scalar(std::string_view name, double& value) override { base_.scalar(prefixed(name), value); }
   void scalar(std::string_view name, std::int64_t& value) override { base_.scalar(prefixed(name), value); }
-  void buffer(std::string_view name, std::span<float> values) override {
-    base_.buffer(prefixed(name), values);
-  }
-  void rank_local_buffer(std::string_view name, std::span<float> values) override {
-    base_.rank_local_buffer(prefixed(name), values);
+  void vector(std::string_view name, const StateVector& values) override {
+    base_.vector(prefixed(name), values);
   }
   using Archive::scalar;
 

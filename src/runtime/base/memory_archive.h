@@ -32,11 +32,11 @@ class MemoryArchive final : public Archive {
   void scalar(std::string_view name, std::int64_t& value) override {
     loading_ ? void(value = lookup(integers_, name)) : insert(integers_, name, value);
   }
-  void buffer(std::string_view name, std::span<float> values) override {
-    if (!loading_) return insert(buffers_, name, std::vector<float>(values.begin(), values.end()));
-    const std::vector<float>& saved = lookup(buffers_, name);
-    if (saved.size() != values.size()) fail("archive: {} was saved with a different size", name);
-    std::copy(saved.begin(), saved.end(), values.begin());
+  void vector(std::string_view name, const StateVector& values) override {
+    if (!loading_) insert(buffers_, name, std::vector<float>(values.size));
+    std::vector<float>& saved = lookup(buffers_, name);
+    if (saved.size() != values.size) fail("archive: {} was saved with a different size", name);
+    if (values.size > 0) values.transfer(0, saved);
   }
 
  private:
@@ -48,7 +48,7 @@ class MemoryArchive final : public Archive {
     if (!entries.emplace(name, std::move(value)).second) fail("archive: {} is saved twice", name);
   }
   template <class T>
-  static const T& lookup(const Map<T>& entries, std::string_view name) {
+  static T& lookup(Map<T>& entries, std::string_view name) {
     const auto found = entries.find(name);
     if (found == entries.end()) fail("archive: {} is missing", name);
     return found->second;

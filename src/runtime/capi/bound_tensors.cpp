@@ -20,12 +20,14 @@ static_assert(sizeof(void*) != 8 ||
 constexpr std::array<const char*, 5> role_names = {"parameters", "gradients", "optimizer state",
                                                    "running means", "running variances"};
 
+constexpr std::size_t narrow_bytes = 2;  // per element of a 16-bit tensor
+
 DType to_dtype(tacit_dtype type) {
   return type == TACIT_FLOAT16 ? DType::fp16 : DType::bf16;
 }
 
-// Converts the tensor's elements to float32, starting at element `first`.
-void read(const BoundTensor& tensor, std::size_t first, Vec to) {
+// Convert a tensor's elements to and from float32, starting at element `first`.
+void read_elements(const BoundTensor& tensor, std::size_t first, Vec to) {
   if (tensor.data == nullptr) {
     std::fill(to.begin(), to.end(), 0.0F);
   } else if (tensor.dtype == TACIT_FLOAT32) {
@@ -35,20 +37,20 @@ void read(const BoundTensor& tensor, std::size_t first, Vec to) {
     std::transform(from, from + to.size(), to.begin(),
                    [](double value) { return static_cast<float>(value); });
   } else {
-    constexpr std::size_t bytes = 2;  // per element
-    kernels::unpack(to_dtype(tensor.dtype), static_cast<const std::byte*>(tensor.data) + bytes * first,
+    kernels::unpack(to_dtype(tensor.dtype), static_cast<const std::byte*>(tensor.data) + narrow_bytes * first,
                     to.size(), to.data());
   }
 }
 
-void write(ConstVec from, const BoundTensor& tensor) {
+void write_elements(const BoundTensor& tensor, std::size_t first, ConstVec from) {
   if (tensor.data == nullptr) return;
   if (tensor.dtype == TACIT_FLOAT32) {
-    std::copy(from.begin(), from.end(), static_cast<float*>(tensor.data));
+    std::copy(from.begin(), from.end(), static_cast<float*>(tensor.data) + first);
   } else if (tensor.dtype == TACIT_FLOAT64) {
-    std::copy(from.begin(), from.end(), static_cast<double*>(tensor.data));
+    std::copy(from.begin(), from.end(), static_cast<double*>(tensor.data) + first);
   } else {
-    kernels::pack(to_dtype(tensor.dtype), from.data(), from.size(), static_cast<std::byte*>(tensor.data));
+    kernels::pack(to_dtype(tensor.dtype), from.data(), from.size(),
+                  static_cast<std::byte*>(tensor.data) + narrow_bytes * first);
   }
 }
 
@@ -70,33 +72,22 @@ std::span<const tacit_role> roles_of(Role role) {
 }
 
 std::size_t size_of(const BoundTensors& tensors) {
-  std::size_t size = 0;
-  for (const BoundTensor& tensor : tensors) size += tensor.size();
-  return size;
+  return tensors.empty() ? 0 : tensors.back().offset + tensors.back().size();
 }
 
-// Concatenates the tensors into `to`, skipping the first `skip` elements.
-void read_all(const Ops& ops, const BoundTensors& tensors, std::size_t skip, Buffer to) {
-  std::vector<float> staged;
-  const Vec host_view = ops.host(to);
-  if (host_view.empty()) staged.resize(to.size);
-  Vec rest = host_view.empty() ? Vec(staged) : host_view;
-  for (const BoundTensor& tensor : tensors) {
-    const std::size_t first = std::min(skip, tensor.size());
-    const std::size_t count = std::min(tensor.size() - first, rest.size());
-    read(tensor, first, rest.first(count));
-    rest = rest.subspan(count);
-    skip -= first;
-  }
-  if (host_view.empty()) ops.write(staged, to);
+BoundTensors::const_iterator tensor_at(const BoundTensors& tensors, std::size_t element) {
+  return std::ranges::upper_bound(tensors, element, {}, &BoundTensor::offset) - 1;
 }
 
-void write_all(const Ops& ops, Buffer from, const BoundTensors& tensors) {
-  std::vector<float> staged;
-  ConstVec rest = on_host(ops, from, staged);
-  for (const BoundTensor& tensor : tensors) {
-    write(rest.first(tensor.size()), tensor);
-    rest = rest.subspan(tensor.size());
+// Calls body(tensor, its first element, part of `values`) for each tensor that holds elements from `first`
+// on.
+template <class Body>
+void for_each_tensor(const BoundTensors& tensors, std::size_t first, Vec values, const Body& body) {
+  for (auto tensor = tensor_at(tensors, first); !values.empty(); ++tensor) {
+    const std::size_t skipped = std::max(first, tensor->offset) - tensor->offset;
+    const std::size_t count = std::min(tensor->size() - skipped, values.size());
+    body(*tensor, skipped, values.first(count));
+    values = values.subspan(count);
   }
 }
 
@@ -105,7 +96,10 @@ void write_all(const Ops& ops, Buffer from, const BoundTensors& tensors) {
 void BoundStorage::bind(int role, int index, std::span<const tacit_tensor> tensors) {
   if (role < TACIT_PARAMETERS || role > TACIT_RUNNING_VARIANCES) fail("bind: {} is not a tacit_role", role);
   BoundTensors updated;
-  for (const tacit_tensor& tensor : tensors) updated.push_back(copy_of(tensor));
+  for (const tacit_tensor& tensor : tensors) {
+    const std::size_t offset = size_of(updated);
+    updated.emplace_back(copy_of(tensor)).offset = offset;
+  }
   BoundTensors& existing = bound_[{role, index}];
   const auto same_size = [](const BoundTensor& a, const BoundTensor& b) { return a.size() == b.size(); };
   if (!existing.empty() &&
@@ -129,46 +123,70 @@ void BoundStorage::set_callbacks(const tacit_storage& source) {
 }
 
 template <class Body>
-void BoundStorage::for_each_role(Role role, std::size_t index, Buffer all, const Body& body) const {
+void BoundStorage::for_each_role(TensorList list, std::size_t first, Buffer all, const Body& body) const {
+  const int index = static_cast<int>(list.index);
   std::size_t offset = 0;
-  for (const tacit_role c_role : roles_of(role)) {
-    const auto found = bound_.find({c_role, static_cast<int>(index)});
+  for (const tacit_role role : roles_of(list.role)) {
+    const auto found = bound_.find({role, index});
     if (found == bound_.end()) continue;
     const std::size_t size = size_of(found->second);
-    if (offset + size <= all.size) body(c_role, found->second, all.slice(offset, size));
+    const std::size_t begin = std::max(first, offset), end = std::min(first + all.size, offset + size);
+    if (begin < end)
+      body(tacit_range{role, index, begin - offset}, found->second, all.slice(begin - first, end - begin));
     offset += size;
   }
-  if (offset == all.size) return;
+  const std::size_t needed = list.role == Role::statistics ? all.size : size_of(tensors(TACIT_PARAMETERS));
+  if (offset == needed) return;
   fail<ErrorKind::invalid_argument>(
       "the method needs {} elements of {}, but {} are bound; bind tensors with the shapes of the parameters",
-      all.size, role_names[static_cast<std::size_t>(roles_of(role).front())], offset);
+      needed, role_names[static_cast<std::size_t>(roles_of(list.role).front())], offset);
 }
 
-Buffer BoundStorage::contiguous_parameters(std::size_t size) {
-  float* data = callbacks_ && callbacks_->flat_parameters != nullptr
-                    ? callbacks_->flat_parameters(callbacks_->user, size)
-                    : nullptr;
-  return data == nullptr ? Buffer{} : Buffer{data, size};
-}
-
-void BoundStorage::fetch(Role role, std::size_t index, Buffer to) {
-  for_each_role(role, index, to, [&](tacit_role c_role, const BoundTensors& tensors, Buffer part) {
-    if (!callbacks_) return read_all(*ops_, tensors, 0, part);
-    const tacit_buffer buffer = to_c_buffer(part);
-    if (callbacks_->read(callbacks_->user, c_role, static_cast<int>(index), &buffer) != 0)
-      fail<ErrorKind::callback>("tacit_storage.read failed for the {}", role_names[c_role]);
+void BoundStorage::fetch(TensorList tensors, std::size_t first, Buffer to) {
+  for_each_role(tensors, first, to, [&](const tacit_range& range, const BoundTensors& bound, Buffer part) {
+    if (callbacks_) {
+      const tacit_buffer buffer = to_c_buffer(part);
+      if (callbacks_->read(callbacks_->user, &range, &buffer) != 0)
+        fail<ErrorKind::callback>("tacit_storage.read failed for the {}", role_names[range.role]);
+      return;
+    }
+    std::vector<float> staged(ops_->host(part).empty() ? part.size : 0);
+    const Vec values = staged.empty() ? ops_->host(part) : Vec(staged);
+    for_each_tensor(bound, range.first, values, read_elements);
+    write_back(*ops_, values, part);
   });
 }
 
-void BoundStorage::fetch_gradient(std::size_t first, Buffer to) {
-  const BoundTensors& gradients = tensors(TACIT_GRADIENTS);
-  if (to.size == size_of(gradients) || callbacks_) return fetch(Role::gradient, 0, to);
-  read_all(*ops_, gradients, first, to);
+void BoundStorage::put(TensorList tensors, std::size_t first, Buffer from) {
+  for_each_role(tensors, first, from, [&](const tacit_range& range, const BoundTensors& bound, Buffer part) {
+    if (callbacks_) {
+      const tacit_buffer buffer = to_c_buffer(part);
+      if (callbacks_->write(callbacks_->user, &range, &buffer) != 0)
+        fail<ErrorKind::callback>("tacit_storage.write failed for the {}", role_names[range.role]);
+      return;
+    }
+    std::vector<float> staged;
+    for_each_tensor(bound, range.first, on_host(*ops_, part, staged), write_elements);
+  });
+}
+
+Buffer BoundStorage::view(std::size_t first, std::size_t count) {
+  if (!is_direct()) return {};
+  const BoundTensor& tensor = *tensor_at(tensors(TACIT_PARAMETERS), first);
+  const bool fits = tensor.dtype == TACIT_FLOAT32 && first + count <= tensor.offset + tensor.size();
+  return fits && tensor.data != nullptr
+             ? Buffer{static_cast<float*>(tensor.data) + (first - tensor.offset), count}
+             : Buffer{};
+}
+
+void BoundStorage::synchronize() {
+  if (callbacks_ && callbacks_->synchronize != nullptr && callbacks_->synchronize(callbacks_->user) != 0)
+    fail<ErrorKind::callback>("tacit_storage.synchronize failed");
 }
 
 bool BoundStorage::rebind_gradient(std::size_t tensor, void* data) {
   const auto found = bound_.find({TACIT_GRADIENTS, 0});
-  if (callbacks_ || found == bound_.end() || tensor >= found->second.size()) return false;
+  if (found == bound_.end() || tensor >= found->second.size()) return false;
   found->second[tensor].data = data;
   return true;
 }
@@ -182,15 +200,6 @@ void BoundStorage::sum_over_shards(std::span<double> values) {
 DType BoundStorage::format(std::size_t tensor) const {
   const tacit_dtype type = tensors(TACIT_PARAMETERS)[tensor].dtype;
   return type == TACIT_FLOAT16 || type == TACIT_BFLOAT16 ? to_dtype(type) : DType::float32;
-}
-
-void BoundStorage::put(Role role, std::size_t index, Buffer from) {
-  for_each_role(role, index, from, [&](tacit_role c_role, const BoundTensors& tensors, Buffer part) {
-    if (!callbacks_) return write_all(*ops_, part, tensors);
-    const tacit_buffer buffer = to_c_buffer(part);
-    if (callbacks_->write(callbacks_->user, c_role, static_cast<int>(index), &buffer) != 0)
-      fail<ErrorKind::callback>("tacit_storage.write failed for the {}", role_names[c_role]);
-  });
 }
 
 }  // namespace tacit

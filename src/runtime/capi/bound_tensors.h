@@ -17,6 +17,7 @@ struct BoundTensor {
   void* data = nullptr;
   std::size_t rows = 1, columns = 0;
   tacit_dtype dtype = TACIT_FLOAT32;
+  std::size_t offset = 0;  // in the concatenation of its list
 
   [[nodiscard]] std::size_t size() const { return rows * columns; }
 };
@@ -27,23 +28,24 @@ class BoundStorage final : public ModelStorage {
   // Throws Error if the role or a type is invalid, or if the sizes differ from an earlier binding.
   void bind(int role, int index, std::span<const tacit_tensor> tensors);
   [[nodiscard]] const BoundTensors& tensors(tacit_role role) const;
-  // Updates the address of one gradient. Returns false if it is not bound, or is accessed through callbacks.
+  // Updates the address of one gradient. Returns false if it is not bound.
   bool rebind_gradient(std::size_t tensor, void* data);
   // Routes all further tensor access through `callbacks`, so that the tensors may be on a device.
   void set_callbacks(const tacit_storage& callbacks);
 
   void connect(Engine& engine) override { ops_ = &engine.ops(); }
-  Buffer contiguous_parameters(std::size_t size) override;
-  void fetch(Role role, std::size_t index, Buffer to) override;
-  void fetch_gradient(std::size_t first, Buffer to) override;
-  void put(Role role, std::size_t index, Buffer from) override;
+  void fetch(TensorList tensors, std::size_t first, Buffer to) override;
+  void put(TensorList tensors, std::size_t first, Buffer from) override;
+  Buffer view(std::size_t first, std::size_t count) override;
+  bool is_direct() const override { return !callbacks_ && ops_ == &host_ops(); }
+  void synchronize() override;
   void sum_over_shards(std::span<double> values) override;
   DType format(std::size_t tensor) const override;
 
  private:
-  // Calls `body` for each tacit_role that makes up `role`, with its tensors and their slice of `all`.
+  // Calls `body` for each tacit_role that holds elements of the range, with its tensors and part of `all`.
   template <class Body>
-  void for_each_role(Role role, std::size_t index, Buffer all, const Body& body) const;
+  void for_each_role(TensorList list, std::size_t first, Buffer all, const Body& body) const;
 
   std::map<std::pair<int, int>, BoundTensors> bound_;  // by role and index
   std::optional<tacit_storage> callbacks_;

@@ -46,6 +46,8 @@ class CallbackEngine final : public Engine {
   }
 
   bool sends_copies() const override { return true; }
+  bool has_async_progress() const override { return network_.can_poll() && network_.can_all_reduce(); }
+  bool overlaps_rounds() const override { return network_.can_poll(); }
   void begin_compute() override {}
   void end_compute(long /*step*/) override {}
   double now() const override {
@@ -81,6 +83,10 @@ class CallbackEngine final : public Engine {
     return messages;
   }
   double last_arrival_s(int id) const override { return round(id).last_arrival_s; }
+  double received_s(int id) const override {
+    return now() - (network_.can_poll() ? network_.poll(2 * id) : 0);
+  }
+  bool is_complete(int id) const override { return round(id).averages && round(id).all_reduce.is_complete(); }
   void release(int id) override { round(id).exchange.release(); }
   void wait_sent(int /*id*/) override {}
 

@@ -17,8 +17,8 @@ class CallbackExchange {
       : network_(network), inboxes_(inboxes), tag_(tag) {}
 
   void open(const Exchange& exchange);
-  // Returns the messages, valid until `release`. Compressed payloads are sent only now, after their sizes
-  // have been exchanged.
+  // Returns the messages, valid until `release`. Compressed payloads of unknown size are sent only now, after
+  // their sizes have been exchanged.
   std::span<const Message> wait();
   void release() { inboxes_.release(inbox_); }
 
@@ -26,16 +26,18 @@ class CallbackExchange {
   struct Incoming {
     std::vector<double> header;  // payload size if compressed, then the scalars
     GrowingBuffer bytes;
+    std::size_t max_bytes = 0;
   };
 
-  void exchange_bytes();
+  void queue_bytes(bool pads);
+  void read_sizes();
 
   NetworkCallbacks& network_;
   ReceiveBufferPool& inboxes_;
   const int tag_;
   ReceiveBufferPool::Block inbox_;
-  bool encoded_ = false;
-  std::size_t max_bytes_ = 0;
+  bool encoded_ = false, knows_sizes_ = false;
+  std::vector<std::byte> zeros_;  // sent in place of an empty message of known size
   std::vector<int> to_, from_;
   std::vector<std::span<const std::byte>> bytes_;  // for each rank in `to_`
   std::vector<std::vector<double>> headers_;       // likewise
@@ -43,7 +45,9 @@ class CallbackExchange {
   std::vector<Message> messages_;
 };
 
-// Reduce-scatter and all-gather: each member averages one slice in rank order and sends it to the others.
+// The network's own all-reduce of weighted values, if it has one and the round is part of training. Otherwise
+// a reduce-scatter and an all-gather: each member averages one slice in rank order and sends it to the
+// others.
 class CallbackAllReduce {
  public:
   CallbackAllReduce(NetworkCallbacks& network, const Ops& ops, ReceiveBufferPool& inboxes, int tag)
@@ -51,6 +55,7 @@ class CallbackAllReduce {
 
   // `posted_s` is the current time on this member's clock.
   void open(const AllReduceOp& operation, double posted_s);
+  [[nodiscard]] bool is_complete() const;
   // Completes the buffer and the scalars in place. Returns the latest `posted_s` of all members.
   double wait();
 
@@ -60,9 +65,12 @@ class CallbackAllReduce {
     Buffer contribution;         // its contribution to this rank's slice
   };
 
+  // Returns the part of the buffer that a member averages, which is empty in a native all-reduce.
   [[nodiscard]] Buffer slice_of(int index) const {
-    return slice(operation_.buffer, index, operation_.group.count);
+    return is_native_ ? Buffer{} : slice(operation_.buffer, index, operation_.group.count);
   }
+  void finish_native();
+  void average_and_gather();
 
   NetworkCallbacks& network_;
   const Ops& ops_;
@@ -73,6 +81,7 @@ class CallbackAllReduce {
   int index_ = 0;                // this rank's index in the group
   std::vector<Member> members_;  // by index in the group
   Averager average_;
+  bool is_native_ = false;
 };
 
 }  // namespace tacit

@@ -13,6 +13,11 @@ void require(int result, const char* callback) {
   if (result != 0) fail<ErrorKind::callback>("tacit_device.{} returned error {}", callback, result);
 }
 
+tacit_sparse_chunks to_c_chunks(const SparseChunks& chunks) {
+  const auto [count, size, entries, fallback_entries, levels, bits, chunk_bytes, data] = chunks;
+  return {count, size, entries, fallback_entries, levels, bits, chunk_bytes, data};
+}
+
 // Temporary host copies of device buffers.
 class HostCopies {
  public:
@@ -67,7 +72,7 @@ void CallbackDevice::write(ConstVec from, Buffer to) const {
 }
 
 void CallbackDevice::copy(Buffer from, Buffer to) const {
-  combine(to, std::array{Term{1, from}});
+  if (from.data != to.data) combine(to, std::array{Term{1, from}});
 }
 
 void CallbackDevice::fill(Buffer out, float value) const {
@@ -118,7 +123,11 @@ void CallbackDevice::mean(std::span<const Buffer> inputs, std::span<const Buffer
 
 double CallbackDevice::dot(Buffer a, Buffer b) const {
   HostCopies copies(*this);
-  return host_ops().dot(copies.copy_to_host(a), copies.copy_to_host(b));
+  if (device_.dot == nullptr) return host_ops().dot(copies.copy_to_host(a), copies.copy_to_host(b));
+  const tacit_buffer first = to_c_buffer(a), second = to_c_buffer(b);
+  double result = 0;
+  require(device_.dot(device_.user, &first, &second, &result), "dot");
+  return result;
 }
 
 double CallbackDevice::squared_distance(Buffer a, Buffer b) const {
@@ -151,6 +160,22 @@ void CallbackDevice::adam_direction(Buffer out, Buffer m, Buffer v, AdamScale sc
   const Buffer copy = copies.copy_to_host(out);
   host_ops().adam_direction(copy, copies.copy_to_host(m), copies.copy_to_host(v), scale);
   copies.copy_back(copy, out);
+}
+
+bool CallbackDevice::encode_sparse(const SparseChunks& chunks, Buffer values) const {
+  if (device_.encode_sparse == nullptr) return false;
+  const tacit_sparse_chunks out = to_c_chunks(chunks);
+  const tacit_buffer buffer = to_c_buffer(values);
+  require(device_.encode_sparse(device_.user, &out, &buffer), "encode_sparse");
+  return true;
+}
+
+bool CallbackDevice::decode_sparse(const SparseChunks& chunks, float weight, Buffer sum) const {
+  if (device_.decode_sparse == nullptr) return false;
+  const tacit_sparse_chunks message = to_c_chunks(chunks);
+  const tacit_buffer buffer = to_c_buffer(sum);
+  require(device_.decode_sparse(device_.user, &message, weight, &buffer), "decode_sparse");
+  return true;
 }
 
 }  // namespace tacit

@@ -47,6 +47,8 @@ class CallbackDevice final : public Ops {
   [[nodiscard]] bool all_finite(Buffer a) const override;
   void second_moment(Buffer v, Buffer g, float decay) const override;
   void adam_direction(Buffer out, Buffer m, Buffer v, AdamScale scale) const override;
+  [[nodiscard]] bool encode_sparse(const SparseChunks& chunks, Buffer values) const override;
+  [[nodiscard]] bool decode_sparse(const SparseChunks& chunks, float weight, Buffer sum) const override;
 
  private:
   const tacit_device device_;

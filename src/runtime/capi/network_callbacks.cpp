@@ -56,6 +56,19 @@ void NetworkCallbacks::wait(int tag) const {
   if (result != 0) throw_failure(result, "wait");
 }
 
+double NetworkCallbacks::poll(int tag) const {
+  double seconds = -1;
+  if (const int result = network_.poll(network_.user, tag, &seconds); result != 0)
+    throw_failure(result, "poll");
+  return seconds;
+}
+
+void NetworkCallbacks::all_reduce(int tag, Buffer buffer, DType type) const {
+  const tacit_buffer values = to_c_buffer(buffer);
+  const int result = network_.all_reduce(network_.user, tag, &values, to_c_dtype(type));
+  if (result != 0) throw_failure(result, "all_reduce");
+}
+
 void NetworkCallbacks::store(const std::string& key, const std::string& value) const {
   if (has_store()) network_.store(network_.user, key.c_str(), value.c_str());
 }

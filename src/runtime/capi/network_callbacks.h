@@ -27,6 +27,13 @@ class NetworkCallbacks {
   // Posts the queued transfers under a tag that is not in use on this rank.
   void post(int tag);
   void wait(int tag) const;
+  // Returns whether transfers progress in the background.
+  [[nodiscard]] bool can_poll() const { return network_.poll != nullptr; }
+  // Returns the seconds since the transfers of `tag` completed, or a negative number. Requires can_poll().
+  [[nodiscard]] double poll(int tag) const;
+  [[nodiscard]] bool can_all_reduce() const { return network_.all_reduce != nullptr; }
+  // Starts summing the buffer over all ranks. Requires can_all_reduce().
+  void all_reduce(int tag, Buffer buffer, DType type) const;
 
   // Access the network's key-value store. Without one, `store` does nothing and `lookup` returns "".
   [[nodiscard]] bool has_store() const { return network_.store != nullptr; }

@@ -46,6 +46,11 @@ using tacit::ScopeExit;
 
 thread_local std::string last_error;
 
+struct OwnedState : tacit_state {
+  tacit::ExportedState exported;
+  std::vector<tacit_state_tensor> views;
+};
+
 tacit_status status_of(ErrorKind kind, tacit_status fallback) {
   switch (kind) {
     case ErrorKind::invalid_argument: return TACIT_ERROR_INVALID_ARGUMENT;
@@ -73,7 +78,7 @@ int guarded(tacit_status fallback, const Body& body) {
       return body();
     }
   } catch (const std::exception& error) {
-    last_error = error.what();
+    last_error = dynamic_cast<const std::bad_alloc*>(&error) != nullptr ? "out of memory" : error.what();
     if (const auto* known = dynamic_cast<const tacit::Error*>(&error))
       return status_of(known->kind(), fallback);
     const bool is_io = dynamic_cast<const std::filesystem::filesystem_error*>(&error) != nullptr;
@@ -145,6 +150,11 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   if (key == "steps_per_epoch") return parse_count(key, value, settings.steps_per_epoch);
   if (key == "state_count") return parse_count(key, value, settings.optimizer_states);
   if (key == "adaptive_optimizer") return parse_flag(key, value, settings.adaptive_optimizer);
+  if (key == "threads") {
+    parse_count(key, value, settings.threads);
+    if (settings.threads == 0) fail("threads must be at least 1, got '{}'", value);
+    return;
+  }
   if (key == "guard") return parse_flag(key, value, settings.guard);
   if (key == "average_in_backward") return parse_flag(key, value, settings.average_in_backward);
   if (key == "timeout_s") {
@@ -405,6 +415,34 @@ int tacit_save(tacit_session* session, const char* path) {
 int tacit_load(tacit_session* session, const char* path) {
   return with_loop(
       session, [&](ExternalLoop& loop) { loop.load(path); }, TACIT_ERROR_IO);
+}
+
+int tacit_export_state(tacit_session* session, int copy, tacit_state** state) {
+  *state = nullptr;
+  const auto export_state = [&](ExternalLoop& loop) {
+    auto owned = std::make_unique<OwnedState>();
+    owned->exported = loop.export_state(copy != 0);
+    for (const auto& [name, data, bytes, on_device] : owned->exported.tensors)
+      owned->views.push_back({name.c_str(), data, bytes, on_device ? 1 : 0});
+    owned->tensors = owned->views.data();
+    owned->count = owned->views.size();
+    *state = owned.release();
+  };
+  return with_loop(session, export_state, TACIT_ERROR_IO);
+}
+
+int tacit_import_state(tacit_session* session, const tacit_state_tensor* tensors, size_t count) {
+  const auto import_state = [&](ExternalLoop& loop) {
+    std::vector<tacit::StateTensor> all;
+    for (const auto& [name, data, bytes, on_device] : std::span(tensors, count))
+      all.push_back({name, data, bytes, on_device != 0});
+    loop.import_state(all);
+  };
+  return with_loop(session, import_state, TACIT_ERROR_IO);
+}
+
+void tacit_free_state(tacit_state* state) {
+  delete static_cast<OwnedState*>(state);
 }
 
 int tacit_end(tacit_session* session) {

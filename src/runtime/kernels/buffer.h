@@ -1,6 +1,7 @@
 // Host spans, device-agnostic buffers and model layouts.
 #pragma once
 
+#include <algorithm>
 #include <cassert>
 #include <cstddef>
 #include <span>
@@ -23,6 +24,17 @@ struct Buffer {
   }
 };
 
+// A range of elements of the flat model.
+struct Chunk {
+  std::size_t offset = 0, size = 0;
+
+  // Returns this range of a buffer, or an empty buffer if that is empty.
+  [[nodiscard]] Buffer of(Buffer buffer) const {
+    return buffer.size == 0 ? buffer : buffer.slice(offset, size);
+  }
+  [[nodiscard]] Chunk relative_to(Chunk outer) const { return {offset - outer.offset, size}; }
+};
+
 // One tensor of the model. A tensor that is not a matrix has a single row.
 struct TensorInfo {
   std::string name;
@@ -43,6 +55,11 @@ struct Layout {
   void add(std::string name, std::size_t rows, std::size_t cols, bool decay = true) {
     const std::size_t offset = size();
     tensors.push_back({std::move(name), rows, cols, offset, decay});
+  }
+  // Returns the index of the tensor that holds an element.
+  [[nodiscard]] std::size_t tensor_at(std::size_t element) const {
+    const auto after = std::ranges::upper_bound(tensors, element, {}, &TensorInfo::offset);
+    return static_cast<std::size_t>(after - tensors.begin()) - 1;
   }
   [[nodiscard]] std::size_t size() const {
     return tensors.empty() ? 0 : tensors.back().offset + tensors.back().size();

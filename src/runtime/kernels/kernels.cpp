@@ -9,6 +9,7 @@
 #include <cstring>
 #include <new>
 
+#include "base/error.h"
 #include "kernels/float16.h"
 
 // Two targets besides the baseline are enough for memory-bound loops.
@@ -81,6 +82,28 @@ void AccumulateResidual(float* residual, const float* input, std::size_t size, f
     const auto v = add_product(hn::LoadU(d, input + i), hn::Set(d, decay), hn::LoadU(d, residual + i));
     hn::StoreU(v, d, residual + i);
   });
+}
+
+double AccumulateChange(const Change& change, float* residual) {
+  const float *after = change.after.data, *before = change.before.data;
+  const float factor = change.factor, decay = change.decay;
+  const auto accumulate = [&](auto d, std::size_t i) HWY_ATTR {
+    const auto difference = hn::Sub(hn::LoadU(d, after + i), hn::LoadU(d, before + i));
+    const auto scaled = hn::Mul(hn::Set(d, factor), difference);
+    hn::StoreU(add_product(scaled, hn::Set(d, decay), hn::LoadU(d, residual + i)), d, residual + i);
+    return difference;
+  };
+  return tree_reduce(
+      change.after.size,
+      [&](auto d, std::size_t i) HWY_ATTR {
+        const auto difference = hn::PromoteTo(d, accumulate(hn::Rebind<float, decltype(d)>(), i));
+        return hn::Mul(difference, difference);
+      },
+      [&](std::size_t i) HWY_ATTR {
+        const double difference = hn::GetLane(accumulate(hn::CappedTag<float, 1>(), i));
+        return difference * difference;
+      },
+      [&](std::size_t i) HWY_ATTR { prefetch_ahead(after + i); });
 }
 
 void Divide(float* x, std::size_t size, float divisor) {
@@ -188,6 +211,7 @@ namespace tacit::kernels {
 HWY_EXPORT(Combine);
 HWY_EXPORT(Add);
 HWY_EXPORT(AccumulateResidual);
+HWY_EXPORT(AccumulateChange);
 HWY_EXPORT(Divide);
 HWY_EXPORT(Dot);
 HWY_EXPORT(SquaredDistance);
@@ -234,7 +258,7 @@ std::shared_ptr<std::byte> allocate_mapped(std::size_t bytes) {
   const std::size_t padded = (bytes + huge_page - 1) / huge_page * huge_page;
   const std::size_t mapped_bytes = padded + huge_page;
   void* mapping = mmap(nullptr, mapped_bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-  if (mapping == MAP_FAILED) throw std::bad_alloc();
+  if (mapping == MAP_FAILED) fail<ErrorKind::other>("out of memory: cannot allocate {} bytes", bytes);
   void* begin = mapping;
   std::size_t space = mapped_bytes;
   auto* memory = static_cast<std::byte*>(std::align(huge_page, padded, begin, space));
@@ -283,6 +307,9 @@ class HostOps final : public Ops {
     return HWY_DYNAMIC_DISPATCH(SquaredDistance)(a.data, b.data, a.size);
   }
   bool all_finite(Buffer a) const override { return HWY_DYNAMIC_DISPATCH(AllFinite)(a.data, a.size); }
+  double accumulate_change(const Change& change, Buffer residual) const override {
+    return HWY_DYNAMIC_DISPATCH(AccumulateChange)(change, residual.data);
+  }
   void second_moment(Buffer v, Buffer g, float decay) const override {
     HWY_DYNAMIC_DISPATCH(SecondMoment)(v.data, g.data, v.size, decay);
   }

@@ -2,6 +2,7 @@
 // SIMD. A device provides its own implementation, so each method is written only once.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <memory>
 #include <span>
@@ -21,6 +22,20 @@ struct AdamScale {
   float first;   // 1 / (1 - beta1^t)
   float second;  // 1 / (1 - beta2^t)
   float epsilon;
+};
+
+// Equally long chunks of a message of the `sparse` codec; see tacit_sparse_chunks.
+struct SparseChunks {
+  std::size_t count, size, entries, fallback_entries, levels;
+  int bits;
+  std::size_t chunk_bytes;
+  std::byte* data;  // in host memory
+};
+
+// The change of a model, and the factors with which error feedback adds it to a residual.
+struct Change {
+  Buffer after, before;
+  float factor, decay;
 };
 
 // All buffers passed to one call have the same size. Results are independent of the SIMD width: each product
@@ -53,6 +68,24 @@ class Ops {
   virtual void second_moment(Buffer v, Buffer g, float decay) const = 0;
   // out = first * m / (sqrt(second * v) + epsilon)
   virtual void adam_direction(Buffer out, Buffer m, Buffer v, AdamScale scale) const = 0;
+
+  // residual = factor * (after - before) + decay * residual. Returns the squared norm of the difference, and
+  // may overwrite `after`.
+  virtual double accumulate_change(const Change& change, Buffer residual) const {
+    const Buffer difference = change.after;
+    combine(difference, std::array{Term{1, change.after}, Term{-1, change.before}});
+    combine(residual, std::array{Term{change.factor, difference}, Term{change.decay, residual}});
+    return dot(difference, difference);
+  }
+
+  // Run the `sparse` codec on a device. They return false if it cannot, and the host then works on copies.
+  [[nodiscard]] virtual bool encode_sparse(const SparseChunks& /*chunks*/, Buffer /*values*/) const {
+    return false;
+  }
+  [[nodiscard]] virtual bool decode_sparse(const SparseChunks& /*chunks*/, float /*weight*/,
+                                           Buffer /*sum*/) const {
+    return false;
+  }
 };
 
 // Returns the SIMD implementation for host memory.
@@ -64,6 +97,11 @@ inline Vec on_host(const Ops& ops, Buffer buffer, std::vector<float>& staging) {
   staging.resize(buffer.size);
   ops.read(buffer, staging);
   return staging;
+}
+
+// Copies `values`, obtained from `on_host`, back to `buffer` if that is in device memory.
+inline void write_back(const Ops& ops, Vec values, Buffer buffer) {
+  if (ops.host(buffer).empty()) ops.write(values, buffer);
 }
 
 }  // namespace tacit

@@ -62,17 +62,19 @@ struct Checker {
     const auto require = [&](bool holds, const char* setting) {
       if (!holds) fail("{}: this setting requires {}", key, setting);
     };
-    const Codec& codec = *method.global_codec;
     require(schedule.averages_parameters, "a schedule that averages models, such as \"every(2)\"");
-    require(!codec.element_type && !codec.is_summable, "a compressing global_codec, such as \"sparse\"");
+    require(method.global_codec->sparse_setting.has_value(), "global_codec = \"sparse\"");
+    require(method.looks_ahead, "delay_correction = \"lookahead\"");
+    require(!method.outer->needs_anchor && method.optimizer_state == OptimizerStatePolicy::keep,
+            "outer = \"average\" and optimizer_state = \"keep\"");
     require(!method.gossips() && !method.all_reduces_gradients() && recipe.group_size == 1,
             "topology = \"none\", gradients = \"none\" and group_size = 1");
     require(!is_streaming(recipe) && recipe.outer_every == 1, "fragments = 1, merge = 0 and outer_every = 1");
-    require(!schedule.wants_consensus_distance, "a schedule that does not measure the consensus distance");
-    require(!method.looks_ahead || recipe.delay > 0, "a delay");
+    require(!schedule.wants_consensus_distance && !schedule.wants_drift,
+            "a schedule that does not measure the consensus distance");
+    require(recipe.delay > 0, "a delay");
     if (!schedule.adapts_to_link)
       return require(!schedule.averages_gradients, "a schedule without a warm-up");
-    require(codec.bytes_within != nullptr, "global_codec = \"sparse\"");
     require(recipe.delay == 1, "delay = 1; it chooses the actual delay itself");
   }
 

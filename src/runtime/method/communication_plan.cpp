@@ -4,6 +4,7 @@
 #include <cmath>
 #include <utility>
 
+#include "algorithms/compression/sparse_codec.h"
 #include "method/node_buffers.h"
 
 namespace tacit {
@@ -146,7 +147,7 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
                   .is_delayed = method_.recipe.delay > 0});
   const Slicing slicing = rounds.due == SyncAction::exact ? Slicing::none : rounds.slicing();
   if (rounds.message.bits > 0 && rounds.due != SyncAction::exact)
-    current_.models.back().bytes = static_cast<double>(planned_bytes(codec, layout_.size(), nodes, rounds));
+    current_.models.back().bytes = static_cast<double>(planned_bytes(layout_.size(), nodes, rounds));
   if (slicing == Slicing::two_passes) {
     current_.models.push_back({.kind = CommOp::Kind::all_gather,
                                .bytes = current_.models.back().bytes,
@@ -259,8 +260,8 @@ Footprint footprint(const Method& method, const Layout& layout, const Horizon& h
   const auto graph = method.topology->build(group_count);
   const bool push_sum = graph->stochasticity() == Stochasticity::columns;
   Footprint result;
-  for (const std::string& name : buffer_names(method, {.push_sum = push_sum})) {
-    result.buffers.emplace_back(name, layout.size() * sizeof(float));
+  for (const auto& [name, size] : buffer_sizes(method, {.push_sum = push_sum}, layout)) {
+    result.buffers.emplace_back(name, size * sizeof(float));
     result.bytes += result.buffers.back().second;
   }
   result.period = RoundSchedule(method, horizon).period();
@@ -285,7 +286,7 @@ Footprint footprint(const Method& method, const Layout& layout, const Horizon& h
   result.period = plan.schedule().period();
   result.message = plan.schedule().message_plan();
   if (const double bits = result.message->bits; bits > 0)
-    result.message_bytes = static_cast<double>(method.global_codec->bytes_within(layout.size(), bits));
+    result.message_bytes = static_cast<double>(codec::sparse::bytes_within(layout.size(), bits));
   return result;
 }
 

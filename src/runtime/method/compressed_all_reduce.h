@@ -1,13 +1,13 @@
 // Weighted averaging of a vector over nodes, with optional compression.
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <memory>
 #include <optional>
 #include <vector>
 
 #include "algorithms/compression/codec.h"
-#include "algorithms/schedule/schedule.h"
 #include "backends/engine.h"
 
 namespace tacit {
@@ -25,7 +25,7 @@ class DenseAllReduce {
   // Sends a bucket returned by ready_bucket() and records whether it is finite.
   void send_bucket(const AllReduceOp& whole, Buffer bucket);
   // Sends all remaining buckets. The scalars are sent with the last one.
-  void open(const AllReduceOp& whole);
+  void open(const AllReduceOp& whole, bool is_blocking);
   void close();
 
   // Return the elements that have not been sent yet, and whether those already sent were finite.
@@ -57,8 +57,7 @@ struct AllReduceInput {
   Group group = {};
   double weight = 1;  // 0: receive only
   StepKeys keys = {};
-  double bits_per_element = 0;      // see CodecInput
-  Slicing slicing = Slicing::none;  // as chosen by the schedule; see also uses_slices()
+  bool is_blocking = true;  // the caller will wait for the result before it computes
 };
 
 // The two alternating send buffers of a channel. Receivers may still be reading the previous one.
@@ -69,7 +68,6 @@ struct Outbox {
   std::size_t slot = 0;
   std::array<long, 2> tags = {-1, -1};
   bool is_delayed = false;  // rounds complete in a later step
-  bool may_slice = false;   // the schedule chooses `AllReduceInput::slicing` for each round
 
   // Returns a tag for the current slot's exchange: `wanted`, unless one of the last two exchanges used it.
   long tag(long wanted) {
@@ -92,10 +90,6 @@ struct Outbox {
 // Averages messages that cannot be summed, by reduce-scatter and all-gather. Each rank decodes and averages
 // one slice and encodes the result again, with a separate residual. A rank thus receives about two messages'
 // worth of data, regardless of the number of ranks.
-//
-// A pipelined round has a single pass, so that it can overlap with computation: the message to each rank
-// carries both that rank's slice of the input and the mean of the previous round. The result is therefore the
-// average of the previous round's inputs. Until it is sent, a slice's mean waits in the residual.
 class SlicedAllReduce {
  public:
   SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
@@ -104,13 +98,9 @@ class SlicedAllReduce {
   // Completes the current pass. Returns true if it has sent the second pass.
   bool next_pass();
   // See the functions of CompressedAllReduce.
-  void add_own_message(float weight, Vec sum) const;
-  [[nodiscard]] double transfer_s() const { return transfer_s_; }
   void roll_back();
   void clear_residual() { std::ranges::fill(residual_, 0.0F); }
   void serialize(Archive& archive);
-  void save_message(Archive& archive);
-  void resend_message(Archive& archive, const AllReduceInput& input);
 
  private:
   struct Slice {
@@ -122,14 +112,9 @@ class SlicedAllReduce {
   [[nodiscard]] static Vec of(const Slice& slice, Vec v) {
     return v.empty() ? v : v.subspan(slice.offset, slice.size);
   }
-  [[nodiscard]] bool is_pipelined() const { return input_.slicing == Slicing::pipelined; }
   [[nodiscard]] StepKeys keys(std::size_t index) const;
-  // Returns the first-pass message for a rank. The outbox holds them in rank order, but this rank's last.
-  [[nodiscard]] ByteView message_for(int rank) const;
-  template <class WriteSlice>
-  void send_first_pass(const WriteSlice& write_slice);
-  void encode_mean(float decay, Bytes& out);
-  void post(long tag, const Message& message, std::span<const std::size_t> ends);
+  void post(std::span<const std::size_t> ends, std::span<const double> scalars);
+  void send_slice_mean();
 
   const Codec& codec_;
   Engine& engine_;
@@ -142,9 +127,10 @@ class SlicedAllReduce {
   std::vector<float> mean_;               // of this rank's slice
   AllReduceInput input_{};
   int pass_ = 0;
-  Bytes encoded_slice_, encoded_mean_;    // the parts of a first-pass message
-  std::vector<std::size_t> ends_;         // end offsets of the other ranks' messages in the first pass
-  double posted_s_ = 0, transfer_s_ = 0;  // of the first pass
+  Bytes encoded_slice_;            // scratch
+  Bytes own_message_;              // this rank's slice, as encoded in the current pass
+  Bytes own_first_message_;        // its message of the first pass, kept during the second for roll_back()
+  std::vector<std::size_t> ends_;  // end offsets of the other ranks' slices in the message
   std::vector<int> others_;
   std::vector<float> stage_, residual_stage_;  // host copies of device buffers
   Request request_;
@@ -165,18 +151,14 @@ class CompressedAllReduce {
   void open(const AllReduceInput& input);
   // Completes the current pass. Returns true if it has sent another; otherwise the buffer holds the average.
   bool next_pass();
-  // For messages that cannot be summed: adds a multiple of this node's last message to `sum`, and returns the
-  // time from sending it until the others had arrived.
-  void add_own_message(float weight, Buffer sum);
-  [[nodiscard]] double transfer_s() const { return is_sliced_ ? sliced_->transfer_s() : transfer_s_; }
-  // Drops the updates that this node holds for its slice.
-  void clear_residual() {
-    if (sliced_) sliced_->clear_residual();
-  }
   // Adds the last message back to the residual, because no node has applied it. Also valid for an aborted
   // round, which leaves the buffer unchanged unless the codec sends the buffer itself.
   void roll_back();
   void serialize(Archive& archive);
+  // Drops the updates that this node holds for its slice.
+  void clear_residual() {
+    if (sliced_) sliced_->clear_residual();
+  }
   // Serialize the message of the open round; load that message and send it again.
   void serialize_message(Archive& archive);
   void resend_message(Archive& archive, const AllReduceInput& input);
@@ -194,15 +176,14 @@ class CompressedAllReduce {
   const bool can_exclude_nodes_;
   DenseAllReduce dense_;
   std::optional<SlicedAllReduce> sliced_;
-  std::unique_ptr<Compressor> compressor_;  // null if every round is sliced
-  bool is_sliced_ = false;                  // the current round
+  std::unique_ptr<Compressor> compressor_;
   AllReduceInput input_{};
   int pass_ = 0;
   std::vector<float> stage_, residual_stage_;  // host copies of device buffers
   Request request_;
   std::vector<int> others_;
-  double posted_s_ = 0, transfer_s_ = 0;
-  Buffer summed_;  // reduction buffer for summable messages
+  std::vector<std::size_t> sizes_;  // of their messages, if those are known
+  Buffer summed_;                   // reduction buffer for summable messages
 };
 
 }  // namespace tacit

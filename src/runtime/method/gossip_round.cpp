@@ -35,7 +35,7 @@ void GossipRound::close() {
   }
   if (tracker_request_.is_open()) mix_trackers();
   if (node_.method.outer_on == OuterOn::gossip)
-    node_.step_outer(node_.fragments[0], buffers_.x, buffers_.mixed);
+    node_.step_outer(node_.parameters.all(), buffers_.x, buffers_.mixed);
 }
 
 // The graph connects groups. A node exchanges with the nodes at the same position in the neighboring groups.
@@ -56,8 +56,11 @@ void GossipRound::send(long step, Buffer model, double mass, std::size_t slot) {
   mass_ = mass;
   find_peers(step);
   Engine& engine = node_.engine;
-  request_ = engine.exchange(
-      {Channel::gossip, step, encode(step, model), to_, from_, max_message_bytes(model.size)});
+  const Message message = encode(step, model);
+  const bool knows_sizes = compressor_ && !node_.method.codec->has_variable_size;
+  sizes_.assign(knows_sizes ? from_.size() : 0, message.bytes.size());
+  const std::size_t max_bytes = knows_sizes ? 0 : max_message_bytes(model.size);
+  request_ = engine.exchange({Channel::gossip, step, message, to_, from_, max_bytes, {}, sizes_});
   if (node_.method.correction == Correction::tracking)
     tracker_request_ = engine.exchange({Channel::tracking, step, {buffers_.tracker, {}, {}}, to_, from_});
 }

@@ -51,6 +51,7 @@ class GossipRound {
   std::array<Bytes, 2> messages_;  // by slot
   std::array<Request, 2> sent_;    // by slot: received rounds whose data neighbors may still be reading
   Request sent_tracker_;
+  std::vector<std::size_t> sizes_;  // of the encoded messages, if those are known
   std::vector<Term> terms_;
   std::vector<float> stage_, other_stage_;  // host copies of device buffers
 

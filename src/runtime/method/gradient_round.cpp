@@ -50,7 +50,7 @@ void GradientRound::send_ready(long step, std::size_t first) {
   const AllReduceOp whole = compressed_.dense_op(input(node_.batch_size));
   DenseAllReduce& dense = compressed_.dense();
   while (const std::optional<Buffer> bucket = dense.ready_bucket(whole, first)) {
-    if (node_.storage != nullptr) node_.storage->fetch_gradient(unsent().size - bucket->size, *bucket);
+    if (node_.storage != nullptr) node_.storage->fetch(Role::gradient, unsent().size - bucket->size, *bucket);
     dense.send_bucket(whole, *bucket);
   }
 }
@@ -62,7 +62,8 @@ void GradientRound::check() {
   // until the learning rate rises again.
   lr_ = std::max(node_.lr(), node_.peak_lr / 10);
   is_global_ = node_.method.all_reduces_gradients() || node_.rounds.due == SyncAction::gradients;
-  if (storage != nullptr && reads_gradient() && !batch.out_of_data) storage->fetch_gradient(0, unsent());
+  if (storage != nullptr && reads_gradient() && !batch.out_of_data)
+    storage->fetch(Role::gradient, 0, unsent());
   const bool valid = !batch.out_of_data && std::isfinite(batch.loss) && compressed_.dense().finite() &&
                      (!reads_gradient() || node_.ops.all_finite(unsent()));
   double invalid_shards = valid ? 0 : 1;  // a gradient is used only if all its shards are valid
@@ -75,7 +76,8 @@ void GradientRound::check() {
   const bool sends_nothing = batch.out_of_data && unsent().size == node_.buffers.gradient.size;
   node_.votes.not_finite = usable_ || sends_nothing ? 0 : 1;
   if (node_.votes.not_finite > 0) ++node_.dropped_steps;
-  if (!usable_ && !script_averages()) node_.ops.fill(unsent(), 0);
+  if (!usable_ && (reads_gradient() || node_.method.correction != Correction::none))
+    node_.ops.fill(unsent(), 0);
 }
 
 void GradientRound::open() {

@@ -8,8 +8,11 @@ Node::Node(const NodeSettings& settings, Engine& engine)
     : context_(settings, engine),
       gossip_(context_, settings.graph),
       gradients_(context_),
-      averaging_(context_),
-      delayed_(context_, gossip_, averaging_),
+      scalars_(context_),
+      averaging_(context_, scalars_),
+      lookahead_(settings.method.looks_ahead ? std::make_optional<LookaheadRound>(context_, scalars_)
+                                             : std::nullopt),
+      delayed_(context_, gossip_, delayed_average(), scalars_),
       drift_(context_),
       probe_(context_) {}
 
@@ -21,54 +24,91 @@ Buffer Node::model() {
   return buffers.debiased;
 }
 
-UpdateCheck Node::fetch_model(bool check) {
-  ModelStorage* const storage = context_.storage;
-  if (storage == nullptr) return UpdateCheck::not_checked;
+Average& Node::delayed_average() {
+  return lookahead_ ? static_cast<Average&>(*lookahead_) : averaging_;
+}
+
+// Returns the buffer that receives the script's model. The gradient buffer is free after the update.
+Buffer Node::fetch_buffer() const {
+  return context_.config.push_sum ? context_.buffers.gradient : context_.buffers.x;
+}
+
+// Under push-sum, the training script updates the debiased model, so its update is added to the numerator.
+void Node::adopt_fetched() {
+  if (!context_.config.push_sum) return;
   const NodeBuffers& buffers = context_.buffers;
-  // The gradient buffer is free after the update.
-  const Buffer fetched = context_.config.push_sum ? buffers.gradient : buffers.x;
-  if (context_.config.external_x.size == 0) storage->fetch(Role::parameters, 0, fetched);
-  const UpdateCheck result = check ? storage->check_update(fetched) : UpdateCheck::not_checked;
-  if (!context_.config.push_sum) return result;
-  // The training script updates the debiased model, so its update is added to the numerator.
   context_.ops.combine(buffers.x,
-                       std::array{Term{1, buffers.x}, Term{1, fetched}, Term{-1, buffers.debiased}});
-  context_.ops.copy(fetched, buffers.debiased);
-  return result;
+                       std::array{Term{1, buffers.x}, Term{1, fetch_buffer()}, Term{-1, buffers.debiased}});
+  context_.ops.copy(fetch_buffer(), buffers.debiased);
+}
+
+void Node::fetch_model() {
+  if (context_.storage == nullptr || is_in_storage()) return;
+  context_.parameters.fetch(0, fetch_buffer());
+  adopt_fetched();
 }
 
 void Node::store_model() {
-  if (context_.storage == nullptr) return;
-  const Buffer current = model();
-  if (context_.config.external_x.size == 0) context_.storage->put(Role::parameters, 0, current);
-  context_.storage->synchronized(current);
+  if (context_.storage != nullptr && !is_in_storage()) context_.parameters.store(0, model());
+}
+
+void Node::read_stored_model(Buffer to) {
+  if (to.size > 0) context_.storage->fetch(Role::parameters, 0, to);
+}
+
+double Node::squared_distance(Chunk range, Buffer from) {
+  return context_.parameters.pass(range, Parameters::Access::read, [&](const Parameters::Visit& visit) {
+    return context_.ops.squared_distance(visit.x, visit.chunk.of(from));
+  });
+}
+
+// The next update is then measured from the current model, so the reference is given up only if that is
+// sound.
+Buffer Node::spare_buffer() {
+  const NodeBuffers& buffers = context_.buffers;
+  if (!is_in_storage() || context_.method.recipe.delay > 0 || buffers.received.size < context_.layout.size())
+    return {};
+  if (buffers.received.data != buffers.reference.data) return buffers.received;
+  if (context_.parameters.has_16_bit_tensors()) return {};
+  const UpdateNorm norm{squared_distance(context_.parameters.all(), buffers.reference),
+                        [&] { return context_.ops.dot(buffers.reference, buffers.reference); }};
+  return context_.storage->is_ordinary_update(norm) ? buffers.reference : Buffer{};
 }
 
 void Node::begin(long step) {
   if (step > 0) context_.schedule.begin(step);
   context_.inner_start_step = step;
-  if (context_.buffers.anchor.size > 0) context_.ops.copy(parameters(), context_.buffers.anchor);
+  restart_from_model();
+}
+
+// Makes the current parameters the anchor and the reference.
+void Node::restart_from_model() {
+  const NodeBuffers& buffers = context_.buffers;
+  if (is_in_storage()) {
+    read_stored_model(buffers.anchor);
+    read_stored_model(buffers.reference);
+    return;
+  }
+  if (buffers.anchor.size > 0) context_.ops.copy(parameters(), buffers.anchor);
   store_model();
 }
 
 void Node::rebase() {
   delayed_.discard();
-  if (context_.config.external_x.size == 0) context_.storage->fetch(Role::parameters, 0, parameters());
+  read_stored_model(parameters());
   context_.mass = 1;
   context_.stats.samples = 0;
-  if (context_.buffers.anchor.size > 0) context_.ops.copy(parameters(), context_.buffers.anchor);
-  context_.reset_public_copies(parameters());
+  context_.reset_public_copies(context_.parameters.all(), parameters());
   context_.clear_residuals();
-  averaging_.clear_residual();
-  store_model();
+  restart_from_model();
 }
 
 void Node::open_gradients(const Batch& batch) {
   context_.batch = batch;
   if (!context_.schedule.state().wants_probe()) return begin_step();
   context_.rounds = {};
-  in_step_ = context_.storage != nullptr;  // a training script cannot compute the batch again
-  probe_.open(delayed_.spare());
+  in_step_ = context_.storage != nullptr;        // a training script cannot compute the batch again
+  probe_.open(context_.buffers.model_residual);  // it holds only zeros until the first compressed round
 }
 
 bool Node::close_gradients() {
@@ -132,7 +172,7 @@ void Node::end_update() {
   ModelStorage* const storage = context_.storage;
   const Buffer x = parameters();
   const bool is_fetched = storage != nullptr && context_.method.correction != Correction::none;
-  if (is_fetched) storage->fetch(Role::parameters, 0, x);
+  if (is_fetched) context_.parameters.fetch(0, x);
   // Exact diffusion, in its numerically stable form: add the total displacement that mixing has caused.
   if (context_.method.correction == Correction::d2)
     context_.ops.combine(x, std::array{Term{1, x}, Term{1, context_.buffers.diffusion_correction}});
@@ -141,14 +181,53 @@ void Node::end_update() {
     context_.stats.samples = 0;
   must_store_model_ = storage == nullptr || context_.config.push_sum || touches_model();
   if (!must_store_model_) return;
-  const UpdateCheck check = is_fetched ? storage->check_update(x) : fetch_model(true);
-  context_.update_rejected = check == UpdateCheck::rejected;
-  if (context_.update_rejected) context_.stats.samples = 0;
-  if (check != UpdateCheck::not_checked) return;
+  context_.update_rejected = false;
+  // Otherwise the time of the script's update would count as compression time.
+  if (storage != nullptr && context_.method.schedule->adapts_to_link) storage->synchronize();
+  if (storage == nullptr) {
+    require_finite(context_.parameters.all());
+  } else if (!is_in_storage()) {
+    if (!is_fetched) context_.parameters.fetch(0, fetch_buffer());
+    check_fetched_update();
+    if (!is_fetched) adopt_fetched();
+  } else if (!lookahead_ || context_.rounds.due == SyncAction::exact) {  // LookaheadRound checks its update
+    check_stored_update();
+  }
+}
+
+// From an anchor, only the fragment to send is measured.
+void Node::check_stored_update() {
+  const NodeBuffers& buffers = context_.buffers;
+  const StepRounds& rounds = context_.rounds;
+  const Chunk fragment = context_.fragments[rounds.fragment].range();
+  if (!context_.storage->checks_updates()) return require_finite(fragment);
+  const bool from_anchor = buffers.anchor.size > 0;
+  if (from_anchor && rounds.starts == RoundType::none) return;
+  const Buffer before = from_anchor ? buffers.anchor : buffers.reference;
+  if (!context_.accepts_update(squared_distance(from_anchor ? fragment : context_.parameters.all(), before),
+                               before))
+    context_.parameters.assign(before);
+}
+
+void Node::check_fetched_update() {
+  const Buffer model = context_.method.correction != Correction::none ? parameters() : fetch_buffer();
+  const Buffer before = context_.buffers.reference;
+  if (context_.storage->checks_updates()) {
+    if (!context_.accepts_update(context_.ops.squared_distance(model, before), before))
+      context_.ops.copy(before, model);
+    return;
+  }
   // Checking parameters on a device synchronizes with the host, so gossip checks them only every 16 steps.
-  const bool is_due = context_.config.external_x.size == 0 || context_.rounds.starts != RoundType::gossip ||
+  const bool is_due = !context_.ops.host(model).empty() || context_.rounds.starts != RoundType::gossip ||
                       context_.batch.step % 16 == 0;
-  if (is_due && !context_.ops.all_finite(x)) context_.fail_not_finite("the parameters are");
+  if (is_due && !context_.ops.all_finite(model)) context_.fail_not_finite("the parameters are");
+}
+
+void Node::require_finite(Chunk range) {
+  const double bad_chunks = context_.parameters.pass(
+      range, Parameters::Access::read,
+      [&](const Parameters::Visit& visit) { return context_.ops.all_finite(visit.x) ? 0.0 : 1.0; });
+  if (bad_chunks > 0) context_.fail_not_finite("the parameters are");
 }
 
 bool Node::touches_model() const {
@@ -167,7 +246,7 @@ void Node::open_round() {
   } else {
     // An outer optimizer that follows gossip rounds steps first, so that the anchors are averaged.
     if (averages_now && method.outer_on == OuterOn::gossip)
-      context_.step_outer(context_.fragments[0], parameters(), parameters());
+      context_.step_outer(context_.parameters.all(), parameters(), parameters());
     open_blocking_round();
   }
   if (method.schedule->wants_drift && !averages_now) drift_.open();
@@ -177,16 +256,20 @@ void Node::open_round() {
 
 void Node::open_blocking_round() {
   if (context_.rounds.starts == RoundType::none) return;
-  context_.rounds.starts == RoundType::average ? averaging_.open() : gossip_.open();
+  blocking_average_ = context_.rounds.due == SyncAction::exact ? &averaging_ : &delayed_average();
+  context_.rounds.starts == RoundType::average ? blocking_average_->send({}) : gossip_.open();
   blocking_.mark_sent(context_.phase);
 }
 
 bool Node::close_round() {
   if (blocking_.open && context_.rounds.starts == RoundType::gossip) {
     gossip_.close();
-  } else if (blocking_.open && !averaging_.close()) {
-    blocking_.mark_sent(context_.phase);
-    return false;
+  } else if (blocking_.open) {
+    if (!blocking_average_->receive()) {
+      blocking_.mark_sent(context_.phase);
+      return false;
+    }
+    blocking_average_->apply();
   }
   blocking_.open = false;
   if (voting_.close()) context_.vote_totals = Votes::unpack(voting_.scalars[0], voting_.scalars[1]);
@@ -202,7 +285,7 @@ bool Node::close_round() {
 
 void Node::finish() {
   drift_.close();
-  if (context_.storage != nullptr) context_.storage->finish(averaging_.weight());
+  const double weight = scalars_.next_weight();
   // The run ends with the shared model, so the steps since the last round must reach it.
   if (shared_model().size > 0 && context_.stats.timed_steps > 0)
     context_.schedule.delay_timing().average_pending = true;
@@ -211,8 +294,9 @@ void Node::finish() {
   if (must_store_model_) fetch_model();
   if (context_.rounds.applies_delayed) delayed_.apply();
   if (shared_model().size > 0 && context_.rounds.starts == RoundType::none)
-    context_.ops.copy(shared_model(), parameters());
+    context_.parameters.assign(shared_model());
   open_blocking_round();
+  if (context_.storage != nullptr) context_.storage->finish(weight);
 }
 
 }  // namespace tacit

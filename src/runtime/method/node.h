@@ -1,9 +1,11 @@
 #pragma once
 
+#include "method/averaging_round.h"
 #include "method/delayed_round.h"
 #include "method/drift_round.h"
 #include "method/gradient_round.h"
 #include "method/link_probe.h"
+#include "method/lookahead_round.h"
 
 namespace tacit {
 
@@ -19,10 +21,14 @@ class Node {
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
 
+  [[nodiscard]] Engine& engine() const { return context_.engine; }
+  // Returns whether the parameters are only in a training script's tensors. If so, parameters() and model()
+  // are empty, and chunks() gives access to them.
+  [[nodiscard]] bool is_in_storage() const { return context_.config.in_storage; }
+  [[nodiscard]] Parameters& chunks() { return context_.parameters; }
+  [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   // Returns the model to train and evaluate: the parameters, divided by the mass under push-sum.
   Buffer model();
-  [[nodiscard]] Engine& engine() const { return context_.engine; }
-  [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   [[nodiscard]] Buffer gradient() const { return context_.buffers.gradient; }
   // Returns the model that is identical on all nodes and stands for the run, or an empty buffer if that is
   // the average of their own models.
@@ -30,9 +36,16 @@ class Node {
     return context_.method.looks_ahead && !context_.schedule.anchor_is_stale() ? context_.buffers.anchor
                                                                                : Buffer{};
   }
-  // Copy the model from and to its ModelStorage, if it has one. `check` validates the local update.
-  UpdateCheck fetch_model(bool check = false);
+  // Copy parameters() from and to the ModelStorage, if the node has both.
+  void fetch_model();
   void store_model();
+  // Returns a buffer that may hold a copy of the script's current parameters until the next step, or an empty
+  // one if the node has none to spare.
+  [[nodiscard]] Buffer spare_buffer();
+  // Returns the owners of all buffers that may outlive the node. Empty if the buffers belong to the engine.
+  [[nodiscard]] std::vector<std::shared_ptr<std::byte>> memory() const {
+    return context_.config.owns_memory ? context_.buffers.memory : std::vector<std::shared_ptr<std::byte>>{};
+  }
   // Starts training at `step` with fresh state. The parameters must be initialized.
   void begin(long step = 0);
   // Takes the training script's current model as the shared one and drops updates that refer to the previous
@@ -100,7 +113,7 @@ class Node {
   [[nodiscard]] long global_rounds() const { return context_.global_rounds; }
   // Returns the buffers that the members average to resynchronize.
   [[nodiscard]] std::vector<Buffer> resync_buffers();
-  // Completes a resynchronization. `rounds` is the largest global_rounds() of any member.
+  // Stores the averaged buffers. `rounds` is the largest global_rounds() of any member.
   void finish_resync(long rounds);
   void optimizers_diverged() { context_.schedule.state().optimizers_diverged(); }
 
@@ -108,18 +121,31 @@ class Node {
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
   void begin_step();
+  [[nodiscard]] Average& delayed_average();
+  [[nodiscard]] Buffer fetch_buffer() const;
+  void adopt_fetched();
+  void read_stored_model(Buffer to);
+  void restart_from_model();
+  [[nodiscard]] double squared_distance(Chunk range, Buffer from);
+  void check_stored_update();
+  void check_fetched_update();
+  void require_finite(Chunk range);
   void open_blocking_round();
   [[nodiscard]] bool is_resynchronized(BufferKind kind) const;
 
   NodeContext context_;
   GossipRound gossip_;
   GradientRound gradients_;
+  AverageScalars scalars_;
   AveragingRound averaging_;
+  std::optional<LookaheadRound> lookahead_;
   DelayedRound delayed_;
   DriftRound drift_;
   LinkProbe probe_;
   ScalarRound voting_;    // for methods without a global round to piggyback votes on
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
+  Average* blocking_average_ = nullptr;
+  std::shared_ptr<std::byte> resync_memory_;  // a copy of parameters that are in storage
   bool in_step_ = false;
   bool must_store_model_ = false;  // the model was fetched from its storage for this step's rounds
   double waited_before_s_ = 0;     // the engine's total wait time when this step began

@@ -1,6 +1,7 @@
 #include "method/node_buffers.h"
 
 #include "base/error.h"
+#include "method/round_schedule.h"
 
 namespace tacit {
 namespace {
@@ -19,34 +20,53 @@ bool swaps_buffers(const Method& method, BufferConfig config) {
   return !config.in_place || method.correction != Correction::none || method.outer_on == OuterOn::gossip;
 }
 
+bool has_anchor(const Method& method) {
+  return method.outer->needs_anchor || method.schedule->wants_consensus_distance ||
+         method.averages_differences();
+}
+
+// Returns whether every round leaves the whole new model in `received`.
+bool receives_reference(const Method& method, BufferConfig config) {
+  const Recipe& recipe = method.recipe;
+  return config.in_storage && recipe.delay == 0 && !is_streaming(recipe);
+}
+
+std::size_t buffer_size(const Method& method, BufferKind kind, const Layout& layout) {
+  if ((kind != BufferKind::delayed_round && kind != BufferKind::result) || method.gossips())
+    return layout.size();
+  std::size_t size = 0;
+  for (const Fragment& fragment : split_layout(layout, method.recipe.fragments))
+    size = std::max(size, fragment.layout.size());
+  return size;
+}
+
 }  // namespace
 
 void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit) {
-  const bool anchored = method.outer->needs_anchor || method.schedule->wants_consensus_distance ||
-                        method.averages_differences();
   const Recipe& recipe = method.recipe;
   using enum BufferKind;
   const auto visit_each = [&](const char* name, BufferKind kind, std::vector<Buffer>& list, int count) {
     list.resize(static_cast<std::size_t>(count));
     for (std::size_t k = 0; k < list.size(); ++k) visit(fmt::format("{}.{}", name, k), kind, list[k]);
   };
-  visit("parameters", model, buffers.x);
+  if (!config.in_storage) visit("parameters", model, buffers.x);
   if (exchanges_gradients(method)) visit("gradient", scratch, buffers.gradient);
   const bool is_choco = method.gossips() && method.gossip_mode() == GossipMode::choco;
   if ((is_choco && recipe.delay == 0) || swaps_buffers(method, config))
     visit("mixed", scratch, buffers.mixed);
   if (config.push_sum) visit("debiased", scratch, buffers.debiased);
-  if (anchored) visit("anchor", model, buffers.anchor);
+  if (has_anchor(method)) visit("anchor", model, buffers.anchor);
   if (method.schedule->wants_drift) visit("anchor_delta", model, buffers.anchor_delta);
   visit_each("inner", inner_state, buffers.inner, method.inner->num_buffers());
   visit_each("outer", outer_state, buffers.outer, method.outer->num_buffers);
-  visit_each("snapshot", delayed_round, buffers.snapshots, recipe.delay > 0 ? 2 : 0);
-  if (recipe.delay > 0 || recipe.merge > 0) {
-    visit("received", delayed_round, buffers.received);
-  } else if (config.elastic && method.schedule->averages_parameters) {
-    visit("averaged", scratch, buffers.received);
-  }
+  const bool is_delayed = recipe.delay > 0 && !method.looks_ahead;
+  visit_each("snapshot", delayed_round, buffers.snapshots, !is_delayed ? 0 : method.gossips() ? 2 : 1);
+  const bool keeps_model = recipe.merge > 0 || config.elastic || config.in_storage;
+  if (is_delayed || (keeps_model && method.schedule->averages_parameters && !method.looks_ahead))
+    visit("received", result, buffers.received);
+  if (config.keeps_reference && !receives_reference(method, config))
+    visit("reference", scratch, buffers.reference);
   if (method.gradients->needs_error_feedback) visit("residual.gradient", residual, buffers.gradient_residual);
   if (method.global_codec->needs_error_feedback) visit("residual.model", residual, buffers.model_residual);
   if (is_choco) {
@@ -73,11 +93,19 @@ Buffer NodeBuffers::all_inner() const {
 }
 
 BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engine) {
+  const Method& method = settings.method;
+  const ModelStorage* const storage = settings.storage;
   BufferConfig config{settings.graph.stochasticity() == Stochasticity::columns,
-                      settings.storage != nullptr && engine.sends_copies(), engine.is_elastic()};
-  // The script's memory cannot serve as x if x is swapped, or under push-sum, where the script sees x / mass.
-  if (settings.storage != nullptr && !config.push_sum && !swaps_buffers(settings.method, config))
-    config.external_x = settings.storage->contiguous_parameters(settings.layout.size());
+                      storage != nullptr && engine.sends_copies(), engine.is_elastic()};
+  if (storage == nullptr) return config;
+  config.owns_memory = engine.sends_copies();
+  // The other methods access the whole model in most steps.
+  config.in_storage =
+      !method.gossips() && method.correction == Correction::none && !method.schedule->wants_drift;
+  const bool measures_from_anchor = config.in_storage && has_anchor(method);
+  config.keeps_reference =
+      (method.gossips() || method.schedule->averages_parameters) && !method.looks_ahead &&
+      (storage->has_16_bit_tensors(settings.layout) || (storage->checks_updates() && !measures_from_anchor));
   return config;
 }
 
@@ -86,39 +114,59 @@ bool exchanges_gradients(const Method& method) {
          method.recipe.group_size > 1;
 }
 
-std::vector<std::string> buffer_names(const Method& method, BufferConfig config) {
-  std::vector<std::string> names;
+std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const Method& method, BufferConfig config,
+                                                              const Layout& layout) {
+  std::vector<std::pair<std::string, std::size_t>> sizes;
   NodeBuffers buffers;
-  visit_buffers(method, config, buffers,
-                [&](const std::string& name, BufferKind, Buffer&) { names.push_back(name); });
-  return names;
+  visit_buffers(method, config, buffers, [&](const std::string& name, BufferKind kind, Buffer&) {
+    sizes.emplace_back(name, buffer_size(method, kind, layout));
+  });
+  return sizes;
+}
+
+StateVector state_vector(const Archive& archive, const Ops& ops, Buffer buffer) {
+  const auto transfer = [&archive, &ops, buffer](std::size_t first, Vec values) {
+    const Buffer part = buffer.slice(first, values.size());
+    archive.loading() ? ops.write(values, part) : ops.read(part, values);
+  };
+  return {buffer.size, transfer, buffer.data};
 }
 
 void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer,
                       bool rank_local) {
-  std::vector<float> stage;
-  const Vec values = on_host(ops, buffer, stage);
-  rank_local ? archive.rank_local_buffer(name, values) : archive.buffer(name, values);
-  if (archive.loading()) write_back(ops, values, buffer);
+  StateVector values = state_vector(archive, ops, buffer);
+  values.is_rank_local = rank_local;
+  archive.vector(name, values);
 }
 
-NodeBuffers allocate_buffers(const Method& method, BufferConfig config, std::size_t size, Engine& engine) {
-  const std::size_t stride = stride_of(size);
-  const std::size_t count = buffer_names(method, config).size() - (config.external_x.size > 0 ? 1 : 0);
-  const Buffer arena = buffer_over(engine.memory(count * stride * sizeof(float)), count * stride);
-  std::size_t next = 0;
+Buffer NodeBuffers::allocate_owned(const Ops& ops, std::size_t size) {
+  memory.push_back(ops.allocate(size * sizeof(float)));
+  return {reinterpret_cast<float*>(memory.back().get()), size};
+}
+
+// Owned buffers are allocated separately, because a device may defer each allocation until its first use.
+NodeBuffers allocate_buffers(const Method& method, BufferConfig config, const Layout& layout,
+                             Engine& engine) {
   NodeBuffers buffers;
-  visit_buffers(method, config, buffers, [&](const std::string&, BufferKind, Buffer& buffer) {
-    if (&buffer == &buffers.x && config.external_x.size > 0) {
-      buffer = config.external_x;
-      return;
-    }
-    buffer = arena.slice(next, size);
-    next += stride;
-  });
-  if (!exchanges_gradients(method)) {
-    buffers.gradient = buffer_over(engine.scratch(stride * sizeof(float)), size);
+  const std::size_t stride = stride_of(layout.size());
+  std::size_t total = stride * static_cast<std::size_t>(method.inner->num_buffers());
+  if (!config.owns_memory) {
+    total = 0;
+    for (const auto& [name, size] : buffer_sizes(method, config, layout)) total += stride_of(size);
   }
+  const Buffer block =
+      config.owns_memory ? buffers.allocate_owned(engine.ops(), std::max<std::size_t>(total, 1))
+                         : buffer_over(engine.memory(std::max<std::size_t>(total, 1) * sizeof(float)), total);
+  std::size_t next = 0;
+  visit_buffers(method, config, buffers, [&](const std::string&, BufferKind kind, Buffer& buffer) {
+    const std::size_t size = buffer_size(method, kind, layout);
+    const bool is_separate = config.owns_memory && kind != BufferKind::inner_state;
+    buffer = is_separate ? buffers.allocate_owned(engine.ops(), size)
+                         : block.slice(std::exchange(next, next + stride_of(size)), size);
+  });
+  if (config.keeps_reference && buffers.reference.size == 0) buffers.reference = buffers.received;
+  if (!exchanges_gradients(method) && !config.in_storage)
+    buffers.gradient = buffer_over(engine.scratch(stride * sizeof(float)), layout.size());
   return buffers;
 }
 

@@ -12,14 +12,16 @@ namespace tacit {
 
 // The facts, other than the method, that determine which buffers a node needs.
 struct BufferConfig {
-  bool push_sum = false;  // the topology needs push-sum
-  bool in_place = false;  // neighbors receive copies, so mixing may overwrite the sent buffer
-  bool elastic = false;   // a membership change can abort an average, which must leave the model intact
-  Buffer external_x{};    // the training script's own parameter memory, if rounds operate on it directly
+  bool push_sum = false;    // the topology needs push-sum
+  bool in_place = false;    // neighbors receive copies, so mixing may overwrite the sent buffer
+  bool elastic = false;     // a membership change can abort an average, which must leave the model intact
+  bool in_storage = false;  // the parameters are only in a training script's tensors; see Parameters
+  bool keeps_reference = false;  // see NodeBuffers::reference
+  bool owns_memory = false;      // the buffers need not come from the engine, so they can outlive it
 };
 
 struct NodeBuffers {
-  Buffer x;
+  Buffer x;                   // the parameters, unless they are `in_storage`
   Buffer gradient;            // thread scratch memory, unless gradients are exchanged
   Buffer mixed;               // blocking gossip: swapped with x, or the difference that CHOCO-SGD encodes
   Buffer debiased;            // push-sum: x / mass
@@ -27,8 +29,13 @@ struct NodeBuffers {
   Buffer anchor_delta;        // the anchor's last move, for schedules that monitor drift
   std::vector<Buffer> inner;  // contiguous
   std::vector<Buffer> outer;
-  std::vector<Buffer> snapshots;             // two, used alternately by delayed rounds
-  Buffer received;                           // the result of a round that does not operate on x
+  // The sent model of a delayed round, and the result of a round that does not operate on x. Without gossip,
+  // they have the size of a fragment. Gossip alternates between two snapshots.
+  std::vector<Buffer> snapshots;
+  Buffer received;
+  // The float32 model that a round last stored in a training script. Updates are measured from it unless the
+  // anchor serves that purpose, and it completes 16-bit parameters. It may be the same buffer as `received`.
+  Buffer reference;
   Buffer gradient_residual, model_residual;  // error feedback of biased codecs
   // CHOCO-SGD: this node's model as its neighbors know it, and the weighted average of the public copies of
   // this node and its neighbors.
@@ -37,6 +44,10 @@ struct NodeBuffers {
   Buffer previous_gradient;       // gradient tracking: the previous gradient
   Buffer tracker, mixed_tracker;  // gradient tracking: swapped like x and mixed
 
+  std::vector<std::shared_ptr<std::byte>> memory;  // that does not belong to the engine
+
+  // Returns a buffer of zeros whose memory is added to `memory`.
+  Buffer allocate_owned(const Ops& ops, std::size_t size);
   // Returns one buffer that spans the inner optimizer's state.
   [[nodiscard]] Buffer all_inner() const;
 };
@@ -48,7 +59,8 @@ enum class BufferKind : unsigned char {
   outer_state,
   residual,       // error feedback
   gossip_state,   // relative to this node's neighbors
-  delayed_round,  // holds the data of a round in flight
+  delayed_round,  // holds the model that a round in flight has sent
+  result,         // of a round; DelayedRound saves it if necessary
   scratch,        // not needed between steps
 };
 
@@ -62,9 +74,12 @@ class ForeignRankArchive final : public PrefixedArchive {
  public:
   explicit ForeignRankArchive(Archive& archive) : PrefixedArchive(archive, "") {}
 
-  void rank_local_buffer(std::string_view name, std::span<float> values) override {
-    buffer(name, values);
-    std::ranges::fill(values, 0.0F);
+  void vector(std::string_view name, const StateVector& values) override {
+    const auto write_zeros = [&](std::size_t first, Vec piece) {
+      std::ranges::fill(piece, 0.0F);
+      values.transfer(first, piece);
+    };
+    PrefixedArchive::vector(name, values.is_rank_local ? StateVector{values.size, write_zeros} : values);
   }
 };
 
@@ -76,24 +91,21 @@ Buffer buffer_over(std::span<std::byte> memory, std::size_t size);
 
 BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engine);
 
-// Returns the names of a node's buffers, in memory order.
-std::vector<std::string> buffer_names(const Method& method, BufferConfig config);
+// Returns the names and sizes of a node's buffers, in memory order.
+std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const Method& method, BufferConfig config,
+                                                              const Layout& layout);
 
 // Called for each buffer that a node needs, with its name in checkpoints.
 using BufferVisitor = std::function<void(const std::string& name, BufferKind kind, Buffer& buffer)>;
 void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit);
 
+// Describes a host or device buffer for an archive, which must outlive the result, as must `ops`.
+StateVector state_vector(const Archive& archive, const Ops& ops, Buffer buffer);
 // Saves or loads a host or device buffer.
 void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer,
                       bool rank_local = false);
 
-// Copies `values`, obtained from `on_host`, back to `buffer` if that is in device memory.
-inline void write_back(const Ops& ops, Vec values, Buffer buffer) {
-  if (ops.host(buffer).empty()) ops.write(values, buffer);
-}
-
-// Allocates the buffers from the engine, except for parameters that the training script provides.
-NodeBuffers allocate_buffers(const Method& method, BufferConfig config, std::size_t size, Engine& engine);
+NodeBuffers allocate_buffers(const Method& method, BufferConfig config, const Layout& layout, Engine& engine);
 
 }  // namespace tacit

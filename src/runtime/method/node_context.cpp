@@ -15,9 +15,9 @@ NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
       batch_size(static_cast<double>(settings.batch_size)),
       config(make_buffer_config(settings, engine)),
       fragments(split_layout(layout, method.recipe.fragments)),
-      buffers(allocate_buffers(method, config, layout.size(), engine)),
-      schedule(method, horizon),
-      outer_state_(buffers.outer.size()) {}
+      buffers(allocate_buffers(method, config, layout, engine)),
+      parameters(ops, layout, storage, buffers),
+      schedule(method, horizon) {}
 
 StepKeys NodeContext::keys(Channel channel, long step) const {
   constexpr std::uint64_t shared = ~std::uint64_t{0};
@@ -31,17 +31,29 @@ StepKeys NodeContext::keys(Channel channel, long step) const {
   return {step, key(static_cast<std::uint64_t>(engine.rank())), key(shared)};
 }
 
-void NodeContext::step_outer(const Fragment& fragment, Buffer average, Buffer sent) {
-  const Buffer anchor = fragment.of(buffers.anchor);
-  for (std::size_t k = 0; k < outer_state_.size(); ++k) outer_state_[k] = fragment.of(buffers.outer[k]);
+void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent) const {
+  const Buffer anchor = chunk.of(buffers.anchor);
+  thread_local std::vector<Buffer> state;
+  state.clear();
+  for (const Buffer& buffer : buffers.outer) state.push_back(chunk.of(buffer));
   // The outer optimizer may divide by the inner learning rate, so a vanishing one is clamped.
   const double inner_lr = lr() > 0 ? std::max(lr(), 1e-3 * peak_lr) : 0;
-  method.outer->step(ops, {anchor, average, outer_state_, inner_lr, sent});
+  method.outer->step(ops, {anchor, average, state, inner_lr, sent});
   if (!ops.all_finite(anchor)) {
     fail("node {}: the parameters are not finite after `outer` at step {}; lower its learning rate",
          engine.rank(), batch.step);
   }
   ops.copy(anchor, average);
+}
+
+bool NodeContext::accepts_update(double squared_norm, Buffer before) {
+  if (storage == nullptr || !storage->checks_updates()) {
+    if (!std::isfinite(squared_norm)) fail_not_finite("the parameters are");
+    return true;
+  }
+  update_rejected = !storage->accepts_update({squared_norm, [&] { return ops.dot(before, before); }});
+  if (update_rejected) stats.samples = 0;
+  return !update_rejected;
 }
 
 void NodeContext::reset_inner_state() {
@@ -55,10 +67,10 @@ void NodeContext::clear_residuals() const {
   }
 }
 
-void NodeContext::reset_public_copies(Buffer model) const {
+void NodeContext::reset_public_copies(Chunk chunk, Buffer model) const {
   if (buffers.public_copy.size == 0) return;
-  ops.copy(model, buffers.public_copy);
-  ops.copy(model, buffers.neighbor_average);
+  ops.copy(model, chunk.of(buffers.public_copy));
+  ops.copy(model, chunk.of(buffers.neighbor_average));
 }
 
 // Ranks that arrive early at an all-reduce also wait for the slowest rank, which waits only for the network.

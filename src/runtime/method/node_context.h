@@ -1,7 +1,7 @@
 // The configuration and state that the rounds of one node share.
 #pragma once
 
-#include "method/node_buffers.h"
+#include "method/parameters.h"
 #include "method/round.h"
 #include "method/round_schedule.h"
 
@@ -23,12 +23,15 @@ struct NodeContext {
   // Returns the random keys of a compressor, which differ for every step, channel and node.
   [[nodiscard]] StepKeys keys(Channel channel, long step) const;
   void for_each_buffer(const BufferVisitor& visit) { visit_buffers(method, config, buffers, visit); }
-  // Steps the outer optimizer on one fragment. The new model replaces both the anchor and `average`.
-  void step_outer(const Fragment& fragment, Buffer average, Buffer sent = {});
+  // Steps the outer optimizer on one chunk. The new model replaces both the anchor and `average`.
+  void step_outer(Chunk chunk, Buffer average, Buffer sent = {}) const;
+  // Returns whether an update that started from `before` may be sent, and sets `update_rejected`. Unless the
+  // storage checks updates, throws Error if the norm is not finite.
+  bool accepts_update(double squared_norm, Buffer before);
   void reset_inner_state();
   void clear_residuals() const;
   // Resets the public copies of CHOCO-SGD to a model that all nodes hold.
-  void reset_public_copies(Buffer model) const;
+  void reset_public_copies(Chunk chunk, Buffer model) const;
   // Replaces values with their means over the shards of a sharded model, whose nodes must make the same
   // decisions.
   template <std::size_t count>
@@ -54,6 +57,7 @@ struct NodeContext {
   const BufferConfig config;
   const std::vector<Fragment> fragments;
   NodeBuffers buffers;
+  Parameters parameters;
   RoundSchedule schedule;
 
   Batch batch;                   // of the current step
@@ -69,9 +73,6 @@ struct NodeContext {
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far
   double wait_term = 0;       // minimum_term() of the last synchronous step's wait fraction, until it is sent
-
- private:
-  std::vector<Buffer> outer_state_;  // scratch for step_outer()
 };
 
 }  // namespace tacit

@@ -2,6 +2,7 @@
 // model.
 #pragma once
 
+#include <functional>
 #include <span>
 
 #include "backends/engine.h"
@@ -25,10 +26,22 @@ enum class Role : unsigned char {
   statistics,  // running means, followed by the running variances
 };
 
-enum class UpdateCheck : unsigned char { not_checked, accepted, rejected };
+// A list of the training script's tensors, which nodes see as one flat float32 vector.
+struct TensorList {
+  TensorList(Role list_role, std::size_t list_index = 0)  // NOLINT(google-explicit-constructor)
+      : role(list_role), index(list_index) {}
 
-// Gives a node access to a model that a training script owns. The node fetches the model for a round and
-// stores it afterward; between rounds only the script uses it.
+  Role role;
+  std::size_t index;  // of Role::state
+};
+
+// The size of a node's update since the last round.
+struct UpdateNorm {
+  double squared;
+  std::function<double()> model_squared;  // of the model before the update; it costs a pass
+};
+
+// Gives a node access to a model that a training script owns.
 class ModelStorage {
  public:
   virtual ~ModelStorage() = default;
@@ -36,13 +49,17 @@ class ModelStorage {
   virtual void connect(Engine& engine) = 0;
   // Replaces the parts of a newly constructed method that the training script provides.
   virtual void adapt(Method& /*method*/) {}
-  // Returns the parameters if they are contiguous in the engine's kind of memory, so that rounds can operate
-  // on them in place. Otherwise returns an empty buffer.
-  virtual Buffer contiguous_parameters(std::size_t /*size*/) { return {}; }
-  virtual void fetch(Role role, std::size_t index, Buffer to) = 0;
-  // Fetches the gradient from element `first` on, which is 0 unless buckets are sent early.
-  virtual void fetch_gradient(std::size_t /*first*/, Buffer to) { fetch(Role::gradient, 0, to); }
-  virtual void put(Role role, std::size_t index, Buffer from) = 0;
+  // Copy the elements from `first` on to and from a buffer of the engine.
+  virtual void fetch(TensorList tensors, std::size_t first, Buffer to) = 0;
+  virtual void put(TensorList tensors, std::size_t first, Buffer from) = 0;
+  // Returns a range of the parameters as a buffer of the engine if that needs no copy, else an empty buffer.
+  virtual Buffer view(std::size_t /*first*/, std::size_t /*count*/) { return {}; }
+  // Returns whether the tensors and the engine's buffers are both in host memory, with no callbacks between
+  // them. If so, up to threads() threads may access different ranges of the parameters concurrently.
+  [[nodiscard]] virtual bool is_direct() const { return true; }
+  [[nodiscard]] virtual int threads() const { return 1; }
+  // Waits for the work that the script has queued on a device.
+  virtual void synchronize() {}
   // Sums values over all shards of a sharded model, so that the shards' nodes make the same decisions.
   virtual void sum_over_shards(std::span<double> /*numbers*/) {}
   // Reports whether the gradients of all nodes were finite, after a gradient all-reduce over all nodes.
@@ -50,11 +67,19 @@ class ModelStorage {
 
   // Returns the format in which the training script stores a parameter tensor.
   [[nodiscard]] virtual DType format(std::size_t /*tensor*/) const { return DType::float32; }
-  // Reports the model that the training script continues with, after a round or a load.
-  virtual void synchronized(Buffer /*model*/) {}
-  // Checks the model before a round sends it, on all ranks in the same steps. A rejected model has been reset
-  // to the one last passed to `synchronized`.
-  virtual UpdateCheck check_update(Buffer /*model*/) { return UpdateCheck::not_checked; }
+  [[nodiscard]] bool has_16_bit_tensors(const Layout& layout) const {
+    for (std::size_t tensor = 0; tensor < layout.tensors.size(); ++tensor) {
+      if (format(tensor) != DType::float32) return true;
+    }
+    return false;
+  }
+  // Returns whether the next two functions are in use.
+  [[nodiscard]] virtual bool checks_updates() const { return false; }
+  // Returns whether a round may send an update. All ranks call it in the same steps. The node undoes a
+  // rejected update.
+  virtual bool accepts_update(const UpdateNorm& /*norm*/) { return true; }
+  // Returns whether an update would be accepted without a comparison with the other ranks.
+  virtual bool is_ordinary_update(const UpdateNorm& /*norm*/) { return true; }
   // Returns whether the training script averages gradients itself, so that a step exchanges only votes.
   [[nodiscard]] virtual bool averages_gradients() const { return false; }
   // Ends those averages for the current step. Returns false if the step must be skipped.

@@ -5,31 +5,41 @@ namespace tacit {
 
 void Node::serialize(Archive& archive) {
   // A training script may save on a single rank, so saving must not wait for the others.
-  if (archive.loading() || context_.storage == nullptr) delayed_.receive();
-  if (!archive.loading()) fetch_model();
+  if (archive.loading()) {
+    delayed_.discard();
+  } else if (context_.storage == nullptr) {
+    delayed_.receive();
+  } else if (!is_in_storage()) {
+    read_stored_model(fetch_buffer());
+    adopt_fetched();
+  }
+  if (is_in_storage()) context_.parameters.serialize(archive);
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
-    // While the engine writes to the receive buffer, the snapshot holds the values that were sent from it.
-    const bool in_use = &buffer == &context_.buffers.received && delayed_.is_receiving();
-    if (kind != BufferKind::scratch)
-      serialize_buffer(archive, context_.ops, name, in_use ? delayed_.snapshot() : buffer,
-                       is_rank_local(kind));
+    if (kind != BufferKind::scratch && kind != BufferKind::result)
+      serialize_buffer(archive, context_.ops, name, buffer, is_rank_local(kind));
   });
   serialize_common(archive);
   archive.scalar("push_sum_mass", context_.mass);
   if (context_.method.schedule->adapts_to_link) archive.scalar("wait_term", context_.wait_term);
   if (context_.method.schedule->wants_drift) drift_.serialize(archive);
-  delayed_.serialize(archive);
   gossip_.serialize(archive);
   archive.scalar("dropped_steps", context_.dropped_steps);
   gradients_.serialize_compressor(archive);
-  averaging_.serialize(archive);
-  if (archive.loading()) store_model();
+  PrefixedArchive averaging(archive, "averaging.");
+  scalars_.serialize(averaging);
+  delayed_average().serialize(averaging);
+  delayed_.serialize(archive);
+  if (archive.loading() && context_.storage != nullptr && !is_in_storage())
+    context_.parameters.store_loaded(0, model());
+  const Buffer reference = context_.buffers.reference;
+  if (context_.parameters.has_16_bit_tensors() && reference.size > 0)
+    serialize_buffer(archive, context_.ops, "reference", reference);
 }
 
 void Node::serialize_common(Archive& archive) {
   archive.scalar("inner_start_step", context_.inner_start_step);
   archive.scalar("average_count", context_.average_count);
-  averaging_.serialize_common(archive);
+  scalars_.serialize_common(archive);
   gradients_.serialize_lr(archive);
   context_.schedule.serialize(archive);
 }
@@ -67,9 +77,7 @@ bool Node::abort_rounds() {
   const bool recompute = gradients_.abort();
   const bool opens_average = context_.rounds.starts == RoundType::average;
   const bool was_averaging = delayed_.is_average() || (blocking_.open && opens_average);
-  // After a lookahead, the model contains the lost message, so the next update will.
-  if (was_averaging && !(delayed_.is_average() && context_.method.looks_ahead))
-    averaging_.roll_back(delayed_.is_average() ? delayed_.snapshot() : parameters());
+  if (was_averaging) (delayed_.is_average() ? delayed_average() : *blocking_average_).roll_back();
   averaging_.abort_inner_state();
   DelayTiming& timing = context_.schedule.delay_timing();
   timing.open = false;
@@ -92,6 +100,11 @@ void Node::serialize_local(Archive& archive) {
 
 std::vector<Buffer> Node::resync_buffers() {
   std::vector<Buffer> buffers;
+  if (is_in_storage()) {  // a copy, so that another membership change cannot leave the model partly averaged
+    resync_memory_ = context_.ops.allocate(context_.layout.size() * sizeof(float));
+    buffers.push_back({reinterpret_cast<float*>(resync_memory_.get()), context_.layout.size()});
+    read_stored_model(buffers.back());
+  }
   context_.for_each_buffer([&](const std::string&, BufferKind kind, Buffer& buffer) {
     if (is_resynchronized(kind)) buffers.push_back(buffer);
   });
@@ -100,6 +113,8 @@ std::vector<Buffer> Node::resync_buffers() {
 
 // The residuals of a node that missed a round may already have been applied, or refer to an older model.
 void Node::finish_resync(long rounds) {
+  if (const auto memory = std::exchange(resync_memory_, nullptr))
+    context_.parameters.store(0, {reinterpret_cast<float*>(memory.get()), context_.layout.size()});
   if (context_.global_rounds < rounds) context_.clear_residuals();
   context_.global_rounds = rounds + 1;
 }

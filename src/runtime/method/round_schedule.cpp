@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "algorithms/compression/sparse_codec.h"
+
 namespace tacit {
 namespace {
 
@@ -42,11 +44,10 @@ std::vector<Fragment> split_layout(const Layout& layout, long count) {
   return fragments;
 }
 
-std::size_t planned_bytes(const Codec& codec, std::size_t elements, int nodes, const StepRounds& rounds) {
-  if (rounds.slicing() == Slicing::none) return codec.bytes_within(elements, rounds.message.bits);
-  const std::size_t slice =
-      codec.bytes_within(elements / static_cast<std::size_t>(nodes), rounds.message.bits);
-  return rounds.slicing() == Slicing::pipelined ? sizeof(std::uint32_t) + 2 * slice : slice;
+std::size_t planned_bytes(std::size_t elements, int nodes, const StepRounds& rounds) {
+  if (rounds.slicing() != Slicing::none) elements /= static_cast<std::size_t>(nodes);
+  const std::size_t bytes = codec::sparse::bytes_within(elements, rounds.message.bits);
+  return rounds.slicing() == Slicing::pipelined ? sizeof(std::uint32_t) + 2 * bytes : bytes;
 }
 
 RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)

@@ -14,9 +14,7 @@ struct Fragment {
   std::size_t offset = 0;
   Layout layout;  // with offsets relative to the fragment
 
-  [[nodiscard]] Buffer of(Buffer buffer) const {
-    return buffer.size == 0 ? buffer : buffer.slice(offset, layout.size());
-  }
+  [[nodiscard]] Chunk range() const { return {offset, layout.size()}; }
 };
 
 // Splits a layout into `count` fragments of similar size. Matrices are split only between rows.
@@ -54,7 +52,7 @@ struct StepRounds {
 };
 
 // Returns the mean size of the first message that a round with a MessagePlan sends to each other node.
-std::size_t planned_bytes(const Codec& codec, std::size_t elements, int nodes, const StepRounds& rounds);
+std::size_t planned_bytes(std::size_t elements, int nodes, const StepRounds& rounds);
 
 // The timing of the delayed round. At most one is in flight; an average that falls due in the meantime is
 // pending and opens next.

@@ -10,24 +10,41 @@ float UpdateScale::factor() const {
   return static_cast<float>(gain_ * length_ratio_);
 }
 
-// A projection is a short run of elements with random signs. Dividing by the learning rate keeps the moving
-// averages valid while that changes.
-void UpdateScale::measure(const Ops& ops, const Update& update, Key key, std::span<double> out) {
-  const auto& [anchor, model, lr_sum] = update;
+UpdateScale::Sampler::Sampler(std::size_t elements, Key key)
+    : key_(key), length_(std::min(max_length, elements)) {
+  for (std::size_t k = 0; k < projections; ++k) starts_[k] = key.below(elements - length_ + 1, 2 * k);
+}
+
+void UpdateScale::Sampler::read(const Ops& ops, std::size_t first, Buffer after, Buffer before) {
+  for (std::size_t k = 0; k < projections; ++k) {
+    const std::size_t begin = std::max(first, starts_[k]);
+    const std::size_t end = std::min(first + after.size, starts_[k] + length_);
+    if (begin >= end) continue;
+    const Vec values = std::span(values_[k]).subspan(begin - starts_[k], end - begin);
+    std::array<float, max_length> earlier;
+    ops.read(after.slice(begin - first, values.size()), values);
+    ops.read(before.slice(begin - first, values.size()), {earlier.data(), values.size()});
+    for (std::size_t i = 0; i < values.size(); ++i) values[i] -= earlier[i];
+  }
+}
+
+std::array<double, UpdateScale::projections> UpdateScale::Sampler::project() const {
+  std::array<double, projections> sums{};
+  for (std::size_t k = 0; k < projections; ++k) {
+    const std::uint64_t signs = key_.bits(2 * k + 1);
+    for (std::size_t i = 0; i < length_; ++i)
+      sums[k] += (signs >> i & 1) != 0 ? values_[k][i] : -values_[k][i];
+  }
+  return sums;
+}
+
+// Dividing by the learning rate keeps the moving averages valid while that changes.
+void UpdateScale::write_scalars(const Update& update, double lr_sum, std::span<double> out) {
   std::ranges::fill(out, 0.0);
   if (!(lr_sum > 0)) return;
-  out[0] = ops.squared_distance(model, anchor) / (lr_sum * lr_sum);
-  std::array<float, 64> after, before;
-  const std::size_t length = std::min(after.size(), model.size);
+  out[0] = update.squared_norm / (lr_sum * lr_sum);
   for (std::size_t k = 0; k < projections; ++k) {
-    const std::size_t first = key.below(model.size - length + 1, 2 * k);
-    const std::uint64_t signs = key.bits(2 * k + 1);
-    ops.read(model.slice(first, length), {after.data(), length});
-    ops.read(anchor.slice(first, length), {before.data(), length});
-    double sum = 0;
-    for (std::size_t i = 0; i < length; ++i)
-      sum += (signs >> i & 1) != 0 ? after[i] - before[i] : before[i] - after[i];
-    out[2 + k] = sum / lr_sum;
+    out[2 + k] = update.projections[k] / lr_sum;
     out[1] += out[2 + k] * out[2 + k];
   }
 }

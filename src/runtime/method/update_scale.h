@@ -25,11 +25,30 @@ class UpdateScale {
 
   [[nodiscard]] float factor() const;
   struct Update {
-    Buffer anchor, model;  // before and after
-    double lr_sum;         // over its steps
+    double squared_norm = 0;
+    std::array<double, UpdateScale::projections> projections = {};
   };
-  // Writes this node's scalars. `key` must be the same on all nodes.
-  static void measure(const Ops& ops, const Update& update, Key key, std::span<double> out);
+  // Projects an update that is visited chunk by chunk. A projection is a short run of elements with random
+  // signs.
+  class Sampler {
+   public:
+    // `key` must be the same on all nodes.
+    Sampler(std::size_t elements, Key key);
+    // Reads the change of the chunk that starts at element `first`. Different chunks may be read
+    // concurrently.
+    void read(const Ops& ops, std::size_t first, Buffer after, Buffer before);
+    [[nodiscard]] std::array<double, projections> project() const;
+
+   private:
+    static constexpr std::size_t max_length = 64;
+
+    const Key key_;
+    const std::size_t length_;
+    std::array<std::size_t, projections> starts_{};
+    std::array<std::array<float, max_length>, projections> values_{};
+  };
+  // Writes this node's scalars. `lr_sum` is the sum of the learning rates of the update's steps.
+  static void write_scalars(const Update& update, double lr_sum, std::span<double> out);
   // Returns the energy of the updates, of their projections and of the projections' mean, each per node.
   static std::array<double, 3> energies(std::span<const double> sums, double contributors);
   void observe(const std::array<double, 3>& energies, int nodes);

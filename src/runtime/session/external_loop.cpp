@@ -53,8 +53,10 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   } else {
     // After a membership change the other ranks may be some steps ahead. Skip batches to catch up.
     try_on_engine([this] {
-      if (replica_->has_snapshot()) replica_->restore();
-      if (!is_behind()) publish_membership();
+      if (joined_model_) replica_->restore(*joined_model_);
+      if (is_behind()) return;
+      joined_model_.reset();
+      publish_membership();
     });
   }
   return stage_ == Stage::updating;
@@ -169,7 +171,7 @@ void ExternalLoop::prepare_batch() {
   }
   if (is_first || !is_behind()) publish_membership();
   if (is_first && is_behind())
-    replica_->snapshot();  // the script may load older weights before its first step
+    joined_model_ = replica_->snapshot();  // the script may load older weights before its first step
   if (std::exchange(needs_repair_, false)) repair(!batch_.usable);
   if (backend_.generation() == 1 && batch_requests_++ == compared_batches) compare_batches();
   has_fetched_gradient_ = false;
@@ -178,6 +180,7 @@ void ExternalLoop::prepare_batch() {
 // The gradient stays in the script's tensors until the Node fetches it.
 void ExternalLoop::submit_batch() {
   ++batches_;
+  own_model_.reset();  // the script has kept the average
   if (!std::exchange(step_counted_, false)) collectives_.count_step();
   const bool has_loss = !std::isnan(batch_.loss);
   trainer_->submit_batch({!batch_.usable ? unknown : has_loss ? batch_.loss : 0, has_loss});
@@ -249,9 +252,10 @@ void ExternalLoop::connect(Engine& engine) {
   member_ = backend_.members()[static_cast<std::size_t>(backend_.first_rank())];
   engine_ = &engine;
   storage_.connect(engine);
-  needs_repair_ = step_counted_ = holds_shared_model_ = false;
-  replica_.emplace(storage_, engine, settings_.layout, settings_.statistics.size());
-  if (exchanges_models_ && (settings_.guard || replica_->has_16_bit_tensors())) replica_->keep_reference();
+  needs_repair_ = step_counted_ = false;
+  own_model_.reset();
+  joined_model_.reset();
+  replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());
   if (exchanges_models_ && settings_.guard)
     guard_.emplace(storage_, engine, backend_.members(), summary_.info.warnings);
   if (!gradient_format_) return;
@@ -262,20 +266,21 @@ void ExternalLoop::connect(Engine& engine) {
                                  [this](bool suspect) { return repair(suspect); }});
 }
 
-void ExternalLoop::fetch(Role role, std::size_t index, Buffer to) {
-  has_fetched_gradient_ = has_fetched_gradient_ || role == Role::gradient;
-  storage_.fetch(role, index, to);
-  if (role == Role::parameters && !exact_values_) replica_->add_rounding_residual(to);
+void ExternalLoop::fetch(TensorList tensors, std::size_t first, Buffer to) {
+  if (tensors.role == Role::gradient) has_fetched_gradient_ = true;
+  if (tensors.role == Role::parameters && saved_parameters_.size > 0)
+    return engine_->ops().copy(saved_parameters_.slice(first, to.size), to);
+  storage_.fetch(tensors, first, to);
 }
 
-void ExternalLoop::fetch_gradient(std::size_t first, Buffer to) {
-  has_fetched_gradient_ = true;
-  storage_.fetch_gradient(first, to);
+void ExternalLoop::put(TensorList tensors, std::size_t first, Buffer from) {
+  if (tensors.role == Role::state && method_.optimizer_state == OptimizerStatePolicy::reset)
+    state_was_reset_ = true;
+  storage_.put(tensors, first, from);
 }
 
-void ExternalLoop::put(Role role, std::size_t index, Buffer from) {
-  if (role == Role::state && method_.optimizer_state == OptimizerStatePolicy::reset) state_was_reset_ = true;
-  storage_.put(role, index, from);
+Buffer ExternalLoop::view(std::size_t first, std::size_t count) {
+  return saved_parameters_.size > 0 ? saved_parameters_.slice(first, count) : storage_.view(first, count);
 }
 
 void ExternalLoop::report_gradients_finite(bool finite) {
@@ -302,12 +307,10 @@ bool ExternalLoop::repair(bool suspect) {
   return !repaired.empty();
 }
 
-UpdateCheck ExternalLoop::check_update(Buffer model) {
-  if (!guard_) return UpdateCheck::not_checked;
-  if (!guard_->accepts(step_, model, replica_->reference())) {
-    engine_->ops().copy(replica_->reference(), model);
+bool ExternalLoop::accepts_update(const UpdateNorm& norm) {
+  if (!guard_->accepts(step_, norm)) {
     was_restored_ = true;
-    return UpdateCheck::rejected;
+    return false;
   }
   constexpr long patience = 32;  // steps
   const bool trains = !out_of_data_ && batch_.usable && batch_.lr > 0 && backend_.generation() == 1;
@@ -318,7 +321,7 @@ UpdateCheck ExternalLoop::check_update(Buffer model) {
         "was given, so update them in place (`w -= ...`, not `w = w - ...`)",
         engine_->rank(), batches_));
   }
-  return UpdateCheck::accepted;
+  return true;
 }
 
 void ExternalLoop::finish(double weight) {

@@ -11,6 +11,7 @@
 #include "session/replica.h"
 #include "session/run_directory.h"
 #include "session/run_state.h"
+#include "session/state_tensors.h"
 #include "session/update_guard.h"
 
 namespace tacit {
@@ -29,6 +30,7 @@ struct LoopSettings {
   std::vector<ConfigEntry> config_entries = {};  // further settings that must be equal on all processes
   bool guard = true;                             // reject non-finite and outsized updates; see UpdateGuard
   bool adaptive_optimizer = false;               // see InnerOptimizer::normalizes_updates
+  int threads = 1;                               // for passes over the parameters
   bool average_in_backward = false;  // the script calls `average_gradients` if the recipe allows it
 };
 
@@ -93,8 +95,11 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void restore();
   // Writes this rank's state, including its parameters. Between steps.
   void save(const std::filesystem::path& file);
-  // Collective, between steps. If any rank loads another rank's file, all reset their rank-specific state.
+  // Returns the same state as tensors. Unless they are `copies`, they change with the next step.
+  ExportedState export_state(bool copies);
+  // Collective, between steps. If any rank loads another rank's state, all reset their rank-specific state.
   void load(const std::filesystem::path& file);
+  void import_state(std::span<const StateTensor> tensors);
 
   // Returns whether the method ever reads the gradients.
   [[nodiscard]] bool wants_gradients() const { return wants_gradients_; }
@@ -145,14 +150,18 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // The script's storage as the Node sees it.
   void connect(Engine& engine) override;
   void adapt(Method& method) override;
-  Buffer contiguous_parameters(std::size_t size) override { return storage_.contiguous_parameters(size); }
-  void fetch(Role role, std::size_t index, Buffer to) override;
-  void fetch_gradient(std::size_t first, Buffer to) override;
-  void put(Role role, std::size_t index, Buffer from) override;
+  void fetch(TensorList tensors, std::size_t first, Buffer to) override;
+  void put(TensorList tensors, std::size_t first, Buffer from) override;
+  Buffer view(std::size_t first, std::size_t count) override;
+  bool is_direct() const override { return storage_.is_direct(); }
+  void synchronize() override { storage_.synchronize(); }
+  int threads() const override { return settings_.threads; }
+  DType format(std::size_t tensor) const override { return storage_.format(tensor); }
   void sum_over_shards(std::span<double> values) override { storage_.sum_over_shards(values); }
   void report_gradients_finite(bool finite) override;
-  void synchronized(Buffer model) override { replica_->set_reference(model); }
-  UpdateCheck check_update(Buffer model) override;
+  bool checks_updates() const override { return guard_.has_value(); }
+  bool accepts_update(const UpdateNorm& norm) override;
+  bool is_ordinary_update(const UpdateNorm& norm) override { return guard_->is_ordinary(norm); }
   bool commit_gradients() override { return averager_->commit(out_of_data_); }
   void finish(double weight) override;
 
@@ -167,7 +176,9 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // Returns the error that the other ranks get if this one exits too early.
   [[nodiscard]] std::string exited_early() const;
   void sync_loaded_model();
-  void serialize(Archive& archive, bool is_foreign);
+  // Saves the state. The parameters come from `own_model`, unless that is empty.
+  void save_state(Archive& archive, Buffer own_model);
+  void load_state(const std::function<void(const StateVisitor&)>& read);
   // Returns whether the script is behind the run, so that it must skip steps and collective calls.
   [[nodiscard]] bool is_behind() const { return script_step_ < step_; }
 
@@ -191,6 +202,8 @@ class ExternalLoop final : private ModelStorage, private Sink {
   Engine* engine_ = nullptr;
   std::unique_ptr<Trainer> trainer_;
   std::optional<Replica> replica_;
+  std::optional<Replica::Snapshot> own_model_;     // while the script holds the average
+  std::optional<Replica::Snapshot> joined_model_;  // while the script of a joining rank catches up
   std::optional<UpdateGuard> guard_;
   std::optional<GradientAverager> averager_;
 
@@ -207,10 +220,10 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool out_of_data_ = false, exiting_ = false;
   bool state_loaded_ = false;                           // `load` may have changed the step
   bool model_loaded_ = false, model_replaced_ = false;  // see `replace_model`
-  bool is_first_step_ = false;       // after the start or `load`, when any rank may have replaced its weights
-  bool exact_values_ = false;        // fetch parameters without their rounding residual
-  bool needs_repair_ = false;        // some rank's gradient was unusable in the last step
-  bool holds_shared_model_ = false;  // `average` has put it into the script's parameters
+  bool is_first_step_ = false;  // after the start or `load`, when any rank may have replaced its weights
+  bool needs_repair_ = false;   // some rank's gradient was unusable in the last step
+  bool is_averaged_ = false;    // `average` has been called
+  Buffer saved_parameters_;     // replace the script's parameters while the state is saved
   bool warned_of_no_updates_ = false;
   double final_weight_ = 0;
 

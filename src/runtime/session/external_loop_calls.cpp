@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "base/error.h"
+#include "base/scope_exit.h"
 #include "method/node_buffers.h"
 #include "session/external_loop.h"
 #include "session/state_file.h"
@@ -182,7 +183,7 @@ void ExternalLoop::with_replica(const std::function<void()>& body) {
   try {
     Engine& engine = backend_.open_engine();
     storage_.connect(engine);
-    replica_.emplace(storage_, engine, settings_.layout, settings_.statistics.size());
+    replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());
     body();
     backend_.close_engine();
   } catch (...) {
@@ -253,42 +254,56 @@ void ExternalLoop::sync_loaded_model() {
     const auto ranks = replica_->all_gather(std::array{replaced ? 1.0 : 0.0});
     const auto source = std::ranges::find(ranks, std::array{1.0});
     if (source == ranks.end()) return;
-    replica_->clear_reference();
     replica_->broadcast(static_cast<int>(source - ranks.begin()));
     trainer_->node().rebase();
   });
 }
 
-// If the state `is_foreign`, it was saved by another rank, so its rank-specific parts are reset.
-void ExternalLoop::serialize(Archive& archive, bool is_foreign) {
-  ForeignRankArchive foreign(archive);
-  exact_values_ = true;
-  try {
-    trainer_->serialize(is_foreign ? foreign : archive);
-  } catch (...) {
-    exact_values_ = false;
-    throw;
-  }
-  exact_values_ = false;
-  replica_->serialize(archive);
+void ExternalLoop::save_state(Archive& archive, Buffer own_model) {
+  saved_parameters_ = own_model;
+  const ScopeExit reset([this] { saved_parameters_ = {}; });
+  int rank = engine_->rank(), size = engine_->size();
+  archive.scalar("rank", rank);
+  archive.scalar("ranks", size);
+  trainer_->serialize(archive);
 }
 
 void ExternalLoop::save(const std::filesystem::path& file) {
   call_between_steps("save the state", [&] {
-    // The round in flight refers to this rank's own model.
-    if (holds_shared_model_) replica_->restore_parameters();
-    write_state(file, [this](Archive& archive) {
-      int rank = engine_->rank(), size = engine_->size();
-      archive.scalar("rank", rank);
-      archive.scalar("ranks", size);
-      serialize(archive, false);
-    });
-    if (holds_shared_model_) storage_.put(Role::parameters, 0, trainer_->node().shared_model());
+    write_state(
+        file, [&](Archive& archive) { save_state(archive, own_model_ ? own_model_->parameters : Buffer{}); });
   });
 }
 
-// No rank changes its state unless all ranks could read theirs.
+// The exported parameters never alias the script's, into which a checkpoint library may load another rank's.
+ExportedState ExternalLoop::export_state(bool copies) {
+  ExportedState state;
+  call_between_steps("save the state", [&] {
+    Node& node = trainer_->node();
+    const std::vector<std::shared_ptr<std::byte>> memory = node.memory();
+    copies = copies || memory.empty() || is_behind();  // which ignores a state that is loaded in place
+    std::optional<Replica::Snapshot> own = own_model_;
+    if (!own && !copies && node.is_in_storage()) own = replica_->snapshot(node.spare_buffer());
+    state = tacit::export_state(engine_->ops(), copies, [&](Archive& archive) {
+      save_state(archive, own ? own->parameters : Buffer{});
+    });
+    if (copies) return;
+    state.memory.insert(state.memory.end(), memory.begin(), memory.end());
+    if (own) state.memory.push_back(own->memory);
+  });
+  return state;
+}
+
 void ExternalLoop::load(const std::filesystem::path& file) {
+  load_state([&](const StateVisitor& state) { read_state(file, state); });
+}
+
+void ExternalLoop::import_state(std::span<const StateTensor> tensors) {
+  load_state([&](const StateVisitor& state) { tacit::import_state(engine_->ops(), tensors, state); });
+}
+
+// No rank changes its state unless all ranks could read theirs.
+void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& read) {
   expect_no_gradients();
   enum Field : std::size_t { unreadable, foreign };
   bool has_voted = false;
@@ -307,12 +322,16 @@ void ExternalLoop::load(const std::filesystem::path& file) {
       if (votes[other][unreadable] > 0)
         fail("rank {} could not read its state, so no rank has loaded one", backend_.members()[other]);
     }
-    serialize(archive, std::ranges::any_of(votes, [](const auto& row) { return row[foreign] > 0; }));
+    // The rank-specific parts of another rank's state are reset.
+    ForeignRankArchive others(archive);
+    const bool is_foreign = std::ranges::any_of(votes, [](const auto& row) { return row[foreign] > 0; });
+    trainer_->serialize(is_foreign ? others : archive);
+    own_model_.reset();
     is_first_step_ = true;
   };
   call_between_steps("load a state", [&] {
     try {
-      read_state(file, load);
+      read(load);
       state_loaded_ = true;
       model_loaded_ = model_replaced_ = false;
     } catch (const MembershipChanged&) {
@@ -332,22 +351,30 @@ void ExternalLoop::average() {
     // With a shared model, only running statistics differ between ranks.
     const bool communicates = !is_behind() && (!method_.looks_ahead || settings_.statistics.size() > 0);
     if (communicates) expect_all_ranks("averaged()");
-    replica_->snapshot();
-    if (communicates) replica_->average(/*with_parameters=*/!method_.looks_ahead);
+    Node& node = trainer_->node();
+    const Replica::Snapshot own = own_model_ ? *own_model_ : replica_->snapshot(node.spare_buffer());
+    try {
+      if (communicates && !method_.looks_ahead) replica_->average_parameters(node.chunks());
+      if (communicates) replica_->average_statistics();
+    } catch (...) {
+      replica_->restore(own);
+      throw;
+    }
+    own_model_ = own;
+    is_averaged_ = true;
     // Weights that the script has just loaded are newer than the shared model.
-    const Buffer shared = trainer_->node().shared_model();
-    holds_shared_model_ = shared.size > 0 && !model_replaced_;
-    if (holds_shared_model_) storage_.put(Role::parameters, 0, shared);
+    if (node.shared_model().size > 0 && !model_replaced_)
+      storage_.put(Role::parameters, 0, node.shared_model());
   });
 }
 
 void ExternalLoop::restore() {
   if (stage_ == Stage::ended && !failure_) return;
   call_between_steps("restore the model", [&] {
-    if (!replica_->has_snapshot())
+    if (!is_averaged_)
       fail<ErrorKind::call_order>("restore: the model has not been averaged, so there is nothing to restore");
-    replica_->restore();
-    holds_shared_model_ = false;
+    if (own_model_) replica_->restore(*own_model_);  // unless a step, a load or a resync has replaced it
+    own_model_.reset();
   });
 }
 

@@ -43,7 +43,9 @@ bool GradientAverager::commit(bool out_of_data) {
   while (!skips_step_) {
     const Announcement all = announce({.stepping = out_of_data ? 0.0 : 1.0});
     if (all.averaging == 0 || skips_step_) break;
-    if (is_usable(all, false)) all_reduce(buffer_, {}, 0);
+    if (!is_usable(all, false)) continue;
+    engine_.ops().fill(buffer_, 0);
+    all_reduce(buffer_, {}, 0);
   }
   settings_.after_change = false;
   return !std::exchange(skips_step_, false);

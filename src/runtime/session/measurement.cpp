@@ -74,7 +74,9 @@ Measurement::Measurement(const RunConfig& run, Node& node, const LocalTask* task
       num_equal_models_(run.method.keeps_models_equal() ? static_cast<std::size_t>(engine_.size()) : 0),
       averaged_buffers_(model_buffers.size()),
       stats_(engine_.rank(), engine_.size()) {
-  const std::size_t size = node.parameters().size;
+  constexpr std::size_t max_piece_size = std::size_t{1} << 23;
+  const std::size_t size =
+      node.is_in_storage() ? std::min(node.chunks().all().size, max_piece_size) : node.parameters().size;
   const std::size_t buffer_bytes = size * sizeof(float);
   const Buffer both =
       buffer_over(engine_.memory(buffer_bytes + 2 * num_means_ * sizeof(float)), size + 2 * num_means_);
@@ -128,7 +130,7 @@ void Measurement::open(long step) {
   tag_ = std::max(tag_ + 1, step);  // the last step may be measured twice
   node_.fetch_model();
   const Buffer shared = node_.shared_model();
-  ops_.copy(shared.size > 0 ? shared : node_.parameters(), average_);
+  if (!node_.is_in_storage()) ops_.copy(shared.size > 0 ? shared : node_.parameters(), average_);
   fetch_model_buffers();
   if (num_means_ > 0) {
     const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
@@ -137,8 +139,9 @@ void Measurement::open(long step) {
     ops_.write(statistics, moments_);
   }
   const Buffer both{average_.data, average_.size + moments_.size};
-  request_ = engine_.all_reduce(
-      {Channel::measure, tag_, shared.size > 0 ? moments_ : both, {}, {0, 1, engine_.size()}});
+  const bool sends_model = shared.size == 0 && !node_.is_in_storage();
+  request_ =
+      engine_.all_reduce({Channel::measure, tag_, sends_model ? both : moments_, {}, {0, 1, engine_.size()}});
 }
 
 void Measurement::fetch_model_buffers() {
@@ -153,25 +156,51 @@ void Measurement::put_model_buffers() {
   run_.storage->put(Role::statistics, 0, moments_);
 }
 
-void Measurement::receive() {
+void Measurement::receive(const Consumer& consume) {
   request_.wait();
   time_s_ = request_.last_arrival_s();
   request_.wait_sent();
+  if (node_.is_in_storage()) {
+    squared_distance_ = average_in_pieces(consume);
+  } else {
+    squared_distance_ = ops_.squared_distance(node_.model(), average_);
+    if (consume) consume(on_host(ops_, average_, staged_));
+  }
   if (num_means_ == 0) return;
   const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
   ops_.read(moments_, statistics);
   to_variances(statistics);
 }
 
+// Returns the squared distance of this node's model from the average.
+double Measurement::average_in_pieces(const Consumer& consume) {
+  Parameters& parameters = node_.chunks();
+  const Buffer shared = node_.shared_model();
+  double distance = 0;
+  for (std::size_t first = 0; first < parameters.all().size; first += average_.size) {
+    const Chunk piece{first, std::min(average_.size, parameters.all().size - first)};
+    const Buffer average = shared.size > 0 ? piece.of(shared) : average_.slice(0, piece.size);
+    if (shared.size == 0) {
+      parameters.fetch(first, average);
+      engine_.all_reduce({Channel::measure, ++tag_, average, {}, {0, 1, engine_.size()}}).finish();
+    }
+    distance += parameters.pass(piece, Parameters::Access::read, [&](const Parameters::Visit& visit) {
+      return ops_.squared_distance(visit.x, visit.chunk.relative_to(piece).of(average));
+    });
+    if (consume) consume(on_host(ops_, average, staged_));
+  }
+  return distance;
+}
+
 void Measurement::evaluate(Totals own, Options options) {
   if (options.evaluates && task_ != nullptr) {
-    const LocalTask::Totals part = task_->evaluate(average(), averaged_buffers_);
+    const LocalTask::Totals part = task_->evaluate(on_host(ops_, average_, staged_), averaged_buffers_);
     own.loss = part.loss;
     own.correct = part.correct;
     own.count = part.count;
   }
   const Buffer model = node_.model();
-  own.consensus = ops_.squared_distance(model, average_);
+  own.consensus = squared_distance_;
   std::ranges::fill(scalars_, 0.0);
   if (num_equal_models_ > 0)
     scalars_[fixed_scalars + static_cast<std::size_t>(engine_.rank())] = own.consensus;

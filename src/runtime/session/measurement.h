@@ -1,6 +1,7 @@
 // Measures the state of a run in three phases, after which all nodes hold the same log record.
 #pragma once
 
+#include <functional>
 #include <span>
 #include <vector>
 
@@ -64,7 +65,10 @@ class Measurement {
 
   // The phases, in order. Each waits for the round that the previous one has posted.
   void open(long step);
-  void receive();  // waits for the averaged model
+  // Waits for the averaged model and passes it to `consume`, if that is set, in consecutive pieces. If the
+  // parameters are in a script's tensors, it averages them now, piece by piece, and blocks.
+  using Consumer = std::function<void(ConstVec)>;
+  void receive(const Consumer& consume);
   struct Options {
     bool logs;  // if false, the batch losses so far are kept for the next record
     bool evaluates;
@@ -75,8 +79,7 @@ class Measurement {
   // Sums scalars over all ranks and blocks until that is done. Must not be called during a measurement.
   void sum(long step, std::span<double> scalars);
 
-  // Return the averaged model and its buffers, valid from `receive` until the next `open`.
-  [[nodiscard]] ConstVec average() { return on_host(ops_, average_, staged_); }
+  // Returns the averaged model's buffers, valid from `receive` until the next `open`.
   [[nodiscard]] ConstVec averaged_buffers() const { return averaged_buffers_; }
 
   // Returns the rank stats since the previous measurement. Valid until the next `open`.
@@ -95,6 +98,7 @@ class Measurement {
 
  private:
   [[nodiscard]] Traffic total_traffic() const;
+  double average_in_pieces(const Consumer& consume);
   void read_errors(LogRecord& record) const;
 
   const RunConfig& run_;
@@ -106,7 +110,7 @@ class Measurement {
   const std::size_t num_means_;         // number of running means
   const std::size_t num_equal_models_;  // nodes that must hold the same model, or 0
   std::size_t copies_ = 0;              // task copies with a known optimum
-  Buffer average_;                      // the averaged parameters
+  Buffer average_;                      // the averaged parameters, or a piece of them
   Buffer moments_;                      // running means and mean squares
   std::vector<float> averaged_buffers_;
   Buffer optimum_;             // empty if unknown
@@ -120,6 +124,7 @@ class Measurement {
   long step_ = 0;
   long tag_ = -1;  // tag of the last round; strictly increasing
   double time_s_ = 0;
+  double squared_distance_ = 0;  // of this node's model from the average
   double loss_sum_ = 0, loss_count_ = 0;
   double computed_s_ = 0, mixed_s_ = 0;
   long timed_step_ = 0;  // the throughput is measured from this step and time

@@ -10,125 +10,104 @@
 namespace tacit {
 namespace {
 
-constexpr std::size_t chunk_size = std::size_t{1} << 20;  // elements
+constexpr std::size_t segment_size = std::size_t{1} << 23;  // elements
 
 }  // namespace
 
-Replica::Replica(ModelStorage& storage, Engine& engine, const Layout& layout, std::size_t num_means)
-    : storage_(storage),
-      engine_(engine),
-      ops_(engine.ops()),
-      layout_(layout),
-      parameters_(layout_.size()),
-      total_(parameters_ + 2 * num_means) {}
-
-Buffer Replica::allocate(Buffer& buffer, std::size_t size) {
-  if (buffer.size == 0) buffer = buffer_over(engine_.memory(size * sizeof(float)), size);
-  return buffer;
+Replica::Replica(ModelStorage& storage, Engine& engine, std::size_t num_parameters, std::size_t num_means)
+    : storage_(storage), engine_(engine), ops_(engine.ops()), size_(num_parameters) {
+  const std::size_t staged = std::min(size_, segment_size), total = staged + 2 * num_means;
+  const Buffer both = buffer_over(engine.memory(total * sizeof(float)), total);
+  staging_ = both.slice(0, staged);
+  statistics_ = both.slice(staged, 2 * num_means);
 }
 
-void Replica::set_reference(Buffer model) {
-  has_reference_ = reference_.size > 0;
-  if (has_reference_) ops_.copy(model, reference_);
+Buffer Replica::fetch_segment(std::size_t first) {
+  const Buffer segment = staging_.slice(0, std::min(staging_.size, size_ - first));
+  storage_.fetch(Role::parameters, first, segment);
+  return segment;
 }
 
-bool Replica::has_16_bit_tensors() const {
-  for (std::size_t tensor = 0; tensor < layout_.tensors.size(); ++tensor) {
-    if (storage_.format(tensor) != DType::float32) return true;
+Buffer Replica::fetch_statistics() {
+  if (statistics_.size > 0) storage_.fetch(Role::statistics, 0, statistics_);
+  return statistics_;
+}
+
+Replica::Snapshot Replica::snapshot(Buffer spare) {
+  Snapshot result{spare, nullptr, std::vector<float>(statistics_.size)};
+  if (spare.size == 0) {
+    result.memory = ops_.allocate(size_ * sizeof(float));
+    result.parameters = {reinterpret_cast<float*>(result.memory.get()), size_};
   }
-  return false;
+  storage_.fetch(Role::parameters, 0, result.parameters);
+  if (statistics_.size > 0) ops_.read(fetch_statistics(), result.statistics);
+  return result;
 }
 
-void Replica::add_rounding_residual(Buffer model) {
-  if (!has_reference_) return;
-  for (std::size_t tensor = 0; tensor < layout_.tensors.size(); ++tensor) {
-    const DType format = storage_.format(tensor);
-    if (format == DType::float32) continue;
-    const TensorInfo& part = layout_.tensors[tensor];
-    for (std::size_t done = 0; done < part.size(); done += chunk_size) {
-      const std::size_t count = std::min(chunk_size, part.size() - done);
-      const Buffer rounded = allocate(chunk_, std::min(chunk_size, parameters_)).slice(0, count);
-      const Buffer exact = reference_.slice(part.offset + done, count);
-      const Buffer out = model.slice(part.offset + done, count);
-      ops_.copy(exact, rounded);
-      ops_.round(rounded, format);
-      ops_.combine(out, std::array{Term{1, out}, Term{-1, rounded}, Term{1, exact}});
-    }
-  }
-}
-
-void Replica::serialize(Archive& archive) {
-  if (!has_reference_ || !has_16_bit_tensors()) return;
-  if (!archive.loading() || archive.contains("reference", parameters_))
-    serialize_buffer(archive, ops_, "reference", reference_);
-}
-
-Buffer Replica::fetch_all() {
-  const Buffer all = allocate(work_, total_);
-  storage_.fetch(Role::parameters, 0, all.slice(0, parameters_));
-  if (total_ > parameters_) storage_.fetch(Role::statistics, 0, statistics_of(all));
-  return all;
-}
-
-void Replica::put_all(Buffer from) {
-  storage_.put(Role::parameters, 0, from.slice(0, parameters_));
-  if (total_ > parameters_) storage_.put(Role::statistics, 0, statistics_of(from));
-}
-
-void Replica::snapshot() {
-  ops_.copy(fetch_all(), allocate(snapshot_, total_));
+void Replica::restore(const Snapshot& snapshot) {
+  storage_.put(Role::parameters, 0, snapshot.parameters);
+  if (statistics_.size == 0) return;
+  ops_.write(snapshot.statistics, statistics_);
+  storage_.put(Role::statistics, 0, statistics_);
 }
 
 void Replica::all_reduce(Buffer buffer, std::span<double> scalars, double weight) {
   engine_.all_reduce({Channel::user, ++round_, buffer, scalars, {0, 1, engine_.size()}, weight}).finish();
 }
 
-// Variances are averaged as second moments, which includes the spread of the ranks' means.
-void Replica::average_statistics(Buffer statistics) {
-  if (statistics.size == 0) return;
-  std::vector<float> values(statistics.size);
-  ops_.read(statistics, values);
-  to_mean_squares(values);
-  ops_.write(values, statistics);
-  all_reduce(statistics, {});
-  ops_.read(statistics, values);
-  to_variances(values);
-  ops_.write(values, statistics);
+void Replica::average_parameters(Parameters& parameters) {
+  for (std::size_t first = 0; first < size_; first += staging_.size) {
+    const Buffer segment = staging_.slice(0, std::min(staging_.size, size_ - first));
+    parameters.fetch(first, segment);
+    all_reduce(segment, {});
+    storage_.put(Role::parameters, first, segment);
+  }
 }
 
-void Replica::average(bool with_parameters) {
-  const Buffer all = fetch_all(), parameters = all.slice(0, parameters_);
-  add_rounding_residual(parameters);
-  if (with_parameters) all_reduce(parameters, {});
-  average_statistics(statistics_of(all));
-  put_all(all);
+// Variances are averaged as second moments, which includes the spread of the ranks' means.
+void Replica::average_statistics() {
+  if (statistics_.size == 0) return;
+  std::vector<float> values(statistics_.size);
+  ops_.read(fetch_statistics(), values);
+  to_mean_squares(values);
+  ops_.write(values, statistics_);
+  all_reduce(statistics_, {});
+  ops_.read(statistics_, values);
+  to_variances(values);
+  ops_.write(values, statistics_);
+  storage_.put(Role::statistics, 0, statistics_);
 }
 
 void Replica::broadcast(int source, bool receive) {
-  const Buffer all = fetch_all();
-  all_reduce(all, {}, engine_.rank() == source ? 1 : 0);
-  if (receive) put_all(all);
+  const auto send_if_different = [&](Role role, std::size_t first, Buffer values) {
+    const auto sums = all_gather(std::array{static_cast<double>(checksum(values))});
+    if (std::ranges::count(sums, sums.front()) == std::ssize(sums)) return;
+    all_reduce(values, {}, engine_.rank() == source ? 1 : 0);
+    if (receive) storage_.put(role, first, values);
+  };
+  for (std::size_t first = 0; first < size_; first += staging_.size)
+    send_if_different(Role::parameters, first, fetch_segment(first));
+  if (statistics_.size > 0) send_if_different(Role::statistics, 0, fetch_statistics());
 }
 
-double Replica::checksum(Buffer buffer) const {
+std::uint32_t Replica::checksum(Buffer buffer, std::uint32_t before) const {
   std::vector<float> staged;
-  std::uint32_t sum = 0;
-  for (std::size_t done = 0; done < buffer.size; done += chunk_size) {
-    const Buffer chunk = buffer.slice(done, std::min(chunk_size, buffer.size - done));
-    sum = crc32c(std::as_bytes(on_host(ops_, chunk, staged)), sum);
-  }
-  return sum;
+  return buffer.size == 0 ? before : crc32c(std::as_bytes(on_host(ops_, buffer, staged)), before);
 }
 
 void Replica::reconcile(double weight) {
-  const Buffer all = fetch_all();
-  const Buffer parameters = all.slice(0, parameters_), statistics = statistics_of(all);
-  const bool finite = ops_.all_finite(parameters);
-  const auto ranks = all_gather(std::array{finite ? weight : 0, checksum(parameters), checksum(statistics)});
+  bool finite = true;
+  std::uint32_t sum = 0;
+  for (std::size_t first = 0; first < size_; first += staging_.size) {
+    const Buffer segment = fetch_segment(first);
+    finite = finite && ops_.all_finite(segment);
+    sum = checksum(segment, sum);
+  }
+  const auto ranks = all_gather(std::array{finite ? weight : 0, static_cast<double>(sum),
+                                           static_cast<double>(checksum(fetch_statistics()))});
   const auto differ_in = [&](std::size_t field) {
     return std::ranges::any_of(ranks, [&](const auto& rank) { return rank[field] != ranks[0][field]; });
   };
-  if (!differ_in(1) && !differ_in(2)) return;
   if (differ_in(1)) {
     // If most contributing ranks hold the same model, as under synchronous training, it is copied as it is:
     // averaging would round it, and any other model is outdated or corrupt.
@@ -138,16 +117,25 @@ void Replica::reconcile(double weight) {
       return 2 * std::ranges::count_if(ranks, agrees) > contributors;
     });
     if (majority != ranks.end()) weight = engine_.rank() == majority - ranks.begin() ? 1 : 0;
-    all_reduce(parameters, {}, finite ? weight : 0);
+    // The node's buffers have been freed. Working on a copy keeps a lost peer from leaving a partial average.
+    const Snapshot copy = snapshot();
+    for (std::size_t first = 0; first < size_; first += staging_.size) {
+      const Buffer segment = fetch_segment(first);
+      all_reduce(segment, {}, finite ? weight : 0);
+      ops_.copy(segment, copy.parameters.slice(first, segment.size));
+    }
+    restore(copy);
   }
-  if (differ_in(2)) average_statistics(statistics);
-  put_all(all);
+  if (differ_in(2)) average_statistics();
 }
 
 std::vector<int> Replica::repair(Health health) {
   constexpr double tolerance = 1e-2;  // optimizers with stochastic rounding let replicas differ slightly
-  const Buffer parameters = fetch_all().slice(0, parameters_);
-  double squared_norm = ops_.dot(parameters, parameters);
+  double squared_norm = 0;
+  for (std::size_t first = 0; first < size_; first += staging_.size) {
+    const Buffer segment = fetch_segment(first);
+    squared_norm += ops_.dot(segment, segment);
+  }
   storage_.sum_over_shards({&squared_norm, 1});
   const auto ranks = all_gather(std::array{static_cast<double>(health), squared_norm});
   const auto has = [](const auto& rank, Health state) { return rank[0] == static_cast<double>(state); };

@@ -2,38 +2,31 @@
 #pragma once
 
 #include <array>
+#include <memory>
 #include <span>
 #include <vector>
 
-#include "method/node_settings.h"
+#include "method/parameters.h"
 
 namespace tacit {
 
-// Lives as long as one engine, so it is rebuilt when the membership changes. Functions marked
-// "collective" block until all ranks have called them.
+// Lives as long as one engine, so it is rebuilt when the membership changes. Functions marked "collective"
+// block until all ranks have called them. They send the parameters in segments.
 class Replica {
  public:
+  // A copy of the model, as it is stored.
+  struct Snapshot {
+    Buffer parameters;
+    std::shared_ptr<std::byte> memory;  // of the parameters, unless it was borrowed
+    std::vector<float> statistics;
+  };
+
   // The references must outlive the replica. `num_means` is the number of running means.
-  Replica(ModelStorage& storage, Engine& engine, const Layout& layout, std::size_t num_means);
+  Replica(ModelStorage& storage, Engine& engine, std::size_t num_parameters, std::size_t num_means);
 
-  // Allocates the float32 copy of the parameters that `set_reference` updates after each round.
-  void keep_reference() { allocate(reference_, parameters_); }
-  // Returns that copy; empty until `set_reference` has been called, or if none is kept.
-  [[nodiscard]] Buffer reference() const { return has_reference_ ? reference_ : Buffer{}; }
-  void set_reference(Buffer model);
-  void clear_reference() { has_reference_ = false; }
-  // Adds the part of the reference that was lost when it was rounded to the script's 16-bit tensors. Without
-  // it, an averaged update below half a unit in the last place would vanish in every round.
-  void add_rounding_residual(Buffer model);
-  [[nodiscard]] bool has_16_bit_tensors() const;
-  // Saves or loads the reference if the rounding residual depends on it.
-  void serialize(Archive& archive);
-
-  // Copies parameters and statistics, so that `restore` can write them back.
-  void snapshot();
-  [[nodiscard]] bool has_snapshot() const { return snapshot_.size > 0; }
-  void restore() { put_all(snapshot_); }
-  void restore_parameters() { storage_.put(Role::parameters, 0, snapshot_.slice(0, parameters_)); }
+  // Copies the model. The parameters go to `spare`, unless that is empty.
+  [[nodiscard]] Snapshot snapshot(Buffer spare = {});
+  void restore(const Snapshot& snapshot);
 
   // Collective: replaces the buffer with the weighted mean, and the scalars with their sums.
   void all_reduce(Buffer buffer, std::span<double> scalars, double weight = 1);
@@ -45,9 +38,11 @@ class Replica {
     all_reduce({}, {rows.front().data(), count * rows.size()});
     return rows;
   }
-  // Collective: replaces the statistics, and optionally the parameters, with their averages.
-  void average(bool with_parameters);
-  // Collective: copies the parameters and statistics of `source` to the ranks that pass `receive`.
+  // Collective: replace the parameters and the running statistics with their averages.
+  void average_parameters(Parameters& parameters);
+  void average_statistics();
+  // Collective: copies the model of `source` to the ranks that pass `receive`. Sends only the segments whose
+  // checksums differ.
   void broadcast(int source, bool receive = true);
   // Collective: makes all ranks' models bitwise identical. Copies the parameters that a majority of the
   // contributing ranks hold, or else averages them by `weight`. Statistics are averaged with equal weights.
@@ -60,23 +55,16 @@ class Replica {
   std::vector<int> repair(Health health);
 
  private:
-  Buffer allocate(Buffer& buffer, std::size_t size);
-  // Returns scratch memory that holds the parameters, then the statistics.
-  Buffer fetch_all();
-  void put_all(Buffer from);
-  [[nodiscard]] Buffer statistics_of(Buffer all) const {
-    return all.slice(parameters_, total_ - parameters_);
-  }
-  void average_statistics(Buffer statistics);
-  [[nodiscard]] double checksum(Buffer buffer) const;
+  // Returns the segment of the parameters that starts at `first`, in the staging buffer.
+  Buffer fetch_segment(std::size_t first);
+  Buffer fetch_statistics();
+  [[nodiscard]] std::uint32_t checksum(Buffer buffer, std::uint32_t before = 0) const;
 
   ModelStorage& storage_;
   Engine& engine_;
   const Ops& ops_;
-  const Layout& layout_;
-  const std::size_t parameters_, total_;        // elements without and with the statistics
-  Buffer reference_, snapshot_, work_, chunk_;  // allocated on first use
-  bool has_reference_ = false;
+  const std::size_t size_;  // of the parameters
+  Buffer staging_, statistics_;
   long round_ = 1 << 20;  // after the rounds of the resynchronization, which uses the same channel
 };
 

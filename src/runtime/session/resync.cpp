@@ -25,7 +25,7 @@ class ScalarArchive final : public Archive {
     scalar(name, number);
     value = static_cast<std::int64_t>(number);
   }
-  void buffer(std::string_view name, std::span<float> /*values*/) override {
+  void vector(std::string_view name, const StateVector& /*values*/) override {
     fail("{} is not a scalar and cannot be sent to other ranks", name);
   }
 

@@ -2,8 +2,10 @@
 
 #include <algorithm>
 #include <cstring>
+#include <fstream>
 #include <map>
 #include <nlohmann/json.hpp>
+#include <sstream>
 #include <string>
 
 #include "base/error.h"
@@ -15,7 +17,8 @@ namespace {
 
 // A state file starts with a line that holds this prefix and the format version.
 constexpr std::string_view magic = "tacit checkpoint ";
-constexpr std::string_view format_version = "6";
+constexpr std::string_view format_version = "7";
+constexpr std::size_t max_header_bytes = magic.size() + 8;
 
 // The last entry has kind `end` and holds the number of preceding entries.
 enum class Kind : char { real = 'd', integer = 'i', buffer = 'f', end = '.' };
@@ -30,7 +33,7 @@ std::uint32_t checksum(std::string_view bytes, std::uint32_t before = 0) {
 
 // Returns the size of the header line. Throws Error unless it names the current format version.
 std::size_t check_header(std::string_view bytes, const std::string& path) {
-  const std::size_t end = bytes.substr(0, magic.size() + 8).find('\n');
+  const std::size_t end = bytes.find('\n');
   if (!bytes.starts_with(magic) || end == std::string_view::npos)
     fail<ErrorKind::io>("{} is not a tacit checkpoint", path);
   const std::string_view version = bytes.substr(magic.size(), end - magic.size());
@@ -45,59 +48,59 @@ std::size_t check_header(std::string_view bytes, const std::string& path) {
 
 class Writer final : public Archive {
  public:
-  explicit Writer(const std::filesystem::path& file) : file_(file, AtomicFile::Mode::durable) {
-    file_.write(fmt::format("{}{}\n", magic, format_version));
+  explicit Writer(std::function<void(std::string_view)> output) : output_(std::move(output)) {
+    output_(fmt::format("{}{}\n", magic, format_version));
   }
 
   bool loading() const override { return false; }
-  void scalar(std::string_view name, double& value) override { entry(Kind::real, name, &value, 1); }
-  void scalar(std::string_view name, std::int64_t& value) override { entry(Kind::integer, name, &value, 1); }
-  void buffer(std::string_view name, std::span<float> values) override {
-    entry(Kind::buffer, name, values.data(), values.size());
+  void scalar(std::string_view name, double& value) override { entry(Kind::real, name, raw_bytes(value)); }
+  void scalar(std::string_view name, std::int64_t& value) override {
+    entry(Kind::integer, name, raw_bytes(value));
   }
-
-  void finish() {
-    entry(Kind::end, "", &entries_, 1);
-    file_.commit();
+  void vector(std::string_view name, const StateVector& values) override {
+    begin_entry(Kind::buffer, name, values.size);
+    values.for_each_piece([&](std::size_t first, Vec piece) {
+      values.transfer(first, piece);
+      write({reinterpret_cast<const char*>(piece.data()), piece.size_bytes()});
+    });
+    output_(raw_bytes(sum_));
   }
+  void finish() { entry(Kind::end, "", raw_bytes(entries_)); }
 
  private:
-  // Writes `data` to the file without copying it.
-  void entry(Kind kind, std::string_view name, const void* data, std::size_t count) {
-    std::string head = static_cast<char>(kind) + raw_bytes(static_cast<std::uint32_t>(name.size()));
-    head += name;
-    head += raw_bytes<std::uint64_t>(count);
-    const std::string_view body(static_cast<const char*>(data), count * element_size(kind));
-    file_.write(head);
-    file_.write(body);
-    file_.write(raw_bytes(checksum(body, checksum(head))));
+  void write(std::string_view bytes) {
+    sum_ = checksum(bytes, sum_);
+    output_(bytes);
+  }
+  void begin_entry(Kind kind, std::string_view name, std::uint64_t count) {
     ++entries_;
+    sum_ = 0;
+    write(static_cast<char>(kind) + raw_bytes(static_cast<std::uint32_t>(name.size())) + std::string(name) +
+          raw_bytes(count));
+  }
+  void entry(Kind kind, std::string_view name, const std::string& value) {
+    begin_entry(kind, name, 1);
+    write(value);
+    output_(raw_bytes(sum_));
   }
 
-  AtomicFile file_;
+  const std::function<void(std::string_view)> output_;
   std::uint64_t entries_ = 0;
+  std::uint32_t sum_ = 0;  // of the current entry
 };
 
-// Verifies all checksums on construction, then looks up entries by name.
+// Verifies all checksums on construction, then reads entries by name. It never holds more than a piece of
+// one.
 class Reader final : public Archive {
  public:
-  explicit Reader(const std::filesystem::path& file) : path_(file.string()), bytes_(read_file(file)) {
-    std::string_view rest = std::string_view(bytes_).substr(check_header(bytes_, path_));
-    for (std::uint64_t index = 0;; ++index) {
-      const std::string_view start = rest;
-      const Kind kind{take<char>(rest)};
-      const std::string_view name = take(rest, take<std::uint32_t>(rest));
-      const auto count = take<std::uint64_t>(rest);
-      if (count > rest.size()) fail_corrupt();
-      const std::string_view body = take(rest, count * element_size(kind));
-      const std::uint32_t expected = checksum(start.substr(0, start.size() - rest.size()));
-      if (take<std::uint32_t>(rest) != expected) fail_corrupt();
-      if (kind == Kind::end) {
-        if (body != raw_bytes(index) || !rest.empty()) fail_corrupt();
-        return;
-      }
-      entries_[name] = {kind, count, body.data()};
-    }
+  Reader(std::istream& input, std::string name) : input_(input), name_(std::move(name)) {
+    const std::streamoff size = input.seekg(0, std::ios::end).tellg();
+    std::string header(static_cast<std::size_t>(std::clamp<std::streamoff>(size, 0, max_header_bytes)), '\0');
+    if (!input.seekg(0).read(header.data(), std::ssize(header))) fail<ErrorKind::io>("cannot read {}", name_);
+    const std::size_t header_bytes = check_header(header, name_);
+    input.seekg(static_cast<std::streamoff>(header_bytes));
+    remaining_ = static_cast<std::size_t>(size) - header_bytes;
+    for (std::uint64_t index = 0; verify_entry(index);) ++index;
   }
 
   bool loading() const override { return true; }
@@ -105,51 +108,90 @@ class Reader final : public Archive {
     const auto found = entries_.find(name);
     return found != entries_.end() && found->second.count == count;
   }
-  void scalar(std::string_view name, double& value) override { copy(Kind::real, name, &value, 1); }
-  void scalar(std::string_view name, std::int64_t& value) override { copy(Kind::integer, name, &value, 1); }
-  void buffer(std::string_view name, std::span<float> values) override {
-    copy(Kind::buffer, name, values.data(), values.size());
+  void scalar(std::string_view name, double& value) override {
+    seek(Kind::real, name, 1);
+    read(&value, sizeof value);
+  }
+  void scalar(std::string_view name, std::int64_t& value) override {
+    seek(Kind::integer, name, 1);
+    read(&value, sizeof value);
+  }
+  void vector(std::string_view name, const StateVector& values) override {
+    seek(Kind::buffer, name, values.size);
+    values.for_each_piece([&](std::size_t first, Vec piece) {
+      read(piece.data(), piece.size_bytes());
+      values.transfer(first, piece);
+    });
   }
 
  private:
   struct Entry {
     Kind kind;
     std::uint64_t count;
-    const char* data;
+    std::streamoff position;
   };
 
-  [[noreturn]] void fail_corrupt() const { fail<ErrorKind::io>("{} is truncated or corrupt", path_); }
+  [[noreturn]] void fail_corrupt() const { fail<ErrorKind::io>("{} is truncated or corrupt", name_); }
 
-  std::string_view take(std::string_view& rest, std::size_t size) const {
-    if (rest.size() < size) fail_corrupt();
-    const std::string_view taken = rest.substr(0, size);
-    rest.remove_prefix(size);
-    return taken;
+  void read(void* to, std::size_t size) {
+    if (!input_.read(static_cast<char*>(to), static_cast<std::streamsize>(size))) fail_corrupt();
+  }
+  // Reads the next bytes during verification. The result is valid until the next call.
+  std::string_view take(std::size_t size) {
+    if (size > remaining_) fail_corrupt();
+    remaining_ -= size;
+    taken_.resize(size);
+    read(taken_.data(), size);
+    sum_ = checksum(taken_, sum_);
+    return taken_;
   }
   template <class T>
-  T take(std::string_view& rest) const {
+  T take() {
     T value{};
-    std::memcpy(&value, take(rest, sizeof(T)).data(), sizeof(T));
+    std::memcpy(&value, take(sizeof(T)).data(), sizeof(T));
     return value;
   }
 
-  void copy(Kind kind, std::string_view name, void* out, std::size_t count) const {
+  // Returns false after the last entry.
+  bool verify_entry(std::uint64_t index) {
+    constexpr std::size_t piece_bytes = std::size_t{1} << 20;
+    sum_ = 0;
+    const Kind kind{take<char>()};
+    const std::string name(take(take<std::uint32_t>()));
+    const auto count = take<std::uint64_t>();
+    if (count > remaining_) fail_corrupt();
+    const Entry entry{kind, count, input_.tellg()};
+    for (std::size_t rest = count * element_size(kind); rest > 0;)
+      rest -= take(std::min(rest, piece_bytes)).size();
+    const bool is_valid_end = count == 1 && taken_ == raw_bytes(index);
+    const std::uint32_t expected = sum_;
+    if (take<std::uint32_t>() != expected) fail_corrupt();
+    if (kind == Kind::end && (!is_valid_end || remaining_ > 0)) fail_corrupt();
+    if (kind != Kind::end) entries_[name] = entry;
+    return kind != Kind::end;
+  }
+
+  void seek(Kind kind, std::string_view name, std::size_t count) {
     const auto found = entries_.find(name);
     if (found == entries_.end() || found->second.kind != kind) {
       fail(
           "{} has no entry '{}', so it was saved with a different recipe; resume with the recipe recorded in "
           "its run.jsonl",
-          path_, name);
+          name_, name);
     }
     if (found->second.count != count) {
-      fail("{}: '{}' has {} elements, but this run expects {}; resume with the same task", path_, name,
+      fail("{}: '{}' has {} elements, but this run expects {}; resume with the same task", name_, name,
            found->second.count, count);
     }
-    std::copy_n(found->second.data, count * element_size(kind), static_cast<char*>(out));
+    input_.seekg(found->second.position);
   }
 
-  std::string path_, bytes_;
-  std::map<std::string_view, Entry> entries_;  // points into `bytes_`
+  std::istream& input_;
+  const std::string name_;  // for error messages
+  std::map<std::string, Entry, std::less<>> entries_;
+  std::size_t remaining_ = 0;
+  std::string taken_;
+  std::uint32_t sum_ = 0;  // of the entry that is being verified
 };
 
 // A tensor in a safetensors file, and its position in the parameters or the model buffers.
@@ -193,35 +235,66 @@ void read_tensor(const std::string& path, const std::string& name, const nlohman
 }  // namespace
 
 void write_state(const std::filesystem::path& file, const StateVisitor& state) {
-  Writer writer(file);
+  AtomicFile output(file, AtomicFile::Mode::durable);
+  Writer writer([&](std::string_view bytes) { output.write(bytes); });
   state(writer);
   writer.finish();
+  output.commit();
 }
 
 void read_state(const std::filesystem::path& file, const StateVisitor& state) {
-  Reader reader(file);
+  std::ifstream input(file, std::ios::binary);
+  Reader reader(input, file.string());
   state(reader);
 }
 
-void write_model(const std::filesystem::path& file, const ModelSchema& schema, ConstVec x, ConstVec buffers) {
-  const std::vector<Tensor> all = tensors(schema);
+std::string encode_state(const StateVisitor& state) {
+  std::string result;
+  Writer writer([&](std::string_view bytes) { result += bytes; });
+  state(writer);
+  writer.finish();
+  return result;
+}
+
+void decode_state(std::string_view bytes, const StateVisitor& state) {
+  std::istringstream input{std::string(bytes)};
+  Reader reader(input, "the saved state");
+  state(reader);
+}
+
+ModelWriter::ModelWriter(const std::filesystem::path& file, const ModelSchema& schema) : schema_(schema) {
   nlohmann::ordered_json header = {
       {"__metadata__", {{"format", "pt"}, {"producer", "tacit " TACIT_VERSION}}}};
   std::size_t offset = 0;
-  for (const Tensor& tensor : all) {
+  for (const Tensor& tensor : tensors(schema)) {
     const std::size_t end = offset + tensor.size * sizeof(float);
     header[tensor.name] = {{"dtype", "F32"}, {"shape", tensor.shape}, {"data_offsets", {offset, end}}};
     offset = end;
   }
   std::string head = header.dump();
   head.resize((head.size() + 7) / 8 * 8, ' ');
-  AtomicFile output(file, AtomicFile::Mode::durable);
-  output.write(raw_bytes<std::uint64_t>(head.size()) + head);
-  for (const Tensor& tensor : all) {
-    const ConstVec values = (tensor.is_buffer ? buffers : x).subspan(tensor.offset, tensor.size);
-    output.write({reinterpret_cast<const char*>(values.data()), values.size_bytes()});
+  try {
+    file_.emplace(file, AtomicFile::Mode::durable);
+    file_->write(raw_bytes<std::uint64_t>(head.size()) + head);
+  } catch (const WriteError&) {
+    error_ = std::current_exception();
   }
-  output.commit();
+}
+
+void ModelWriter::append(ConstVec values) {
+  try {
+    if (!error_) file_->write({reinterpret_cast<const char*>(values.data()), values.size_bytes()});
+  } catch (const WriteError&) {
+    error_ = std::current_exception();
+  }
+}
+
+void ModelWriter::commit(ConstVec buffers) {
+  for (const Tensor& tensor : tensors(schema_)) {
+    if (tensor.is_buffer) append(buffers.subspan(tensor.offset, tensor.size));
+  }
+  if (error_) std::rethrow_exception(error_);
+  file_->commit();
 }
 
 void read_model(const std::filesystem::path& file, const ModelSchema& schema, Vec x, Vec buffers) {

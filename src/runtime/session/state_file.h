@@ -2,11 +2,14 @@
 // format.
 #pragma once
 
+#include <exception>
 #include <filesystem>
 #include <functional>
+#include <optional>
 
 #include "base/archive.h"
 #include "kernels/model_buffers.h"
+#include "session/atomic_file.h"
 
 namespace tacit {
 
@@ -18,6 +21,9 @@ void write_state(const std::filesystem::path& file, const StateVisitor& state);
 // Throws Error if the file is truncated, corrupt or in another format version (before restoring anything), or
 // if it belongs to a different run.
 void read_state(const std::filesystem::path& file, const StateVisitor& state);
+// The same for the contents of a file.
+std::string encode_state(const StateVisitor& state);
+void decode_state(std::string_view bytes, const StateVisitor& state);
 
 // The names and shapes of a model's parameters and buffers.
 struct ModelSchema {
@@ -25,8 +31,23 @@ struct ModelSchema {
   const ModelBuffers& buffers;
 };
 
-// Saves running statistics under PyTorch's names, NAME.running_mean and NAME.running_var.
-void write_model(const std::filesystem::path& file, const ModelSchema& schema, ConstVec x, ConstVec buffers);
+// Writes a model piece by piece, atomically and durably. Only commit() throws WriteError, so that a full disk
+// cannot interrupt the collective that supplies the pieces.
+class ModelWriter {
+ public:
+  ModelWriter(const std::filesystem::path& file, const ModelSchema& schema);
+
+  // Writes the next parameters.
+  void append(ConstVec values);
+  // Adds the running statistics under PyTorch's names, NAME.running_mean and NAME.running_var.
+  void commit(ConstVec buffers);
+
+ private:
+  const ModelSchema schema_;
+  std::optional<AtomicFile> file_;
+  std::exception_ptr error_;
+};
+
 // Throws Error naming any tensor that is missing or has the wrong size. Running statistics are optional.
 void read_model(const std::filesystem::path& file, const ModelSchema& schema, Vec x, Vec buffers);
 

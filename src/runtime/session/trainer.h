@@ -128,9 +128,8 @@ class Trainer final : public NodeProgram {
   [[nodiscard]] bool writes_host_files() const;
   void save();
   void try_write(const std::function<void()>& write);
-  void save_host_files();
+  void receive_averaged_model();
   void finish_checkpoint();
-  void write_averaged_model(const std::filesystem::path& file);
   [[nodiscard]] ModelSchema schema() const { return {run_.model.traits.layout, run_.model.buffers}; }
   [[nodiscard]] bool follows_membership_change() const { return saved_ != nullptr && saved_->log != nullptr; }
   void begin_resync();
@@ -172,6 +171,7 @@ class Trainer final : public NodeProgram {
   std::optional<Checkpoint> checkpoint_;  // being written and not yet committed
   std::string write_error_;               // why this node could not write its part of it
   long committed_step_ = -1;
+  std::optional<ModelWriter> final_model_;  // written and not yet committed
 };
 
 }  // namespace tacit

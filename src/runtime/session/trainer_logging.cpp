@@ -71,8 +71,7 @@ bool Trainer::is_log_step() const {
 }
 
 void Trainer::evaluate() {
-  measurement_.receive();
-  save_host_files();
+  receive_averaged_model();
   const bool logs = is_log_step();
   const long every = run_.options.eval_every;
   const bool evaluates = is_ending_ || (logs && every > 0 && log_records_ % every == 0);
@@ -107,8 +106,7 @@ void Trainer::log() {
   if (task_) check_stragglers(stats);
   summary_->last = record;
   summary_->stop_reason = stop_reason_;
-  if (is_ending_ && engine_.rank() == 0 && !run_.options.output_dir.empty())
-    write_averaged_model(run_.options.output_dir / "model.safetensors");
+  if (final_model_) final_model_->commit(measurement_.averaged_buffers());
 }
 
 // Chooses the next phase. All nodes have the same record, so they all make the same choice.

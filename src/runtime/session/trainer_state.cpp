@@ -33,10 +33,12 @@ void Trainer::resume(const Checkpoint& checkpoint) {
     if (logged_step_ == step_ || !is_log_step()) phase_ = Phase::batch;
     return;
   }
-  std::vector<float> parameters(node_.parameters().size);
+  std::vector<float> parameters(run_.model.traits.layout.size());
   read_model(checkpoint.model_path(), schema(), parameters, model_buffers_);
   measurement_.put_model_buffers();
-  engine_.ops().write(parameters, node_.parameters());
+  node_.chunks().pass(node_.chunks().all(), Parameters::Access::write, [&](const Parameters::Visit& visit) {
+    engine_.ops().write(std::span(parameters).subspan(visit.chunk.offset, visit.chunk.size), visit.x);
+  });
   step_ = checkpoint.step;
   node_.begin(step_);
   const auto source_rank = checkpoint.substitute_rank(engine_.rank());
@@ -110,11 +112,21 @@ bool Trainer::writes_host_files() const {
   return engine_.rank() == run_.backend.first_rank() && run_.backend.writes_host_files();
 }
 
-// Writes the files of a checkpoint that each host needs once.
-void Trainer::save_host_files() {
-  if (!checkpoint_ || !writes_host_files()) return;
-  try_write([this] {
-    write_averaged_model(checkpoint_->model_path());
+// Also writes the final model, and the files of a checkpoint that each host needs once.
+void Trainer::receive_averaged_model() {
+  std::optional<ModelWriter> saved_model;
+  if (checkpoint_ && writes_host_files() && write_error_.empty())
+    saved_model.emplace(checkpoint_->model_path(), schema());
+  if (is_ending_ && engine_.rank() == 0 && summary_ != nullptr && !run_.options.output_dir.empty())
+    final_model_.emplace(run_.options.output_dir / "model.safetensors", schema());
+  const auto append = [&](ConstVec piece) {
+    if (saved_model) saved_model->append(piece);
+    if (final_model_) final_model_->append(piece);
+  };
+  measurement_.receive(saved_model || final_model_ ? Measurement::Consumer(append) : nullptr);
+  if (!saved_model) return;
+  try_write([&] {
+    saved_model->commit(measurement_.averaged_buffers());
     write_file(checkpoint_->recipe_path(), print(run_.method.recipe), AtomicFile::Mode::durable);
     prepare_checkpoint(*checkpoint_);
   });
@@ -142,10 +154,6 @@ void Trainer::finish_checkpoint() {
   }
   checkpoint_.reset();
   write_error_.clear();
-}
-
-void Trainer::write_averaged_model(const std::filesystem::path& file) {
-  write_model(file, schema(), measurement_.average(), measurement_.averaged_buffers());
 }
 
 // An interrupted resynchronization saves nothing, so the next one starts from the same state.

@@ -32,23 +32,30 @@ UpdateGuard::UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<int>
   reports_.resize(peers_.size() + 1);
 }
 
-bool UpdateGuard::accepts(long step, Buffer model, Buffer reference) {
-  finish();
-  const Ops& ops = engine_.ops();
-  const auto norm_over_shards = [this](double squares) {
-    storage_.sum_over_shards({&squares, 1});
+UpdateGuard::Report UpdateGuard::measure(const UpdateNorm& update, bool over_shards) const {
+  const auto norm_over_shards = [&](double squares) {
+    if (over_shards) storage_.sum_over_shards({&squares, 1});
     return std::sqrt(squares);
   };
-  const double norm = norm_over_shards(ops.squared_distance(model, reference));
+  const double norm = norm_over_shards(update.squared);
   double limit = outlier_ratio * recent_norm_;
   if (norm > limit) {
-    const double model_norm = norm_over_shards(ops.dot(reference, reference));
+    const double model_norm = norm_over_shards(update.model_squared());
     limit = std::max(limit, (recent_norm_ > 0 ? harmless_fraction : first_harmless_fraction) * model_norm);
     if (limit == 0) limit = std::numeric_limits<double>::infinity();  // a model of zeros gives no scale
   }
+  return {norm, limit, recent_norm_ > 0 ? norm / recent_norm_ : 0};
+}
+
+bool UpdateGuard::is_ordinary(const UpdateNorm& update) const {
+  const Report report = measure(update, /*over_shards=*/false);
+  return std::isfinite(report.norm) && report.norm <= report.limit;
+}
+
+bool UpdateGuard::accepts(long step, const UpdateNorm& update) {
+  finish();
   const std::size_t own = peers_.size();
-  const double growth = recent_norm_ > 0 ? norm / recent_norm_ : 0;
-  reports_[own] = {norm, limit, growth};
+  const auto [norm, limit, growth] = reports_[own] = measure(update, /*over_shards=*/true);
   sent_ = {norm, limit, growth};
   request_ = engine_.exchange({Channel::guard, ++checks_, {{}, {}, sent_}, peers_, peers_});
   received_ = false;

@@ -20,9 +20,12 @@ class UpdateGuard {
   UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<int> members,
               std::vector<std::string>& warnings);
 
-  // Returns whether `model` may be sent. `reference` is the model after the previous round. All ranks must
-  // call this in the same steps. Throws Error if this rank's updates keep being rejected.
-  bool accepts(long step, Buffer model, Buffer reference);
+  // Returns whether the update may be sent. All ranks must call this in the same steps. Throws Error if this
+  // rank's updates keep being rejected.
+  bool accepts(long step, const UpdateNorm& update);
+  // Returns whether the update is small enough to be accepted regardless of the other ranks. Does not
+  // communicate, so it sees only this rank's shard.
+  [[nodiscard]] bool is_ordinary(const UpdateNorm& update) const;
   // Returns whether any accepted update has been other than zero.
   [[nodiscard]] bool has_seen_update() const { return recent_norm_ > 0; }
   // Completes the exchange of the last check. Must be called before the engine's run ends.
@@ -35,6 +38,7 @@ class UpdateGuard {
     double growth = 0;  // `norm` over the recent norm; 0 if there is none
   };
 
+  [[nodiscard]] Report measure(const UpdateNorm& update, bool over_shards) const;
   void receive();
   [[nodiscard]] double median_of_others(std::size_t index, double Report::*field) const;
   [[nodiscard]] bool is_outlier(std::size_t index) const;

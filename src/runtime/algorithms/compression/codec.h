@@ -10,6 +10,7 @@
 #include <span>
 #include <vector>
 
+#include "algorithms/compression/sparse_format.h"
 #include "base/archive.h"
 #include "base/key.h"
 #include "base/registry.h"
@@ -34,8 +35,6 @@ struct CodecInput {
   ConstVec input;
   Vec residual = {};
   float decay = 1;
-  // If positive, the size budget of this message. Only codecs with `Codec::bytes_within` support it.
-  double bits_per_element = 0;
 };
 
 // Returns an upper bound on the message size of any codec: an index and a value for every element.
@@ -79,9 +78,7 @@ struct Codec {
   // Returns the encoded size in bytes, summed over all passes. For a variable size, returns the steady-state
   // value.
   std::function<std::size_t(const Layout&)> message_bytes;
-  // Returns the message size for a positive `CodecInput::bits_per_element`. It exceeds the budget only if no
-  // message is smaller, or by the headers for budgets of exactly 1, 2 and 4. Null if budgets are unsupported.
-  std::function<std::size_t(std::size_t elements, double bits_per_element)> bytes_within;
+  std::optional<codec::sparse::Setting> sparse_setting;  // set for `sparse`; see sparse_codec.h
   // Estimates the fraction of the squared norm that a message preserves for Gaussian input, or 0 if the error
   // can exceed the input. This bounds the consensus step size of gossip.
   std::function<double(const Layout&)> contraction = [](const Layout&) { return 1.0; };

@@ -1,9 +1,10 @@
 // The `sparse` codec: top-k per chunk, with Elias-Fano indices and values of 1, 2 or 4 bits.
+#include "algorithms/compression/sparse_codec.h"
+
 #include <array>
 #include <numbers>
 
 #include "algorithms/compression/sparse.h"
-#include "algorithms/compression/sparse_format.h"
 #include "kernels/float16.h"
 #include "kernels/signs.h"
 
@@ -15,22 +16,9 @@ using kernels::Magnitude;
 using kernels::Selection;
 using Levels = std::array<float, max_levels>;
 
-// Returns the setting with the least distortion of Gaussian input within a budget, or else the smallest one.
-Setting setting_within(std::size_t elements, double budget) {
-  // The bits per element at which indexed 1-bit values overtake dense 1-bit values, and indexed 4-bit values
-  // overtake dense 2-bit values.
-  constexpr double indexed_1_bit = 1.125, indexed_4_bits = 3.125;
-  const auto fits = [&](Setting setting) {
-    return 8 * static_cast<double>(MessageFormat(elements, setting).bytes()) <=
-           budget * static_cast<double>(elements);
-  };
-  const int bits = budget < indexed_4_bits ? 1 : 4;
-  const Setting dense{max_chunk_size, indexed_1_bit <= budget && budget < indexed_4_bits ? 2 : bits};
-  if (budget == dense.bits || fits(dense)) return dense;
-  const std::size_t entries = largest_fitting(max_chunk_size * 2 / 3, [&](std::size_t n) {
-    return fits({n, bits});
-  });
-  return entries > 0 ? Setting{entries, bits} : Setting{1, 1};
+// Returns false without error feedback, or if the input is the residual, which then holds the whole vector.
+bool needs_accumulation(const CodecInput& v) {
+  return !v.residual.empty() && v.residual.data() != v.input.data();
 }
 
 // Samples short, evenly spaced runs of a chunk. Returns no samples if the chunk is small.
@@ -41,7 +29,7 @@ ConstVec sample(const CodecInput& v) {
   const std::size_t count = v.input.size() / elements_per_run * run;
   for (std::size_t i = 0; i < count; ++i) {
     const std::size_t at = i / run * stride + i % run;
-    samples[i] = v.residual.empty() ? v.input[at] : v.input[at] + v.decay * v.residual[at];
+    samples[i] = needs_accumulation(v) ? v.input[at] + v.decay * v.residual[at] : v.input[at];
   }
   return {samples.data(), count};
 }
@@ -64,7 +52,7 @@ void select_largest(const CodecInput& v, std::size_t k, Selection& selection) {
     const Magnitude threshold =
         rank > samples.size() ? 0 : std::max(0, kernels::nth_largest(samples, rank).magnitude - 1);
     selection.count = 0;
-    if (is_first && !v.residual.empty()) {
+    if (is_first && needs_accumulation(v)) {
       kernels::extract_above({v.input.data(), v.residual.data(), v.decay}, {0, size}, threshold, selection);
     } else {
       kernels::select_above(compensated_input(v).data(), {0, size}, threshold, selection);
@@ -256,41 +244,49 @@ void expect_value_bits(int bits) {
   if (bits != 1 && bits != 2 && bits != 4) fail("sparse: bits must be 1, 2 or 4, got {}", bits);
 }
 
+MessageFormat parse_header(ByteView message, std::size_t elements) {
+  if (message.size() < header_bytes)
+    fail("sparse: a message must have at least {} bytes, got {}", header_bytes, message.size());
+  const Setting setting{load_value<std::uint16_t>(message, 0) + 1U, load_value<std::uint8_t>(message, 2)};
+  expect_value_bits(setting.bits);
+  const MessageFormat format(elements, setting);
+  expect_bytes("sparse", message, format.bytes());
+  return format;
+}
+
+SparseChunks describe(const MessageFormat& format, ChunkRange range, ByteView message) {
+  const ChunkFormat& chunk = format.chunk(range.first);
+  return {range.count,
+          chunk.size,
+          chunk.payload.capacity,
+          chunk.payload.is_dense() ? chunk.fallback().capacity : 0,
+          chunk.levels,
+          chunk.payload.value_bits,
+          chunk.bytes(),
+          const_cast<std::byte*>(message.data()) + format.first_byte(range.first)};
+}
+
 class SparseCompressor final : public Compressor {
  public:
   explicit SparseCompressor(Setting setting) : setting_(setting) {}
 
   void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
-    const Setting setting =
-        v.bits_per_element > 0 ? setting_within(v.input.size(), v.bits_per_element) : setting_;
-    const MessageFormat format(v.input.size(), setting);
-    out.assign(format.bytes(), std::byte{0});
-    store_value(static_cast<std::uint16_t>(setting.entries - 1), out, 0);
-    store_value(static_cast<std::uint8_t>(setting.bits), out, 2);
+    const MessageFormat format(v.input.size(), setting_);
+    out.resize(format.bytes());
+    const MessageWriter writer(format, out);
     for (std::size_t c = 0; c < format.chunks(); ++c) {
       const ChunkFormat& chunk = format.chunk(c);
       const std::size_t first = format.first_element(c);
       const Vec residual = v.residual.empty() ? Vec{} : v.residual.subspan(first, chunk.size);
       encode_chunk(chunk, {v.input.subspan(first, chunk.size), residual, v.decay},
-                   std::span(out).subspan(format.first_byte(c), chunk.bytes()));
+                   format.bytes_of(c, writer.bytes()));
     }
   }
 
   void decode(ByteView message, float weight, Vec sum) const override {
-    if (message.size() < header_bytes) {
-      fail("sparse: a message must have at least {} bytes, got {}", header_bytes, message.size());
-    }
-    const Setting setting{load_value<std::uint16_t>(message, 0) + 1U, load_value<std::uint8_t>(message, 2)};
-    expect_value_bits(setting.bits);
-    const MessageFormat format(sum.size(), setting);
-    expect_bytes("sparse", message, format.bytes());
-    const auto reader = [&](std::size_t c) {
-      return ChunkReader(format.chunk(c), message.subspan(format.first_byte(c), format.chunk(c).bytes()));
-    };
-    for (std::size_t c = 0; c < format.chunks(); ++c) reader(c).validate();
-    for (std::size_t c = 0; c < format.chunks(); ++c) {
-      reader(c).add_to(sum.subspan(format.first_element(c), format.chunk(c).size), weight);
-    }
+    const MessageReader reader(message, sum.size());
+    reader.validate();
+    reader.add_to(host_ops(), reader.all(), weight, {sum.data(), sum.size()});
   }
 
  private:
@@ -306,6 +302,64 @@ double gaussian_contraction(double density, int bits) {
 }
 
 }  // namespace
+
+Setting setting_within(std::size_t elements, double budget) {
+  // The bits per element at which indexed 1-bit values overtake dense 1-bit values, and indexed 4-bit values
+  // overtake dense 2-bit values.
+  constexpr double indexed_1_bit = 1.125, indexed_4_bits = 3.125;
+  const auto fits = [&](Setting setting) {
+    return 8 * static_cast<double>(MessageFormat(elements, setting).bytes()) <=
+           budget * static_cast<double>(elements);
+  };
+  const int bits = budget < indexed_4_bits ? 1 : 4;
+  const Setting dense{max_chunk_size, indexed_1_bit <= budget && budget < indexed_4_bits ? 2 : bits};
+  if (budget == dense.bits || fits(dense)) return dense;
+  const std::size_t entries = largest_fitting(max_chunk_size * 2 / 3, [&](std::size_t n) {
+    return fits({n, bits});
+  });
+  return entries > 0 ? Setting{entries, bits} : Setting{1, 1};
+}
+
+MessageReader::MessageReader(ByteView bytes, std::size_t elements)
+    : format_(parse_header(bytes, elements)), bytes_(bytes) {}
+
+void MessageReader::validate() const {
+  for (std::size_t c = 0; c < format_.chunks(); ++c)
+    ChunkReader(format_.chunk(c), format_.bytes_of(c, bytes_)).validate();
+}
+
+void MessageReader::add_to(const Ops& ops, ChunkRange range, float weight, Buffer sum) const {
+  if (range.count == 0) return;
+  if (ops.host(sum).empty() && ops.decode_sparse(describe(format_, range, bytes_), weight, sum)) return;
+  std::vector<float> staged;
+  const Vec values = on_host(ops, sum, staged);
+  for (std::size_t c = range.first, done = 0; c < range.first + range.count;
+       done += format_.chunk(c++).size) {
+    const ChunkFormat& chunk = format_.chunk(c);
+    ChunkReader(chunk, format_.bytes_of(c, bytes_)).add_to(values.subspan(done, chunk.size), weight);
+  }
+  write_back(ops, values, sum);
+}
+
+void MessageWriter::clear() const {
+  std::ranges::fill(bytes_, std::byte{0});
+  store_value(static_cast<std::uint16_t>(format_.setting().entries - 1), bytes_, 0);
+  store_value(static_cast<std::uint8_t>(format_.setting().bits), bytes_, 2);
+}
+
+void MessageWriter::encode(const Ops& ops, ChunkRange range, Buffer values) const {
+  if (range.count == 0) return;
+  if (ops.host(values).empty() && ops.encode_sparse(describe(format_, range, bytes_), values)) return;
+  std::vector<float> staged;
+  const Vec all = on_host(ops, values, staged);
+  for (std::size_t c = range.first, done = 0; c < range.first + range.count;
+       done += format_.chunk(c++).size) {
+    const Vec part = all.subspan(done, format_.chunk(c).size);
+    encode_chunk(format_.chunk(c), {part, part, 0}, format_.bytes_of(c, bytes_));
+  }
+  write_back(ops, all, values);
+}
+
 }  // namespace sparse
 
 std::unique_ptr<Codec> make_sparse(Args& args) {
@@ -318,9 +372,7 @@ std::unique_ptr<Codec> make_sparse(Args& args) {
   auto codec = biased_codec(args, 0.95);
   codec->make_compressor = [=](const Layout&) { return std::make_unique<SparseCompressor>(setting); };
   codec->message_bytes = [=](const Layout& layout) { return MessageFormat(layout.size(), setting).bytes(); };
-  codec->bytes_within = [](std::size_t elements, double bits_per_element) {
-    return MessageFormat(elements, setting_within(elements, bits_per_element)).bytes();
-  };
+  codec->sparse_setting = setting;
   codec->contraction = [=](const Layout&) { return gaussian_contraction(density, bits); };
   codec->encode_cost = {.vector_copies = 2.3, .message_copies = 100};
   codec->decode_cost = {.message_copies = 120, .max_vector_copies = 2};

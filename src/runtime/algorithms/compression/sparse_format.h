@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <bit>
 #include <cstddef>
+#include <span>
 
 namespace tacit::codec::sparse {
 
@@ -79,13 +80,15 @@ struct ChunkFormat {
 class MessageFormat {
  public:
   MessageFormat(std::size_t elements, Setting setting)
-      : chunks_((elements + max_chunk_size - 1) / max_chunk_size) {
+      : elements_(elements), setting_(setting), chunks_((elements + max_chunk_size - 1) / max_chunk_size) {
     if (chunks_ == 0) return;
     long_chunks_ = elements % chunks_;
     short_ = ChunkFormat::of(elements / chunks_, setting);
     long_ = ChunkFormat::of(elements / chunks_ + 1, setting);
   }
 
+  [[nodiscard]] std::size_t elements() const { return elements_; }
+  [[nodiscard]] Setting setting() const { return setting_; }
   [[nodiscard]] std::size_t chunks() const { return chunks_; }
   [[nodiscard]] const ChunkFormat& chunk(std::size_t c) const { return c < long_chunks_ ? long_ : short_; }
   [[nodiscard]] std::size_t first_element(std::size_t c) const {
@@ -96,8 +99,15 @@ class MessageFormat {
     return header_bytes + longer * long_.bytes() + (c - longer) * short_.bytes();
   }
   [[nodiscard]] std::size_t bytes() const { return first_byte(chunks_); }
+  // Returns the part of a message that holds chunk `c`.
+  template <class Byte>
+  [[nodiscard]] std::span<Byte> bytes_of(std::size_t c, std::span<Byte> message) const {
+    return message.subspan(first_byte(c), chunk(c).bytes());
+  }
 
  private:
+  std::size_t elements_;
+  Setting setting_;
   std::size_t chunks_, long_chunks_ = 0;
   ChunkFormat short_{}, long_{};
 };

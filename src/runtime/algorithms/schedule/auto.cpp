@@ -27,9 +27,8 @@ constexpr double scalar_bytes = 140;      // piggybacked on every message
 constexpr double utilization = 0.85;      // of the link, by overlapped rounds
 constexpr double max_step_growth = 1.02;  // per round, so that a series of slow steps is ignored
 constexpr long scatter_gain = 3;          // the factor by which a reduce-scatter must shorten the period
-// Compressing a round takes LinkStats::codec_s * (1 + codec_slope * bits sent per element). The period is
-// long enough to compress `codec_bound_bits` sent bits per element within the budget.
-constexpr double codec_slope = 3, codec_bound_bits = 0.75;
+// Compressing a round takes LinkStats::codec_s * (1 + codec_slope * bits sent per element).
+constexpr double codec_slope = 3;
 constexpr double infinity = std::numeric_limits<double>::infinity();
 
 struct Plan {
@@ -84,10 +83,9 @@ struct LinkModel {
   // Returns the shortest period that carries a useful message. Latency may take half of it.
   [[nodiscard]] long period() const {
     const double min_sent_bits = (nodes - 1) * min_bits * elements_per_peer() / link.elements;
-    const double steps =
-        std::max({1.0, std::max(round_s(min_bits), 2 * latency_s()) / link_s_per_step(),
-                  sent_bytes(min_bits) / (rule.max_bytes_per_s * link.step_s),
-                  (1 + codec_slope * std::max(codec_bound_bits, min_sent_bits)) / codec_budget()});
+    const double steps = std::max({1.0, std::max(round_s(min_bits), 2 * latency_s()) / link_s_per_step(),
+                                   sent_bytes(min_bits) / (rule.max_bytes_per_s * link.step_s),
+                                   (1 + codec_slope * min_sent_bits) / codec_budget()});
     return static_cast<long>(std::min(std::ceil(steps), static_cast<double>(rule.max_period)));
   }
   // Returns the largest message that fits into a period. Sizes are rounded down to 16 values per octave, so
@@ -249,8 +247,9 @@ class AutoState final : public ScheduleState {
     min_s_per_byte_.add(per_byte(times.shortest_s));
     step_s_.add(times.step_s);
     const int passes = plan_.message.scatters && !plan_.message.overlaps ? 2 : 1;
-    codec_s_.add(times.codec_s /
-                 (1 + codec_slope * 8 * passes * (nodes_ - 1) * times.bytes / link_.elements));
+    const double codec_s =
+        times.codec_s / (1 + codec_slope * 8 * passes * (nodes_ - 1) * times.bytes / link_.elements);
+    codec_s_.min() > 0 ? codec_s_.add(codec_s) : codec_s_.fill(codec_s);
     link_.s_per_byte =
         limiter_.next(link_.s_per_byte, std::max(s_per_byte_.min(), min_s_per_byte_.min_of_last_two()));
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);

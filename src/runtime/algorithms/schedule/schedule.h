@@ -45,7 +45,7 @@ struct RoundTimes {
   bool overlaps = false;
 };
 
-// How compressed messages are averaged. See SlicedAllReduce.
+// How compressed messages are averaged. See SparseAllReduce.
 enum class Slicing : unsigned char {
   none,        // all-gather
   two_passes,  // reduce-scatter, then all-gather

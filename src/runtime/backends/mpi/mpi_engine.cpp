@@ -84,7 +84,8 @@ MpiEngine::LocalRound& MpiEngine::begin(int id, Kind kind, Channel channel, long
 Request MpiEngine::exchange(const Exchange& exchange) {
   const Message& message = exchange.message;
   const auto buffer = find(message.buffer);
-  const bool encoded = message.buffer.size == 0 && (!message.bytes.empty() || exchange.max_bytes > 0);
+  const bool encoded = message.buffer.size == 0 &&
+                       (!message.bytes.empty() || exchange.max_bytes > 0 || !exchange.sizes.empty());
   const bool is_shared = buffer && !encoded && message.scalars.size() <= SharedSlot::max_scalars;
   traffic_.count(exchange);
   const int id = ids_.next(exchange.channel);

@@ -62,9 +62,11 @@ std::vector<int> Coordinator::missing() const {
   return ranks;
 }
 
-// A script can run several jobs in a row, and a rank can start the next one before rank 0 has closed this one.
+// A script can run several jobs in a row, and a rank can start the next one before rank 0 has closed this
+// one.
 bool Coordinator::is_for_next_job(const Hello& client) const {
-  if (!assembled_ || is_elastic() || client.purpose != ConnectionKind::control || client.rank >= ranks_.size())
+  if (!assembled_ || is_elastic() || client.purpose != ConnectionKind::control ||
+      client.rank >= ranks_.size())
     return false;
   const auto rank = static_cast<int>(client.rank);
   return client.incarnation != members_.member(rank).incarnation && (state(rank).left || members_.failure());

@@ -338,7 +338,8 @@ class Transformer final : public TorchModel {
   at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
     const at::Tensor input = tokens(examples);
     const std::int64_t length = input.size(1);
-    const at::Tensor causal_mask = at::full({length, length}, -std::numeric_limits<float>::infinity()).triu(1);
+    const at::Tensor causal_mask =
+        at::full({length, length}, -std::numeric_limits<float>::infinity()).triu(1);
     const at::Tensor embedded = at::embedding(embedding_, input) + positions_.slice(0, 0, length);
     at::Tensor x = dropout(embedded.flatten(0, 1), context);
     for (const TransformerLayer& layer : layers_) x = layer(x, causal_mask, context);

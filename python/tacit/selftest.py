@@ -1,0 +1,131 @@
+"""Checks that tacit computes the same results on an accelerator as on the host, and measures the cost of a round there.
+
+    python -m tacit.selftest [--device cuda] [--parameters 124e6]
+
+Under torchrun, it also communicates between the ranks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import statistics
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+
+from ._methods import DiLoCo, GossipPGA, LocalSGD, MethodLike, Recipe, SparseLoCo, StreamingDiLoCo, Synchronous
+from .torch import Optimizer
+
+Location = Literal["host", "device"]
+
+
+def sparse(codec: str) -> MethodLike:
+    """Return the rounds of `auto` with fixed settings."""
+    return Recipe("auto", schedule="every(2)", delay=2, global_codec=codec, rescale="none")
+
+
+METHODS: dict[str, MethodLike] = {
+    "sparse, 1% density": sparse("sparse(density=0.01)"), "sparse, 1 bit": sparse("sparse(density=1)"),
+    "sparse, 4 bits": sparse("sparse(density=1, bits=4)"), "synchronous": Synchronous(), "local SGD": LocalSGD(period=2),
+    "DiLoCo": DiLoCo(period=12), "Streaming DiLoCo": StreamingDiLoCo(period=12, delay=2), "SparseLoCo": SparseLoCo(period=2),
+    "Gossip-PGA": GossipPGA(period=3)}
+
+
+@contextlib.contextmanager
+def process_group(device: torch.device) -> Iterator[None]:
+    """Initialize torch.distributed for the launcher's ranks, or else for this process alone."""
+    store = torch._C._distributed_c10d.HashStore()
+    alone: dict[str, Any] = {} if "RANK" in os.environ else {"store": store, "rank": 0, "world_size": 1}
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo", **alone)
+    try:
+        yield
+    finally:
+        dist.destroy_process_group()
+
+
+def wrap(method: MethodLike, size: int, device: torch.device, location: Location) -> tuple[torch.Tensor, Optimizer]:
+    """Return a vector of weights and its optimizer."""
+    model = torch.nn.ParameterList([torch.zeros(size, device=device)])
+    return model[0], Optimizer(torch.optim.SGD(model.parameters(), lr=1), model, method, process_group=dist.group.WORLD,
+                               deterministic=True, state_location=location)
+
+
+def train(method: MethodLike, size: int, device: torch.device, locations: list[Location]) -> torch.Tensor:
+    """Return the weights after five steps in each location, which resumes from the state of the one before it."""
+    generator, state = torch.Generator().manual_seed(dist.get_rank()), None
+    for location in locations:
+        weights, optimizer = wrap(method, size, device, location)
+        with optimizer:
+            if state is not None:
+                optimizer.load_state_dict(state)
+            for _ in range(5):
+                gradient = torch.randn(size, generator=generator).bfloat16().float()  # with ties
+                gradient[size - size // 3:] = 0  # as for unused embeddings
+                weights.grad = gradient.to(device)
+                optimizer.step()
+            state = optimizer.state_dict()
+    return weights.detach().cpu()
+
+
+def matches_host(method: MethodLike, size: int, device: torch.device) -> bool:
+    """Return whether the device's results equal the host's. Each side also decodes a message that the other has encoded."""
+    expected = train(method, size, device, ["host"] * 3)
+    return bool(expected.any()) and torch.equal(train(method, size, device, ["device", "host", "device"]), expected)
+
+
+def seconds(function: Callable[[], object], device: torch.device) -> float:
+    """Return the median time of a call, including the work that it queues on the device."""
+    times = []
+    for _ in range(5):
+        begin = time.perf_counter()
+        function()
+        if device.type != "cpu":
+            torch.get_device_module(device).synchronize()
+        times.append(time.perf_counter() - begin)
+    return statistics.median(times)
+
+
+def round_seconds(size: int, device: torch.device, location: Location) -> float:
+    """Return the time that a sparse round adds to a step."""
+    weights, optimizer = wrap(Recipe(sparse("sparse(density=0.01)"), schedule="every(1)", delay=1), size, device, location)
+    weights.grad = torch.randn_like(weights)
+    with optimizer:
+        update_s = seconds(lambda: weights.data.sub_(weights.grad), device)  # type: ignore[arg-type]
+        return seconds(optimizer.step, device) - update_s
+
+
+def main() -> int:
+    """Run the checks, and return the exit code."""
+    parser = argparse.ArgumentParser("python -m tacit.selftest", description=__doc__.splitlines()[0])
+    parser.add_argument("--device", default=f"cuda:{os.environ.get('LOCAL_RANK', 0)}" if torch.cuda.is_available() else "cpu",
+                        help="PyTorch device (default: %(default)s)")
+    parser.add_argument("--parameters", type=float, default=2e7, help="model size for the timings (default: %(default)g)")
+    arguments = parser.parse_args()
+    device, size, failures = torch.device(arguments.device), int(arguments.parameters), 0
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    with process_group(device):
+        report = print if dist.get_rank() == 0 else lambda *_: None
+        report(f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch {torch.__version__}")
+        for name, method in METHODS.items():
+            matches = matches_host(method, 200_003, device)
+            failures += not matches
+            report(f"{name:<20}{'ok' if matches else 'FAILED: the results differ from those on the host'}")
+        source = torch.ones(size, device=device)
+        target = source.clone()
+        copy_s = seconds(lambda: target.copy_(source), device)
+        for location in ("device", "host"):
+            round_s = round_seconds(size, device, location)
+            report(f"A sparse round of {size:,} parameters on the {location} takes {1e3 * round_s:.0f} ms, "
+                   f"or {round_s / copy_s:.1f} model copies")
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,138 @@
+#include "method/average.h"
+
+#include "method/extremes.h"
+
+namespace tacit {
+
+AverageScalars::AverageScalars(NodeContext& node)
+    : node_(node), scale_(node.method.inner->normalizes_updates()) {}
+
+// The weight is the number of samples since the last round. Weights are uniform if models already mix through
+// gossip or groups, or if the schedule measures consensus distance. A node without new samples has weight
+// zero, except under push-sum, where no mass may be left out.
+double AverageScalars::next_weight() const {
+  const Method& method = node_.method;
+  const bool may_abstain = (node_.batch.out_of_data || node_.update_rejected) && !node_.config.push_sum;
+  const long long samples = std::max(node_.stats.samples, may_abstain ? 0LL : 1LL);
+  const bool uniform =
+      method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance;
+  return static_cast<double>(uniform ? std::min(samples, 1LL) : samples);
+}
+
+void AverageScalars::open(const UpdateScale::Update& update) {
+  weight_ = next_weight();
+  Votes votes = node_.votes;
+  votes.abstained = weight_ > 0 ? 0 : 1;
+  const auto [first, second] = votes.pack();
+  const bool measures = node_.method.schedule->wants_consensus_distance && weight_ > 0;
+  const PeriodStats stats = std::exchange(node_.stats, {});
+  sums_ = {first,
+           second,
+           stats.loss_sum,
+           stats.loss_count,
+           measures ? update.squared_norm : 0.0,
+           stats.timed_steps > 0 ? stats.computed_s / stats.timed_steps : 0.0,
+           stats.waited_s};
+  if (node_.method.schedule->adapts_to_link) share_times(stats);
+  if (node_.method.rescales && node_.rounds.due != SyncAction::exact && weight_ > 0)
+    UpdateScale::write_scalars(update, stats.lr_sum, std::span(sums_).subspan(first_of_scale));
+  sent_ = sums_;
+  cost = {};
+}
+
+void AverageScalars::share_times(const PeriodStats& stats) {
+  shared_bytes_ = cost.bytes;
+  sums_[step_term] = maximum_term(stats.computed_s / std::max(1.0, stats.timed_steps));
+  sums_[codec_term] = maximum_term(cost.codec_s);
+  sums_[shortest_term] = minimum_term(cost.transfer_s);
+  sums_[longest_term] = maximum_term(cost.transfer_s);
+}
+
+RoundTimes AverageScalars::shared_times() const {
+  const double nodes = node_.engine.size();
+  std::array values = {shared_bytes_, minimum_of(sums_[shortest_term], nodes),
+                       maximum_of(sums_[longest_term], nodes), maximum_of(sums_[step_term], nodes),
+                       maximum_of(sums_[codec_term], nodes)};
+  node_.average_over_shards(values);
+  return {values[0], values[1], values[2], values[3], values[4], node_.engine.overlaps_rounds()};
+}
+
+bool AverageScalars::is_idle() const {
+  const Votes totals = vote_totals();
+  const int nodes = node_.engine.size();
+  return node_.storage != nullptr && totals.out_of_data == nodes && totals.abstained == nodes;
+}
+
+void AverageScalars::close(double squared_norm) {
+  ++node_.global_rounds;
+  node_.vote_totals = vote_totals();
+  const AverageStats stats = statistics(squared_norm);
+  node_.schedule.on_anchor_updated();
+  if (node_.method.rescales) update_scale();
+  // A training script that is out of data does not know the current learning rate, so the period is frozen.
+  if (node_.storage == nullptr || node_.vote_totals.out_of_data == 0) node_.schedule.on_average(stats);
+}
+
+void AverageScalars::update_scale() {
+  const int nodes = node_.engine.size();
+  auto energies =
+      UpdateScale::energies(std::span(sums_).subspan(first_of_scale), nodes - node_.vote_totals.abstained);
+  node_.average_over_shards(energies);
+  scale_.observe(energies, nodes);
+}
+
+AverageStats AverageScalars::statistics(double squared_norm) const {
+  const Schedule& schedule = *node_.method.schedule;
+  const long step = node_.batch.step;
+  const int nodes = node_.engine.size();
+  const double contributors = nodes - node_.vote_totals.abstained;
+  const double drift =
+      schedule.wants_consensus_distance ? sums_[distance] / contributors - squared_norm : std::nan("");
+  std::array values = {sums_[losses], sums_[batches], drift, sums_[compute_s] / nodes, sums_[wait_s] / nodes};
+  if (node_.storage != nullptr && schedule.is_adaptive) node_.storage->sum_over_shards(values);
+  const auto [loss_sum, loss_count, consensus_distance, computed_s, waited_s] = values;
+  const double previous_lr = step > 0 ? node_.method.lr(step - 1, node_.horizon) : 0;
+  AverageStats stats{step, loss_sum / loss_count, consensus_distance, node_.lr(), previous_lr};
+  if (schedule.wants_times) {
+    stats.compute_s = computed_s;
+    stats.wait_s = waited_s;
+  }
+  if (schedule.adapts_to_link) stats.times = shared_times();
+  return stats;
+}
+
+void AverageScalars::serialize(Archive& archive) {
+  archive.scalar("samples", node_.stats.samples);
+  archive.scalar("loss_sum", node_.stats.loss_sum);
+  archive.scalar("loss_count", node_.stats.loss_count);
+  if (node_.method.rescales) archive.scalar("lr_sum", node_.stats.lr_sum);
+  if (node_.method.schedule->adapts_to_link) {
+    archive.scalar("bytes", cost.bytes);
+    archive.scalar("transfer_s", cost.transfer_s);
+    archive.scalar("codec_s", cost.codec_s);
+    archive.scalar("shared_bytes", shared_bytes_);
+  }
+  if (node_.method.schedule->wants_times || node_.method.looks_ahead) {
+    archive.scalar("compute_s", node_.stats.computed_s);
+    archive.scalar("timed_steps", node_.stats.timed_steps);
+    archive.scalar("wait_s", node_.stats.waited_s);
+  }
+}
+
+void AverageScalars::serialize_common(Archive& archive) {
+  if (node_.method.rescales) scale_.serialize(archive);
+}
+
+void AverageScalars::serialize_round(Archive& archive, bool received) {
+  Scalars scalars = received ? sums_ : sent_;
+  // The vote that stopped this run must not stop the run that resumes from it.
+  Votes votes = Votes::unpack(scalars[votes_a], scalars[votes_b]);
+  votes.stop = 0;
+  std::ranges::copy(votes.pack(), scalars.begin());
+  archive.scalar("weight", weight_);
+  for (std::size_t k = 0; k < node_.method.average_scalars(); ++k)
+    archive.scalar(fmt::format("scalar.{}", k), scalars[k]);
+  if (archive.loading()) sums_ = sent_ = scalars;
+}
+
+}  // namespace tacit

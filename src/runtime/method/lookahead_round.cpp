@@ -1,0 +1,125 @@
+#include "method/lookahead_round.h"
+
+namespace tacit {
+
+LookaheadRound::LookaheadRound(NodeContext& node, AverageScalars& scalars)
+    : node_(node), scalars_(scalars), all_reduce_(node) {}
+
+void LookaheadRound::begin_message() {
+  if (!std::exchange(has_begun_, true)) all_reduce_.begin(node_.rounds.message.bits, node_.rounds.slicing());
+}
+
+// A node uses its own message as an estimate of each mean that has not arrived yet: one, or two if rounds are
+// pipelined. The extra 1/steps compensates for the updates that are held back in the residuals.
+void LookaheadRound::send(Buffer /*snapshot*/) {
+  const double begin_s = busy_s();
+  const DelayTiming& timing = node_.schedule.delay_timing();
+  is_delayed_ = node_.rounds.is_delayed;
+  float lookahead = 1;
+  if (is_delayed_) lookahead += 1 / static_cast<float>(timing.due_step - timing.sent_step);
+  if (node_.rounds.slicing() == Slicing::pipelined) lookahead = 2;
+  if (scalars_.next_weight() == 0) lookahead = 0;
+
+  begin_message();
+  const UpdateScale::Update update = encode_update(lookahead);
+  has_begun_ = has_mean_ = false;
+  if (!node_.accepts_update(update.squared_norm, node_.buffers.anchor)) {
+    node_.parameters.assign(node_.buffers.anchor);
+    node_.ops.fill(node_.buffers.model_residual, 0);
+    all_reduce_.clear_message();
+    lookahead = 0;
+  }
+  lookahead_ = lookahead;
+  scalars_.open(update);
+  all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
+  if (is_delayed_) all_reduce_.charge_own_message();
+  const bool is_planned = node_.rounds.message.bits > 0;
+  scalars_.cost = {is_planned ? all_reduce_.message_bytes() : 0, 0, busy_s() - begin_s};
+}
+
+// Returns the buffer whose difference from `visit.x` is the update since the last round. It may change
+// `visit.x`.
+Buffer LookaheadRound::remove_lookahead(const Parameters::Visit& visit) {
+  const Buffer anchor = visit.chunk.of(node_.buffers.anchor);
+  const auto lookahead = static_cast<float>(lookahead_);
+  if (!node_.parameters.has_16_bit_tensors()) {
+    if (lookahead > 0) all_reduce_.add_sent(visit.index, -lookahead, visit.x);
+    return anchor;
+  }
+  node_.ops.copy(anchor, visit.scratch);
+  if (lookahead > 0) all_reduce_.add_sent(visit.index, lookahead, visit.scratch);
+  node_.parameters.round_as_stored(visit.chunk, visit.scratch);
+  return visit.scratch;
+}
+
+// Encodes the update, unless `lookahead` is 0, and replaces the model with the start of the next period.
+UpdateScale::Update LookaheadRound::encode_update(float lookahead) {
+  const Ops& ops = node_.ops;
+  const float factor = scalars_.update_factor(),
+              decay = static_cast<float>(node_.method.global_codec->error_decay);
+  UpdateScale::Sampler sampler(node_.layout.size(), node_.keys(Channel::average, node_.batch.step).shared);
+  const auto encode_chunk = [&](const Parameters::Visit& visit) {
+    const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
+    const Buffer before = remove_lookahead(visit), residual = visit.chunk.of(node_.buffers.model_residual);
+    if (node_.method.rescales) sampler.read(ops, visit.chunk.offset, x, before);
+    const double squared_norm = lookahead > 0 ? ops.accumulate_change({x, before, factor, decay}, residual)
+                                              : ops.squared_distance(x, before);
+    if (lookahead > 0) all_reduce_.encode(visit.index, residual);
+    if (has_mean_) all_reduce_.add_mean(visit.index, anchor);
+    ops.copy(anchor, x);
+    if (lookahead > 0) all_reduce_.add_next(visit.index, lookahead, x);
+    return squared_norm;
+  };
+  const double squared_norm =
+      node_.parameters.pass(all_reduce_.next_chunks(), Parameters::Access::update, encode_chunk);
+  return {squared_norm, sampler.project()};
+}
+
+bool LookaheadRound::receive() {
+  const double begin_s = busy_s();
+  const bool is_complete = all_reduce_.receive();
+  scalars_.cost.codec_s += busy_s() - begin_s;
+  scalars_.cost.transfer_s = all_reduce_.transfer_s();
+  return is_complete;
+}
+
+void LookaheadRound::apply() {
+  const StepRounds& rounds = node_.rounds;
+  const bool sends_next =
+      is_delayed_ && rounds.starts == RoundType::average && rounds.due != SyncAction::exact;
+  if (sends_next) begin_message();  // may fail, so it precedes all changes
+  has_mean_ = sends_next && all_reduce_.next_chunks().data() == all_reduce_.sent_chunks().data();
+  if (!has_mean_) apply_mean();
+  ++node_.average_count;
+  scalars_.close(0);
+}
+
+void LookaheadRound::apply_mean() {
+  const auto access = is_delayed_ ? Parameters::Access::update : Parameters::Access::write;
+  node_.parameters.pass(all_reduce_.sent_chunks(), access, [&](const Parameters::Visit& visit) {
+    const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
+    if (is_delayed_) node_.ops.combine(x, std::array{Term{1, x}, Term{-1, remove_lookahead(visit)}});
+    all_reduce_.add_mean(visit.index, anchor);
+    is_delayed_ ? node_.ops.combine(x, std::array{Term{1, anchor}, Term{1, x}}) : node_.ops.copy(anchor, x);
+  });
+  lookahead_ = 0;
+  all_reduce_.release();
+}
+
+void LookaheadRound::discard() {
+  lookahead_ = 0;
+  all_reduce_.release();
+  all_reduce_.clear_residual();
+}
+
+void LookaheadRound::serialize_round(Archive& archive, const InFlight& round) {
+  archive.scalar("lookahead", lookahead_);
+  is_delayed_ = true;
+  if (!archive.loading()) return all_reduce_.save_round(archive, round.received);
+  // The model keeps a message that cannot be sent again, so it becomes part of the next update.
+  if (!all_reduce_.load_message(archive)) lookahead_ = 0;
+  round.received ? all_reduce_.load_result(archive)
+                 : all_reduce_.send(round.sent_step, scalars_.values(), scalars_.weight());
+}
+
+}  // namespace tacit

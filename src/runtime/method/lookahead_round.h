@@ -1,0 +1,47 @@
+#pragma once
+
+#include "method/average.h"
+#include "method/sparse_all_reduce.h"
+
+namespace tacit {
+
+// The round of `auto` and of delay_correction = "lookahead": all nodes add the mean of their sparse updates
+// to a shared model, the anchor. See "The update rule" in docs/concepts/schedules.md.
+//
+// While a round is in flight, a node trains from anchor + lookahead * (its own message). That model can be
+// decoded again, so the round needs no snapshot, and its only model-sized state is the anchor and the
+// residual. Applying one round and sending the next is a single pass over these and the parameters.
+class LookaheadRound final : public Average {
+ public:
+  LookaheadRound(NodeContext& node, AverageScalars& scalars);
+
+  // Also checks the update, because only this pass knows its norm.
+  void send(Buffer snapshot) override;
+  bool receive() override;
+  // If this step also sends a round, the update of the model is left to send().
+  void apply() override;
+  void discard() override;
+  // The model contains the lost message, so the next update will.
+  void roll_back() override {}
+
+  void serialize(Archive& archive) override { all_reduce_.serialize(archive); }
+  void serialize_round(Archive& archive, const InFlight& round) override;
+
+ private:
+  void begin_message();
+  [[nodiscard]] Buffer remove_lookahead(const Parameters::Visit& visit);
+  [[nodiscard]] UpdateScale::Update encode_update(float lookahead);
+  void apply_mean();
+  // Returns the time that this node has spent on anything but waiting.
+  [[nodiscard]] double busy_s() const { return node_.engine.now() - node_.engine.traffic().waited_s; }
+
+  NodeContext& node_;
+  AverageScalars& scalars_;
+  SparseAllReduce all_reduce_;
+  bool is_delayed_ = false;
+  double lookahead_ = 0;    // the multiple of the sent message that the model contains
+  bool has_mean_ = false;   // apply() has left the update to send()
+  bool has_begun_ = false;  // the next message has been allocated
+};
+
+}  // namespace tacit

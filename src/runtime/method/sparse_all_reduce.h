@@ -1,0 +1,123 @@
+#pragma once
+
+#include <optional>
+#include <vector>
+
+#include "algorithms/compression/sparse_codec.h"
+#include "method/compressed_all_reduce.h"
+#include "method/node_context.h"
+
+namespace tacit {
+
+// Averages the nodes' updates with the `sparse` codec, chunk by chunk, so that neither an update nor the mean
+// ever exists as a dense vector. The next message can be encoded while the last round's mean is decoded.
+//
+// Messages are either all-gathered, or divided into one slice per rank. Each rank then averages its slice
+// and encodes the result again, with a separate residual, and so receives about two messages' worth of data
+// regardless of the number of ranks. That mean is sent in a second pass, or with the next round's slices if
+// rounds are pipelined. Until then it waits in the residual.
+//
+// Functions that take the index of a chunk may run concurrently for different chunks, and do not fail.
+class SparseAllReduce {
+ public:
+  explicit SparseAllReduce(NodeContext& node);
+
+  // The next round. begin() creates a message of zeros within a budget of `bits` per element, or with the
+  // codec's own setting if that is 0.
+  void begin(double bits, Slicing slicing);
+  [[nodiscard]] std::span<const Chunk> next_chunks() const { return next_.partition->chunks; }
+  // Encodes a chunk of the residual, which includes the new update, and leaves the compression error in it.
+  void encode(std::size_t chunk, Buffer residual) const;
+  // Adds a multiple of a chunk of the message to `sum`.
+  void add_next(std::size_t chunk, float weight, Buffer sum) const { add_own(next_, chunk, weight, sum); }
+  void clear_message();
+  // Ends the previous round and sends the message. receive() replaces `scalars` with their sums.
+  void send(long step, std::span<double> scalars, double weight);
+
+  // The round that has been sent.
+  [[nodiscard]] std::span<const Chunk> sent_chunks() const { return sent_.partition->chunks; }
+  // Returns the mean size of the first message to each rank.
+  [[nodiscard]] double message_bytes() const;
+  void add_sent(std::size_t chunk, float weight, Buffer sum) const { add_own(sent_, chunk, weight, sum); }
+  // Charges a simulated clock for decoding this node's message once.
+  void charge_own_message() const;
+  // Waits for the messages, and throws Error if one is malformed. Returns false if it has sent a second pass.
+  bool receive();
+  // Returns the time from sending until the first pass had arrived.
+  [[nodiscard]] double transfer_s() const { return transfer_s_; }
+  // Adds a chunk of the mean to `sum`, between receive() and the next send() or release().
+  void add_mean(std::size_t chunk, Buffer sum) const;
+  void release();
+
+  // Drops the updates that this node holds for its slice.
+  void clear_residual();
+  void serialize(Archive& archive);
+  // Saves the sent message, and the other nodes' messages if they have been `received`.
+  void save_round(Archive& archive, bool received);
+  // Loads that message as the next one. Returns false, and leaves zeros, if it is for another number of
+  // nodes. It must be followed by send() or load_result().
+  bool load_message(Archive& archive);
+  void load_result(Archive& archive);
+
+ private:
+  // The division of the model into slices, and of these into the chunks of a pass.
+  struct Partition {
+    struct Source {
+      std::size_t slice;
+      codec::sparse::ChunkRange range;  // in the slice's message
+    };
+    Partition(std::size_t elements, std::size_t slice_count, std::size_t max_chunk_size);
+
+    std::vector<Chunk> slices, chunks;
+    std::vector<Source> sources;  // by chunk
+  };
+  // This node's message. Its parts are in the outbox.
+  struct OwnMessage {
+    double bits = 0;
+    Slicing slicing = Slicing::none;
+    const Partition* partition = nullptr;
+    std::vector<codec::sparse::MessageWriter> slices;
+    std::vector<std::span<std::byte>> means;  // by rank; the copies of the mean in a pipelined round
+    std::vector<std::size_t> ends;            // of the other ranks' bytes in the outbox, if it is sliced
+  };
+  struct Summand {
+    codec::sparse::MessageReader message;
+    float weight;
+  };
+
+  [[nodiscard]] std::size_t rank() const { return static_cast<std::size_t>(node_.engine.rank()); }
+  [[nodiscard]] codec::sparse::Setting setting(std::size_t elements, double bits) const;
+  void add_own(const OwnMessage& message, std::size_t chunk, float weight, Buffer sum) const;
+  void begin_slices(Bytes& out);
+  void encode_mean(const codec::sparse::MessageWriter& out);
+  void post(long tag, const Message& message, std::span<const std::size_t> ends);
+  void read_updates();
+  void accumulate_slice();
+  void read_means();
+  void add_summand(ByteView bytes, std::size_t elements, float weight);
+  void charge(const CodecCost& cost, std::size_t elements, std::size_t message_bytes) const;
+
+  NodeContext& node_;
+  const Codec& codec_;
+  const Partition whole_;
+  std::optional<Partition> sliced_;  // if the schedule may choose it
+  Buffer slice_residual_;            // padded to the same size on all ranks
+  bool holds_slice_ = false;         // the residual may be other than zero
+  std::vector<int> others_;
+  Outbox outbox_;
+  OwnMessage next_, sent_;
+  bool has_loaded_mean_ = false;  // the next message has its mean already
+
+  Request request_;
+  std::size_t sent_slot_ = 0;       // of the outbox
+  std::vector<std::size_t> sizes_;  // of the other ranks' messages
+  std::vector<Message> messages_;   // by rank
+  long step_ = 0;
+  bool is_second_pass_ = false;
+  std::span<double> scalars_;
+  double posted_s_ = 0, transfer_s_ = 0;
+  std::vector<Summand> summands_;  // by rank: updates, or the means of the slices
+  std::vector<Bytes> loaded_;      // their bytes, if they come from a checkpoint
+};
+
+}  // namespace tacit

@@ -1,0 +1,298 @@
+"""Rounds and checkpoints of models that span many chunks. The functions without `test_` run on the ranks of a job."""
+
+import contextlib
+import json
+import pathlib
+import resource
+from unittest import mock
+
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
+
+import job
+import tacit.torch
+from tacit import _frozen, _group, _state
+from training import default_group, on_device, rank, recorded_warnings
+
+SIZE = 200_003
+METHODS = {
+    "lookahead": tacit.Recipe("auto", schedule="every(2)", delay=2),
+    "lookahead with a short delay": tacit.Recipe("auto", schedule="every(3)", delay=1),
+    "local": tacit.LocalSGD(period=2),
+    "delayed": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="bf16"),
+    "delayed random-k": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="randk"),
+    "streaming": tacit.Recipe("streaming-diloco", schedule="every(4)", fragments=2, delay=2, outer="slowmo"),
+}
+
+
+def on_ranks(function, ranks=2, **arguments):
+    return job.run(f"pipeline_test.{function.__name__}", ranks, **arguments)
+
+
+def method_named(name):
+    """Return one of METHODS, or `auto` with plans that change between all kinds of round."""
+    if name != "changing plans":
+        return METHODS[name]
+    plans = [(0, 1, 0.3, True, True), (5, 2, 1.5, True, False), (8, 1, 1, False, True), (9, 1, 4, True, True)]
+    path = pathlib.Path(f"plans-{rank()}.jsonl")
+    path.write_text("\n".join(json.dumps({"type": "period", **dict(zip(("step", "to", "bits", "overlaps", "scatters"), plan))})
+                              for plan in plans))
+    path.replace("plans.jsonl")
+    return tacit.Auto(replay="plans.jsonl")
+
+
+def start(method, sizes=(SIZE,), dtype=torch.float32, **settings):
+    model = torch.nn.ParameterList(part.clone() for part in torch.linspace(-1, 1, sum(sizes), dtype=dtype).split(list(sizes)))
+    return model, tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0.125), model, method, **settings)
+
+
+def train(model, optimizer, steps):
+    for step in steps:
+        noise = torch.randn(len(flat(model)), generator=torch.Generator().manual_seed(100 * step + rank()))
+        for parameter, part in zip(model, noise.split([len(p) for p in model])):
+            parameter.grad = (parameter.detach() + part).to(parameter.dtype)
+        optimizer.step()
+
+
+def flat(model):
+    return torch.cat([parameter.detach() for parameter in model])
+
+
+def digest(model):
+    return _frozen.checksum(flat(model))
+
+
+def final_digest(method, steps=12, **settings):
+    model, optimizer = start(method, **settings)
+    with optimizer:
+        train(model, optimizer, range(steps))
+    return digest(model)
+
+
+def vary_threads_and_tensors():
+    size, results = 2_300_000, []
+    for name in ("lookahead", "local"):
+        torch.set_num_threads(1)
+        expected = final_digest(METHODS[name], 4, sizes=(size,))
+        with mock.patch.object(torch, "get_num_threads", lambda: 3):
+            results.append(final_digest(METHODS[name], 4, sizes=(5, 70_000, 0, size - 70_008, 3)) == expected)
+    return results
+
+
+def test_results_do_not_depend_on_threads_or_tensor_boundaries():
+    assert on_ranks(vary_threads_and_tensors) == ([True, True], [True, True])
+
+
+def train_with_changing_plans():
+    method = method_named("changing plans")
+    return [final_digest(method, **settings) for settings in ({"backend": "tcp"}, {"process_group": default_group()}, on_device())]
+
+
+def test_all_kinds_of_sparse_round_give_one_model_on_all_ranks_and_engines():
+    digests = [tuple(digest) for digests in on_ranks(train_with_changing_plans, 3) for digest in digests]
+    assert len(set(digests)) == 1
+
+
+def save(model, optimizer, library, path):
+    if library == "safetensors":
+        safetensors.torch.save_file(optimizer.state_tensors(), f"{path}-{rank()}")
+    else:
+        dcp.save(get_optimizer_state_dict(model, optimizer), checkpoint_id=path)
+
+
+def load(model, optimizer, library, path):
+    if library == "safetensors":
+        optimizer.load_state_tensors(safetensors.torch.load_file(f"{path}-{rank()}"))
+    else:
+        dcp.load(state := get_optimizer_state_dict(model, optimizer), checkpoint_id=path)
+        set_optimizer_state_dict(model, optimizer, state)
+
+
+def resume(library, names, dtype):
+    """Return the methods whose results change if they are saved inside averaged(), and then rolled back or resumed."""
+    settings = {"dtype": getattr(torch, dtype), "backend": "tcp"}
+    if library == "dcp":
+        settings.update(on_device() if dtype == "bfloat16" else {"process_group": default_group()}, backend=None,
+                        distributed_checkpoint=True)
+    differing, _state._PIECE = [], 70_000
+    for name in names:
+        method = method_named(name)
+        expected = final_digest(method, **settings)
+        model, optimizer = start(method, **settings)
+        train(model, optimizer, range(4))
+        with tacit.torch.averaged(model):
+            save(model, optimizer, library, name)
+        results = []
+        for is_new in (False, True):
+            if is_new:
+                model, optimizer = start(method, **settings)
+            load(model, optimizer, library, name)
+            with optimizer:
+                train(model, optimizer, range(4, 12))
+            results.append(digest(model))
+        if results != [expected] * 2:
+            differing.append(name)
+    return differing
+
+
+@pytest.mark.parametrize("library, dtype, names", [
+    ("safetensors", "float32", [*METHODS, "changing plans"]), ("dcp", "float32", ["lookahead", "local", "changing plans"]),
+    ("dcp", "bfloat16", ["lookahead", "local"])])
+def test_named_tensors_resume_bitwise(library, dtype, names):
+    assert on_ranks(resume, 3, library=library, names=names, dtype=dtype) == ([], [], [])
+
+
+def load_stale_tensors():
+    model, optimizer = start(METHODS["lookahead"])
+    tensors = optimizer.state_tensors()
+    train(model, optimizer, range(4))
+    with pytest.raises(tacit.Error, match="training continued before it was written"):
+        optimizer.load_state_tensors(tensors)
+    optimizer.end()
+    optimizer.session.close()
+    return torch.equal(tensors["tacit.anchor"], flat(model))
+
+
+def test_tensors_that_are_not_copies_are_checked_and_outlive_the_session():
+    assert on_ranks(load_stale_tensors) == (True, True)
+
+
+def bytes_at_start():
+    """Return the bytes sent to start from equal weights, and from weights that differ in one element."""
+    default_group()
+    totals, post = [], _group.Network.post
+
+    def counting_post(network, tag, sends, count, *receives):
+        totals[-1] += sum(4 * sends[k].buffer.size + sends[k].size for k in range(count))
+        post(network, tag, sends, count, *receives)
+
+    for difference in (0, rank()):
+        model = torch.nn.ParameterList([torch.ones(SIZE)])
+        model[0].data[-1] += difference
+        totals.append(0)
+        with mock.patch.object(_group.Network, "post", counting_post):
+            optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0.1), model, "local")
+        assert model[0].eq(1).all()
+        totals.append(0)  # the session keeps counting
+        optimizer.end()
+    return totals[::2]
+
+
+def test_the_default_group_broadcasts_only_weights_that_differ():
+    for equal, different in on_ranks(bytes_at_start):
+        assert 0 < equal < SIZE / 10 and different > 4 * SIZE
+
+
+def average_natively():
+    """Return the difference from the deterministic result with unequal weights, and the number of native all-reduces."""
+    default_group()
+    models = []
+    with mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce) as all_reduce:
+        for deterministic in (True, False):
+            model, optimizer = start(METHODS["local"], batch_size=3 + rank(), deterministic=deterministic)
+            with optimizer:
+                train(model, optimizer, range(4 + 2 * rank()))  # the first ranks run out of data
+            models.append(flat(model))
+            assert all_reduce.called != deterministic
+    return float((models[0] - models[1]).abs().max()), digest([models[1]])
+
+
+def test_the_native_all_reduce_gives_the_weighted_average_on_all_ranks():
+    results = on_ranks(average_natively, 3)
+    assert all(error < 1e-5 and model == results[0][1] for error, model in results)
+
+
+def lose_a_peer_in_a_round():
+    """Fail the second half of an all-reduce. Return whether the model is the one from before the round."""
+    model, optimizer = start(METHODS["local"], process_group=default_group(), deterministic=True, guard=False)
+    train(model, optimizer, range(3))
+    expected = flat(model) - 0.125 * model[0].grad
+    with mock.patch.object(tacit._callbacks.BackgroundCall, "result", autospec=True) as result, pytest.raises(tacit.PeerLostError):
+        def fail_after_the_all_gather(call):
+            call.done.wait()
+            if result.call_count == 2:
+                raise tacit.PeerLostError("lost")
+        result.side_effect = fail_after_the_all_gather
+        optimizer.step()
+    return torch.equal(flat(model), expected)
+
+
+def test_a_lost_peer_does_not_leave_a_partial_average():
+    assert on_ranks(lose_a_peer_in_a_round) == (True, True)
+
+
+@contextlib.contextmanager
+def little_memory():
+    limits = resource.getrlimit(resource.RLIMIT_AS)
+    mapped = int(pathlib.Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    resource.setrlimit(resource.RLIMIT_AS, (mapped + (4 << 20), limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_AS, limits)
+
+
+def run_out_of_memory():
+    model, optimizer = start(METHODS["lookahead"], sizes=(3_000_000,))
+    train(model, optimizer, range(2))
+    before = digest(model)
+    with little_memory(), pytest.raises(tacit.Error, match="out of memory"):
+        optimizer.state_tensors()
+    unchanged = digest(model) == before
+    train(model, optimizer, range(2, 4))
+    optimizer.end()
+    return unchanged
+
+
+def test_training_continues_if_there_is_no_memory_for_a_checkpoint():
+    assert on_ranks(run_out_of_memory) == (True, True)
+
+
+def corrupt_during_a_delay(name):
+    """Return the largest weight after one rank's weights explode while a round is in flight."""
+    model, optimizer = start(METHODS[name])
+    with recorded_warnings(), optimizer:
+        train(model, optimizer, range(6))
+        if rank() == 1:
+            model[0].data[-5:] = 1e30
+        train(model, optimizer, range(6, 12))
+    return float(flat(model).abs().max())
+
+
+@pytest.mark.parametrize("name", ["lookahead", "delayed", "streaming"])
+def test_the_guard_rejects_an_update_that_is_corrupt_in_its_last_chunk(name):
+    assert max(on_ranks(corrupt_during_a_delay, 3, name=name)) < 3
+
+
+def close_and_keep_running():
+    default_group()
+    model, optimizer = start(METHODS["local"])
+    if rank() == 1:
+        optimizer.session.close()
+        return ""
+    with pytest.raises(tacit.PeerLostError) as error:
+        train(model, optimizer, range(2))
+    return str(error.value)
+
+
+def test_a_rank_that_closes_its_session_fails_the_others_on_the_default_group():
+    assert "rank 1 failed" in on_ranks(close_and_keep_running, timeout=60)[0]
+
+
+def average_a_large_model():
+    model, optimizer = start(tacit.LocalSGD(period=1), sizes=(70_000_001,), guard=False)
+    model[0].data.fill_(0)
+    model[0].grad = torch.full_like(model[0], -8.0 * (rank() + 1))
+    with optimizer:
+        optimizer.step()
+        optimizer.step()
+        return model[0].aminmax().min.item(), model[0].aminmax().max.item()
+
+
+@pytest.mark.full
+def test_an_average_in_segments_covers_the_whole_model():
+    assert on_ranks(average_a_large_model) == ([3, 3], [3, 3])

@@ -1,0 +1,34 @@
+"""The tensor implementation of the `sparse` codec writes and reads the bytes of the C++ one."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from tacit import selftest
+
+CPU = torch.device("cpu")
+torch.set_num_threads(1)  # the tests share the cores
+
+
+@pytest.mark.parametrize("density, bits", [(0.01, 1), (0.002, 4), (0.5, 2), (1, 1), (1, 4)])
+def test_device_rounds_equal_host_rounds(density, bits):
+    with selftest.process_group(CPU):
+        for size in (1, 7, 65_539):
+            assert selftest.matches_host(selftest.sparse(f"sparse(density={density}, bits={bits})"), size, CPU), size
+
+
+def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
+    monkeypatch.setattr("tacit._sparse.decode", lambda *_: None)
+    with selftest.process_group(CPU):
+        assert not selftest.matches_host(selftest.sparse("sparse"), 1000, CPU)
+
+
+@pytest.mark.full
+def test_the_self_test_passes_on_two_ranks():
+    done = subprocess.run([os.environ["TACIT_PROGRAM"], "launch", "-n", "2", "--", sys.executable, "-m", "tacit.selftest",
+                           "--parameters", "1e6"], capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count(" ok") == len(selftest.METHODS)

@@ -1,0 +1,134 @@
+"""One rank of model_size.py. It steps SGD on a model with the tensors of GPT-2, and sleeps in place of an accelerator."""
+
+import json
+import multiprocessing
+import os
+import pathlib
+import re
+import statistics
+import sys
+import time
+import types
+
+import safetensors.torch
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
+
+import tacit.torch
+
+SHAPES = {124: (768, 12), 350: (1024, 24), 1000: (1536, 33)}  # width and layers, by millions of parameters
+WARM_UP_STEPS = 30
+
+
+def make_model(millions, dtype):
+    width, layers = SHAPES[millions]
+    block = [(3 * width, width), (width, width), (4 * width, width), (width, 4 * width), (3 * width,), (4 * width,), *[(width,)] * 6]
+    torch.manual_seed(0)
+    shapes = [(50257, width), (1024, width), *block * layers]
+    model = torch.nn.ParameterList(torch.empty(shape, dtype=dtype).uniform_(-0.03, 0.03) for shape in shapes)
+    torch.manual_seed(1 + int(os.environ["RANK"]))
+    for parameter in model:
+        parameter.grad = torch.randn_like(parameter)
+    return model
+
+
+class PeakMemory:
+    """Samples this process's anonymous memory from another process. Mapped files are reclaimable and do not count."""
+
+    def __init__(self):
+        self._status, self._peak = pathlib.Path(f"/proc/{os.getpid()}/status"), multiprocessing.RawValue("q")
+        multiprocessing.Process(target=self._sample, daemon=True).start()
+
+    def current(self):
+        return 1024 * sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s*(\d+)", self._status.read_text())))
+
+    def since_last_call(self):
+        peak, self._peak.value = max(self._peak.value, self.current()), 0
+        return peak
+
+    def _sample(self):
+        while True:
+            self._peak.value = max(self._peak.value, self.current())
+            time.sleep(0.02)
+
+
+def timed(function):
+    begin = time.perf_counter()
+    function()
+    return time.perf_counter() - begin
+
+
+def copy_time(model):
+    """Returns the seconds to copy a float32 vector of the model's size."""
+    source = torch.ones(sum(parameter.numel() for parameter in model))
+    target = source.clone()
+    return statistics.median(timed(lambda: target.copy_(source)) for _ in range(7))
+
+
+def run_steps(optimizer, steps, step_s):
+    """Returns the mean time and CPU time of a step."""
+    begin, begin_cpu = time.perf_counter(), time.process_time()
+    for _ in range(steps):
+        time.sleep(step_s)
+        optimizer.step()
+    return (time.perf_counter() - begin) / steps, (time.process_time() - begin_cpu) / steps
+
+
+def save_and_resume(config, model, optimizer):
+    if config.checkpoint == "safetensors":
+        path = f"{config.directory}/{optimizer.session.rank}.safetensors"
+        safetensors.torch.save_file(optimizer.state_tensors(), path)
+        optimizer.load_state_tensors(safetensors.torch.load_file(path))
+    else:
+        dcp.save(get_optimizer_state_dict(model, optimizer), checkpoint_id=config.directory)
+        state = get_optimizer_state_dict(model, optimizer)
+        dcp.load(state, checkpoint_id=config.directory)
+        set_optimizer_state_dict(model, optimizer, state)
+
+
+def main(config):
+    torch.set_num_threads(1)
+    memory = PeakMemory()
+    model = make_model(config.millions, getattr(torch, config.dtype))
+    if config.backend == "gloo":
+        dist.init_process_group("gloo")
+    sgd = torch.optim.SGD(model.parameters(), 1e-4)
+    tacit.torch.Optimizer(torch.optim.SGD((small := torch.nn.Linear(1, 1)).parameters(), 0), small).end()  # aligns the ranks
+    copy_s = copy_time(model)
+    plain_s, plain_cpu_s = run_steps(sgd, 8, config.step_s)
+    for parameter in model:  # returns all ranks to the same weights
+        parameter.data.fill_(0.01)
+    memory.since_last_call()
+    base, begin = memory.current(), time.perf_counter()
+
+    optimizer = tacit.torch.Optimizer(sgd, model, config.method, distributed_checkpoint=config.checkpoint == "dcp")
+    start_s = time.perf_counter() - begin
+    run_steps(optimizer, WARM_UP_STEPS if config.method == "auto" else 1, config.step_s)
+    end_step, blocked = optimizer.session.end_step, []
+    optimizer.session.end_step = lambda: blocked.append(timed(end_step))
+    step_s, cpu_s = run_steps(optimizer, config.steps, config.step_s)
+    rounds = [seconds for seconds in blocked if seconds > copy_s / 4]
+    peaks = {"training": memory.since_last_call()}
+    if config.checkpoint:
+        with tacit.torch.averaged(model):
+            peaks["evaluation"] = memory.since_last_call()
+        save_and_resume(config, model, optimizer)
+        run_steps(optimizer, 8, config.step_s)
+        peaks["checkpoint"] = memory.since_last_call()
+    optimizer.end()
+    peaks["end"] = memory.since_last_call()
+
+    if optimizer.session.rank == 0:
+        parameters, stats = sum(parameter.numel() for parameter in model), optimizer.session.stats()
+        print(json.dumps({
+            "parameters": parameters, "copy_s": copy_s, "start_s": start_s, "plain_step_s": plain_s, "step_s": step_s,
+            "period": config.steps / len(rounds), "blocked_s": rounds,
+            "round_cpu_s": (cpu_s - plain_cpu_s) * config.steps / len(rounds), "waited_s": stats["last"]["comm/exposed_seconds"],
+            "mb_per_round": stats["mb_sent"] / stats["last"]["comm/averages"],
+            "extra_bytes": {phase: peak - base for phase, peak in peaks.items()}}), flush=True)
+
+
+if __name__ == "__main__":
+    main(types.SimpleNamespace(**json.loads(sys.argv[1])))

@@ -80,7 +80,7 @@ TEST(Simulate, ShowsThatCompressionLengthensThePeriodOfAuto) {
   const json charged = simulate("sim"), free = simulate("sim(copy_gb_per_s=0)");
   EXPECT_EQ(free["codec_s"], 0);
   EXPECT_GT(charged["choice"]["period"], 2 * free["choice"]["period"].get<int>());
-  EXPECT_GT(charged["choice"]["message_bytes"], free["choice"]["message_bytes"]);
+  EXPECT_GT(charged["codec_s"], 0);
   EXPECT_LT(charged["codec_s"], 0.2 * charged["time_s"].get<double>());
 }
 

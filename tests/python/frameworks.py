@@ -67,13 +67,13 @@ def resume_from_rank_0(methods, stop=11):
     results = {}
     for method in methods:
         model = make_model()
-        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, steps=STEPS)
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, steps=STEPS, backend="tcp")
         train(model, wrapper, stop)
         saved = [{"model": model.state_dict(), "optimizer": wrapper.state_dict()}]
         dist.broadcast_object_list(saved, 0, default_group())
         wrapper.end()
         model = make_model(seed=7)
-        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, steps=STEPS)
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, steps=STEPS, backend="tcp")
         model.load_state_dict(saved[0]["model"])
         wrapper.load_state_dict(saved[0]["optimizer"])
         loaded = values_of(model)

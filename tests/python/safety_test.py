@@ -373,6 +373,8 @@ def test_weights_may_be_swapped_and_copied_on_one_rank():
 
 
 def freeze_after_wrapping(method):
+    if method == "auto":  # a compressed round would still apply earlier updates after the freeze
+        method = tacit.Recipe("auto", schedule="auto(wait_fraction=1)")
     model = make_model()
     optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model[0].parameters(), 0.01, weight_decay=0.1), model, method)
     optimizer.add_param_group({"params": model[2].parameters()})

@@ -106,8 +106,14 @@ class Node {
 
   // Aborts all open rounds. Returns true if a step had begun and counts as completed.
   bool abort_rounds();
-  // Serialize the state that the node's successor inherits: the part that differs between nodes, and the part
-  // that is identical on all nodes with the same global_rounds().
+  // Returns the buffers that the node's successor inherits, without a copy if possible. The node must not be
+  // used afterwards.
+  [[nodiscard]] DetachedBuffers detach_buffers();
+  // Continues from a predecessor's buffers. They stay unchanged until finish_resync(), so that another
+  // successor can start from them if the resynchronization fails.
+  void inherit_buffers(const DetachedBuffers& inherited);
+  // Serialize the scalars that the successor inherits: those that differ between nodes, and those that are
+  // identical on all nodes with the same global_rounds().
   void serialize_local(Archive& archive);
   void serialize_common(Archive& archive);
   [[nodiscard]] long global_rounds() const { return context_.global_rounds; }
@@ -145,7 +151,7 @@ class Node {
   ScalarRound voting_;    // for methods without a global round to piggyback votes on
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
   Average* blocking_average_ = nullptr;
-  std::shared_ptr<std::byte> resync_memory_;  // a copy of parameters that are in storage
+  DetachedBuffer resync_model_;  // the copy of the parameters that is being averaged
   bool in_step_ = false;
   bool must_store_model_ = false;  // the model was fetched from its storage for this step's rounds
   double waited_before_s_ = 0;     // the engine's total wait time when this step began

@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <functional>
+#include <map>
 #include <string>
 #include <vector>
 
@@ -51,6 +52,13 @@ struct NodeBuffers {
   // Returns one buffer that spans the inner optimizer's state.
   [[nodiscard]] Buffer all_inner() const;
 };
+
+// Buffers by name, which outlive their node and its engine.
+struct DetachedBuffer {
+  Buffer buffer;
+  std::shared_ptr<std::byte> memory;
+};
+using DetachedBuffers = std::map<std::string, DetachedBuffer>;
 
 // Determines how checkpoints and membership changes treat a buffer.
 enum class BufferKind : unsigned char {

@@ -2,6 +2,14 @@
 #include "method/node.h"
 
 namespace tacit {
+namespace {
+
+DetachedBuffer allocate(const Ops& ops, std::size_t size) {
+  const std::shared_ptr<std::byte> memory = ops.allocate(size * sizeof(float));
+  return {{reinterpret_cast<float*>(memory.get()), size}, memory};
+}
+
+}  // namespace
 
 void Node::serialize(Archive& archive) {
   // A training script may save on a single rank, so saving must not wait for the others.
@@ -85,36 +93,61 @@ bool Node::abort_rounds() {
   return std::exchange(in_step_, false) && !recompute;
 }
 
-void Node::serialize_local(Archive& archive) {
-  if (!archive.loading()) fetch_model();
+DetachedBuffers Node::detach_buffers() {
+  fetch_model();
   // The successor starts with mass 1, so it inherits the debiased model.
-  if (!archive.loading() && context_.config.push_sum) context_.ops.copy(model(), parameters());
+  if (context_.config.push_sum) context_.ops.copy(model(), parameters());
+  DetachedBuffers detached;
+  const auto owned = memory();
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
     if (!is_resynchronized(kind) && kind != BufferKind::residual) return;
-    if (!archive.loading() || archive.contains(name, buffer.size))
-      serialize_buffer(archive, context_.ops, name, buffer);
+    const auto owner = std::ranges::find(owned, reinterpret_cast<std::byte*>(buffer.data),
+                                         [](const auto& memory) { return memory.get(); });
+    detached[name] =
+        owner != owned.end() ? DetachedBuffer{buffer, *owner} : allocate(context_.ops, buffer.size);
+    if (owner == owned.end()) context_.ops.copy(buffer, detached[name].buffer);
   });
+  return detached;
+}
+
+void Node::inherit_buffers(const DetachedBuffers& inherited) {
+  context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
+    const auto found = inherited.find(name);
+    if (found == inherited.end() || found->second.buffer.size != buffer.size) return;
+    if (kind != BufferKind::residual || !context_.config.owns_memory)
+      return context_.ops.copy(found->second.buffer, buffer);
+    buffer = found->second.buffer;  // its own memory has never been touched, and costs nothing
+    context_.buffers.memory.push_back(found->second.memory);
+  });
+}
+
+void Node::serialize_local(Archive& archive) {
   archive.scalar("dropped_steps", context_.dropped_steps);
   archive.scalar("global_rounds", context_.global_rounds);
 }
 
+// Parameters in storage are averaged in a copy, so that another membership change cannot leave them partly
+// averaged. With lookahead, they include the aborted rounds, so their mean also becomes the anchor.
 std::vector<Buffer> Node::resync_buffers() {
+  const NodeBuffers& own = context_.buffers;
   std::vector<Buffer> buffers;
-  if (is_in_storage()) {  // a copy, so that another membership change cannot leave the model partly averaged
-    resync_memory_ = context_.ops.allocate(context_.layout.size() * sizeof(float));
-    buffers.push_back({reinterpret_cast<float*>(resync_memory_.get()), context_.layout.size()});
-    read_stored_model(buffers.back());
+  if (lookahead_ || is_in_storage()) {
+    const Buffer idle = lookahead_ ? own.anchor : own.received;
+    const std::size_t size = context_.layout.size();
+    resync_model_ = idle.size == size ? DetachedBuffer{idle, nullptr} : allocate(context_.ops, size);
+    buffers.push_back(resync_model_.buffer);
+    is_in_storage() ? read_stored_model(buffers.back()) : context_.ops.copy(own.x, buffers.back());
   }
   context_.for_each_buffer([&](const std::string&, BufferKind kind, Buffer& buffer) {
-    if (is_resynchronized(kind)) buffers.push_back(buffer);
+    if (is_resynchronized(kind) && !(lookahead_ && kind == BufferKind::model)) buffers.push_back(buffer);
   });
   return buffers;
 }
 
 // The residuals of a node that missed a round may already have been applied, or refer to an older model.
 void Node::finish_resync(long rounds) {
-  if (const auto memory = std::exchange(resync_memory_, nullptr))
-    context_.parameters.store(0, {reinterpret_cast<float*>(memory.get()), context_.layout.size()});
+  if (const DetachedBuffer mean = std::exchange(resync_model_, {}); mean.buffer.size > 0)
+    context_.parameters.assign(mean.buffer);
   if (context_.global_rounds < rounds) context_.clear_residuals();
   context_.global_rounds = rounds + 1;
 }

@@ -35,7 +35,8 @@ class ScalarArchive final : public Archive {
   std::size_t next_ = 0;
 };
 
-constexpr std::size_t max_common_scalars = 64;  // schedules need about a dozen
+constexpr std::size_t max_common_scalars = 64;                  // schedules need about a dozen
+constexpr std::size_t max_segment_size = std::size_t{1} << 23;  // bounds the engine's scratch memory
 
 }  // namespace
 
@@ -80,7 +81,7 @@ bool Resync::next(long step) {
   return true;
 }
 
-// Chooses the rank whose common state all ranks adopt, and the buffers to average.
+// Chooses the rank whose common state all ranks adopt, and the segments to average.
 void Resync::read_reports() {
   if (std::ranges::count(reports_, 0, &Report::has_model) == std::ssize(reports_))
     fail("all ranks that held the model were lost before a joining rank received it; restart all ranks");
@@ -102,7 +103,10 @@ void Resync::read_reports() {
     local_.common(all);
   }
   if (models_agree) return;
-  to_average_ = node_.resync_buffers();
+  for (const Buffer& buffer : node_.resync_buffers()) {
+    for (std::size_t first = 0; first < buffer.size; first += max_segment_size)
+      to_average_.push_back(buffer.slice(first, std::min(max_segment_size, buffer.size - first)));
+  }
   if (local_.model_buffers.empty()) return;
   model_buffers_ =
       buffer_over(engine_.memory(local_.model_buffers.size_bytes()), local_.model_buffers.size());
@@ -110,15 +114,14 @@ void Resync::read_reports() {
   to_average_.push_back(model_buffers_);
 }
 
-// Starts averaging the buffer with this index. Returns false once all are done.
+// Starts averaging the segment with this index. Returns false once all are done.
 bool Resync::average(std::size_t index) {
   if (index == 0) {
     ScalarArchive all(common_scalars_, true);
     local_.common(all);
   }
   if (index < to_average_.size()) {
-    const bool contributes = is_up_to_date(own_);
-    post(to_average_[index], {}, contributes ? 1.0 : 0.0);
+    post(to_average_[index], {}, is_up_to_date(own_) ? 1.0 : 0.0);
     return true;
   }
   if (model_buffers_.size > 0) engine_.ops().read(model_buffers_, local_.model_buffers);

@@ -30,6 +30,7 @@ struct MemberState {
   };
 
   MemoryArchive archive;         // empty for a joining rank
+  DetachedBuffers buffers;       // likewise
   Interruption last;             // of the last generation in which all ranks sent their reports
   Interruption previous;         // of the generation that `last` started from
   MembershipLog* log = nullptr;  // null in the first generation

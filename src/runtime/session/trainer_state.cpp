@@ -168,6 +168,7 @@ void Trainer::save_for_resync() {
   saved_->archive = {};
   serialize_for_resync(saved_->archive);
   saved_->archive.start_loading();
+  saved_->buffers = node_.detach_buffers();
 }
 
 // A joining rank has no saved state. It initializes as usual and then receives the others' state.
@@ -177,6 +178,7 @@ void Trainer::begin_resync() {
   } else {
     node_.begin();
     serialize_for_resync(saved_->archive);
+    node_.inherit_buffers(saved_->buffers);
     node_.store_model();  // the script needs a valid model even if the resynchronization fails
   }
   Resync::Local local{*saved_, [this](Archive& archive) { serialize_common(archive); }, model_buffers_, {}};
@@ -195,6 +197,7 @@ void Trainer::resync() {
   if (!task_) node_.optimizers_diverged();  // a script's optimizer state is not shared
   node_.store_model();
   saved_->archive = {};
+  saved_->buffers.clear();
   saved_->joined = false;
   is_ending_ = step_ >= run_.options.steps && !run_.options.endless;
   const bool logs = is_log_step() && logged_step_ != step_;

@@ -189,12 +189,12 @@ double Moments::stddev() const {
 }
 
 // Radix select: builds a histogram of up to 4096 equal bins, then repeats within the bin that holds the n-th
-// largest.
+// largest, until that has few enough elements to compare them.
 Cutoff nth_largest(std::span<const float> values, std::size_t n) {
   assert(1 <= n && n <= values.size());
   constexpr int max_digits = 12;
-  // Small inputs use fewer bins.
-  const int digits = std::min(max_digits, 3 + static_cast<int>(std::bit_width(values.size())));
+  constexpr std::size_t few = 64;
+  const int digits = std::clamp(static_cast<int>(std::bit_width(values.size())) - 1, 4, max_digits);
   Magnitude smallest = magnitude(values[0]), largest = smallest;
   for (const float x : values) {
     smallest = std::min(smallest, magnitude(x));
@@ -215,7 +215,16 @@ Cutoff nth_largest(std::span<const float> values, std::size_t n) {
     low += bin << shift;
     if (shift == 0) return {static_cast<Magnitude>(low), n};
     width = (1U << shift) - 1;
+    if (counts[bin] <= few) break;
   }
+  std::array<Magnitude, few> members;
+  auto end = members.begin();
+  for (const float x : values) {
+    if (static_cast<std::uint32_t>(magnitude(x)) - low <= width) *end++ = magnitude(x);
+  }
+  std::sort(members.begin(), end, std::greater());
+  const auto nth = members.begin() + static_cast<std::ptrdiff_t>(n - 1);
+  return {*nth, static_cast<std::size_t>(std::count(members.begin(), nth + 1, *nth))};
 }
 
 }  // namespace tacit::kernels

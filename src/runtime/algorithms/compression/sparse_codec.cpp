@@ -21,11 +21,12 @@ bool needs_accumulation(const CodecInput& v) {
   return !v.residual.empty() && v.residual.data() != v.input.data();
 }
 
+constexpr std::size_t run = 8, elements_per_run = 512;
+using Samples = std::array<float, max_chunk_size / elements_per_run * run>;
+
 // Samples short, evenly spaced runs of a chunk. Returns no samples if the chunk is small.
-ConstVec sample(const CodecInput& v) {
-  constexpr std::size_t run = 8, elements_per_run = 512;
+ConstVec sample(const CodecInput& v, Samples& samples) {
   constexpr std::size_t stride = elements_per_run - run;  // visits different columns of power-of-two matrices
-  thread_local std::array<float, max_chunk_size / elements_per_run * run> samples;
   const std::size_t count = v.input.size() / elements_per_run * run;
   for (std::size_t i = 0; i < count; ++i) {
     const std::size_t at = i / run * stride + i % run;
@@ -44,7 +45,8 @@ void prune(Selection& selection, std::size_t k, Vec residual) {
 // threshold usually admits enough candidates in one pass. Otherwise it is lowered, so the result is exact.
 void select_largest(const CodecInput& v, std::size_t k, Selection& selection) {
   const std::size_t size = v.input.size();
-  const ConstVec samples = sample(v);
+  Samples storage;
+  const ConstVec samples = sample(v, storage);
   const double expected = static_cast<double>(k * samples.size()) / static_cast<double>(size);
   auto rank = static_cast<std::size_t>(expected + 2 * std::sqrt(expected)) + 2;
   selection.reserve(size);
@@ -189,11 +191,11 @@ class ChunkReader {
 
   // Computes sum += weight * decoded. The chunk must be valid.
   void add_to(Vec sum, float weight) const {
-    std::array<float, 2 * max_levels> values;
+    Values values;
     for (std::size_t c = 0; c < values.size(); ++c)
       values[c] = (c % 2 == 1 ? weight : -weight) * levels_[c / 2];
     if (!payload_.is_dense()) {
-      for_each_entry([&](std::size_t index, std::size_t code) { sum[index] += values[code]; });
+      scatter(values, sum);
     } else if (const int bits = payload_.value_bits; bits == 1) {
       kernels::add_signs(bytes_.data(), 0, values[1], sum);
     } else {
@@ -202,6 +204,23 @@ class ChunkReader {
   }
 
  private:
+  using Values = std::array<float, 2 * max_levels>;  // by code
+
+  // Most elements are not in the cache, so each addition is delayed until its prefetch has had some time.
+  void scatter(const Values& values, Vec sum) const {
+    float unused = 0;
+    std::array<std::pair<float*, float>, 16> pending;
+    pending.fill({&unused, 0});
+    std::size_t count = 0;
+    for_each_entry([&](std::size_t index, std::size_t code) {
+      __builtin_prefetch(&sum[index], 1);
+      const auto [element, value] =
+          std::exchange(pending[count++ % pending.size()], {&sum[index], values[code]});
+      *element += value;
+    });
+    for (const auto& [element, value] : pending) *element += value;
+  }
+
   // Reads up to 56 bits. Bits beyond the end are zero.
   [[nodiscard]] std::uint64_t read(std::size_t bit, std::size_t width) const {
     std::uint64_t word = 0;

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 import torch
 import torch.distributed as dist
 
-from . import _arrays, _callbacks, _group, _shards
+from . import _arrays, _callbacks, _group, _shards, _staging
 from ._callbacks import Buffer, Range
 from ._errors import ConfigError
 from ._native import Role
@@ -38,11 +38,11 @@ class Storage:
 
     def read(self, source: Pointer[Range], buffer: Pointer[Buffer]) -> None:
         pieces = list(self._pieces(source[0], buffer[0]))
-        torch._foreach_copy_([part for _, _, part in pieces], [tensor.reshape(-1)[span] for tensor, span, _ in pieces])
+        _staging.copy([part for _, _, part in pieces], [tensor.reshape(-1)[span] for tensor, span, _ in pieces])
 
     def write(self, target: Pointer[Range], buffer: Pointer[Buffer]) -> None:
         pieces = [(tensor, tensor.reshape(-1), span, part) for tensor, span, part in self._pieces(target[0], buffer[0])]
-        torch._foreach_copy_([flat[span] for _, flat, span, _ in pieces], [part for *_, part in pieces])
+        _staging.copy([flat[span] for _, flat, span, _ in pieces], [part for *_, part in pieces])
         for tensor, flat, _, _ in pieces:
             if flat.data_ptr() != tensor.data_ptr():  # a copy, because the tensor is not contiguous
                 tensor.copy_(flat.view(tensor.shape))

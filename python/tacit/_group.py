@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
-from . import _native, _sparse
+from . import _native, _sparse, _staging
 from ._callbacks import BackgroundCall, Buffer, HelperThreads, Message, SparseChunks, Term
 from ._errors import Error, PeerLostError, TimeoutError
 from ._session import Session
@@ -92,11 +92,11 @@ class Device:
 
     def copy_to_host(self, buffer: Pointer[Buffer], address: int) -> None:
         if buffer[0].size:
-            host_tensor(Buffer(address, buffer[0].size)).copy_(self.tensor(buffer[0]))
+            _staging.copy([host_tensor(Buffer(address, buffer[0].size))], [self.tensor(buffer[0])])
 
     def copy_from_host(self, address: int, buffer: Pointer[Buffer]) -> None:
         if buffer[0].size:
-            self.tensor(buffer[0]).copy_(host_tensor(Buffer(address, buffer[0].size)))
+            _staging.copy([self.tensor(buffer[0])], [host_tensor(Buffer(address, buffer[0].size))])
 
     def combine(self, out: Pointer[Buffer], terms: Pointer[Term], count: int) -> None:
         for first in range(0, out[0].size, _CHUNK):
@@ -131,11 +131,13 @@ class Device:
 
     def encode_sparse(self, chunks: Pointer[SparseChunks], values: Pointer[Buffer]) -> None:
         layout, message = _sparse_message(chunks[0])
-        message.copy_(_sparse.encode(self.tensor(values[0]).view(len(message), -1), layout))
+        _staging.copy([message.view(-1)], [_sparse.encode(self.tensor(values[0]).view(len(message), -1), layout).view(-1)])
 
     def decode_sparse(self, chunks: Pointer[SparseChunks], weight: float, total: Pointer[Buffer]) -> None:
         layout, message = _sparse_message(chunks[0])
-        _sparse.decode(message.to(self.device), layout, weight, self.tensor(total[0]).view(len(message), -1))
+        uploaded = torch.empty_like(message, device=self.device)
+        _staging.copy([uploaded.view(-1)], [message.view(-1)])
+        _sparse.decode(uploaded, layout, weight, self.tensor(total[0]).view(len(message), -1))
 
 
 def _combine(target: torch.Tensor, terms: list[tuple[float, torch.Tensor]]) -> None:

@@ -89,5 +89,5 @@ WORKLOADS = {
     "transformer-1m": replace(
         TRANSFORMER, task="transformer(width=200,batch=8,context=32,data=characters(path=data/wikitext-2))",
         lrs=(0.0006, 0.0012, 0.0024), ratios=(300,), cpu_s=0.052, overhead_s=60, seeds=SEEDS[:1],
-        reference_lengths=(0.25, 0.5, 0.7, 0.85, 1), baselines=""),
+        reference_lengths=(0.25, 0.5, 0.7, 1), baselines=""),
 }

@@ -1,5 +1,6 @@
 """tacit.torch compared with PyTorch's own distributed training, and combined with its features and with frameworks."""
 
+import functools
 import json
 import os
 import pathlib
@@ -14,7 +15,7 @@ import torch.distributed as dist
 
 import job
 import tacit
-from tacit import _binder, _callbacks, _convolutions, _group, _native
+from tacit import _binder, _callbacks, _convolutions, _group, _native, _staging
 from tacit.torch import Sampler
 from training import recorded_warnings
 
@@ -246,6 +247,19 @@ class TestExamples:
         assert float(after) < float(before)
 
     @pytest.mark.full
+    def test_finetune(self, tmp_path):
+        from transformers import AutoTokenizer, ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
+        config = GPT2Config(vocab_size=384, n_positions=128, n_embd=32, n_layer=1, n_head=2, bos_token_id=1, eos_token_id=1)
+        GPT2LMHeadModel(config).save_pretrained(tmp_path / "small")
+        ByT5Tokenizer().save_pretrained(tmp_path / "small")
+        command = [ROOT / "examples/finetune.py", __file__, __file__, "--model", "small", "--lr", "0.01", "--save-every", "20"]
+        outputs = [launch(*command, "--steps", steps, cwd=tmp_path) for steps in ("25", "60")]
+        first, second = (float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs)
+        step, loss = re.search(r"step (\d+): loss ([\d.]+)", outputs[1]).groups()
+        assert step == "21" and float(loss) < first + 0.5 and second < first < 4
+        AutoTokenizer.from_pretrained(tmp_path / "finetuned/model")
+
+    @pytest.mark.full
     def test_accelerate(self, tmp_path):
         for _ in range(2):
             assert re.search(r"2 ranks, accuracy (9\d|100)\.\d%", launch(ROOT / "examples/with_accelerate.py", cwd=tmp_path))
@@ -345,6 +359,38 @@ def test_library_work_is_ordered_with_the_scripts_cuda_streams():
         session.end()
     second, third = ([f"first waits for {name}", f"{name} waits for first"] for name in ("second", "third"))
     assert calls == ["update", *second, "update", *second, *third, "update", *third, *third]
+
+
+def test_staged_copies_wait_for_their_transfers(monkeypatch):
+    """A fake GPU performs each asynchronous copy as late as it may: when an event that follows it is awaited."""
+    queued, done = [], []
+
+    def run_until(count):
+        for target, source in queued[len(done):count]:
+            done.append(torch.Tensor.copy_(target, source))
+
+    class Pinned(torch.Tensor):
+        def copy_(self, source, non_blocking=False):
+            queued.append((self, source)) if non_blocking else super().copy_(source)
+            return self
+
+    class OnGpu(Pinned):
+        is_cuda = True
+
+    def record_event():
+        assert len(queued) - len(done) < 2 * _staging._IN_FLIGHT  # the pinned memory is bounded
+        return mock.Mock(synchronize=functools.partial(run_until, len(queued)))
+
+    monkeypatch.setattr(_staging, "_PIECE", 4)
+    monkeypatch.setattr(_staging, "_pinned_like", lambda tensor: torch.zeros_like(tensor).as_subclass(Pinned))
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: mock.Mock(record_event=record_event))
+    values, sizes = torch.arange(1.0, 41), [17, 1, 22]
+    host, gpu = values.clone(), [torch.zeros(size, dtype=torch.bfloat16).as_subclass(OnGpu) for size in sizes]
+    _staging.copy(gpu, host.split(sizes))
+    assert len(done) < len(queued)
+    host.zero_()
+    _staging.copy(host.split(sizes), gpu)
+    assert torch.equal(host, values)
 
 
 class TestConvolutions:

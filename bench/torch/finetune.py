@@ -1,0 +1,99 @@
+"""Fine-tunes distilgpt2 on WikiText-2 with examples/finetune.py, and compares `auto` on a slow link with DDP and one worker.
+
+The run of `auto` is killed and resumed. Results are cached, so an interrupted benchmark resumes. See docs/results/benchmarks.md.
+"""
+
+import argparse
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT / "bench/efficiency"))
+
+from runs import Cache
+
+MODEL, PARAMETERS, RATIO = "distilbert/distilgpt2", 81_912_576, 100
+
+
+def launch(hosts, arguments, kill_after=None):
+    """Runs the example, and returns its output."""
+    variables = [f"{name}={os.environ[name]}" for name in ("TACIT_LIBRARY", "PYTHONPATH")]
+    command = [os.environ["TACIT_PROGRAM"], "launch", "-H", ",".join(hosts), "--no-prefix", "--", "env", *variables,
+               "GLOO_SOCKET_IFNAME=eth0", "OMP_NUM_THREADS=1", sys.executable, "-B", ROOT / "examples/finetune.py", *arguments]
+    output = ""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as job:
+        for line in job.stdout:
+            print(line, end="", file=sys.stderr)
+            output += line
+            if line.startswith(f"step {kill_after}:"):
+                job.terminate()
+    if job.returncode != 0 and f"step {kill_after}:" not in output:
+        sys.exit("The example failed.")
+    return output
+
+
+def train_on_hosts(method, steps, model):
+    """Runs inside of scripts/hosts."""
+    hosts, data = os.environ["TACIT_HOSTS"].split(), Path(os.environ["TACIT_DATA"], "wikitext-2").resolve()
+    save_every = max(1, steps // 2)
+    with tempfile.TemporaryDirectory() as directory:
+        arguments = [data / "train.txt", data / "valid.txt", f"--model={model}", f"--out={directory}", f"--steps={steps}",
+                     f"--save-every={save_every}", *([] if method == "auto" else ["--ddp"])]
+        output = launch(hosts, arguments, kill_after=save_every + 2) if method == "auto" else ""
+        output += launch(hosts, arguments)
+    times = [float(seconds) for seconds in re.findall(r"^step .* ([\d.]+) s$", output, re.MULTILINE)]
+    return {"loss": float(re.search(r"validation loss (\S+)", output)[1]), "step_s": statistics.fmean(times or [0]),
+            "bytes": int(subprocess.check_output(["link", "bytes", "1"]).split()[0])}
+
+
+def measure(cache, method, steps, model, rate=None):
+    key = f"{method} steps={steps}"
+    if key not in cache.results:
+        hosts = [ROOT / "scripts/hosts", "-n", "1" if method == "one-worker" else "2"]
+        hosts += ["--rate", f"{rate:.0f}bit", "--burst", str(2 * 1514)] if rate else []
+        done = subprocess.run([*hosts, sys.executable, "-B", __file__, "--train", method, "--steps", str(steps), "--model", model],
+                              stdout=subprocess.PIPE, check=True)
+        cache.add(key, {**json.loads(done.stdout), "bit_per_s": rate})
+    return cache.results[key]
+
+
+def main():
+    parser = argparse.ArgumentParser("scripts/bench finetune", description=__doc__)
+    parser.add_argument("--steps", type=int, default=300, help="steps of 512 tokens per host (default: %(default)s)")
+    parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose name matches, such as auto")
+    parser.add_argument("--results", type=Path, default=ROOT / "bench/results/finetune.jsonl", metavar="FILE", help="cache file")
+    parser.add_argument("--train", help=argparse.SUPPRESS)
+    parser.add_argument("--model", help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.train:
+        return print(json.dumps(train_on_hosts(arguments.train, arguments.steps, arguments.model)))
+    if "TACIT_DATA" not in os.environ:
+        sys.exit("Set TACIT_DATA to the directory that contains wikitext-2/.")
+    cache = Cache(arguments.results)
+    if arguments.rerun:
+        cache.drop(arguments.rerun)
+
+    from huggingface_hub import snapshot_download  # the hosts cannot reach the Hub
+    model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    initial, alone = (measure(cache, "one-worker", steps, model) for steps in (0, arguments.steps))
+    ddp = measure(cache, "ddp", arguments.steps, model)
+    # Between two hosts, an all-reduce sends the model once in each direction.
+    auto = measure(cache, "auto", arguments.steps, model, rate=32 * PARAMETERS / (RATIO * ddp["step_s"]))
+
+    print("| Run | Validation loss | MB sent per host | Seconds per step |\n| --- | --: | --: | --: |")
+    print(f"| Pretrained model | {initial['loss']:.3f} | | |")
+    for name, run in {"One worker": alone, "DDP, unlimited link": ddp, f"auto, {auto['bit_per_s'] / 1e6:.1f} Mbit/s": auto}.items():
+        print(f"| {name} | {run['loss']:.3f} | {run['bytes'] / 1e6:,.0f} | {run['step_s']:.1f} |")
+    print(f"\nCompared with DDP, the loss of auto differs by {auto['loss'] / ddp['loss'] - 1:+.2%}, and it sends "
+          f"{ddp['bytes'] / auto['bytes']:.0f} times fewer bytes. It recovers "
+          f"{(alone['loss'] - auto['loss']) / (alone['loss'] - ddp['loss']):.0%} of DDP's advantage over one worker.")
+
+
+if __name__ == "__main__":
+    main()

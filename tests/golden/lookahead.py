@@ -9,7 +9,7 @@ from sparse import sparse_message
 
 class Sparse(Codec):
     """The `sparse` codec for one chunk and at most two levels. Margins are absolute, like the rounding errors of x."""
-    error_decay = 0.95
+    error_decay = 0.99
 
     def __init__(self, density, bits):
         assert bits <= 2
@@ -77,7 +77,7 @@ class LookaheadRun(Run):
     def send(self, step):
         u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
         q = codec.roundtrip_with_feedback(F32(self.scale.gain * self.scale.length) * u, keys, 1)
-        self.x = self.x0 = self.anchor + F32(1 + 1 / self.recipe.delay) * q
+        self.x = self.x0 = self.anchor + F32(0.15) * codec.residual + F32(1 + 1 / self.recipe.delay) * q
         self.pending, self.lr_sum = (q, u.astype(float) / self.lr_sum, keys.shared), 0
         self.traffic.send(self.n - 1, codec.bytes + 8 * 16)  # 15 scalars and the weight
 

@@ -91,9 +91,9 @@ TEST(HostOps, FusedAccumulationEqualsTheSeparateOperations) {
     test::on_every_target([&] {
       auto fused = random_vectors(3, size), separate = fused;
       const std::vector<Buffer> a = buffers_of(fused), b = buffers_of(separate);
-      EXPECT_EQ(host_ops().accumulate_change({a[0], a[1], 1.7F, 0.95F}, a[2]),
-                host_ops().Ops::accumulate_change({b[0], b[1], 1.7F, 0.95F}, b[2]));
-      EXPECT_EQ(fused[2], separate[2]);
+      EXPECT_EQ(host_ops().accumulate_change({a[0], a[1], 0.15F}, a[2], 1.7F, 0.95F),
+                host_ops().Ops::accumulate_change({b[0], b[1], 0.15F}, b[2], 1.7F, 0.95F));
+      EXPECT_EQ(fused, separate);
     });
   }
 }

@@ -10,7 +10,9 @@
 #include "method/update_scale.h"
 #include "planner/timing.h"
 #include "program.h"
+#include "session/checkpoint.h"
 #include "session/json.h"
+#include "session/state_file.h"
 #include "temp_directory.h"
 
 namespace tacit::test::auto_test {
@@ -213,9 +215,11 @@ TEST(Auto, RespectsABandwidthCap) {
   EXPECT_GT(last.bytes, 0.7 * 0.4e6 / 8 * last.time_s);
 }
 
-TEST(Auto, ReplaysItsDecisionsBitwiseOnAnotherBackend) {
+void expect_bitwise_replay(const std::string& resume) {
   const TempDirectory directory;
-  const LoggedRun run = run_logged(run_of(link_of(100) + ", stragglers=0.5, slowdown=3", 120));
+  RunCase original = run_of(link_of(100) + ", stragglers=0.5, slowdown=3", 120);
+  original.resume = resume;
+  const LoggedRun run = run_logged(original);
   ASSERT_GT(run.plans.size(), 1);
   const std::string file = (directory.path() / "run.jsonl").string();
   std::ofstream lines(file);
@@ -226,7 +230,22 @@ TEST(Auto, ReplaysItsDecisionsBitwiseOnAnotherBackend) {
   }
   RunCase replay = run_of(fast, 120, fmt::format("auto(replay=\"{}\")", file));
   replay.backend = "threads(nodes=4)";
+  replay.resume = resume;
   EXPECT_EQ(parameter_bits(run_case(replay)), parameter_bits(run.result));
+}
+
+TEST(Auto, ReplaysItsDecisionsBitwiseOnAnotherBackend) {
+  expect_bitwise_replay("");
+}
+
+TEST(Auto, ReplaysARunThatResumedFromAnotherMethod) {
+  const TempDirectory directory;
+  RunCase local = run_of(fast, 31);
+  local.recipe = with_adamw("local");
+  local.output_dir = directory.path().string();
+  local.save_every = 30;
+  run_case(local);
+  expect_bitwise_replay(local.output_dir);
 }
 
 TEST(Auto, EndsWithTheSameModelOnAllNodes) {
@@ -262,6 +281,23 @@ TEST(Auto, SurvivesMembershipChanges) {
     EXPECT_LT(summary["last"]["comm/consensus_distance"], 1e-9) << seed;
     EXPECT_GT(summary["accuracy"], 0.8) << seed;
   }
+}
+
+// If the aborted message stayed in the model, it would become an update many times the usual length.
+TEST(Auto, DoesNotBackOffAfterLosingANode) {
+  const TempDirectory directory;
+  const ProcessResult run =
+      Program()({"run", "--method", "auto", "--schedule", "every(1)", "--global-codec",
+                 "sparse(density=0.01)", "--task", "quadratic(dim=4000)", "--inner", "adamw(lr=0.003)",
+                 "--backend", "sim(nodes=4, failure_prob=0.003, rejoin_prob=0, min_ranks=1, seed=1)",
+                 "--steps", "41", "--save-every", "40", "--out", directory.path().string()});
+  ASSERT_EQ(run.code, 0) << run.err;
+  const Checkpoint checkpoint = find_checkpoint(directory.path());
+  ASSERT_TRUE(std::filesystem::exists(checkpoint.state_path(2)));
+  ASSERT_FALSE(std::filesystem::exists(checkpoint.state_path(3)));
+  double gain = 0;
+  read_state(checkpoint.state_path(0), [&](Archive& archive) { archive.scalar("rescale.gain", gain); });
+  EXPECT_EQ(gain, 1);
 }
 
 TEST(Auto, SurvivesMembershipChangesWhileItScatters) {

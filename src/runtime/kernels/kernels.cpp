@@ -84,13 +84,17 @@ void AccumulateResidual(float* residual, const float* input, std::size_t size, f
   });
 }
 
-double AccumulateChange(const Change& change, float* residual) {
-  const float *after = change.after.data, *before = change.before.data;
-  const float factor = change.factor, decay = change.decay;
+double AccumulateChange(const Change& change, float* residual, float factor, float decay) {
+  float* const after = change.after.data;
+  const float* const before = change.before.data;
+  const float share = change.share;
   const auto accumulate = [&](auto d, std::size_t i) HWY_ATTR {
-    const auto difference = hn::Sub(hn::LoadU(d, after + i), hn::LoadU(d, before + i));
+    const auto held = hn::LoadU(d, residual + i);
+    const auto difference =
+        add_product(hn::Sub(hn::LoadU(d, after + i), hn::LoadU(d, before + i)), hn::Set(d, -share), held);
     const auto scaled = hn::Mul(hn::Set(d, factor), difference);
-    hn::StoreU(add_product(scaled, hn::Set(d, decay), hn::LoadU(d, residual + i)), d, residual + i);
+    hn::StoreU(add_product(scaled, hn::Set(d, decay), held), d, residual + i);
+    hn::StoreU(difference, d, after + i);
     return difference;
   };
   return tree_reduce(
@@ -307,8 +311,8 @@ class HostOps final : public Ops {
     return HWY_DYNAMIC_DISPATCH(SquaredDistance)(a.data, b.data, a.size);
   }
   bool all_finite(Buffer a) const override { return HWY_DYNAMIC_DISPATCH(AllFinite)(a.data, a.size); }
-  double accumulate_change(const Change& change, Buffer residual) const override {
-    return HWY_DYNAMIC_DISPATCH(AccumulateChange)(change, residual.data);
+  double accumulate_change(const Change& change, Buffer residual, float factor, float decay) const override {
+    return HWY_DYNAMIC_DISPATCH(AccumulateChange)(change, residual.data, factor, decay);
   }
   void second_moment(Buffer v, Buffer g, float decay) const override {
     HWY_DYNAMIC_DISPATCH(SecondMoment)(v.data, g.data, v.size, decay);

@@ -32,10 +32,10 @@ struct SparseChunks {
   std::byte* data;  // in host memory
 };
 
-// The change of a model, and the factors with which error feedback adds it to a residual.
+// The change of a model: after - before - share * residual.
 struct Change {
   Buffer after, before;
-  float factor, decay;
+  float share;
 };
 
 // All buffers passed to one call have the same size. Results are independent of the SIMD width: each product
@@ -69,12 +69,12 @@ class Ops {
   // out = first * m / (sqrt(second * v) + epsilon)
   virtual void adam_direction(Buffer out, Buffer m, Buffer v, AdamScale scale) const = 0;
 
-  // residual = factor * (after - before) + decay * residual. Returns the squared norm of the difference, and
-  // may overwrite `after`.
-  virtual double accumulate_change(const Change& change, Buffer residual) const {
+  // residual = factor * change + decay * residual. Stores the change in `after` and returns its squared norm.
+  virtual double accumulate_change(const Change& change, Buffer residual, float factor, float decay) const {
     const Buffer difference = change.after;
-    combine(difference, std::array{Term{1, change.after}, Term{-1, change.before}});
-    combine(residual, std::array{Term{change.factor, difference}, Term{change.decay, residual}});
+    combine(difference,
+            std::array{Term{1, change.after}, Term{-1, change.before}, Term{-change.share, residual}});
+    combine(residual, std::array{Term{factor, difference}, Term{decay, residual}});
     return dot(difference, difference);
   }
 

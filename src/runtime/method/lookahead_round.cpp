@@ -1,6 +1,13 @@
 #include "method/lookahead_round.h"
 
 namespace tacit {
+namespace {
+
+// The multiple of its residual that a node trains with. Its gradients then react to an update before that has
+// been sent, so that the residual does not overshoot. More than this lets the models drift apart.
+constexpr float residual_share = 0.15F;
+
+}  // namespace
 
 LookaheadRound::LookaheadRound(NodeContext& node, AverageScalars& scalars)
     : node_(node), scalars_(scalars), all_reduce_(node) {}
@@ -10,7 +17,7 @@ void LookaheadRound::begin_message() {
 }
 
 // A node uses its own message as an estimate of each mean that has not arrived yet: one, or two if rounds are
-// pipelined. The extra 1/steps compensates for the updates that are held back in the residuals.
+// pipelined. The extra 1/steps compensates for the updates that the other nodes hold back.
 void LookaheadRound::send(Buffer /*snapshot*/) {
   const double begin_s = busy_s();
   const DelayTiming& timing = node_.schedule.delay_timing();
@@ -37,37 +44,45 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   scalars_.cost = {is_planned ? all_reduce_.message_bytes() : 0, 0, busy_s() - begin_s};
 }
 
-// Returns the buffer whose difference from `visit.x` is the update since the last round. It may change
-// `visit.x`.
-Buffer LookaheadRound::remove_lookahead(const Parameters::Visit& visit) {
+// Describes the update since the last round. It may change `visit.x`.
+Change LookaheadRound::change_of(const Parameters::Visit& visit) {
   const Buffer anchor = visit.chunk.of(node_.buffers.anchor);
   const auto lookahead = static_cast<float>(lookahead_);
+  const float share = lookahead > 0 ? residual_share : 0;
   if (!node_.parameters.has_16_bit_tensors()) {
     if (lookahead > 0) all_reduce_.add_sent(visit.index, -lookahead, visit.x);
-    return anchor;
+    return {visit.x, anchor, share};
   }
-  node_.ops.copy(anchor, visit.scratch);
+  node_.ops.combine(visit.scratch,
+                    std::array{Term{1, anchor}, Term{share, visit.chunk.of(node_.buffers.model_residual)}});
   if (lookahead > 0) all_reduce_.add_sent(visit.index, lookahead, visit.scratch);
   node_.parameters.round_as_stored(visit.chunk, visit.scratch);
-  return visit.scratch;
+  return {visit.x, visit.scratch, 0};
+}
+
+void LookaheadRound::keep_only_change(const Parameters::Visit& visit) {
+  const auto [after, before, share] = change_of(visit);
+  const Buffer residual = visit.chunk.of(node_.buffers.model_residual);
+  node_.ops.combine(visit.x, std::array{Term{1, after}, Term{-1, before}, Term{-share, residual}});
 }
 
 // Encodes the update, unless `lookahead` is 0, and replaces the model with the start of the next period.
 UpdateScale::Update LookaheadRound::encode_update(float lookahead) {
   const Ops& ops = node_.ops;
+  const bool sends = lookahead > 0;
   const float factor = scalars_.update_factor(),
               decay = static_cast<float>(node_.method.global_codec->error_decay);
   UpdateScale::Sampler sampler(node_.layout.size(), node_.keys(Channel::average, node_.batch.step).shared);
   const auto encode_chunk = [&](const Parameters::Visit& visit) {
     const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
-    const Buffer before = remove_lookahead(visit), residual = visit.chunk.of(node_.buffers.model_residual);
-    if (node_.method.rescales) sampler.read(ops, visit.chunk.offset, x, before);
-    const double squared_norm = lookahead > 0 ? ops.accumulate_change({x, before, factor, decay}, residual)
-                                              : ops.squared_distance(x, before);
-    if (lookahead > 0) all_reduce_.encode(visit.index, residual);
+    const Buffer residual = visit.chunk.of(node_.buffers.model_residual);
+    const double squared_norm =
+        ops.accumulate_change(change_of(visit), residual, sends ? factor : 0, sends ? decay : 1);
+    if (node_.method.rescales) sampler.read(ops, visit.chunk.offset, x);
+    if (sends) all_reduce_.encode(visit.index, residual);
     if (has_mean_) all_reduce_.add_mean(visit.index, anchor);
-    ops.copy(anchor, x);
-    if (lookahead > 0) all_reduce_.add_next(visit.index, lookahead, x);
+    ops.combine(x, std::array{Term{1, anchor}, Term{sends ? residual_share : 0, residual}});
+    if (sends) all_reduce_.add_next(visit.index, lookahead, x);
     return squared_norm;
   };
   const double squared_norm =
@@ -98,12 +113,26 @@ void LookaheadRound::apply_mean() {
   const auto access = is_delayed_ ? Parameters::Access::update : Parameters::Access::write;
   node_.parameters.pass(all_reduce_.sent_chunks(), access, [&](const Parameters::Visit& visit) {
     const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
-    if (is_delayed_) node_.ops.combine(x, std::array{Term{1, x}, Term{-1, remove_lookahead(visit)}});
+    if (is_delayed_) keep_only_change(visit);
     all_reduce_.add_mean(visit.index, anchor);
     is_delayed_ ? node_.ops.combine(x, std::array{Term{1, anchor}, Term{1, x}}) : node_.ops.copy(anchor, x);
   });
   lookahead_ = 0;
   all_reduce_.release();
+}
+
+// A pipelined round also carried the previous round's mean, for which the message is the best estimate.
+void LookaheadRound::roll_back() {
+  if (lookahead_ == 0) return;
+  const float lost_rounds = all_reduce_.sent_slicing() == Slicing::pipelined ? 2 : 1;
+  node_.parameters.pass(
+      all_reduce_.sent_chunks(), Parameters::Access::update, [&](const Parameters::Visit& visit) {
+        keep_only_change(visit);
+        node_.ops.combine(visit.x,
+                          std::array{Term{1, visit.chunk.of(node_.buffers.anchor)}, Term{1, visit.x}});
+        all_reduce_.add_sent(visit.index, lost_rounds, visit.chunk.of(node_.buffers.model_residual));
+      });
+  lookahead_ = 0;
 }
 
 void LookaheadRound::discard() {
@@ -116,8 +145,7 @@ void LookaheadRound::serialize_round(Archive& archive, const InFlight& round) {
   archive.scalar("lookahead", lookahead_);
   is_delayed_ = true;
   if (!archive.loading()) return all_reduce_.save_round(archive, round.received);
-  // The model keeps a message that cannot be sent again, so it becomes part of the next update.
-  if (!all_reduce_.load_message(archive)) lookahead_ = 0;
+  all_reduce_.load_message(archive);
   round.received ? all_reduce_.load_result(archive)
                  : all_reduce_.send(round.sent_step, scalars_.values(), scalars_.weight());
 }

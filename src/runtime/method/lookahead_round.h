@@ -8,9 +8,10 @@ namespace tacit {
 // The round of `auto` and of delay_correction = "lookahead": all nodes add the mean of their sparse updates
 // to a shared model, the anchor. See "The update rule" in docs/concepts/schedules.md.
 //
-// While a round is in flight, a node trains from anchor + lookahead * (its own message). That model can be
-// decoded again, so the round needs no snapshot, and its only model-sized state is the anchor and the
-// residual. Applying one round and sending the next is a single pass over these and the parameters.
+// While a round is in flight, a node trains from the anchor plus multiples of its own message and residual.
+// That model can be computed again, so the round needs no snapshot, and its only model-sized state is the
+// anchor and the residual. Applying one round and sending the next is a single pass over these and the
+// parameters.
 class LookaheadRound final : public Average {
  public:
   LookaheadRound(NodeContext& node, AverageScalars& scalars);
@@ -21,15 +22,18 @@ class LookaheadRound final : public Average {
   // If this step also sends a round, the update of the model is left to send().
   void apply() override;
   void discard() override;
-  // The model contains the lost message, so the next update will.
-  void roll_back() override {}
+  // Moves the lost message from the model back to the residual. Does nothing if no round is open.
+  void roll_back() override;
+  // Reports that the model has been replaced with the anchor, and so no longer contains the sent message.
+  void drop_lookahead() { lookahead_ = 0; }
 
   void serialize(Archive& archive) override { all_reduce_.serialize(archive); }
   void serialize_round(Archive& archive, const InFlight& round) override;
 
  private:
   void begin_message();
-  [[nodiscard]] Buffer remove_lookahead(const Parameters::Visit& visit);
+  [[nodiscard]] Change change_of(const Parameters::Visit& visit);
+  void keep_only_change(const Parameters::Visit& visit);
   [[nodiscard]] UpdateScale::Update encode_update(float lookahead);
   void apply_mean();
   // Returns the time that this node has spent on anything but waiting.

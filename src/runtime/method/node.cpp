@@ -103,6 +103,10 @@ void Node::rebase() {
   restart_from_model();
 }
 
+void Node::drop_lookahead() {
+  if (lookahead_) lookahead_->drop_lookahead();
+}
+
 void Node::open_gradients(const Batch& batch) {
   context_.batch = batch;
   if (!context_.schedule.state().wants_probe()) return begin_step();

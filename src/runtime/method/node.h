@@ -93,6 +93,9 @@ class Node {
   [[nodiscard]] double lr() const { return context_.lr(); }
   [[nodiscard]] double mass() const { return context_.mass; }
 
+  // Reports that a training script continues from shared_model() instead of its own model.
+  void drop_lookahead();
+
   // Checkpoints (node_state.cpp).
 
   // Saves or loads the full state between steps. Saving does not affect the results of the run.

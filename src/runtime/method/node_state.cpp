@@ -86,6 +86,7 @@ bool Node::abort_rounds() {
   const bool opens_average = context_.rounds.starts == RoundType::average;
   const bool was_averaging = delayed_.is_average() || (blocking_.open && opens_average);
   if (was_averaging) (delayed_.is_average() ? delayed_average() : *blocking_average_).roll_back();
+  if (lookahead_) lookahead_->roll_back();  // sending may have failed before the round was open
   averaging_.abort_inner_state();
   DelayTiming& timing = context_.schedule.delay_timing();
   timing.open = false;
@@ -127,7 +128,7 @@ void Node::serialize_local(Archive& archive) {
 }
 
 // Parameters in storage are averaged in a copy, so that another membership change cannot leave them partly
-// averaged. With lookahead, they include the aborted rounds, so their mean also becomes the anchor.
+// averaged. With lookahead, their mean also becomes the anchor.
 std::vector<Buffer> Node::resync_buffers() {
   const NodeBuffers& own = context_.buffers;
   std::vector<Buffer> buffers;

@@ -312,7 +312,7 @@ void SparseAllReduce::save_round(Archive& archive, bool received) {
   }
 }
 
-bool SparseAllReduce::load_message(Archive& archive) {
+void SparseAllReduce::load_message(Archive& archive) {
   double bits = 0;
   int slices = 0, sender = 0;
   archive.scalar("bits", bits);
@@ -321,7 +321,7 @@ bool SparseAllReduce::load_message(Archive& archive) {
   release();
   begin(bits, slices > 1 ? Slicing::pipelined : Slicing::none);
   has_loaded_mean_ = next_.slicing == Slicing::pipelined;
-  if (std::ssize(next_.slices) != slices) return false;
+  if (std::ssize(next_.slices) != slices) return;
   for (std::size_t k = 0; k < next_.slices.size(); ++k) {
     load_bytes(archive, fmt::format("slice.{}", k), next_.slices[k].bytes());
     next_.slices[k].reader().validate();
@@ -330,7 +330,6 @@ bool SparseAllReduce::load_message(Archive& archive) {
     load_bytes(archive, "mean", next_.means[rank()]);
     MessageReader(next_.means[rank()], sliced_->slices[rank()].size).validate();
   }
-  return true;
 }
 
 void SparseAllReduce::load_result(Archive& archive) {

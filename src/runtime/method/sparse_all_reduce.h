@@ -36,6 +36,7 @@ class SparseAllReduce {
 
   // The round that has been sent.
   [[nodiscard]] std::span<const Chunk> sent_chunks() const { return sent_.partition->chunks; }
+  [[nodiscard]] Slicing sent_slicing() const { return sent_.slicing; }
   // Returns the mean size of the first message to each rank.
   [[nodiscard]] double message_bytes() const;
   void add_sent(std::size_t chunk, float weight, Buffer sum) const { add_own(sent_, chunk, weight, sum); }
@@ -54,9 +55,9 @@ class SparseAllReduce {
   void serialize(Archive& archive);
   // Saves the sent message, and the other nodes' messages if they have been `received`.
   void save_round(Archive& archive, bool received);
-  // Loads that message as the next one. Returns false, and leaves zeros, if it is for another number of
-  // nodes. It must be followed by send() or load_result().
-  bool load_message(Archive& archive);
+  // Loads that message as the next one, or leaves zeros if it is for another number of nodes. It must be
+  // followed by send() or load_result().
+  void load_message(Archive& archive);
   void load_result(Archive& archive);
 
  private:

@@ -15,16 +15,13 @@ UpdateScale::Sampler::Sampler(std::size_t elements, Key key)
   for (std::size_t k = 0; k < projections; ++k) starts_[k] = key.below(elements - length_ + 1, 2 * k);
 }
 
-void UpdateScale::Sampler::read(const Ops& ops, std::size_t first, Buffer after, Buffer before) {
+void UpdateScale::Sampler::read(const Ops& ops, std::size_t first, Buffer change) {
   for (std::size_t k = 0; k < projections; ++k) {
     const std::size_t begin = std::max(first, starts_[k]);
-    const std::size_t end = std::min(first + after.size, starts_[k] + length_);
+    const std::size_t end = std::min(first + change.size, starts_[k] + length_);
     if (begin >= end) continue;
     const Vec values = std::span(values_[k]).subspan(begin - starts_[k], end - begin);
-    std::array<float, max_length> earlier;
-    ops.read(after.slice(begin - first, values.size()), values);
-    ops.read(before.slice(begin - first, values.size()), {earlier.data(), values.size()});
-    for (std::size_t i = 0; i < values.size(); ++i) values[i] -= earlier[i];
+    ops.read(change.slice(begin - first, values.size()), values);
   }
 }
 

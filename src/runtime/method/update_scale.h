@@ -36,7 +36,7 @@ class UpdateScale {
     Sampler(std::size_t elements, Key key);
     // Reads the change of the chunk that starts at element `first`. Different chunks may be read
     // concurrently.
-    void read(const Ops& ops, std::size_t first, Buffer after, Buffer before);
+    void read(const Ops& ops, std::size_t first, Buffer change);
     [[nodiscard]] std::array<double, projections> project() const;
 
    private:

@@ -112,6 +112,7 @@ bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
       return true;
     } catch (...) {
       if (!std::exchange(has_engine_, false)) throw;
+      keep_average();
       try {
         backend_.abandon_engine(std::move(trainer_));
       } catch (const MembershipChanged& change) {
@@ -180,10 +181,16 @@ void ExternalLoop::prepare_batch() {
 // The gradient stays in the script's tensors until the Node fetches it.
 void ExternalLoop::submit_batch() {
   ++batches_;
-  own_model_.reset();  // the script has kept the average
+  keep_average();
   if (!std::exchange(step_counted_, false)) collectives_.count_step();
   const bool has_loss = !std::isnan(batch_.loss);
   trainer_->submit_batch({!batch_.usable ? unknown : has_loss ? batch_.loss : 0, has_loss});
+}
+
+// Continues from the averaged model if the script has not restored its own.
+void ExternalLoop::keep_average() {
+  if (own_model_ && trainer_ != nullptr) trainer_->node().drop_lookahead();
+  own_model_.reset();
 }
 
 // All scripts see a new membership after the same number of batches, so they can reshard their data together.

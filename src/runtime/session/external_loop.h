@@ -134,6 +134,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void run_trainer();
   void prepare_batch();
   void submit_batch();
+  void keep_average();
   void publish_membership();
   void poll_interrupt();
   void compare_batches();

@@ -317,6 +317,7 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
     archive.scalar("rank", rank);
     archive.scalar("ranks", size);
     if (is_behind()) return;  // the other ranks' state is newer
+    trainer_->check_recipe(archive);
     const auto votes = vote(false, rank != engine_->rank() || size != engine_->size());
     for (std::size_t other = 0; other < votes.size(); ++other) {
       if (votes[other][unreadable] > 0)
@@ -326,6 +327,11 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
     ForeignRankArchive others(archive);
     const bool is_foreign = std::ranges::any_of(votes, [](const auto& row) { return row[foreign] > 0; });
     trainer_->serialize(is_foreign ? others : archive);
+    if (Node& node = trainer_->node(); is_foreign && node.shared_model().size > 0) {
+      storage_.put(Role::parameters, 0,
+                   node.shared_model());  // the saved ones contain a share of the residual
+      node.drop_lookahead();
+    }
     own_model_.reset();
     is_first_step_ = true;
   };
@@ -336,7 +342,7 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
       model_loaded_ = model_replaced_ = false;
     } catch (const MembershipChanged&) {
       fail("the membership changed while loading the state; load it again on all ranks");
-    } catch (const Error&) {
+    } catch (...) {
       if (!has_voted && !is_behind()) vote(true, false);
       throw;
     }

@@ -54,6 +54,8 @@ class Trainer final : public NodeProgram {
   void warn(const std::string& text);
   // Saves or loads the node's complete state. Must be called between steps.
   void serialize(Archive& archive);
+  // Throws Error if the state in `archive` is for another task or recipe. serialize() does this first.
+  void check_recipe(Archive& archive) const;
   [[nodiscard]] Node& node() { return node_; }
   // Returns whether this node has left a run that continues without it.
   [[nodiscard]] bool has_left() const { return stop_reason_ == StopReason::left; }

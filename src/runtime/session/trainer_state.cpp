@@ -69,11 +69,15 @@ void Trainer::check_task(Archive& archive) const {
              "task; resume with the task in its run.jsonl, or start from its model with --init");
 }
 
-void Trainer::serialize(Archive& archive) {
+void Trainer::check_recipe(Archive& archive) const {
   check_task(archive);
   Recipe recipe = run_.method.recipe;
   recipe.description.clear();  // does not affect the results
   check_hash(archive, "run", print(recipe) + run_.info.task, "recipe than the one in its recipe.toml");
+}
+
+void Trainer::serialize(Archive& archive) {
+  check_recipe(archive);
   archive.scalar("step", step_);
   archive.scalar("log_records", log_records_);
   archive.scalar("logged_step", logged_step_);

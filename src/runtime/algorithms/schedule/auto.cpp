@@ -192,10 +192,13 @@ class SpeedupLimiter {
 class AutoState final : public ScheduleState {
  public:
   AutoState(const Horizon& horizon, AutoRule rule)
-      : rule_(std::move(rule)), nodes_(horizon.nodes), wants_probe_(nodes_ > 1 && rule_.replay.empty()) {}
+      : rule_(std::move(rule)),
+        nodes_(horizon.nodes),
+        first_step_(horizon.first_step),
+        wants_probe_(nodes_ > 1 && rule_.replay.empty()) {}
 
   SyncAction at(long step) override {
-    if (const auto next = rule_.replay.upper_bound(step); next != rule_.replay.begin())
+    if (const auto next = rule_.replay.upper_bound(first_step_ + step); next != rule_.replay.begin())
       plan_ = std::prev(next)->second;
     if (is_synchronous()) return SyncAction::gradients;
     if (step < next_round_) return SyncAction::none;
@@ -295,6 +298,7 @@ class AutoState final : public ScheduleState {
 
   const AutoRule rule_;
   const int nodes_;
+  const long first_step_;
   Plan plan_;
   long next_round_ = 0;
   bool wants_probe_;

@@ -161,6 +161,13 @@ class Binder:
                 self._session._bind_tensors(role, shapes, index)
         self._layouts[key] = _layout(tensors)
 
+    def bind_gradient(self, position: int, parameters: Mapping[str, torch.Tensor], gradient: torch.Tensor) -> None:
+        """Make the gradient of one of the parameters available for `Session.gradient_ready`."""
+        if self._storage is not None:
+            if (Role.GRADIENTS, 0) not in self._storage.bound:  # the library reads only the gradients that are ready
+                self.bind(Role.GRADIENTS, parameters)
+            self._storage.bound[Role.GRADIENTS, 0][position] = gradient
+
     def release_gradients(self) -> None:
         """Drop the references to the gradients, so that the script can free them. They must be bound again before use."""
         self._session._bound.pop((Role.GRADIENTS, 0), None)

@@ -225,7 +225,7 @@ class Network:
         operations, copies = [], []  # the distance from sender to receiver puts both ends of a message in the same batch
         with self._communicating():
             for message in sends[:send_count]:
-                operation = dist.P2POp(dist.isend, self._tensors(message)[0], self._ranks[message.peer], self._group, tag)
+                operation = dist.P2POp(dist.isend, self._staged_copy(message)[0], self._ranks[message.peer], self._group, tag)
                 operations.append(((message.peer - self._rank) % size, operation))
             for message in receives[:receive_count]:
                 staged, destination = self._tensors(message)
@@ -288,7 +288,7 @@ class Network:
 
     def _all_reduce(self, tag: int, buffer: Pointer[Buffer], dtype: int) -> None:
         with self._communicating():
-            staged, destination = self._tensors(Message(0, dtype, buffer[0]))
+            staged, destination = self._staged_copy(Message(0, dtype, buffer[0]))
             request = dist.all_reduce(staged, group=self._group, async_op=True)
         self._complete_in_background(tag, [request], [] if staged is destination else [(staged, destination)], staged)
 
@@ -309,7 +309,7 @@ class Network:
                     time.sleep(_POLL_INTERVAL_S)
                 request.wait()
             for staged, destination in copies:
-                destination.copy_(staged)
+                _staging.copy([destination], [staged])
             if stream is not None:
                 stream.synchronize()
 
@@ -333,9 +333,18 @@ class Network:
         return torch._C._distributed_c10d.PrefixStore(f"tacit/{number}", store)
 
     def _tensors(self, message: Message) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the tensor to transfer and the message's own, which are the same object if no conversion is needed."""
+        """Return a tensor to transfer and the message's own. The first is uninitialized, unless they are the same object."""
         tensor = self._device.tensor(message.buffer) if message.buffer.size else host_bytes(message.data, message.size)
-        return tensor.to(self._staging, _DTYPES.get(message.dtype, tensor.dtype)), tensor
+        dtype = _DTYPES.get(message.dtype, tensor.dtype)
+        is_ready = (tensor.device, tensor.dtype) == (self._staging, dtype)
+        return tensor if is_ready else torch.empty_like(tensor, device=self._staging, dtype=dtype), tensor
+
+    def _staged_copy(self, message: Message) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the message's `_tensors`, with its values in both."""
+        staged, tensor = self._tensors(message)
+        if staged is not tensor:
+            _staging.copy([staged], [tensor])
+        return staged, tensor
 
     @contextlib.contextmanager
     def _communicating(self) -> Iterator[None]:

@@ -84,10 +84,9 @@ class HookState:
         if bucket.is_last():
             self._average()
         else:
-            if not self._binder.in_place:  # the library reads only the gradients that are ready
-                self._binder.bind(Role.GRADIENTS, {name: self._gradients.get(p, p) for name, p in self._parameters.items()})
             for parameter, gradient in zip(bucket.parameters(), bucket.gradients()):
                 if gradient.is_contiguous() or not self._binder.in_place:
+                    self._binder.bind_gradient(self._positions[parameter], self._parameters, gradient)
                     self.session.gradient_ready(self._positions[parameter], gradient.data_ptr())
         return future
 

@@ -335,7 +335,8 @@ class Session:
     def _call_library(self, function: Callable[..., int], *arguments: object) -> int:
         with self._stream_context(), _callbacks.deferring_signals() if self._callbacks else contextlib.nullcontext():
             result = function(self._handle, *arguments)
-            is_state_error = result == Status.IO and function in (library.tacit_export_state, library.tacit_import_state)
+            # Saving changes nothing, and neither does loading a state that is rejected.
+            is_state_error = function is library.tacit_export_state or (function, result) == (library.tacit_import_state, Status.IO)
             if result < 0 and result != Status.CALL_ORDER and not is_state_error:
                 # The library has aborted the network in these cases, and errors of the start are the same on all ranks.
                 is_known = result in (Status.PEER_LOST, Status.INTERRUPTED) or function is library.tacit_start

@@ -18,9 +18,6 @@ def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
 
 def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
     """Copy flat tensors on the current stream. On return, those in host memory are no longer in use."""
-    if all(target.is_cuda == source.is_cuda for target, source in zip(targets, sources)):
-        torch._foreach_copy_(list(targets), list(sources))
-        return
     in_flight: collections.deque[tuple[torch.cuda.Event, torch.Tensor, torch.Tensor]] = collections.deque()
 
     def complete_oldest() -> None:
@@ -30,10 +27,10 @@ def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> No
             target.copy_(staged)
 
     for whole_target, whole_source in zip(targets, sources):
+        if whole_source.is_cuda == whole_target.is_cuda:
+            whole_target.copy_(whole_source)  # on CUDA, _foreach_copy_ mishandles targets of different dtypes
+            continue
         for target, source in zip(whole_target.split(_PIECE), whole_source.split(_PIECE)):
-            if source.is_cuda == target.is_cuda:
-                target.copy_(source)
-                continue
             if source.is_cuda:
                 staged = _pinned_like(target).copy_(source, non_blocking=True)
             else:

@@ -18,9 +18,10 @@ from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from ._methods import DiLoCo, GossipPGA, LocalSGD, MethodLike, Recipe, SparseLoCo, StreamingDiLoCo, Synchronous
-from .torch import Optimizer
+from .torch import HookState, Optimizer, comm_hook
 
 Location = Literal["host", "device"]
 
@@ -35,6 +36,21 @@ METHODS: dict[str, MethodLike] = {
     "sparse, 4 bits": sparse("sparse(density=1, bits=4)"), "synchronous": Synchronous(), "local SGD": LocalSGD(period=2),
     "DiLoCo": DiLoCo(period=12), "Streaming DiLoCo": StreamingDiLoCo(period=12, delay=2), "SparseLoCo": SparseLoCo(period=2),
     "Gossip-PGA": GossipPGA(period=3)}
+AVERAGES: dict[str, MethodLike | None] = {
+    "gradient average": Synchronous(), "model average": LocalSGD(period=1), "DDP hook": None}
+
+
+class Linear(torch.nn.Module):
+    """A model with one vector of weights per floating-point type. The gradient of each is the input."""
+
+    def __init__(self, shape: torch.Size, device: torch.device) -> None:
+        super().__init__()
+        self.weights = torch.nn.ParameterList(torch.zeros(shape, dtype=dtype, device=device)
+                                              for dtype in (torch.bfloat16, torch.float32, torch.float16))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the sum of the dot products."""
+        return torch.stack([(weights.float() * inputs).sum() for weights in self.weights]).sum()
 
 
 @contextlib.contextmanager
@@ -71,6 +87,25 @@ def train(method: MethodLike, size: int, device: torch.device, locations: list[L
                 optimizer.step()
             state = optimizer.state_dict()
     return weights.detach().cpu()
+
+
+def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
+    """Return whether a step with the default settings gives the known mean. Without a method, it uses the DDP hook."""
+    pattern = torch.arange(100_003, device=device) % 4
+    model: torch.nn.Module = Linear(pattern.shape, device)
+    optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    if method is None:
+        model, state = DistributedDataParallel(model), HookState(model)
+        model.register_comm_hook(state, comm_hook)
+        session = state.session
+    else:
+        optimizer = Optimizer(optimizer, model, method)
+        session = optimizer.session
+    model(pattern * (2 * dist.get_rank() + 1)).backward()
+    optimizer.step()
+    session.end()
+    mean = pattern.float() * dist.get_world_size()  # of the first odd numbers
+    return all(torch.allclose(weights.float(), -mean, rtol=0.03) for weights in model.parameters())
 
 
 def matches_host(method: MethodLike, size: int, device: torch.device) -> bool:
@@ -117,6 +152,10 @@ def main() -> int:
             matches = matches_host(method, 200_003, device)
             failures += not matches
             report(f"{name:<20}{'ok' if matches else 'FAILED: the results differ from those on the host'}")
+        for name, average in AVERAGES.items():
+            is_correct = averages_correctly(average, device)
+            failures += not is_correct
+            report(f"{name:<20}{'ok' if is_correct else 'FAILED: the result is not the mean over the ranks'}")
         source = torch.ones(size, device=device)
         target = source.clone()
         copy_s = seconds(lambda: target.copy_(source), device)

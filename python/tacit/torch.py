@@ -95,7 +95,7 @@ class Optimizer(torch.optim.Optimizer):
         keep_checkpoints: Number of checkpoints to keep.
         resume: Checkpoint to resume from, or "auto" for the latest one in `output_dir`, if any.
         overlap_backward: Whether to send buckets of gradients during the backward pass. Requires one backward pass per step,
-            and that the script does not modify gradients.
+            and that the script does not modify gradients. Sharded models are not supported.
         master_weights: Maps parameters to the higher-precision copies that `optimizer` updates in their place. It is read
             again after each step. By default, such copies are detected by value; an empty mapping turns that off.
         distributed_checkpoint: Whether `state_dict` uses a layout that `get_state_dict` of torch.distributed.checkpoint
@@ -126,6 +126,8 @@ class Optimizer(torch.optim.Optimizer):
         _end_earlier_runs(optimizer, model)
         mesh = _shards.mesh_of(model)
         if mesh is not None:
+            if overlap_backward:
+                raise ConfigError("overlap_backward does not support models that are sharded with fully_shard")
             process_group = process_group or _shards.replica_group(mesh)
             output_dir = output_dir and pathlib.Path(output_dir, f"shard-{_shards.shard_index(mesh)}")
         self._model, self._max_norm = weakref.ref(model), max_norm
@@ -630,8 +632,9 @@ class Optimizer(torch.optim.Optimizer):
 
     def _gradient_ready(self, position: int, parameter: torch.Tensor) -> None:
         gradient = parameter.grad
-        if self.session.active and gradient is not None and self._binder.in_place and gradient.is_contiguous():
+        if self.session.active and gradient is not None and (gradient.is_contiguous() or not self._binder.in_place):
             self._report_replaced_weights()
+            self._binder.bind_gradient(position, self._parameters, gradient)
             self._early_versions[position] = gradient._version
             self.session.gradient_ready(position, gradient.data_ptr())
 

@@ -299,14 +299,14 @@ def count_loss_reads(steps=20):
     return read, sum(reference() is not None for reference in gradients)
 
 
-def overlap(method):
+def overlap(method, **settings):
     """Return the model trained with overlap_backward, and the errors for modifying gradients that were already sent."""
-    final = train_with_tacit(method, overlap_backward=True, backend="tcp")
+    final = train_with_tacit(method, overlap_backward=True, **settings)
     errors = []
     for modify in (lambda model: loss_of(model, 0).backward(),
                    lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)):
         model = make_model()
-        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, overlap_backward=True, backend="tcp")
+        wrapper = tacit.torch.Optimizer(make_optimizer(model), model, method, overlap_backward=True, **settings)
         try:
             for step in range(2):
                 loss_of(model, step).backward()
@@ -317,6 +317,11 @@ def overlap(method):
             errors.append(str(error))
             wrapper.session.close()
     return final, errors
+
+
+def overlap_on_device(method):
+    default_group()
+    return train_with_tacit(method, state_location="device"), *overlap(method, state_location="device")
 
 
 def unequal(method):

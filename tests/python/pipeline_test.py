@@ -237,6 +237,7 @@ def little_memory():
 
 
 def run_out_of_memory():
+    default_group()
     model, optimizer = start(METHODS["lookahead"], sizes=(3_000_000,))
     train(model, optimizer, range(2))
     before = digest(model)
@@ -250,6 +251,68 @@ def run_out_of_memory():
 
 def test_training_continues_if_there_is_no_memory_for_a_checkpoint():
     assert on_ranks(run_out_of_memory) == (True, True)
+
+
+def fail_to_allocate_in_a_round():
+    default_group()
+    model, optimizer = start(METHODS["lookahead"], state_location="device")
+    train(model, optimizer, range(3))
+    before = digest(model)
+    model[0].grad = torch.zeros_like(model[0])
+    with mock.patch("tacit._sparse.encode", side_effect=MemoryError), pytest.raises((MemoryError, tacit.Error)):
+        optimizer.step()
+    with pytest.raises(tacit.Error):
+        optimizer.state_tensors()
+    return digest(model) == before
+
+
+def test_a_failed_allocation_on_the_device_leaves_the_model_unchanged():
+    assert on_ranks(fail_to_allocate_in_a_round) == (True, True)
+
+
+def keep_the_shared_model():
+    """Return the distance that eight equal steps have moved the model, in steps."""
+    model, optimizer = start(tacit.Recipe(METHODS["lookahead"], global_codec="sparse(density=1)"))
+    before = flat(model)
+    with optimizer:
+        for step in range(8):
+            if step == 4:
+                optimizer.session.average_model()
+            model[0].grad = torch.ones_like(model[0])
+            optimizer.step()
+    return float((before - flat(model)).mean()) / 0.125
+
+
+def test_training_can_continue_from_the_shared_model():
+    assert on_ranks(keep_the_shared_model) == pytest.approx((8, 8), abs=0.01)
+
+
+def load_states_of_other_runs():
+    """Return the fraction of the shared model that changes without gradients, after loading rank 0's state."""
+    default_group()
+    states, own = {}, tacit.Recipe(METHODS["lookahead"], global_codec="sparse(density=0.01)")
+    for name, method in (("local", METHODS["local"]), ("own", own)):
+        model, optimizer = start(method)
+        with optimizer:
+            train(model, optimizer, range(6))
+            states[name] = optimizer.state_dict()
+    model, optimizer = start(own)
+    before = digest(model)
+    with pytest.raises(tacit.Error, match="different recipe" if rank() else "rank 1 could not read its state"):
+        optimizer.load_state_dict(states["local" if rank() else "own"])
+    assert digest(model) == before
+    first = [states["own"]]
+    dist.broadcast_object_list(first)
+    with optimizer:
+        optimizer.load_state_dict(first[0])
+        for _ in range(8):
+            model[0].grad = torch.zeros_like(model[0])
+            optimizer.step()
+    return float(((flat(model) - first[0]["tacit"]["anchor"]).abs() > 1e-4).float().mean())
+
+
+def test_all_ranks_reject_one_ranks_wrong_state_and_reset_the_residuals_of_rank_0s():
+    assert all(changed == pytest.approx(0.01, abs=0.001) for changed in on_ranks(load_states_of_other_runs))
 
 
 def corrupt_during_a_delay(name):

@@ -202,7 +202,9 @@ def fraction_of_small_updates_kept(method, over_group=False):
 
 
 def test_bf16_weights_keep_small_updates():
-    cases = [{"method": "local"}, {"method": "delayed-local"}, {"method": "gossip"}, {"method": "local", "over_group": True}]
+    sparse = 'schedule = "every(6)"\nglobal_codec = "sparse(density=0.2, error_decay=1)"\ndelay = 6\ndelay_correction = "lookahead"'
+    cases = [{"method": method} for method in ("local", "delayed-local", "gossip", sparse)]
+    cases.append({"method": "local", "over_group": True})
     for case, results in for_each(fraction_of_small_updates_kept, cases, ranks=4):
         assert results[0] == pytest.approx(1, abs=0.05), case
 

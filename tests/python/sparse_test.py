@@ -31,4 +31,4 @@ def test_the_self_test_passes_on_two_ranks():
     done = subprocess.run([os.environ["TACIT_PROGRAM"], "launch", "-n", "2", "--", sys.executable, "-m", "tacit.selftest",
                            "--parameters", "1e6"], capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count(" ok") == len(selftest.METHODS)
+    assert done.stdout.count(" ok") == len(selftest.METHODS) + len(selftest.AVERAGES)

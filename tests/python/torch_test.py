@@ -188,6 +188,14 @@ class TestShardedModels:
                                                              directory=str(tmp_path), shards=True):
             assert saved == loaded and uninterrupted == resumed
 
+    def test_sparse_rounds_keep_the_replicas_identical(self):
+        """The codec's chunks depend on the sharding, so results only approximate those of unsharded models."""
+        lookahead = 'global_codec = "sparse(density=1, bits=4)"\ndelay = 1\ndelay_correction = "lookahead"\nrescale = "adaptive"\n'
+        fixed, planned = (f'{lookahead}schedule = "{schedule}"' for schedule in ("every(1)", "auto(max_mbit_per_s=10)"))
+        first, *others = job.run("frameworks.train_sharded", methods=["auto", fixed, planned])
+        assert all(other == first for other in others)
+        assert relative_error(job.run("training.train_with_tacit", ranks=2, method=fixed)[0], first[fixed]) < 0.05
+
     def test_hybrid_sharding_is_rejected(self):
         assert all("mesh['shard']" in message for message in job.run("frameworks.wrap_hybrid_sharded"))
 
@@ -443,11 +451,16 @@ class TestTraining:
     def test_overlap_backward_gives_the_same_model_and_rejects_modified_gradients(self):
         bucketed = {"method": 'gradients = "bf16(bucket=0.0001)"'}  # nine buckets
         expected, with_hook, overlapped = run_all(("train_with_tacit", bucketed), ("train_with_hook", {**bucketed, "tcp": True}),
-                                                  ("edge_cases.overlap", bucketed))
+                                                  ("edge_cases.overlap", {**bucketed, "backend": "tcp"}))
         assert with_hook == expected
         for rank, (model, (second_backward, clipping)) in enumerate(overlapped):
             assert model == expected[rank]
             assert re.search("second time|twice|more than once", second_backward) and "turn off overlap_backward" in clipping
+
+    def test_overlap_backward_works_with_the_state_on_the_device(self):
+        for expected, model, errors in job.run("edge_cases.overlap_on_device", ranks=2, method='gradients = "bf16(bucket=0.0001)"'):
+            assert relative_error(expected, model) < 0.01
+            assert "second time" in errors[0] and "turn off overlap_backward" in errors[1]
 
     def test_loss_is_read_only_if_needed_and_gradients_can_be_freed(self):
         for reads, alive in job.run("edge_cases.count_loss_reads", ranks=2):

@@ -9,7 +9,7 @@ from sparse import sparse_message
 
 class Sparse(Codec):
     """The `sparse` codec for one chunk and at most two levels. Margins are absolute, like the rounding errors of x."""
-    error_decay = 0.99
+    error_decay = 0.99  # in overlapped rounds
 
     def __init__(self, density, bits):
         assert bits <= 2

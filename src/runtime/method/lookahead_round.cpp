@@ -7,6 +7,13 @@ namespace {
 // been sent, so that the residual does not overshoot. More than this lets the models drift apart.
 constexpr float residual_share = 0.15F;
 
+// Because of that share, the residual can fade more slowly. Blocking rounds remove the share at once.
+float residual_decay(double error_decay, const MessagePlan& plan) {
+  constexpr double slowdown = 5;
+  const bool blocks = plan.bits > 0 && !plan.overlaps;
+  return static_cast<float>(blocks ? error_decay : 1 - (1 - error_decay) / slowdown);
+}
+
 }  // namespace
 
 LookaheadRound::LookaheadRound(NodeContext& node, AverageScalars& scalars)
@@ -70,8 +77,8 @@ void LookaheadRound::keep_only_change(const Parameters::Visit& visit) {
 UpdateScale::Update LookaheadRound::encode_update(float lookahead) {
   const Ops& ops = node_.ops;
   const bool sends = lookahead > 0;
-  const float factor = scalars_.update_factor(),
-              decay = static_cast<float>(node_.method.global_codec->error_decay);
+  const float factor = scalars_.update_factor();
+  const float decay = residual_decay(node_.method.global_codec->error_decay, node_.rounds.message);
   UpdateScale::Sampler sampler(node_.layout.size(), node_.keys(Channel::average, node_.batch.step).shared);
   const auto encode_chunk = [&](const Parameters::Visit& visit) {
     const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);

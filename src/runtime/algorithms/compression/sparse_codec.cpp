@@ -388,7 +388,7 @@ std::unique_ptr<Codec> make_sparse(Args& args) {
   const auto bits = static_cast<int>(args.integer("bits", 1, "Bits per value: 1, 2 or 4", between(1, 4)));
   expect_value_bits(bits);
   const Setting setting{std::max<std::size_t>(1, std::lround(density * max_chunk_size)), bits};
-  auto codec = biased_codec(args, 0.99);
+  auto codec = biased_codec(args, 0.95);
   codec->make_compressor = [=](const Layout&) { return std::make_unique<SparseCompressor>(setting); };
   codec->message_bytes = [=](const Layout& layout) { return MessageFormat(layout.size(), setting).bytes(); };
   codec->sparse_setting = setting;

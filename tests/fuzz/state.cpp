@@ -28,7 +28,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       double mass = 0;
       tacit::read_state(file, [&](tacit::Archive& archive) {
         archive.buffer("parameters", values);
-        archive.scalar("mass", mass);
+        archive.scalar("push_sum_mass", mass);
       });
       return;
     }

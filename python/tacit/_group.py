@@ -340,7 +340,7 @@ class Network:
         return tensor if is_ready else torch.empty_like(tensor, device=self._staging, dtype=dtype), tensor
 
     def _staged_copy(self, message: Message) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the message's `_tensors`, with its values in both."""
+        """Like `_tensors`, but also copy the message's values to the tensor to transfer."""
         staged, tensor = self._tensors(message)
         if staged is not tensor:
             _staging.copy([staged], [tensor])

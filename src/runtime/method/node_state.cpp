@@ -117,7 +117,7 @@ void Node::inherit_buffers(const DetachedBuffers& inherited) {
     if (found == inherited.end() || found->second.buffer.size != buffer.size) return;
     if (kind != BufferKind::residual || !context_.config.owns_memory)
       return context_.ops.copy(found->second.buffer, buffer);
-    buffer = found->second.buffer;  // its own memory has never been touched, and costs nothing
+    buffer = found->second.buffer;  // the replaced buffer was never written, so it uses no memory
     context_.buffers.memory.push_back(found->second.memory);
   });
 }

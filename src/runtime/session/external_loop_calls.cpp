@@ -328,8 +328,8 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
     const bool is_foreign = std::ranges::any_of(votes, [](const auto& row) { return row[foreign] > 0; });
     trainer_->serialize(is_foreign ? others : archive);
     if (Node& node = trainer_->node(); is_foreign && node.shared_model().size > 0) {
-      storage_.put(Role::parameters, 0,
-                   node.shared_model());  // the saved ones contain a share of the residual
+      // The saved parameters contain a share of the residual, which has just been reset.
+      storage_.put(Role::parameters, 0, node.shared_model());
       node.drop_lookahead();
     }
     own_model_.reset();

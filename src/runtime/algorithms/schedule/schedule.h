@@ -24,7 +24,7 @@ struct Horizon {
   long steps = 0;            // length of the run
   long steps_per_epoch = 0;  // 0 if the task has no epochs
   int nodes = 1;
-  long first_step = 0;  // of the run; the schedule counts `steps` and its own steps from there
+  long first_step = 0;  // the run's step at which the schedule starts
 };
 
 // The properties of the link and of the work that determine which rounds are affordable.

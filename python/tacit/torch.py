@@ -510,7 +510,7 @@ class Optimizer(torch.optim.Optimizer):
             loss = None  # reading it would wait for the GPU
         lr = max(float(group["lr"]) for group in self.param_groups)
         loss_value = math.nan if loss is None else float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
-        with torch.profiler.record_function("tacit: gradients"):
+        with _profiler_label("tacit: gradients"):
             applies_update = self.session.begin_step(lr, loss_value, valid=valid)
         if self.session.generation > 1 and not Sampler._in_use:
             Sampler._in_use = True  # warn once
@@ -530,7 +530,7 @@ class Optimizer(torch.optim.Optimizer):
             self._masters.check_explicit()
             if self._sends_state:
                 self._bind_state()
-            with torch.profiler.record_function("tacit: models"):
+            with _profiler_label("tacit: models"):
                 self.session.end_step()
         flags = self.session.step_flags
         if StepFlag.OPTIMIZER_RESET in flags:
@@ -586,7 +586,7 @@ class Optimizer(torch.optim.Optimizer):
         if status == GradientStatus.NOT_FINITE:
             self._at_fault = True
         self._bind_gradients()
-        with torch.profiler.record_function("tacit: gradients"):
+        with _profiler_label("tacit: gradients"):
             present_anywhere = self.session.average_gradients(status, present)
         self._average_valid = present_anywhere is not None
         for parameter, keep in zip(parameters, present_anywhere or present):
@@ -813,6 +813,11 @@ def _call_context(bind_model: Callable[[], None], masters: MasterWeights) -> Ite
     bind_model()
     yield
     masters.copy_to_parameters()
+
+
+def _profiler_label(name: str) -> contextlib.AbstractContextManager[object]:
+    """Label a block for PyTorch's profiler. A label costs time even if no profiler is running."""
+    return torch.profiler.record_function(name) if torch._C._autograd._profiler_enabled() else contextlib.nullcontext()
 
 
 def _weakly(method: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:

@@ -162,6 +162,14 @@ def run_script(script):
     return done.stderr
 
 
+def test_profiler_traces_label_communication():
+    model = make_model()
+    with tacit.torch.Optimizer(make_optimizer(model, "adam"), model, "local") as optimizer, torch.profiler.profile() as profile:
+        loss_of(model, 0).backward()
+        optimizer.step()
+    assert {"tacit: gradients", "tacit: models"} <= {event.name for event in profile.events()}
+
+
 def test_warnings_are_visible_without_logging_configuration():
     assert re.match("tacit: .*in place", run_script("""
 import array, tacit

@@ -7,6 +7,7 @@ import os
 import signal
 import time
 
+import numpy as np
 import pytest
 import torch
 
@@ -134,6 +135,48 @@ def test_reduce_scatter_applies_each_update_once(tmp_path, load_from):
     assert first == second == third
     if load_from != "first":  # another rank's state lacks this rank's updates
         assert first == [-20 if load_from else -30]
+
+
+def scatter_targets():
+    return np.random.default_rng(0).standard_normal((3, 300), dtype=np.float32)
+
+
+def scatter_quadratic(plans, steps):
+    """Return this rank's model after SGD steps towards its own target."""
+    model = torch.nn.ParameterList([torch.zeros(300)])
+    with wrap(torch.optim.SGD(model.parameters(), 0.05), model, "auto", schedule=f'auto(replay="{plans}")') as optimizer:
+        for _ in range(steps):
+            model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
+            optimizer.step()
+        return model[0].tolist()
+
+
+def scatter_reference(steps):
+    """Follow "Many ranks" in docs/concepts/schedules.md, with a period of 2 and one bit per element."""
+    def compress(residual):  # in place; the last axis is a slice
+        level = torch.from_numpy(np.abs(residual).mean(-1, keepdims=True)).bfloat16().float().numpy()
+        message = np.sign(residual) * level
+        residual -= message
+        return message
+
+    targets = scatter_targets().reshape(3, 3, 100)  # rank, slice, element
+    x, x0, e, q = (np.zeros_like(targets) for _ in range(4))
+    shared, slice_residuals, means = (np.zeros_like(targets[0]) for _ in range(3))
+    for step in range(steps):
+        x = x - 0.05 * (x - targets)
+        if step % 2 == 0:
+            shared, slice_residuals = shared + means, 0.95 * slice_residuals + q.mean(0)
+            e = 0.99 * e + x - x0
+            q, means = compress(e), compress(slice_residuals)
+            x = x0 = shared + 2 * q + 0.15 * e
+    return x.reshape(3, -1)
+
+
+def test_reduce_scatter_follows_the_documented_rule(tmp_path):
+    plans = tmp_path / "run.jsonl"
+    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 2, "bits": 1, "scatters": True, "overlaps": True}))
+    models = job.run("auto_test.scatter_quadratic", 3, plans=str(plans), steps=24)
+    np.testing.assert_allclose(models, scatter_reference(24), atol=1e-5)
 
 
 def save_or_resume(plans, file):

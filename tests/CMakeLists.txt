@@ -117,10 +117,11 @@ endif()
 
 if(Python3_FOUND AND NOT TACIT_SANITIZE)
   add_test(NAME Chaos.SingleHost COMMAND ${Python3_EXECUTABLE} ${scripts}/chaos-test kill kill-coordinator bad-connections --quick)
+  add_test(NAME Chaos.Auto COMMAND ${Python3_EXECUTABLE} ${scripts}/chaos-test kill kill-coordinator --recipe auto --quick)
   add_test(NAME Chaos.MultiHost COMMAND ${Python3_EXECUTABLE} ${scripts}/chaos-test slow-link pause partition reset --quick)
-  set_tests_properties(Chaos.SingleHost Chaos.MultiHost PROPERTIES TIMEOUT 600 COST 100 SKIP_RETURN_CODE 77
+  set_tests_properties(Chaos.SingleHost Chaos.Auto Chaos.MultiHost PROPERTIES TIMEOUT 600 COST 100 SKIP_RETURN_CODE 77
     ENVIRONMENT "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>")
-  set_tests_properties(Chaos.SingleHost PROPERTIES LABELS chaos)
+  set_tests_properties(Chaos.SingleHost Chaos.Auto PROPERTIES LABELS chaos)
   set_tests_properties(Chaos.MultiHost PROPERTIES LABELS namespaces)
 endif()
 

@@ -372,18 +372,19 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
 }
 
 TEST(UpdateScale, StabilizesALearningRateThatDivergesWithADelay) {
-  const auto final_error = [](const char* rescale) {
+  const auto train = [](const char* inner, const char* rescale) {
     Recipe recipe = load_recipe("auto");
     set(recipe, "schedule", "every(1)");
-    set(recipe, "inner", "sgd(lr=1.2)");
+    set(recipe, "inner", inner);
     set(recipe, "global_codec", "sparse(density=0.2)");
     set(recipe, "rescale", rescale);
-    return run_case({print(recipe), "quadratic(dim=1000, heterogeneity=0.1)", "sim(nodes=4)", 60})
-        .records.back()
-        .error;
+    return run_case({print(recipe), "quadratic(dim=1000, heterogeneity=0.1)", "sim(nodes=4)", 60}).summary;
   };
-  EXPECT_GT(final_error("none"), 1e10);
-  EXPECT_LT(final_error("adaptive"), 10);
+  EXPECT_GT(train("sgd(lr=1.2)", "none").last.error, 1e10);
+  const Summary stabilized = train("sgd(lr=1.2)", "adaptive");
+  EXPECT_LT(stabilized.last.error, 10);
+  EXPECT_THAT(stabilized.info.warnings, testing::Contains(HasSubstr("scaled down (once so far)")));
+  EXPECT_THAT(train("sgd(lr=0.1)", "adaptive").info.warnings, testing::IsEmpty());
 }
 
 TEST(Extremes, ApproximateTheMinimumAndMaximumOverRanks) {

@@ -78,7 +78,7 @@ void AverageScalars::update_scale() {
   auto energies =
       UpdateScale::energies(std::span(sums_).subspan(first_of_scale), nodes - node_.vote_totals.abstained);
   node_.average_over_shards(energies);
-  scale_.observe(energies, nodes);
+  if (scale_.observe(energies, nodes)) ++node_.back_offs;
 }
 
 AverageStats AverageScalars::statistics(double squared_norm) const {

@@ -89,6 +89,7 @@ class Node {
   [[nodiscard]] long average_count() const { return context_.average_count; }
   [[nodiscard]] const PeriodStep& period_change() const { return context_.schedule.change(); }
   [[nodiscard]] long dropped_steps() const { return context_.dropped_steps; }
+  [[nodiscard]] long back_offs() const { return context_.back_offs; }
   [[nodiscard]] long period() const { return context_.schedule.period(); }
   [[nodiscard]] double lr() const { return context_.lr(); }
   [[nodiscard]] double mass() const { return context_.mass; }

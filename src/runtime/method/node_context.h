@@ -70,6 +70,7 @@ struct NodeContext {
   long dropped_steps = 0;     // steps skipped because a gradient was not finite
   long inner_start_step = 0;  // the step at which the inner optimizer's state was last reset
   long global_rounds = 0;     // completed rounds that involved all nodes
+  long back_offs = 0;         // of UpdateScale, since this node started
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far
   double wait_term = 0;       // minimum_term() of the last synchronous step's wait fraction, until it is sent

@@ -53,11 +53,11 @@ std::array<double, 3> UpdateScale::energies(std::span<const double> sums, double
   return {sums[0] / contributors, sums[1] / contributors, of_sum / (contributors * contributors)};
 }
 
-void UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
+bool UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
   constexpr double length_decay = 0.98, usual_decay = 0.95;
   constexpr double unstable_growth = 16, back_off = 0.5, recovery = 1.01, min_gain = 1.0 / 16;
   const auto [energy, own, mean] = energies;
-  if (!(energy > 0) || !std::isfinite(energy)) return;
+  if (!(energy > 0) || !std::isfinite(energy)) return false;
 
   own_energy_ = length_decay * own_energy_ + own;
   mean_energy_ = length_decay * mean_energy_ + mean;
@@ -69,6 +69,7 @@ void UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
   usual_energy_ = is_unstable || usual_energy_ == 0
                       ? energy
                       : usual_decay * usual_energy_ + (1 - usual_decay) * std::min(energy, 2 * usual_energy_);
+  return is_unstable;
 }
 
 void UpdateScale::serialize(Archive& base) {

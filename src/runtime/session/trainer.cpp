@@ -184,6 +184,7 @@ void Trainer::end_step() {
          {change.step, change.from, change.to, std::string(change.reason.label), change.reason.value,
           change.message.bits, change.message.overlaps, change.message.scatters});
   }
+  check_stability();
   const Votes& votes = node_.vote_totals();
   if (step_ == options.steps && !options.endless) is_ending_ = true;
   if (votes.out_of_data == engine_.size()) {

@@ -108,6 +108,7 @@ class Trainer final : public NodeProgram {
   void log();
   void check_stop_conditions(const LogRecord& record);
   void check_replicas();
+  void check_stability();
   void check_stragglers(const RankStats& stats);
   void compare_batch_times();
   // Sends an event to all sinks. A full disk only causes a warning: the sink catches up once there is space.
@@ -168,6 +169,7 @@ class Trainer final : public NodeProgram {
   RankStats pending_stats_, total_stats_;  // since the last log record, and since the start
   std::vector<double> batch_times_s_;      // a script's batch times since `batch_times_start_s_`
   double batch_times_start_s_ = 0;
+  long next_reported_back_off_ = 1;
   bool warned_of_replicas_ = false, warned_of_write_error_ = false, warned_of_straggler_ = false;
 
   std::optional<Checkpoint> checkpoint_;  // being written and not yet committed

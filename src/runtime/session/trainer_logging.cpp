@@ -141,6 +141,16 @@ void Trainer::check_replicas() {
   if (warned_of_replicas_) warn(text);
 }
 
+// Reports the 1st, 4th, 16th, ... back-off.
+void Trainer::check_stability() {
+  if (node_.back_offs() < next_reported_back_off_) return;
+  next_reported_back_off_ *= 4;
+  warn(fmt::format(
+      "the updates suddenly grew, so they are temporarily scaled down ({} so far). If this recurs, lower the "
+      "learning rate",
+      node_.back_offs() == 1 ? "once" : fmt::format("{} times", node_.back_offs())));
+}
+
 void Trainer::check_stragglers(const RankStats& stats) {
   if (warned_of_straggler_ || run_.info.simulated_time) return;
   total_stats_.add(stats);

@@ -22,6 +22,8 @@ TEST(Steps, DoNotAllocateAfterWarmup) {
         "schedule = \"every(6)\"\nglobal_codec = \"int8\"\nfragments = 3\nmerge = 0.5",
         "topology = \"ring\"\ncorrection = \"tracking\"",
         "topology = \"one_peer\"\nschedule = \"aga(initial_period=3)\"",
+        "schedule = \"auto(max_mbit_per_s=1e6)\"\nglobal_codec = \"sparse\"\ndelay = 1\n"
+        "delay_correction = \"lookahead\"\nrescale = \"adaptive\"",
         "topology = \"matcha\"\ninner = \"lamb(lr=0.01)\""}) {
     for (const std::string backend : {"sim(nodes=8)", "sim(nodes=8, threads=2)", "threads(nodes=4)"}) {
       const auto count = [&](long steps) {

@@ -154,7 +154,8 @@ def bytes_per_parameter(methods):
     for method in methods:
         model = torch.nn.ParameterList([torch.ones(size)])
         model[0].grad = torch.ones(size)
-        keys = {"auto": {"schedule": "every(2)"}, "streaming-diloco": {"schedule": "every(4)", "delay": 1}, "parallel": {}}
+        keys = {"auto": {"schedule": "auto(max_mbit_per_s=100, max_period=1)"}, "parallel": {},
+                "streaming-diloco": {"schedule": "every(4)", "delay": 1}}
         wrapper = wrap(torch.optim.SGD(model.parameters(), lr=0.1), model, method, **keys.get(method, {"schedule": "every(2)"}),
                        process_group=default_group(), state_location="device")
         for _ in range(2):

@@ -1,6 +1,6 @@
 """Fine-tunes distilgpt2 on WikiText-2 with examples/finetune.py, and compares `auto` on a slow link with DDP and one worker.
 
-The run of `auto` is killed and resumed. Results are cached, so an interrupted benchmark resumes. See docs/results/benchmarks.md.
+The run of `auto` is killed and resumed. Results are cached, so an interrupted benchmark resumes.
 """
 
 import argparse

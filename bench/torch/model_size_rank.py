@@ -109,7 +109,7 @@ def main(config):
     end_step, blocked = optimizer.session.end_step, []
     optimizer.session.end_step = lambda: blocked.append(timed(end_step))
     step_s, cpu_s = run_steps(optimizer, config.steps, config.step_s)
-    rounds = [seconds for seconds in blocked if seconds > copy_s / 4]
+    rounds = [seconds for seconds in blocked if seconds > copy_s]  # a round passes over the model at least once
     peaks = {"training": memory.since_last_call()}
     if config.checkpoint:
         with tacit.torch.averaged(model):

@@ -10,6 +10,7 @@ import io
 import os
 import socket
 import struct
+import time
 import types
 from multiprocessing.connection import Client
 
@@ -291,13 +292,14 @@ class Log:
 
     def metered(self, batches):
         """Yield the batches and count the bytes of each, so that setup and teardown are left out."""
-        before = tcp_counters()
+        before, start = tcp_counters(), time.monotonic()
         for batch in batches:
             yield batch
             now = tcp_counters()
             sent = {inode: count - before.get(inode, 0) for inode, count in now.items()}
-            self.traffic.append({"sent": sum(sent.values()), "sent_by_gloo": sum(sent[inode] for inode in self.gloo_sockets)})
-            before = now
+            self.traffic.append({"sent": sum(sent.values()), "sent_by_gloo": sum(sent[inode] for inode in self.gloo_sockets),
+                                 "seconds": time.monotonic() - start})
+            before, start = now, time.monotonic()
 
 
 def run(s, side, gloo_sockets):

@@ -21,7 +21,8 @@ from hypothesis import strategies as st
 import job
 
 TOLERANCE = 2e-6  # Absolute. Parameters are about 0.1, and a step changes them by about 1e-3.
-OVERHEAD = 1024  # Bytes per batch for headers, scalars and heartbeats. The trainable parameters take at least 32 KiB.
+HEARTBEATS = 1500  # Bytes per second. Compiling a model can take many seconds.
+OVERHEAD = 1024  # Bytes per batch for headers and scalars. The trainable parameters take at least 32 KiB.
 HANDSHAKES = 2048  # Bytes for connections that are still being set up during the first batch.
 
 
@@ -207,8 +208,9 @@ def check_traffic(s, results):
     for rank, result in enumerate(results):
         actual, expected = result["traffic"], result["reference_traffic"]
         # Compare running totals, because a send may complete during the next batch.
-        totals = (itertools.accumulate(batch["sent"] for batch in traffic) for traffic in (actual, expected))
-        for batch, (sent, reference) in enumerate(zip(*totals)):
+        sent = reference = 0
+        for batch, (ours, theirs) in enumerate(zip(actual, expected)):
+            sent, reference = sent + ours["sent"] - HEARTBEATS * ours["seconds"], reference + theirs["sent"]
             assert sent <= 1.02 * reference + HANDSHAKES + OVERHEAD * (batch + 1), f"rank {rank} sent too much by batch {batch}"
         if not s.process_group and s.method == "local":
             assert not any(batch["sent_by_gloo"] for batch in actual), f"DDP sent data on rank {rank}"

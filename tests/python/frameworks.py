@@ -96,11 +96,11 @@ def shard(model, over=("shard",)):
     return model
 
 
-def train_sharded(methods, optimizer="sgd"):
+def train_sharded(methods, optimizer="sgd", deterministic=False):
     results = {}
     for method in methods:
         model = shard(make_model(rank() // 2 + 1))
-        wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model, method, steps=STEPS)
+        wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model, method, steps=STEPS, deterministic=deterministic)
         train(model, wrapper, 11, rank_of_data=rank() // 2)
         with torch.no_grad():  # a forward pass leaves layers gathered
             model(torch.ones(1, 10))

@@ -551,7 +551,7 @@ def test_gpt2_resumes_in_new_processes(tmp_path):
     try:
         whole, resumed = (launch(tmp_path, GPT2_SCRIPT, mode, timeout=600) for mode in ("save", "resume"))
         assert (whole.returncode, resumed.returncode) == (0, 0), whole.stderr + resumed.stderr
-        assert (tmp_path / "0.pt").stat().st_size > 2 << 30
+        assert (tmp_path / "0.pt").stat().st_size > 3 * 4 * 124e6  # the parameters, the shared model and the residual
     finally:
         for file in tmp_path.glob("*.pt"):
             file.unlink()

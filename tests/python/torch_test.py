@@ -179,7 +179,7 @@ class TestShardedModels:
         methods = ["local", "gossip", "parallel", "diloco", "delayed-local", "gossip-aga",
                    'schedule = "variance(initial_period=2, first_epoch=0)"', 'schedule = "fda(initial_period=2)"']
         unsharded = run_all(*(("train_with_tacit", {"method": method}) for method in methods), ranks=2)
-        for rank, results in enumerate(job.run("frameworks.train_sharded", methods=methods)):
+        for rank, results in enumerate(job.run("frameworks.train_sharded", methods=methods, deterministic=True)):
             for method, expected in zip(methods, unsharded):
                 assert results[method] == expected[rank // 2], (method, rank)
 

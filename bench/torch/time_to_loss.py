@@ -51,9 +51,9 @@ LORA_RATIO, LORA_STEPS, LORA_LENGTHS, LORA_SEEDS = 30, 300, (75, 150, 300), (0, 
 LORA_SETTINGS = {
     "auto": [{"rtt_ms": 0}],
     "sparseloco": [{"schedule": f"every({period})", "delay": period, "global_codec": f"chunk_topk(k={k},error_decay={decay})"}
-                   for period, k, decay in ((2, 150, 0.95), (2, 150, 0.99), (4, 300, 0.99))],
-    "diloco": [{"schedule": f"every({period})", "global_codec": "bf16", "outer": f"nesterov(momentum={momentum})"}
-               for period, momentum in ((20, 0.6), (50, 0.6), (100, 0.3))],
+                   for period, k, decay in ((2, 150, 0.95), (2, 150, 0.99), (4, 300, 0.99), (2, 100, 0.99))],
+    "streaming-diloco": [{"schedule": f"every({4 * delay})", "delay": delay, "outer": f"nesterov(lr={lr},momentum={momentum})"}
+                         for delay, lr, momentum in ((3, 0.7, 0.6), (3, 1, 0.3), (5, 1, 0.6))],
 }
 
 

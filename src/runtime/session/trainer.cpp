@@ -8,6 +8,7 @@
 
 namespace tacit {
 
+// NOLINTNEXTLINE(readability-function-size): the five parameters are unrelated and of distinct types
 Trainer::Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask> task, const StopFlag& stop,
                  MemberState* saved)
     : run_(run),

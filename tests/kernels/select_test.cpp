@@ -18,7 +18,7 @@ using kernels::Moments;
 using kernels::Selection;
 using test::edge_case_vectors;
 
-constexpr std::size_t sizes[] = {1, 2, 3, 15, 16, 17, 63, 64, 65, 1000, 3001};
+constexpr std::size_t sizes[] = {1, 2, 3, 15, 16, 17, 63, 64, 65, 1000, 3001, 20011};
 
 // Calls body(v) for every edge-case vector of every size on every SIMD target.
 void for_all_cases(const std::function<void(const std::vector<float>&)>& body) {
@@ -92,21 +92,31 @@ TEST(Select, ExtractsFromUpdatedResidual) {
   });
 }
 
-TEST(Select, FindsNthLargestAndTies) {
-  for (const std::size_t size : sizes) {
-    for (const test::EdgeCase& edge_case : edge_case_vectors(size)) {
-      std::vector<Magnitude> sorted;
-      for (const float x : edge_case.v) sorted.push_back(magnitude(x));
-      std::sort(sorted.rbegin(), sorted.rend());
-      for (const std::size_t n : {std::size_t{1}, (size + 1) / 2, (size + 9) / 10, size}) {
-        const Magnitude want = sorted[n - 1];
-        const auto larger = std::lower_bound(sorted.begin(), sorted.end(), want, std::greater<>());
-        const kernels::Cutoff cutoff = kernels::nth_largest(edge_case.v, n);
-        ASSERT_EQ(cutoff.magnitude, want) << edge_case.name << ", " << n << " of " << size;
-        ASSERT_EQ(cutoff.ties, n - std::size_t(larger - sorted.begin())) << edge_case.name;
-      }
+TEST(Select, KeepsEntriesAboveThreshold) {
+  for_all_cases([](const std::vector<float>& v) {
+    for (const Magnitude threshold : thresholds_for(v)) {
+      Selection selection;
+      selection.reserve(v.size());
+      kernels::select_above(v.data(), {0, v.size()}, kernels::no_threshold, selection);
+      kernels::keep_above(threshold, selection);
+      expect_selection(selection, v, {0, v.size()}, [&](float x) { return magnitude(x) > threshold; });
     }
-  }
+  });
+}
+
+TEST(Select, FindsNthLargestAndTies) {
+  for_all_cases([](const std::vector<float>& v) {
+    std::vector<Magnitude> sorted;
+    for (const float x : v) sorted.push_back(magnitude(x));
+    std::sort(sorted.rbegin(), sorted.rend());
+    for (const std::size_t n : {std::size_t{1}, (v.size() + 1) / 2, (v.size() + 9) / 10, v.size()}) {
+      const Magnitude want = sorted[n - 1];
+      const auto larger = std::lower_bound(sorted.begin(), sorted.end(), want, std::greater<>());
+      const kernels::Cutoff cutoff = kernels::nth_largest(v, n);
+      ASSERT_EQ(cutoff.magnitude, want) << n;
+      ASSERT_EQ(cutoff.ties, n - std::size_t(larger - sorted.begin())) << n;
+    }
+  });
 }
 
 Moments moments_of(const std::vector<float>& v, std::size_t chunk) {

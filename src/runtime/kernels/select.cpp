@@ -4,6 +4,8 @@
 #include <array>
 #include <cassert>
 #include <cmath>
+#include <numeric>
+#include <utility>
 
 #define HWY_DISABLED_TARGETS (HWY_SSSE3 | HWY_SSE4 | HWY_AVX3_DL)
 #undef HWY_TARGET_INCLUDE
@@ -39,6 +41,12 @@ HWY_INLINE V compress(V v, hn::Mask<Floats> mask) {
 #endif
 }
 
+template <class D>
+HWY_INLINE hn::Mask<D> exceeds(D d, hn::Vec<D> x, Magnitude threshold) {
+  const hn::RebindToSigned<D> bits;
+  return hn::RebindMask(d, hn::Gt(hn::BitCast(bits, hn::Abs(x)), hn::Set(bits, threshold)));
+}
+
 // A read-only input.
 struct PlainInput {
   const float* v;
@@ -72,10 +80,7 @@ struct FeedbackInput {
 // Appends the elements whose magnitude exceeds `threshold`. If they are rare, skips four vectors at a time.
 template <class Source>
 HWY_INLINE void select_from(Source source, IndexRange range, Magnitude threshold, Selection& selection) {
-  const auto above = [threshold](auto tag, auto x) HWY_ATTR {
-    const hn::RebindToSigned<decltype(tag)> bits;
-    return hn::RebindMask(tag, hn::Gt(hn::BitCast(bits, hn::Abs(x)), hn::Set(bits, threshold)));
-  };
+  const auto above = [threshold](auto tag, auto x) HWY_ATTR { return exceeds(tag, x, threshold); };
   const Floats d;
   const hn::RebindToUnsigned<Floats> uints;
   constexpr std::size_t lanes = hn::MaxLanes(Floats());
@@ -127,6 +132,86 @@ void ExtractAbove(const ErrorFeedback& v, IndexRange range, Magnitude threshold,
   select_from(FeedbackInput{v}, range, threshold, selection);
 }
 
+void KeepAbove(Magnitude threshold, Selection& selection) {
+  const Floats d;
+  const hn::RebindToUnsigned<Floats> uints;
+  float* const values = selection.values.data();
+  std::uint32_t* const indices = selection.indices.data();
+  const std::size_t count = selection.count;
+  std::size_t kept = 0;
+  for (std::size_t i = 0; i < count; i += hn::Lanes(d)) {
+    const auto x = hn::LoadU(d, values + i);
+    const auto mask = hn::And(exceeds(d, x, threshold), hn::FirstN(d, std::min(hn::Lanes(d), count - i)));
+    hn::StoreU(compress(x, mask), d, values + kept);
+    hn::StoreU(compress(hn::LoadU(uints, indices + i), mask), uints, indices + kept);
+    kept += hn::CountTrue(d, mask);
+  }
+  selection.count = kept;
+}
+
+// The closed range [low, high].
+struct MagnitudeRange {
+  Magnitude low, high;
+};
+
+HWY_INLINE MagnitudeRange range_of(std::span<const float> values) {
+  MagnitudeRange range{magnitude(values[0]), magnitude(values[0])};
+  for (const float x : values)
+    range = {std::min(range.low, magnitude(x)), std::max(range.high, magnitude(x))};
+  return range;
+}
+
+HWY_INLINE std::size_t count_above(std::span<const float> values, Magnitude threshold) {
+  std::size_t count = 0;
+  for_each_vector(values.size(), [&](auto d, std::size_t i) HWY_ATTR {
+    count += hn::CountTrue(d, exceeds(d, hn::LoadU(d, values.data() + i), threshold));
+  });
+  return count;
+}
+
+// Copies the values within `range` to `out`, which may be `values` and needs room for one more vector.
+HWY_INLINE void copy_within(std::span<const float> values, MagnitudeRange range, float* out) {
+  const Floats d;
+  std::size_t i = 0;
+  for (; i + hn::Lanes(d) <= values.size(); i += hn::Lanes(d)) {
+    const auto x = hn::LoadU(d, values.data() + i);
+    const auto mask = hn::AndNot(exceeds(d, x, range.high), exceeds(d, x, range.low - 1));
+    hn::StoreU(compress(x, mask), d, out);
+    out += hn::CountTrue(d, mask);
+  }
+  for (const float x : values.subspan(i)) {
+    *out = x;
+    out += static_cast<int>(range.low <= magnitude(x) && magnitude(x) <= range.high);
+  }
+}
+
+// Bisects the range of magnitudes. Whenever few of the values remain within it, continues with a copy of
+// those.
+Cutoff NthLargest(std::span<const float> values, std::size_t n) {
+  constexpr std::size_t max_copied = 4096;
+  std::array<float, max_copied + hn::MaxLanes(Floats())> copy;
+  MagnitudeRange range = range_of(values);
+  std::size_t above_range = 0, from_low = values.size();
+  while (range.low < range.high) {
+    const Magnitude middle = std::midpoint(range.low, range.high);
+    if (const std::size_t count = count_above(values, middle); count >= n) {
+      range.low = middle + 1;
+      from_low = count;
+    } else {
+      range.high = middle;
+      above_range = count;
+    }
+    const std::size_t within = from_low - above_range;
+    if (within > std::min(max_copied, values.size() / 4)) continue;
+    copy_within(values, range, copy.data());
+    values = {copy.data(), within};
+    range = range_of(values);
+    n -= std::exchange(above_range, 0);
+    from_low = within;
+  }
+  return {range.low, n - above_range};
+}
+
 void AddMoments(const float* v, std::size_t size, Moments& moments) {
   const WideTag d;
   const auto center = hn::Set(d, moments.center);
@@ -157,6 +242,8 @@ namespace tacit::kernels {
 
 HWY_EXPORT(SelectAbove);
 HWY_EXPORT(ExtractAbove);
+HWY_EXPORT(KeepAbove);
+HWY_EXPORT(NthLargest);
 HWY_EXPORT(AddMoments);
 
 void select_above(const float* v, IndexRange range, Magnitude threshold, Selection& selection) {
@@ -164,6 +251,9 @@ void select_above(const float* v, IndexRange range, Magnitude threshold, Selecti
 }
 void extract_above(const ErrorFeedback& v, IndexRange range, Magnitude threshold, Selection& selection) {
   HWY_DYNAMIC_DISPATCH(ExtractAbove)(v, range, threshold, selection);
+}
+void keep_above(Magnitude threshold, Selection& selection) {
+  HWY_DYNAMIC_DISPATCH(KeepAbove)(threshold, selection);
 }
 void add_moments(const float* v, std::size_t size, Moments& moments) {
   assert(moments.count % TreeSum::block == 0);
@@ -188,43 +278,9 @@ double Moments::stddev() const {
   return std::sqrt(std::max(0.0, squares.total() / n - offset * offset));
 }
 
-// Radix select: builds a histogram of up to 4096 equal bins, then repeats within the bin that holds the n-th
-// largest, until that has few enough elements to compare them.
 Cutoff nth_largest(std::span<const float> values, std::size_t n) {
   assert(1 <= n && n <= values.size());
-  constexpr int max_digits = 12;
-  constexpr std::size_t few = 64;
-  const int digits = std::clamp(static_cast<int>(std::bit_width(values.size())) - 1, 4, max_digits);
-  Magnitude smallest = magnitude(values[0]), largest = smallest;
-  for (const float x : values) {
-    smallest = std::min(smallest, magnitude(x));
-    largest = std::max(largest, magnitude(x));
-  }
-  auto low = static_cast<std::uint32_t>(smallest);
-  auto width = static_cast<std::uint32_t>(largest) - low;
-  std::array<std::uint32_t, 1U << max_digits> counts;
-  for (;;) {
-    const int shift = std::max(0, static_cast<int>(std::bit_width(width)) - digits);
-    std::uint32_t bin = width >> shift;
-    std::fill_n(counts.begin(), bin + 1, 0U);
-    for (const float x : values) {
-      const std::uint32_t at = (static_cast<std::uint32_t>(magnitude(x)) - low) >> shift;
-      if (at <= bin) ++counts[at];
-    }
-    while (counts[bin] < n) n -= counts[bin--];
-    low += bin << shift;
-    if (shift == 0) return {static_cast<Magnitude>(low), n};
-    width = (1U << shift) - 1;
-    if (counts[bin] <= few) break;
-  }
-  std::array<Magnitude, few> members;
-  auto end = members.begin();
-  for (const float x : values) {
-    if (static_cast<std::uint32_t>(magnitude(x)) - low <= width) *end++ = magnitude(x);
-  }
-  std::sort(members.begin(), end, std::greater());
-  const auto nth = members.begin() + static_cast<std::ptrdiff_t>(n - 1);
-  return {*nth, static_cast<std::size_t>(std::count(members.begin(), nth + 1, *nth))};
+  return HWY_DYNAMIC_DISPATCH(NthLargest)(values, n);
 }
 
 }  // namespace tacit::kernels

@@ -5,6 +5,7 @@
 #include <numbers>
 
 #include "algorithms/compression/sparse.h"
+#include "kernels/elias_fano.h"
 #include "kernels/float16.h"
 #include "kernels/signs.h"
 
@@ -35,10 +36,13 @@ ConstVec sample(const CodecInput& v, Samples& samples) {
   return {samples.data(), count};
 }
 
-// Drops all but the k largest entries and restores the others to the residual.
-void prune(Selection& selection, std::size_t k, Vec residual) {
+// Drops all but the k largest entries, and restores the others to the residual if they were taken out of it.
+void prune(Selection& selection, std::size_t k, const CodecInput& v) {
   if (selection.count <= k) return;
-  keep_largest(selection, kernels::nth_largest({selection.values.data(), selection.count}, k), residual);
+  const kernels::Cutoff cutoff = kernels::nth_largest({selection.values.data(), selection.count}, k);
+  if (needs_accumulation(v)) return keep_largest(selection, cutoff, v.residual);
+  kernels::keep_above(cutoff.magnitude - 1, selection);
+  if (selection.count > k) keep_largest(selection, cutoff, {});  // breaks ties
 }
 
 // Selects the k largest nonzero elements of a chunk and accumulates the rest into the residual. A sampled
@@ -62,7 +66,7 @@ void select_largest(const CodecInput& v, std::size_t k, Selection& selection) {
     if (selection.count >= k || threshold == 0) break;
     keep_largest(selection, {std::numeric_limits<Magnitude>::max(), 0}, v.residual);  // restores all
   }
-  prune(selection, k, v.residual);
+  prune(selection, k, v);
 }
 
 // Assigns magnitudes to equally wide bins, starting at the smallest. Each level is the mean of its bin, which
@@ -113,18 +117,23 @@ struct PayloadOutput {
   Vec residual;
 };
 
-void write_payload(const Selection& selection, const Quantizer& quantizer, Payload payload,
+// Stores of bytes may alias anything, so the loops read only local variables.
+void write_payload(const Selection& selection, const Quantizer& shared, Payload payload,
                    PayloadOutput output) {
   const auto [out, residual] = output;
+  const Quantizer quantizer = shared;
+  const std::span indices(selection.indices.data(), selection.count);
+  const float* const values = selection.values.data();
+  const std::uint32_t field_mask = (1U << payload.field_bits()) - 1;
   std::uint64_t pending = 0;
   std::size_t written = 0;
   int pending_bits = 0;
-  for (std::size_t i = 0; i < selection.count; ++i) {
-    const float x = selection.values[i];
-    const std::uint32_t index = selection.indices[i], bin = quantizer.bin(x);
+  for (std::size_t i = 0; i < indices.size(); ++i) {
+    const float x = values[i];
+    const std::uint32_t index = indices[i], bin = quantizer.bin(x);
     if (!residual.empty()) residual[index] = x - std::copysign(quantizer.levels()[bin], x);
-    const std::uint64_t low = index & ((1U << payload.low_bits) - 1);
-    pending |= (low << payload.value_bits | bin << 1 | (x > 0 ? 1U : 0U)) << pending_bits;
+    const std::uint64_t field = (index << payload.value_bits | bin << 1 | (x > 0 ? 1U : 0U)) & field_mask;
+    pending |= field << pending_bits;
     pending_bits += payload.field_bits();
     if (pending_bits < 32) continue;
     store_value(static_cast<std::uint32_t>(pending), out, std::exchange(written, written + 4));
@@ -133,8 +142,8 @@ void write_payload(const Selection& selection, const Quantizer& quantizer, Paylo
   }
   std::memcpy(out.data() + written, &pending, (pending_bits + 7) / 8);
   if (payload.is_dense()) return;
-  for (std::size_t i = 0; i < selection.count; ++i) {
-    const std::size_t bit = payload.bitmap_start() + i + (selection.indices[i] >> payload.low_bits);
+  for (std::size_t i = 0; i < indices.size(); ++i) {
+    const std::size_t bit = payload.bitmap_start() + i + (indices[i] >> payload.low_bits);
     out[bit / 8] |= std::byte(1U << bit % 8);
   }
 }
@@ -147,7 +156,7 @@ void encode_chunk(const ChunkFormat& format, const CodecInput& v, std::span<std:
   if (payload.is_dense() && selection.count < format.size) {
     out[format.flag_offset()] = std::byte{1};
     payload = format.fallback();
-    prune(selection, payload.capacity, v.residual);
+    prune(selection, payload.capacity, v);
   }
   const Vec values(selection.values.data(), selection.count);
   const Quantizer quantizer(values, format.levels);
@@ -176,17 +185,19 @@ class ChunkReader {
   void validate() const {
     for (const float level : levels_) expect_scale("sparse", level);
     if (payload_.is_dense()) return expect_zeros(payload_.bitmap_start(), 8 * bytes_.size());
+    const Entries entries = decode_entries();
+    if (entries.size() > payload_.capacity) {
+      fail("sparse: a chunk must have at most {} entries, got {}", payload_.capacity, entries.size());
+    }
     std::size_t min_index = 0;
-    const std::size_t count = for_each_entry([&](std::size_t index, std::size_t /*code*/) {
+    for (const std::uint32_t entry : entries) {
+      const std::size_t index = entry >> payload_.value_bits;
       if (index < min_index || index >= size_) {
         fail("sparse: an index must be at least {} and less than {}, got {}", min_index, size_, index);
       }
       min_index = index + 1;
-    });
-    if (count > payload_.capacity) {
-      fail("sparse: a chunk must have at most {} entries, got {}", payload_.capacity, count);
     }
-    expect_zeros(count * payload_.field_bits(), payload_.bitmap_start());
+    expect_zeros(entries.size() * payload_.field_bits(), payload_.bitmap_start());
   }
 
   // Computes sum += weight * decoded. The chunk must be valid.
@@ -194,9 +205,9 @@ class ChunkReader {
     Values values;
     for (std::size_t c = 0; c < values.size(); ++c)
       values[c] = (c % 2 == 1 ? weight : -weight) * levels_[c / 2];
-    if (!payload_.is_dense()) {
-      scatter(values, sum);
-    } else if (const int bits = payload_.value_bits; bits == 1) {
+    if (const int bits = payload_.value_bits; !payload_.is_dense()) {
+      bits == 1 ? scatter<1>(values, sum) : bits == 2 ? scatter<2>(values, sum) : scatter<4>(values, sum);
+    } else if (bits == 1) {
       kernels::add_signs(bytes_.data(), 0, values[1], sum);
     } else {
       for (std::size_t i = 0; i < size_; ++i) sum[i] += values[read(i * bits, bits)];
@@ -205,20 +216,22 @@ class ChunkReader {
 
  private:
   using Values = std::array<float, 2 * max_levels>;  // by code
+  using Entries = std::span<const std::uint32_t>;    // each is index << value_bits | code
 
-  // Most elements are not in the cache, so each addition is delayed until its prefetch has had some time.
+  // Returns the entries of an indexed payload. They are valid until this thread's next call.
+  [[nodiscard]] Entries decode_entries() const {
+    thread_local std::vector<std::uint32_t> storage;
+    return kernels::decode({bytes_, payload_.capacity, payload_.field_bits()}, storage);
+  }
+
+  template <int value_bits>
   void scatter(const Values& values, Vec sum) const {
-    float unused = 0;
-    std::array<std::pair<float*, float>, 16> pending;
-    pending.fill({&unused, 0});
-    std::size_t count = 0;
-    for_each_entry([&](std::size_t index, std::size_t code) {
-      __builtin_prefetch(&sum[index], 1);
-      const auto [element, value] =
-          std::exchange(pending[count++ % pending.size()], {&sum[index], values[code]});
-      *element += value;
-    });
-    for (const auto& [element, value] : pending) *element += value;
+    constexpr std::size_t ahead = 16;
+    const Entries entries = decode_entries();
+    for (std::size_t i = 0; i < entries.size(); ++i) {
+      if (i + ahead < entries.size()) __builtin_prefetch(&sum[entries[i + ahead] >> value_bits], 1);
+      sum[entries[i] >> value_bits] += values[entries[i] % (1U << value_bits)];
+    }
   }
 
   // Reads up to 56 bits. Bits beyond the end are zero.
@@ -236,21 +249,6 @@ class ChunkReader {
     for (std::size_t bit = begin; bit < end; bit += 56) {
       if (read(bit, std::min<std::size_t>(56, end - bit)) != 0) fail("sparse: unused bits must be zero");
     }
-  }
-
-  // Calls visit(index, code) for each set bit of the bitmap and its padding. Returns their number.
-  template <class Visit>
-  std::size_t for_each_entry(Visit visit) const {
-    const std::size_t start = payload_.bitmap_start(), width = payload_.field_bits();
-    std::size_t count = 0;
-    for (std::size_t bit = 0; start + bit < 8 * bytes_.size(); bit += 56) {
-      for (std::uint64_t word = read(start + bit, 56); word != 0; word &= word - 1, ++count) {
-        const std::size_t high = bit + std::countr_zero(word) - count, field = read(count * width, width);
-        visit(high << payload_.low_bits | field >> payload_.value_bits,
-              field & ((1U << payload_.value_bits) - 1));
-      }
-    }
-    return count;
   }
 
   std::size_t size_;

@@ -53,14 +53,13 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   return fuzz(data, size, [](std::string_view text) {
     using namespace tacit;
     static const auto cases = [] {
-      std::vector<std::unique_ptr<Codec>> all;
-      for (const std::string& spec : codec_cases()) all.push_back(codecs().make(spec));
+      std::vector<std::pair<std::unique_ptr<Codec>, std::vector<Layout>>> all;
+      for (const std::string& spec : codec_cases()) all.emplace_back(codecs().make(spec), layout_cases(spec));
       return all;
     }();
-    static const std::vector<Layout> layouts = layout_cases();
     if (text.size() < 2) return;
     const ByteView bytes = std::as_bytes(std::span(text));
-    const auto& codec = cases[std::to_integer<std::size_t>(bytes[0]) % cases.size()];
+    const auto& [codec, layouts] = cases[std::to_integer<std::size_t>(bytes[0]) % cases.size()];
     const Layout& layout = layouts[std::to_integer<std::size_t>(bytes[1]) % layouts.size()];
     const auto compressor = codec->make_compressor(layout);
     check_round_trip(*codec, *compressor, finite_floats(bytes.subspan(2), layout.size()));

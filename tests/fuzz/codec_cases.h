@@ -9,25 +9,29 @@
 
 namespace tacit {
 
+// A setting whose messages are short enough to be fuzzed with several chunks.
+inline constexpr const char* very_sparse = "sparse(density=0.0005, bits=4)";
+
 inline std::vector<std::string> codec_cases() {
   std::vector<std::string> all;
   for (const auto& item : codecs().items()) all.emplace_back(item.name);
-  for (const char* spec : {"topk(density=0.2)", "topk(density=0.01, warmup=1)", "gaussiank(density=0.2)",
-                           "randk(density=0.2, unbiased=true)", "qsgd(bits=3, bucket=7)", "int8(bucket=9)",
-                           "two_means(empty=exclude, scope=tensor)", "powersgd(rank=1, min_compression=1)",
-                           "sparse(density=0.2, bits=4)", "sparse(density=1)", "sparse(density=1, bits=2)"}) {
+  for (const char* spec :
+       {"topk(density=0.2)", "topk(density=0.01, warmup=1)", "gaussiank(density=0.2)",
+        "randk(density=0.2, unbiased=true)", "qsgd(bits=3, bucket=7)", "int8(bucket=9)",
+        "two_means(empty=exclude, scope=tensor)", "powersgd(rank=1, min_compression=1)",
+        "sparse(density=0.2, bits=4)", "sparse(density=1)", "sparse(density=1, bits=2)", very_sparse}) {
     all.emplace_back(spec);
   }
   return all;
 }
 
-inline std::vector<Layout> layout_cases() {
+inline std::vector<Layout> layout_cases(const std::string& codec) {
   Layout one, mixed, wide;
   one.add("x", 1, 1);
   mixed.add("weights", 8, 5);
   mixed.add("bias", 1, 5);
   mixed.add("rest", 1, 3);
-  wide.add("x", 2, 300);
+  wide.add("x", 2, codec == very_sparse ? 33001 : 300);
   return {one, mixed, wide};
 }
 

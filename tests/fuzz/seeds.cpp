@@ -83,8 +83,8 @@ Bytes message_of(const Codec& codec, const Layout& layout) {
 // Writes one encoded vector for each codec and layout.
 void write_codecs(const Seeds& seeds) {
   const auto cases = codec_cases();
-  const auto layouts = layout_cases();
   for (std::size_t c = 0; c < cases.size(); ++c) {
+    const auto layouts = layout_cases(cases[c]);
     for (std::size_t l = 0; l < layouts.size(); ++l) {
       const Bytes encoded = message_of(*codecs().make(cases[c]), layouts[l]);
       seeds.write(fmt::format("{}-{}", c, l), static_cast<char>(c),

@@ -3,6 +3,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <iterator>
 #include <random>
 
 #include "every_target.h"
@@ -27,19 +28,24 @@ std::vector<std::byte> encode(const Integers& integers, std::size_t capacity, in
   return bytes;
 }
 
+Integers decode(const kernels::EliasFano& code) {
+  Integers integers;
+  for (kernels::EliasFanoDecoder decoder(code); !decoder.is_done();)
+    std::ranges::copy(decoder.next(), std::back_inserter(integers));
+  return integers;
+}
+
 TEST(EliasFano, DecodesEveryWidthOnEveryTarget) {
   test::on_every_target([] {
     std::mt19937 random;
-    Integers storage;
     for (int low_bits = 0; low_bits <= 24; ++low_bits) {
-      for (const std::size_t count : {0, 1, 7, 8, 16, 17, 100}) {
+      for (const std::size_t count : {0, 1, 7, 8, 16, 17, 100, 1000}) {
         Integers integers(count);
-        for (std::uint32_t& integer : integers) integer = random() % (2 * count << low_bits);
+        for (std::uint32_t& integer : integers) integer = random() % (std::uint64_t{2} * count << low_bits);
         std::ranges::sort(integers);
         for (const std::size_t capacity : {count, count + 3}) {
           const std::vector<std::byte> bytes = encode(integers, capacity, low_bits);
-          const auto decoded = kernels::decode({bytes, capacity, low_bits}, storage);
-          ASSERT_EQ(Integers(decoded.begin(), decoded.end()), integers) << low_bits << " bits, " << capacity;
+          ASSERT_EQ(decode({bytes, capacity, low_bits}), integers) << low_bits << " bits, " << capacity;
         }
       }
     }
@@ -48,9 +54,8 @@ TEST(EliasFano, DecodesEveryWidthOnEveryTarget) {
 
 TEST(EliasFano, CountsSetBitsBeyondCapacity) {
   test::on_every_target([] {
-    const std::vector<std::byte> bytes(100, std::byte{0xff});
-    Integers storage;
-    EXPECT_EQ(kernels::decode({bytes, 3, 7}, storage).size(), 800U - 21);
+    const std::vector<std::byte> bytes(300, std::byte{0xff});
+    EXPECT_EQ(decode({bytes, 3, 7}).size(), 2400U - 21);
   });
 }
 

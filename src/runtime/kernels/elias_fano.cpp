@@ -15,8 +15,10 @@
 HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 
-// Writes the number of zeros before each set bit of the bitmap, and returns the number of set bits.
-HWY_INLINE std::size_t decode_high_bits(const EliasFano& code, std::uint32_t* out) {
+// Writes the number of zeros before each set bit of a part of the bitmap, and returns the number of set bits.
+// `first` set bits precede that part.
+HWY_INLINE std::size_t decode_high_bits(const EliasFano& code, std::span<const std::byte> part,
+                                        std::size_t first, std::uint32_t* out) {
   static constexpr auto zeros_within_byte = [] {
     std::array<std::array<std::uint8_t, 8>, 256> table{};
     for (unsigned byte = 0; byte < table.size(); ++byte) {
@@ -28,10 +30,10 @@ HWY_INLINE std::size_t decode_high_bits(const EliasFano& code, std::uint32_t* ou
   const hn::CappedTag<std::uint32_t, 8> d;
   const hn::Rebind<std::uint8_t, decltype(d)> narrow;
   const std::size_t start = code.capacity * code.low_bits;
-  auto position = static_cast<std::uint32_t>(0 - start % 8);  // the first byte may begin with a field
-  unsigned mask = 0xffU << start % 8;
-  std::size_t count = 0;
-  for (const std::byte next : code.bytes.subspan(start / 8)) {
+  const auto offset = static_cast<std::size_t>(part.data() - code.bytes.data());
+  unsigned mask = offset == start / 8 ? 0xffU << start % 8 : 0xffU;  // the first byte may begin with a field
+  std::size_t position = 8 * offset - start - first, count = 0;
+  for (const std::byte next : part) {
     const unsigned byte = std::to_integer<unsigned>(next) & mask;
     const auto zeros = hn::Set(d, static_cast<std::uint32_t>(position - count));
     for (std::size_t i = 0; i < 8; i += hn::Lanes(d)) {
@@ -46,14 +48,14 @@ HWY_INLINE std::size_t decode_high_bits(const EliasFano& code, std::uint32_t* ou
 }
 
 // Appends its field to each integer. One load covers a vector's fields, each of which spans up to two lanes.
-HWY_INLINE void append_low_bits(const EliasFano& code, std::span<std::uint32_t> integers) {
+HWY_INLINE void append_low_bits(const EliasFano& code, std::size_t first, std::span<std::uint32_t> integers) {
   const hn::CappedTag<std::uint32_t, 16> d;
   constexpr std::size_t lanes = hn::MaxLanes(d);
   const auto [bytes, capacity, width] = code;
   const auto offsets = hn::Mul(hn::Iota(d, 0), hn::Set(d, width));
   const auto one = hn::Set(d, 1), last_bit = hn::Set(d, 31), last_lane = hn::Set(d, lanes - 1);
-  for (std::size_t i = 0; i < std::min(integers.size(), capacity); i += lanes) {
-    const std::size_t bit = i * width;
+  for (std::size_t i = 0; i < integers.size() && first + i < capacity; i += lanes) {
+    const std::size_t bit = (first + i) * width;
     const std::span<const std::byte> rest = bytes.subspan(bit / 8);
     std::uint32_t words[lanes] = {};
     rest.size() >= sizeof words ? std::memcpy(words, rest.data(), sizeof words)
@@ -70,9 +72,10 @@ HWY_INLINE void append_low_bits(const EliasFano& code, std::span<std::uint32_t> 
   }
 }
 
-std::size_t DecodeEliasFano(const EliasFano& code, std::uint32_t* out) {
-  const std::size_t count = decode_high_bits(code, out);
-  append_low_bits(code, {out, count});
+std::size_t DecodeEliasFano(const EliasFano& code, std::span<const std::byte> part, std::size_t first,
+                            std::uint32_t* out) {
+  const std::size_t count = decode_high_bits(code, part, first, out);
+  append_low_bits(code, first, {out, count});
   return count;
 }
 
@@ -84,11 +87,12 @@ namespace tacit::kernels {
 
 HWY_EXPORT(DecodeEliasFano);
 
-std::span<const std::uint32_t> decode(const EliasFano& code, std::vector<std::uint32_t>& storage) {
-  constexpr std::size_t padding = 16;  // the last store is always full-width
-  const std::size_t bitmap_bits = 8 * code.bytes.size() - code.capacity * code.low_bits;
-  if (storage.size() < bitmap_bits + padding) storage.resize(std::bit_ceil(bitmap_bits + padding));
-  return {storage.data(), HWY_DYNAMIC_DISPATCH(DecodeEliasFano)(code, storage.data())};
+std::span<const std::uint32_t> EliasFanoDecoder::next() {
+  const auto part = code_.bytes.subspan(byte_, std::min(block_bytes, code_.bytes.size() - byte_));
+  const std::size_t count = HWY_DYNAMIC_DISPATCH(DecodeEliasFano)(code_, part, count_, block_.data());
+  byte_ += part.size();
+  count_ += count;
+  return {block_.data(), count};
 }
 
 }  // namespace tacit::kernels

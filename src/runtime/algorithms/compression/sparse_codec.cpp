@@ -185,19 +185,20 @@ class ChunkReader {
   void validate() const {
     for (const float level : levels_) expect_scale("sparse", level);
     if (payload_.is_dense()) return expect_zeros(payload_.bitmap_start(), 8 * bytes_.size());
-    const Entries entries = decode_entries();
-    if (entries.size() > payload_.capacity) {
-      fail("sparse: a chunk must have at most {} entries, got {}", payload_.capacity, entries.size());
-    }
-    std::size_t min_index = 0;
-    for (const std::uint32_t entry : entries) {
-      const std::size_t index = entry >> payload_.value_bits;
-      if (index < min_index || index >= size_) {
-        fail("sparse: an index must be at least {} and less than {}, got {}", min_index, size_, index);
+    kernels::EliasFanoDecoder decoder(entries());
+    for (std::size_t min_index = 0; !decoder.is_done();) {
+      const auto block = decoder.next();
+      if (decoder.count() > payload_.capacity)
+        fail("sparse: a chunk must have at most {} entries, got {}", payload_.capacity, decoder.count());
+      for (const std::uint32_t entry : block) {
+        const std::size_t index = entry >> payload_.value_bits;
+        if (index < min_index || index >= size_) {
+          fail("sparse: an index must be at least {} and less than {}, got {}", min_index, size_, index);
+        }
+        min_index = index + 1;
       }
-      min_index = index + 1;
     }
-    expect_zeros(entries.size() * payload_.field_bits(), payload_.bitmap_start());
+    expect_zeros(decoder.count() * payload_.field_bits(), payload_.bitmap_start());
   }
 
   // Computes sum += weight * decoded. The chunk must be valid.
@@ -216,21 +217,21 @@ class ChunkReader {
 
  private:
   using Values = std::array<float, 2 * max_levels>;  // by code
-  using Entries = std::span<const std::uint32_t>;    // each is index << value_bits | code
 
-  // Returns the entries of an indexed payload. They are valid until this thread's next call.
-  [[nodiscard]] Entries decode_entries() const {
-    thread_local std::vector<std::uint32_t> storage;
-    return kernels::decode({bytes_, payload_.capacity, payload_.field_bits()}, storage);
+  // Describes the entries of an indexed payload, each of which is index << value_bits | code.
+  [[nodiscard]] kernels::EliasFano entries() const {
+    return {bytes_, payload_.capacity, payload_.field_bits()};
   }
 
   template <int value_bits>
   void scatter(const Values& values, Vec sum) const {
     constexpr std::size_t ahead = 16;
-    const Entries entries = decode_entries();
-    for (std::size_t i = 0; i < entries.size(); ++i) {
-      if (i + ahead < entries.size()) __builtin_prefetch(&sum[entries[i + ahead] >> value_bits], 1);
-      sum[entries[i] >> value_bits] += values[entries[i] % (1U << value_bits)];
+    for (kernels::EliasFanoDecoder decoder(entries()); !decoder.is_done();) {
+      const auto block = decoder.next();
+      for (std::size_t i = 0; i < block.size(); ++i) {
+        if (i + ahead < block.size()) __builtin_prefetch(&sum[block[i + ahead] >> value_bits], 1);
+        sum[block[i] >> value_bits] += values[block[i] % (1U << value_bits)];
+      }
     }
   }
 

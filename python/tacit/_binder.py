@@ -119,7 +119,7 @@ class Binder:
                  state_location: Literal["host", "device"] | None = None) -> None:
         self._session, self._mesh = session, mesh
         self._storage: Storage | None = None
-        self._layouts: dict[tuple[int, int], list[tuple[int, torch.dtype]]] = {}  # addresses and dtypes as last bound
+        self._layouts: dict[tuple[int, int], tuple[list[int], list[torch.dtype]]] = {}  # addresses and dtypes as last bound
         shards = list(map(_shards.local, parameters))
         device = shards[0].device
         if state_location not in (None, "host", "device") or (state_location == "device" and group is None):
@@ -151,15 +151,19 @@ class Binder:
         key, tensors = (role, index), list(named.values())
         if self._storage is not None:
             self._storage.bound[key] = tensors
-        if self._layouts.get(key) == _layout(tensors):
+        addresses, dtypes = layout = [tensor.data_ptr() for tensor in tensors], [tensor.dtype for tensor in tensors]
+        if self._layouts.get(key) == layout:
             return
-        if self._storage is None:
-            self._session.bind(role, named, index)
-        else:
-            if [dtype for _, dtype in self._layouts.get(key, ())] != [tensor.dtype for tensor in tensors]:  # shapes are fixed
+        same_dtypes = key in self._layouts and self._layouts[key][1] == dtypes
+        if self._storage is not None:
+            if not same_dtypes:  # shapes are fixed
                 shapes = [_arrays.make_tensor(name, tensor.shape, str(tensor.dtype), address=1) for name, tensor in named.items()]
                 self._session._bind_tensors(role, shapes, index)
-        self._layouts[key] = _layout(tensors)
+        elif role == Role.GRADIENTS and same_dtypes:  # they move in most steps, and always match the parameters
+            self._session._rebind(role, named, addresses, index)
+        else:
+            self._session.bind(role, named, index)
+        self._layouts[key] = layout
 
     def bind_gradient(self, position: int, parameters: Mapping[str, torch.Tensor], gradient: torch.Tensor) -> None:
         """Make the gradient of one of the parameters available for `Session.gradient_ready`."""
@@ -173,7 +177,3 @@ class Binder:
         self._session._bound.pop((Role.GRADIENTS, 0), None)
         if self._storage is not None:
             self._storage.bound.pop((Role.GRADIENTS, 0), None)
-
-
-def _layout(tensors: list[torch.Tensor]) -> list[tuple[int, torch.dtype]]:
-    return [(tensor.data_ptr(), tensor.dtype) for tensor in tensors]

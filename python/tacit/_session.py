@@ -87,6 +87,7 @@ class Session:
                  resume: str | os.PathLike[str] | None = None, state_count: int = 0, adaptive_optimizer: bool = False,
                  average_in_backward: bool = False) -> None:
         self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
+        self._described: dict[tuple[Role, int], ctypes.Array[_native.Tensor]] = {}  # as last passed to the library
         self._callbacks: list[object] = []
         self._call_context: _callbacks.ContextFactory = contextlib.nullcontext  # entered for calls that may access arrays
         self._stream_context: _callbacks.ContextFactory = contextlib.nullcontext  # entered for calls that may use a device
@@ -358,7 +359,17 @@ class Session:
         self._call(library.tacit_import_state, (_native.StateTensor * len(tensors))(*tensors), len(tensors))
 
     def _bind_tensors(self, role: Role, tensors: list[_native.Tensor], index: int) -> None:
-        check(library.tacit_bind(self._handle, role, index, (_native.Tensor * len(tensors))(*tensors), len(tensors)))
+        described = (_native.Tensor * len(tensors))(*tensors)
+        check(library.tacit_bind(self._handle, role, index, described, len(described)))
+        self._described[role, index] = described
+
+    def _rebind(self, role: Role, arrays: Mapping[str, object], addresses: Iterable[int], index: int) -> None:
+        """Like `bind`, but faster, for arrays that differ from the bound ones only in their addresses."""
+        described = self._described[role, index]
+        for tensor, address in zip(described, addresses):
+            tensor.data = address
+        check(library.tacit_bind(self._handle, role, index, described, len(described)))
+        self._bound[role, index] = dict(arrays)
 
     def _set_storage(self, storage: _callbacks.Storage) -> None:
         self._callbacks.append(storage)

@@ -9,6 +9,8 @@
 #include <vector>
 
 #include "paths.h"
+#include "session/checkpoint.h"
+#include "temp_directory.h"
 
 namespace tacit::hosts_test {
 namespace {
@@ -120,6 +122,23 @@ TEST(Hosts, DelayFrames) {
   SKIP_WITHOUT_NAMESPACES(hosts);
   ASSERT_EQ(hosts.code(), 0);
   EXPECT_LT(std::stod(output), 262144 / 0.1);  // the sender waits for a reply, however fast the machine is
+}
+
+// A busy machine can only lengthen the measured times.
+TEST(Hosts, AutoMeasuresTheWholeLatency) {
+  const TempDirectory directory;
+  const std::string tacit = test::tacit_program();
+  Hosts hosts({"-n", "3", "--rtt-ms", "100", "--", "sh", "-c",
+               tacit + " launch -H 10.77.0.1,10.77.0.2,10.77.0.3 -- " + tacit +
+                   " run --method auto --task quadratic --steps 2 --save-every 1 --out " +
+                   directory.path().string() + " 2>&1"});
+  const std::string output = hosts.output();
+  SKIP_WITHOUT_NAMESPACES(hosts);
+  ASSERT_EQ(hosts.code(), 0) << output;
+  double latency_s = 0;
+  read_state(find_checkpoint(directory.path()).state_path(0),
+             [&](Archive& archive) { archive.scalar("auto.latency_s", latency_s); });
+  EXPECT_GT(latency_s, 0.045);
 }
 
 TEST(Hosts, SupportSshWithCleanEnvironment) {

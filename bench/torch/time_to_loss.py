@@ -25,6 +25,7 @@ from study import Estimate, relative_time, summarize, time_to
 
 NODES, BURST_BYTES, RTT_MS = 4, 2 * 1514, 50
 TIMED_STEPS, TIMED_LR = 50, 0.002  # of the runs that only measure a peer's step time
+MAX_OVERRUN, ATTEMPTS = 0.02, 3  # of a run's time; see overran()
 STEP_S = {"transformer": 0.05, "lora": 0.1}
 LRS = {("transformer", "ddp"): (0.004, 0.008, 0.016), ("lora", "ddp"): (0.002, 0.004, 0.008),
        ("lora", "one-worker"): (0.001, 0.002, 0.004)}
@@ -58,7 +59,7 @@ LORA_SETTINGS = {
 
 
 class Missing(Exception):
-    """A result is not cached, and the command line rules out measuring it."""
+    """A result is not cached, and the command line or a busy machine rules out measuring it."""
 
 
 @contextlib.contextmanager
@@ -84,6 +85,11 @@ def without(config, *keys):
     return {key: value for key, value in config.items() if key not in keys}
 
 
+def overran(result):
+    """Returns whether the machine was too busy to finish the steps within their padding, which makes the time meaningless."""
+    return "time_s" in result and result["overrun_s"] > MAX_OVERRUN * result["time_s"]
+
+
 def output_of(*command):
     """Returns the JSON that a command prints."""
     done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
@@ -103,10 +109,13 @@ class Runs:
         if "ratio" in config:
             config["step_s"] = self.step_s
         key = describe(config)
-        if key not in self.cache.results:
-            if not re.search(self.only, key):
+        attempts = ATTEMPTS if re.search(self.only, key) else 0
+        while key not in self.cache.results or overran(self.cache.results[key]):
+            if attempts == 0:
                 raise Missing
+            attempts -= 1
             print(key, file=sys.stderr)
+            self.cache.drop(re.escape(key) + "$")
             self.cache.add(key, self.execute(config))
         return self.cache.results[key]
 

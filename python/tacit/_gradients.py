@@ -11,21 +11,27 @@ from . import _shards
 from ._native import GradientStatus
 
 
-def _suits_blas(gradient: torch.Tensor) -> bool:
-    """Return whether a dot product is faster than PyTorch's norm, which on the CPU is not limited by memory bandwidth."""
-    return gradient.numel() >= 1 << 16 and gradient.is_cpu and gradient.dtype == torch.float32 and gradient.is_contiguous()
-
-
 @torch.no_grad()
 def norm(parameters: Iterable[torch.Tensor]) -> float:
     """Return the L2 norm of the gradients on this rank. Waits for the device once."""
-    gradients = [_shards.local(p.grad) for p in parameters if p.grad is not None]
-    gradients = [g.coalesce().values() if g.is_sparse else g for g in gradients]
-    norms = [g.view(-1).dot(g.view(-1)).sqrt() for g in gradients if _suits_blas(g)]
-    wide = [g for g in gradients if g.dtype != torch.float16 and not _suits_blas(g)]
-    norms += torch._foreach_norm(wide) if wide else []
-    norms += [torch.linalg.vector_norm(g, dtype=torch.float32) for g in gradients if g.dtype == torch.float16]
-    return float(torch.linalg.vector_norm(torch.stack([n.to(norms[0].device) for n in norms]))) if norms else 0.0
+    norms, batched = [], []
+    for parameter in parameters:
+        if (gradient := parameter.grad) is None:
+            continue
+        if type(gradient) is not torch.Tensor:
+            gradient = _shards.local(gradient)
+        if gradient.is_sparse:
+            gradient = gradient.coalesce().values()
+        if gradient.dtype == torch.float16:
+            norms.append(torch.linalg.vector_norm(gradient, dtype=torch.float32))
+        elif gradient.numel() >= 1 << 16 and gradient.is_cpu and gradient.dtype == torch.float32 and gradient.is_contiguous():
+            norms.append(gradient.view(-1).dot(gradient.view(-1)).sqrt())  # PyTorch's norm is slower than memory on the CPU
+        else:
+            batched.append(gradient)
+    norms += torch._foreach_norm(batched) if batched else []
+    if all(n.is_cpu for n in norms):
+        return math.hypot(*map(float, norms))
+    return float(torch.linalg.vector_norm(torch.stack([n.to(norms[0].device) for n in norms])))
 
 
 class SpikeDetector:

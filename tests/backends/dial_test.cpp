@@ -27,7 +27,8 @@ TEST(Dialer, ReportsAVersionMismatch) {
     (void)client.closes_in(10);
   });
   const DialResult dialed = server.dial(other.port(), make_hello(2));
-  EXPECT_THAT(dialed.error, AllOf(HasSubstr("version 9"), HasSubstr("version 6")));
+  EXPECT_THAT(dialed.error,
+              AllOf(HasSubstr("version 9"), HasSubstr(fmt::format("version {}", protocol_version))));
   EXPECT_TRUE(dialed.permanent);
 }
 

@@ -14,6 +14,7 @@ import re
 import secrets
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -98,6 +99,15 @@ def output_of(*command):
     return json.loads(done.stdout)
 
 
+def simulated_s(config, parameters, bit_per_s):
+    """Returns the time of a run of `auto` in the simulator, including calibration. It depends only on the model's size."""
+    backend = f"sim(nodes={NODES},step_ms={1e3 * config['step_s']},gbit_per_s={bit_per_s / 1e9},latency_us={500 * config['rtt_ms']})"
+    with tempfile.TemporaryDirectory() as directory:
+        run = output_of(os.environ["TACIT_PROGRAM"], "run", "--method", "auto", "--task", f"quadratic(dim={parameters})", "--inner",
+                        "adamw(lr=0.001)", "--backend", backend, "--steps", config["steps"], "--out", directory, "--json")
+    return round(run["time_s"], 2)
+
+
 class Runs:
     """The runs of one workload, cached by their configuration. Without a `ratio`, a run is neither throttled nor padded."""
 
@@ -130,10 +140,7 @@ class Runs:
             os.environ["PRETRAINED"] = snapshot_download(LORA_MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])
         result = output_of(*hosts, sys.executable, "-B", Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config))
         if config["method"] == "auto":
-            simulated = output_of(os.environ["TACIT_PROGRAM"], "simulate", "auto", "--parameters", parameters, "--nodes", NODES,
-                                  "--step-ms", 1e3 * self.step_s, "--gbit", bit_per_s / 1e9, "--latency-us", 500 * config["rtt_ms"],
-                                  "--steps", config["steps"], "--json")
-            result["simulated_s"] = round(simulated["methods"][0]["time_s"], 2)
+            result["simulated_s"] = simulated_s(config, parameters, bit_per_s)
         return result
 
     def tune(self, method, steps):

@@ -145,34 +145,72 @@ TEST(Auto, AveragesAfterEveryStepOnceTheLinkBecomesFast) {
   EXPECT_FALSE(plans.back().overlaps);
 }
 
-// A token bucket delivers a burst at once, so the link seems infinitely fast until it is saturated.
-TEST(Auto, RarelyWaitsBehindATrafficShaper) {
-  constexpr double elements = 1e6, bytes_per_s = 1e7, bytes_per_step = bytes_per_s * step_s;
-  constexpr long steps = 2000;
-  const Method method = make_method(load_recipe("auto"));
-  for (const double burst : {0.5 * bytes_per_step, 2 * bytes_per_step, 10 * bytes_per_step}) {
-    RoundSchedule schedule(method, {.nodes = 4});
-    schedule.on_probe(
-        0, {.elements = elements, .s_per_byte = 0.5 / bytes_per_s, .step_s = step_s, .overlaps = true});
-    double tokens = burst, total_s = 0, total_bytes = 0;
-    std::array<RoundTimes, 2> unreported;
-    for (long step = 0; step < steps; ++step) {
-      const double bytes = schedule.at(step).message.bits / 8 * elements;
-      ASSERT_EQ(schedule.period(), 1);
-      const double transfer_s = std::max(1e-5, (3 * bytes - tokens) / bytes_per_s);
+// Four nodes behind token buckets. These deliver a burst at once, so the link seems infinitely fast until it
+// is saturated.
+class ShapedLink {
+ public:
+  static constexpr double elements = 1e6, bytes_per_s = 1e7, bytes_per_step = bytes_per_s * step_s;
+
+  ShapedLink(double burst, double probed_speed) : burst_(burst), tokens_(burst) {
+    schedule_.on_probe(0, {.elements = elements,
+                           .s_per_byte = 1 / (probed_speed * bytes_per_s),
+                           .step_s = step_s,
+                           .overlaps = true});
+  }
+
+  // Runs steps at a multiple of `bytes_per_s`. Returns the fraction of that rate that the last one used.
+  double run(long steps, double speed) {
+    const double rate = speed * bytes_per_s;
+    double bytes = 0;
+    for (const long end = step_ + steps; step_ < end; ++step_) {
+      bytes = schedule_.at(step_).message.bits / 8 * elements;
+      EXPECT_EQ(schedule_.period(), 1);
+      const double transfer_s = std::max(1e-5, (3 * bytes - tokens_) / rate);
       const double round_s = std::max(step_s, transfer_s);
-      tokens = std::min(burst, tokens + bytes_per_s * round_s - 3 * bytes);
+      tokens_ = std::min(burst_, tokens_ + rate * round_s - 3 * bytes);
       total_s += round_s;
       total_bytes += 3 * bytes;
       const RoundTimes times{bytes, transfer_s, transfer_s, step_s, 0, true};
-      schedule.on_average({.step = step,
-                           .loss = 0,
-                           .consensus_distance = 0,
-                           .lr = 0,
-                           .times = std::exchange(unreported[step % 2], times)});
+      schedule_.on_average({.step = step_,
+                            .loss = 0,
+                            .consensus_distance = 0,
+                            .lr = 0,
+                            .times = std::exchange(unreported_[step_ % 2], times)});
     }
-    EXPECT_LT(total_s, 1.06 * steps * step_s) << burst;
-    EXPECT_GT(total_bytes, 0.75 * bytes_per_s * total_s) << burst;
+    return 3 * bytes / (rate * step_s);
+  }
+
+  double total_s = 0, total_bytes = 0;
+
+ private:
+  const Method method_ = make_method(load_recipe("auto"));
+  RoundSchedule schedule_{method_, {.nodes = 4}};
+  std::array<RoundTimes, 2> unreported_;
+  double burst_, tokens_;
+  long step_ = 0;
+};
+
+TEST(Auto, RarelyWaitsBehindATrafficShaper) {
+  constexpr long steps = 2000;
+  for (const double burst_steps : {0.5, 2.0, 10.0}) {
+    ShapedLink link(burst_steps * ShapedLink::bytes_per_step, 2);
+    link.run(steps, 1);
+    EXPECT_LT(link.total_s, 1.06 * steps * step_s) << burst_steps;
+    EXPECT_GT(link.total_bytes, 0.75 * ShapedLink::bytes_per_s * link.total_s) << burst_steps;
+  }
+}
+
+TEST(Auto, FollowsATenfoldDipWithinTwentyRounds) {
+  constexpr double high = 4, low = 0.4;
+  for (long before = 20; before < 100; before += 7) {
+    for (long duration = 0; duration < 200; duration += 7) {
+      SCOPED_TRACE(fmt::format("after {} steps, for {} steps", before, 20 + duration));
+      ShapedLink link(0.2 * low * ShapedLink::bytes_per_step, 2 * high);
+      link.run(before, high);
+      ASSERT_NEAR(link.run(20, low), 0.85, 0.3);
+      link.run(duration, low);
+      ASSERT_NEAR(link.run(20, high), 0.85, 0.3);
+    }
   }
 }
 

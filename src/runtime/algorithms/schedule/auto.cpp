@@ -154,8 +154,10 @@ class History {
 class SpeedupLimiter {
  public:
   double next(double previous, double measured) {
-    constexpr double min_slowdown = 1.15, real_speedup = 3;
-    if (measured < last_.best / real_speedup) *this = {};  // the link has changed
+    constexpr double min_slowdown = 1.15, real_change = 3;
+    const bool link_has_changed =
+        measured < last_.best / real_change || (last_.worst > 0 && measured > real_change * last_.worst);
+    if (link_has_changed) *this = {};
     if (++rounds_ > hold_ + recurs_within) *this = {};
     if (rounds_ > hold_ && measured > min_slowdown * previous) {
       hold_ = hold_ == 0 ? min_hold : std::min(4 * hold_, max_hold);

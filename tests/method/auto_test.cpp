@@ -228,6 +228,13 @@ TEST(Auto, StartsWithSmallMessagesBecauseTheFirstStepMayBeSlow) {
   EXPECT_GT(plans.back().bits, 3);
 }
 
+TEST(Auto, SendsTinyModelsWithFourBitsFromTheStart) {
+  const RunCase tiny{with_adamw("auto"), "quadratic(dim=20)", "sim(nodes=2, step_ms=0.001)", 300, 300};
+  const std::vector<PeriodChange> plans = run_logged(tiny).plans;
+  ASSERT_FALSE(plans.empty());
+  for (const PeriodChange& plan : plans) EXPECT_EQ(plan.bits, 4);
+}
+
 TEST(Auto, ScattersWithoutWaitingIfThereAreManyNodes) {
   const LoggedRun run = run_logged(scattering_run(100));
   EXPECT_LT(run.plans.back().step, 10);

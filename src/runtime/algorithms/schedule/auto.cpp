@@ -24,6 +24,7 @@ namespace {
 constexpr double min_bits = 0.07;         // per element; sparser messages are worse than a longer period
 constexpr double max_bits = 4;            // with error feedback, more precision does not help
 constexpr double scalar_bytes = 140;      // piggybacked on every message
+constexpr double min_bytes = 64;          // a smaller message would save little, given its scalars
 constexpr double utilization = 0.85;      // of the link, by overlapped rounds
 constexpr double max_step_growth = 1.02;  // per round, so that a series of slow steps is ignored
 constexpr long scatter_gain = 3;          // the factor by which a reduce-scatter must shorten the period
@@ -66,6 +67,9 @@ struct LinkModel {
            rule.max_bytes_per_s == infinity;
   }
 
+  [[nodiscard]] double smallest_bits() const {
+    return std::clamp(8 * min_bytes / link.elements, min_bits, max_bits);
+  }
   // Returns the seconds per step that a round may spend on the link.
   [[nodiscard]] double link_s_per_step() const {
     return (link.overlaps ? utilization : rule.wait_per_compute) * link.step_s;
@@ -82,10 +86,11 @@ struct LinkModel {
   [[nodiscard]] double codec_budget() const { return rule.wait_per_compute * link.step_s / link.codec_s; }
   // Returns the shortest period that carries a useful message. Latency may take half of it.
   [[nodiscard]] long period() const {
-    const double min_sent_bits = (nodes - 1) * min_bits * elements_per_peer() / link.elements;
-    const double steps = std::max({1.0, std::max(round_s(min_bits), 2 * latency_s()) / link_s_per_step(),
-                                   sent_bytes(min_bits) / (rule.max_bytes_per_s * link.step_s),
-                                   (1 + codec_slope * min_sent_bits) / codec_budget()});
+    const double min_sent_bits = (nodes - 1) * smallest_bits() * elements_per_peer() / link.elements;
+    const double steps =
+        std::max({1.0, std::max(round_s(smallest_bits()), 2 * latency_s()) / link_s_per_step(),
+                  sent_bytes(smallest_bits()) / (rule.max_bytes_per_s * link.step_s),
+                  (1 + codec_slope * min_sent_bits) / codec_budget()});
     return static_cast<long>(std::min(std::ceil(steps), static_cast<double>(rule.max_period)));
   }
   // Returns the largest message that fits into a period. Sizes are rounded down to 16 values per octave, so
@@ -98,7 +103,7 @@ struct LinkModel {
          (steps * codec_budget() - 1) / codec_slope * link.elements / 8 + (nodes - 1) * scalar_bytes});
     const double fitting = 8 * (bytes / (nodes - 1) - scalar_bytes) / elements_per_peer();
     int exponent = 0;
-    const double fraction = std::frexp(std::max(min_bits, std::min(max_bits, fitting)), &exponent);
+    const double fraction = std::frexp(std::max(smallest_bits(), std::min(max_bits, fitting)), &exponent);
     const double bits = std::ldexp(std::floor(32 * fraction), exponent - 5);
     return {bits, link.overlaps && round_s(bits) > rule.wait_per_compute / 2 * steps * link.step_s, scatters};
   }
@@ -217,7 +222,7 @@ class AutoState final : public ScheduleState {
     step_s_.fill(link.step_s);
     adopt(may_average_gradients_ && model().affords_gradients() ? Plan{}
                                                                 : model().plan(model().prefers_scatter()));
-    if (link.is_first_step) plan_.message.bits = std::min(plan_.message.bits, min_bits);
+    if (link.is_first_step) plan_.message.bits = std::min(plan_.message.bits, model().smallest_bits());
   }
 
   // Gives up synchronous training once the waits above the budget add up. One stall does not suffice.

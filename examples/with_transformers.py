@@ -28,3 +28,4 @@ trainer = Trainer(model, arguments, train_dataset=train, eval_dataset=test, opti
 trainer.train(resume_from_checkpoint=resumes)
 optimizer.end()  # all ranks now hold the same model
 print(trainer.evaluate())
+trainer.accelerator.end_training()  # destroys the process group, whose threads may otherwise abort the exit

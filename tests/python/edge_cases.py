@@ -340,7 +340,7 @@ def unequal(method):
     return values_of(replica), values_of(reference)
 
 
-def train_elastic(method, failure, steps=300):
+def train_elastic(method, failure, steps=300, average_every=10):
     """Let rank 1 be "killed" or "leave" at step 20. Return the first step, the model, the sizes and the warnings."""
     model = make_model(norm=True)
     with recorded_warnings() as messages:
@@ -357,7 +357,7 @@ def train_elastic(method, failure, steps=300):
             loss_of(model, step).backward()
             wrapper.step()
             step += 1
-            if step % 10 == 0:
+            if step % average_every == 0:
                 with tacit.torch.averaged(model):
                     average = values_of(model)
             time.sleep(0.005)

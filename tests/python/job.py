@@ -32,8 +32,11 @@ def run_all(calls, ranks=4, timeout=200, flags=()):
     """Make several [function, kwargs] calls in the same job. `flags` are passed to `tacit launch`."""
     with tempfile.TemporaryDirectory() as directory:
         command = [sys.executable, "-S", "-B", __file__, fork_server(), json.dumps(calls), directory]
-        done = subprocess.run([PROGRAM, "launch", "-n", str(ranks), *flags, "--", *command], capture_output=True, text=True,
-                              timeout=timeout, cwd=directory)
+        try:
+            done = subprocess.run([PROGRAM, "launch", "-n", str(ranks), *flags, "--", *command], capture_output=True, text=True,
+                                  timeout=timeout, cwd=directory)
+        except subprocess.TimeoutExpired as error:
+            raise TimeoutError((error.stderr or b"")[-3000:].decode(errors="replace")) from None
         if done.returncode:
             raise RuntimeError(done.stderr[-3000:])
         return list(zip(*(json.loads(pathlib.Path(directory, f"{rank}.json").read_text()) for rank in range(ranks))))

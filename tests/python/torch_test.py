@@ -333,9 +333,10 @@ class TestData:
 
 class TestElasticMembership:
     @pytest.mark.parametrize("method", ["parallel", "gossip-pga"])
-    def test_training_continues_and_a_killed_rank_rejoins(self, method):
+    @pytest.mark.parametrize("average_every", [1, 10])  # with 1, the rank joins just after a call of averaged()
+    def test_training_continues_and_a_killed_rank_rejoins(self, method, average_every):
         ranks = job.run("edge_cases.train_elastic", 3, flags=("--min-ranks", "2", "--respawn", "1"), method=method,
-                        failure="killed")
+                        failure="killed", average_every=average_every)
         assert ranks[1][0] >= 19  # one step behind the others, which have reached step 20
         for _, model, size, sampler_size, _ in ranks:
             assert (model, size, sampler_size) == (ranks[0][1], 3, 3)

@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cmath>
 #include <utility>
@@ -47,6 +48,7 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   is_ready_.clear();
   if (stage_ == Stage::ended) return false;
 
+  script_averages_ = 0;
   if (script_step_++ >= step_) {
     try_on_engine([this] { submit_batch(); });
     run_until_script();
@@ -163,7 +165,8 @@ void ExternalLoop::run_trainer() {
 // A joining rank starts one step behind the others, so that its script's calls between steps line up with
 // theirs.
 void ExternalLoop::prepare_batch() {
-  step_ = trainer_->step();
+  if (std::exchange(step_, trainer_->step()) != trainer_->step()) averages_ = 0;
+  if (!std::exchange(agrees_on_averages_, true)) agree_on_averages();
   if (std::exchange(state_loaded_, false)) script_step_ = step_;
   const bool is_first = script_step_ < 0;
   if (is_first) {
@@ -178,9 +181,17 @@ void ExternalLoop::prepare_batch() {
   has_fetched_gradient_ = false;
 }
 
+// A membership change can arrive after some ranks have completed a call of `average`. The other ranks,
+// including those that join, must skip that call.
+void ExternalLoop::agree_on_averages() {
+  for (const auto& [count] : replica_->all_gather(std::array{static_cast<double>(averages_)}))
+    averages_ = std::max(averages_, std::lround(count));
+}
+
 // The gradient stays in the script's tensors until the Node fetches it.
 void ExternalLoop::submit_batch() {
   ++batches_;
+  averages_ = 0;
   keep_average();
   if (!std::exchange(step_counted_, false)) collectives_.count_step();
   const bool has_loss = !std::isnan(batch_.loss);
@@ -260,6 +271,7 @@ void ExternalLoop::connect(Engine& engine) {
   engine_ = &engine;
   storage_.connect(engine);
   needs_repair_ = step_counted_ = false;
+  agrees_on_averages_ = backend_.generation() == 1;
   own_model_.reset();
   joined_model_.reset();
   replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());

@@ -133,6 +133,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void run_until_script();
   void run_trainer();
   void prepare_batch();
+  void agree_on_averages();
   void submit_batch();
   void keep_average();
   void publish_membership();
@@ -212,12 +213,15 @@ class ExternalLoop final : private ModelStorage, private Sink {
   std::exception_ptr failure_;  // the exception that has ended the run
   int rank_, size_;             // as reported to the script
   long generation_ = 1;
-  int member_;                    // this rank's member id
-  long step_ = 0;                 // steps that the run has completed
-  long script_step_ = -1;         // steps that the script has begun; -1 before the start
-  long batches_ = 0;              // batches submitted in this session
-  long batch_requests_ = 0;       // batches that the trainer has asked for in the first generation
-  std::uint64_t batch_hash_ = 0;  // hash of the first batches
+  int member_;                      // this rank's member id
+  long step_ = 0;                   // steps that the run has completed
+  long script_step_ = -1;           // steps that the script has begun; -1 before the start
+  long batches_ = 0;                // batches submitted in this session
+  long batch_requests_ = 0;         // batches that the trainer has asked for in the first generation
+  std::uint64_t batch_hash_ = 0;    // hash of the first batches
+  long averages_ = 0;               // calls of `average` that the run has completed after `step_`
+  long script_averages_ = 0;        // calls that the script has completed after `script_step_`
+  bool agrees_on_averages_ = true;  // with the other ranks of this generation
   bool out_of_data_ = false, exiting_ = false;
   bool state_loaded_ = false;                           // `load` may have changed the step
   bool model_loaded_ = false, model_replaced_ = false;  // see `replace_model`

@@ -354,8 +354,9 @@ void ExternalLoop::average() {
   expect_no_gradients();
   if (stage_ == Stage::ended && !failure_) return;
   call_between_steps("average the model", [&] {
+    const bool is_skipped = is_behind() || script_averages_ < averages_;
     // With a shared model, only running statistics differ between ranks.
-    const bool communicates = !is_behind() && (!method_.looks_ahead || settings_.statistics.size() > 0);
+    const bool communicates = !is_skipped && (!method_.looks_ahead || settings_.statistics.size() > 0);
     if (communicates) expect_all_ranks("averaged()");
     Node& node = trainer_->node();
     const Replica::Snapshot own = own_model_ ? *own_model_ : replica_->snapshot(node.spare_buffer());
@@ -368,6 +369,8 @@ void ExternalLoop::average() {
     }
     own_model_ = own;
     is_averaged_ = true;
+    ++script_averages_;
+    if (!is_skipped) averages_ = script_averages_;
     // Weights that the script has just loaded are newer than the shared model.
     if (node.shared_model().size > 0 && !model_replaced_)
       storage_.put(Role::parameters, 0, node.shared_model());

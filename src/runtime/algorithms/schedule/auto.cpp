@@ -27,6 +27,7 @@ constexpr double scalar_bytes = 140;      // piggybacked on every message
 constexpr double min_bytes = 64;          // a smaller message would save little, given its scalars
 constexpr double utilization = 0.85;      // of the link, by overlapped rounds
 constexpr double max_step_growth = 1.02;  // per round, so that a series of slow steps is ignored
+constexpr double idle_fraction = 0.2;     // of the expected transfer time; less means an idle link
 constexpr long scatter_gain = 3;          // the factor by which a reduce-scatter must shorten the period
 // Compressing a round takes LinkStats::codec_s * (1 + codec_slope * bits sent per element).
 constexpr double codec_slope = 3;
@@ -143,6 +144,7 @@ class History {
   void fill(double value) { values_.fill(value); }
   [[nodiscard]] double min() const { return std::ranges::min(values_); }
   [[nodiscard]] double min_of_last_two() const { return std::min(values_[0], values_[1]); }
+  [[nodiscard]] double max_of_last_two() const { return std::max(values_[0], values_[1]); }
   void serialize(Archive& archive, std::string_view name) {
     for (std::size_t k = 0; k < values_.size(); ++k)
       archive.scalar(fmt::format("{}.{}", name, k), values_[k]);
@@ -155,45 +157,53 @@ class History {
 // Limits how fast the estimated time per byte may fall. A traffic shaper delivers bursts at once, so a link
 // that is not saturated can seem far faster than it is, and sending more then causes a slowdown. After a
 // slowdown, the estimate therefore holds for some rounds. If slowdowns recur, it holds for longer and then
-// falls more slowly.
+// falls more slowly. A real change of the link ends the hold.
 class SpeedupLimiter {
  public:
-  double next(double previous, double measured) {
-    constexpr double min_slowdown = 1.15, real_change = 3;
-    const bool link_has_changed =
-        measured < last_.best / real_change || (last_.worst > 0 && measured > real_change * last_.worst);
-    if (link_has_changed) *this = {};
-    if (++rounds_ > hold_ + recurs_within) *this = {};
-    if (rounds_ > hold_ && measured > min_slowdown * previous) {
+  // `is_idle` says that the last node to send barely had to wait.
+  double next(double previous, double measured, bool is_idle) {
+    constexpr double min_slowdown = 1.15, trial_gain = 1.5, real_change = 3;
+    // A burst refills within a few rounds, so it cannot end a long busy period. Skew between nodes can, but
+    // then a few larger rounds make the link busy again.
+    trial_rounds_ = is_idle && busy_rounds_ >= long_busy_period ? trial_rounds_ + 1 : 0;
+    const bool is_faster = trial_rounds_ == trial_length;
+    if (trial_rounds_ > 0 && !is_faster)
+      return std::max(measured, previous / (trial_rounds_ == 1 ? trial_gain : 1));
+    busy_rounds_ = is_idle ? 0 : busy_rounds_ + 1;
+    const bool is_slower = last_worst_ > 0 && measured > real_change * last_worst_;
+    if (is_faster || is_slower || ++rounds_ > hold_ + recurs_within) {
+      rounds_ = hold_ = 0;
+      worst_ = last_worst_ = 0;
+    }
+    if (is_faster) return std::max(measured, previous / real_change);
+
+    if (measured > min_slowdown * previous && (hold_ == 0 || rounds_ > hold_)) {
       hold_ = hold_ == 0 ? min_hold : std::min(4 * hold_, max_hold);
-      last_ = std::exchange(current_, {measured, measured});
+      last_worst_ = std::exchange(worst_, 0);
       rounds_ = 0;
     }
-    current_.best = std::min(current_.best, measured);
-    if (rounds_ > hold_ || hold_ == 0) return std::max(measured, previous / (hold_ > min_hold ? 1.05 : 1.3));
-    current_.worst = std::max(current_.worst, measured);
+    if (hold_ == 0 || rounds_ > hold_) return std::max(measured, previous / (hold_ > min_hold ? 1.05 : 1.3));
+    worst_ = std::max(worst_, measured);
     // The better of the last two holds is used, so that one stall cannot throttle many rounds.
-    return std::max(measured, hold_ > min_hold ? std::min(current_.worst, last_.worst) : current_.worst);
+    return std::max(measured, hold_ > min_hold ? std::min(worst_, last_worst_) : worst_);
   }
   void serialize(Archive& archive) {
     archive.scalar("rounds_since_slowdown", rounds_);
     archive.scalar("hold", hold_);
-    archive.scalar("current.best", current_.best);
-    archive.scalar("current.worst", current_.worst);
-    archive.scalar("last.best", last_.best);
-    archive.scalar("last.worst", last_.worst);
+    archive.scalar("busy_rounds", busy_rounds_);
+    archive.scalar("trial_rounds", trial_rounds_);
+    archive.scalar("worst", worst_);
+    archive.scalar("last_worst", last_worst_);
   }
 
  private:
   static constexpr long min_hold = 8, max_hold = 128, recurs_within = 48;  // rounds
+  static constexpr long long_busy_period = 16, trial_length = 4;
 
-  // The measurements from one slowdown to the next. `worst` covers only the hold.
-  struct Cycle {
-    double best = 0, worst = 0;
-  };
-
-  long rounds_ = 0, hold_ = 0;  // since the last slowdown; 0 if there was none
-  Cycle current_, last_;
+  long rounds_ = 0, hold_ = 0;         // since the last slowdown; 0 if there was none
+  long busy_rounds_ = 0;               // since the link was last idle
+  long trial_rounds_ = 0;              // for which it has been idle after a long busy period
+  double worst_ = 0, last_worst_ = 0;  // measured during the last two holds
 };
 
 class AutoState final : public ScheduleState {
@@ -261,7 +271,8 @@ class AutoState final : public ScheduleState {
         times.codec_s / (1 + codec_slope * 8 * passes * (nodes_ - 1) * times.bytes / link_.elements);
     codec_s_.min() > 0 ? codec_s_.add(codec_s) : codec_s_.fill(codec_s);
     link_.s_per_byte =
-        limiter_.next(link_.s_per_byte, std::max(s_per_byte_.min(), min_s_per_byte_.min_of_last_two()));
+        limiter_.next(link_.s_per_byte, std::max(s_per_byte_.min(), min_s_per_byte_.min_of_last_two()),
+                      min_s_per_byte_.max_of_last_two() < idle_fraction * link_.s_per_byte);
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;

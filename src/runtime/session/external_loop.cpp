@@ -165,7 +165,7 @@ void ExternalLoop::run_trainer() {
 // A joining rank starts one step behind the others, so that its script's calls between steps line up with
 // theirs.
 void ExternalLoop::prepare_batch() {
-  if (std::exchange(step_, trainer_->step()) != trainer_->step()) averages_ = 0;
+  if (std::exchange(step_, trainer_->step()) != trainer_->step() && !state_loaded_) averages_ = 0;
   if (!std::exchange(agrees_on_averages_, true)) agree_on_averages();
   if (std::exchange(state_loaded_, false)) script_step_ = step_;
   const bool is_first = script_step_ < 0;

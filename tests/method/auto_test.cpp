@@ -170,6 +170,7 @@ class ShapedLink {
       tokens_ = std::min(burst_, tokens_ + rate * round_s - 3 * bytes);
       total_s += round_s;
       total_bytes += 3 * bytes;
+      const double skew_s = std::min(max_skew_s, round_s - transfer_s);  // waiting aligns the nodes
       const RoundTimes times{bytes, std::max(1e-5, transfer_s - skew_s), transfer_s + skew_s, step_s, 0,
                              true};
       schedule_.on_average({.step = step_,
@@ -181,7 +182,7 @@ class ShapedLink {
     return 3 * bytes / (rate * step_s);
   }
 
-  double skew_s = 0;  // between the first and the last node to send
+  double max_skew_s = 0;  // between the first and the last node to send
   double total_s = 0, total_bytes = 0;
 
  private:
@@ -216,13 +217,13 @@ TEST(Auto, FollowsATenfoldDipWithinTwentyRounds) {
   }
 }
 
-// The burst and the skew keep the measured time per byte from falling nearly as much as the true one.
-TEST(Auto, FollowsATenfoldSpeedupIfRoundsNearlyFitTheBurst) {
+// Nodes drift apart once they no longer wait. This and the burst hide most of the speedup from their times.
+TEST(Auto, FollowsATenfoldSpeedupDespiteBurstsAndSkew) {
   constexpr double low = 0.4, high = 4;
   for (long before = 30; before < 400; before += 7) {
     ShapedLink link(0.4 * low * ShapedLink::bytes_per_step, low);
-    link.skew_s = 0.2 * step_s;
     link.run(before, low);
+    link.max_skew_s = 0.5 * step_s;
     ASSERT_NEAR(link.run(20, high), 0.85, 0.3) << before;
   }
 }

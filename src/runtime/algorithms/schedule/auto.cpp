@@ -163,8 +163,8 @@ class SpeedupLimiter {
   // `is_idle` says that the last node to send barely had to wait.
   double next(double previous, double measured, bool is_idle) {
     constexpr double min_slowdown = 1.15, trial_gain = 1.5, real_change = 3;
-    // A burst refills within a few rounds, so it cannot end a long busy period. Skew between nodes can, but
-    // then a few larger rounds make the link busy again.
+    // A link that falls idle after a long busy period is either faster, or the nodes have drifted apart. A
+    // trial of a few larger rounds decides: only a faster link stays idle. A failed trial costs little.
     trial_rounds_ = is_idle && busy_rounds_ >= long_busy_period ? trial_rounds_ + 1 : 0;
     const bool is_faster = trial_rounds_ == trial_length;
     if (trial_rounds_ > 0 && !is_faster)
@@ -201,8 +201,8 @@ class SpeedupLimiter {
   static constexpr long long_busy_period = 16, trial_length = 4;
 
   long rounds_ = 0, hold_ = 0;         // since the last slowdown; 0 if there was none
-  long busy_rounds_ = 0;               // since the link was last idle
-  long trial_rounds_ = 0;              // for which it has been idle after a long busy period
+  long busy_rounds_ = 0;               // since the link was last idle, not counting trials
+  long trial_rounds_ = 0;              // 0 outside of a trial
   double worst_ = 0, last_worst_ = 0;  // measured during the last two holds
 };
 

@@ -224,15 +224,16 @@ class Network:
         size = len(self._ranks)
         operations, copies = [], []  # the distance from sender to receiver puts both ends of a message in the same batch
         with self._communicating():
-            for message in sends[:send_count]:
-                operation = dist.P2POp(dist.isend, self._staged_copy(message)[0], self._ranks[message.peer], self._group, tag)
-                operations.append(((message.peer - self._rank) % size, operation))
+            # Gloo's peer sends only after it learns of the receive, and that notice must not queue behind this rank's data.
             for message in receives[:receive_count]:
                 staged, destination = self._tensors(message)
                 operation = dist.P2POp(dist.irecv, staged, self._ranks[message.peer], self._group, tag)
                 operations.append(((self._rank - message.peer) % size, operation))
                 if staged is not destination:
                     copies.append((staged, destination))
+            for message in sends[:send_count]:
+                operation = dist.P2POp(dist.isend, self._staged_copy(message)[0], self._ranks[message.peer], self._group, tag)
+                operations.append(((message.peer - self._rank) % size, operation))
             requests = []
             for first in range(0, size, _PEERS_PER_BATCH):
                 if batch := [operation for distance, operation in operations if first <= distance < first + _PEERS_PER_BATCH]:

@@ -6,12 +6,16 @@
 
 namespace {
 
-std::atomic<std::size_t> count{0};
+std::atomic<std::size_t> count{0}, failing{0};
 
 }  // namespace
 
 std::size_t tacit::test::allocations() {
   return count.load();
+}
+
+void tacit::test::fail_allocation(std::size_t number) {
+  failing = number;
 }
 
 // ThreadSanitizer provides its own operators, so nothing is counted in that build.
@@ -21,7 +25,7 @@ std::size_t tacit::test::allocations() {
 #if !__has_feature(thread_sanitizer)
 
 void* operator new(std::size_t size, const std::nothrow_t&) noexcept {
-  count.fetch_add(1, std::memory_order_relaxed);
+  if (count.fetch_add(1, std::memory_order_relaxed) + 1 == failing) return nullptr;
   return std::malloc(size == 0 ? 1 : size);
 }
 void* operator new(std::size_t size) {

@@ -7,7 +7,9 @@
 #include <algorithm>
 #include <array>
 #include <deque>
+#include <latch>
 #include <map>
+#include <thread>
 
 #include "base/error.h"
 #include "expect_same.h"
@@ -80,6 +82,33 @@ TEST(ProcessEngine, TimeoutReportsThePeerAndBytesReceived) {
     EXPECT_THAT(backend.errors[2], testing::HasSubstr(" bytes received"));
     EXPECT_THAT(backend.errors[2], testing::HasSubstr("no status available"));
   }
+}
+
+TEST(ProcessEngine, ConfirmsAnExchangeOnlyAfterTheLastRankHasSent) {
+  LoopbackBackend backend(3, 64, 1);
+  std::vector<float> x(1000);
+  std::latch early_ranks(2);
+  backend.run(tcp::test::steps([&](Engine& engine, long step) {
+    const int rank = engine.rank();
+    const std::array others{rank == 0 ? 1 : 0, rank == 2 ? 1 : 2};
+    if (rank == 1) early_ranks.wait();
+    Request request = engine.exchange({.channel = Channel::average,
+                                       .step = step,
+                                       .message = {{x.data(), x.size()}, {}, {}},
+                                       .to = others,
+                                       .from = others,
+                                       .is_confirmed = true});
+    std::this_thread::sleep_for(std::chrono::milliseconds(rank == 1 ? 0 : 50));
+    const double before_s = engine.now();
+    if (rank != 1) early_ranks.count_down();
+    request.wait_for_all();
+    const double confirmed_s = request.confirmed_s();
+    EXPECT_TRUE(rank == 1 || confirmed_s > before_s) << rank;
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+    EXPECT_EQ(request.confirmed_s(), confirmed_s) << "it follows the clock";
+    request.finish();
+    return false;
+  }));
 }
 
 TEST(ProcessEngine, DoesNotTimeOutWhileDataArrives) {

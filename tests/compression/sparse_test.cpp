@@ -119,8 +119,9 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
     const codec::sparse::MessageFormat format(v.size(), codec::sparse::setting_within(v.size(), budget));
     Bytes message(format.bytes());
     Floats input = v;
+    kernels::Selection scratch;
     codec::sparse::MessageWriter(format, message)
-        .encode(host_ops(), {0, format.chunks()}, {input.data(), input.size()});
+        .encode(host_ops(), {0, format.chunks()}, {input.data(), input.size()}, scratch);
     EXPECT_NEAR(8 * double(message.size()) / double(v.size()), budget, 0.005);
     Floats error = v;
     compressor->decode(message, -1, error);

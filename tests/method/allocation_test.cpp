@@ -1,9 +1,10 @@
 #include <gtest/gtest.h>
 
-#include <atomic>
+#include <vector>
 
 #include "allocations.h"
 #include "harness.h"
+#include "tacit/tacit.h"
 
 namespace tacit::test::allocation_test {
 namespace {
@@ -35,6 +36,58 @@ TEST(Steps, DoNotAllocateAfterWarmup) {
       const std::size_t few = count(100);
       const std::size_t many = count(1100);
       EXPECT_LT(many, few + 100) << recipe << " in " << backend << ": " << few << " and " << many;
+    }
+  }
+}
+
+// A model that three threads compress, on one rank.
+class SparseRounds {
+ public:
+  SparseRounds() {
+    tacit_open(
+        "schedule = \"every(1)\"\nglobal_codec = \"sparse\"\ndelay = 1\ndelay_correction = \"lookahead\"",
+        &session_);
+    const tacit_tensor parameters{"x", model.data(), 1, model.size(), TACIT_FLOAT32};
+    tacit_bind(session_, TACIT_PARAMETERS, 0, &parameters, 1);
+    tacit_set(session_, "threads", "3");
+    EXPECT_EQ(tacit_start(session_), TACIT_OK) << tacit_last_error();
+  }
+  ~SparseRounds() { tacit_close(session_); }
+
+  void update() {
+    EXPECT_GE(tacit_begin_step(session_, 1, 0.1, 1), 0) << tacit_last_error();
+    for (std::size_t k = 0; k < model.size(); ++k) model[k] += static_cast<float>(k % 1009);
+  }
+  int run_round() { return tacit_end_step(session_); }
+
+  std::vector<float> model = std::vector<float>(std::size_t{48} << 16);
+
+ private:
+  tacit_session* session_ = nullptr;
+};
+
+TEST(Steps, AreNotPartlyAppliedIfAnAllocationFails) {
+  for (const int earlier_rounds : {0, 1}) {
+    std::vector<float> complete;
+    for (std::size_t failing = 0, count = 0; failing <= count; ++failing) {  // nothing fails the first time
+      SparseRounds run;
+      run.update();
+      for (int round = 0; round < earlier_rounds; ++round) {
+        ASSERT_EQ(run.run_round(), TACIT_OK);
+        run.update();
+      }
+      const std::vector<float> before = run.model;
+      const std::size_t first = allocations();
+      fail_allocation(first + failing);
+      const int status = run.run_round();
+      fail_allocation(0);
+      if (failing == 0) {
+        count = allocations() - first;
+        complete = run.model;
+        ASSERT_TRUE(complete != before);
+      }
+      EXPECT_TRUE(run.model == complete || (status != TACIT_OK && run.model == before))
+          << "allocation " << failing << " of round " << earlier_rounds;
     }
   }
 }

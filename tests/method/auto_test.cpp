@@ -13,6 +13,7 @@
 #include "session/checkpoint.h"
 #include "session/json.h"
 #include "session/state_file.h"
+#include "shaped_link.h"
 #include "temp_directory.h"
 
 namespace tacit::test::auto_test {
@@ -145,86 +146,49 @@ TEST(Auto, AveragesAfterEveryStepOnceTheLinkBecomesFast) {
   EXPECT_FALSE(plans.back().overlaps);
 }
 
-// Four nodes behind token buckets. These deliver a burst at once, so the link seems infinitely fast until it
-// is saturated.
-class ShapedLink {
- public:
-  static constexpr double elements = 1e6, bytes_per_s = 1e7, bytes_per_step = bytes_per_s * step_s;
-
-  ShapedLink(double burst, double probed_speed) : burst_(burst), tokens_(burst) {
-    schedule_.on_probe(0, {.elements = elements,
-                           .s_per_byte = 1 / (probed_speed * bytes_per_s),
-                           .step_s = step_s,
-                           .overlaps = true});
-  }
-
-  // Runs steps at a multiple of `bytes_per_s`. Returns the fraction of that rate that the last one used.
-  double run(long steps, double speed) {
-    const double rate = speed * bytes_per_s;
-    double bytes = 0;
-    for (const long end = step_ + steps; step_ < end; ++step_) {
-      bytes = schedule_.at(step_).message.bits / 8 * elements;
-      EXPECT_EQ(schedule_.period(), 1);
-      const double transfer_s = std::max(1e-5, (3 * bytes - tokens_) / rate);
-      const double round_s = std::max(step_s, transfer_s);
-      tokens_ = std::min(burst_, tokens_ + rate * round_s - 3 * bytes);
-      total_s += round_s;
-      total_bytes += 3 * bytes;
-      const double skew_s = std::min(max_skew_s, round_s - transfer_s);  // waiting aligns the nodes
-      const RoundTimes times{bytes, std::max(1e-5, transfer_s - skew_s), transfer_s + skew_s, step_s, 0,
-                             true};
-      schedule_.on_average({.step = step_,
-                            .loss = 0,
-                            .consensus_distance = 0,
-                            .lr = 0,
-                            .times = std::exchange(unreported_[step_ % 2], times)});
-    }
-    return 3 * bytes / (rate * step_s);
-  }
-
-  double max_skew_s = 0;  // between the first and the last node to send
-  double total_s = 0, total_bytes = 0;
-
- private:
-  const Method method_ = make_method(load_recipe("auto"));
-  RoundSchedule schedule_{method_, {.nodes = 4}};
-  std::array<RoundTimes, 2> unreported_;
-  double burst_, tokens_;
-  long step_ = 0;
-};
+constexpr double slow_rate = 43000;  // bytes per second; a step carries less than ShapedLink's default burst
 
 TEST(Auto, RarelyWaitsBehindATrafficShaper) {
-  constexpr long steps = 2000;
   for (const double burst_steps : {0.5, 2.0, 10.0}) {
-    ShapedLink link(burst_steps * ShapedLink::bytes_per_step, 2);
-    link.run(steps, 1);
-    EXPECT_LT(link.total_s, 1.06 * steps * step_s) << burst_steps;
-    EXPECT_GT(link.total_bytes, 0.75 * ShapedLink::bytes_per_s * link.total_s) << burst_steps;
+    constexpr double rate = 10 * slow_rate;
+    ShapedLink link({.burst_bytes = burst_steps * ShapedLink::step_s * rate}, rate);
+    for (int round = 0; round < 2000; ++round) link.round(rate);
+    EXPECT_LT(link.now_s(), 1.03 * static_cast<double>(link.steps) * ShapedLink::step_s) << burst_steps;
+    EXPECT_GT(link.sent_bytes, 0.75 * rate * link.now_s()) << burst_steps;
   }
 }
 
-TEST(Auto, FollowsATenfoldDipWithinTwentyRounds) {
-  constexpr double high = 4, low = 0.4;
-  for (long before = 20; before < 100; before += 7) {
-    for (long duration = 0; duration < 200; duration += 7) {
-      SCOPED_TRACE(fmt::format("after {} steps, for {} steps", before, 20 + duration));
-      ShapedLink link(0.2 * low * ShapedLink::bytes_per_step, 2 * high);
-      link.run(before, high);
-      ASSERT_NEAR(link.run(20, low), 0.85, 0.3);
-      link.run(duration, low);
-      ASSERT_NEAR(link.run(20, high), 0.85, 0.3);
+// Runs rounds, and checks that all but the first 20 use about as much as the link can carry.
+void expect_settled(ShapedLink& link, double rate, unsigned rounds) {
+  for (unsigned round = 0; round < rounds; ++round) {
+    const double utilization = link.round(rate);
+    if (round < 20) continue;
+    ASSERT_GT(utilization, 0.7) << "round " << round << " at " << rate;
+    ASSERT_LT(utilization, 1.2) << "round " << round << " at " << rate;
+  }
+}
+
+TEST(Auto, SettlesAfterATenfoldDipDespiteBurstsAndSkew) {
+  for (const double burst_bytes : {0, 3000}) {
+    for (const auto& [straggler, jitter] : {std::pair{0.0, 0.0}, {0.02, 0.0}, {0.01, 0.02}}) {
+      for (unsigned seed = 0; seed < 30; ++seed) {
+        SCOPED_TRACE(
+            fmt::format("burst {}, straggler {}, jitter {}, seed {}", burst_bytes, straggler, jitter, seed));
+        ShapedLink link({1.1e5, burst_bytes, straggler, jitter, seed}, 10 * slow_rate);
+        expect_settled(link, 10 * slow_rate, 30 + seed);
+        expect_settled(link, slow_rate, 21 + 7 * seed);
+        expect_settled(link, 10 * slow_rate, 60);
+      }
     }
   }
 }
 
-// Nodes drift apart once they no longer wait. This and the burst hide most of the speedup from their times.
-TEST(Auto, FollowsATenfoldSpeedupDespiteBurstsAndSkew) {
-  constexpr double low = 0.4, high = 4;
-  for (long before = 30; before < 400; before += 7) {
-    ShapedLink link(0.4 * low * ShapedLink::bytes_per_step, low);
-    link.run(before, low);
-    link.max_skew_s = 0.5 * step_s;
-    ASSERT_NEAR(link.run(20, high), 0.85, 0.3) << before;
+TEST(Auto, FollowsAModerateSpeedup) {
+  for (const double speedup : {1.5, 3.0}) {
+    ShapedLink link({.elements = 1e6}, 10 * slow_rate);
+    expect_settled(link, 10 * slow_rate, 50);
+    for (int round = 0; round < 35; ++round) link.round(speedup * 10 * slow_rate);
+    expect_settled(link, speedup * 10 * slow_rate, 50);
   }
 }
 

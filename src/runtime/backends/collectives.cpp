@@ -30,7 +30,7 @@ void Incoming::expect(int from, std::size_t scalar_count, ReceiveBufferPool::Blo
   scalars_received = false;
 }
 
-void TransportExchange::open(const Exchange& exchange) {
+void TransportExchange::open(const Exchange& exchange, int rank) {
   const Message& outgoing = exchange.message;
   assert((outgoing.buffer.size == 0 || outgoing.bytes.empty()) &&
          "a message has either a buffer or encoded bytes");
@@ -52,6 +52,16 @@ void TransportExchange::open(const Exchange& exchange) {
   pending_sends_ = exchange.to.empty() ? 0 : 1;
   pending_receives_ = static_cast<int>(source_count_);
   const Tag tag{exchange.channel, 0, exchange.step};
+  const auto successor =
+      static_cast<std::size_t>(std::ranges::upper_bound(exchange.to, rank) - exchange.to.begin());
+  const auto kth_receiver = [&](std::size_t k) { return (successor + k) % exchange.to.size(); };
+  confirmation_.reset();
+  if (exchange.is_confirmed && !exchange.to.empty()) {
+    const Tag confirmation_tag{exchange.channel, confirmation_phase, exchange.step};
+    confirmation_ = SendOp{exchange.to[kth_receiver(0)], confirmation_tag, {}, {}};
+    pending_sends_ += 2;
+    transport_.receive({exchange.to[kth_receiver(exchange.to.size() - 1)], confirmation_tag, {}, {}});
+  }
   // Initialize all entries first: the transport may report a message as soon as its receive is posted.
   for (std::size_t k = 0; k < source_count_; ++k)
     incoming_[k]->expect(exchange.from[k], outgoing.scalars.size(), pool_.acquire(max_bytes(k)),
@@ -60,21 +70,29 @@ void TransportExchange::open(const Exchange& exchange) {
     Incoming& state = *incoming_[k];
     transport_.receive({state.peer, tag, state.scalars, state.payload.bytes(0, max_bytes(k)), dense});
   }
-  for (std::size_t k = 0; k < exchange.to.size(); ++k)
-    transport_.send({exchange.to[k], tag, outgoing.scalars, body(k), 0, body(k).size()});
+  for (std::size_t k = 0; k < exchange.to.size(); ++k) {
+    const std::size_t index = kth_receiver(k);
+    transport_.send({exchange.to[index], tag, outgoing.scalars, body(index), 0, body(index).size()});
+  }
 }
 
-void TransportExchange::on_received(int peer, const Tag& /*tag*/, const ByteRange& bytes) {
+void TransportExchange::on_received(int peer, const Tag& tag, const ByteRange& bytes) {
+  if (tag.phase == confirmation_phase) {
+    --pending_sends_;
+    return;
+  }
   Incoming& state = **std::ranges::find(incoming_, peer, &Incoming::peer);
   state.expected = bytes.total;
   state.bytes += bytes.last - bytes.first;
   if (bytes.first == 0) state.scalars_received = true;
-  if (state.has_received(bytes.total)) --pending_receives_;
+  if (!state.has_received(bytes.total)) return;
+  if (confirmation_ && pending_receives_ == 1) transport_.send(*confirmation_);
+  --pending_receives_;
 }
 
-void TransportExchange::on_sent(int /*peer*/, const Tag& /*tag*/, std::size_t first, std::size_t last) {
+void TransportExchange::on_sent(int /*peer*/, const Tag& tag, std::size_t first, std::size_t last) {
   const std::size_t bytes = at_least_one(last - first);
-  if (unsent_bytes_.fetch_sub(bytes) == bytes) pending_sends_ = 0;
+  if (tag.phase == confirmation_phase || unsent_bytes_.fetch_sub(bytes) == bytes) --pending_sends_;
 }
 
 std::span<const Message> TransportExchange::messages() {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <vector>
 
 #include "backends/arena.h"
@@ -37,11 +38,15 @@ class TransportRound : public TransportObserver {
 };
 
 // An exchange. Send buffers must stay valid until pending_sends() is zero.
+//
+// Each rank sends to its successor first, so that no rank receives from all peers at once. In a confirmed
+// exchange, a rank that has received everything notifies its successor, whose last message it received.
 class TransportExchange final : public TransportRound {
  public:
+  static constexpr int confirmation_phase = 1;
   using TransportRound::TransportRound;
 
-  void open(const Exchange& exchange);
+  void open(const Exchange& exchange, int rank);
   [[nodiscard]] const std::atomic<int>& pending_sends() const { return pending_sends_; }
   // Returns the messages in the order of `from` once pending_receives() is zero. Valid until release().
   std::span<const Message> messages();
@@ -57,7 +62,8 @@ class TransportExchange final : public TransportRound {
   std::vector<Message> messages_;
   std::size_t source_count_ = 0;
   std::atomic<std::size_t> unsent_bytes_ = 0;
-  std::atomic<int> pending_sends_ = 0;
+  std::atomic<int> pending_sends_ = 0;  // includes the confirmations in both directions
+  std::optional<SendOp> confirmation_;
 };
 
 // An all-reduce as a direct reduce-scatter and all-gather. Each member sends every peer that peer's slice,

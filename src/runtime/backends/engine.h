@@ -87,6 +87,7 @@ class Engine {
   virtual std::span<const Message> wait(int id) = 0;
   [[nodiscard]] virtual double last_arrival_s(int id) const = 0;
   [[nodiscard]] virtual double received_s(int /*id*/) const { return now(); }
+  [[nodiscard]] virtual double confirmed_s(int id) const { return received_s(id); }
   [[nodiscard]] virtual bool is_complete(int /*id*/) const { return false; }
   virtual void release(int id) = 0;
   virtual void wait_sent(int id) = 0;
@@ -122,6 +123,9 @@ class Request {
   [[nodiscard]] double last_arrival_s() const { return engine_->last_arrival_s(id_); }
   // Returns the time at which the last message of an exchange arrived. Call it directly after wait().
   [[nodiscard]] double received_s() const { return engine_->received_s(id_); }
+  // Returns a lower bound on the time at which this node learned that its own messages had arrived. Unlike
+  // received_s(), it shows the speed of the link even to a node that sends long after the others.
+  [[nodiscard]] double confirmed_s() const { return engine_->confirmed_s(id_); }
   // Releases the received messages.
   void release() { engine_->release(id_); }
   // Returns true if wait() is known not to block.

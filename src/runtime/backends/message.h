@@ -70,6 +70,8 @@ struct Exchange {
   // If `max_bytes` is 0, the size of the encoded message from each rank in `from`. If these are equal and
   // `to` is the same as `from`, a message may also be empty.
   std::span<const std::size_t> sizes = {};
+  // Enables Request::confirmed_s(). Every rank must set it, and exchange messages with all others.
+  bool is_confirmed = false;
 
   [[nodiscard]] std::size_t max_bytes_from(std::size_t k) const {
     return sizes.empty() ? max_bytes : sizes[k];

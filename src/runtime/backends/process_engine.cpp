@@ -1,6 +1,7 @@
 #include "backends/process_engine.h"
 
 #include <cassert>
+#include <limits>
 #include <optional>
 
 #include "base/error.h"
@@ -76,7 +77,8 @@ void ProcessEngine::open(int id, const Exchange& exchange) {
   Round& current = round(id);
   current.active = &current.exchange;
   current.step = exchange.step;
-  current.exchange.open(exchange);
+  current.confirmed_s = std::numeric_limits<double>::infinity();
+  current.exchange.open(exchange, rank());
 }
 
 void ProcessEngine::open(int id, const AllReduceOp& op) {
@@ -163,7 +165,9 @@ void ProcessEngine::on_received(int peer, const Tag& tag, const ByteRange& bytes
   Round& current = find_round(tag);
   assert(current.step == tag.step);
   bytes_transferred_ += bytes.last - bytes.first;
-  current.received_s = now();
+  const bool confirms =
+      current.active == &current.exchange && tag.phase == TransportExchange::confirmation_phase;
+  (confirms ? current.confirmed_s : current.received_s) = now();
   current.active->on_received(peer, tag, bytes);
 }
 

@@ -53,7 +53,7 @@ class ProcessEngine : public Engine, private TransportObserver {
 
     std::atomic<long> step{-1};
     double last_arrival_s = 0;
-    std::atomic<double> received_s = 0;
+    std::atomic<double> received_s = 0, confirmed_s = 0;
     TransportExchange exchange;
     TransportAllReduce all_reduce;
     TransportRound* active = &exchange;  // whichever of the two was opened last
@@ -62,6 +62,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   std::span<const Message> wait(int id) override;
   double last_arrival_s(int id) const override { return round(id).last_arrival_s; }
   double received_s(int id) const final { return has_async_progress() ? round(id).received_s.load() : now(); }
+  double confirmed_s(int id) const final { return std::min(round(id).confirmed_s.load(), now()); }
   bool is_complete(int id) const override { return round(id).active->pending_receives() == 0; }
   void release(int id) override { round(id).exchange.release(); }
   void wait_sent(int id) override;

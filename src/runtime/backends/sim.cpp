@@ -176,6 +176,10 @@ class SimEngine final : public MailboxEngine {
   }
 
   double received_s(int /*id*/) const override { return clock_.receives_until_s; }
+  double confirmed_s(int /*id*/) const override {
+    const Link& link = settings_.network.link(rank_, (rank_ + size() - 1) % size());
+    return std::min(clock_.now_s, clock_.sends_until_s + 2 * link.latency_s);
+  }
   void check_interrupted() override { churn_.check_interrupted(rank_, progress_); }
 
   void await(int peer, const Round& round, Event event) override {

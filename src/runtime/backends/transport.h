@@ -14,7 +14,7 @@ namespace tacit {
 // in the same order.
 struct Tag {
   Channel channel{};
-  int phase = 0;  // all-reduce: 0 is reduce-scatter, 1 is all-gather
+  int phase = 0;  // 1 for the all-gather of an all-reduce, and for the confirmation of an exchange
   long step = 0;
 
   bool operator==(const Tag&) const = default;

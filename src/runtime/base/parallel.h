@@ -3,7 +3,6 @@
 #include <atomic>
 #include <cstddef>
 #include <exception>
-#include <system_error>
 #include <thread>
 #include <vector>
 
@@ -30,7 +29,7 @@ void parallel_for(std::size_t count, std::size_t threads, const Body& body) {
   helpers.reserve(threads);
   try {
     for (std::size_t thread = 1; thread < threads; ++thread) helpers.emplace_back(work, thread);
-  } catch (const std::system_error&) {  // NOLINT(bugprone-empty-catch): fewer threads do the work
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): fewer threads do the work
   }
   work(0);
   helpers.clear();

@@ -44,14 +44,14 @@ void AverageScalars::share_times(const PeriodStats& stats) {
   shared_bytes_ = cost.bytes;
   sums_[step_term] = maximum_term(stats.computed_s / std::max(1.0, stats.timed_steps));
   sums_[codec_term] = maximum_term(cost.codec_s);
-  sums_[shortest_term] = minimum_term(cost.transfer_s);
-  sums_[longest_term] = maximum_term(cost.transfer_s);
+  sums_[received_term] = minimum_term(cost.received_s);
+  sums_[confirmed_term] = minimum_term(cost.confirmed_s);
 }
 
 RoundTimes AverageScalars::shared_times() const {
   const double nodes = node_.engine.size();
-  std::array values = {shared_bytes_, minimum_of(sums_[shortest_term], nodes),
-                       maximum_of(sums_[longest_term], nodes), maximum_of(sums_[step_term], nodes),
+  std::array values = {shared_bytes_, minimum_of(sums_[received_term], nodes),
+                       minimum_of(sums_[confirmed_term], nodes), maximum_of(sums_[step_term], nodes),
                        maximum_of(sums_[codec_term], nodes)};
   node_.average_over_shards(values);
   return {values[0], values[1], values[2], values[3], values[4], node_.engine.overlaps_rounds()};
@@ -108,7 +108,8 @@ void AverageScalars::serialize(Archive& archive) {
   if (node_.method.rescales) archive.scalar("lr_sum", node_.stats.lr_sum);
   if (node_.method.schedule->adapts_to_link) {
     archive.scalar("bytes", cost.bytes);
-    archive.scalar("transfer_s", cost.transfer_s);
+    archive.scalar("received_s", cost.received_s);
+    archive.scalar("confirmed_s", cost.confirmed_s);
     archive.scalar("codec_s", cost.codec_s);
     archive.scalar("shared_bytes", shared_bytes_);
   }

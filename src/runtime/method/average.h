@@ -41,7 +41,7 @@ class AverageScalars {
  public:
   // The cost of a round on this node. The next round shares it.
   struct Cost {
-    double bytes = 0, transfer_s = 0, codec_s = 0;
+    double bytes = 0, received_s = 0, confirmed_s = 0, codec_s = 0;
   };
 
   explicit AverageScalars(NodeContext& node);
@@ -83,8 +83,8 @@ class AverageScalars {
     // With `adapts_to_link`, terms of extremes.h take the place of the two times.
     step_term = compute_s,
     codec_term = wait_s,
-    shortest_term,
-    longest_term,
+    received_term,
+    confirmed_term,
     first_of_scale
   };
   using Scalars = std::array<double, first_of_scale + UpdateScale::scalars>;

@@ -48,7 +48,7 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
   if (is_delayed_) all_reduce_.charge_own_message();
   const bool is_planned = node_.rounds.message.bits > 0;
-  scalars_.cost = {is_planned ? all_reduce_.message_bytes() : 0, 0, busy_s() - begin_s};
+  scalars_.cost = {.bytes = is_planned ? all_reduce_.message_bytes() : 0, .codec_s = busy_s() - begin_s};
 }
 
 // Describes the update since the last round. It may change `visit.x`.
@@ -86,7 +86,7 @@ UpdateScale::Update LookaheadRound::encode_update(float lookahead) {
     const double squared_norm =
         ops.accumulate_change(change_of(visit), residual, sends ? factor : 0, sends ? decay : 1);
     if (node_.method.rescales) sampler.read(ops, visit.chunk.offset, x);
-    if (sends) all_reduce_.encode(visit.index, residual);
+    if (sends) all_reduce_.encode(visit, residual);
     if (has_mean_) all_reduce_.add_mean(visit.index, anchor);
     ops.combine(x, std::array{Term{1, anchor}, Term{sends ? residual_share : 0, residual}});
     if (sends) all_reduce_.add_next(visit.index, lookahead, x);
@@ -101,7 +101,8 @@ bool LookaheadRound::receive() {
   const double begin_s = busy_s();
   const bool is_complete = all_reduce_.receive();
   scalars_.cost.codec_s += busy_s() - begin_s;
-  scalars_.cost.transfer_s = all_reduce_.transfer_s();
+  scalars_.cost.received_s = all_reduce_.received_s();
+  scalars_.cost.confirmed_s = all_reduce_.confirmed_s();
   return is_complete;
 }
 

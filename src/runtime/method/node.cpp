@@ -52,7 +52,7 @@ void Node::store_model() {
   if (context_.storage != nullptr && !is_in_storage()) context_.parameters.store(0, model());
 }
 
-void Node::read_stored_model(Buffer to) {
+void Node::read_stored_model(Buffer to) const {
   if (to.size > 0) context_.storage->fetch(Role::parameters, 0, to);
 }
 

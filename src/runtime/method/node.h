@@ -134,7 +134,7 @@ class Node {
   [[nodiscard]] Average& delayed_average();
   [[nodiscard]] Buffer fetch_buffer() const;
   void adopt_fetched();
-  void read_stored_model(Buffer to);
+  void read_stored_model(Buffer to) const;
   void restart_from_model();
   [[nodiscard]] double squared_distance(Chunk range, Buffer from);
   void check_stored_update();

@@ -132,11 +132,8 @@ StateVector state_vector(const Archive& archive, const Ops& ops, Buffer buffer) 
   return {buffer.size, transfer, buffer.data};
 }
 
-void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer,
-                      bool rank_local) {
-  StateVector values = state_vector(archive, ops, buffer);
-  values.is_rank_local = rank_local;
-  archive.vector(name, values);
+void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, Buffer buffer) {
+  archive.vector(name, state_vector(archive, ops, buffer));
 }
 
 Buffer NodeBuffers::allocate_owned(const Ops& ops, std::size_t size) {

@@ -111,8 +111,7 @@ void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffe
 // Describes a host or device buffer for an archive, which must outlive the result, as must `ops`.
 StateVector state_vector(const Archive& archive, const Ops& ops, Buffer buffer);
 // Saves or loads a host or device buffer.
-void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, const Buffer& buffer,
-                      bool rank_local = false);
+void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, Buffer buffer);
 
 NodeBuffers allocate_buffers(const Method& method, BufferConfig config, const Layout& layout, Engine& engine);
 

@@ -23,8 +23,10 @@ void Node::serialize(Archive& archive) {
   }
   if (is_in_storage()) context_.parameters.serialize(archive);
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
-    if (kind != BufferKind::scratch && kind != BufferKind::result)
-      serialize_buffer(archive, context_.ops, name, buffer, is_rank_local(kind));
+    if (kind == BufferKind::scratch || kind == BufferKind::result) return;
+    StateVector values = state_vector(archive, context_.ops, buffer);
+    values.is_rank_local = is_rank_local(kind);
+    archive.vector(name, values);
   });
   serialize_common(archive);
   archive.scalar("push_sum_mass", context_.mass);

@@ -44,14 +44,15 @@ std::span<const Chunk> Parameters::split(Chunk range) {
 
 double Parameters::run(std::span<const Chunk> chunks, Access access, const Body& body) {
   results_.resize(chunks.size());
-  const std::size_t threads = std::min(workspaces_.size(), chunks.size() / min_chunks_per_thread);
+  const std::size_t threads = std::min(max_threads(), chunks.size() / min_chunks_per_thread);
   parallel_for(chunks.size(), threads, [&](std::size_t index, std::size_t thread) {
-    results_[index] = visit({index, chunks[index], {}, {}}, access, workspaces_[thread], body);
+    results_[index] = visit({index, thread, chunks[index], {}, {}}, access, body);
   });
   return std::accumulate(results_.begin(), results_.end(), 0.0);
 }
 
-double Parameters::visit(Visit visit, Access access, const Workspace& workspace, const Body& body) {
+double Parameters::visit(Visit visit, Access access, const Body& body) {
+  const Workspace& workspace = workspaces_[visit.thread];
   const auto [first, size] = visit.chunk;
   visit.scratch = Chunk{0, size}.of(workspace.scratch);
   if (buffers_.x.size > 0) {

@@ -20,7 +20,8 @@ class Parameters {
  public:
   enum class Access : unsigned char { read, write, update };
   struct Visit {
-    std::size_t index;  // of the chunk in the pass
+    std::size_t index;   // of the chunk in the pass
+    std::size_t thread;  // below max_threads()
     Chunk chunk;
     Buffer x;        // its parameters; undefined at first for Access::write
     Buffer scratch;  // of the same size; empty unless has_16_bit_tensors()
@@ -31,6 +32,7 @@ class Parameters {
 
   [[nodiscard]] Chunk all() const { return {0, layout_.size()}; }
   [[nodiscard]] std::size_t max_chunk_size() const { return max_chunk_size_; }
+  [[nodiscard]] std::size_t max_threads() const { return workspaces_.size(); }
 
   // Calls `body(visit)` for each chunk, possibly on several threads, and returns the sum of its results, if
   // it has any. The sum does not depend on the number of threads. `chunks` is a Chunk, which is split evenly,
@@ -76,7 +78,7 @@ class Parameters {
   std::span<const Chunk> split(Chunk range);
   static std::span<const Chunk> split(std::span<const Chunk> chunks) { return chunks; }
   double run(std::span<const Chunk> chunks, Access access, const Body& body);
-  double visit(Visit visit, Access access, const Workspace& workspace, const Body& body);
+  double visit(Visit visit, Access access, const Body& body);
   void fetch(std::size_t first, Buffer to, Buffer scratch);
 
   const Ops& ops_;

@@ -62,7 +62,10 @@ SparseAllReduce::Partition::Partition(std::size_t elements, std::size_t slice_co
 SparseAllReduce::SparseAllReduce(NodeContext& node)
     : node_(node),
       codec_(*node.method.global_codec),
-      whole_(node.layout.size(), 1, node.parameters.max_chunk_size()) {
+      whole_(node.layout.size(), 1, node.parameters.max_chunk_size()),
+      selections_(node.parameters.max_threads()) {
+  for (kernels::Selection& selection : selections_)
+    selection.reserve(std::min(node.layout.size(), codec::sparse::max_chunk_size));
   const auto nodes = static_cast<std::size_t>(node.engine.size());
   for (int other = 0; other < node.engine.size(); ++other) {
     if (other != node.engine.rank()) others_.push_back(other);
@@ -121,9 +124,9 @@ void SparseAllReduce::clear_message() {
   for (const MessageWriter& slice : next_.slices) slice.clear();
 }
 
-void SparseAllReduce::encode(std::size_t chunk, Buffer residual) const {
-  const auto [slice, range] = next_.partition->sources[chunk];
-  next_.slices[slice].encode(node_.ops, range, residual);
+void SparseAllReduce::encode(const Parameters::Visit& visit, Buffer residual) {
+  const auto [slice, range] = next_.partition->sources[visit.index];
+  next_.slices[slice].encode(node_.ops, range, residual, selections_[visit.thread]);
 }
 
 void SparseAllReduce::add_own(const OwnMessage& message, std::size_t chunk, float weight, Buffer sum) const {
@@ -136,7 +139,7 @@ void SparseAllReduce::encode_mean(const MessageWriter& out) {
   for (std::size_t chunk = 0; chunk < sliced_->chunks.size(); ++chunk) {
     if (sliced_->sources[chunk].slice != rank()) continue;
     const Buffer residual = sliced_->chunks[chunk].relative_to(own).of(slice_residual_);
-    out.encode(node_.ops, sliced_->sources[chunk].range, residual);
+    out.encode(node_.ops, sliced_->sources[chunk].range, residual, selections_.front());
   }
   charge(codec_.encode_cost, own.size, out.bytes().size());
 }
@@ -176,8 +179,9 @@ void SparseAllReduce::post(long tag, const Message& message, std::span<const std
                      : sent_.slicing == Slicing::pipelined ? size_field_bytes + own_bytes + mean_bytes()
                                                            : own_bytes);
   }
-  request_ =
-      node_.engine.exchange({Channel::average, outbox_.tag(tag), message, others_, others_, 0, ends, sizes_});
+  const bool is_timed = sent_.bits > 0 && !is_second_pass_ && node_.engine.overlaps_rounds();
+  request_ = node_.engine.exchange(
+      {Channel::average, outbox_.tag(tag), message, others_, others_, 0, ends, sizes_, is_timed});
 }
 
 double SparseAllReduce::message_bytes() const {
@@ -187,7 +191,10 @@ double SparseAllReduce::message_bytes() const {
 
 bool SparseAllReduce::receive() {
   const std::span<const Message> others = request_.wait();
-  if (!is_second_pass_) transfer_s_ = request_.received_s() - posted_s_;
+  if (!is_second_pass_) {
+    received_s_ = request_.received_s() - posted_s_;
+    confirmed_s_ = request_.confirmed_s() - posted_s_;
+  }
   const ByteView own = outbox_.messages[outbox_.slot];
   messages_.assign(others.begin(), others.end());
   messages_.insert(messages_.begin() + node_.engine.rank(),

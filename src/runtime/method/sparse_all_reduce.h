@@ -17,7 +17,7 @@ namespace tacit {
 // regardless of the number of ranks. That mean is sent in a second pass, or with the next round's slices if
 // rounds are pipelined. Until then it waits in the residual.
 //
-// Functions that take the index of a chunk may run concurrently for different chunks, and do not fail.
+// Functions that work on one chunk may run concurrently for different chunks, and do not fail.
 class SparseAllReduce {
  public:
   explicit SparseAllReduce(NodeContext& node);
@@ -27,7 +27,7 @@ class SparseAllReduce {
   void begin(double bits, Slicing slicing);
   [[nodiscard]] std::span<const Chunk> next_chunks() const { return next_.partition->chunks; }
   // Encodes a chunk of the residual, which includes the new update, and leaves the compression error in it.
-  void encode(std::size_t chunk, Buffer residual) const;
+  void encode(const Parameters::Visit& visit, Buffer residual);
   // Adds a multiple of a chunk of the message to `sum`.
   void add_next(std::size_t chunk, float weight, Buffer sum) const { add_own(next_, chunk, weight, sum); }
   void clear_message();
@@ -44,8 +44,9 @@ class SparseAllReduce {
   void charge_own_message() const;
   // Waits for the messages, and throws Error if one is malformed. Returns false if it has sent a second pass.
   bool receive();
-  // Returns the time from sending until the first pass had arrived.
-  [[nodiscard]] double transfer_s() const { return transfer_s_; }
+  // Return the times of the first pass, counted from sending. See the functions of Request.
+  [[nodiscard]] double received_s() const { return received_s_; }
+  [[nodiscard]] double confirmed_s() const { return confirmed_s_; }
   // Adds a chunk of the mean to `sum`, between receive() and the next send() or release().
   void add_mean(std::size_t chunk, Buffer sum) const;
   void release();
@@ -101,9 +102,10 @@ class SparseAllReduce {
   NodeContext& node_;
   const Codec& codec_;
   const Partition whole_;
-  std::optional<Partition> sliced_;  // if the schedule may choose it
-  Buffer slice_residual_;            // padded to the same size on all ranks
-  bool holds_slice_ = false;         // the residual may be other than zero
+  std::optional<Partition> sliced_;             // if the schedule may choose it
+  Buffer slice_residual_;                       // padded to the same size on all ranks
+  bool holds_slice_ = false;                    // the residual may be other than zero
+  std::vector<kernels::Selection> selections_;  // by thread; a pass must not fail halfway
   std::vector<int> others_;
   Outbox outbox_;
   OwnMessage next_, sent_;
@@ -116,7 +118,7 @@ class SparseAllReduce {
   long step_ = 0;
   bool is_second_pass_ = false;
   std::span<double> scalars_;
-  double posted_s_ = 0, transfer_s_ = 0;
+  double posted_s_ = 0, received_s_ = 0, confirmed_s_ = 0;
   std::vector<Summand> summands_;  // by rank: updates, or the means of the slices
   std::vector<Bytes> loaded_;      // their bytes, if they come from a checkpoint
 };

@@ -219,10 +219,11 @@ std::vector<Tensor> tensors(const ModelSchema& schema) {
 }
 
 // Copies the tensor that the header's `entry` describes from `data` to `values`.
-void read_tensor(const std::string& path, const std::string& name, const nlohmann::json& entry,
-                 std::string_view data, Vec values) {
-  const auto offsets = entry.at("data_offsets").get<std::vector<std::size_t>>();
-  if (entry.at("dtype") != "F32") fail("{}: '{}' must be float32 (F32)", path, name);
+void read_tensor(const std::string& path, nlohmann::json::const_iterator entry, std::string_view data,
+                 Vec values) {
+  const std::string& name = entry.key();
+  const auto offsets = entry->at("data_offsets").get<std::vector<std::size_t>>();
+  if (entry->at("dtype") != "F32") fail("{}: '{}' must be float32 (F32)", path, name);
   if (offsets.size() != 2 || offsets[0] > offsets[1] || offsets[1] > data.size())
     fail("{} is truncated", path);
   const std::size_t bytes = offsets[1] - offsets[0];
@@ -306,8 +307,8 @@ void read_model(const std::filesystem::path& file, const ModelSchema& schema, Ve
   if (header_size > rest.size() || !header.is_object()) fail("{} is not a valid safetensors file", path);
   try {
     for (const Tensor& tensor : tensors(schema)) {
-      if (header.contains(tensor.name)) {
-        read_tensor(path, tensor.name, header[tensor.name], rest.substr(header_size),
+      if (const auto entry = header.find(tensor.name); entry != header.end()) {
+        read_tensor(path, entry, rest.substr(header_size),
                     (tensor.is_buffer ? buffers : x).subspan(tensor.offset, tensor.size));
       } else if (!tensor.is_buffer) {
         fail("{} has no tensor '{}'; it belongs to a different model", path, tensor.name);

@@ -149,8 +149,8 @@ void write_payload(const Selection& selection, const Quantizer& shared, Payload 
 }
 
 // Encodes one chunk into zeroed bytes.
-void encode_chunk(const ChunkFormat& format, const CodecInput& v, std::span<std::byte> out) {
-  thread_local Selection selection;
+void encode_chunk(const ChunkFormat& format, const CodecInput& v, std::span<std::byte> out,
+                  Selection& selection) {
   Payload payload = format.payload;
   select_largest(v, payload.capacity, selection);
   if (payload.is_dense() && selection.count < format.size) {
@@ -297,7 +297,7 @@ class SparseCompressor final : public Compressor {
       const std::size_t first = format.first_element(c);
       const Vec residual = v.residual.empty() ? Vec{} : v.residual.subspan(first, chunk.size);
       encode_chunk(chunk, {v.input.subspan(first, chunk.size), residual, v.decay},
-                   format.bytes_of(c, writer.bytes()));
+                   format.bytes_of(c, writer.bytes()), selection_);
     }
   }
 
@@ -309,6 +309,7 @@ class SparseCompressor final : public Compressor {
 
  private:
   Setting setting_;
+  Selection selection_;
 };
 
 // Estimates Codec::contraction. One bit preserves (2 phi(z))^2 / density of the squared norm, where z is the
@@ -365,7 +366,7 @@ void MessageWriter::clear() const {
   store_value(static_cast<std::uint8_t>(format_.setting().bits), bytes_, 2);
 }
 
-void MessageWriter::encode(const Ops& ops, ChunkRange range, Buffer values) const {
+void MessageWriter::encode(const Ops& ops, ChunkRange range, Buffer values, Selection& scratch) const {
   if (range.count == 0) return;
   if (ops.host(values).empty() && ops.encode_sparse(describe(format_, range, bytes_), values)) return;
   std::vector<float> staged;
@@ -373,7 +374,7 @@ void MessageWriter::encode(const Ops& ops, ChunkRange range, Buffer values) cons
   for (std::size_t c = range.first, done = 0; c < range.first + range.count;
        done += format_.chunk(c++).size) {
     const Vec part = all.subspan(done, format_.chunk(c).size);
-    encode_chunk(format_.chunk(c), {part, part, 0}, format_.bytes_of(c, bytes_));
+    encode_chunk(format_.chunk(c), {part, part, 0}, format_.bytes_of(c, bytes_), scratch);
   }
   write_back(ops, all, values);
 }

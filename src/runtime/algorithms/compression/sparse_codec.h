@@ -4,6 +4,7 @@
 #include "algorithms/compression/codec.h"
 #include "algorithms/compression/sparse_format.h"
 #include "kernels/ops.h"
+#include "kernels/select.h"
 
 namespace tacit::codec::sparse {
 
@@ -51,8 +52,8 @@ class MessageWriter {
   [[nodiscard]] MessageReader reader() const { return {format_, bytes_}; }
   void clear() const;
   // Encodes the elements of `range`, once, and replaces them with the compression error. Different ranges may
-  // be encoded concurrently.
-  void encode(const Ops& ops, ChunkRange range, Buffer values) const;
+  // be encoded concurrently. On the host, this does not allocate if `scratch` has room for one chunk.
+  void encode(const Ops& ops, ChunkRange range, Buffer values, kernels::Selection& scratch) const;
 
  private:
   MessageFormat format_;

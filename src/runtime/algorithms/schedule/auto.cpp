@@ -6,16 +6,15 @@
 #include "algorithms/schedule/auto.h"
 
 #include <algorithm>
-#include <array>
 #include <cmath>
 #include <fstream>
 #include <limits>
 #include <map>
 #include <nlohmann/json.hpp>
-#include <numeric>
 #include <optional>
 #include <utility>
 
+#include "algorithms/schedule/link_estimate.h"
 #include "base/error.h"
 
 namespace tacit::schedule {
@@ -27,7 +26,6 @@ constexpr double scalar_bytes = 140;      // piggybacked on every message
 constexpr double min_bytes = 64;          // a smaller message would save little, given its scalars
 constexpr double utilization = 0.85;      // of the link, by overlapped rounds
 constexpr double max_step_growth = 1.02;  // per round, so that a series of slow steps is ignored
-constexpr double idle_fraction = 0.2;     // of the expected transfer time; less means an idle link
 constexpr long scatter_gain = 3;          // the factor by which a reduce-scatter must shorten the period
 // Compressing a round takes LinkStats::codec_s * (1 + codec_slope * bits sent per element).
 constexpr double codec_slope = 3;
@@ -134,78 +132,6 @@ struct LinkModel {
   }
 };
 
-// The latest values of a measurement.
-class History {
- public:
-  void add(double value) {
-    std::shift_right(values_.begin(), values_.end(), 1);
-    values_[0] = value;
-  }
-  void fill(double value) { values_.fill(value); }
-  [[nodiscard]] double min() const { return std::ranges::min(values_); }
-  [[nodiscard]] double min_of_last_two() const { return std::min(values_[0], values_[1]); }
-  [[nodiscard]] double max_of_last_two() const { return std::max(values_[0], values_[1]); }
-  void serialize(Archive& archive, std::string_view name) {
-    for (std::size_t k = 0; k < values_.size(); ++k)
-      archive.scalar(fmt::format("{}.{}", name, k), values_[k]);
-  }
-
- private:
-  std::array<double, 6> values_{};
-};
-
-// Limits how fast the estimated time per byte may fall. A traffic shaper delivers bursts at once, so a link
-// that is not saturated can seem far faster than it is, and sending more then causes a slowdown. After a
-// slowdown, the estimate therefore holds for some rounds. If slowdowns recur, it holds for longer and then
-// falls more slowly. A real change of the link ends the hold.
-class SpeedupLimiter {
- public:
-  // `is_idle` says that the last node to send barely had to wait.
-  double next(double previous, double measured, bool is_idle) {
-    constexpr double min_slowdown = 1.15, trial_gain = 1.5, real_change = 3;
-    // A link that falls idle after a long busy period is either faster, or the nodes have drifted apart. A
-    // trial of a few larger rounds decides: only a faster link stays idle. A failed trial costs little.
-    trial_rounds_ = is_idle && busy_rounds_ >= long_busy_period ? trial_rounds_ + 1 : 0;
-    const bool is_faster = trial_rounds_ == trial_length;
-    if (trial_rounds_ > 0 && !is_faster)
-      return std::max(measured, previous / (trial_rounds_ == 1 ? trial_gain : 1));
-    busy_rounds_ = is_idle ? 0 : busy_rounds_ + 1;
-    const bool is_slower = last_worst_ > 0 && measured > real_change * last_worst_;
-    if (is_faster || is_slower || ++rounds_ > hold_ + recurs_within) {
-      rounds_ = hold_ = 0;
-      worst_ = last_worst_ = 0;
-    }
-    if (is_faster) return std::max(measured, previous / real_change);
-
-    if (measured > min_slowdown * previous && (hold_ == 0 || rounds_ > hold_)) {
-      hold_ = hold_ == 0 ? min_hold : std::min(4 * hold_, max_hold);
-      last_worst_ = std::exchange(worst_, 0);
-      rounds_ = 0;
-    }
-    if (hold_ == 0 || rounds_ > hold_) return std::max(measured, previous / (hold_ > min_hold ? 1.05 : 1.3));
-    worst_ = std::max(worst_, measured);
-    // The better of the last two holds is used, so that one stall cannot throttle many rounds.
-    return std::max(measured, hold_ > min_hold ? std::min(worst_, last_worst_) : worst_);
-  }
-  void serialize(Archive& archive) {
-    archive.scalar("rounds_since_slowdown", rounds_);
-    archive.scalar("hold", hold_);
-    archive.scalar("busy_rounds", busy_rounds_);
-    archive.scalar("trial_rounds", trial_rounds_);
-    archive.scalar("worst", worst_);
-    archive.scalar("last_worst", last_worst_);
-  }
-
- private:
-  static constexpr long min_hold = 8, max_hold = 128, recurs_within = 48;  // rounds
-  static constexpr long long_busy_period = 16, trial_length = 4;
-
-  long rounds_ = 0, hold_ = 0;         // since the last slowdown; 0 if there was none
-  long busy_rounds_ = 0;               // since the link was last idle, not counting trials
-  long trial_rounds_ = 0;              // 0 outside of a trial
-  double worst_ = 0, last_worst_ = 0;  // measured during the last two holds
-};
-
 class AutoState final : public ScheduleState {
  public:
   AutoState(const Horizon& horizon, AutoRule rule)
@@ -227,8 +153,7 @@ class AutoState final : public ScheduleState {
   void on_probe(const LinkStats& link) override {
     wants_probe_ = false;
     link_ = link;
-    s_per_byte_.fill(link.s_per_byte);
-    min_s_per_byte_.fill(0);
+    estimate_ = LinkEstimate(link.s_per_byte);
     step_s_.fill(link.step_s);
     adopt(may_average_gradients_ && model().affords_gradients() ? Plan{}
                                                                 : model().plan(model().prefers_scatter()));
@@ -248,35 +173,28 @@ class AutoState final : public ScheduleState {
     wants_probe_ = wants_probe_ || (is_synchronous() && nodes_ > 1 && rule_.replay.empty());
   }
 
-  // Ranks post at different times: a late rank measures too short a transfer, and the others too long a one.
-  // The midpoint cancels that. Other delays only add time, so the estimate is the minimum over recent rounds,
-  // unless even the last rank has measured more.
+  // Other delays only add to the measured times, so estimates use the minimum over recent rounds.
   void on_average(const AverageStats& stats) override {
     const RoundTimes& times = stats.times;
     if (nodes_ == 1 || times.bytes == 0 || !(times.step_s > 0) || !rule_.replay.empty()) return;
-    const double period_s = static_cast<double>(plan_.period) * std::min(times.step_s, link_.step_s);
-    const double transfer_s =
-        std::midpoint(times.shortest_s,
-                      std::clamp(period_s, times.shortest_s, std::max(times.shortest_s, times.longest_s)));
+    const double transfer_s = std::max(times.received_s, times.confirmed_s - link_.latency_s);
     link_.latency_s = std::min(link_.latency_s, transfer_s);
-    const auto per_byte = [&](double seconds) {
-      return std::max(seconds - link_.latency_s, seconds / 20) /
-             ((nodes_ - 1) * (times.bytes + scalar_bytes));
-    };
-    s_per_byte_.add(per_byte(transfer_s));
-    min_s_per_byte_.add(per_byte(times.shortest_s));
+    const bool is_faster = estimate_.observe(std::max(transfer_s - link_.latency_s, transfer_s / 20) /
+                                             ((nodes_ - 1) * (times.bytes + scalar_bytes)));
     step_s_.add(times.step_s);
     const int passes = plan_.message.scatters && !plan_.message.overlaps ? 2 : 1;
     const double codec_s =
         times.codec_s / (1 + codec_slope * 8 * passes * (nodes_ - 1) * times.bytes / link_.elements);
     codec_s_.min() > 0 ? codec_s_.add(codec_s) : codec_s_.fill(codec_s);
-    link_.s_per_byte =
-        limiter_.next(link_.s_per_byte, std::max(s_per_byte_.min(), min_s_per_byte_.min_of_last_two()),
-                      min_s_per_byte_.max_of_last_two() < idle_fraction * link_.s_per_byte);
+    link_.s_per_byte = estimate_.s_per_byte();
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
-    if (const std::optional<Plan> plan = model().revise(plan_)) adopt(*plan);
+    if (const std::optional<Plan> plan = model().revise(plan_)) {
+      adopt(*plan);
+    } else if (is_faster) {  // revise() may ignore a small step as noise
+      adopt(model().plan(plan_.message.scatters));
+    }
   }
 
   long period() const override { return plan_.period; }
@@ -297,11 +215,8 @@ class AutoState final : public ScheduleState {
     archive.scalar("ratio", ratio_);
     archive.scalar("elements", link_.elements);
     archive.scalar("latency_s", link_.latency_s);
-    archive.scalar("estimated_s_per_byte", link_.s_per_byte);
     archive.scalar("estimated_step_s", link_.step_s);
-    limiter_.serialize(archive);
-    s_per_byte_.serialize(archive, "s_per_byte");
-    min_s_per_byte_.serialize(archive, "min_s_per_byte");
+    estimate_.serialize(archive);
     step_s_.serialize(archive, "step_s");
     codec_s_.serialize(archive, "codec_s");
   }
@@ -324,8 +239,8 @@ class AutoState final : public ScheduleState {
   double excess_wait_ = 0;  // of synchronous steps
   double ratio_ = 0;        // the reason for the plan
   LinkStats link_;
-  History s_per_byte_, min_s_per_byte_, step_s_, codec_s_;
-  SpeedupLimiter limiter_;
+  History step_s_, codec_s_;
+  LinkEstimate estimate_;
 };
 
 // Reads the plans that a run has logged.

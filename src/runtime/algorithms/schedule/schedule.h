@@ -40,9 +40,11 @@ struct LinkStats {
 
 // The timing of the previous average.
 struct RoundTimes {
-  double bytes = 0;                      // of one message; 0 if there is no measurement
-  double shortest_s = 0, longest_s = 0;  // over nodes, from sending until all messages had arrived
-  double step_s = 0, codec_s = 0;        // of the slowest node
+  double bytes = 0;  // of one message; 0 if there is no measurement
+  // The shortest times that any node measured after sending, which excludes waiting for a slow node.
+  double received_s = 0;           // until all messages had arrived
+  double confirmed_s = 0;          // until its own were confirmed; a lower bound
+  double step_s = 0, codec_s = 0;  // of the slowest node
   bool overlaps = false;
 };
 

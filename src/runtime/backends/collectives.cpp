@@ -57,10 +57,9 @@ void TransportExchange::open(const Exchange& exchange, int rank) {
   const auto kth_receiver = [&](std::size_t k) { return (successor + k) % exchange.to.size(); };
   confirmation_.reset();
   if (exchange.is_confirmed && !exchange.to.empty()) {
-    const Tag confirmation_tag{exchange.channel, confirmation_phase, exchange.step};
-    confirmation_ = SendOp{exchange.to[kth_receiver(0)], confirmation_tag, {}, {}};
+    confirmation_ =
+        SendOp{exchange.to[kth_receiver(0)], {exchange.channel, confirmation_phase, exchange.step}, {}, {}};
     pending_sends_ += 2;
-    transport_.receive({exchange.to[kth_receiver(exchange.to.size() - 1)], confirmation_tag, {}, {}});
   }
   // Initialize all entries first: the transport may report a message as soon as its receive is posted.
   for (std::size_t k = 0; k < source_count_; ++k)
@@ -70,6 +69,8 @@ void TransportExchange::open(const Exchange& exchange, int rank) {
     Incoming& state = *incoming_[k];
     transport_.receive({state.peer, tag, state.scalars, state.payload.bytes(0, max_bytes(k)), dense});
   }
+  if (confirmation_)
+    transport_.receive({exchange.to[kth_receiver(exchange.to.size() - 1)], confirmation_->tag, {}, {}});
   for (std::size_t k = 0; k < exchange.to.size(); ++k) {
     const std::size_t index = kth_receiver(k);
     transport_.send({exchange.to[index], tag, outgoing.scalars, body(index), 0, body(index).size()});

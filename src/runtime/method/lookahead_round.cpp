@@ -28,6 +28,9 @@ void LookaheadRound::begin_message() {
 void LookaheadRound::send(Buffer /*snapshot*/) {
   const double begin_s = busy_s();
   const DelayTiming& timing = node_.schedule.delay_timing();
+  // The last node to enter a blocking round leaves it before its own messages have arrived.
+  if (!is_delayed_)
+    scalars_.cost.confirmed_s = std::max(scalars_.cost.confirmed_s, all_reduce_.confirmed_s());
   is_delayed_ = node_.rounds.is_delayed;
   float lookahead = 1;
   if (is_delayed_) lookahead += 1 / static_cast<float>(timing.due_step - timing.sent_step);

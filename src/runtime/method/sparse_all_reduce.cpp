@@ -189,6 +189,12 @@ double SparseAllReduce::message_bytes() const {
                             : static_cast<double>(sent_.ends.back()) / static_cast<double>(sent_.ends.size());
 }
 
+double SparseAllReduce::confirmed_s() const {
+  const Request& released = outbox_.requests[sent_slot_];
+  const bool is_timed = released.is_open() && !is_second_pass_ && node_.engine.has_async_progress();
+  return is_timed ? released.confirmed_s() - posted_s_ : confirmed_s_;
+}
+
 bool SparseAllReduce::receive() {
   const std::span<const Message> others = request_.wait();
   if (!is_second_pass_) {

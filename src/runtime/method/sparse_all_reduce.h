@@ -46,7 +46,8 @@ class SparseAllReduce {
   bool receive();
   // Return the times of the first pass, counted from sending. See the functions of Request.
   [[nodiscard]] double received_s() const { return received_s_; }
-  [[nodiscard]] double confirmed_s() const { return confirmed_s_; }
+  // After release(), this includes a confirmation that has arrived since, if the engine can time it.
+  [[nodiscard]] double confirmed_s() const;
   // Adds a chunk of the mean to `sum`, between receive() and the next send() or release().
   void add_mean(std::size_t chunk, Buffer sum) const;
   void release();

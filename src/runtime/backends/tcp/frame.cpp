@@ -48,7 +48,7 @@ Frame read_frame(std::span<const std::byte, header_bytes> from) {
 
 std::string describe(const Tag& tag) {
   return fmt::format("{} at step {}{}", name_of(tag.channel), tag.step,
-                     tag.phase == 1 ? " (all-gather)" : "");
+                     tag.phase == 1 ? " (all-gather or confirmation)" : "");
 }
 
 void SendQueue::post(const SendOp& op, std::size_t first, std::size_t stride) {

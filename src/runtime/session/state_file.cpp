@@ -219,7 +219,7 @@ std::vector<Tensor> tensors(const ModelSchema& schema) {
 }
 
 // Copies the tensor that the header's `entry` describes from `data` to `values`.
-void read_tensor(const std::string& path, nlohmann::json::const_iterator entry, std::string_view data,
+void read_tensor(const std::string& path, const nlohmann::json::const_iterator& entry, std::string_view data,
                  Vec values) {
   const std::string& name = entry.key();
   const auto offsets = entry->at("data_offsets").get<std::vector<std::size_t>>();

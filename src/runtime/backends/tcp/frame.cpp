@@ -102,7 +102,7 @@ bool SendQueue::add(Frame frame, std::span<const double> scalars, std::span<cons
   prefixes_.resize(begin + header_bytes);
   const auto scalar_bytes = std::as_bytes(scalars);
   prefixes_.insert(prefixes_.end(), scalar_bytes.begin(), scalar_bytes.end());
-  spans_.push_back(std::span(prefixes_).subspan(begin));
+  spans_.emplace_back(std::span(prefixes_).subspan(begin));
   spans_.push_back(chunk);
   bytes_ += size + chunk.size();
   return true;

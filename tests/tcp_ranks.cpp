@@ -85,7 +85,13 @@ void ForkedRanks::signal(int rank, int number) const {
 
 void ForkedRanks::await_mark(int rank) const {
   const auto path = ranks_.directory().path() / fmt::format("mark-{}", rank);
-  while (!std::filesystem::exists(path)) std::this_thread::sleep_for(std::chrono::milliseconds(5));
+  for (double waited_s = 0; !std::filesystem::exists(path); waited_s += 0.005) {
+    if (waited_s > 120) {
+      fail("rank {} has not reached its mark; its error is '{}'", rank,
+           TempDirectory::read(ranks_.directory().path() / fmt::format("error-{}", rank)));
+    }
+    std::this_thread::sleep_for(std::chrono::milliseconds(5));
+  }
 }
 
 std::string ForkedRanks::wait_for_exit(int rank, double seconds) {

@@ -302,7 +302,7 @@ def count_loss_reads(steps=20):
 def overlap(method, **settings):
     """Return the model trained with overlap_backward, and the errors for modifying gradients that were already sent."""
     final = train_with_tacit(method, overlap_backward=True, **settings)
-    errors = []
+    errors, group = [], default_group()
     for modify in (lambda model: loss_of(model, 0).backward(),
                    lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)):
         model = make_model()
@@ -315,6 +315,7 @@ def overlap(method, **settings):
                 wrapper.step()
         except tacit.Error as error:
             errors.append(str(error))
+            dist.barrier(group)  # otherwise a slower rank may report the closed session instead of its own error
             wrapper.session.close()
     return final, errors
 

@@ -135,6 +135,9 @@ int tacit_abi(void);
 const char* tacit_version(void);
 /* Returns the message of the last failure on this thread. It is valid until the thread's next failure. */
 const char* tacit_last_error(void);
+/* Returns the sum of squares of `count` values in host memory, computed on the calling thread. It is NaN or
+ * infinite if a value is, so it serves to check gradients. */
+double tacit_squared_norm(const float* values, size_t count);
 
 /* ---- Setup ---- */
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 import torch
 
 from . import _shards
-from ._native import GradientStatus
+from ._native import GradientStatus, library
 
 
 @torch.no_grad()
@@ -25,13 +25,20 @@ def norm(parameters: Iterable[torch.Tensor]) -> float:
         if gradient.dtype == torch.float16:
             norms.append(torch.linalg.vector_norm(gradient, dtype=torch.float32))
         elif gradient.numel() >= 1 << 16 and gradient.is_cpu and gradient.dtype == torch.float32 and gradient.is_contiguous():
-            norms.append(gradient.view(-1).dot(gradient.view(-1)).sqrt())  # PyTorch's norm is slower than memory on the CPU
+            norms.append(_host_norm(gradient.view(-1)))
         else:
             batched.append(gradient)
     norms += torch._foreach_norm(batched) if batched else []
     if all(n.is_cpu for n in norms):
         return math.hypot(*map(float, norms))
     return float(torch.linalg.vector_norm(torch.stack([n.to(norms[0].device) for n in norms])))
+
+
+def _host_norm(vector: torch.Tensor) -> torch.Tensor:
+    """Return the norm of a float32 vector. On the CPU, PyTorch's own norm is slower than memory."""
+    if torch.get_num_threads() > 1:
+        return vector.dot(vector).sqrt()
+    return torch.tensor(math.sqrt(library.tacit_squared_norm(vector.data_ptr(), len(vector))), device="cpu")
 
 
 class SpikeDetector:

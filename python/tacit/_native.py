@@ -111,6 +111,7 @@ def _load() -> ctypes.CDLL:
     pointer, text, integer, size, real = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_double
     library.tacit_version.restype = library.tacit_last_error.restype = text
     library.tacit_close.restype = library.tacit_free_state.restype = None
+    library.tacit_squared_norm.restype, library.tacit_squared_norm.argtypes = real, (pointer, size)
     library.tacit_open.argtypes = text, pointer
     arguments_after_session: dict[str, tuple[type, ...]] = {
         "set": (text, text), "bind": (integer, integer, pointer, size), "set_interrupt_callback": (InterruptCallback, pointer),

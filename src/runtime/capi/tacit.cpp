@@ -17,6 +17,7 @@
 #include "base/text.h"
 #include "capi/bound_tensors.h"
 #include "capi/callback_backend.h"
+#include "kernels/norm.h"
 #include "method/adjust.h"
 #include "session/external_loop.h"
 #include "session/host.h"
@@ -255,6 +256,10 @@ const char* tacit_version(void) {
 
 const char* tacit_last_error(void) {
   return last_error.c_str();
+}
+
+double tacit_squared_norm(const float* values, size_t count) {
+  return tacit::kernels::approximate_squared_norm({values, count});
 }
 
 int tacit_open(const char* method, tacit_session** session) {

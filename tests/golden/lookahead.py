@@ -9,7 +9,7 @@ from sparse import sparse_message
 
 class Sparse(Codec):
     """The `sparse` codec for one chunk and at most two levels. Margins are absolute, like the rounding errors of x."""
-    error_decay = 0.99  # in overlapped rounds
+    error_decay = 0.99  # in overlapped rounds, until LookaheadRun sets it for each node
 
     def __init__(self, density, bits):
         assert bits <= 2
@@ -78,6 +78,9 @@ class LookaheadRun(Run):
         u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
         q = codec.roundtrip_with_feedback(F32(self.scale.gain * self.scale.length) * u, keys, 1)
         self.x = self.x0 = self.anchor + F32(0.15) * codec.residual + F32(1 + 1 / self.recipe.delay) * q
+        if self.globals % 16 == 0:
+            lengths, full = np.linalg.norm(u, axis=1, keepdims=True), 1e-3 * np.linalg.norm(np.atleast_2d(self.anchor)[0])
+            codec.error_decay = 1 - 0.01 * (np.minimum(lengths / full, 1) if full else 1)
         self.pending, self.lr_sum = (q, u.astype(float) / self.lr_sum, keys.shared), 0
         self.traffic.send(self.n - 1, codec.bytes + 8 * 16)  # 15 scalars and the weight
 

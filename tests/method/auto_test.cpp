@@ -60,8 +60,8 @@ LoggedRun run_logged(const RunCase& test_case) {
   run.result = run_case(test_case, [&](int rank, Trainer& trainer) {
     const PeriodStep& change = trainer.node().period_change();
     if (rank != 0 || change.step < 0 || (!run.plans.empty() && run.plans.back().step == change.step)) return;
-    const auto [bits, overlaps, scatters] = change.message;
-    run.plans.push_back({change.step, change.from, change.to, "", 0, bits, overlaps, scatters});
+    const auto [bits, overlaps, scatters, background] = change.message;
+    run.plans.push_back({change.step, change.from, change.to, "", 0, bits, overlaps, scatters, background});
   });
   return run;
 }
@@ -166,6 +166,46 @@ void expect_settled(ShapedLink& link, double rate, unsigned rounds) {
     ASSERT_GT(utilization, 0.7) << "round " << round << " at " << rate;
     ASSERT_LT(utilization, 1.2) << "round " << round << " at " << rate;
   }
+}
+
+// Returns the plan changes of two nodes with 0.5 s steps. A round blocks for `inline_s`, or for
+// `background_s` if it is encoded in the background.
+std::vector<PeriodStep> plans_for_codec(double inline_s, double background_s, bool has_background) {
+  constexpr double elements = 1e8, s_per_byte = 8e-8, long_step_s = 0.5;
+  const Method method = make_method(load_recipe("auto"));
+  RoundSchedule schedule(method, {.nodes = 2});
+  schedule.on_probe(
+      0, {.elements = elements, .s_per_byte = s_per_byte, .step_s = long_step_s, .overlaps = true});
+  std::vector<PeriodStep> plans;
+  for (long step = 0; step < 1000; ++step) {
+    if (const StepRounds rounds = schedule.at(step); rounds.starts == RoundType::average) {
+      const double bytes = rounds.message.bits / 8 * elements, transfer_s = bytes * s_per_byte;
+      const double codec_s =
+          (rounds.message.background ? background_s : inline_s) * (1 + 3 * rounds.message.bits);
+      schedule.on_average(
+          {.step = step,
+           .loss = 0,
+           .consensus_distance = 0,
+           .lr = 0,
+           .times = {bytes, transfer_s, transfer_s, long_step_s, codec_s, true, has_background}});
+    }
+    schedule.close(step);
+    if (schedule.change().step == step + 1) plans.push_back(schedule.change());
+  }
+  return plans;
+}
+
+TEST(Auto, EncodesInTheBackgroundOnlyIfCompressionIsSlow) {
+  EXPECT_FALSE(plans_for_codec(0.05, 0.03, true).back().message.background);
+  EXPECT_FALSE(plans_for_codec(0.4, 0.25, false).back().message.background);
+  const PeriodStep plan = plans_for_codec(0.4, 0.25, true).back();
+  EXPECT_TRUE(plan.message.background && plan.message.overlaps);
+  EXPECT_LT(0.25 * (1 + 3 * plan.message.bits) / (0.5 * static_cast<double>(plan.to)), 0.1);
+}
+
+TEST(Auto, DoesNotOscillateIfTheBackgroundMakesCompressionFaster) {
+  for (const double inline_s : {0.1, 0.13, 0.14, 0.16, 0.2, 0.4})
+    EXPECT_LT(plans_for_codec(inline_s, 0.6 * inline_s, true).back().step, 100) << inline_s;
 }
 
 TEST(Auto, SettlesAfterATenfoldDipDespiteBurstsAndSkew) {

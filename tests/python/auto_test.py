@@ -151,14 +151,16 @@ def scatter_quadratic(plans, steps):
         return model[0].tolist()
 
 
+def compress(residual):
+    """Return the one-bit message for each vector along the last axis, and subtract it in place."""
+    level = torch.from_numpy(np.abs(residual).mean(-1, keepdims=True)).bfloat16().float().numpy()
+    message = np.sign(residual) * level
+    residual -= message
+    return message
+
+
 def scatter_reference(steps):
     """Follow "Many ranks" in docs/concepts/schedules.md, with a period of 2 and one bit per element."""
-    def compress(residual):  # in place; the last axis is a slice
-        level = torch.from_numpy(np.abs(residual).mean(-1, keepdims=True)).bfloat16().float().numpy()
-        message = np.sign(residual) * level
-        residual -= message
-        return message
-
     targets = scatter_targets().reshape(3, 3, 100)  # rank, slice, element
     x, x0, e, q = (np.zeros_like(targets) for _ in range(4))
     shared, slice_residuals, means = (np.zeros_like(targets[0]) for _ in range(3))
@@ -177,6 +179,46 @@ def test_reduce_scatter_follows_the_documented_rule(tmp_path):
     plans.write_text(json.dumps({"type": "period", "step": 0, "to": 2, "bits": 1, "scatters": True, "overlaps": True}))
     models = job.run("auto_test.scatter_quadratic", 3, plans=str(plans), steps=24)
     np.testing.assert_allclose(models, scatter_reference(24), atol=1e-5)
+
+
+def fine_tune_quadratic(plans, lr):
+    """Return this rank's model after each SGD step from a start that is long compared with the updates."""
+    model, models = torch.nn.ParameterList([torch.ones(300)]), []
+    with wrap(torch.optim.SGD(model.parameters(), lr), model, "auto", schedule=f'auto(replay="{plans}")') as optimizer:
+        for _ in range(60):
+            model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
+            optimizer.step()
+            models.append(model[0].tolist())
+    return models
+
+
+def fine_tune_reference(lr):
+    """Follow "The update rule" and "Large models" in docs/concepts/schedules.md, with a period of 3 and one bit per element."""
+    targets = scatter_targets()
+    x, x0, e, q = np.ones_like(targets), np.ones_like(targets), np.zeros_like(targets), np.zeros_like(targets)
+    shared, decay, models = np.ones_like(targets[0]), 0.99, []
+    for step in range(60):
+        x = x - lr * (x - targets)
+        if step % 3 == 0:
+            u, shared = x - x0, shared + q.mean(0)
+            e = decay * e + u
+            x = shared + 0.15 * e
+            q = compress(e)
+            x0 = shared + 4 / 3 * q + 0.15 * e
+            if step // 3 % 16 == 0:
+                decay = 1 - 0.01 * np.minimum(1, np.linalg.norm(u, axis=1, keepdims=True) / (1e-3 * np.linalg.norm(shared)))
+        elif step % 3 == 1:
+            x = x + (4 / 3 - 0.15) * q
+        models.append(x)
+    return np.stack(models, axis=1)
+
+
+@pytest.mark.parametrize("lr", [0.05, 1e-4])
+def test_background_encoding_and_the_residuals_decay_follow_the_documented_rule(tmp_path, lr):
+    plans = tmp_path / "run.jsonl"
+    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 3, "bits": 1, "overlaps": True, "background": True}))
+    errors = np.abs(job.run("auto_test.fine_tune_quadratic", 3, plans=str(plans), lr=lr) - fine_tune_reference(lr))
+    assert np.quantile(errors, 0.9) < 1e-5  # rounding can flip the sign of a residual near zero
 
 
 def save_or_resume(plans, file):

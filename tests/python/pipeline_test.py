@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, se
 
 import job
 import tacit.torch
-from tacit import _frozen, _group, _state
+from tacit import _frozen, _gradients, _group, _state
 from training import default_group, on_device, rank, recorded_warnings
 
 SIZE = 200_003
@@ -27,6 +27,12 @@ METHODS = {
     "delayed random-k": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="randk"),
     "streaming": tacit.Recipe("streaming-diloco", schedule="every(4)", fragments=2, delay=2, outer="slowmo"),
 }
+PLAN_KEYS = ("step", "to", "bits", "overlaps", "scatters", "background")
+PLANS = {
+    "changing plans": [(0, 1, 0.3, True, True), (5, 2, 1.5, True, False), (8, 1, 1, False, True), (9, 1, 4, True, True)],
+    "background": [(0, 3, 0.3, True, False, True), (5, 2, 0.1, True, False, True), (8, 1, 1, True, False, True),
+                   (9, 1, 1, False, False, False), (11, 3, 0.3, True, False, True)],
+}
 
 
 def on_ranks(function, ranks=2, **arguments):
@@ -34,15 +40,12 @@ def on_ranks(function, ranks=2, **arguments):
 
 
 def method_named(name):
-    """Return one of METHODS, or `auto` with plans that change between all kinds of round."""
-    if name != "changing plans":
+    """Return one of METHODS, or `auto` with one of PLANS."""
+    if name not in PLANS:
         return METHODS[name]
-    plans = [(0, 1, 0.3, True, True), (5, 2, 1.5, True, False), (8, 1, 1, False, True), (9, 1, 4, True, True)]
     path = pathlib.Path(f"plans-{rank()}.jsonl")
-    path.write_text("\n".join(json.dumps({"type": "period", **dict(zip(("step", "to", "bits", "overlaps", "scatters"), plan))})
-                              for plan in plans))
-    path.replace("plans.jsonl")
-    return tacit.Auto(replay="plans.jsonl")
+    path.write_text("\n".join(json.dumps({"type": "period", **dict(zip(PLAN_KEYS, plan))}) for plan in PLANS[name]))
+    return tacit.Auto(replay=str(path.replace(f"{name}.jsonl")))
 
 
 def start(method, sizes=(SIZE,), dtype=torch.float32, **settings):
@@ -75,16 +78,16 @@ def final_digest(method, steps=12, **settings):
 
 def vary_threads_and_tensors():
     size, results = 2_300_000, []
-    for name in ("lookahead", "local"):
+    for name in ("lookahead", "background", "local"):
         torch.set_num_threads(1)
-        expected = final_digest(METHODS[name], 4, sizes=(size,))
+        expected = final_digest(method_named(name), 4, sizes=(size,))
         with mock.patch.object(torch, "get_num_threads", lambda: 3):
-            results.append(final_digest(METHODS[name], 4, sizes=(5, 70_000, 0, size - 70_008, 3)) == expected)
+            results.append(final_digest(method_named(name), 4, sizes=(5, 70_000, 0, size - 70_008, 3)) == expected)
     return results
 
 
 def test_results_do_not_depend_on_threads_or_tensor_boundaries():
-    assert on_ranks(vary_threads_and_tensors) == ([True, True], [True, True])
+    assert on_ranks(vary_threads_and_tensors) == ([True] * 3, [True] * 3)
 
 
 def train_with_changing_plans():
@@ -140,10 +143,36 @@ def resume(library, names, dtype):
 
 
 @pytest.mark.parametrize("library, dtype, names", [
-    ("safetensors", "float32", [*METHODS, "changing plans"]), ("dcp", "float32", ["lookahead", "local", "changing plans"]),
+    ("safetensors", "float32", [*METHODS, *PLANS]), ("dcp", "float32", ["lookahead", "local", *PLANS]),
     ("dcp", "bfloat16", ["lookahead", "local"])])
 def test_named_tensors_resume_bitwise(library, dtype, names):
     assert on_ranks(resume, 3, library=library, names=names, dtype=dtype) == ([], [], [])
+
+
+def choose_a_plan(directory):
+    """Return the final model of a run whose steps are much shorter than a pass over the model."""
+    model, optimizer = start(tacit.Auto(max_mbit_per_s=1000, max_period=4), sizes=(4_000_000,), output_dir=directory, guard=False)
+    model[0].grad = torch.randn_like(model[0])
+    with optimizer:
+        for _ in range(40):
+            optimizer.step()
+    return digest(model)
+
+
+def test_auto_encodes_in_the_background_if_compression_is_slow(tmp_path):
+    first, second = on_ranks(choose_a_plan, directory=str(tmp_path))
+    records = map(json.loads, (tmp_path / "run.jsonl").read_text().splitlines())
+    assert first == second and [record for record in records if record["type"] == "period"][-1]["background"]
+
+
+@pytest.mark.parametrize("value", [0.0, 1e6, float("inf"), float("nan")])
+@pytest.mark.parametrize("index", [0, 50_001, SIZE - 1])
+def test_the_gradient_norm_covers_every_element(value, index):
+    parameter = torch.zeros(SIZE)
+    parameter.grad = torch.randn(SIZE)
+    parameter.grad[index] = value
+    with mock.patch.object(torch, "get_num_threads", lambda: 1):
+        assert _gradients.norm([parameter]) == pytest.approx(float(parameter.grad.double().norm()), rel=1e-5, nan_ok=True)
 
 
 def load_stale_tensors():

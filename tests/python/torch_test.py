@@ -342,6 +342,13 @@ class TestElasticMembership:
             assert (model, size, sampler_size) == (ranks[0][1], 3, 3)
         assert re.search(r"continuing with 2 .* joined; continuing with 3", " ".join(ranks[0][4]))
 
+    def test_a_rank_can_be_killed_while_messages_are_encoded_in_the_background(self, tmp_path):
+        plans = tmp_path / "run.jsonl"
+        plans.write_text('{"type": "period", "step": 0, "to": 2, "bits": 1, "overlaps": true, "background": true}')
+        method = f"""schedule = 'auto(replay="{plans}")'\nglobal_codec = "sparse"\ndelay = 1\ndelay_correction = "lookahead"\n"""
+        ranks = job.run("edge_cases.train_elastic", 3, flags=("--min-ranks", "2", "--respawn", "1"), method=method, failure="killed")
+        assert all(result[1:3] == [ranks[0][1], 3] for result in ranks)
+
     def test_a_rank_can_leave(self):
         first, left, last = job.run("edge_cases.train_elastic", 3, flags=("--min-ranks", "2"), method="local", failure="leave")
         assert left == ["left"]

@@ -42,6 +42,7 @@ void AverageScalars::open(const UpdateScale::Update& update) {
 
 void AverageScalars::share_times(const PeriodStats& stats) {
   shared_bytes_ = cost.bytes;
+  sums_[background_nodes] = node_.storage != nullptr && node_.parameters.is_in_place() ? 1 : 0;
   sums_[step_term] = maximum_term(stats.computed_s / std::max(1.0, stats.timed_steps));
   sums_[codec_term] = maximum_term(cost.codec_s);
   sums_[received_term] = minimum_term(cost.received_s);
@@ -50,11 +51,15 @@ void AverageScalars::share_times(const PeriodStats& stats) {
 
 RoundTimes AverageScalars::shared_times() const {
   const double nodes = node_.engine.size();
-  std::array values = {shared_bytes_, minimum_of(sums_[received_term], nodes),
-                       minimum_of(sums_[confirmed_term], nodes), maximum_of(sums_[step_term], nodes),
-                       maximum_of(sums_[codec_term], nodes)};
+  std::array values = {shared_bytes_,
+                       minimum_of(sums_[received_term], nodes),
+                       minimum_of(sums_[confirmed_term], nodes),
+                       maximum_of(sums_[step_term], nodes),
+                       maximum_of(sums_[codec_term], nodes),
+                       nodes - sums_[background_nodes]};
   node_.average_over_shards(values);
-  return {values[0], values[1], values[2], values[3], values[4], node_.engine.overlaps_rounds()};
+  return {values[0],     values[1], values[2], values[3], values[4], node_.engine.overlaps_rounds(),
+          values[5] == 0};
 }
 
 bool AverageScalars::is_idle() const {

@@ -81,6 +81,8 @@ class AverageScalars {
     compute_s,
     wait_s,
     // With `adapts_to_link`, terms of extremes.h take the place of the two times.
+    // `distance` then counts the nodes that can encode in the background.
+    background_nodes = distance,
     step_term = compute_s,
     codec_term = wait_s,
     received_term,

@@ -7,11 +7,17 @@ namespace {
 // been sent, so that the residual does not overshoot. More than this lets the models drift apart.
 constexpr float residual_share = 0.15F;
 
-// Because of that share, the residual can fade more slowly. Blocking rounds remove the share at once.
-float residual_decay(double error_decay, const MessagePlan& plan) {
+// The residual becomes stale as the model moves. If updates are shorter than this fraction of the model, as
+// in fine-tuning, it decays proportionally more slowly.
+constexpr double full_decay_update = 1e-3;
+constexpr long rounds_per_measurement = 16;
+
+// Because of its share in the model, the residual can fade more slowly. Blocking rounds remove the share at
+// once.
+float residual_decay(double error_decay, double decay_speed, const MessagePlan& plan) {
   constexpr double slowdown = 5;
   const bool blocks = plan.bits > 0 && !plan.overlaps;
-  return static_cast<float>(blocks ? error_decay : 1 - (1 - error_decay) / slowdown);
+  return static_cast<float>(1 - decay_speed * (1 - error_decay) / (blocks ? 1 : slowdown));
 }
 
 }  // namespace
@@ -38,7 +44,9 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   if (scalars_.next_weight() == 0) lookahead = 0;
 
   begin_message();
-  const UpdateScale::Update update = encode_update(lookahead);
+  const bool encodes_later = node_.rounds.message.background && is_delayed_ &&
+                             node_.rounds.slicing() == Slicing::none && node_.parameters.is_in_place();
+  const UpdateScale::Update update = encode_update(lookahead, !encodes_later);
   has_begun_ = has_mean_ = false;
   if (!node_.accepts_update(update.squared_norm, node_.buffers.anchor)) {
     node_.parameters.assign(node_.buffers.anchor);
@@ -46,12 +54,41 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
     all_reduce_.clear_message();
     lookahead = 0;
   }
-  lookahead_ = lookahead;
+  if (lookahead > 0 && node_.average_count % rounds_per_measurement == 0)
+    measure_decay_speed(update.squared_norm);
+  // Before it is encoded, the message is part of the residual.
+  lookahead_ = encodes_later ? std::min(lookahead, residual_share) : lookahead;
+  missing_lookahead_ = lookahead - lookahead_;
   scalars_.open(update);
-  all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
+  if (missing_lookahead_ > 0) {
+    all_reduce_.send_later(node_.batch.step, scalars_.values(), scalars_.weight(),
+                           node_.buffers.model_residual);
+    if (node_.storage == nullptr) all_reduce_.flush();  // another node on this thread may wait for it
+  } else {
+    all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
+  }
   if (is_delayed_) all_reduce_.charge_own_message();
   const bool is_planned = node_.rounds.message.bits > 0;
   scalars_.cost = {.bytes = is_planned ? all_reduce_.message_bytes() : 0, .codec_s = busy_s() - begin_s};
+}
+
+void LookaheadRound::advance() {
+  const double begin_s = busy_s();
+  all_reduce_.flush();
+  if (missing_lookahead_ == 0) return;
+  const auto missing = static_cast<float>(missing_lookahead_);
+  node_.parameters.pass(
+      all_reduce_.sent_chunks(), Parameters::Access::update,
+      [&](const Parameters::Visit& visit) { all_reduce_.add_sent(visit.index, missing, visit.x); });
+  lookahead_ += std::exchange(missing_lookahead_, 0);
+  scalars_.cost.codec_s += busy_s() - begin_s;
+}
+
+void LookaheadRound::measure_decay_speed(double squared_update) {
+  const Buffer anchor = node_.buffers.anchor;
+  const double length = std::sqrt(squared_update),
+               full = full_decay_update * std::sqrt(node_.ops.dot(anchor, anchor));
+  decay_speed_ = length < full ? length / full : 1;
 }
 
 // Describes the update since the last round. It may change `visit.x`.
@@ -76,12 +113,14 @@ void LookaheadRound::keep_only_change(const Parameters::Visit& visit) {
   node_.ops.combine(visit.x, std::array{Term{1, after}, Term{-1, before}, Term{-share, residual}});
 }
 
-// Encodes the update, unless `lookahead` is 0, and replaces the model with the start of the next period.
-UpdateScale::Update LookaheadRound::encode_update(float lookahead) {
+// Adds the update to the residual and optionally encodes that, unless `lookahead` is 0. Replaces the model
+// with the start of the next period.
+UpdateScale::Update LookaheadRound::encode_update(float lookahead, bool encodes) {
   const Ops& ops = node_.ops;
   const bool sends = lookahead > 0;
   const float factor = scalars_.update_factor();
-  const float decay = residual_decay(node_.method.global_codec->error_decay, node_.rounds.message);
+  const float decay =
+      residual_decay(node_.method.global_codec->error_decay, decay_speed_, node_.rounds.message);
   UpdateScale::Sampler sampler(node_.layout.size(), node_.keys(Channel::average, node_.batch.step).shared);
   const auto encode_chunk = [&](const Parameters::Visit& visit) {
     const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
@@ -89,10 +128,10 @@ UpdateScale::Update LookaheadRound::encode_update(float lookahead) {
     const double squared_norm =
         ops.accumulate_change(change_of(visit), residual, sends ? factor : 0, sends ? decay : 1);
     if (node_.method.rescales) sampler.read(ops, visit.chunk.offset, x);
-    if (sends) all_reduce_.encode(visit, residual);
+    if (sends && encodes) all_reduce_.encode(visit, residual);
     if (has_mean_) all_reduce_.add_mean(visit.index, anchor);
     ops.combine(x, std::array{Term{1, anchor}, Term{sends ? residual_share : 0, residual}});
-    if (sends) all_reduce_.add_next(visit.index, lookahead, x);
+    if (sends && encodes) all_reduce_.add_next(visit.index, lookahead, x);
     return squared_norm;
   };
   const double squared_norm =
@@ -128,12 +167,13 @@ void LookaheadRound::apply_mean() {
     all_reduce_.add_mean(visit.index, anchor);
     is_delayed_ ? node_.ops.combine(x, std::array{Term{1, anchor}, Term{1, x}}) : node_.ops.copy(anchor, x);
   });
-  lookahead_ = 0;
+  drop_lookahead();
   all_reduce_.release();
 }
 
 // A pipelined round also carried the previous round's mean, for which the message is the best estimate.
 void LookaheadRound::roll_back() {
+  wait_for_encoder();
   if (lookahead_ == 0) return;
   const float lost_rounds = all_reduce_.sent_slicing() == Slicing::pipelined ? 2 : 1;
   node_.parameters.pass(
@@ -143,17 +183,23 @@ void LookaheadRound::roll_back() {
                           std::array{Term{1, visit.chunk.of(node_.buffers.anchor)}, Term{1, visit.x}});
         all_reduce_.add_sent(visit.index, lost_rounds, visit.chunk.of(node_.buffers.model_residual));
       });
-  lookahead_ = 0;
+  drop_lookahead();
 }
 
 void LookaheadRound::discard() {
-  lookahead_ = 0;
+  drop_lookahead();
   all_reduce_.release();
   all_reduce_.clear_residual();
 }
 
+void LookaheadRound::serialize(Archive& archive) {
+  archive.scalar("decay_speed", decay_speed_);
+  all_reduce_.serialize(archive);
+}
+
 void LookaheadRound::serialize_round(Archive& archive, const InFlight& round) {
   archive.scalar("lookahead", lookahead_);
+  archive.scalar("missing_lookahead", missing_lookahead_);
   is_delayed_ = true;
   if (!archive.loading()) return all_reduce_.save_round(archive, round.received);
   all_reduce_.load_message(archive);

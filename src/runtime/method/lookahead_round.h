@@ -12,12 +12,19 @@ namespace tacit {
 // That model can be computed again, so the round needs no snapshot, and its only model-sized state is the
 // anchor and the residual. Applying one round and sending the next is a single pass over these and the
 // parameters.
+//
+// If the plan says so, that pass only adds the update to the residual. The message is then encoded during the
+// next step, after which advance() sends it and adds it to the model.
 class LookaheadRound final : public Average {
  public:
   LookaheadRound(NodeContext& node, AverageScalars& scalars);
 
   // Also checks the update, because only this pass knows its norm.
   void send(Buffer snapshot) override;
+  // Completes a send() of the previous step, if necessary. Called in each step that does not apply a round.
+  void advance();
+  // Must precede any access to the residual from outside of this class.
+  void wait_for_encoder() { all_reduce_.wait_for_encoder(); }
   bool receive() override;
   // If this step also sends a round, the update of the model is left to send().
   void apply() override;
@@ -25,16 +32,17 @@ class LookaheadRound final : public Average {
   // Moves the lost message from the model back to the residual. Does nothing if no round is open.
   void roll_back() override;
   // Reports that the model has been replaced with the anchor, and so no longer contains the sent message.
-  void drop_lookahead() { lookahead_ = 0; }
+  void drop_lookahead() { lookahead_ = missing_lookahead_ = 0; }
 
-  void serialize(Archive& archive) override { all_reduce_.serialize(archive); }
+  void serialize(Archive& archive) override;
   void serialize_round(Archive& archive, const InFlight& round) override;
 
  private:
   void begin_message();
   [[nodiscard]] Change change_of(const Parameters::Visit& visit);
   void keep_only_change(const Parameters::Visit& visit);
-  [[nodiscard]] UpdateScale::Update encode_update(float lookahead);
+  [[nodiscard]] UpdateScale::Update encode_update(float lookahead, bool encodes);
+  void measure_decay_speed(double squared_update);
   void apply_mean();
   // Returns the time that this node has spent on anything but waiting.
   [[nodiscard]] double busy_s() const { return node_.engine.now() - node_.engine.traffic().waited_s; }
@@ -43,9 +51,11 @@ class LookaheadRound final : public Average {
   AverageScalars& scalars_;
   SparseAllReduce all_reduce_;
   bool is_delayed_ = false;
-  double lookahead_ = 0;    // the multiple of the sent message that the model contains
-  bool has_mean_ = false;   // apply() has left the update to send()
-  bool has_begun_ = false;  // the next message has been allocated
+  double lookahead_ = 0;          // the multiple of the sent message that the model contains
+  double missing_lookahead_ = 0;  // the multiple that advance() adds
+  double decay_speed_ = 1;        // of the residual, relative to the codec's
+  bool has_mean_ = false;         // apply() has left the update to send()
+  bool has_begun_ = false;        // the next message has been allocated
 };
 
 }  // namespace tacit

@@ -244,7 +244,11 @@ void Node::open_round() {
   const StepRounds& rounds = context_.rounds;
   const bool averages_now = rounds.starts == RoundType::average;  // which makes drift estimates obsolete
   if (const auto drift = drift_.close(); drift && !averages_now) context_.schedule.state().on_drift(*drift);
-  if (rounds.applies_delayed) delayed_.apply();
+  if (rounds.applies_delayed) {
+    delayed_.apply();
+  } else if (lookahead_) {
+    lookahead_->advance();
+  }
   if (rounds.is_delayed) {
     delayed_.send();
   } else {

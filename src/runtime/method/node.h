@@ -9,7 +9,7 @@
 
 namespace tacit {
 
-// One worker's side of a method: it sequences the rounds of each step. It owns no thread, socket or clock.
+// One worker's side of a method: it sequences the rounds of each step. It owns no socket or clock.
 //
 // The caller computes gradient() at model() and then calls, in order:
 //   open_gradients | close_gradients, begin_update, step_optimizer, end_update, open_round | close_round

@@ -12,6 +12,7 @@ DetachedBuffer allocate(const Ops& ops, std::size_t size) {
 }  // namespace
 
 void Node::serialize(Archive& archive) {
+  if (lookahead_) lookahead_->wait_for_encoder();
   // A training script may save on a single rank, so saving must not wait for the others.
   if (archive.loading()) {
     delayed_.discard();
@@ -97,6 +98,7 @@ bool Node::abort_rounds() {
 }
 
 DetachedBuffers Node::detach_buffers() {
+  if (lookahead_) lookahead_->wait_for_encoder();
   fetch_model();
   // The successor starts with mass 1, so it inherits the debiased model.
   if (context_.config.push_sum) context_.ops.copy(model(), parameters());

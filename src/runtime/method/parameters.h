@@ -34,6 +34,12 @@ class Parameters {
   [[nodiscard]] std::size_t max_chunk_size() const { return max_chunk_size_; }
   [[nodiscard]] std::size_t max_threads() const { return workspaces_.size(); }
 
+  // Returns whether a pass works directly on the trained model in host memory, so that it costs only what it
+  // touches.
+  [[nodiscard]] bool is_in_place() const {
+    return storage_ == nullptr || (buffers_.x.size == 0 && storage_->is_direct() && !has_16_bit_tensors_);
+  }
+
   // Calls `body(visit)` for each chunk, possibly on several threads, and returns the sum of its results, if
   // it has any. The sum does not depend on the number of threads. `chunks` is a Chunk, which is split evenly,
   // or a span of chunks that are no larger than max_chunk_size().

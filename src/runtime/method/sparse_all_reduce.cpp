@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/bytes.h"
+#include "base/parallel.h"
 
 namespace tacit {
 namespace {
@@ -145,6 +146,28 @@ void SparseAllReduce::encode_mean(const MessageWriter& out) {
 }
 
 void SparseAllReduce::send(long step, std::span<double> scalars, double weight) {
+  commit(step, scalars, weight);
+  flush();
+}
+
+// If no thread can be created, wait_for_encoder() does the work.
+void SparseAllReduce::send_later(long step, std::span<double> scalars, double weight, Buffer residual) {
+  commit(step, scalars, weight);
+  const auto encode_chunk = [this, residual](std::size_t index, std::size_t thread) {
+    sent_.slices.front().encode(node_.ops, whole_.sources[index].range, whole_.chunks[index].of(residual),
+                                selections_[thread]);
+  };
+  encoder_ = std::async(std::launch::async | std::launch::deferred, [this, encode_chunk] {
+    parallel_for(whole_.chunks.size(), selections_.size(), encode_chunk);
+  });
+}
+
+void SparseAllReduce::wait_for_encoder() {
+  if (encoder_.valid()) encoder_.get();
+}
+
+// Makes the next message the sent one.
+void SparseAllReduce::commit(long step, std::span<double> scalars, double weight) {
   release();
   std::swap(sent_, next_);
   step_ = step;
@@ -162,10 +185,17 @@ void SparseAllReduce::send(long step, std::span<double> scalars, double weight) 
   std::vector<double>& sent_scalars = outbox_.scalars[outbox_.slot];
   sent_scalars.assign(scalars.begin(), scalars.end());
   sent_scalars.push_back(weight);
+  must_flush_ = true;
+}
+
+void SparseAllReduce::flush() {
+  wait_for_encoder();
+  if (!std::exchange(must_flush_, false)) return;
   const ByteView bytes = outbox_.messages[outbox_.slot];
   posted_s_ = node_.engine.now();
-  post(sent_.slicing == Slicing::two_passes ? 2 * step : step,
-       {{}, sent_.ends.empty() ? bytes : bytes.first(sent_.ends.back()), sent_scalars}, sent_.ends);
+  post(sent_.slicing == Slicing::two_passes ? 2 * step_ : step_,
+       {{}, sent_.ends.empty() ? bytes : bytes.first(sent_.ends.back()), outbox_.scalars[outbox_.slot]},
+       sent_.ends);
 }
 
 // All ranks choose the same settings, so the size of each message is known.
@@ -196,6 +226,7 @@ double SparseAllReduce::confirmed_s() const {
 }
 
 bool SparseAllReduce::receive() {
+  flush();
   const std::span<const Message> others = request_.wait();
   if (!is_second_pass_) {
     received_s_ = request_.received_s() - posted_s_;

@@ -90,8 +90,12 @@ ordered_json to_json_value(const PeriodChange& change) {
   ordered_json result = {
       {"step", change.step}, {"from", change.from}, {"to", change.to}, {"reason", change.reason}};
   set_if_finite(result, "value", change.value);
-  if (change.bits > 0)
-    result.update({{"bits", change.bits}, {"overlaps", change.overlaps}, {"scatters", change.scatters}});
+  if (change.bits > 0) {
+    result.update({{"bits", change.bits},
+                   {"overlaps", change.overlaps},
+                   {"scatters", change.scatters},
+                   {"background", change.background}});
+  }
   return result;
 }
 

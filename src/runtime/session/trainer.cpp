@@ -183,7 +183,7 @@ void Trainer::end_step() {
     reported_period_step_ = change.step;
     emit(&Sink::on_period_change,
          {change.step, change.from, change.to, std::string(change.reason.label), change.reason.value,
-          change.message.bits, change.message.overlaps, change.message.scatters});
+          change.message.bits, change.message.overlaps, change.message.scatters, change.message.background});
   }
   check_stability();
   const Votes& votes = node_.vote_totals();

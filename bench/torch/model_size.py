@@ -23,8 +23,8 @@ CASES = {
     "auto-100mbit": {"mbit": 100},
     "auto-gloo": {"backend": "gloo", "mbit": 100, "checkpoint": "dcp"},
     "auto-short-steps": {"step_s": 0.2, "steps": 80},
-    "auto-350m": {"millions": 350, "checkpoint": "safetensors"},
-    "local": {"method": 'schedule = "every(8)"', "steps": 16, "checkpoint": "safetensors"},
+    "auto-350m": {"millions": 350, "steps": 70, "checkpoint": "safetensors"},
+    "local": {"method": 'schedule = "every(8)"', "steps": 18, "checkpoint": "safetensors"},
     "blocking": {**OVERLAP, "method": OVERLAP_RECIPE.format(0)},
     "overlapped": {**OVERLAP, "method": OVERLAP_RECIPE.format(8)},
 }

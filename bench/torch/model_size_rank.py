@@ -1,5 +1,6 @@
 """One rank of model_size.py. It steps SGD on a model with the tensors of GPT-2, and sleeps in place of an accelerator."""
 
+import itertools
 import json
 import multiprocessing
 import os
@@ -76,6 +77,12 @@ def run_steps(optimizer, steps, step_s):
     return (time.perf_counter() - begin) / steps, (time.process_time() - begin_cpu) / steps
 
 
+def split_into_rounds(blocked, copy_s):
+    """Groups the times for which each step was blocked by complete round. A round begins with a pass over the model."""
+    starts = [step for step in range(1, len(blocked)) if blocked[step] > max(copy_s, 2 * blocked[step - 1])]
+    return [blocked[first:end] for first, end in itertools.pairwise(starts)]
+
+
 def save_and_resume(config, model, optimizer):
     if config.checkpoint == "safetensors":
         path = f"{config.directory}/{optimizer.session.rank}.safetensors"
@@ -97,7 +104,7 @@ def main(config):
     sgd = torch.optim.SGD(model.parameters(), 1e-4)
     tacit.torch.Optimizer(torch.optim.SGD((small := torch.nn.Linear(1, 1)).parameters(), 0), small).end()  # aligns the ranks
     copy_s = copy_time(model)
-    plain_s, plain_cpu_s = run_steps(sgd, 8, config.step_s)
+    plain_s, plain_cpu_s = run_steps(sgd, 12, config.step_s)
     for parameter in model:  # returns all ranks to the same weights
         parameter.data.fill_(0.01)
     memory.since_last_call()
@@ -109,7 +116,8 @@ def main(config):
     end_step, blocked = optimizer.session.end_step, []
     optimizer.session.end_step = lambda: blocked.append(timed(end_step))
     step_s, cpu_s = run_steps(optimizer, config.steps, config.step_s)
-    rounds = [seconds for seconds in blocked if seconds > copy_s]  # a round passes over the model at least once
+    rounds = split_into_rounds(blocked, copy_s)
+    period = statistics.fmean(map(len, rounds))
     peaks = {"training": memory.since_last_call()}
     if config.checkpoint:
         with tacit.torch.averaged(model):
@@ -124,8 +132,8 @@ def main(config):
         parameters, stats = sum(parameter.numel() for parameter in model), optimizer.session.stats()
         print(json.dumps({
             "parameters": parameters, "copy_s": copy_s, "start_s": start_s, "plain_step_s": plain_s, "step_s": step_s,
-            "period": config.steps / len(rounds), "blocked_s": rounds,
-            "round_cpu_s": (cpu_s - plain_cpu_s) * config.steps / len(rounds), "waited_s": stats["last"]["comm/exposed_seconds"],
+            "period": period, "blocked_s": [sum(times) for times in rounds],
+            "round_cpu_s": (cpu_s - plain_cpu_s) * period, "waited_s": stats["last"]["comm/exposed_seconds"],
             "mb_per_round": stats["mb_sent"] / stats["last"]["comm/averages"],
             "extra_bytes": {phase: peak - base for phase, peak in peaks.items()}}), flush=True)
 

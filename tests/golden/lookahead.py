@@ -78,7 +78,7 @@ class LookaheadRun(Run):
         u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
         q = codec.roundtrip_with_feedback(F32(self.scale.gain * self.scale.length) * u, keys, 1)
         self.x = self.x0 = self.anchor + F32(0.15) * codec.residual + F32(1 + 1 / self.recipe.delay) * q
-        if self.globals % 16 == 0:
+        if self.globals % 16 == 15:
             lengths, full = np.linalg.norm(u, axis=1, keepdims=True), 1e-3 * np.linalg.norm(np.atleast_2d(self.anchor)[0])
             codec.error_decay = 1 - 0.01 * (np.minimum(lengths / full, 1) if full else 1)
         self.pending, self.lr_sum = (q, u.astype(float) / self.lr_sum, keys.shared), 0

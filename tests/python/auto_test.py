@@ -185,7 +185,7 @@ def fine_tune_quadratic(plans, lr):
     """Return this rank's model after each SGD step from a start that is long compared with the updates."""
     model, models = torch.nn.ParameterList([torch.ones(300)]), []
     with wrap(torch.optim.SGD(model.parameters(), lr), model, "auto", schedule=f'auto(replay="{plans}")') as optimizer:
-        for _ in range(60):
+        for _ in range(120):
             model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
             optimizer.step()
             models.append(model[0].tolist())
@@ -197,7 +197,7 @@ def fine_tune_reference(lr):
     targets = scatter_targets()
     x, x0, e, q = np.ones_like(targets), np.ones_like(targets), np.zeros_like(targets), np.zeros_like(targets)
     shared, decay, models = np.ones_like(targets[0]), 0.99, []
-    for step in range(60):
+    for step in range(120):
         x = x - lr * (x - targets)
         if step % 3 == 0:
             u, shared = x - x0, shared + q.mean(0)
@@ -205,7 +205,7 @@ def fine_tune_reference(lr):
             x = shared + 0.15 * e
             q = compress(e)
             x0 = shared + 4 / 3 * q + 0.15 * e
-            if step // 3 % 16 == 0:
+            if step // 3 % 16 == 15:
                 decay = 1 - 0.01 * np.minimum(1, np.linalg.norm(u, axis=1, keepdims=True) / (1e-3 * np.linalg.norm(shared)))
         elif step % 3 == 1:
             x = x + (4 / 3 - 0.15) * q

@@ -10,7 +10,7 @@ constexpr float residual_share = 0.15F;
 // The residual becomes stale as the model moves. If updates are shorter than this fraction of the model, as
 // in fine-tuning, it decays proportionally more slowly.
 constexpr double full_decay_update = 1e-3;
-constexpr long rounds_per_measurement = 16;
+constexpr long rounds_per_measurement = 16;  // the first update, at the start of a warm-up, is not typical
 
 // Because of its share in the model, the residual can fade more slowly. Blocking rounds remove the share at
 // once.
@@ -54,7 +54,7 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
     all_reduce_.clear_message();
     lookahead = 0;
   }
-  if (lookahead > 0 && node_.average_count % rounds_per_measurement == 0)
+  if (lookahead > 0 && (node_.average_count + 1) % rounds_per_measurement == 0)
     measure_decay_speed(update.squared_norm);
   // Before it is encoded, the message is part of the residual.
   lookahead_ = encodes_later ? std::min(lookahead, residual_share) : lookahead;

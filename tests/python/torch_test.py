@@ -346,7 +346,8 @@ class TestElasticMembership:
         plans = tmp_path / "run.jsonl"
         plans.write_text('{"type": "period", "step": 0, "to": 2, "bits": 1, "overlaps": true, "background": true}')
         method = f"""schedule = 'auto(replay="{plans}")'\nglobal_codec = "sparse"\ndelay = 1\ndelay_correction = "lookahead"\n"""
-        ranks = job.run("edge_cases.train_elastic", 3, flags=("--min-ranks", "2", "--respawn", "1"), method=method, failure="killed")
+        ranks = job.run("edge_cases.train_elastic", 3, flags=("--min-ranks", "2", "--respawn", "1"), method=method,
+                        failure="killed")
         assert all(result[1:3] == [ranks[0][1], 3] for result in ranks)
 
     def test_a_rank_can_leave(self):

@@ -42,31 +42,47 @@ def read_sequences(file, tokenizer):
     return tokens[:len(tokens) // LENGTH * LENGTH].view(-1, LENGTH)
 
 
-def save_checkpoint(path, optimizer, progress):
-    """The optimizer's tensors include the parameters. The old checkpoint stays until every rank has written the new one."""
-    save_file(optimizer.state_tensors(), path.with_suffix(".tmp"), {"progress": json.dumps(progress)})
-    dist.barrier()
+def checkpoint_path(directory, step):
+    return directory / f"checkpoint-{dist.get_rank()}-{step}.safetensors"
+
+
+def saved_steps(directory):
+    return [int(path.stem.rpartition("-")[2]) for path in directory.glob(checkpoint_path(directory, "*").name)]
+
+
+def save_checkpoint(directory, step, optimizer, sampler):
+    """The optimizer's tensors include the parameters. Older checkpoints stay until every rank has written this one."""
+    path = checkpoint_path(directory, step)
+    save_file(optimizer.state_tensors(), path.with_suffix(".tmp"), {"sampler": json.dumps(sampler.state_dict())})
     path.with_suffix(".tmp").replace(path)
+    dist.barrier()
+    for older in saved_steps(directory):
+        if older < step:
+            checkpoint_path(directory, older).unlink()
 
 
-def load_checkpoint(path, optimizer):
-    optimizer.load_state_tensors(load_file(path))
-    with safe_open(path, "pt") as file:
-        return json.loads(file.metadata()["progress"])
+def load_checkpoint(directory, optimizer, sampler):
+    """Loads the latest checkpoint that all ranks have, and returns its step."""
+    steps = [None] * dist.get_world_size()
+    dist.all_gather_object(steps, set(saved_steps(directory)))
+    step = max(set.intersection(*steps), default=0)
+    if step > 0:
+        optimizer.load_state_tensors(load_file(checkpoint_path(directory, step)))
+        with safe_open(checkpoint_path(directory, step), "pt") as file:
+            sampler.load_state_dict(json.loads(file.metadata()["sampler"]))
+    elif any(steps):
+        raise SystemExit(f"The ranks have no checkpoint in common, only those of steps {steps}. Delete them to start over.")
+    return step
 
 
 def train(model, dataset, arguments):
     optimizer = torch.optim.AdamW(model.parameters(), arguments.lr, fused=True)
     sampler, first_step = tacit.torch.Sampler(dataset), 0
-    checkpoint = arguments.out / f"checkpoint-{dist.get_rank()}.safetensors"
     if arguments.ddp:
         model = torch.nn.parallel.DistributedDataParallel(model)
     else:
         optimizer = tacit.torch.Optimizer(optimizer, model)
-        if checkpoint.exists():
-            progress = load_checkpoint(checkpoint, optimizer)
-            first_step = progress["step"]
-            sampler.load_state_dict(progress["sampler"])
+        first_step = load_checkpoint(arguments.out, optimizer, sampler)
 
     model.train()
     batches = itertools.chain.from_iterable(itertools.repeat(torch.utils.data.DataLoader(dataset, BATCH_SIZE, sampler=sampler)))
@@ -83,7 +99,7 @@ def train(model, dataset, arguments):
         if dist.get_rank() == 0:
             print(f"step {step}: loss {loss.item():.3f}, {time.monotonic() - begin:.2f} s", flush=True)
         if step % arguments.save_every == 0 and not arguments.ddp:
-            save_checkpoint(checkpoint, optimizer, {"step": step, "sampler": sampler.state_dict()})
+            save_checkpoint(arguments.out, step, optimizer, sampler)
     if not arguments.ddp:
         optimizer.end()  # all ranks now hold the same model
 

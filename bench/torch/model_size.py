@@ -14,19 +14,18 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 DEFAULTS = {"millions": 124, "dtype": "float32", "method": "auto", "backend": "tcp", "mbit": 1000, "step_s": 0.5, "steps": 40,
-            "checkpoint": ""}
-# A round of this recipe takes about two seconds, and the run ends between rounds.
-OVERLAP = {"backend": "gloo", "steps": 38}
-OVERLAP_RECIPE = 'schedule = "every(10)"\nglobal_codec = "bf16"\ndelay = {}'
+            "checkpoint": "", "deterministic": False}
+# A round of this recipe takes about two seconds on the link, and the run ends between rounds.
+DELAYED = {"backend": "gloo", "steps": 38, "method": 'schedule = "every(10)"\nglobal_codec = "bf16"\ndelay = 8'}
 CASES = {
     "auto": {"checkpoint": "safetensors"},
     "auto-100mbit": {"mbit": 100},
-    "auto-gloo": {"backend": "gloo", "mbit": 100, "checkpoint": "dcp"},
     "auto-short-steps": {"step_s": 0.2, "steps": 80},
-    "auto-350m": {"millions": 350, "steps": 70, "checkpoint": "safetensors"},
-    "local": {"method": 'schedule = "every(8)"', "steps": 18, "checkpoint": "safetensors"},
-    "blocking": {**OVERLAP, "method": OVERLAP_RECIPE.format(0)},
-    "overlapped": {**OVERLAP, "method": OVERLAP_RECIPE.format(8)},
+    "auto-350m": {"millions": 350, "step_s": 0.5 * 350 / 124, "checkpoint": "safetensors"},  # the same compute per parameter
+    "local": {"method": 'schedule = "every(8)"', "steps": 24, "checkpoint": "safetensors"},
+    "gloo-auto": {"backend": "gloo", "mbit": 5, "checkpoint": "dcp"},
+    "gloo-delayed": DELAYED,
+    "gloo-deterministic": {**DELAYED, "deterministic": True},
 }
 
 
@@ -43,31 +42,38 @@ def measure(case):
     return json.loads(done.stdout)
 
 
+def figures(run):
+    memory = {phase: size / run["parameters"] for phase, size in run["extra_bytes"].items()}
+    return (run["period"], run["mb_per_round"], statistics.median(run["blocked_s"]) / run["copy_s"],
+            run["round_cpu_s"] / run["copy_s"], run["step_s"] / run["plain_step_s"] - 1, memory["training"], max(memory.values()))
+
+
 def report(results):
-    print("| Case | Period | MB per round | Blocked, copies | CPU, copies | Step time | Extra bytes per parameter: training, peak |")
-    print("| --- | --: | --: | --: | --: | --: | --: |")
-    for name, run in results.items():
-        if name in ("blocking", "overlapped"):
-            continue
-        memory = {phase: size / run["parameters"] for phase, size in run["extra_bytes"].items()}
-        print(f"| {name} | {run['period']:.1f} | {run['mb_per_round']:.1f} | {statistics.median(run['blocked_s']) / run['copy_s']:.1f} "
-              f"| {run['round_cpu_s'] / run['copy_s']:.1f} | {run['step_s'] / run['plain_step_s'] - 1:+.0%} "
-              f"| {memory['training']:.1f}, {max(memory.values()):.1f} |")
-    if {"blocking", "overlapped"} <= set(results):
-        hidden = 1 - results["overlapped"]["waited_s"] / results["blocking"]["waited_s"]
-        print(f"\nOver Gloo, a delay hides {hidden:.0%} of the waiting time.")
+    """Prints the medians over the runs of each case."""
+    print("| Case | Runs | Period | MB per round | Blocked, copies | CPU, copies | Step time | Extra bytes per parameter |")
+    print("| --- | --: | --: | --: | --: | --: | --: | --- |")
+    for name, runs in results.items():
+        if not DELAYED.items() <= CASES[name].items():
+            medians = map(statistics.median, zip(*map(figures, runs)))
+            print("| {} | {} | {:.1f} | {:.1f} | {:.1f} | {:.1f} | {:+.0%} | {:.1f}, peak {:.1f} |".format(name, len(runs), *medians))
+    print("\n| Case | Seconds on the link | Seconds waiting | Hidden |\n| --- | --: | --: | --: |")
+    for name, runs in results.items():
+        if CASES[name].get("backend") == "gloo":
+            transfer_s, waited_s = (statistics.median(run[key] for run in runs) for key in ("transfer_s", "waited_s"))
+            print(f"| {name} | {transfer_s:.1f} | {waited_s:.2f} | {1 - waited_s / transfer_s:.0%} |")
 
 
 def main():
     parser = argparse.ArgumentParser("scripts/bench model-size", description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"{', '.join(CASES)} (default: all)")
+    parser.add_argument("--runs", type=int, default=1, help="runs of each case (default: %(default)s)")
     parser.add_argument("--results", type=Path, default=ROOT / "bench/results/model-size.json", metavar="FILE")
     arguments = parser.parse_args()
     if unknown := set(arguments.cases) - set(CASES):
         parser.error(f"unknown case {unknown.pop()}; choose from {', '.join(CASES)}")
     results = json.loads(arguments.results.read_text()) if arguments.results.exists() else {}
     for name in arguments.cases or CASES:
-        results[name] = measure(CASES[name])
+        results[name] = [measure(CASES[name]) for _ in range(arguments.runs)]
         arguments.results.write_text(json.dumps(results, indent=1) + "\n")
     report({name: results[name] for name in CASES if name in results})
 

@@ -18,6 +18,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
 
 import tacit.torch
+from tacit import _group
 
 SHAPES = {124: (768, 12), 350: (1024, 24), 1000: (1536, 33)}  # width and layers, by millions of parameters
 WARM_UP_STEPS = 30
@@ -79,8 +80,20 @@ def run_steps(optimizer, steps, step_s):
 
 def split_into_rounds(blocked, copy_s):
     """Groups the times for which each step was blocked by complete round. A round begins with a pass over the model."""
-    starts = [step for step in range(1, len(blocked)) if blocked[step] > max(copy_s, 2 * blocked[step - 1])]
+    starts = [step for step in range(1, len(blocked)) if blocked[step] > copy_s >= blocked[step - 1]]
     return [blocked[first:end] for first, end in itertools.pairwise(starts)]
+
+
+def sent_bytes():
+    """Returns the bytes that this host's network interface has sent."""
+    return int(re.search(r"eth0:(.*)", pathlib.Path("/proc/self/net/dev").read_text())[1].split()[8])
+
+
+def time_waits():
+    """Returns a list that collects the times for which the training thread waits for a process group."""
+    waits, wait = [], _group.Network.wait
+    _group.Network.wait = lambda *arguments: waits.append(timed(lambda: wait(*arguments)))
+    return waits
 
 
 def save_and_resume(config, model, optimizer):
@@ -97,7 +110,7 @@ def save_and_resume(config, model, optimizer):
 
 def main(config):
     torch.set_num_threads(1)
-    memory = PeakMemory()
+    memory, waits = PeakMemory(), time_waits()
     model = make_model(config.millions, getattr(torch, config.dtype))
     if config.backend == "gloo":
         dist.init_process_group("gloo")
@@ -110,12 +123,16 @@ def main(config):
     memory.since_last_call()
     base, begin = memory.current(), time.perf_counter()
 
-    optimizer = tacit.torch.Optimizer(sgd, model, config.method, distributed_checkpoint=config.checkpoint == "dcp")
+    optimizer = tacit.torch.Optimizer(sgd, model, config.method, deterministic=config.deterministic,
+                                      distributed_checkpoint=config.checkpoint == "dcp")
     start_s = time.perf_counter() - begin
     run_steps(optimizer, WARM_UP_STEPS if config.method == "auto" else 1, config.step_s)
     end_step, blocked = optimizer.session.end_step, []
     optimizer.session.end_step = lambda: blocked.append(timed(end_step))
+    waits.clear()
+    sent_before = sent_bytes()
     step_s, cpu_s = run_steps(optimizer, config.steps, config.step_s)
+    waited_s, sent = sum(waits), sent_bytes() - sent_before
     rounds = split_into_rounds(blocked, copy_s)
     period = statistics.fmean(map(len, rounds))
     peaks = {"training": memory.since_last_call()}
@@ -129,12 +146,12 @@ def main(config):
     peaks["end"] = memory.since_last_call()
 
     if optimizer.session.rank == 0:
-        parameters, stats = sum(parameter.numel() for parameter in model), optimizer.session.stats()
+        parameters = sum(parameter.numel() for parameter in model)
         print(json.dumps({
             "parameters": parameters, "copy_s": copy_s, "start_s": start_s, "plain_step_s": plain_s, "step_s": step_s,
             "period": period, "blocked_s": [sum(times) for times in rounds],
-            "round_cpu_s": (cpu_s - plain_cpu_s) * period, "waited_s": stats["last"]["comm/exposed_seconds"],
-            "mb_per_round": stats["mb_sent"] / stats["last"]["comm/averages"],
+            "round_cpu_s": (cpu_s - plain_cpu_s) * period, "mb_per_round": 1e-6 * sent * period / config.steps,
+            "waited_s": waited_s, "transfer_s": 8e-6 * sent / config.mbit,
             "extra_bytes": {phase: peak - base for phase, peak in peaks.items()}}), flush=True)
 
 

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from torch.distributed.device_mesh import DeviceMesh
 
+_TEMPORARY_BYTES = 96  # per element of a chunk; an upper bound on what the device's operations allocate
+
 
 class Storage:
     """Implements `tacit_storage`.
@@ -29,18 +31,28 @@ class Storage:
     Args:
         tensor_of: Returns the tensor behind a buffer.
         mesh: The ranks over which the model is sharded.
+        on_device: Whether the session computes on the tensors' device.
     """
 
-    def __init__(self, tensor_of: Callable[[Buffer], torch.Tensor], mesh: DeviceMesh | None = None) -> None:
-        self._tensor_of, self._mesh = tensor_of, mesh
+    def __init__(self, tensor_of: Callable[[Buffer], torch.Tensor], mesh: DeviceMesh | None = None, *,
+                 on_device: bool = False) -> None:
+        self._tensor_of, self._mesh, self._on_device = tensor_of, mesh, on_device
+        self._written_until = -1  # the end of the last write to the parameters
         self.bound: dict[tuple[int, int], list[torch.Tensor]] = {}
         self._offsets: dict[tuple[int, int], list[int]] = {}
+
+    def bind(self, key: tuple[int, int], tensors: list[torch.Tensor]) -> None:
+        self.bound[key], self._written_until = tensors, -1
 
     def read(self, source: Pointer[Range], buffer: Pointer[Buffer]) -> None:
         pieces = list(self._pieces(source[0], buffer[0]))
         _staging.copy([part for _, _, part in pieces], [tensor.reshape(-1)[span] for tensor, span, _ in pieces])
 
     def write(self, target: Pointer[Range], buffer: Pointer[Buffer]) -> None:
+        if target[0].role == Role.PARAMETERS:
+            if target[0].first != self._written_until:
+                self._require_memory()
+            self._written_until = target[0].first + buffer[0].size
         pieces = [(tensor, tensor.reshape(-1), span, part) for tensor, span, part in self._pieces(target[0], buffer[0])]
         _staging.copy([flat[span] for _, flat, span, _ in pieces], [part for *_, part in pieces])
         for tensor, flat, _, _ in pieces:
@@ -58,6 +70,16 @@ class Storage:
             for k in range(self._mesh.ndim):
                 dist.all_reduce(total, group=self._mesh.get_group(k))
             values.copy_(total)
+
+    def _require_memory(self) -> None:
+        """Raise before the first chunk of an update is written if a later one might run out of memory.
+
+        PyTorch's caching allocator keeps the freed block, and serves the temporaries of the later chunks from it.
+        """
+        tensors = self.bound[Role.PARAMETERS, 0]
+        copied = max((tensor.nbytes for tensor in tensors if not tensor.is_contiguous()), default=0)
+        chunk_size = min(sum(tensor.numel() for tensor in tensors), _group.CHUNK) if self._on_device else 0
+        torch.empty(2 * copied + _TEMPORARY_BYTES * chunk_size, dtype=torch.uint8, device=tensors[0].device)
 
     def _pieces(self, where: Range, buffer: Buffer) -> Iterator[tuple[torch.Tensor, slice, torch.Tensor]]:
         """Yield each tensor that overlaps a range, its elements within the range, and their part of the buffer."""
@@ -141,7 +163,7 @@ class Binder:
             session._set_network(_callbacks.Network(network, context, rank=dist.get_rank(group), size=dist.get_world_size(group)),
                                  _callbacks.Device(self.device, context) if self.device else None)
         if not self.in_place:
-            self._storage = Storage(memory.tensor, mesh)
+            self._storage = Storage(memory.tensor, mesh, on_device=on_device)
             session._set_storage(_callbacks.Storage(self._storage, context))
 
     def bind(self, role: Role, named: Mapping[str, torch.Tensor], index: int = 0) -> None:
@@ -150,7 +172,7 @@ class Binder:
             named = {name: _shards.local(tensor) for name, tensor in named.items()}
         key, tensors = (role, index), list(named.values())
         if self._storage is not None:
-            self._storage.bound[key] = tensors
+            self._storage.bind(key, tensors)
         addresses, dtypes = layout = [tensor.data_ptr() for tensor in tensors], [tensor.dtype for tensor in tensors]
         if self._layouts.get(key) == layout:
             return

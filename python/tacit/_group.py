@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from ctypes import _Pointer as Pointer
 
 _DTYPES = {_native.FLOAT16: torch.float16, _native.BFLOAT16: torch.bfloat16}
-_CHUNK = 1 << 22  # elements per temporary
+CHUNK = 1 << 22  # elements per temporary
 _DRAIN_TIMEOUT_S, _POLL_INTERVAL_S = 2, 2e-4
 _PEERS_PER_BATCH = 32  # NCCL can hang on a batch with hundreds of peers
 _UNUSED_TAGS = range(1 << 20, (1 << 20) + 8)
@@ -99,9 +99,9 @@ class Device:
             _staging.copy([self.tensor(buffer[0])], [host_tensor(Buffer(address, buffer[0].size))])
 
     def combine(self, out: Pointer[Buffer], terms: Pointer[Term], count: int) -> None:
-        for first in range(0, out[0].size, _CHUNK):
+        for first in range(0, out[0].size, CHUNK):
             buffers = [out[0], *(terms[k].buffer for k in range(count))]
-            parts = {b.data: self.tensor(Buffer(b.data + 4 * first, min(_CHUNK, b.size - first))) for b in buffers}
+            parts = {b.data: self.tensor(Buffer(b.data + 4 * first, min(CHUNK, b.size - first))) for b in buffers}
             _combine(parts[out[0].data], [(terms[k].weight, parts[terms[k].buffer.data]) for k in range(count)])
 
     def mean(self, out: Pointer[Buffer], buffers: Pointer[Buffer], count: int) -> None:
@@ -122,11 +122,11 @@ class Device:
         result[0] = int(math.isfinite(largest))
 
     def squared_distance(self, first: Pointer[Buffer], second: Pointer[Buffer], result: Pointer[ctypes.c_double]) -> None:
-        chunks = zip(self.tensor(first[0]).split(_CHUNK), self.tensor(second[0]).split(_CHUNK))
+        chunks = zip(self.tensor(first[0]).split(CHUNK), self.tensor(second[0]).split(CHUNK))
         result[0] = float(functools.reduce(torch.add, ((a - b).double().square_().sum() for a, b in chunks)))
 
     def dot(self, first: Pointer[Buffer], second: Pointer[Buffer], result: Pointer[ctypes.c_double]) -> None:
-        chunks = zip(self.tensor(first[0]).split(_CHUNK), self.tensor(second[0]).split(_CHUNK))
+        chunks = zip(self.tensor(first[0]).split(CHUNK), self.tensor(second[0]).split(CHUNK))
         result[0] = float(functools.reduce(torch.add, (a.double().mul_(b).sum() for a, b in chunks)))
 
     def encode_sparse(self, chunks: Pointer[SparseChunks], values: Pointer[Buffer]) -> None:

@@ -273,7 +273,7 @@ class Session:
             state: The result of `save_state` on this rank, or on rank 0, with the same method and arrays.
 
         Raises:
-            Error: The state of some rank is corrupt or belongs to another method. Nothing has been changed.
+            Error: Some rank's state is corrupt, or belongs to another method, model or step. Nothing has been changed.
         """
         views = {name: memoryview(data).cast("B") for name, data in state.items()}
         arrays = {name: (ctypes.c_ubyte * len(view)).from_buffer(bytearray(view) if view.readonly else view)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
 from . import _group, _native, _shards
 from ._callbacks import Buffer
+from ._errors import Error
 from ._session import Session
 
 METADATA = "metadata"  # the only tensor whose size varies
@@ -56,6 +58,17 @@ def import_tensors(session: Session, device: _group.Device | None, tensors: Mapp
             kept_alive.append(pieces)
         described.append(_native.StateTensor(name.encode(), address or pieces[0].data_ptr(), size, address is not None))
     session._import_state(described)
+
+
+@contextlib.contextmanager
+def rejecting_load_on_error(session: Session) -> Iterator[None]:
+    """Make the other ranks' `import_tensors` fail if the block raises. Otherwise they would wait for this rank."""
+    try:
+        yield
+    except Exception:
+        with contextlib.suppress(Error):
+            session._import_state([])
+        raise
 
 
 def flatten(state_dict: dict[str, Any]) -> dict[str, torch.Tensor]:

@@ -114,6 +114,12 @@ def matches_host(method: MethodLike, size: int, device: torch.device) -> bool:
     return bool(expected.any()) and torch.equal(train(method, size, device, ["device", "host", "device"]), expected)
 
 
+def on_all_ranks(is_true: bool, device: torch.device) -> bool:
+    """Return whether a condition holds on every rank."""
+    dist.all_reduce(vote := torch.tensor(int(is_true), device=device), dist.ReduceOp.MIN)
+    return bool(vote)
+
+
 def seconds(function: Callable[[], object], device: torch.device) -> float:
     """Return the median time of a call, including the work that it queues on the device."""
     times = []
@@ -149,11 +155,12 @@ def main() -> int:
         report = print if dist.get_rank() == 0 else lambda *_: None
         report(f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch {torch.__version__}")
         for name, method in METHODS.items():
-            matches = matches_host(method, 200_003, device)
+            is_large = name == "sparse, 1% density"  # to cover more than one of the device's chunks
+            matches = on_all_ranks(matches_host(method, min(size, 4_500_003) if is_large else 200_003, device), device)
             failures += not matches
             report(f"{name:<20}{'ok' if matches else 'FAILED: the results differ from those on the host'}")
         for name, average in AVERAGES.items():
-            is_correct = averages_correctly(average, device)
+            is_correct = on_all_ranks(averages_correctly(average, device), device)
             failures += not is_correct
             report(f"{name:<20}{'ok' if is_correct else 'FAILED: the result is not the mean over the ranks'}")
         source = torch.ones(size, device=device)

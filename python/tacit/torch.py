@@ -334,21 +334,22 @@ class Optimizer(torch.optim.Optimizer):
             state_dict: The result of `state_dict` in a job with the same method, or the state of an unwrapped optimizer.
 
         Raises:
-            tacit.Error: The state is corrupt or belongs to another method. The model and the optimizer are unchanged, unless
-                torch.distributed.checkpoint has already loaded it in place.
+            tacit.Error: Some rank's state is corrupt, or belongs to another method, model or step. The model and the optimizer
+                are unchanged, unless torch.distributed.checkpoint has already loaded it in place.
         """
         states = {index: dict(state) for index, state in state_dict["state"].items()}
         nested = {key: state.pop(key) for state in states.values() for key in list(state) if str(key).startswith("tacit.")}
         saved = state_dict.get("tacit")
-        if nested:
-            prefixes = [key.removesuffix(_state.METADATA) for key in nested if key.endswith(_state.METADATA)]
-            if not prefixes:
-                raise Error("the saved state has no metadata; it is incomplete, or from another version of tacit")
-            saved = _state.under_prefix(self._state_key if self._state_key in prefixes else prefixes[0], nested)
-            saved[_state.METADATA] = saved[_state.METADATA][0]
         previous = self.optimizer.state, self.optimizer.param_groups  # loading replaces both
-        self.optimizer.load_state_dict({**{key: value for key, value in state_dict.items() if key != "tacit"},
-                                        "state": {index: state for index, state in states.items() if state}})
+        with _state.rejecting_load_on_error(self.session) if nested or saved is not None else contextlib.nullcontext():
+            if nested:
+                prefixes = [key.removesuffix(_state.METADATA) for key in nested if key.endswith(_state.METADATA)]
+                if not prefixes:
+                    raise Error("the saved state has no metadata; it is incomplete, or from another version of tacit")
+                saved = _state.under_prefix(self._state_key if self._state_key in prefixes else prefixes[0], nested)
+                saved[_state.METADATA] = saved[_state.METADATA][0]
+            self.optimizer.load_state_dict({**{key: value for key, value in state_dict.items() if key != "tacit"},
+                                            "state": {index: state for index, state in states.items() if state}})
         self._masters.refresh()
         if saved is None:
             # torch.distributed.checkpoint identifies parameters by name instead of by index.
@@ -383,12 +384,13 @@ class Optimizer(torch.optim.Optimizer):
             tensors: The tensors by name, such as the result of `safetensors.torch.load_file`.
 
         Raises:
-            tacit.Error: The state is corrupt or belongs to another method. The model and the optimizer are unchanged.
+            tacit.Error: As for `load_state_dict`. The model and the optimizer are unchanged.
         """
-        if f"optimizer.{_state.METADATA}" not in tensors:
-            raise Error("these tensors were not returned by state_tensors()")
-        self.load_state_dict({**_state.unflatten(_state.under_prefix("optimizer.", tensors), optimized_parameters(self)),
-                              "tacit": _state.under_prefix("tacit.", tensors) or None})
+        with _state.rejecting_load_on_error(self.session):
+            if f"optimizer.{_state.METADATA}" not in tensors:
+                raise Error("these tensors were not returned by state_tensors()")
+            state_dict = _state.unflatten(_state.under_prefix("optimizer.", tensors), optimized_parameters(self))
+        self.load_state_dict({**state_dict, "tacit": _state.under_prefix("tacit.", tensors) or None})
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients of the wrapped optimizer's parameters.

@@ -112,6 +112,21 @@ def train_sharded(methods, optimizer="sgd", deterministic=False):
     return results
 
 
+def load_one_corrupt_shard():
+    """Return the error, and whether the model is unchanged."""
+    model = shard(make_model())
+    with tacit.torch.Optimizer(make_optimizer(model), model, "diloco", distributed_checkpoint=False) as wrapper:
+        state = wrapper.state_dict()
+        state["tacit"]["anchor"][0] += rank() == 3
+        train(model, wrapper, 2, rank_of_data=rank() // 2)
+        before = values_of(model)
+        try:
+            wrapper.load_state_dict(state)
+        except tacit.Error as error:
+            return str(error), values_of(model) == before
+    return "none", False
+
+
 def wrap_hybrid_sharded():
     """Return the error for a model whose replicas PyTorch already synchronizes."""
     model = shard(make_model(), ("replicate", "shard"))

@@ -12,10 +12,12 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
+from torch.multiprocessing.reductions import StorageWeakRef
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import job
 import tacit.torch
-from tacit import _frozen, _gradients, _group, _state
+from tacit import _binder, _frozen, _gradients, _group, _state, selftest
 from training import default_group, on_device, rank, recorded_warnings
 
 SIZE = 200_003
@@ -297,6 +299,115 @@ def fail_to_allocate_in_a_round():
 
 def test_a_failed_allocation_on_the_device_leaves_the_model_unchanged():
     assert on_ranks(fail_to_allocate_in_a_round) == (True, True)
+
+
+class LimitedMemory(TorchDispatchMode):
+    """Fails an operation if the live tensors that have been allocated in this context exceed `limit` bytes."""
+
+    def __init__(self, limit):
+        super().__init__()
+        self.limit, self.sizes = limit, {}
+
+    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
+        result = operation(*args, **(kwargs or {}))
+        if all(returned.alias_info is None for returned in operation._schema.returns):
+            self.sizes = {storage: size for storage, size in self.sizes.items() if not storage.expired()}
+            for tensor in result if isinstance(result, tuple) else [result]:
+                if isinstance(tensor, torch.Tensor):
+                    self.sizes[StorageWeakRef(tensor.untyped_storage())] = tensor.untyped_storage().nbytes()
+            if sum(self.sizes.values()) > self.limit:
+                raise MemoryError
+        return result
+
+
+@pytest.mark.parametrize("density, bits", [(0.01, 2), (0.4, 4), (1, 1), (1, 4)])
+def test_a_round_on_the_device_needs_no_more_memory_than_it_reserves(density, bits):
+    with selftest.process_group(torch.device("cpu")):
+        model, optimizer = start(selftest.sparse(f"sparse(density={density}, bits={bits})"), **on_device())
+        with optimizer:
+            train(model, optimizer, range(5))
+            with LimitedMemory(_binder._TEMPORARY_BYTES * SIZE):
+                optimizer.step()
+
+
+def fail_to_allocate_for_the_second_chunk():
+    model = torch.nn.ParameterList([torch.ones(_group.CHUNK), torch.ones(1000, 1000).t()])  # the second needs a flat copy
+    optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0.125), model, METHODS["lookahead"])
+    for parameter in model:
+        parameter.grad = torch.randn_like(parameter)
+    optimizer.step()
+    optimizer.zero_grad()
+    before = model[0].detach().clone()
+    with LimitedMemory(model[1].nbytes - 1), pytest.raises((MemoryError, tacit.Error)):
+        optimizer.step()
+    return torch.equal(model[0], before)
+
+
+def test_an_allocation_that_would_fail_in_a_later_chunk_fails_before_the_first():
+    assert on_ranks(fail_to_allocate_for_the_second_chunk) == (True, True)
+
+
+def load_mismatched_states():
+    """Return the errors, and whether training continues as if nothing had been loaded."""
+    method, states = METHODS["lookahead"], {}
+    for name, sizes in (("other model", (SIZE + 1,)), ("own", (SIZE,))):
+        model, optimizer = start(method, sizes)
+        with optimizer:
+            train(model, optimizer, range(6))
+            states["earlier"] = optimizer.state_dict()
+            train(model, optimizer, range(6, 8))
+            states[name] = optimizer.state_dict()
+    states["other optimizer"] = {**states["own"], "param_groups": []}
+    expected, errors = final_digest(method), []
+    model, optimizer = start(method)
+    with optimizer:
+        train(model, optimizer, range(3))
+        for name in ("earlier", "other model", "other optimizer"):
+            with pytest.raises((tacit.Error, ValueError)) as error:
+                optimizer.load_state_dict(states[name if rank() else "own"])
+            errors.append(str(error.value))
+        train(model, optimizer, range(3, 12))
+    return errors, digest(model) == expected
+
+
+def test_all_ranks_reject_a_state_of_another_step_model_or_optimizer():
+    (first, first_continues), (second, second_continues) = on_ranks(load_mismatched_states)
+    assert first_continues and second_continues
+    assert "from step 8, but that of rank 1 is from step 6" in first[0] and "of rank 0 is from step 8" in second[0]
+    assert all("rank 1 could not read its state" in error for error in first[1:])
+    assert "different shapes" in second[1] and "parameter groups" in second[2]
+
+
+def fail_after_loading_has_begun():
+    model, optimizer = start(METHODS["lookahead"], **on_device())
+    state = optimizer.state_dict()
+    with mock.patch("tacit._staging.copy", side_effect=MemoryError), pytest.raises((MemoryError, tacit.Error)):
+        optimizer.load_state_dict(state)
+    with pytest.raises(tacit.Error) as error:
+        train(model, optimizer, range(1))
+    return str(error.value)
+
+
+def test_training_cannot_continue_from_a_partly_loaded_state():
+    assert "loaded only in part" in on_ranks(fail_after_loading_has_begun, 1)[0]
+
+
+def last_step_that_posts(codec):
+    """The round is sent in step 9 and applied in step 17."""
+    method = tacit.Recipe("local", schedule="every(10)", delay=8, global_codec=codec)
+    with mock.patch.object(_group.Network, "post", autospec=True, side_effect=_group.Network.post) as post:
+        model, optimizer = start(method, process_group=default_group(), deterministic=True, guard=False)
+    counts = []
+    with optimizer:
+        for step in range(19):
+            train(model, optimizer, [step])
+            counts.append(post.call_count)
+    return counts.index(counts[-1])
+
+
+@pytest.mark.parametrize("codec, step", [("dense", 13), ("gaussiank", 10)])
+def test_the_second_phase_of_a_delayed_round_starts_during_the_delay(codec, step):
+    assert on_ranks(last_step_that_posts, codec=codec) == (step, step)
 
 
 def keep_the_shared_model():

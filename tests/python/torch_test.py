@@ -197,6 +197,11 @@ class TestShardedModels:
         assert all(other == first for other in others)
         assert relative_error(job.run("training.train_with_tacit", ranks=2, method=fixed)[0], first[fixed]) < 0.05
 
+    def test_no_shard_is_loaded_if_one_is_corrupt(self):
+        reasons = ["another shard", "rank 1 could not read", "another shard", "is corrupt"]
+        for reason, (error, is_unchanged) in zip(reasons, job.run("frameworks.load_one_corrupt_shard")):
+            assert reason in error and is_unchanged
+
     def test_hybrid_sharding_is_rejected(self):
         assert all("mesh['shard']" in message for message in job.run("frameworks.wrap_hybrid_sharded"))
 
@@ -262,7 +267,9 @@ class TestExamples:
         GPT2LMHeadModel(config).save_pretrained(tmp_path / "small")
         ByT5Tokenizer().save_pretrained(tmp_path / "small")
         command = [ROOT / "examples/finetune.py", __file__, __file__, "--model", "small", "--lr", "0.01", "--save-every", "20"]
-        outputs = [launch(*command, "--steps", steps, cwd=tmp_path) for steps in ("25", "60")]
+        outputs = [launch(*command, "--steps", "25", cwd=tmp_path)]
+        (tmp_path / "finetuned/checkpoint-1-40.safetensors").touch()  # as if rank 0 had been killed before saving its own
+        outputs.append(launch(*command, "--steps", "60", cwd=tmp_path))
         first, second = (float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs)
         step, loss = re.search(r"step (\d+): loss ([\d.]+)", outputs[1]).groups()
         assert step == "21" and float(loss) < first + 0.5 and second < first < 4

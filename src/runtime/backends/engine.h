@@ -58,6 +58,10 @@ class Engine {
   virtual Request exchange(const Exchange& exchange) = 0;
   virtual Request all_reduce(const AllReduceOp& all_reduce) = 0;
 
+  // Starts the second phase of the last round on `channel`, if it has one that the engine cannot start by
+  // itself. All nodes must call it at the same steps, with the `elapsed` fraction of its delay.
+  virtual void advance(Channel /*channel*/, double /*elapsed*/) {}
+
   // Returns true if peers receive copies of sent data and never read the send buffer directly.
   [[nodiscard]] virtual bool sends_copies() const { return false; }
   // Returns true if rounds make progress while this thread computes.
@@ -166,7 +170,10 @@ class RoundIds {
   int next(Channel channel) {
     int& slot = slots_[static_cast<std::size_t>(channel)];
     slot = 1 - slot;
-    return 2 * static_cast<int>(channel) + slot;
+    return last(channel);
+  }
+  [[nodiscard]] int last(Channel channel) const {
+    return 2 * static_cast<int>(channel) + slots_[static_cast<std::size_t>(channel)];
   }
 
  private:

@@ -45,6 +45,15 @@ class CallbackEngine final : public Engine {
     return {this, id};
   }
 
+  // The phases of an all-reduce take equally long. The first phase of an exchange sends only sizes.
+  void advance(Channel channel, double elapsed) override {
+    const double begin_s = now();
+    Round& last = round(ids_.last(channel));
+    if (!last.averages) last.exchange.post_payloads();
+    if (last.averages && elapsed >= 0.5) last.all_reduce.post_all_gather();
+    traffic_.waited_s += now() - begin_s;
+  }
+
   bool sends_copies() const override { return true; }
   bool has_async_progress() const override { return network_.can_poll() && network_.can_all_reduce(); }
   bool overlaps_rounds() const override { return network_.can_poll(); }

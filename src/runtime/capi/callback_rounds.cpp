@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <utility>
 
 #include "base/error.h"
 #include "method/node_buffers.h"
@@ -51,17 +52,22 @@ void CallbackExchange::open(const Exchange& exchange) {
   }
   if (knows_sizes_) queue_bytes(/*pads=*/true);
   network_.post(tag_);
+  must_post_payloads_ = encoded_ && !knows_sizes_;
+}
+
+void CallbackExchange::post_payloads() {
+  if (!std::exchange(must_post_payloads_, false)) return;
+  network_.wait(tag_);
+  read_sizes();
+  queue_bytes(/*pads=*/false);
+  network_.post(tag_ + 1);
 }
 
 std::span<const Message> CallbackExchange::wait() {
-  network_.wait(tag_);
+  post_payloads();
+  network_.wait(encoded_ && !knows_sizes_ ? tag_ + 1 : tag_);
   if (!encoded_) return messages_;
-  read_sizes();
-  if (!knows_sizes_) {
-    queue_bytes(/*pads=*/false);
-    network_.post(tag_ + 1);
-    network_.wait(tag_ + 1);
-  }
+  if (knows_sizes_) read_sizes();
   for (std::size_t k = 0; k < from_.size(); ++k)
     messages_[k].bytes = incoming_[k].bytes.bytes(0, static_cast<std::size_t>(incoming_[k].header.front()));
   return messages_;
@@ -121,6 +127,7 @@ void CallbackAllReduce::open(const AllReduceOp& operation, double posted_s) {
     network_.receive(rank, peer.contribution, operation.dtype);
   }
   network_.post(tag_);
+  must_post_all_gather_ = !is_native_;
   if (!is_native_) return;
   if (const float factor = native_weight(operation.weight); factor != 1) {
     ops_.combine(operation.buffer, std::array{Term{factor, operation.buffer}});
@@ -134,32 +141,37 @@ bool CallbackAllReduce::is_complete() const {
 }
 
 void CallbackAllReduce::finish_native() {
+  network_.wait(tag_);
   network_.wait(tag_ + 1);
   double total = 0;
   for (const Member& member : members_) total += native_weight(member.header[weight]);
   ops_.combine(operation_.buffer, std::array{Term{static_cast<float>(1 / total), operation_.buffer}});
 }
 
-void CallbackAllReduce::average_and_gather() {
+void CallbackAllReduce::post_all_gather() {
+  if (!std::exchange(must_post_all_gather_, false)) return;
+  network_.wait(tag_);
   const Buffer own = slice_of(index_);
   average_.clear();
   for (const Member& peer : members_) average_.add(peer.contribution, peer.header[weight]);
   if (own.size > 0 && members_.size() > 1) average_.write(ops_, {&own, 1}, operation_.dtype);
   inboxes_.release(inbox_);
-  if (operation_.buffer.size > 0) {
-    for (int index = 0; index < operation_.group.count; ++index) {
-      if (index == index_) continue;
-      network_.send(operation_.group.member(index), own, operation_.dtype);
-      network_.receive(operation_.group.member(index), slice_of(index), operation_.dtype);
-    }
-    network_.post(tag_ + 1);
-    network_.wait(tag_ + 1);
+  if (operation_.buffer.size == 0) return;
+  for (int index = 0; index < operation_.group.count; ++index) {
+    if (index == index_) continue;
+    network_.send(operation_.group.member(index), own, operation_.dtype);
+    network_.receive(operation_.group.member(index), slice_of(index), operation_.dtype);
   }
+  network_.post(tag_ + 1);
 }
 
 double CallbackAllReduce::wait() {
-  network_.wait(tag_);
-  is_native_ ? finish_native() : average_and_gather();
+  post_all_gather();
+  if (is_native_) {
+    finish_native();
+  } else if (operation_.buffer.size > 0) {
+    network_.wait(tag_ + 1);
+  }
   std::fill(operation_.scalars.begin(), operation_.scalars.end(), 0.0);
   double last_s = 0;
   for (const Member& peer : members_) {

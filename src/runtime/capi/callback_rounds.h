@@ -17,8 +17,10 @@ class CallbackExchange {
       : network_(network), inboxes_(inboxes), tag_(tag) {}
 
   void open(const Exchange& exchange);
-  // Returns the messages, valid until `release`. Compressed payloads of unknown size are sent only now, after
-  // their sizes have been exchanged.
+  // Waits for the sizes of payloads that are not known in advance, and starts sending these payloads. Does
+  // nothing if there are none, or if it has been called already.
+  void post_payloads();
+  // Returns the messages, valid until `release`.
   std::span<const Message> wait();
   void release() { inboxes_.release(inbox_); }
 
@@ -36,7 +38,7 @@ class CallbackExchange {
   ReceiveBufferPool& inboxes_;
   const int tag_;
   ReceiveBufferPool::Block inbox_;
-  bool encoded_ = false, knows_sizes_ = false;
+  bool encoded_ = false, knows_sizes_ = false, must_post_payloads_ = false;
   std::vector<std::byte> zeros_;  // sent in place of an empty message of known size
   std::vector<int> to_, from_;
   std::vector<std::span<const std::byte>> bytes_;  // for each rank in `to_`
@@ -56,6 +58,9 @@ class CallbackAllReduce {
   // `posted_s` is the current time on this member's clock.
   void open(const AllReduceOp& operation, double posted_s);
   [[nodiscard]] bool is_complete() const;
+  // Waits for the reduce-scatter and starts the all-gather. Does nothing if the all-reduce is native, or if
+  // it has been called already.
+  void post_all_gather();
   // Completes the buffer and the scalars in place. Returns the latest `posted_s` of all members.
   double wait();
 
@@ -70,7 +75,6 @@ class CallbackAllReduce {
     return is_native_ ? Buffer{} : slice(operation_.buffer, index, operation_.group.count);
   }
   void finish_native();
-  void average_and_gather();
 
   NetworkCallbacks& network_;
   const Ops& ops_;
@@ -81,7 +85,7 @@ class CallbackAllReduce {
   int index_ = 0;                // this rank's index in the group
   std::vector<Member> members_;  // by index in the group
   Averager average_;
-  bool is_native_ = false;
+  bool is_native_ = false, must_post_all_gather_ = false;
 };
 
 }  // namespace tacit

@@ -22,6 +22,14 @@ void DelayedRound::send() {
   status_.mark_sent(node_.phase);
 }
 
+void DelayedRound::advance() {
+  if (!status_.open || received_) return;
+  const DelayTiming& timing = node_.schedule.delay_timing();
+  const auto elapsed = static_cast<double>(node_.batch.step - timing.sent_step);
+  node_.engine.advance(is_average() ? Channel::average : Channel::gossip,
+                       elapsed / static_cast<double>(timing.due_step - timing.sent_step));
+}
+
 void DelayedRound::receive() {
   if (!status_.open || received_) return;
   if (kind_ == RoundType::average) {

@@ -193,7 +193,7 @@ void LookaheadRound::discard() {
 }
 
 void LookaheadRound::serialize(Archive& archive) {
-  archive.scalar("decay_speed", decay_speed_);
+  serialize_local(archive);
   all_reduce_.serialize(archive);
 }
 

@@ -35,6 +35,8 @@ class LookaheadRound final : public Average {
   void drop_lookahead() { lookahead_ = missing_lookahead_ = 0; }
 
   void serialize(Archive& archive) override;
+  // Serializes the state that outlasts a membership change.
+  void serialize_local(Archive& archive) { archive.scalar("decay_speed", decay_speed_); }
   void serialize_round(Archive& archive, const InFlight& round) override;
 
  private:

@@ -246,8 +246,8 @@ void Node::open_round() {
   if (const auto drift = drift_.close(); drift && !averages_now) context_.schedule.state().on_drift(*drift);
   if (rounds.applies_delayed) {
     delayed_.apply();
-  } else if (lookahead_) {
-    lookahead_->advance();
+  } else {
+    lookahead_ ? lookahead_->advance() : delayed_.advance();
   }
   if (rounds.is_delayed) {
     delayed_.send();

@@ -129,6 +129,7 @@ void Node::inherit_buffers(const DetachedBuffers& inherited) {
 void Node::serialize_local(Archive& archive) {
   archive.scalar("dropped_steps", context_.dropped_steps);
   archive.scalar("global_rounds", context_.global_rounds);
+  if (lookahead_) lookahead_->serialize_local(archive);
 }
 
 // Parameters in storage are averaged in a copy, so that another membership change cannot leave them partly

@@ -181,6 +181,12 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // Saves the state. The parameters come from `own_model`, unless that is empty.
   void save_state(Archive& archive, Buffer own_model);
   void load_state(const std::function<void(const StateVisitor&)>& read);
+  struct LoadVote {
+    bool is_readable = false, is_foreign = false;  // a foreign state is another rank's
+    long step = 0;
+  };
+  // Returns whether any rank's state is foreign. Throws Error on all ranks unless all can load the same step.
+  bool vote_to_load(const LoadVote& own);
   // Returns whether the script is behind the run, so that it must skip steps and collective calls.
   [[nodiscard]] bool is_behind() const { return script_step_ < step_; }
 

@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "base/error.h"
+#include "base/key.h"
 #include "base/scope_exit.h"
 #include "method/node_buffers.h"
 #include "session/external_loop.h"
@@ -31,6 +32,12 @@ std::vector<ConfigEntry> config_entries(const LoopSettings& settings) {
     entries.push_back({"shape of " + tensor.name, fmt::format("{}x{}", tensor.rows, tensor.cols)});
   }
   return entries;
+}
+
+std::int64_t hash_of_shapes(const LoopSettings& settings) {
+  Key key(settings.statistics.size());
+  for (const TensorInfo& tensor : settings.layout.tensors) key = key.at(tensor.rows).at(tensor.cols);
+  return static_cast<std::int64_t>(key.bits());
 }
 
 // Resolves `options.resume` to a checkpoint. Returns its step if the run continues in the same directory.
@@ -265,6 +272,8 @@ void ExternalLoop::save_state(Archive& archive, Buffer own_model) {
   int rank = engine_->rank(), size = engine_->size();
   archive.scalar("rank", rank);
   archive.scalar("ranks", size);
+  std::int64_t shapes = hash_of_shapes(settings_);
+  archive.scalar("shapes", shapes);
   trainer_->serialize(archive);
 }
 
@@ -302,30 +311,57 @@ void ExternalLoop::import_state(std::span<const StateTensor> tensors) {
   load_state([&](const StateVisitor& state) { tacit::import_state(engine_->ops(), tensors, state); });
 }
 
-// No rank changes its state unless all ranks could read theirs.
+bool ExternalLoop::vote_to_load(const LoadVote& own) {
+  enum Field : std::size_t { readable, foreign, step };
+  expect_all_ranks("load_state_dict()");
+  const auto own_step = static_cast<double>(own.step);
+  const auto votes =
+      replica_->all_gather(std::array{own.is_readable ? 1.0 : 0.0, own.is_foreign ? 1.0 : 0.0, own_step});
+  const auto member = [&](auto vote) {
+    return backend_.members()[static_cast<std::size_t>(vote - votes.begin())];
+  };
+  const auto unreadable = std::ranges::find_if(votes, [](const auto& vote) { return vote[readable] == 0; });
+  const auto other = std::ranges::find_if(votes, [&](const auto& vote) { return vote[step] != own_step; });
+
+  std::array shards = {1.0, own_step};
+  storage_.sum_over_shards(shards);
+  const bool agrees = unreadable == votes.end() && other == votes.end() && shards[1] == shards[0] * own_step;
+  double disagreeing_shards = agrees ? 0 : 1;
+  storage_.sum_over_shards({&disagreeing_shards, 1});
+
+  if (!own.is_readable) return false;  // the caller has a more specific error
+  if (unreadable != votes.end())
+    fail("rank {} could not read its state, so no rank has loaded one", member(unreadable));
+  if (other != votes.end()) {
+    fail(
+        "this state is from step {}, but that of rank {} is from step {}; load the same checkpoint on all "
+        "ranks",
+        own.step, member(other), (*other)[step]);
+  }
+  if (disagreeing_shards > 0)
+    fail("the state of another shard is unreadable or not from step {}, so no rank has loaded one", own.step);
+  return std::ranges::any_of(votes, [](const auto& vote) { return vote[foreign] > 0; });
+}
+
+// No rank changes its state unless all ranks could read theirs. A later error ends the run.
 void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& read) {
   expect_no_gradients();
-  enum Field : std::size_t { unreadable, foreign };
-  bool has_voted = false;
-  const auto vote = [&](bool is_unreadable, bool is_foreign) {
-    has_voted = true;
-    expect_all_ranks("load_state_dict()");
-    return replica_->all_gather(std::array{is_unreadable ? 1.0 : 0.0, is_foreign ? 1.0 : 0.0});
-  };
+  bool has_voted = false, is_partly_loaded = false;
   const StateVisitor load = [&](Archive& archive) {
     int rank = 0, size = 0;
+    std::int64_t step = 0, shapes = 0;
     archive.scalar("rank", rank);
     archive.scalar("ranks", size);
+    archive.scalar("step", step);
+    archive.scalar("shapes", shapes);
     if (is_behind()) return;  // the other ranks' state is newer
     trainer_->check_recipe(archive);
-    const auto votes = vote(false, rank != engine_->rank() || size != engine_->size());
-    for (std::size_t other = 0; other < votes.size(); ++other) {
-      if (votes[other][unreadable] > 0)
-        fail("rank {} could not read its state, so no rank has loaded one", backend_.members()[other]);
-    }
+    if (shapes != hash_of_shapes(settings_)) fail("the state was saved for a model with different shapes");
+    has_voted = true;
+    const bool is_foreign = vote_to_load({true, rank != engine_->rank() || size != engine_->size(), step});
+    is_partly_loaded = true;
     // The rank-specific parts of another rank's state are reset.
     ForeignRankArchive others(archive);
-    const bool is_foreign = std::ranges::any_of(votes, [](const auto& row) { return row[foreign] > 0; });
     trainer_->serialize(is_foreign ? others : archive);
     if (Node& node = trainer_->node(); is_foreign && node.shared_model().size > 0) {
       // The saved parameters contain a share of the residual, which has just been reset.
@@ -335,6 +371,7 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
     own_model_.reset();
     is_first_step_ = true;
   };
+  std::string fatal_error;
   call_between_steps("load a state", [&] {
     try {
       read(load);
@@ -342,10 +379,15 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
       model_loaded_ = model_replaced_ = false;
     } catch (const MembershipChanged&) {
       fail("the membership changed while loading the state; load it again on all ranks");
-    } catch (...) {
-      if (!has_voted && !is_behind()) vote(true, false);
-      throw;
+    } catch (const std::exception& error) {
+      if (!has_voted && !is_behind()) vote_to_load({});
+      if (!is_partly_loaded) throw;
+      fatal_error = error.what();
     }
+  });
+  if (fatal_error.empty()) return;
+  try_on_engine([&] {
+    fail<ErrorKind::other>("the state was loaded only in part, so training cannot continue: {}", fatal_error);
   });
 }
 

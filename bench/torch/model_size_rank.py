@@ -78,9 +78,22 @@ def run_steps(optimizer, steps, step_s):
     return (time.perf_counter() - begin) / steps, (time.process_time() - begin_cpu) / steps
 
 
-def split_into_rounds(blocked, copy_s):
-    """Groups the times for which each step was blocked by complete round. A round begins with a pass over the model."""
-    starts = [step for step in range(1, len(blocked)) if blocked[step] > copy_s >= blocked[step - 1]]
+def record_end_steps(session):
+    """Returns a list that collects the elapsed time and the thread's CPU time of each call of `end_step`."""
+    times, end_step = [], session.end_step
+
+    def timed_end_step():
+        begin_cpu = time.thread_time()
+        times.append((timed(end_step), time.thread_time() - begin_cpu))
+
+    session.end_step = timed_end_step
+    return times
+
+
+def split_into_rounds(times, copy_s):
+    """Groups the elapsed times of the steps by complete round. A round begins with a pass over the model."""
+    blocked, cpu = zip(*times)
+    starts = [step for step in range(len(times)) if cpu[step] > copy_s]
     return [blocked[first:end] for first, end in itertools.pairwise(starts)]
 
 
@@ -127,13 +140,12 @@ def main(config):
                                       distributed_checkpoint=config.checkpoint == "dcp")
     start_s = time.perf_counter() - begin
     run_steps(optimizer, WARM_UP_STEPS if config.method == "auto" else 1, config.step_s)
-    end_step, blocked = optimizer.session.end_step, []
-    optimizer.session.end_step = lambda: blocked.append(timed(end_step))
+    times = record_end_steps(optimizer.session)
     waits.clear()
     sent_before = sent_bytes()
     step_s, cpu_s = run_steps(optimizer, config.steps, config.step_s)
     waited_s, sent = sum(waits), sent_bytes() - sent_before
-    rounds = split_into_rounds(blocked, copy_s)
+    rounds = split_into_rounds(times, copy_s)
     period = statistics.fmean(map(len, rounds))
     peaks = {"training": memory.since_last_call()}
     if config.checkpoint:

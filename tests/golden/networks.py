@@ -114,27 +114,28 @@ class Lstm(nn.Module):
 
 
 class TransformerBlock(nn.Module):
-    def __init__(self, width, heads):
+    def __init__(self, width, heads, is_causal):
         super().__init__()
         self.ln1, self.qkv = nn.LayerNorm(width), nn.Linear(width, 3 * width)
         self.proj = nn.Linear(width, width)
         self.ln2, self.fc1, self.fc2 = nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
-        self.heads = heads
+        self.heads, self.is_causal = heads, is_causal
 
     def forward(self, x):
         count, length, width = x.shape
         q, k, v = (part.view(count, length, self.heads, -1).transpose(1, 2) for part in self.qkv(self.ln1(x)).chunk(3, 2))
         scores = q @ k.transpose(2, 3) / math.sqrt(width // self.heads)
-        scores = scores.masked_fill(torch.ones(length, length).triu(1).bool(), -math.inf)
+        if self.is_causal:
+            scores = scores.masked_fill(torch.ones(length, length).triu(1).bool(), -math.inf)
         x = x + self.proj((scores.softmax(3) @ v).transpose(1, 2).reshape(x.shape))
         return x + self.fc2(functional.gelu(self.fc1(self.ln2(x))))
 
 
 class Transformer(nn.Module):
-    def __init__(self, vocab_size, length, width, heads, layers):
+    def __init__(self, vocab_size, length, width, heads, layers, is_masked=False):
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(vocab_size, width), nn.Embedding(length, width)
-        self.blocks = nn.ModuleList(TransformerBlock(width, heads) for _ in range(layers))
+        self.tokens, self.positions = nn.Embedding(vocab_size + is_masked, width), nn.Embedding(length, width)
+        self.blocks = nn.ModuleList(TransformerBlock(width, heads, not is_masked) for _ in range(layers))
         self.ln, self.head = nn.LayerNorm(width), nn.Linear(width, vocab_size, bias=False)
 
     def forward(self, x):
@@ -142,7 +143,6 @@ class Transformer(nn.Module):
         for block in self.blocks:
             x = block(x)
         return self.head(self.ln(x)).flatten(0, 1)
-
 
 
 def cases():
@@ -154,6 +154,10 @@ def cases():
     yield (
         {"kind": "transformer", "layers": 2, "hidden": 8, "heads": 2, "length": 7, "classes": 11},
         Transformer(11, 7, 8, 2, 2),
+    )
+    yield (
+        {"kind": "bert", "layers": 2, "hidden": 8, "heads": 2, "length": 7, "classes": 11},
+        Transformer(11, 7, 8, 2, 2, is_masked=True),
     )
 
 
@@ -174,6 +178,9 @@ def batch(shape, step, count=4):
         length = shape["length"]
         values = (pseudorandom(step * 1000, count * length + 1) + 1) / 2 * shape["classes"]
         tokens = torch.tensor(np.floor(values), dtype=torch.int64)
+        if shape["kind"] == "bert":  # every third token is hidden
+            tokens, is_hidden = tokens[:-1], torch.arange(count * length) % 3 == 0
+            return tokens.masked_fill(is_hidden, shape["classes"]).view(count, length), tokens.masked_fill(~is_hidden, -100)
         return tokens[:-1].view(count, length), tokens[1:]
     size = (count, shape.get("channels", 1), shape["height"], shape["width"])
     pixels = torch.tensor(pseudorandom(step * 100000, math.prod(size)), dtype=torch.float32).view(size)

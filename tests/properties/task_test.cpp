@@ -39,6 +39,7 @@ class Tasks : public testing::TestWithParam<std::string> {
          "dropout=0.2)"},
         {"transformer",
          "transformer(data=synthetic(vocab_size=7, length=900), width=8, heads=2, context=6, batch=4)"},
+        {"bert", "bert(data=synthetic(vocab_size=7, length=900), width=8, heads=2, context=6, batch=4)"},
     };
     const auto found = specs.find(name);
     return found == specs.end() ? name : found->second;
@@ -48,7 +49,8 @@ class Tasks : public testing::TestWithParam<std::string> {
   bool uses_libtorch() const { return small_spec(GetParam()).find("synthetic(") != std::string::npos; }
   // Finite differences are unreliable across the kinks of ReLU.
   bool has_kinks() const {
-    return uses_libtorch() && task->buffers().hidden_state_size == 0 && GetParam() != "transformer";
+    return uses_libtorch() && task->buffers().hidden_state_size == 0 && GetParam() != "transformer" &&
+           GetParam() != "bert";
   }
 
   static std::string file() {

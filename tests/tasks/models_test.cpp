@@ -59,6 +59,7 @@ Architecture architecture_of(const nlohmann::json& reference) {
   read("heads", one.heads);
   read("length", one.length);
   one.batch = batch;
+  one.is_masked = one.kind == "bert";
   return one;
 }
 
@@ -99,6 +100,9 @@ class TorchModels : public testing::TestWithParam<std::string> {
     }
     labels.assign(tokens.begin() + 1, tokens.end());
     tokens.pop_back();
+    const auto mask_token = static_cast<std::int64_t>(architecture.classes);
+    for (std::size_t i = 0; architecture.is_masked && i < tokens.size(); ++i)
+      labels[i] = i % 3 == 0 ? std::exchange(tokens[i], mask_token) : Examples::no_label;
   }
 
   double forward_backward() {
@@ -177,6 +181,31 @@ TEST(ModelTasks, AreDeterministicAcrossBackendsAndResume) {
     EXPECT_EQ(test::parameter_bits(resumed), test::parameter_bits(uninterrupted)) << task;
     EXPECT_EQ(resumed.summary.last.loss, uninterrupted.summary.last.loss) << task;
   }
+}
+
+// Returns the score of a task's initial model.
+Score initial_score(const std::string& spec) {
+  const auto task = tasks().make(spec);
+  std::vector<float> x(task->layout().size()), buffers = task->buffers().initial_values();
+  std::vector<std::byte> scratch(task->scratch_bytes());
+  task->initialize(Key(0), x);
+  return task->shard(1, Key(0))->evaluate(x, 0, 1, {scratch, buffers});
+}
+
+TEST(ModelTasks, EvaluateOnHeldOutTrainingDataIfRequested) {
+  if (!has_model_library()) GTEST_SKIP() << model_library();
+  const std::string images =
+      "fnn3(data=synthetic(size=6, samples=80, eval_samples=7), batch=10, validation=0.25)";
+  EXPECT_EQ(initial_score(images).count, 20);
+  EXPECT_EQ(tasks().make(images)->shard(1, Key(0))->steps_per_epoch(), 6);
+  EXPECT_EQ(initial_score("lstm(data=synthetic(length=1000), batch=1, validation=0.25)").count, 249);
+}
+
+TEST(ModelTasks, BertPredictsOnlyTheMaskedTokens) {
+  if (!has_model_library()) GTEST_SKIP() << model_library();
+  const Score score = initial_score("bert(data=synthetic(vocab_size=50, length=2010), context=20, batch=1)");
+  EXPECT_EQ(score.count, 30);  // of the 200 held-out tokens that have a successor
+  EXPECT_NEAR(score.loss / score.count, std::log(50), 0.5);
 }
 
 // Tests the step time that the sim backend charges.

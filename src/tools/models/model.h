@@ -22,6 +22,7 @@ struct Architecture {
   std::size_t layers = 1, hidden = 1, embedding = 1, heads = 1;
   std::size_t length = 1;  // sequence length in tokens
   std::size_t batch = 1;   // maximum batch size
+  bool is_masked = false;  // predicts hidden tokens, whose ID is `classes`, instead of the next ones
   double dropout = 0;
   double label_smoothing = 0;
   int threads = 1;  // intra-op threads; results depend bitwise on this
@@ -29,6 +30,8 @@ struct Architecture {
 
 // A contiguous batch of float images or token sequences, with one label per image or token.
 struct Examples {
+  static constexpr std::int64_t no_label = -100;  // for a token that does not count toward the loss
+
   std::size_t count = 0;
   std::span<const float> pixels;
   std::span<const std::int64_t> tokens;

@@ -78,11 +78,29 @@ class ModelTask : public Task {
   const std::shared_ptr<ModelPool> models_;  // shared with the ShardedTask instances
 };
 
+double validation_fraction(Args& args) {
+  return args.number(
+      "validation", 0,
+      "Hold out this fraction of the training data, and evaluate on it instead of the test set",
+      proper_fraction());
+}
+
+// Replaces `test` with the last `fraction` of the samples in `train`, each of which has `width` elements.
+template <class T>
+void hold_out(double fraction, std::vector<T>& train, std::vector<T>& test, std::size_t width = 1) {
+  if (fraction == 0) return;
+  const std::size_t samples = train.size() / width;
+  const auto held_out = static_cast<std::size_t>(std::ceil(fraction * static_cast<double>(samples)));
+  test.assign(train.end() - static_cast<std::ptrdiff_t>(held_out * width), train.end());
+  train.resize(train.size() - test.size());
+}
+
 struct ImageSettings {
   std::string kind;
   std::shared_ptr<const data::ImageSource> source;
   std::shared_ptr<const data::Partition> partition;
   std::size_t batch = 32, grad_accum = 1, eval_samples = 0;
+  double validation = 0;
   bool augment = false;
 };
 
@@ -107,7 +125,10 @@ struct ImageData {
     float mean, factor;
   };
 
-  ImageData(const data::ImageSource& source, Key key) : shape(source.shape()), sets(source.load(key)) {
+  ImageData(const ImageSettings& settings, Key key)
+      : shape(settings.source->shape()), sets(settings.source->load(key)) {
+    hold_out(settings.validation, sets.train.pixels, sets.test.pixels, shape.pixels());
+    hold_out(settings.validation, sets.train.labels, sets.test.labels);
     for (std::size_t channel = 0; channel < shape.channels; ++channel) scales.push_back(scale_of(channel));
   }
 
@@ -269,8 +290,7 @@ class ImageTask final : public ModelTask {
     return ImageBatch::bytes(settings_.batch, settings_.source->shape().pixels());
   }
   std::unique_ptr<ShardedTask> shard(int nodes, Key key) const override {
-    const auto images =
-        data_.get_or_load(key, [&] { return ImageData(*settings_.source, key.at(Purpose::data)); });
+    const auto images = data_.get_or_load(key, [&] { return ImageData(settings_, key.at(Purpose::data)); });
     return std::make_unique<ShardedImageTask>(settings_, models_, images, nodes, key);
   }
 
@@ -290,7 +310,7 @@ struct Streams {
   }
 };
 
-// A view of scratch memory as a text batch: input tokens and their next-token labels.
+// A view of scratch memory as a text batch: input tokens and their labels.
 struct TextBatch {
   std::span<std::int64_t> tokens, labels;
 
@@ -300,11 +320,23 @@ struct TextBatch {
   TextBatch(std::span<std::byte> memory, std::size_t count)
       : tokens(reinterpret_cast<std::int64_t*>(memory.data()), count), labels(tokens.data() + count, count) {}
 
-  // Copies `length` tokens starting at `first` into batch row `slot`.
+  // Copies `length` tokens starting at `first` into batch row `slot`. Each label is the next token.
   void copy_sample(std::span<const std::int32_t> stream, std::size_t first, std::size_t slot,
                    std::size_t length) const {
     std::copy_n(&stream[first], length, &tokens[slot * length]);
     std::copy_n(&stream[first + 1], length, &labels[slot * length]);
+  }
+
+  // Labels 15 % of a row's tokens with themselves, and no others. As in Devlin et al. 2019, 80 % of these are
+  // replaced with the mask token and 10 % with a random one.
+  void mask(std::size_t slot, std::size_t length, std::size_t vocab_size, Key key) const {
+    std::fill_n(&labels[slot * length], length, Examples::no_label);
+    for (std::size_t k = 0; k < std::max<std::size_t>(1, (15 * length + 50) / 100); ++k) {
+      const std::size_t i = slot * length + data::shuffled(key.at(0), length, k);
+      labels[i] = tokens[i];
+      if (const std::uint64_t choice = key.at(1).below(10, k); choice < 9)
+        tokens[i] = static_cast<std::int64_t>(choice < 8 ? vocab_size : key.at(2).below(vocab_size, k));
+    }
   }
 };
 
@@ -335,8 +367,11 @@ class ShardedTextTask final : public ShardedTask {
     const std::uint64_t window = recurrent ? step % windows : data::epoch_sample(order, windows, step);
     if (window == 0 && recurrent) std::fill(workspace.buffers.begin(), workspace.buffers.end(), 0.0F);
     const TextBatch batch(workspace.scratch, architecture_.batch * architecture_.length);
-    for (std::size_t k = 0; k < architecture_.batch; ++k)
+    for (std::size_t k = 0; k < architecture_.batch; ++k) {
       batch.copy_sample(shard[k], window * architecture_.length, k, architecture_.length);
+      if (architecture_.is_masked)
+        batch.mask(k, architecture_.length, texts_->vocab_size, batch_id.key.at(Purpose::augment).at(k));
+    }
     return models_->acquire()->forward_backward({architecture_.batch, {}, batch.tokens, batch.labels},
                                                 {x, gradient, workspace.buffers, workspace.on_gradient_ready},
                                                 1, batch_id.key.at(Purpose::dropout));
@@ -354,7 +389,11 @@ class ShardedTextTask final : public ShardedTask {
     for (std::size_t begin = 0; count > 0 && begin + 1 < all.length(); begin += architecture_.length) {
       const std::size_t length = std::min(architecture_.length, all.length() - 1 - begin);
       const TextBatch batch(workspace.scratch, count * length);
-      for (std::size_t k = 0; k < count; ++k) batch.copy_sample(all[first + k * step], begin, k, length);
+      for (std::size_t k = 0; k < count; ++k) {
+        batch.copy_sample(all[first + k * step], begin, k, length);
+        if (architecture_.is_masked)  // the same tokens in all runs
+          batch.mask(k, length, texts_->vocab_size, Key(first + k * step).at(begin));
+      }
       model->evaluate({count, {}, batch.tokens, batch.labels}, x, workspace.buffers, score);
     }
     return score;
@@ -394,19 +433,28 @@ std::function<std::unique_ptr<Model>()> text_model_factory(
 
 class TextTask final : public ModelTask {
  public:
-  TextTask(const std::shared_ptr<const data::TextSource>& source, const Architecture& architecture)
-      : ModelTask(text_model_factory(source, architecture)), source_(source), architecture_(architecture) {}
+  TextTask(const std::shared_ptr<const data::TextSource>& source, const Architecture& architecture,
+           double validation)
+      : ModelTask(text_model_factory(source, architecture)),
+        source_(source),
+        architecture_(architecture),
+        validation_(validation) {}
 
   bool has_perplexity() const override { return true; }
   std::size_t scratch_bytes() const override { return TextBatch::bytes(architecture_); }
   std::unique_ptr<ShardedTask> shard(int nodes, Key key) const override {
-    const auto texts = data_.get_or_load(key, [&] { return source_->load(key.at(Purpose::data)); });
+    const auto texts = data_.get_or_load(key, [&] {
+      data::TextDataset loaded = source_->load(key.at(Purpose::data));
+      hold_out(validation_, loaded.train, loaded.test);
+      return loaded;
+    });
     return std::make_unique<ShardedTextTask>(architecture_, models_, texts, nodes, key);
   }
 
  private:
   std::shared_ptr<const data::TextSource> source_;
   Architecture architecture_;
+  double validation_;
   mutable DataCache<data::TextDataset> data_;
 };
 
@@ -431,7 +479,7 @@ std::unique_ptr<Task> text_task(Args& args, Architecture architecture) {
   architecture.batch = args.size("batch", 20, "Batch size in sequences");
   architecture.dropout = args.number("dropout", 0, "Dropout probability between layers", proper_fraction());
   architecture.threads = args.size("threads", 1, "Intra-op threads per node; results depend bitwise on this");
-  return std::make_unique<TextTask>(std::move(source), architecture);
+  return std::make_unique<TextTask>(std::move(source), architecture, validation_fraction(args));
 }
 
 }  // namespace
@@ -446,6 +494,7 @@ std::unique_ptr<Task> make_image_task(Args& args) {
   settings.grad_accum = args.size("grad_accum", 1, "Batches accumulated per step", 1e6);
   settings.eval_samples =
       args.integer("eval_samples", 0, "Evaluate on only the first N held-out images; 0: all", at_least(0));
+  settings.validation = validation_fraction(args);
   settings.augment =
       args.flag("augment", false, "Apply random shifts of up to four pixels and horizontal flips");
   settings.partition = data::partitions().make(
@@ -475,13 +524,14 @@ std::unique_ptr<Task> make_lstm(Args& args) {
 }
 
 std::unique_ptr<Task> make_transformer(Args& args) {
-  Architecture architecture{.kind = "transformer"};
+  Architecture architecture{.kind = args.owner()};
+  architecture.is_masked = architecture.kind == "bert";
   architecture.hidden = args.size("width", 64, "Embedding dimension");
   architecture.layers = args.size("layers", 2, "Number of layers");
   architecture.heads = args.size("heads", 4, "Attention heads per layer");
   architecture.length = args.size("context", 64, "Context length in tokens");
   if (architecture.hidden % architecture.heads != 0) {
-    fail("transformer: width must be a multiple of heads, got {} and {}", architecture.hidden,
+    fail("{}: width must be a multiple of heads, got {} and {}", architecture.kind, architecture.hidden,
          architecture.heads);
   }
   return text_task(args, std::move(architecture));

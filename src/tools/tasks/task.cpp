@@ -27,6 +27,7 @@ const Registry<Task>& tasks() {
       {"vgg16", "VGG-16 for small images (libtorch)", make_image_task},
       {"lstm", "An LSTM language model (libtorch)", make_lstm},
       {"transformer", "A transformer language model (libtorch)", make_transformer},
+      {"bert", "A BERT-style masked language model (libtorch)", make_transformer},
       {"unequal", "Wraps a task for machines of unequal speed: faster ranks process more batches per step",
        make_unequal},
   };

@@ -59,8 +59,8 @@ class TorchModel : public Model {
   double forward_backward(const Examples& examples, const ModelMemory& memory, double scale,
                           Key key) override {
     const at::Tensor output = run_forward(examples, memory, {true, architecture_.dropout, key});
-    const at::Tensor loss = at::cross_entropy_loss(output, labels_of(examples), {}, at::Reduction::Mean, -100,
-                                                   architecture_.label_smoothing);
+    const at::Tensor loss = at::cross_entropy_loss(output, labels_of(examples), {}, at::Reduction::Mean,
+                                                   Examples::no_label, architecture_.label_smoothing);
     (scale == 1 ? loss : loss * scale).backward();
     return loss.item<double>();
   }
@@ -69,10 +69,11 @@ class TorchModel : public Model {
     const at::NoGradGuard no_grad;
     const at::Tensor output = run_forward(examples, {x, {}, buffers}, {false});
     const at::Tensor labels = labels_of(examples);
-    const at::Tensor loss = at::cross_entropy_loss(output, labels, {}, at::Reduction::None).sum(at::kDouble);
+    const at::Tensor loss =
+        at::cross_entropy_loss(output, labels, {}, at::Reduction::None, Examples::no_label).sum(at::kDouble);
     score.loss += loss.item<double>();
     score.correct += output.argmax(1).eq(labels).sum().item<double>();
-    score.count += static_cast<double>(examples.labels.size());
+    score.count += labels.ne(Examples::no_label).sum().item<double>();
   }
 
  protected:
@@ -287,7 +288,7 @@ class Lstm final : public TorchModel {
   std::optional<Linear> last_;
 };
 
-// Causal self-attention followed by a two-layer MLP, each with a residual connection.
+// Self-attention followed by a two-layer MLP, each with a residual connection.
 class TransformerLayer {
  public:
   TransformerLayer(Weights& weights, const std::string& name, std::int64_t width, std::int64_t heads)
@@ -299,19 +300,19 @@ class TransformerLayer {
         up_(weights, name + ".fc1", width, 4 * width),
         down_(weights, name + ".fc2", 4 * width, width) {}
 
-  // `x` has one row per token. `causal_mask` is added to the attention scores of each sequence.
-  at::Tensor operator()(at::Tensor x, const at::Tensor& causal_mask, ForwardContext& context) const {
-    x = x + dropout(projection_(attend(first_norm_(x), causal_mask)), context);
+  // `x` has one row per token. `attention_mask` is added to the attention scores of each sequence.
+  at::Tensor operator()(at::Tensor x, const at::Tensor& attention_mask, ForwardContext& context) const {
+    x = x + dropout(projection_(attend(first_norm_(x), attention_mask)), context);
     return x + dropout(down_(at::gelu(up_(second_norm_(x)))), context);
   }
 
  private:
-  [[nodiscard]] at::Tensor attend(const at::Tensor& x, const at::Tensor& causal_mask) const {
-    const std::int64_t length = causal_mask.size(0), head_size = x.size(1) / heads_;
+  [[nodiscard]] at::Tensor attend(const at::Tensor& x, const at::Tensor& attention_mask) const {
+    const std::int64_t length = attention_mask.size(0), head_size = x.size(1) / heads_;
     const at::Tensor by_head = qkv_(x).view({-1, length, 3, heads_, head_size}).permute({2, 0, 3, 1, 4});
     const std::vector<at::Tensor> qkv = by_head.flatten(1, 2).unbind();
     const double scale = 1 / std::sqrt(static_cast<double>(head_size));
-    const at::Tensor scores = at::baddbmm(causal_mask, qkv[0], qkv[1].transpose(1, 2), 1, scale);
+    const at::Tensor scores = at::baddbmm(attention_mask, qkv[0], qkv[1].transpose(1, 2), 1, scale);
     const at::Tensor mixed = at::bmm(scores.softmax(-1), qkv[2]);
     return mixed.view({-1, heads_, length, head_size}).transpose(1, 2).reshape_as(x);
   }
@@ -323,7 +324,7 @@ class TransformerLayer {
   Linear up_, down_;
 };
 
-// A small GPT.
+// A small GPT or, if `is_masked`, a BERT. Both normalize before each sublayer.
 class Transformer final : public TorchModel {
  public:
   explicit Transformer(const Architecture& architecture) : TorchModel(architecture) {
@@ -338,15 +339,16 @@ class Transformer final : public TorchModel {
   at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
     const at::Tensor input = tokens(examples);
     const std::int64_t length = input.size(1);
-    const at::Tensor causal_mask =
-        at::full({length, length}, -std::numeric_limits<float>::infinity()).triu(1);
+    const float future = architecture_.is_masked ? 0 : -std::numeric_limits<float>::infinity();
+    const at::Tensor attention_mask = at::full({length, length}, future).triu(1);
     const at::Tensor embedded = at::embedding(embedding_, input) + positions_.slice(0, 0, length);
     at::Tensor x = dropout(embedded.flatten(0, 1), context);
-    for (const TransformerLayer& layer : layers_) x = layer(x, causal_mask, context);
+    for (const TransformerLayer& layer : layers_) x = layer(x, attention_mask, context);
     return (*last_)((*norm_)(x));
   }
 
-  const at::Tensor& embedding_ = weights_.embedding("tokens.weight", {classes(), hidden()}, 0.02);
+  const at::Tensor& embedding_ =
+      weights_.embedding("tokens.weight", {classes() + (architecture_.is_masked ? 1 : 0), hidden()}, 0.02);
   const at::Tensor& positions_ =
       weights_.embedding("positions.weight", {to_int64(architecture_.length), hidden()}, 0.02);
   std::vector<TransformerLayer> layers_;
@@ -361,7 +363,8 @@ std::unique_ptr<Model> make_kind(const Architecture& architecture) {
   if (architecture.kind == "resnet20") return std::make_unique<Resnet20>(architecture);
   if (architecture.kind == "vgg16") return std::make_unique<Vgg16>(architecture);
   if (architecture.kind == "lstm") return std::make_unique<Lstm>(architecture);
-  if (architecture.kind == "transformer") return std::make_unique<Transformer>(architecture);
+  if (architecture.kind == "transformer" || architecture.kind == "bert")
+    return std::make_unique<Transformer>(architecture);
   fail("unknown model '{}'", architecture.kind);
 }
 

@@ -39,7 +39,7 @@ set(namespaces_tests Hosts.*)
 set(libtorch_tests Golden/TorchModels.* ModelTasks.* ModelSizes.* StepTimes.* NeuralExperiments.*
   Unequal.OverlappedGradients* Unequal.RejectsFractionalBatches*
   Registry/Tasks.*/fnn3 Registry/Tasks.*/cnn Registry/Tasks.*/resnet20 Registry/Tasks.*/vgg16
-  Registry/Tasks.*/lstm Registry/Tasks.*/transformer)
+  Registry/Tasks.*/lstm Registry/Tasks.*/transformer Registry/Tasks.*/bert)
 include(GoogleTest)
 if(TACIT_SANITIZE STREQUAL "address,undefined")
   # Skip the slow numerical tests, which the other builds cover.
@@ -75,6 +75,10 @@ if(TORCH_FOUND)
   target_link_libraries(torch_tests PRIVATE GTest::gtest_main GTest::gmock fmt::fmt ${TORCH_LIBRARY} ${C10_LIBRARY} tacit_flags)
   gtest_discover_tests(torch_tests DISCOVERY_TIMEOUT 60 PROPERTIES LABELS libtorch)
   add_dependencies(tacit_tests tacit_torch)
+  add_test(NAME Papers.SimulatorMatchesPlainPyTorch WORKING_DIRECTORY ${PROJECT_SOURCE_DIR}
+    COMMAND ${PROJECT_SOURCE_DIR}/build/venv/bin/python -B -m pytest -q tests/python/papers_test.py -k simulator)
+  set_tests_properties(Papers.SimulatorMatchesPlainPyTorch PROPERTIES LABELS libtorch COST 60
+    ENVIRONMENT "TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_LIBRARY=$<TARGET_FILE:tacit_c>")
 endif()
 
 # Checks of the sources and the documentation, in builds without sanitizers.

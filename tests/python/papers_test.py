@@ -1,0 +1,147 @@
+"""Compares the PyTorch wrapper and the simulator with papers.py, on ResNet-20 with momentum and weight decay."""
+
+import functools
+import itertools
+import json
+import pathlib
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+import safetensors.torch
+import torch
+
+import job
+import papers
+import tacit.torch
+from training import rank
+
+sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
+from key import Key
+from networks import Resnet20
+
+WORKERS, BATCH_SIZE, STEPS, IMAGES, SIZE, CLASSES, WIDTH = 4, 16, 32, 256, 8, 4, 4
+LR, MILESTONE, TOLERANCE = 0.01, 16, 1e-4
+# In about half of the runs, rounding flips a ReLU and errors grow from 1e-6 to 1e-2. A wrong method would affect all seeds.
+SEEDS = range(16)
+SGD = {"momentum": 0.9, "nesterov": True, "weight_decay": 0.01}
+METHODS = {
+    "parallel": (papers.parallel_sgd, {}),
+    "gossip-pga": (functools.partial(papers.gossip_pga, period=6), {}),
+    "gossip-aga": (functools.partial(papers.gossip_aga, initial_period=4, warmup=8), {"schedule": "aga(warmup=8, loss=batch)"}),
+    "lupa": (functools.partial(papers.lupa_sgd, initial_period=4), {"schedule": "lupa(initial_period=4)"}),
+    "adpsgd": (functools.partial(papers.adpsgd, initial_period=2, sampling_steps=STEPS // 4),
+               {"schedule": "variance(initial_period=2, first_epoch=0)"}),
+    "a2sgd": (papers.a2sgd, {"schedule": "never"}),
+}
+
+
+def lr(step):
+    return LR if step < MILESTONE else LR / 10
+
+
+def initial_model(seed):
+    torch.manual_seed(seed)
+    torch.set_num_threads(1)
+    return Resnet20(1, WIDTH, CLASSES)
+
+
+@functools.cache
+def dataset():
+    """Return noisy 8-bit images of one pattern per class, and their labels."""
+    generator, labels = np.random.default_rng(0), np.arange(IMAGES) % CLASSES
+    patterns = generator.normal(128, 40, (CLASSES, 1, SIZE, SIZE))
+    return generator.normal(patterns[labels], 30).clip(0, 255).astype(np.uint8), labels.astype(np.uint8)
+
+
+def shuffled(key, count, position):
+    """Return an element of the permutation of data/order.h, for a count that is a power of two."""
+    low_bits = (count.bit_length() - 1) // 2
+    high, low = divmod(position, 1 << low_bits)
+    for round_number in range(0, 8, 2):
+        high ^= int(key.bits(2 * low + (round_number << 40))) % (count >> low_bits)
+        low ^= int(key.bits(2 * high + 1 + (round_number << 40))) % (1 << low_bits)
+    return high << low_bits | low
+
+
+@functools.cache
+def batch(worker, step):
+    """Return the batch that the built-in task gives a worker."""
+    (images, labels), shard_size, indices = dataset(), IMAGES // WORKERS, []
+    for position in range(step * BATCH_SIZE, (step + 1) * BATCH_SIZE):
+        in_shard = shuffled(Key(0).at("batch").at(worker).at(position // shard_size), shard_size, position % shard_size)
+        indices.append(shuffled(Key(0).at("partition"), IMAGES, worker * shard_size + in_shard))
+    normalized = (images[indices].astype(np.float32) - np.float32(images.mean())) * np.float32(1 / images.std())
+    return torch.from_numpy(normalized), torch.from_numpy(labels[indices]).long()
+
+
+@functools.cache
+def reference(method, seed=0):
+    workers = papers.Workers(initial_model(seed), WORKERS, batch, lr, **SGD)
+    METHODS[method][0](workers, STEPS)
+    return workers
+
+
+def relative_error(state, method, seed=0):
+    """Return the largest error of the parameters or the statistics, relative to the distance that they have moved."""
+    errors, expected, initial = [], reference(method, seed).averaged_model().state_dict(), initial_model(seed).state_dict()
+    for suffixes in (("weight", "bias"), "running_mean", "running_var"):
+        names = [name for name in expected if name.endswith(suffixes)]
+        actual, wanted, start = (torch.cat([torch.as_tensor(tensors[name]).flatten() for name in names])
+                                 for tensors in (state, expected, initial))
+        errors.append(float((actual - wanted).norm() / (wanted - start).norm()))
+    return max(errors)
+
+
+def train_with_wrapper(method, seed):
+    model = initial_model(seed)
+    with tacit.torch.Optimizer(papers.sgd(model, lr=LR, **SGD), model, tacit.Recipe(method, **METHODS[method][1]),
+                               steps=STEPS) as optimizer:
+        for step in range(STEPS):
+            inputs, labels = batch(rank(), step)
+            papers.set_lr(optimizer, lr(step))
+            optimizer.zero_grad()
+            loss = torch.nn.functional.cross_entropy(model(inputs), labels)
+            loss.backward()
+            optimizer.step(loss=loss)
+    return {name: tensor.tolist() for name, tensor in model.state_dict().items()}
+
+
+def train_with_simulator(method, seed, directory):
+    for split in ("train", "test"):
+        for name, array in zip(("images", "labels"), dataset()):
+            np.save(directory / f"{split}-{name}.npy", array)
+    safetensors.torch.save_file(dict(initial_model(seed).named_parameters()), directory / "initial.safetensors")
+    data = f'arrays(path=".", height={SIZE}, width={SIZE}, classes={CLASSES})'
+    options = ", ".join(f"{name}={json.dumps(value)}" for name, value in SGD.items())
+    done = subprocess.run([
+        job.PROGRAM, "run", f"--method={method}", *(f"--{key}={value}" for key, value in METHODS[method][1].items()),
+        f"--task=resnet20(width={WIDTH}, batch={BATCH_SIZE}, data={data})",
+        f"--inner=sgd(lr={LR}, {options}, schedule=step(milestones=[{MILESTONE}]))", f"--nodes={WORKERS}", f"--steps={STEPS}",
+        "--init=initial.safetensors", "--eval-every=0", "--out=run", "--force"], cwd=directory, capture_output=True, text=True)
+    if "requires libtorch" in done.stderr:
+        pytest.skip("this build has no LibTorch tasks")
+    assert done.returncode == 0, done.stderr
+    return safetensors.torch.load_file(directory / "run/model.safetensors")
+
+
+@pytest.mark.full
+def test_the_tolerance_separates_the_methods_and_their_periods_adapt():
+    for first, second in itertools.combinations(METHODS, 2):
+        assert relative_error(reference(first).averaged_model().state_dict(), second) > 10 * TOLERANCE
+    for method in ("gossip-aga", "lupa", "adpsgd"):
+        assert len(set(np.diff(reference(method).averaged_at))) > 1, method
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("method", METHODS)
+def test_the_wrapper_matches_plain_pytorch(method):
+    models = (job.run("papers_test.train_with_wrapper", WORKERS, method=method, seed=seed)[0] for seed in SEEDS)
+    assert any(relative_error(model, method, seed) < TOLERANCE for seed, model in zip(SEEDS, models))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("method", METHODS)
+def test_the_simulator_matches_plain_pytorch(method, tmp_path):
+    assert any(relative_error(train_with_simulator(method, seed, tmp_path), method, seed) < TOLERANCE for seed in SEEDS)

@@ -1,10 +1,14 @@
 """tacit.torch compared with PyTorch's own distributed training, and combined with its features and with frameworks."""
 
+import concurrent.futures
 import functools
+import itertools
 import json
+import math
 import os
 import pathlib
 import re
+import socket
 import subprocess
 import sys
 from unittest import mock
@@ -45,6 +49,20 @@ def launch(*command, cwd):
                           text=True, timeout=900, env={**os.environ, "OMP_NUM_THREADS": "1"})
     assert done.returncode == 0, done.stderr[-3000:]
     return done.stdout + done.stderr
+
+
+def torchrun(*command, cwd):
+    """Run a script on two hosts of two ranks each, and return the output of the first."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    options = ["--nnodes=2", "--nproc_per_node=2", "--master_addr=127.0.0.1", f"--master_port={port}"]
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "HF_HOME": str(cwd), "PYTHONDONTWRITEBYTECODE": "1"}
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        hosts = list(pool.map(lambda host: subprocess.run(
+            [sys.executable, "-m", "torch.distributed.run", *options, f"--node_rank={host}", *command], cwd=cwd, env=environment,
+            capture_output=True, text=True, timeout=900), range(2)))
+    assert all(done.returncode == 0 for done in hosts), [done.stderr[-3000:] for done in hosts]
+    return hosts[0].stdout
 
 
 class TestAgainstPyTorch:
@@ -274,6 +292,39 @@ class TestExamples:
         step, loss = re.search(r"step (\d+): loss ([\d.]+)", outputs[1]).groups()
         assert step == "21" and float(loss) < first + 0.5 and second < first < 4
         AutoTokenizer.from_pretrained(tmp_path / "finetuned/model")
+
+    @pytest.mark.full
+    def test_imagenet(self, tmp_path):
+        from PIL import Image
+        from transformers import AutoModelForImageClassification
+        for split, label, number in itertools.product(("train", "val"), range(2), range(16)):
+            (directory := tmp_path / split / str(label)).mkdir(parents=True, exist_ok=True)
+            Image.fromarray((torch.randint(128, (40, 48, 3)) + 128 * label).byte().numpy()).save(directory / f"{number}.jpg")
+        command = [ROOT / "examples/imagenet.py", ".", "--epochs=2", "--batch-size=4", "--image-size=32", "--loader-workers=0"]
+        first, second = torchrun(*command, cwd=tmp_path).splitlines()
+        assert first.startswith("epoch 1: loss") and second.startswith("epoch 2: loss")
+        (tmp_path / "resnet50/model").rename(tmp_path / "uninterrupted")
+        assert torchrun(*command, "--resume=1", cwd=tmp_path).splitlines() == [second]
+        expected, resumed = (AutoModelForImageClassification.from_pretrained(tmp_path / name)
+                             for name in ("uninterrupted", "resnet50/model"))
+        assert resumed.num_parameters() == 25_557_032 - 998 * 2049  # with two classes instead of 1,000
+        images = torch.randn(2, 3, 32, 32)
+        assert torch.equal(resumed(images).logits, expected(images).logits)
+
+    @pytest.mark.full
+    def test_bert(self, tmp_path):
+        from transformers import AutoModelForMaskedLM, BertConfig, BertTokenizer
+        words = sorted(set(re.findall(r"[a-z]+|\S", pathlib.Path(__file__).read_text().lower())))
+        vocabulary = {word: index for index, word in enumerate(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *words])}
+        BertTokenizer(vocab=vocabulary).save_pretrained(tmp_path / "small")
+        BertConfig(vocab_size=len(vocabulary), hidden_size=32, num_hidden_layers=1, num_attention_heads=2,
+                   intermediate_size=64).save_pretrained(tmp_path / "small")
+        command = [ROOT / "examples/bert.py", __file__, "--model=small", "--method=gossip-aga", "--steps=45", "--batch-size=8",
+                   "--length=32", "--lr=0.05", "--save-every=15"]
+        first, _, last = map(float, re.findall(r"training loss (\S+)", torchrun(*command, cwd=tmp_path)))
+        (resumed,) = map(float, re.findall(r"training loss (\S+)", torchrun(*command, "--resume=30", cwd=tmp_path)))
+        assert last < min(first, math.log(len(vocabulary)) - 1) and resumed == pytest.approx(last, abs=0.2)
+        AutoModelForMaskedLM.from_pretrained(tmp_path / "bert/model")
 
     @pytest.mark.full
     def test_accelerate(self, tmp_path):

@@ -1,0 +1,116 @@
+"""Pretrains BERT-Large with LAMB, for Table 11 of the Gossip-PGA paper (Chen et al. 2021), which used 64 GPUs.
+
+    torchrun --nnodes 8 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 bert.py wikipedia.txt books.txt
+
+The ranks of a host average their gradients in every step, and the method connects the hosts. The number of steps follows from
+the paper's training times. The batch size and learning rate are assumptions, based on You et al. 2020. This script has been
+tested only for a few steps on small data. Requires transformers, datasets and pytorch-optimizer.
+"""
+import argparse
+import datetime
+import itertools
+import os
+import pathlib
+
+import datasets
+import pytorch_optimizer
+import torch
+import torch.distributed as dist
+from transformers import AutoConfig, AutoModelForMaskedLM, AutoTokenizer, DataCollatorForLanguageModeling
+
+import tacit.torch
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("texts", nargs="+", help="training text files")
+    parser.add_argument("--method", default="gossip-pga", help="recipe, such as parallel, local, gossip or gossip-aga")
+    parser.add_argument("--model", default="google-bert/bert-large-uncased", help="source of the configuration and the tokenizer")
+    parser.add_argument("--steps", type=int, default=111_000, help="number of steps")
+    parser.add_argument("--batch-size", type=int, default=64, help="sequences per rank")
+    parser.add_argument("--length", type=int, default=128, help="tokens per sequence")
+    parser.add_argument("--lr", type=float, default=1.77e-3, help="peak learning rate")
+    parser.add_argument("--out", type=pathlib.Path, default="bert", help="directory for checkpoints and the model")
+    parser.add_argument("--save-every", type=int, default=1000, help="steps between checkpoints and reports of the loss")
+    parser.add_argument("--resume", type=int, default=0, metavar="STEP", help="continue from one of the last two checkpoints")
+    return parser.parse_args()
+
+
+def read_sequences(files, tokenizer, length):
+    """Returns the texts as sequences of equal length. The result is cached on disk."""
+    def tokenize(lines):
+        tokens = list(itertools.chain.from_iterable(tokenizer(lines["text"], add_special_tokens=False, verbose=False)["input_ids"]))
+        return {"input_ids": [[tokenizer.cls_token_id, *tokens[first:first + length - 2], tokenizer.sep_token_id]
+                              for first in range(0, len(tokens) - length + 3, length - 2)]}
+
+    return datasets.Dataset.from_text(files).map(tokenize, batched=True, remove_columns="text")
+
+
+def make_optimizer(model, arguments):
+    weights, others = ([p for p in model.parameters() if (p.dim() > 1) == is_weight] for is_weight in (True, False))
+    lamb = pytorch_optimizer.Lamb([{"params": weights, "weight_decay": 0.01}, {"params": others, "weight_decay": 0}], arguments.lr)
+    method = tacit.Recipe(arguments.method, group_size=1 if arguments.method == "parallel" else int(os.environ["LOCAL_WORLD_SIZE"]))
+    return tacit.torch.Optimizer(lamb, model, method, steps=arguments.steps)
+
+
+def checkpoint_path(arguments, step):
+    return arguments.out / f"checkpoint-{dist.get_rank()}-{step}.pt"
+
+
+def train(model, loader, arguments):
+    optimizer, total_loss = make_optimizer(model, arguments), torch.zeros((), device=model.device)
+    if arguments.resume:
+        checkpoint = torch.load(checkpoint_path(arguments, arguments.resume), map_location="cpu")
+        optimizer.load_state_dict(checkpoint["optimizer"])  # also restores the model
+        loader.sampler.load_state_dict(checkpoint["sampler"])
+
+    batches = itertools.chain.from_iterable(itertools.repeat(loader))
+    for step, batch in zip(range(arguments.resume + 1, arguments.steps + 1), batches):
+        for group in optimizer.param_groups:  # linear warm-up and decay
+            group["lr"] = arguments.lr * min(40 * step, (arguments.steps + 1 - step) / 0.975) / arguments.steps
+        optimizer.zero_grad()
+        loss = model(**{name: tensor.to(model.device) for name, tensor in batch.items()}).loss
+        loss.backward()
+        optimizer.step(loss=loss)
+        total_loss += loss.detach()
+        if step % arguments.save_every == 0:
+            torch.save({"optimizer": optimizer.state_dict(), "sampler": loader.sampler.state_dict()},
+                       checkpoint_path(arguments, step))
+            dist.all_reduce(total_loss)
+            mean_loss = total_loss.item() / (arguments.save_every * dist.get_world_size())  # returns once all ranks have saved
+            total_loss.zero_()
+            checkpoint_path(arguments, step - 2 * arguments.save_every).unlink(missing_ok=True)
+            if dist.get_rank() == 0:
+                print(f"step {step}: training loss {mean_loss:.3f}", flush=True)
+    optimizer.end()
+
+
+def main():
+    arguments = parse_arguments()
+    device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo", timeout=datetime.timedelta(hours=6))  # to tokenize
+    torch.manual_seed(arguments.resume * dist.get_world_size() + dist.get_rank())
+    arguments.out.mkdir(parents=True, exist_ok=True)
+
+    tokenizer = AutoTokenizer.from_pretrained(arguments.model)
+    if os.environ["LOCAL_RANK"] == "0":  # fills the cache for the other ranks of this host
+        read_sequences(arguments.texts, tokenizer, arguments.length)
+    dist.barrier()
+    sequences = read_sequences(arguments.texts, tokenizer, arguments.length)
+    loader = torch.utils.data.DataLoader(sequences, arguments.batch_size, sampler=tacit.torch.Sampler(sequences), drop_last=True,
+                                         collate_fn=DataCollatorForLanguageModeling(tokenizer))
+    if len(loader) == 0:
+        raise SystemExit(f"The texts have only {len(sequences)} sequences, which is less than one batch per rank.")
+
+    model = AutoModelForMaskedLM.from_config(AutoConfig.from_pretrained(arguments.model)).to(device).train()
+    train(model, loader, arguments)
+    if dist.get_rank() == 0:
+        model.save_pretrained(arguments.out / "model")
+        tokenizer.save_pretrained(arguments.out / "model")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

@@ -284,6 +284,29 @@ def test_training_continues_if_there_is_no_memory_for_a_checkpoint():
     assert on_ranks(run_out_of_memory) == (True, True)
 
 
+def fill_the_disk_of_one_rank(directory):
+    """Return the warnings, and whether a run that resumes from the last complete checkpoint gives the same model."""
+    settings = {"method": METHODS["lookahead"], "output_dir": directory, "save_every": 4, "log_every": 4}
+    model, optimizer = start(**settings)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with recorded_warnings() as warnings, optimizer:
+        train(model, optimizer, range(6))
+        if rank() == 1:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (SIZE, limits[1]))
+        train(model, optimizer, range(6, 11))
+    resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    resumed, optimizer = start(**settings, resume="auto")
+    with optimizer:
+        train(resumed, optimizer, range(first_step := optimizer.session.stats()["steps"], 11))
+    return warnings, first_step, digest(resumed) == digest(model)
+
+
+def test_a_full_disk_keeps_the_previous_checkpoint(tmp_path):
+    (warnings, *first), (_, *second) = on_ranks(fill_the_disk_of_one_rank, directory=str(tmp_path))
+    assert "no checkpoint of step 8: rank 1 could not write" in warnings[0]
+    assert first == second == [4, True]
+
+
 def fail_to_allocate_in_a_round():
     default_group()
     model, optimizer = start(METHODS["lookahead"], state_location="device")

@@ -78,6 +78,12 @@ class ModelTask : public Task {
   const std::shared_ptr<ModelPool> models_;  // shared with the ShardedTask instances
 };
 
+// The arguments of Task::shard().
+struct Sharding {
+  int nodes;
+  Key run;
+};
+
 double validation_fraction(Args& args) {
   return args.number(
       "validation", 0,
@@ -160,18 +166,18 @@ struct ImageData {
 class ShardedImageTask final : public ShardedTask {
  public:
   ShardedImageTask(const ImageSettings& settings, std::shared_ptr<ModelPool> models,
-                   std::shared_ptr<const ImageData> images, int nodes, Key run)
+                   std::shared_ptr<const ImageData> images, Sharding sharding)
       : settings_(settings),
         shape_(settings.source->shape()),
         models_(std::move(models)),
-        run_(run),
+        run_(sharding.run),
         data_(std::move(images)),
         sets_(data_->sets),
-        shards_(settings.partition->split(sets_.train.labels, nodes, run.at(Purpose::partition))) {
+        shards_(settings.partition->split(sets_.train.labels, sharding.nodes, run_.at(Purpose::partition))) {
     if (std::ranges::any_of(shards_, [](const auto& shard) { return shard.empty(); }) ||
         sets_.test.size() == 0) {
       fail("{}: too little data: {} training images for {} nodes and {} held-out images", settings.kind,
-           sets_.train.size(), nodes, sets_.test.size());
+           sets_.train.size(), sharding.nodes, sets_.test.size());
     }
   }
 
@@ -291,7 +297,7 @@ class ImageTask final : public ModelTask {
   }
   std::unique_ptr<ShardedTask> shard(int nodes, Key key) const override {
     const auto images = data_.get_or_load(key, [&] { return ImageData(settings_, key.at(Purpose::data)); });
-    return std::make_unique<ShardedImageTask>(settings_, models_, images, nodes, key);
+    return std::make_unique<ShardedImageTask>(settings_, models_, images, Sharding{nodes, key});
   }
 
  private:
@@ -343,17 +349,17 @@ struct TextBatch {
 class ShardedTextTask final : public ShardedTask {
  public:
   ShardedTextTask(Architecture architecture, std::shared_ptr<ModelPool> models,
-                  std::shared_ptr<const data::TextDataset> texts, int nodes, Key run)
+                  std::shared_ptr<const data::TextDataset> texts, Sharding sharding)
       : models_(std::move(models)),
         architecture_(std::move(architecture)),
         texts_(std::move(texts)),
-        nodes_(nodes),
-        run_(run) {
+        nodes_(sharding.nodes),
+        run_(sharding.run) {
     if (steps_per_epoch() > 0) return;
     fail(
         "{}: {} tokens across {} nodes are too few for batches of {} x {}; reduce the batch size or sequence "
         "length",
-        architecture_.kind, texts_->train.size(), nodes, architecture_.batch, architecture_.length);
+        architecture_.kind, texts_->train.size(), nodes_, architecture_.batch, architecture_.length);
   }
 
   double gradient(const BatchId& batch_id, ConstVec x, Vec gradient,
@@ -448,7 +454,7 @@ class TextTask final : public ModelTask {
       hold_out(validation_, loaded.train, loaded.test);
       return loaded;
     });
-    return std::make_unique<ShardedTextTask>(architecture_, models_, texts, nodes, key);
+    return std::make_unique<ShardedTextTask>(architecture_, models_, texts, Sharding{nodes, key});
   }
 
  private:

@@ -59,7 +59,6 @@ Architecture architecture_of(const nlohmann::json& reference) {
   read("heads", one.heads);
   read("length", one.length);
   one.batch = batch;
-  one.is_masked = one.kind == "bert";
   return one;
 }
 
@@ -101,7 +100,7 @@ class TorchModels : public testing::TestWithParam<std::string> {
     labels.assign(tokens.begin() + 1, tokens.end());
     tokens.pop_back();
     const auto mask_token = static_cast<std::int64_t>(architecture.classes);
-    for (std::size_t i = 0; architecture.is_masked && i < tokens.size(); ++i)
+    for (std::size_t i = 0; architecture.is_masked() && i < tokens.size(); ++i)
       labels[i] = i % 3 == 0 ? std::exchange(tokens[i], mask_token) : Examples::no_label;
   }
 

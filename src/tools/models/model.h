@@ -22,10 +22,12 @@ struct Architecture {
   std::size_t layers = 1, hidden = 1, embedding = 1, heads = 1;
   std::size_t length = 1;  // sequence length in tokens
   std::size_t batch = 1;   // maximum batch size
-  bool is_masked = false;  // predicts hidden tokens, whose ID is `classes`, instead of the next ones
   double dropout = 0;
   double label_smoothing = 0;
   int threads = 1;  // intra-op threads; results depend bitwise on this
+
+  // Returns whether the model predicts masked tokens instead of the next ones. The mask's ID is `classes`.
+  [[nodiscard]] bool is_masked() const { return kind == "bert"; }
 };
 
 // A contiguous batch of float images or token sequences, with one label per image or token.

@@ -375,7 +375,7 @@ class ShardedTextTask final : public ShardedTask {
     const TextBatch batch(workspace.scratch, architecture_.batch * architecture_.length);
     for (std::size_t k = 0; k < architecture_.batch; ++k) {
       batch.copy_sample(shard[k], window * architecture_.length, k, architecture_.length);
-      if (architecture_.is_masked)
+      if (architecture_.is_masked())
         batch.mask(k, architecture_.length, texts_->vocab_size, batch_id.key.at(Purpose::augment).at(k));
     }
     return models_->acquire()->forward_backward({architecture_.batch, {}, batch.tokens, batch.labels},
@@ -397,7 +397,7 @@ class ShardedTextTask final : public ShardedTask {
       const TextBatch batch(workspace.scratch, count * length);
       for (std::size_t k = 0; k < count; ++k) {
         batch.copy_sample(all[first + k * step], begin, k, length);
-        if (architecture_.is_masked)  // the same tokens in all runs
+        if (architecture_.is_masked())  // the same tokens in all runs
           batch.mask(k, length, texts_->vocab_size, Key(first + k * step).at(begin));
       }
       model->evaluate({count, {}, batch.tokens, batch.labels}, x, workspace.buffers, score);
@@ -531,7 +531,6 @@ std::unique_ptr<Task> make_lstm(Args& args) {
 
 std::unique_ptr<Task> make_transformer(Args& args) {
   Architecture architecture{.kind = args.owner()};
-  architecture.is_masked = architecture.kind == "bert";
   architecture.hidden = args.size("width", 64, "Embedding dimension");
   architecture.layers = args.size("layers", 2, "Number of layers");
   architecture.heads = args.size("heads", 4, "Attention heads per layer");

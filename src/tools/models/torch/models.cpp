@@ -324,7 +324,7 @@ class TransformerLayer {
   Linear up_, down_;
 };
 
-// A small GPT or, if `is_masked`, a BERT. Both normalize before each sublayer.
+// A small GPT or, if is_masked(), a BERT. Both normalize before each sublayer.
 class Transformer final : public TorchModel {
  public:
   explicit Transformer(const Architecture& architecture) : TorchModel(architecture) {
@@ -339,7 +339,7 @@ class Transformer final : public TorchModel {
   at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
     const at::Tensor input = tokens(examples);
     const std::int64_t length = input.size(1);
-    const float future = architecture_.is_masked ? 0 : -std::numeric_limits<float>::infinity();
+    const float future = architecture_.is_masked() ? 0 : -std::numeric_limits<float>::infinity();
     const at::Tensor attention_mask = at::full({length, length}, future).triu(1);
     const at::Tensor embedded = at::embedding(embedding_, input) + positions_.slice(0, 0, length);
     at::Tensor x = dropout(embedded.flatten(0, 1), context);
@@ -348,7 +348,7 @@ class Transformer final : public TorchModel {
   }
 
   const at::Tensor& embedding_ =
-      weights_.embedding("tokens.weight", {classes() + (architecture_.is_masked ? 1 : 0), hidden()}, 0.02);
+      weights_.embedding("tokens.weight", {classes() + (architecture_.is_masked() ? 1 : 0), hidden()}, 0.02);
   const at::Tensor& positions_ =
       weights_.embedding("positions.weight", {to_int64(architecture_.length), hidden()}, 0.02);
   std::vector<TransformerLayer> layers_;

@@ -138,6 +138,25 @@ TEST(Experiments, RunFromFileAndCheckClaims) {
   EXPECT_EQ(more["results"][0]["steps"], 20);
 }
 
+// Without communication, each replica learns only its own classes.
+TEST(Experiments, CanEvaluateReplicasInsteadOfTheirAverage) {
+  const experiments::Experiment experiment = experiments::parse_experiment(R"toml(
+task = "mlp(iid_fraction=0, samples=200, eval_samples=400)"
+nodes = 5
+steps = 100
+row = [{name = "average", method = "local", schedule = "never"},
+       {name = "replicas", method = "local", schedule = "never", eval_replicas = true},
+       {name = "synchronous", method = "parallel"},
+       {name = "synchronous replicas", method = "parallel", eval_replicas = true}])toml",
+                                                                           "replicas.toml");
+  const experiments::ExperimentOptions options;
+  experiments::Panel panel = make_panels(experiment, options).front();
+  run_panel(panel, StopFlag());
+  EXPECT_GT(experiments::parse_formula("loss[replicas] / loss[average]")({&panel}), 1.5);
+  EXPECT_NEAR(experiments::parse_formula("loss[synchronous replicas] / loss[synchronous]")({&panel}), 1,
+              1e-5);
+}
+
 TEST(Experiments, ReportInvalidLineBeforeTraining) {
   const auto with = [](const std::string& original, const std::string& replacement) {
     std::string text = rings;
@@ -151,6 +170,7 @@ TEST(Experiments, ReportInvalidLineBeforeTraining) {
            {with("gossip-ring", "gosip-ring"), "line 9: "},
            {with("nodes = 4", "nodes = "), "line 3: "},
            {with("\"quadratic\"", "\"quadratc\""), "did you mean 'quadratic'?"},
+           {with("trials = 2", "validation = 0.1"), "line 5: "},
            {"title = \"nothing\"\n[[part]]\nname = \"empty\"\n", "add [[row]]"}}) {
     const Program tacit;
     tacit.directory().write("rings.toml", text);

@@ -47,6 +47,28 @@ TEST(NeuralExperiments, AreSmallUnlessFullSizeIsRequested) {
   EXPECT_EQ(models, 15);
 }
 
+TEST(NeuralExperiments, TuneOnHeldOutTrainingData) {
+  if (!has_model_library()) GTEST_SKIP() << model_library();
+  const Program tacit;
+  tacit.directory().write("tuned.toml",
+                          R"toml(task = "fnn3(width=4, batch=4, data=synthetic(size=6, samples=80))"
+nodes = 2
+steps = 4
+tune = "lr=0.01..0.04x3"
+validation = 0.25
+row = [{name = "parallel", method = "parallel"}])toml");
+  ASSERT_EQ(tacit({"compare", "tuned.toml", "--out", "results"}).code, 0);
+  std::istringstream cache(TempDirectory::read(tacit.directory().path() / "results/findings.jsonl"));
+  std::vector<bool> holds_out;
+  for (std::string line; std::getline(cache, line);) {
+    if (line.find("4 steps") != std::string::npos)
+      holds_out.push_back(line.find("validation=0.25") != std::string::npos);
+  }
+  ASSERT_GE(holds_out.size(), 4U);
+  EXPECT_EQ(std::ranges::count(holds_out, false), 1);
+  EXPECT_FALSE(holds_out.back());
+}
+
 TEST(NeuralExperiments, RejectEmptyDataDirectory) {
   const TempDirectory directory;
   EXPECT_THROW(experiments::data_spec("images", {.data = directory.path().string()}), Error);

@@ -200,6 +200,22 @@ TEST(ModelTasks, EvaluateOnHeldOutTrainingDataIfRequested) {
   EXPECT_EQ(initial_score("lstm(data=synthetic(length=1000), batch=1, validation=0.25)").count, 249);
 }
 
+// A batch is a whole shard, so each step is an epoch.
+TEST(ModelTasks, ReshufflingChangesTheShardsButNotTheirUnion) {
+  if (!has_model_library()) GTEST_SKIP() << model_library();
+  const auto task =
+      tasks().make("fnn3(data=synthetic(size=6, samples=20), batch=10, partition=iid(reshuffle=true))");
+  std::vector<float> x(task->layout().size()), gradient(x.size());
+  std::vector<std::byte> scratch(task->scratch_bytes());
+  task->initialize(Key(0), x);
+  const auto shards = task->shard(2, Key(0));
+  const auto loss = [&](int node, long step) {
+    return shards->gradient({node, 2, step, Key(0)}, x, gradient, {scratch, {}});
+  };
+  EXPECT_GT(std::abs(loss(0, 0) - loss(0, 1)), 1e-4);
+  EXPECT_NEAR(loss(0, 0) + loss(1, 0), loss(0, 1) + loss(1, 1), 1e-5);
+}
+
 TEST(ModelTasks, BertPredictsOnlyTheMaskedTokens) {
   if (!has_model_library()) GTEST_SKIP() << model_library();
   const Score score = initial_score("bert(data=synthetic(vocab_size=50, length=2010), context=20, batch=1)");

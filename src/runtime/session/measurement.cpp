@@ -194,7 +194,9 @@ double Measurement::average_in_pieces(const Consumer& consume) {
 
 void Measurement::evaluate(Totals own, Options options) {
   if (options.evaluates && task_ != nullptr) {
-    const LocalTask::Totals part = task_->evaluate(on_host(ops_, average_, staged_), averaged_buffers_);
+    const LocalTask::Totals part =
+        run_.options.eval_replicas ? task_->evaluate(on_host(ops_, node_.model(), staged_), model_buffers_)
+                                   : task_->evaluate(on_host(ops_, average_, staged_), averaged_buffers_);
     own.loss = part.loss;
     own.correct = part.correct;
     own.count = part.count;

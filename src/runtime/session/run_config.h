@@ -34,9 +34,10 @@ struct RunOptions {
   static constexpr long never = std::numeric_limits<long>::max();
 
   long steps = 1000;
-  bool endless = false;  // continue past `steps` until all ranks are out of data
-  long log_every = 0;    // steps between log records; 0: about 100 records; never: only the final one
-  long eval_every = 1;   // log records between evaluations of the averaged model; 0: only the final one
+  bool endless = false;        // continue past `steps` until all ranks are out of data
+  long log_every = 0;          // steps between log records; 0: about 100 records; never: only the final one
+  long eval_every = 1;         // log records between evaluations of the averaged model; 0: only the final one
+  bool eval_replicas = false;  // each node evaluates its own model instead, on its share of the data
   std::optional<StopTarget> until = {};
   std::filesystem::path output_dir = {};  // for checkpoints and the final model; empty: write neither
   long save_every = 0;                    // steps between checkpoints; 0: only when the run is stopped

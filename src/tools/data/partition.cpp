@@ -24,6 +24,10 @@ std::span<const std::uint32_t> slice(const Indices& indices, std::size_t k, std:
 
 class Iid final : public Partition {
  public:
+  explicit Iid(Args& args)
+      : reshuffles_(args.flag("reshuffle", false,
+                              "Draw new shards in every epoch, as PyTorch's DistributedSampler does")) {}
+
   std::vector<Indices> split(std::span<const std::uint8_t> labels, int nodes, Key key) const override {
     const Indices all = shuffled_indices(labels.size(), key);
     std::vector<Indices> result;
@@ -34,6 +38,10 @@ class Iid final : public Partition {
     return result;
   }
   bool is_iid() const override { return true; }
+  bool reshuffles() const override { return reshuffles_; }
+
+ private:
+  bool reshuffles_;
 };
 
 // McMahan et al. 2017: sorts by label, cuts into shards, and assigns a few random shards to each node.

@@ -21,6 +21,8 @@ class Partition {
                                                    Key key) const = 0;
   // Returns whether all nodes sample from the same distribution.
   [[nodiscard]] virtual bool is_iid() const { return false; }
+  // Returns whether the samples are to be permuted among the shards in every epoch.
+  [[nodiscard]] virtual bool reshuffles() const { return false; }
 };
 
 const Registry<Partition>& partitions();

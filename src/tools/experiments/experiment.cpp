@@ -15,36 +15,14 @@ namespace tacit::experiments {
 namespace {
 
 // Keys allowed in a file, part or row, in addition to recipe keys, paper.* and machine.*.
-const std::vector<std::string> row_keys = {"title",
-                                           "name",
-                                           "notes",
-                                           "extends",
-                                           "task",
-                                           "backend",
-                                           "method",
-                                           "nodes",
-                                           "trials",
-                                           "seeds",
-                                           "steps",
-                                           "length",
-                                           "log_every",
-                                           "eval_every",
-                                           "until",
-                                           "tune",
-                                           "remark",
-                                           "reference",
-                                           "ranking",
-                                           "columns",
-                                           "default_variant",
-                                           "max_nodes_only",
-                                           "record_consensus",
-                                           "chart.file",
-                                           "chart.x",
-                                           "chart.y",
-                                           "chart.log",
-                                           "full.task",
-                                           "full.steps",
-                                           "full.parameters"};
+const std::vector<std::string> row_keys = {
+    "title",      "name",           "notes",           "extends",        "task",
+    "backend",    "method",         "nodes",           "trials",         "seeds",
+    "steps",      "length",         "log_every",       "eval_every",     "until",
+    "tune",       "validation",     "eval_replicas",   "remark",         "reference",
+    "ranking",    "columns",        "default_variant", "max_nodes_only", "record_consensus",
+    "chart.file", "chart.x",        "chart.y",         "chart.log",      "full.task",
+    "full.steps", "full.parameters"};
 const std::vector<std::string> claim_keys = {"description", "value",     "min",    "max",   "rows",
                                              "expected",    "tolerance", "unless", "remark"};
 

@@ -83,7 +83,7 @@ struct ExperimentOptions {
   bool quick = false;                                      // a tenth of the steps, one trial
   std::function<std::filesystem::path()> output_dir = {};  // directory for generated data
   ResultCache* cache = nullptr;                            // results of an earlier, interrupted attempt
-  Sink* observer = nullptr;                                // receives every run except tuning runs
+  Sink* observer = nullptr;                                // receives every run
 };
 
 struct Run {

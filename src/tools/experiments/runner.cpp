@@ -61,6 +61,14 @@ struct SharedWorkload {
   Workload workload;
 };
 
+// Returns the task on which a row is tuned.
+std::string tuning_task_spec(const FormulaContext& context) {
+  if (context.find("validation") == nullptr) return task_spec(context);
+  Spec spec = parse_spec(task_spec(context));
+  spec.args.push_back({"validation", context.number("validation")});
+  return print(spec);
+}
+
 // Trains the most recently added row.
 class RowRunner {
  public:
@@ -69,10 +77,10 @@ class RowRunner {
         row_(panel.rows.back()),
         context_{&panel, panel.rows.size() - 1},
         stop_(stop),
-        shared_(workload_for_row(shared)),
-        workload_(shared_.workload) {
-    panel_.by_accuracy = workload_.task->has_accuracy() && !workload_.task->has_perplexity();
-    const Layout layout = workload_.task->layout();
+        shared_(shared) {
+    const Task& task = *workload(task_spec(context_)).workload.task;
+    panel_.by_accuracy = task.has_accuracy() && !task.has_perplexity();
+    const Layout layout = task.layout();
     row_.parameters = static_cast<double>(layout.size());
     const Method method = make_method(row_.recipe);
     if (method.all_reduces_gradients())
@@ -92,13 +100,25 @@ class RowRunner {
   }
 
  private:
-  SharedWorkload& workload_for_row(std::optional<SharedWorkload>& shared) const {
-    const std::string task = task_spec(context_);
+  struct Job {
+    std::string name, task;
+    Recipe recipe;
+    RunOptions options;
+  };
+
+  SharedWorkload& workload(const std::string& task) {
     const long seed = panel_.options.seed;
-    if (shared && shared->task == task) return *shared;
-    shared.reset();  // both workloads may not fit in memory
-    return shared.emplace(
+    if (shared_ && shared_->task == task) return *shared_;
+    shared_.reset();  // both workloads may not fit in memory
+    return shared_.emplace(
         SharedWorkload{task, seed, make_workload(task, panel_.backend, panel_.nodes, seed)});
+  }
+
+  [[nodiscard]] RunOptions run_options(long steps) const {
+    RunOptions options;
+    options.steps = steps;
+    options.eval_replicas = context_.number("eval_replicas", 0) != 0;
+    return options;
   }
 
   static Recipe with_value(Recipe recipe, const Grid& grid, double value) {
@@ -109,16 +129,20 @@ class RowRunner {
   // Returns the grid value with the lowest final loss on the first seed. Rows that differ only in length
   // share it.
   double tune_by_loss(const Grid& grid) {
-    for (const Row& row : panel_.rows) {
-      if (row.base_recipe == row_.base_recipe && !std::isnan(row.tuned_value)) return row.tuned_value;
-    }
-    RunOptions options;
-    options.steps = panel_.steps;
+    const std::string task = tuning_task_spec(context_);
+    RunOptions options = run_options(panel_.steps);
     options.eval_every = 0;
+    for (FormulaContext other{&panel_}; other.row < context_.row; ++other.row) {
+      const Row& row = *other.current_row();
+      if (row.base_recipe == row_.base_recipe && !std::isnan(row.tuned_value) &&
+          tuning_task_spec(other) == task && other.text("eval_replicas") == context_.text("eval_replicas"))
+        return row.tuned_value;
+    }
     const auto loss_at = [&](double value) {
       if (stop_.raised()) return unknown;
+      const std::string name = fmt::format("{}, tuning {}={:.3g}", row_.name, grid.key, value);
       const Recipe recipe = with_value(parse_recipe(row_.base_recipe), grid, value);
-      return run_cached(recipe, panel_.options.seed, options, nullptr).records.back().loss;
+      return run_cached({name, task, recipe, options}, panel_.options.seed).records.back().loss;
     };
     return tune(grid, loss_at).value;
   }
@@ -138,57 +162,60 @@ class RowRunner {
   }
 
   std::vector<Run> run_seeds(const Recipe& recipe) {
-    RunOptions options;
-    options.steps = row_.steps;
+    RunOptions options = run_options(row_.steps);
     options.log_every = std::lround(context_.number("log_every", 0));
     options.eval_every = std::lround(context_.number("eval_every", 1));
     if (context_.find("until") != nullptr) options.until = parse_target(context_.text("until"));
     const long seeds = std::lround(context_.number("seeds", static_cast<double>(panel_.trials)));
     std::vector<Run> runs;
     for (long k = 0; k < seeds && !stop_.raised(); ++k) {
-      runs.push_back(run_cached(recipe, panel_.options.seed + k, options, panel_.options.observer));
+      runs.push_back(run_cached({row_.name, task_spec(context_), recipe, options}, panel_.options.seed + k));
       if (options.until && std::isnan(runs.back().reached_s)) break;
     }
     return runs;
   }
 
   // Trains unless the result is cached.
-  Run run_cached(Recipe recipe, long seed, const RunOptions& options, Sink* observer) {
-    recipe.seed = seed;
+  Run run_cached(Job job, long seed) {
+    job.recipe.seed = seed;
     ResultCache* const cache = panel_.options.cache;
-    if (cache == nullptr) return train(recipe, options, observer);
+    if (cache == nullptr) return train(job);
+    const RunOptions& options = job.options;
+    const Workload& loaded = workload(job.task).workload;
     const std::string until = options.until ? context_.text("until") : "";
-    const std::string key =
-        fmt::format("{} on {} with {} nodes, {} steps, log every {}, eval every {}, until [{}]\n{}",
-                    print(workload_.task_spec), print(workload_.backend_spec), panel_.nodes, options.steps,
-                    options.log_every, options.eval_every, until, print(recipe));
+    const std::string key = fmt::format(
+        "{} on {} with {} nodes, {} steps, log every {}, eval {}every {}, until [{}]\n{}",
+        print(loaded.task_spec), print(loaded.backend_spec), panel_.nodes, options.steps, options.log_every,
+        options.eval_replicas ? "replicas " : "", options.eval_every, until, print(job.recipe));
     Run result;
     const ordered_json cached = cache->get_or_compute(key, [&] {
-      result = train(recipe, options, observer);
+      result = train(job);
       return stop_.raised() ? ordered_json() : json_of(result);
     });
     return cached.is_null() ? result : run_from_json(cached);
   }
 
   // A run that fails ends with a NaN loss.
-  Run train(const Recipe& recipe, const RunOptions& options, Sink* observer) {
-    if (recipe.seed != shared_.seed) reseed(workload_, shared_.seed = recipe.seed);
+  Run train(const Job& job) {
+    SharedWorkload& shared = workload(job.task);
+    Workload& loaded = shared.workload;
+    if (job.recipe.seed != shared.seed) reseed(loaded, shared.seed = job.recipe.seed);
     Run result;
-    Method method = make_method(recipe);
+    Method method = make_method(job.recipe);
     if (context_.find("record_consensus") != nullptr) {
       const Schedule recorded = *method.schedule;
       method.schedule = make_schedule<RecordingState>(recorded, recorded, std::ref(result.consensus));
       method.schedule->wants_consensus_distance = true;
     }
-    tacit::Run run(method, *workload_.task, *workload_.shards, *workload_.backend);
-    run.info.name = row_.name;
-    run.info.task = print(workload_.task_spec);
-    run.info.backend = print(workload_.backend_spec);
-    run.info.steps = options.steps;
-    run.options = options;
+    tacit::Run run(method, *loaded.task, *loaded.shards, *loaded.backend);
+    run.info.name = job.name;
+    run.info.task = print(loaded.task_spec);
+    run.info.backend = print(loaded.backend_spec);
+    run.info.steps = job.options.steps;
+    run.options = job.options;
     MemorySink curve;
     std::vector<Sink*> sinks = {&curve};
-    if (observer != nullptr) sinks.push_back(observer);
+    if (panel_.options.observer != nullptr) sinks.push_back(panel_.options.observer);
     try {
       result.reached_s = run.train(sinks, stop_).reached_s;
       result.records = curve.records();
@@ -204,8 +231,7 @@ class RowRunner {
   Row& row_;
   const FormulaContext context_;
   const StopFlag& stop_;
-  SharedWorkload& shared_;
-  Workload& workload_;
+  std::optional<SharedWorkload>& shared_;
 };
 
 }  // namespace
@@ -224,6 +250,13 @@ void prepare(Panel& panel) {
     with_location(setting == nullptr ? keys.at("name") : *setting, [&] {
       if (loaded_spec != task_spec(context)) task = tasks().make(loaded_spec = task_spec(context));
     });
+    if (const Setting* const validation = context.find("validation")) {
+      with_location(*validation, [&] {
+        if (context.find("until") != nullptr)
+          fail("validation cannot be combined with until, which tunes on the target itself");
+        static_cast<void>(tasks().make(tuning_task_spec(context)));
+      });
+    }
     add_row(panel, keys);
     with_location(keys.at("name"),
                   [&] { check(make_method(panel.rows.back().recipe), task->traits(), panel.nodes); });

@@ -236,8 +236,11 @@ class ShardedImageTask final : public ShardedTask {
     const std::size_t step = settings_.batch * settings_.grad_accum;
     const std::uint64_t position = batch_id.step * step + i;
     const Key order = run_.at(Purpose::batch).at(batch_id.node);
-    const std::uint32_t image = shard[data::epoch_sample(order, shard.size(), position)];
-    const Augmented sample = settings_.augment ? augment(position / shard.size(), image) : Augmented{image};
+    const std::uint64_t epoch = position / shard.size();
+    std::uint64_t image = shard[data::epoch_sample(order, shard.size(), position)];
+    if (settings_.partition->reshuffles())
+      image = data::shuffled(run_.at(Purpose::partition).at(epoch), sets_.train.size(), image);
+    const Augmented sample = settings_.augment ? augment(epoch, image) : Augmented{image};
     copy_sample(sets_.train, sample, to, slot);
   }
 

@@ -278,7 +278,8 @@ int tacit_load(tacit_session* session, const char* path);
  * save them before the next call on the session, or overwrite them with a checkpoint and pass them to
  * tacit_import_state. Their memory remains valid until tacit_free_state. */
 int tacit_export_state(tacit_session* session, int copy, tacit_state** state);
-/* Like tacit_load, for tensors from tacit_export_state. Collective. */
+/* Like tacit_load, for tensors from tacit_export_state. A float32 tensor may be passed in pieces, as
+ * consecutive entries with the same name. Collective. */
 int tacit_import_state(tacit_session* session, const tacit_state_tensor* tensors, size_t count);
 /* Frees a state, which may be null. It may outlive its session, unless it has tensors on a device. */
 void tacit_free_state(tacit_state* state);

@@ -52,11 +52,12 @@ def import_tensors(session: Session, device: _group.Device | None, tensors: Mapp
         pieces = [by_number[number] for number in sorted(by_number)]
         size = sum(piece.nbytes for piece in pieces)
         is_whole = all(a.data_ptr() + a.nbytes == b.data_ptr() for a, b in itertools.pairwise(pieces))
-        address = device.address_of(pieces[0], size) if device is not None and is_whole else None
-        if address is None and not (is_whole and all(piece.is_cpu and piece.is_contiguous() for piece in pieces)):
-            pieces = [torch.cat([piece.cpu() for piece in pieces])]
-            kept_alive.append(pieces)
-        described.append(_native.StateTensor(name.encode(), address or pieces[0].data_ptr(), size, address is not None))
+        if device is not None and is_whole and (address := device.address_of(pieces[0], size)) is not None:
+            described.append(_native.StateTensor(name.encode(), address, size, True))
+            continue
+        for piece in pieces:
+            kept_alive.append(piece.cpu().contiguous())
+            described.append(_native.StateTensor(name.encode(), kept_alive[-1].data_ptr(), piece.nbytes, False))
     session._import_state(described)
 
 

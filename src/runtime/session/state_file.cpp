@@ -218,20 +218,59 @@ std::vector<Tensor> tensors(const ModelSchema& schema) {
   return all;
 }
 
-// Copies the tensor that the header's `entry` describes from `data` to `values`.
-void read_tensor(const std::string& path, const nlohmann::json::const_iterator& entry, std::string_view data,
-                 Vec values) {
-  const std::string& name = entry.key();
-  const auto offsets = entry->at("data_offsets").get<std::vector<std::size_t>>();
-  if (entry->at("dtype") != "F32") fail("{}: '{}' must be float32 (F32)", path, name);
-  if (offsets.size() != 2 || offsets[0] > offsets[1] || offsets[1] > data.size())
-    fail("{} is truncated", path);
-  const std::size_t bytes = offsets[1] - offsets[0];
-  if (bytes != values.size_bytes())
-    fail("{}: '{}' has {} elements, but this model expects {}", path, name, bytes / sizeof(float),
-         values.size());
-  if (bytes > 0) std::memcpy(values.data(), &data[offsets[0]], bytes);
-}
+// Reads the tensors of a safetensors file.
+class ModelReader {
+ public:
+  explicit ModelReader(const std::filesystem::path& file)
+      : path_(file.string()), input_(file, std::ios::binary) {
+    std::error_code error;
+    const std::uintmax_t size = std::filesystem::file_size(file, error);
+    if (error || !input_) fail<ErrorKind::io>("cannot read {}", path_);
+    std::uint64_t header_size = 0;
+    if (size < sizeof header_size) fail_invalid();
+    read(0, &header_size, sizeof header_size);
+    if (header_size > size - sizeof header_size) fail_invalid();
+    std::string text(header_size, '\0');
+    read(sizeof header_size, text.data(), text.size());
+    header_ = nlohmann::json::parse(text, nullptr, false);
+    if (!header_.is_object()) fail_invalid();
+    data_start_ = sizeof header_size + header_size;
+    data_bytes_ = size - data_start_;
+  }
+
+  // Returns the position of a tensor in the file. Only a buffer may be missing.
+  [[nodiscard]] std::optional<std::size_t> find(const Tensor& tensor) const try {
+    const auto entry = header_.find(tensor.name);
+    if (entry == header_.end() && tensor.is_buffer) return std::nullopt;
+    if (entry == header_.end())
+      fail("{} has no tensor '{}'; it belongs to a different model", path_, tensor.name);
+    const auto offsets = entry->at("data_offsets").get<std::vector<std::size_t>>();
+    if (entry->at("dtype") != "F32") fail("{}: '{}' must be float32 (F32)", path_, tensor.name);
+    if (offsets.size() != 2 || offsets[0] > offsets[1] || offsets[1] > data_bytes_)
+      fail("{} is truncated", path_);
+    if (const std::size_t bytes = offsets[1] - offsets[0]; bytes != tensor.size * sizeof(float)) {
+      fail("{}: '{}' has {} elements, but this model expects {}", path_, tensor.name, bytes / sizeof(float),
+           tensor.size);
+    }
+    return data_start_ + offsets[0];
+  } catch (const nlohmann::json::exception&) {
+    fail_invalid();
+  }
+
+  void read(std::size_t position, void* to, std::size_t bytes) {
+    input_.seekg(static_cast<std::streamoff>(position));
+    if (!input_.read(static_cast<char*>(to), static_cast<std::streamsize>(bytes)))
+      fail<ErrorKind::io>("cannot read {}", path_);
+  }
+
+ private:
+  [[noreturn]] void fail_invalid() const { fail("{} is not a valid safetensors file", path_); }
+
+  const std::string path_;
+  std::ifstream input_;
+  nlohmann::json header_;
+  std::size_t data_start_ = 0, data_bytes_ = 0;
+};
 
 }  // namespace
 
@@ -299,23 +338,26 @@ void ModelWriter::commit(ConstVec buffers) {
 }
 
 void read_model(const std::filesystem::path& file, const ModelSchema& schema, Vec x, Vec buffers) {
-  const std::string path = file.string(), bytes = read_file(file);
-  std::uint64_t header_size = 0;
-  if (bytes.size() >= sizeof header_size) std::memcpy(&header_size, bytes.data(), sizeof header_size);
-  const std::string_view rest = std::string_view(bytes).substr(std::min(bytes.size(), sizeof header_size));
-  const auto header = nlohmann::json::parse(rest.substr(0, header_size), nullptr, false);
-  if (header_size > rest.size() || !header.is_object()) fail("{} is not a valid safetensors file", path);
-  try {
-    for (const Tensor& tensor : tensors(schema)) {
-      if (const auto entry = header.find(tensor.name); entry != header.end()) {
-        read_tensor(path, entry, rest.substr(header_size),
-                    (tensor.is_buffer ? buffers : x).subspan(tensor.offset, tensor.size));
-      } else if (!tensor.is_buffer) {
-        fail("{} has no tensor '{}'; it belongs to a different model", path, tensor.name);
-      }
-    }
-  } catch (const nlohmann::json::exception&) {
-    fail("{} is not a valid safetensors file", path);
+  const auto copy = [&](std::size_t first, ConstVec values) {
+    std::ranges::copy(values, x.subspan(first).begin());
+  };
+  read_model(file, schema, copy, buffers);
+}
+
+void read_model(const std::filesystem::path& file, const ModelSchema& schema, const ModelConsumer& consume,
+                Vec buffers) {
+  ModelReader reader(file);
+  std::vector<std::pair<Tensor, std::size_t>> found;
+  for (const Tensor& tensor : tensors(schema)) {
+    if (const auto position = reader.find(tensor)) found.emplace_back(tensor, *position);
+  }
+  for (const auto& entry : found) {
+    const Tensor& tensor = entry.first;
+    StateVector{tensor.size, {}}.for_each_piece([&](std::size_t first, Vec piece) {
+      reader.read(entry.second + first * sizeof(float), piece.data(), piece.size_bytes());
+      if (!tensor.is_buffer) return consume(tensor.offset + first, piece);
+      std::ranges::copy(piece, buffers.subspan(tensor.offset + first).begin());
+    });
   }
 }
 

@@ -50,5 +50,9 @@ class ModelWriter {
 
 // Throws Error naming any tensor that is missing or has the wrong size. Running statistics are optional.
 void read_model(const std::filesystem::path& file, const ModelSchema& schema, Vec x, Vec buffers);
+// The same, but passes the parameters to `consume` in pieces, after all tensors have been checked.
+using ModelConsumer = std::function<void(std::size_t first, ConstVec values)>;
+void read_model(const std::filesystem::path& file, const ModelSchema& schema, const ModelConsumer& consume,
+                Vec buffers);
 
 }  // namespace tacit

@@ -20,13 +20,24 @@ std::int64_t checksum_of(const StateVector& values) {
   return sum;
 }
 
-// Returns a vector whose `transfer` reads the tensor.
-StateVector source_of(const Ops& ops, const StateTensor& tensor) {
-  const Buffer buffer{static_cast<float*>(tensor.data), tensor.bytes / sizeof(float)};
-  const Ops& reader = tensor.on_device ? ops : host_ops();
-  return {buffer.size, [&reader, buffer](std::size_t first, Vec piece) {
-            reader.read(buffer.slice(first, piece.size()), piece);
-          }};
+using Pieces = std::span<const StateTensor>;
+
+// Returns a vector whose `transfer` reads the concatenation of the tensors.
+StateVector source_of(const Ops& ops, Pieces pieces) {
+  std::size_t size = 0;
+  for (const StateTensor& piece : pieces) size += piece.bytes / sizeof(float);
+  const auto transfer = [&ops, pieces](std::size_t first, Vec values) {
+    for (const StateTensor& piece : pieces) {
+      const Buffer buffer{static_cast<float*>(piece.data), piece.bytes / sizeof(float)};
+      const std::size_t skipped = std::min(first, buffer.size),
+                        count = std::min(buffer.size - skipped, values.size());
+      if (count > 0)
+        (piece.on_device ? ops : host_ops()).read(buffer.slice(skipped, count), values.first(count));
+      first -= skipped;
+      values = values.subspan(count);
+    }
+  };
+  return {size, transfer};
 }
 
 class TensorWriter final : public PrefixedArchive {
@@ -43,7 +54,7 @@ class TensorWriter final : public PrefixedArchive {
     } else {
       tensor.on_device = ops_.host({values.data, values.size}).empty();
     }
-    std::int64_t sum = checksum_of(source_of(ops_, tensor));
+    std::int64_t sum = checksum_of(source_of(ops_, {&tensor, 1}));
     scalar("crc32c." + tensor.name, sum);
     result_.tensors.push_back(std::move(tensor));
   }
@@ -54,9 +65,11 @@ class TensorWriter final : public PrefixedArchive {
   ExportedState& result_;
 };
 
-const StateTensor* find_tensor(std::span<const StateTensor> tensors, std::string_view name) {
-  const auto found = std::ranges::find(tensors, name, &StateTensor::name);
-  return found == tensors.end() ? nullptr : &*found;
+// Returns the consecutive tensors with this name.
+Pieces find_pieces(Pieces tensors, std::string_view name) {
+  const auto first = std::ranges::find(tensors, name, &StateTensor::name);
+  return {first,
+          std::find_if(first, tensors.end(), [&](const StateTensor& tensor) { return tensor.name != name; })};
 }
 
 class TensorReader final : public PrefixedArchive {
@@ -67,28 +80,27 @@ class TensorReader final : public PrefixedArchive {
     bytes("tensors", names);
     std::istringstream lines(std::string(reinterpret_cast<const char*>(names.data()), names.size()));
     for (std::string name; std::getline(lines, name);) {
-      const StateTensor* const tensor = find_tensor(tensors, name);
-      if (tensor == nullptr) fail<ErrorKind::io>("the saved state has no tensor '{}'", name);
+      const Pieces pieces = find_pieces(tensors, name);
+      if (pieces.empty()) fail<ErrorKind::io>("the saved state has no tensor '{}'", name);
       std::int64_t sum = 0;
       scalar("crc32c." + name, sum);
-      if (sum != checksum_of(source_of(ops, *tensor))) {
+      if (sum != checksum_of(source_of(ops, pieces))) {
         fail<ErrorKind::io>(
             "the tensor '{}' of the saved state is corrupt, or training continued before it was written",
             name);
       }
-      tensors_.push_back(*tensor);
+      tensors_.insert(tensors_.end(), pieces.begin(), pieces.end());
     }
   }
 
   bool contains(std::string_view name, std::size_t count) const override {
-    const StateTensor* const tensor = find_tensor(tensors_, name);
-    return tensor == nullptr ? PrefixedArchive::contains(name, count)
-                             : tensor->bytes == count * sizeof(float);
+    const Pieces pieces = find_pieces(tensors_, name);
+    return pieces.empty() ? PrefixedArchive::contains(name, count) : source_of(ops_, pieces).size == count;
   }
   void vector(std::string_view name, const StateVector& values) override {
-    const StateTensor* const tensor = find_tensor(tensors_, name);
-    if (tensor == nullptr) return PrefixedArchive::vector(name, values);
-    const StateVector source = source_of(ops_, *tensor);
+    const Pieces pieces = find_pieces(tensors_, name);
+    if (pieces.empty()) return PrefixedArchive::vector(name, values);
+    const StateVector source = source_of(ops_, pieces);
     if (source.size != values.size) {
       fail<ErrorKind::io>("the saved tensor '{}' has {} elements, but this model needs {}", name, source.size,
                           values.size);
@@ -123,10 +135,10 @@ ExportedState export_state(const Ops& ops, bool copies, const StateVisitor& stat
 }
 
 void import_state(const Ops& ops, std::span<const StateTensor> tensors, const StateVisitor& state) {
-  const StateTensor* const metadata = find_tensor(tensors, metadata_name);
-  if (metadata == nullptr || metadata->on_device)
+  const Pieces metadata = find_pieces(tensors, metadata_name);
+  if (metadata.size() != 1 || metadata[0].on_device)
     fail<ErrorKind::io>("the saved state has no tensor '{}' in host memory", metadata_name);
-  decode_state({static_cast<const char*>(metadata->data), metadata->bytes}, [&](Archive& archive) {
+  decode_state({static_cast<const char*>(metadata[0].data), metadata[0].bytes}, [&](Archive& archive) {
     TensorReader reader(archive, ops, tensors);
     state(reader);
   });

@@ -28,7 +28,8 @@ struct ExportedState {
 // Collects the state. If `copies` is false, contiguous vectors are not copied, and the caller must add their
 // owners to the result's `memory`.
 ExportedState export_state(const Ops& ops, bool copies, const StateVisitor& state);
-// Throws Error, before restoring anything, if a tensor is missing or does not match its checksum.
+// Consecutive tensors with the same name are the pieces of one vector. Throws Error, before restoring
+// anything, if a tensor is missing or does not match its checksum.
 void import_state(const Ops& ops, std::span<const StateTensor> tensors, const StateVisitor& state);
 
 }  // namespace tacit

@@ -33,12 +33,14 @@ void Trainer::resume(const Checkpoint& checkpoint) {
     if (logged_step_ == step_ || !is_log_step()) phase_ = Phase::batch;
     return;
   }
-  std::vector<float> parameters(run_.model.traits.layout.size());
-  read_model(checkpoint.model_path(), schema(), parameters, model_buffers_);
+  const auto write_piece = [this](std::size_t first, ConstVec values) {
+    node_.chunks().pass(
+        Chunk{first, values.size()}, Parameters::Access::write, [&](const Parameters::Visit& visit) {
+          engine_.ops().write(values.subspan(visit.chunk.offset - first, visit.chunk.size), visit.x);
+        });
+  };
+  read_model(checkpoint.model_path(), schema(), write_piece, model_buffers_);
   measurement_.put_model_buffers();
-  node_.chunks().pass(node_.chunks().all(), Parameters::Access::write, [&](const Parameters::Visit& visit) {
-    engine_.ops().write(std::span(parameters).subspan(visit.chunk.offset, visit.chunk.size), visit.x);
-  });
   step_ = checkpoint.step;
   node_.begin(step_);
   const auto source_rank = checkpoint.substitute_rank(engine_.rank());

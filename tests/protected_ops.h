@@ -26,10 +26,12 @@ class ProtectedOps final : public Ops {
   Vec host(Buffer /*buffer*/) const override { return {}; }
   void read(Buffer from, Vec to) const override {
     const ScopedAccess access({from});
+    largest_transfer = std::max(largest_transfer, from.size);
     inner_.read(from, to);
   }
   void write(ConstVec from, Buffer to) const override {
     const ScopedAccess access({to});
+    largest_transfer = std::max(largest_transfer, to.size);
     inner_.write(from, to);
   }
   void copy(Buffer from, Buffer to) const override {
@@ -76,6 +78,8 @@ class ProtectedOps final : public Ops {
     const ScopedAccess access({out, m, v});
     inner_.adam_direction(out, m, v, scale);
   }
+
+  mutable std::size_t largest_transfer = 0;  // to or from the host, in elements
 
  private:
   static std::size_t page() { return static_cast<std::size_t>(sysconf(_SC_PAGESIZE)); }

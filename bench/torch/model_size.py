@@ -23,6 +23,7 @@ CASES = {
     "auto-short-steps": {"step_s": 0.2, "steps": 80},
     "auto-350m": {"millions": 350, "step_s": 0.5 * 350 / 124, "checkpoint": "safetensors"},  # the same compute per parameter
     "local": {"method": 'schedule = "every(8)"', "steps": 24, "checkpoint": "safetensors"},
+    "gossip-pga": {"method": "gossip-pga", "steps": 12, "checkpoint": "safetensors"},
     "gloo-auto": {"backend": "gloo", "mbit": 5, "checkpoint": "dcp"},
     "gloo-delayed": DELAYED,
     "gloo-deterministic": {**DELAYED, "deterministic": True},

@@ -1,6 +1,7 @@
 """Rounds and checkpoints of models that span many chunks. The functions without `test_` run on the ranks of a job."""
 
 import contextlib
+import copy
 import json
 import pathlib
 import resource
@@ -25,6 +26,7 @@ METHODS = {
     "lookahead": tacit.Recipe("auto", schedule="every(2)", delay=2),
     "lookahead with a short delay": tacit.Recipe("auto", schedule="every(3)", delay=1),
     "local": tacit.LocalSGD(period=2),
+    "gossip": tacit.Recipe("gossip-pga", schedule="every(5)"),
     "delayed": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="bf16"),
     "delayed random-k": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="randk"),
     "streaming": tacit.Recipe("streaming-diloco", schedule="every(4)", fragments=2, delay=2, outer="slowmo"),
@@ -146,9 +148,45 @@ def resume(library, names, dtype):
 
 @pytest.mark.parametrize("library, dtype, names", [
     ("safetensors", "float32", [*METHODS, *PLANS]), ("dcp", "float32", ["lookahead", "local", *PLANS]),
-    ("dcp", "bfloat16", ["lookahead", "local"])])
+    ("dcp", "bfloat16", ["lookahead", "local", "gossip"])])
 def test_named_tensors_resume_bitwise(library, dtype, names):
     assert on_ranks(resume, 3, library=library, names=names, dtype=dtype) == ([], [], [])
+
+
+def load_separate_pieces():
+    settings, _state._PIECE = {"method": METHODS["lookahead"], "distributed_checkpoint": True}, 70_000
+    model, optimizer = start(**settings)
+    with optimizer:
+        train(model, optimizer, range(4))
+        state = copy.deepcopy(optimizer.state_dict())
+    model, optimizer = start(**settings)
+    with optimizer:
+        with mock.patch.object(torch, "cat", side_effect=MemoryError):
+            optimizer.load_state_dict(state)
+        train(model, optimizer, range(4, 12))
+    return digest(model) == final_digest(**settings)
+
+
+def test_a_state_in_separate_pieces_is_loaded_without_joining_them():
+    assert on_ranks(load_separate_pieces) == (True, True)
+
+
+def compress_in_chunks(codec):
+    """Return the models of an uninterrupted run over TCP, and of a resumed run on the device."""
+    settings = {"method": tacit.Recipe("local", schedule="every(1)", global_codec=codec), "sizes": (1000, 1 << 22, 3000)}
+    expected = final_digest(steps=2, backend="tcp", **settings)
+    model, optimizer = start(**settings, **on_device())
+    with optimizer:
+        train(model, optimizer, range(1))
+        optimizer.load_state_dict(optimizer.state_dict())
+        train(model, optimizer, range(1, 2))
+    return expected, digest(model)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("codec", ["qsgd", "sign", "powersgd"])
+def test_a_codec_in_chunks_gives_one_model_on_all_ranks_and_engines(codec):
+    assert len({tuple(model) for models in on_ranks(compress_in_chunks, 3, codec=codec) for model in models}) == 1
 
 
 def choose_a_plan(directory):
@@ -489,7 +527,7 @@ def corrupt_during_a_delay(name):
     return float(flat(model).abs().max())
 
 
-@pytest.mark.parametrize("name", ["lookahead", "delayed", "streaming"])
+@pytest.mark.parametrize("name", ["lookahead", "delayed", "streaming", "gossip"])
 def test_the_guard_rejects_an_update_that_is_corrupt_in_its_last_chunk(name):
     assert max(on_ranks(corrupt_during_a_delay, 3, name=name)) < 3
 
@@ -509,8 +547,10 @@ def test_a_rank_that_closes_its_session_fails_the_others_on_the_default_group():
     assert "rank 1 failed" in on_ranks(close_and_keep_running, timeout=60)[0]
 
 
-def average_a_large_model():
-    model, optimizer = start(tacit.LocalSGD(period=1), sizes=(70_000_001,), guard=False)
+def average_a_large_model(method, backend):
+    if backend is None:
+        default_group()
+    model, optimizer = start(method, sizes=(70_000_001,), guard=False, backend=backend)
     model[0].data.fill_(0)
     model[0].grad = torch.full_like(model[0], -8.0 * (rank() + 1))
     with optimizer:
@@ -520,5 +560,29 @@ def average_a_large_model():
 
 
 @pytest.mark.full
-def test_an_average_in_segments_covers_the_whole_model():
-    assert on_ranks(average_a_large_model) == ([3, 3], [3, 3])
+@pytest.mark.parametrize("method, backend", [('schedule = "every(1)"', "tcp"), ("gossip", "tcp"), ("gossip", None)])
+def test_a_round_in_segments_covers_the_whole_model(method, backend):
+    assert on_ranks(average_a_large_model, method=method, backend=backend) == ([3, 3], [3, 3])
+
+
+def lose_a_peer_in_the_second_segment():
+    segments, post = [], _group.Network.post
+
+    def failing_post(network, tag, sends, count, *receives):
+        segments.extend(k for k in range(count) if sends[k].buffer.size > 10_000_000)
+        if len(segments) == 2:
+            raise tacit.PeerLostError("lost")
+        post(network, tag, sends, count, *receives)
+
+    with mock.patch.object(_group.Network, "post", failing_post):
+        model, optimizer = start("gossip", sizes=(40_000_000,), process_group=default_group(), guard=False)
+    model[0].data.fill_(0)
+    model[0].grad = torch.full_like(model[0], -8.0 * (rank() + 1))
+    with pytest.raises(tacit.PeerLostError):
+        optimizer.step()
+    return [value.item() for value in model[0].aminmax()]
+
+
+@pytest.mark.full
+def test_a_lost_peer_does_not_leave_a_partly_mixed_model():
+    assert on_ranks(lose_a_peer_in_the_second_segment) == ([1, 1], [2, 2])

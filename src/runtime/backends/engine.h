@@ -146,14 +146,18 @@ class Request {
     wait();
     wait_sent();
   }
-  // Like finish(), for one part of a round. Does not advance Engine::progress(), because other backends may
-  // run the whole round as one operation.
+  // Like wait_for_all() and finish(), for one part of a round. They do not advance Engine::progress(),
+  // because other backends may run the whole round as one operation.
+  std::span<const Message> wait_for_part() {
+    ++engine_->progress_;
+    const std::span<const Message> messages = engine_->wait(id_);
+    engine_->wait_sent(id_);
+    --engine_->progress_;
+    return messages;
+  }
   void finish_part() {
-    Engine* const engine = std::exchange(engine_, nullptr);
-    ++engine->progress_;
-    engine->wait(id_);
-    engine->wait_sent(id_);
-    --engine->progress_;
+    wait_for_part();
+    engine_ = nullptr;
   }
 
  private:

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "algorithms/compression/sparse_codec.h"
+#include "method/chunked_compressor.h"
 #include "method/node_buffers.h"
 
 namespace tacit {
@@ -69,11 +70,15 @@ void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Co
                                        const Layout& layout, CommOp prototype) const {
   const bool gathers = !codec.element_type && !codec.is_summable;
   if (gathers) prototype.scalar_bytes += sizeof(double);  // the weight
+  const auto message_bytes = [&](const Layout& part) {    // LookaheadRound has its own chunks
+    const bool looks_ahead = method_.looks_ahead && &codec == method_.global_codec.get();
+    return static_cast<double>(looks_ahead ? codec.message_bytes(part) : chunked_message_bytes(codec, part));
+  };
   if (uses_slices(codec, prototype.members, prototype.is_delayed)) {
     prototype.kind = CommOp::Kind::all_gather;
     prototype.bytes = 0;
     for (const Fragment& slice : split_layout(layout, prototype.members))
-      prototype.bytes += static_cast<double>(codec.message_bytes(slice.layout)) / prototype.members;
+      prototype.bytes += message_bytes(slice.layout) / prototype.members;
     operations.push_back(prototype);
     prototype.scalar_bytes = 0;
     prototype.after_previous = true;
@@ -81,7 +86,7 @@ void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Co
     return;
   }
   prototype.kind = gathers ? CommOp::Kind::all_gather : CommOp::Kind::all_reduce;
-  prototype.bytes = static_cast<double>(codec.message_bytes(layout)) / codec.num_passes;
+  prototype.bytes = message_bytes(layout) / codec.num_passes;
   for (int pass = 0; pass < codec.num_passes; ++pass) {
     operations.push_back(prototype);
     prototype.scalar_bytes = 0;
@@ -170,7 +175,7 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
 
 void CommunicationPlan::add_gossip(long step) {
   CommOp op{.kind = CommOp::Kind::gossip,
-            .bytes = static_cast<double>(method_.codec->message_bytes(layout_))};
+            .bytes = static_cast<double>(chunked_message_bytes(*method_.codec, layout_))};
   if (settings_.push_sum) op.scalar_bytes = sizeof(double);
   op.round = graph_round(method_.recipe, step);
   const auto elements = static_cast<double>(layout_.size());

@@ -2,9 +2,8 @@
 
 #include <algorithm>
 
-#include "kernels/kernels.h"
-#include "method/charged_compressor.h"
 #include "method/node_buffers.h"
+#include "method/round.h"
 #include "method/round_schedule.h"
 
 namespace tacit {
@@ -30,22 +29,31 @@ std::span<const double> with_weight(const AllReduceInput& input, Outbox& outbox)
   return scalars;
 }
 
+Buffer buffer_of(std::vector<float>& values) {
+  return {values.data(), values.size()};
+}
+
+void sum_scalars(const GroupMessages& all, std::span<double> sums) {
+  std::ranges::fill(sums, 0.0);
+  for (std::size_t k = 0; k < all.size(); ++k) {
+    for (std::size_t i = 0; i < sums.size(); ++i) sums[i] += all[k].scalars[i];
+  }
+}
+
 // Sums in rank order and divides once. Weights are relative to the largest, so equal weights add no rounding
 // error.
-void decode_mean(const Compressor& compressor, const GroupMessages& all, Vec mean, std::span<double> sums) {
-  std::fill(mean.begin(), mean.end(), 0.0F);
-  std::fill(sums.begin(), sums.end(), 0.0);
+void decode_mean(const ChunkedCompressor& compressor, const GroupMessages& all, const Ops& ops, Buffer mean) {
   double max_weight = 0, total = 0;
   for (std::size_t k = 0; k < all.size(); ++k) max_weight = std::max(max_weight, all[k].scalars.back());
+  thread_local std::vector<ChunkedCompressor::Summand> summands;
+  summands.clear();
   for (std::size_t k = 0; k < all.size(); ++k) {
-    const Message& encoded = all[k];
-    for (std::size_t i = 0; i < sums.size(); ++i) sums[i] += encoded.scalars[i];
-    if (encoded.bytes.empty()) continue;
-    const double weight = encoded.scalars.back() / max_weight;
-    compressor.decode(encoded.bytes, static_cast<float>(weight), mean);
+    if (all[k].bytes.empty()) continue;
+    const double weight = all[k].scalars.back() / max_weight;
+    summands.push_back({all[k].bytes, static_cast<float>(weight)});
     total += weight;
   }
-  if (total > 1) kernels::divide(mean.data(), mean.size(), static_cast<float>(total));
+  compressor.assign(ops, summands, static_cast<float>(std::max(total, 1.0)), mean);
 }
 
 }  // namespace
@@ -78,16 +86,13 @@ void DenseAllReduce::send_bucket(const AllReduceOp& whole, Buffer bucket) {
   post(whole, bucket);
 }
 
-// An engine that copies needs a receive buffer of nearly the size of each all-reduce. A large blocking one
-// therefore runs in segments, each of which waits for the one before it.
 void DenseAllReduce::open(const AllReduceOp& whole, bool is_blocking) {
-  constexpr std::size_t max_segment_size = std::size_t{1} << 25;
-  const std::size_t size = whole.buffer.size, segments = (size + max_segment_size - 1) / max_segment_size;
+  const int segments = segment_count(whole.buffer);
   if (is_blocking && engine_.sends_copies() && segments > 1 && bucket_count(whole) == 1) {
     AllReduceOp part = whole;
-    for (std::size_t k = 0; k < segments; ++k) {
-      part.buffer = slice(whole.buffer, static_cast<int>(k), static_cast<int>(segments));
-      part.step = whole.step + (static_cast<long>(k) << 32);
+    for (int k = 0; k < segments; ++k) {
+      part.buffer = slice(whole.buffer, k, segments);
+      part.step = segment_tag(whole.step, k);
       part.scalars = k + 1 == segments ? whole.scalars : std::span<double>{};
       post(part, part.buffer);
       sent_buckets_ = sent_elements_ = 0;
@@ -124,14 +129,13 @@ void DenseAllReduce::close() {
 SlicedAllReduce::SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine)
     : codec_(codec), engine_(engine), ops_(engine.ops()), outbox_(outbox) {
   for (const Fragment& slice : split_layout(layout, engine.size())) {
-    slices_.push_back({slice.offset, slice.layout.size(),
-                       std::make_unique<ChargedCompressor>(codec, slice.layout, engine)});
+    slices_.push_back({slice.range(), {codec, slice.layout, engine}});
     max_slice_size_ = std::max(max_slice_size_, slice.layout.size());
   }
   for (int rank = 0; rank < engine.size(); ++rank) {
     if (rank != engine.rank()) others_.push_back(rank);
   }
-  if (codec.needs_error_feedback) residual_.resize(own_slice().size);
+  if (codec.needs_error_feedback) residual_.resize(own_slice().range.size);
 }
 
 // Returns separate random keys for each slice and for the second pass.
@@ -156,14 +160,12 @@ void SlicedAllReduce::open(const AllReduceInput& input) {
   encoded.clear();
   own_message_.clear();
   ends_.clear();
-  const Vec v = on_host(ops_, input.buffer, stage_);
-  const Vec residual = input.residual.size == 0 ? Vec{} : on_host(ops_, input.residual, residual_stage_);
   for (std::size_t k = 0; k < slices_.size(); ++k) {
-    const Slice& slice = slices_[k];
+    Slice& slice = slices_[k];
     encoded_slice_.clear();
-    if (input.weight > 0)
-      slice.compressor->encode(0, keys(k), {of(slice, v), of(slice, residual), input.residual_scale},
-                               encoded_slice_);
+    const ChunkedCompressor::Input part{ops_, slice.range.of(input.buffer), slice.range.of(input.residual),
+                                        input.residual_scale};
+    if (input.weight > 0) slice.compressor.encode(0, keys(k), part, encoded_slice_);
     if (&slice == &own_slice()) {
       own_message_.swap(encoded_slice_);
     } else {
@@ -171,7 +173,6 @@ void SlicedAllReduce::open(const AllReduceInput& input) {
       ends_.push_back(encoded.size());
     }
   }
-  if (!residual.empty()) write_back(ops_, residual, input.residual);
   post(ends_, with_weight(input, outbox_));
 }
 
@@ -180,19 +181,15 @@ bool SlicedAllReduce::next_pass() {
                           {{}, own_message_, outbox_.scalars[outbox_.slot]},
                           static_cast<std::size_t>(engine_.rank())};
   if (pass_ == 0) {
-    mean_.resize(own_slice().size);
-    decode_mean(*own_slice().compressor, all, mean_, input_.scalars);
+    mean_.resize(own_slice().range.size);
+    sum_scalars(all, input_.scalars);
+    decode_mean(own_slice().compressor, all, host_ops(), buffer_of(mean_));
     outbox_.release(request_);
     send_slice_mean();
     return true;
   }
-  const Vec v = on_host(ops_, input_.buffer, stage_);
-  for (std::size_t k = 0; k < all.size(); ++k) {
-    const Vec mean = of(slices_[k], v);
-    std::fill(mean.begin(), mean.end(), 0.0F);
-    slices_[k].compressor->decode(all[k].bytes, 1, mean);
-  }
-  write_back(ops_, v, input_.buffer);
+  for (std::size_t k = 0; k < all.size(); ++k)
+    slices_[k].compressor.assign(ops_, all[k].bytes, slices_[k].range.of(input_.buffer));
   outbox_.release(request_);
   return false;
 }
@@ -202,7 +199,9 @@ void SlicedAllReduce::send_slice_mean() {
   own_first_message_.swap(own_message_);
   previous_residual_ = residual_;
   Bytes& encoded = outbox_.next_buffer();
-  own_slice().compressor->encode(0, keys(slices_.size()), {mean_, residual_, input_.residual_scale}, encoded);
+  own_slice().compressor.encode(0, keys(slices_.size()),
+                                {host_ops(), buffer_of(mean_), buffer_of(residual_), input_.residual_scale},
+                                encoded);
   own_message_ = encoded;
   outbox_.scalars[outbox_.slot].clear();
   post({}, {});
@@ -212,18 +211,16 @@ void SlicedAllReduce::roll_back() {
   const bool in_second_pass = pass_ == 1;  // this rank has also encoded the mean of its slice
   if (in_second_pass) std::swap(residual_, previous_residual_);
   if (input_.residual.size == 0 || input_.weight == 0) return;
-  const Vec residual = on_host(ops_, input_.residual, residual_stage_);
   const ByteView encoded = outbox_.messages[in_second_pass ? 1 - outbox_.slot : outbox_.slot];
   std::size_t begin = 0, other = 0;
   for (const Slice& slice : slices_) {
-    if (&slice == &own_slice()) {
-      slice.compressor->decode(in_second_pass ? own_first_message_ : own_message_, 1, of(slice, residual));
-      continue;
+    ByteView message = in_second_pass ? own_first_message_ : own_message_;
+    if (&slice != &own_slice()) {
+      message = encoded.subspan(begin, ends_[other] - begin);
+      begin = ends_[other++];
     }
-    slice.compressor->decode(encoded.subspan(begin, ends_[other] - begin), 1, of(slice, residual));
-    begin = ends_[other++];
+    slice.compressor.add(ops_, {message, 1}, slice.range.of(input_.residual));
   }
-  write_back(ops_, residual, input_.residual);
 }
 
 void SlicedAllReduce::serialize(Archive& archive) {
@@ -251,9 +248,9 @@ CompressedAllReduce::CompressedAllReduce(const Codec& codec, const Layout& layou
     sliced_.emplace(codec, layout, outbox, engine);
     return;
   }
-  compressor_ = std::make_unique<ChargedCompressor>(codec, layout, engine);
+  compressor_.emplace(codec, layout, engine);
   if (!codec.is_summable) return;
-  const std::span<std::byte> bytes = engine.memory(codec.message_bytes(layout));
+  const std::span<std::byte> bytes = engine.memory(chunked_message_bytes(codec, layout));
   summed_ = buffer_over(bytes, bytes.size() / sizeof(float));
 }
 
@@ -277,14 +274,8 @@ AllReduceOp CompressedAllReduce::dense_op(const AllReduceInput& input) const {
 
 void CompressedAllReduce::encode() {
   Bytes& encoded = outbox_.next_buffer();
-  CodecInput source{on_host(ops_, input_.buffer, stage_)};
-  const bool has_residual = input_.residual.size > 0 && input_.weight > 0;
-  if (has_residual) {
-    source.residual = on_host(ops_, input_.residual, residual_stage_);
-    source.decay = input_.residual_scale;
-  }
-  compressor_->encode(pass_, input_.keys, source, encoded);
-  if (has_residual) write_back(ops_, source.residual, input_.residual);
+  const Buffer residual = input_.weight > 0 ? input_.residual : Buffer{};
+  compressor_->encode(pass_, input_.keys, {ops_, input_.buffer, residual, input_.residual_scale}, encoded);
   sizes_.assign(codec_.has_variable_size ? 0 : static_cast<std::size_t>(input_.group.count - 1),
                 encoded.size());
 }
@@ -323,18 +314,19 @@ bool CompressedAllReduce::next_pass() {
     return false;
   }
   request_.finish();
-  const Vec mean = on_host(ops_, summed_.slice(0, message().size() / sizeof(float)), stage_);
-  compressor_->receive_pass(pass_, std::as_bytes(mean));
+  const ByteView mean =
+      std::as_bytes(on_host(ops_, summed_.slice(0, message().size() / sizeof(float)), staged_mean_));
+  compressor_->receive_pass(pass_, mean);
   if (++pass_ < codec_.num_passes) {
     encode();
     post();
     return true;
   }
-  if (codec_.decodes_correction && input_.weight == 0) return false;
-  const Vec v = on_host(ops_, input_.buffer, residual_stage_);  // `stage_` may hold the mean
-  if (!codec_.decodes_correction) std::ranges::fill(v, 0.0F);
-  compressor_->decode(std::as_bytes(mean), 1, v);
-  write_back(ops_, v, input_.buffer);
+  if (!codec_.decodes_correction) {
+    compressor_->assign(ops_, mean, input_.buffer);
+  } else if (input_.weight > 0) {
+    compressor_->add(ops_, {mean, 1}, input_.buffer);
+  }
   return false;
 }
 
@@ -342,9 +334,8 @@ void CompressedAllReduce::decode_gathered() {
   const auto own_index =
       static_cast<std::size_t>((engine_.rank() - input_.group.first) / input_.group.stride);
   const GroupMessages all{request_.wait(), {{}, message(), outbox_.scalars[outbox_.slot]}, own_index};
-  const Vec v = on_host(ops_, input_.buffer, stage_);
-  decode_mean(*compressor_, all, v, input_.scalars);
-  write_back(ops_, v, input_.buffer);
+  sum_scalars(all, input_.scalars);
+  decode_mean(*compressor_, all, ops_, input_.buffer);
   outbox_.release(request_);
 }
 
@@ -352,9 +343,7 @@ void CompressedAllReduce::roll_back() {
   if (sliced_) return sliced_->roll_back();
   if (input_.residual.size == 0 || input_.weight == 0) return;
   if (pass_ + 1 < codec_.num_passes) return;  // only the last pass subtracts from the residual
-  const Vec residual = on_host(ops_, input_.residual, residual_stage_);
-  compressor_->decode(message(), 1, residual);
-  write_back(ops_, residual, input_.residual);
+  compressor_->add(ops_, {message(), 1}, input_.residual);
 }
 
 void CompressedAllReduce::serialize(Archive& archive) {

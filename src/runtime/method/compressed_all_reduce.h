@@ -3,12 +3,10 @@
 
 #include <algorithm>
 #include <array>
-#include <memory>
 #include <optional>
 #include <vector>
 
-#include "algorithms/compression/codec.h"
-#include "backends/engine.h"
+#include "method/chunked_compressor.h"
 
 namespace tacit {
 
@@ -104,14 +102,11 @@ class SlicedAllReduce {
 
  private:
   struct Slice {
-    std::size_t offset, size;
-    std::unique_ptr<Compressor> compressor;
+    Chunk range;
+    ChunkedCompressor compressor;
   };
 
   [[nodiscard]] Slice& own_slice() { return slices_[static_cast<std::size_t>(engine_.rank())]; }
-  [[nodiscard]] static Vec of(const Slice& slice, Vec v) {
-    return v.empty() ? v : v.subspan(slice.offset, slice.size);
-  }
   [[nodiscard]] StepKeys keys(std::size_t index) const;
   void post(std::span<const std::size_t> ends, std::span<const double> scalars);
   void send_slice_mean();
@@ -132,7 +127,6 @@ class SlicedAllReduce {
   Bytes own_first_message_;        // its message of the first pass, kept during the second for roll_back()
   std::vector<std::size_t> ends_;  // end offsets of the other ranks' slices in the message
   std::vector<int> others_;
-  std::vector<float> stage_, residual_stage_;  // host copies of device buffers
   Request request_;
 };
 
@@ -176,10 +170,10 @@ class CompressedAllReduce {
   const bool can_exclude_nodes_;
   DenseAllReduce dense_;
   std::optional<SlicedAllReduce> sliced_;
-  std::unique_ptr<Compressor> compressor_;
+  std::optional<ChunkedCompressor> compressor_;
   AllReduceInput input_{};
   int pass_ = 0;
-  std::vector<float> stage_, residual_stage_;  // host copies of device buffers
+  std::vector<float> staged_mean_;  // host copy of `summed_`
   Request request_;
   std::vector<int> others_;
   std::vector<std::size_t> sizes_;  // of their messages, if those are known

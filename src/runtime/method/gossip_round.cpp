@@ -1,7 +1,5 @@
 #include "method/gossip_round.h"
 
-#include "method/charged_compressor.h"
-
 namespace tacit {
 
 GossipRound::GossipRound(NodeContext& node, const Graph& graph)
@@ -10,32 +8,50 @@ GossipRound::GossipRound(NodeContext& node, const Graph& graph)
       buffers_(node.buffers),
       ops_(node.ops),
       mode_(node.method.gossip_mode()),
-      step_size_(static_cast<float>(node.method.recipe.consensus_step_size)) {
+      step_size_(static_cast<float>(node.method.recipe.consensus_step_size)),
+      segments_(node.config.in_storage && mode_ == GossipMode::exact ? segment_count(buffers_.received) : 1) {
   if (node.method.gossips() && mode_ != GossipMode::exact)
-    compressor_ = std::make_unique<ChargedCompressor>(*node.method.codec, node.layout, node.engine);
+    compressor_.emplace(*node.method.codec, node.layout, node.engine);
 }
 
 // Encoded messages alternate between the slots. Exact gossip sends the model buffer itself.
 void GossipRound::open() {
-  send(node_.batch.step, buffers_.x, node_.mass, mode_ == GossipMode::exact ? 0 : 1 - slot_);
+  if (node_.config.in_storage) {
+    node_.parameters.pass(
+        node_.parameters.all(), Parameters::Access::read,
+        [&](const Parameters::Visit& visit) { ops_.copy(visit.x, visit.chunk.of(model())); });
+  }
+  send(node_.batch.step, segment(0), node_.mass, mode_ == GossipMode::exact ? 0 : 1 - slot_);
 }
 
+// A training script's tensors change only after the whole round has been received.
 void GossipRound::close() {
   if (mode_ != GossipMode::exact) {
-    node_.mass = receive(buffers_.x, buffers_.x);
+    node_.mass = receive(model(), model());
   } else if (buffers_.mixed.size > 0) {
     wait_sent(slot_);
     node_.mass = receive(buffers_.x, buffers_.mixed);
     std::swap(buffers_.x, buffers_.mixed);
   } else {
-    const Messages messages = request_.wait_for_all();
-    node_.mass = mixed_mass(messages);
-    mix_exact(messages, buffers_.x, buffers_.x);
-    request_.release();
+    mix_in_place();
   }
+  if (node_.config.in_storage) node_.parameters.assign(model());
   if (tracker_request_.is_open()) mix_trackers();
   if (node_.method.outer_on == OuterOn::gossip)
     node_.step_outer(node_.parameters.all(), buffers_.x, buffers_.mixed);
+}
+
+void GossipRound::mix_in_place() {
+  for (int k = 0; k < segments_; ++k) {
+    if (k > 0) {
+      request_ = node_.engine.exchange(
+          {Channel::gossip, segment_tag(node_.batch.step, k), {segment(k), {}, {}}, to_, from_});
+    }
+    const Messages messages = k + 1 < segments_ ? request_.wait_for_part() : request_.wait_for_all();
+    node_.mass = mixed_mass(messages);
+    mix_exact(messages, segment(k), segment(k));
+    request_.release();
+  }
 }
 
 // The graph connects groups. A node exchanges with the nodes at the same position in the neighboring groups.
@@ -74,8 +90,7 @@ Message GossipRound::encode(long step, Buffer model) {
     values = buffers_.mixed;
     ops_.combine(values, std::array{Term{1, model}, Term{-1, buffers_.public_copy}});
   }
-  compressor_->encode(0, node_.keys(Channel::gossip, step), {on_host(ops_, values, stage_)},
-                      messages_[slot_]);
+  compressor_->encode(0, node_.keys(Channel::gossip, step), {ops_, values}, messages_[slot_]);
   return {{}, messages_[slot_], scalars};
 }
 
@@ -144,21 +159,19 @@ void GossipRound::mix_d2(Messages messages, Buffer own, Buffer out) {
 // losses cancel across nodes, which preserves the mean.
 void GossipRound::mix_quantized(Messages messages, Buffer own, Buffer out) {
   if (out.data != own.data) ops_.copy(own, out);
-  const Vec values = on_host(ops_, out, stage_);
+  summands_.clear();
   in_rank_order([&](int k, float weight) {
-    compressor_->decode(payload(messages, k), step_size_ * (k < 0 ? -(1 - weight) : weight), values);
+    summands_.push_back({payload(messages, k), step_size_ * (k < 0 ? -(1 - weight) : weight)});
   });
-  write_back(ops_, values, out);
+  compressor_->add(ops_, summands_, out);
 }
 
 // CHOCO-SGD (Koloskova et al. 2019): public copies track the models through compressed differences.
 void GossipRound::mix_choco(Messages messages, Buffer x) {
-  const Vec public_copy = on_host(ops_, buffers_.public_copy, stage_);
-  compressor_->decode(messages_[slot_], 1, public_copy);
-  const Vec average = on_host(ops_, buffers_.neighbor_average, other_stage_);
-  in_rank_order([&](int k, float weight) { compressor_->decode(payload(messages, k), weight, average); });
-  write_back(ops_, public_copy, buffers_.public_copy);
-  write_back(ops_, average, buffers_.neighbor_average);
+  compressor_->add(ops_, {messages_[slot_], 1}, buffers_.public_copy);
+  summands_.clear();
+  in_rank_order([&](int k, float weight) { summands_.push_back({payload(messages, k), weight}); });
+  compressor_->add(ops_, summands_, buffers_.neighbor_average);
   ops_.combine(x, std::array{Term{1, x}, Term{step_size_, buffers_.neighbor_average},
                              Term{-step_size_, buffers_.public_copy}});
 }

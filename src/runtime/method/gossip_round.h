@@ -1,5 +1,6 @@
 #pragma once
 
+#include "method/chunked_compressor.h"
 #include "method/node_context.h"
 
 namespace tacit {
@@ -26,6 +27,10 @@ class GossipRound {
  private:
   using Messages = std::span<const Message>;
 
+  // Return the buffer that a blocking round sends and mixes, and one of its segments.
+  [[nodiscard]] Buffer model() const { return node_.config.in_storage ? buffers_.received : buffers_.x; }
+  [[nodiscard]] Buffer segment(int index) const { return slice(model(), index, segments_); }
+  void mix_in_place();
   void find_peers(long step);
   [[nodiscard]] Message encode(long step, Buffer model);
   // Calls body(message index, weight) for each neighbor and for this node (index -1), in rank order.
@@ -47,13 +52,14 @@ class GossipRound {
   const Ops& ops_;
   const GossipMode mode_;
   const float step_size_;
-  std::unique_ptr<Compressor> compressor_;
+  const int segments_;  // of a blocking round
+  std::optional<ChunkedCompressor> compressor_;
   std::array<Bytes, 2> messages_;  // by slot
   std::array<Request, 2> sent_;    // by slot: received rounds whose data neighbors may still be reading
   Request sent_tracker_;
   std::vector<std::size_t> sizes_;  // of the encoded messages, if those are known
   std::vector<Term> terms_;
-  std::vector<float> stage_, other_stage_;  // host copies of device buffers
+  std::vector<ChunkedCompressor::Summand> summands_;
 
   // The open round.
   Neighbors peers_;

@@ -25,6 +25,15 @@ bool has_anchor(const Method& method) {
          method.averages_differences();
 }
 
+// Returns whether a method reads the parameters only to send them, and writes only the results of rounds.
+bool can_work_in_storage(const Method& method, BufferConfig config) {
+  if (method.correction != Correction::none || method.schedule->wants_drift) return false;
+  if (!method.gossips()) return true;
+  return config.in_place && !config.push_sum && !has_anchor(method) && method.recipe.delay == 0 &&
+         !is_streaming(method.recipe) && method.gossip_mode() != GossipMode::choco &&
+         method.outer_on != OuterOn::gossip;
+}
+
 // Returns whether every round leaves the whole new model in `received`.
 bool receives_reference(const Method& method, BufferConfig config) {
   const Recipe& recipe = method.recipe;
@@ -63,7 +72,8 @@ void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffe
   const bool is_delayed = recipe.delay > 0 && !method.looks_ahead;
   visit_each("snapshot", delayed_round, buffers.snapshots, !is_delayed ? 0 : method.gossips() ? 2 : 1);
   const bool keeps_model = recipe.merge > 0 || config.elastic || config.in_storage;
-  if (is_delayed || (keeps_model && method.schedule->averages_parameters && !method.looks_ahead))
+  const bool receives_model = method.schedule->averages_parameters || (method.gossips() && config.in_storage);
+  if (is_delayed || (keeps_model && receives_model && !method.looks_ahead))
     visit("received", result, buffers.received);
   if (config.keeps_reference && !receives_reference(method, config))
     visit("reference", scratch, buffers.reference);
@@ -99,9 +109,7 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
                       storage != nullptr && engine.sends_copies(), engine.is_elastic()};
   if (storage == nullptr) return config;
   config.owns_memory = engine.sends_copies();
-  // The other methods access the whole model in most steps.
-  config.in_storage =
-      !method.gossips() && method.correction == Correction::none && !method.schedule->wants_drift;
+  config.in_storage = can_work_in_storage(method, config);
   const bool measures_from_anchor = config.in_storage && has_anchor(method);
   config.keeps_reference =
       (method.gossips() || method.schedule->averages_parameters) && !method.looks_ahead &&

@@ -1,12 +1,24 @@
 // Building blocks shared by all kinds of round.
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <cmath>
 
 #include "backends/engine.h"
 
 namespace tacit {
+
+// An engine that copies needs receive buffers of the size of a round. A blocking round of a large
+// uncompressed vector therefore runs in segments, each of which waits for the one before it.
+inline int segment_count(Buffer vector) {
+  constexpr std::size_t max_segment_size = std::size_t{1} << 25;
+  return std::max(1, static_cast<int>((vector.size + max_segment_size - 1) / max_segment_size));
+}
+
+inline long segment_tag(long step, int segment) {
+  return step + (static_cast<long>(segment) << 32);
+}
 
 // Whether a round is open, and the phase in which it last sent. A round cannot complete in that phase.
 struct RoundStatus {

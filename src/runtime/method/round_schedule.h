@@ -19,6 +19,8 @@ struct Fragment {
 
 // Splits a layout into `count` fragments of similar size. Matrices are split only between rows.
 std::vector<Fragment> split_layout(const Layout& layout, long count);
+// Splits a layout between tensors. A fragment has at most `max_size` elements, or a single tensor.
+std::vector<Fragment> group_tensors(const Layout& layout, std::size_t max_size);
 
 // Returns whether a delayed average replaces the local model, except for the fraction `merge`. Otherwise the
 // local steps taken in the meantime are added to the average.

@@ -393,6 +393,7 @@ std::unique_ptr<Codec> make_sparse(Args& args) {
   codec->message_bytes = [=](const Layout& layout) { return MessageFormat(layout.size(), setting).bytes(); };
   codec->sparse_setting = setting;
   codec->contraction = [=](const Layout&) { return gaussian_contraction(density, bits); };
+  codec->is_separable = true;
   codec->encode_cost = {.vector_copies = 2.3, .message_copies = 100};
   codec->decode_cost = {.message_copies = 120, .max_vector_copies = 2};
   return codec;

@@ -216,8 +216,9 @@ def check_traffic(s, results):
             assert not any(batch["sent_by_gloo"] for batch in actual), f"DDP sent data on rank {rank}"
     # Check the counters themselves, up to the first overflow (tacit does not send such gradients) or the first finished rank.
     common = min([*s.batches, *(batch for _, batch in s.overflows)])
-    sent, reference = (sum(batch["sent"] for result in results for batch in result[side][:common])
-                       for side in ("traffic", "reference_traffic"))
+    # The reference's other sockets carry the launcher's heartbeats, which add up while it compiles.
+    sent, reference = (sum(batch[counter] for result in results for batch in result[side][:common])
+                       for side, counter in (("traffic", "sent"), ("reference_traffic", "sent_by_gloo")))
     assert sent >= 0.5 * reference - OVERHEAD * common * s.ranks, "the counters missed tacit's connections"
 
 

@@ -165,13 +165,14 @@ class BackgroundCall:
         self.finished_s = 0.0
 
     def run(self) -> None:
-        function, self._function = self._function, None  # releases its tensors afterwards
         try:
-            if function is not None:
-                function()
+            if self._function is not None:
+                self._function()
         except Exception as error:
             self._error = error
         self.finished_s = time.monotonic()
+        # Free the tensors before the caller can exit: PyTorch aborts if a daemon thread does so during interpreter shutdown.
+        self._function = None
         self.done.set()
 
     def result(self) -> None:

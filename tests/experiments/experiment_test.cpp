@@ -138,6 +138,31 @@ TEST(Experiments, RunFromFileAndCheckClaims) {
   EXPECT_EQ(more["results"][0]["steps"], 20);
 }
 
+TEST(Experiments, RejectsReplicaEvaluationWithoutATestSet) {
+  const experiments::Experiment experiment = experiments::parse_experiment(
+      R"toml(row = [{name = "a", method = "local", task = "quadratic", eval_replicas = true}])toml",
+      "a.toml");
+  const experiments::ExperimentOptions options;
+  experiments::Panel panel = make_panels(experiment, options).front();
+  EXPECT_THAT([&] { prepare(panel); }, testing::ThrowsMessage<Error>(testing::HasSubstr("test set")));
+}
+
+TEST(Experiments, TunesRowsWithDifferentGridsSeparately) {
+  const experiments::Experiment experiment = experiments::parse_experiment(R"toml(
+task = "quadratic(dim=2)"
+method = "parallel"
+steps = 2
+let.low = 0.0001
+tune = "lr={let.low}..{4 * let.low}x3"
+row = [{name = "small"}, {name = "large", let.low = 0.25}])toml",
+                                                                           "grids.toml");
+  const experiments::ExperimentOptions options;
+  experiments::Panel panel = make_panels(experiment, options).front();
+  run_panel(panel, StopFlag());
+  EXPECT_LT(panel.rows[0].tuned_value, 0.01);
+  EXPECT_NEAR(panel.rows[1].tuned_value, 1, 1e-6);
+}
+
 // Without communication, each replica learns only its own classes.
 TEST(Experiments, CanEvaluateReplicasInsteadOfTheirAverage) {
   const experiments::Experiment experiment = experiments::parse_experiment(R"toml(

@@ -14,7 +14,7 @@
 namespace tacit::experiments {
 namespace {
 
-// Keys allowed in a file, part or row, in addition to recipe keys, paper.* and machine.*.
+// Keys allowed in a file, part or row, in addition to recipe keys, let.*, paper.* and machine.*.
 const std::vector<std::string> row_keys = {
     "title",      "name",           "notes",           "extends",        "task",
     "backend",    "method",         "nodes",           "trials",         "seeds",
@@ -28,7 +28,7 @@ const std::vector<std::string> claim_keys = {"description", "value",     "min", 
 
 void check_key(const std::string& name, std::vector<std::string> known) {
   if (known == row_keys) {
-    if (name.starts_with("paper.") || name.starts_with("machine.")) return;
+    if (name.starts_with("let.") || name.starts_with("paper.") || name.starts_with("machine.")) return;
     for (const RecipeKey& key : recipe_keys()) known.emplace_back(key.name);
   }
   if (std::find(known.begin(), known.end(), name) == known.end()) {

@@ -134,8 +134,9 @@ class RowRunner {
     options.eval_every = 0;
     for (FormulaContext other{&panel_}; other.row < context_.row; ++other.row) {
       const Row& row = *other.current_row();
+      const auto is_same = [&](const char* key) { return other.text(key) == context_.text(key); };
       if (row.base_recipe == row_.base_recipe && !std::isnan(row.tuned_value) &&
-          tuning_task_spec(other) == task && other.text("eval_replicas") == context_.text("eval_replicas"))
+          tuning_task_spec(other) == task && is_same("tune") && is_same("until") && is_same("eval_replicas"))
         return row.tuned_value;
     }
     const auto loss_at = [&](double value) {
@@ -255,6 +256,13 @@ void prepare(Panel& panel) {
         if (context.find("until") != nullptr)
           fail("validation cannot be combined with until, which tunes on the target itself");
         static_cast<void>(tasks().make(tuning_task_spec(context)));
+      });
+    }
+    // The other tasks evaluate each node on its own objective, which would reward replicas for drifting
+    // apart.
+    if (context.number("eval_replicas", 0) != 0 && !task->has_accuracy()) {
+      with_location(*context.find("eval_replicas"), [] {
+        fail("eval_replicas needs a classifier or a language model, which has a test set");
       });
     }
     add_row(panel, keys);

@@ -21,14 +21,14 @@ TEST(Dialer, ReportsAVersionMismatch) {
     const RawSocket client = other.accept();
     auto preamble = client.receive(hello_bytes);
     preamble.resize(preamble_bytes);
-    preamble[8] = std::byte{9};
+    preamble[8] = std::byte{99};
     preamble[12] = std::byte{static_cast<int>(Rejection::version)};
     client.send(preamble);
     (void)client.closes_in(10);
   });
   const DialResult dialed = server.dial(other.port(), make_hello(2));
   EXPECT_THAT(dialed.error,
-              AllOf(HasSubstr("version 9"), HasSubstr(fmt::format("version {}", protocol_version))));
+              AllOf(HasSubstr("version 99"), HasSubstr(fmt::format("version {}", protocol_version))));
   EXPECT_TRUE(dialed.permanent);
 }
 

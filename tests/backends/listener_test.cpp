@@ -73,14 +73,14 @@ TEST(Listener, SendsItsVersionOnAVersionMismatch) {
     const ClientHandshake client(server.secret(), make_hello(2));
     hello.assign(client.hello().begin(), client.hello().end());
   }
-  hello[8] = std::byte{9};
+  hello[8] = std::byte{99};
   const RawSocket other(server.port());
   other.send(hello);
   ClientHandshake client(server.secret(), make_hello(2));
   EXPECT_EQ(client.on_preamble(other.receive(preamble_bytes)), Rejection::version);
   EXPECT_EQ(client.version(), protocol_version);
   EXPECT_TRUE(server.wait_for_rejection(
-      "1 used a different protocol version (most recent: version 9, from 127.0.0.1)"));
+      "1 used a different protocol version (most recent: version 99, from 127.0.0.1)"));
 }
 
 TEST(Listener, ClosesQuietlyOnGarbage) {

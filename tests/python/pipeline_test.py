@@ -5,6 +5,7 @@ import copy
 import json
 import pathlib
 import resource
+import weakref
 from unittest import mock
 
 import pytest
@@ -228,6 +229,35 @@ def load_stale_tensors():
 
 def test_tensors_that_are_not_copies_are_checked_and_outlive_the_session():
     assert on_ranks(load_stale_tensors) == (True, True)
+
+
+def retry_steps():
+    """Return the cases in which steps give another result after going back to an earlier state."""
+    wrong = []
+    for name, method in {**METHODS, "parallel": tacit.Synchronous(), "every step": tacit.LocalSGD(period=1)}.items():
+        model, optimizer = start(method, backend="tcp")
+        with optimizer:
+            for steps in (range(1), range(1, 2), range(2, 4), range(4, 5), range(5, 8)):
+                state, results = copy.deepcopy(optimizer.state_dict()), set()
+                for _ in range(3):
+                    optimizer.load_state_dict(state)
+                    train(model, optimizer, steps)
+                    results.add(str(digest(model)))
+                wrong += [(name, steps.start)] * (len(results) > 1)
+    return wrong
+
+
+def test_steps_can_be_retried_from_a_saved_state():
+    assert not any(on_ranks(retry_steps, 3))
+
+
+def test_a_background_call_frees_its_tensors_before_it_is_done():
+    call = tacit._callbacks.BackgroundCall(function := lambda: None)
+    was_done = []
+    weakref.finalize(function, lambda: was_done.append(call.done.is_set()))
+    del function
+    call.run()
+    assert was_done == [False]
 
 
 def bytes_at_start():

@@ -107,7 +107,7 @@ TEST(Checkpoint, CanBeSavedAtAnyStep) {
 TEST(Checkpoint, RejectsOlderFormatVersion) {
   const fs::path fixture = source_path("/tests/golden/checkpoint");
   const auto names_both_versions =
-      testing::AllOf(testing::HasSubstr("format version 4"), testing::HasSubstr("reads version 7"));
+      testing::AllOf(testing::HasSubstr("format version 4"), testing::HasSubstr("reads version 8"));
   const RunCase resuming{"schedule = \"every(4)\"", task, "sim(nodes=2)", 60, 0, "", fixture};
   EXPECT_THAT(test::error_of([&] { return run_case(resuming); }), names_both_versions);
   EXPECT_THAT(test::error_of([&] { read_state(fixture / "node-0.tacit", [](Archive&) {}); }),

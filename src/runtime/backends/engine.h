@@ -41,6 +41,15 @@ struct Traffic {
 
 class Request;
 
+// Consecutive rounds on a channel must have different tags. A tag holds the step in its low 32 bits, then the
+// index of a segment, and then the number of calls to Engine::rewind().
+inline long segment_tag(long step, int segment) {
+  return step + (static_cast<long>(segment) << 32);
+}
+inline long step_of_tag(long tag) {
+  return static_cast<std::int32_t>(tag);
+}
+
 class Engine {
  public:
   virtual ~Engine() = default;
@@ -61,6 +70,10 @@ class Engine {
   // Starts the second phase of the last round on `channel`, if it has one that the engine cannot start by
   // itself. All nodes must call it at the same steps, with the `elapsed` fraction of its delay.
   virtual void advance(Channel /*channel*/, double /*elapsed*/) {}
+
+  // Allows later rounds to repeat the steps of earlier ones, as they do after a state has been loaded. All
+  // nodes must call it between the same rounds.
+  virtual void rewind() {}
 
   // Returns true if peers receive copies of sent data and never read the send buffer directly.
   [[nodiscard]] virtual bool sends_copies() const { return false; }

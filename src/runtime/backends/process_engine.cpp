@@ -62,14 +62,14 @@ double ProcessEngine::now() const {
 Request ProcessEngine::exchange(const Exchange& exchange) {
   traffic_.count(exchange);
   const int id = ids_.next(exchange.channel);
-  open(id, exchange);
+  open(id, tagged(exchange));
   return {this, id};
 }
 
 Request ProcessEngine::all_reduce(const AllReduceOp& op) {
   traffic_.count(op);
   const int id = ids_.next(op.channel);
-  open(id, op);
+  open(id, tagged(op));
   return {this, id};
 }
 
@@ -126,7 +126,7 @@ Status ProcessEngine::waiting_status(int id, double since) const {
   status.now = now();
   status.activity = ProcessActivity::waiting;
   status.channel = static_cast<Channel>(id / 2);
-  status.step = round(id).step;
+  status.step = step_of_tag(round(id).step);
   status.bytes_transferred = static_cast<double>(bytes_transferred_);
   return status;
 }

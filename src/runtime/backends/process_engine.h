@@ -38,6 +38,8 @@ class ProcessEngine : public Engine, private TransportObserver {
   Request exchange(const Exchange& exchange) override;
   Request all_reduce(const AllReduceOp& op) override;
 
+  void rewind() final { rewinds_ = (rewinds_ + 1) % (1 << 14); }
+
   bool sends_copies() const override { return true; }
   bool has_async_progress() const final { return transport_.has_async_progress(); }
   bool is_elastic() const final { return context_.elastic; }
@@ -67,6 +69,12 @@ class ProcessEngine : public Engine, private TransportObserver {
   void release(int id) override { round(id).exchange.release(); }
   void wait_sent(int id) override;
 
+  // Returns an Exchange or AllReduceOp with its complete tag.
+  template <class Operation>
+  [[nodiscard]] Operation tagged(Operation operation) const {
+    operation.step += rewinds_ << 48;
+    return operation;
+  }
   // Open round `id` on the transport.
   void open(int id, const Exchange& exchange);
   void open(int id, const AllReduceOp& op);
@@ -91,6 +99,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   std::array<std::unique_ptr<Round>, RoundIds::count> rounds_;
   std::atomic<std::size_t> bytes_transferred_{0};  // bytes sent and received
   Status status_;
+  long rewinds_ = 0;
 };
 
 // Returns a backend with a single node and no communication.

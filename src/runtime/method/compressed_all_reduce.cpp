@@ -356,20 +356,14 @@ void CompressedAllReduce::serialize_message(Archive& archive) {
 }
 
 void CompressedAllReduce::resend_message(Archive& archive, const AllReduceInput& input) {
-  // A script may load the state that it has just saved, but consecutive rounds must have different tags.
-  const long tag = input.keys.step + (input.keys.step == input_.keys.step ? 1L << 30 : 0);
   input_ = input;
   input_.residual_scale *= static_cast<float>(codec_.error_decay);
   pass_ = 0;
-  if (codec_.element_type) {
-    input_.keys.step = tag;
-    return dense_.open(dense_op(input_), /*is_blocking=*/false);
-  }
+  if (codec_.element_type) return dense_.open(dense_op(input_), /*is_blocking=*/false);
   input_.residual = {};  // the saved residual already accounts for this message
   encode();              // decoding depends on state that encoding sets
   input_.residual = input.residual;
   serialize_message(archive);
-  input_.keys.step = tag;
   post();
 }
 

@@ -204,7 +204,10 @@ void Node::check_stored_update() {
   const NodeBuffers& buffers = context_.buffers;
   const StepRounds& rounds = context_.rounds;
   const Chunk fragment = context_.fragments[rounds.fragment].range();
-  if (!context_.storage->checks_updates()) return require_finite(fragment);
+  if (!context_.storage->checks_updates()) {
+    if (is_finite_check_due(buffers.received)) require_finite(fragment);
+    return;
+  }
   const bool from_anchor = buffers.anchor.size > 0;
   if (from_anchor && rounds.starts == RoundType::none) return;
   const Buffer before = from_anchor ? buffers.anchor : buffers.reference;
@@ -221,10 +224,14 @@ void Node::check_fetched_update() {
       context_.ops.copy(before, model);
     return;
   }
-  // Checking parameters on a device synchronizes with the host, so gossip checks them only every 16 steps.
-  const bool is_due = !context_.ops.host(model).empty() || context_.rounds.starts != RoundType::gossip ||
-                      context_.batch.step % 16 == 0;
-  if (is_due && !context_.ops.all_finite(model)) context_.fail_not_finite("the parameters are");
+  if (is_finite_check_due(model) && !context_.ops.all_finite(model))
+    context_.fail_not_finite("the parameters are");
+}
+
+// Checking parameters on a device synchronizes with the host, so gossip checks them only every 16 steps.
+bool Node::is_finite_check_due(Buffer model) const {
+  return context_.rounds.starts != RoundType::gossip || !context_.ops.host(model).empty() ||
+         context_.batch.step % 16 == 0;
 }
 
 void Node::require_finite(Chunk range) {

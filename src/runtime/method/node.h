@@ -139,6 +139,7 @@ class Node {
   [[nodiscard]] double squared_distance(Chunk range, Buffer from);
   void check_stored_update();
   void check_fetched_update();
+  [[nodiscard]] bool is_finite_check_due(Buffer model) const;
   void require_finite(Chunk range);
   void open_blocking_round();
   [[nodiscard]] bool is_resynchronized(BufferKind kind) const;

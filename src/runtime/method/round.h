@@ -16,10 +16,6 @@ inline int segment_count(Buffer vector) {
   return std::max(1, static_cast<int>((vector.size + max_segment_size - 1) / max_segment_size));
 }
 
-inline long segment_tag(long step, int segment) {
-  return step + (static_cast<long>(segment) << 32);
-}
-
 // Whether a round is open, and the phase in which it last sent. A round cannot complete in that phase.
 struct RoundStatus {
   bool open = false;

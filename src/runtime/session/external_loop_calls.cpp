@@ -360,6 +360,7 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
     has_voted = true;
     const bool is_foreign = vote_to_load({true, rank != engine_->rank() || size != engine_->size(), step});
     is_partly_loaded = true;
+    engine_->rewind();
     // The rank-specific parts of another rank's state are reset.
     ForeignRankArchive others(archive);
     trainer_->serialize(is_foreign ? others : archive);

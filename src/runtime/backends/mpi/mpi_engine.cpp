@@ -81,7 +81,8 @@ MpiEngine::LocalRound& MpiEngine::begin(int id, Kind kind, Channel channel, long
 }
 
 // All messages of an exchange have the same form, so both ends choose the same path.
-Request MpiEngine::exchange(const Exchange& exchange) {
+Request MpiEngine::exchange(const Exchange& untagged) {
+  const Exchange exchange = tagged(untagged);
   const Message& message = exchange.message;
   const auto buffer = find(message.buffer);
   const bool encoded = message.buffer.size == 0 &&
@@ -138,7 +139,8 @@ bool MpiEngine::can_reduce_in_place(const AllReduceOp& op, bool is_shared) const
   return true;
 }
 
-Request MpiEngine::all_reduce(const AllReduceOp& op) {
+Request MpiEngine::all_reduce(const AllReduceOp& untagged) {
+  const AllReduceOp op = tagged(untagged);
   const auto buffer = find(op.buffer);
   const bool in_shared_memory = can_reduce_in_place(op, buffer.has_value());
   traffic_.count(op);
@@ -176,8 +178,8 @@ void MpiEngine::gather_slots(LocalRound& round) {
       fail(
           "mpi: size mismatch: rank {} reduces {} elements and {} scalars at step {} ({}), but rank {} "
           "reduces {} and {}",
-          op.group.member(k), peer_slot.buffer.size, peer_slot.scalar_count, op.step, name_of(op.channel),
-          rank(), op.buffer.size, op.scalars.size());
+          op.group.member(k), peer_slot.buffer.size, peer_slot.scalar_count, step_of_tag(op.step),
+          name_of(op.channel), rank(), op.buffer.size, op.scalars.size());
     }
     round.peer_slots.push_back(&peer_slot);
     round.last_arrival_s = std::max(round.last_arrival_s, peer_slot.posted_s);
@@ -266,7 +268,7 @@ void MpiEngine::await_long(const LocalRound& round, int peer, int phase, const s
     status.channel = round.channel;
     status.phase = phase;
     status.peer = peer;
-    status.step = round.step;
+    status.step = step_of_tag(round.step);
     transport.publish(status);
     completed = transport.wait_with_progress(done, context_.timeout_s);
   }
@@ -276,8 +278,9 @@ void MpiEngine::await_long(const LocalRound& round, int peer, int phase, const s
   fail<ErrorKind::timeout>(
       "{}: timed out after {:.0f} s at step {} waiting for {} ({}, phase {}); the peer is stuck or very slow "
       "(see `timeout_s`). Last known status of the other ranks:\n{}",
-      processes_.name(), waited_s, round.step, peer < 0 ? "the other ranks" : processes_.name(peer),
-      name_of(round.channel), phase, transport.describe_others());
+      processes_.name(), waited_s, step_of_tag(round.step),
+      peer < 0 ? "the other ranks" : processes_.name(peer), name_of(round.channel), phase,
+      transport.describe_others());
 }
 
 }  // namespace tacit::mpi

@@ -41,8 +41,8 @@ class MpiEngine final : public ProcessEngine {
 
   std::span<std::byte> memory(std::size_t bytes) override;
   bool sends_copies() const override { return false; }
-  Request exchange(const Exchange& exchange) override;
-  Request all_reduce(const AllReduceOp& op) override;
+  Request exchange(const Exchange& untagged) override;
+  Request all_reduce(const AllReduceOp& untagged) override;
 
  private:
   enum class Kind : unsigned char { exchange, all_reduce, shared_all_reduce };

@@ -238,8 +238,8 @@ bool MpiTransport::match(Transfer& unmatched) {
   const bool fits = to.exact ? header.total == to.payload.size() : header.total <= to.payload.size();
   if (!fits || scalar_bytes != scalars.size()) {
     fail("message from {} at step {} ({}, phase {}): received {} bytes, expected {}", processes_.name(peer),
-         header.tag.step, name_of(header.tag.channel), header.tag.phase, header.total + scalar_bytes,
-         to.payload.size() + scalars.size());
+         step_of_tag(header.tag.step), name_of(header.tag.channel), header.tag.phase,
+         header.total + scalar_bytes, to.payload.size() + scalars.size());
   }
   found->matched_bytes += header.last - header.first;
   if (found->matched_bytes == header.total) posted_receives_.erase(found);

@@ -47,7 +47,7 @@ Frame read_frame(std::span<const std::byte, header_bytes> from) {
 }
 
 std::string describe(const Tag& tag) {
-  return fmt::format("{} at step {}{}", name_of(tag.channel), tag.step,
+  return fmt::format("{} at step {}{}", name_of(tag.channel), step_of_tag(tag.step),
                      tag.phase == 1 ? " (all-gather or confirmation)" : "");
 }
 

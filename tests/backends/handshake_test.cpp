@@ -124,10 +124,10 @@ TEST(Handshake, RejectsADifferentJobBeforeAuthentication) {
 TEST(Handshake, RejectsAndReportsADifferentVersion) {
   const Secret secret = parse_secret(some_secret);
   HandshakeRun handshake(secret, secret, [](int message, Bytes& data) {
-    if (message == 0) data[8] = std::byte{9};
+    if (message == 0) data[8] = std::byte{99};
   });
   EXPECT_EQ(handshake.run(make_hello(1)), Results(Rejection::version, Rejection::version));
-  EXPECT_EQ(handshake.server.version(), 9U);
+  EXPECT_EQ(handshake.server.version(), 99U);
   EXPECT_EQ(handshake.client.version(), protocol_version);
 }
 

@@ -38,8 +38,8 @@ set(chaos_tests CrashRecovery.TwentyRandomKills* ElasticJob.EvictedRankRejoins)
 set(namespaces_tests Hosts.*)
 set(libtorch_tests Golden/TorchModels.* ModelTasks.* ModelSizes.* StepTimes.* NeuralExperiments.*
   Unequal.OverlappedGradients* Unequal.RejectsFractionalBatches*
-  Registry/Tasks.*/fnn3 Registry/Tasks.*/cnn Registry/Tasks.*/resnet20 Registry/Tasks.*/vgg16
-  Registry/Tasks.*/lstm Registry/Tasks.*/transformer Registry/Tasks.*/bert)
+  Registry/Tasks.*/fnn3 Registry/Tasks.*/cnn Registry/Tasks.*/convnet Registry/Tasks.*/resnet20
+  Registry/Tasks.*/vgg16 Registry/Tasks.*/lstm Registry/Tasks.*/transformer Registry/Tasks.*/bert)
 include(GoogleTest)
 if(TACIT_SANITIZE STREQUAL "address,undefined")
   # Skip the slow numerical tests, which the other builds cover.

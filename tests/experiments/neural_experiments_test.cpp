@@ -27,7 +27,7 @@ TEST(PaperMachine, MatchesPublishedHours) {
     EXPECT_NEAR(hours, 1, row.length > 1 ? 0.06 : 0.03) << row.name;  // the paper rounds longer runs to hours
     ++compared;
   }
-  EXPECT_EQ(compared, 6);
+  EXPECT_EQ(compared, 9);
 }
 
 // Models are laptop-sized by default, and as large as in the papers with --full.
@@ -44,7 +44,7 @@ TEST(NeuralExperiments, AreSmallUnlessFullSizeIsRequested) {
       ++models;
     }
   }
-  EXPECT_EQ(models, 15);
+  EXPECT_EQ(models, 10);
 }
 
 TEST(NeuralExperiments, TuneOnHeldOutTrainingData) {
@@ -78,14 +78,19 @@ TEST(NeuralExperiments, PrintPaperValuesAndWriteAllCurves) {
   if (!has_model_library()) GTEST_SKIP() << model_library();
   const Program tacit;
   const ProcessResult result =
-      tacit({"reproduce", "table9", "--trials", "2", "--steps", "4", "--nodes", "4"});
+      tacit({"reproduce", "table10", "--variant", "4", "--trials", "2", "--steps", "4"});
   ASSERT_EQ(result.code, 0) << result.err;
   EXPECT_THAT(result.out, HasSubstr("PGA: hours on the paper's machine"));
-  const auto directory = tacit.directory().path() / "runs/table9-1";
+  const auto directory = tacit.directory().path() / "runs/table10-1";
   const json summary = json::parse(TempDirectory::read(directory / "summary.json"));
   const json& rows = summary["results"][0]["rows"];
   ASSERT_EQ(rows.size(), 3U);
-  EXPECT_EQ(rows[2]["paper_score"], 75.94);
+  EXPECT_EQ(rows[2]["paper vs first"], 76.4 - 76.3);
+  ASSERT_EQ(rows[2]["seeds"].size(), 2U);
+  const auto accuracy = [&](std::size_t seed) {
+    return rows[2]["seeds"][seed]["val/accuracy"].get<double>();
+  };
+  EXPECT_NEAR(rows[2]["score"].get<double>(), 50 * (accuracy(0) + accuracy(1)), 1e-9);
   EXPECT_GT(rows[2]["score"], 0);
   EXPECT_THAT(TempDirectory::read(directory / "curves.csv"), HasSubstr("\"PGA\",1,4,"));
   EXPECT_THAT(TempDirectory::read(directory / "curves.svg"), HasSubstr("<svg"));

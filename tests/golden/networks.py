@@ -44,6 +44,22 @@ class Cnn(nn.Module):
         return self.fc(functional.max_pool2d(functional.relu(self.conv2(x)), 2).flatten(1))
 
 
+class Convnet(nn.Module):
+    def __init__(self, channels, width, classes):
+        super().__init__()
+        sizes = [channels, width, 2 * width, 4 * width, 4 * width]
+        self.blocks = nn.ModuleList(nn.Module() for _ in range(4))
+        for block, size, next_size in zip(self.blocks, sizes, sizes[1:]):
+            block.conv, block.bn = nn.Conv2d(size, next_size, 3, padding=1, bias=False), nn.BatchNorm2d(next_size)
+        self.fc = nn.Linear(sizes[-1], classes)
+
+    def forward(self, x):
+        for k, block in enumerate(self.blocks):
+            x = block.conv(x)
+            x = functional.relu(block.bn(functional.max_pool2d(x, 2) if k < 3 else x))
+        return self.fc(x.mean((2, 3)))
+
+
 class Block(nn.Module):
     def __init__(self, in_channels, out_channels, stride):
         super().__init__()
@@ -148,6 +164,7 @@ class Transformer(nn.Module):
 def cases():
     yield {"kind": "fnn3", "height": 6, "width": 6, "hidden": 9, "classes": 5}, Fnn3(36, 9, 5)
     yield {"kind": "cnn", "channels": 2, "height": 8, "width": 8, "hidden": 3, "classes": 5}, Cnn(2, 8, 3, 5)
+    yield {"kind": "convnet", "channels": 3, "height": 16, "width": 16, "hidden": 3, "classes": 5}, Convnet(3, 3, 5)
     yield {"kind": "resnet20", "channels": 3, "height": 8, "width": 8, "hidden": 3, "classes": 5}, Resnet20(3, 3, 5)
     yield {"kind": "vgg16", "channels": 3, "height": 32, "width": 32, "hidden": 2, "classes": 5}, Vgg16(3, 2, 5)
     yield {"kind": "lstm", "layers": 2, "hidden": 6, "embedding": 5, "length": 7, "classes": 11}, Lstm(11, 5, 6, 2)

@@ -31,6 +31,7 @@ class Tasks : public testing::TestWithParam<std::string> {
         {"unequal", "unequal(mlp(hidden=7, samples=50, batch=9, features=5, classes=3), batches=[1, 2, 3])"},
         {"fnn3", "fnn3(data=synthetic(size=6, samples=60, eval_samples=40), width=9, batch=8)"},
         {"cnn", "cnn(data=synthetic(size=8, samples=60, eval_samples=40), width=3, batch=8, grad_accum=2)"},
+        {"convnet", "convnet(data=synthetic(size=16, samples=60, eval_samples=40), width=2, batch=8)"},
         {"resnet20",
          "resnet20(data=synthetic(size=8, samples=60, eval_samples=40), width=2, batch=8, augment=true)"},
         {"vgg16", "vgg16(data=synthetic(size=32, samples=20, eval_samples=9), width=2, batch=4)"},

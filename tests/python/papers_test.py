@@ -31,7 +31,7 @@ METHODS = {
     "gossip-pga": (functools.partial(papers.gossip_pga, period=6), {}),
     "gossip-aga": (functools.partial(papers.gossip_aga, initial_period=4, warmup=8), {"schedule": "aga(warmup=8, loss=batch)"}),
     "lupa": (functools.partial(papers.lupa_sgd, initial_period=4), {"schedule": "lupa(initial_period=4)"}),
-    "adpsgd": (functools.partial(papers.adpsgd, initial_period=2, sampling_steps=STEPS // 4),
+    "adpsgd": (lambda workers, steps: papers.adpsgd(workers, steps, initial_period=2, sampling_steps=steps // 4),
                {"schedule": "variance(initial_period=2, first_epoch=0)"}),
     "a2sgd": (papers.a2sgd, {"schedule": "never"}),
 }
@@ -94,17 +94,21 @@ def relative_error(state, method, seed=0):
     return max(errors)
 
 
-def train_with_wrapper(method, seed):
-    model = initial_model(seed)
-    with tacit.torch.Optimizer(papers.sgd(model, lr=LR, **SGD), model, tacit.Recipe(method, **METHODS[method][1]),
-                               steps=STEPS) as optimizer:
-        for step in range(STEPS):
+def fit_with_wrapper(model, method, steps, batch, lr):
+    with tacit.torch.Optimizer(papers.sgd(model, lr=lr(0), **SGD), model, tacit.Recipe(method, **METHODS[method][1]),
+                               steps=steps) as optimizer:
+        for step in range(steps):
             inputs, labels = batch(rank(), step)
             papers.set_lr(optimizer, lr(step))
             optimizer.zero_grad()
             loss = torch.nn.functional.cross_entropy(model(inputs), labels)
             loss.backward()
             optimizer.step(loss=loss)
+    return model
+
+
+def train_with_wrapper(method, seed):
+    model = fit_with_wrapper(initial_model(seed), method, STEPS, batch, lr)
     return {name: tensor.tolist() for name, tensor in model.state_dict().items()}
 
 
@@ -145,3 +149,54 @@ def test_the_wrapper_matches_plain_pytorch(method):
 @pytest.mark.parametrize("method", METHODS)
 def test_the_simulator_matches_plain_pytorch(method, tmp_path):
     assert any(relative_error(train_with_simulator(method, seed, tmp_path), method, seed) < TOLERANCE for seed in SEEDS)
+
+
+# Long runs amplify rounding errors, so only their final losses can be compared. A small network keeps them affordable.
+LONG_STEPS, LONG_SEEDS = 400, range(3)
+
+
+def long_lr(step):
+    return 0.1 * 0.1 ** ((step >= LONG_STEPS // 2) + (step >= 3 * LONG_STEPS // 4))
+
+
+def small_model(seed):
+    torch.manual_seed(seed)
+    torch.set_num_threads(1)
+    return torch.nn.Sequential(torch.nn.Linear(8, 32, bias=False), torch.nn.BatchNorm1d(32), torch.nn.ReLU(),
+                               torch.nn.Linear(32, CLASSES))
+
+
+def quadrants(worker, step, size=BATCH_SIZE):
+    """Return new random points, with labels that no linear model can predict."""
+    points = torch.randn(size, 8, generator=torch.Generator().manual_seed(WORKERS * step + worker))
+    return points, 2 * (points[:, 0] * points[:, 1] > 0) + (points[:, 2] * points[:, 3] > 0)
+
+
+@torch.no_grad()
+def held_out_loss(model):
+    points, labels = quadrants(0, LONG_STEPS, 4000)
+    return float(torch.nn.functional.cross_entropy(model.eval()(points), labels))
+
+
+def final_losses(method):
+    return [held_out_loss(fit_with_wrapper(small_model(seed), method, LONG_STEPS, quadrants, long_lr)) for seed in LONG_SEEDS]
+
+
+@functools.cache
+def final_reference_losses(method):
+    losses = []
+    for seed in LONG_SEEDS:
+        workers = papers.Workers(small_model(seed), WORKERS, quadrants, long_lr, **SGD)
+        METHODS[method][0](workers, LONG_STEPS)
+        losses.append(held_out_loss(workers.averaged_model()))
+    return np.array(losses)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("method", METHODS)
+def test_the_final_loss_matches_plain_pytorch_within_seed_noise(method):
+    expected = final_reference_losses(method)
+    noise = expected.std(ddof=1)
+    assert abs(np.mean(job.run("papers_test.final_losses", WORKERS, method=method)[0]) - expected.mean()) < noise
+    other = final_reference_losses("a2sgd" if method == "parallel" else "parallel")
+    assert abs(other.mean() - expected.mean()) > noise, "the test cannot tell the methods apart"

@@ -200,6 +200,14 @@ TEST(ModelTasks, EvaluateOnHeldOutTrainingDataIfRequested) {
   EXPECT_EQ(initial_score("lstm(data=synthetic(length=1000), batch=1, validation=0.25)").count, 249);
 }
 
+TEST(ModelTasks, TrainOnASubsetIfRequested) {
+  if (!has_model_library()) GTEST_SKIP() << model_library();
+  const std::string images =
+      "fnn3(data=synthetic(size=6, samples=80, eval_samples=7), batch=10, train_samples=30)";
+  EXPECT_EQ(tasks().make(images)->shard(1, Key(0))->steps_per_epoch(), 3);
+  EXPECT_EQ(initial_score(images).count, 7);
+}
+
 // A batch is a whole shard, so each step is an epoch.
 TEST(ModelTasks, ReshufflingChangesTheShardsButNotTheirUnion) {
   if (!has_model_library()) GTEST_SKIP() << model_library();

@@ -95,7 +95,9 @@ void show_rows(const experiments::Panel& panel, Results& results, CommandOutput&
   Table blank{{"method"}, {}};
   for (const experiments::Row& row : panel.rows) {
     blank.rows.push_back({row.name});
-    rows.push_back({{"method", row.name}, {"recipe_toml", print(row.recipe)}});
+    rows.push_back({{"method", row.name}, {"recipe_toml", print(row.recipe)}, {"seeds", Json::array()}});
+    for (const experiments::Run& run : row.runs)
+      rows.back()["seeds"].push_back(to_json_value(run.records.back()));
   }
   Table table = blank;
   const auto add = [&](const std::string& header, const std::string& name, const auto& formula) {

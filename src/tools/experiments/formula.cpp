@@ -121,16 +121,6 @@ double tolerance(FormulaContext context) {
   return context.panel->by_accuracy ? 1 : 0.01 * score(context.select_row("first"));
 }
 
-// Returns the fraction of the run that the row needs to come within tolerance of the first row's final score.
-double target(FormulaContext context) {
-  const std::size_t count = context.records().size();
-  for (context.record_index = 0; context.record_index < count; ++context.record_index) {
-    if (improvement(context) < -tolerance(context)) continue;
-    return static_cast<double>(context.record_index) / static_cast<double>(count - 1);
-  }
-  return unknown;
-}
-
 // Returns the step from which the error stays within a fraction of the first row's, or infinity.
 double transient(const Formulas& arguments, FormulaContext context) {
   const auto records = context.records(), reference = context.select_row("first").records();
@@ -246,7 +236,6 @@ constexpr Variable variables[] = {
     {"score", score},
     {"improvement", improvement},
     {"tolerance", tolerance},
-    {"target", target},
     {"hours", hours},
     {"distance_before", distance_sum<true>},
     {"distance_after", distance_sum<false>},

@@ -288,12 +288,9 @@ void measure_step_time(Panel& panel) {
   const auto time_step_now = [&] {
     Workload workload = make_workload(task, panel.backend, panel.nodes, panel.options.seed);
     calibrate_step_time(workload);
-    RunInfo info;
-    info.backend = print(workload.backend_spec);
-    info.simulated_time = workload.backend->simulated();
-    ordered_json cached = {{"backend", info.backend}};
-    set_if_finite(cached, "step_s", 1e-3 * step_ms_of(info));
-    return cached;
+    // The backend's step time may be a setting that has nothing to do with this machine.
+    return ordered_json{{"backend", print(workload.backend_spec)},
+                        {"step_s", tacit::measure_step_time(*workload.task, *workload.shards, panel.nodes)}};
   };
   ResultCache* const cache = panel.options.cache;
   const std::string key =

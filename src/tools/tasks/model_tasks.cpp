@@ -105,7 +105,7 @@ struct ImageSettings {
   std::string kind;
   std::shared_ptr<const data::ImageSource> source;
   std::shared_ptr<const data::Partition> partition;
-  std::size_t batch = 32, grad_accum = 1, eval_samples = 0;
+  std::size_t batch = 32, grad_accum = 1, train_samples = 0, eval_samples = 0;
   double validation = 0;
   bool augment = false;
 };
@@ -133,6 +133,10 @@ struct ImageData {
 
   ImageData(const ImageSettings& settings, Key key)
       : shape(settings.source->shape()), sets(settings.source->load(key)) {
+    if (settings.train_samples > 0 && settings.train_samples < sets.train.size()) {
+      sets.train.pixels.resize(settings.train_samples * shape.pixels());
+      sets.train.labels.resize(settings.train_samples);
+    }
     hold_out(settings.validation, sets.train.pixels, sets.test.pixels, shape.pixels());
     hold_out(settings.validation, sets.train.labels, sets.test.labels);
     for (std::size_t channel = 0; channel < shape.channels; ++channel) scales.push_back(scale_of(channel));
@@ -477,6 +481,7 @@ struct ImageModel {
 constexpr ImageModel image_models[] = {
     {"fnn3", "synthetic", 200, "Width of the two hidden layers"},
     {"cnn", "synthetic", 16, "Channels of the first convolution; the second has twice as many"},
+    {"convnet", "synthetic(size=32, channels=3)", 32, "Channels of the first convolution"},
     {"resnet20", "synthetic(size=32, channels=3)", 16, "Channels of the first stage"},
     {"vgg16", "synthetic(size=32, channels=3)", 64, "Channels of the first two convolutions"},
 };
@@ -501,6 +506,8 @@ std::unique_ptr<Task> make_image_task(Args& args) {
       args.policy("data", model.data, "Image dataset: synthetic, mnist, cifar10 or arrays"));
   settings.batch = args.size("batch", 32, "Batch size", 1e6);
   settings.grad_accum = args.size("grad_accum", 1, "Batches accumulated per step", 1e6);
+  settings.train_samples =
+      args.integer("train_samples", 0, "Use only the first N training images; 0: all", at_least(0));
   settings.eval_samples =
       args.integer("eval_samples", 0, "Evaluate on only the first N held-out images; 0: all", at_least(0));
   settings.validation = validation_fraction(args);

@@ -23,6 +23,8 @@ const Registry<Task>& tasks() {
       {"libsvm", "Logistic regression on a LIBSVM file", make_libsvm},
       {"fnn3", "A three-layer fully connected image classifier (libtorch)", make_image_task},
       {"cnn", "A two-layer convolutional image classifier (libtorch)", make_image_task},
+      {"convnet", "A four-layer convolutional image classifier with batch normalization (libtorch)",
+       make_image_task},
       {"resnet20", "ResNet-20 for small images (libtorch)", make_image_task},
       {"vgg16", "VGG-16 for small images (libtorch)", make_image_task},
       {"lstm", "An LSTM language model (libtorch)", make_lstm},

@@ -136,6 +136,37 @@ class Cnn final : public TorchModel {
                classes()};
 };
 
+// Four convolutions with batch normalization. The image is halved early, which makes this the cheapest model
+// that is accurate on CIFAR-10.
+class Convnet final : public TorchModel {
+ public:
+  explicit Convnet(const Architecture& architecture) : TorchModel(architecture) {
+    std::int64_t in = to_int64(architecture.channels);
+    for (const int width : {1, 2, 4, 4}) {
+      const std::size_t k = convs_.size();
+      const std::int64_t out = width * hidden();
+      convs_.emplace_back(weights_, fmt::format("blocks.{}.conv", k), Convolution::Shape{in, out});
+      norms_.emplace_back(weights_, fmt::format("blocks.{}.bn", k), out);
+      in = out;
+    }
+    last_.emplace(weights_, "fc", in, classes());
+  }
+
+ private:
+  at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
+    at::Tensor x = images(examples).contiguous(at::MemoryFormat::ChannelsLast);
+    for (std::size_t k = 0; k < convs_.size(); ++k) {
+      x = convs_[k](x);
+      x = at::relu(norms_[k](k < 3 ? at::max_pool2d(x, 2) : x, context));
+    }
+    return (*last_)(x.mean({2, 3}));
+  }
+
+  std::vector<Convolution> convs_;
+  std::vector<BatchNorm> norms_;
+  std::optional<Linear> last_;
+};
+
 // Two convolutions with a shortcut. If the block downsamples, the shortcut subsamples its input and pads the
 // extra channels with zeros.
 class ResidualBlock {
@@ -360,6 +391,7 @@ class Transformer final : public TorchModel {
 std::unique_ptr<Model> make_kind(const Architecture& architecture) {
   if (architecture.kind == "fnn3") return std::make_unique<Fnn3>(architecture);
   if (architecture.kind == "cnn") return std::make_unique<Cnn>(architecture);
+  if (architecture.kind == "convnet") return std::make_unique<Convnet>(architecture);
   if (architecture.kind == "resnet20") return std::make_unique<Resnet20>(architecture);
   if (architecture.kind == "vgg16") return std::make_unique<Vgg16>(architecture);
   if (architecture.kind == "lstm") return std::make_unique<Lstm>(architecture);

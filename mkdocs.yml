@@ -47,6 +47,8 @@ nav:
       - Trainer, Accelerate and Lightning: guides/frameworks.md
       - Choosing a method: guides/choosing-a-method.md
       - Multiple machines: guides/multi-node.md
+      - Training across sites: guides/sites.md
+      - Networks between sites: guides/site-networks.md
       - Fault tolerance: guides/fault-tolerance.md
       - Checkpoints: guides/checkpoints.md
       - Monitoring: guides/monitoring.md

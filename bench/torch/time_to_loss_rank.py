@@ -1,6 +1,5 @@
 """One run of the time-to-loss benchmark, inside scripts/hosts. Trains with one rank per host and prints the result as JSON."""
 
-import ctypes
 import json
 import math
 import multiprocessing
@@ -13,6 +12,7 @@ import types
 import torch
 import torch._dynamo  # otherwise every rank's optimizer would import it, which takes seconds
 import torch.distributed as dist
+from common import CONTEXT, Transformer, enter_host
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -26,44 +26,7 @@ from torchft.local_sgd import DiLoCo
 import tacit.torch
 
 HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29555
-CONTEXT, EVAL_SEQUENCES = 32, 3000
-
-
-def normalize(x):
-    return functional.layer_norm(x, x.shape[-1:])
-
-
-class Block(nn.Module):
-    def __init__(self, width, heads=4):
-        super().__init__()
-        self.heads = heads
-        self.attention, self.projection = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
-        self.mlp = nn.Sequential(nn.Linear(width, 4 * width, bias=False), nn.ReLU(), nn.Linear(4 * width, width, bias=False))
-
-    def forward(self, x):
-        parts = self.attention(normalize(x)).unflatten(-1, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)
-        attended = functional.scaled_dot_product_attention(*parts, is_causal=True)
-        x = x + self.projection(attended.transpose(1, 2).flatten(2))
-        return x + self.mlp(normalize(x))
-
-
-class Transformer(nn.Module):
-    """A character-level transformer, trained from scratch."""
-
-    BATCH = 8
-
-    def __init__(self, text, width=64):
-        super().__init__()
-        ids = {character: k for k, character in enumerate(sorted(set(text)))}
-        self.tokens = torch.tensor([ids[character] for character in text])
-        self.token, self.position = nn.Embedding(len(ids), width), nn.Embedding(CONTEXT, width)
-        self.blocks, self.output = nn.Sequential(Block(width), Block(width)), nn.Linear(width, len(ids), bias=False)
-        for parameter in self.parameters():
-            nn.init.normal_(parameter, std=0.02)
-
-    def forward(self, sequences):
-        logits = self.output(normalize(self.blocks(self.token(sequences[:, :-1]) + self.position.weight)))
-        return functional.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten())
+EVAL_SEQUENCES = 3000
 
 
 class Lora(nn.Module):
@@ -164,19 +127,10 @@ def clock_and_bytes(barrier):
     return time.monotonic(), int(counters[8])
 
 
-def enter_host(rank):
-    """Moves this process to a host. Forking the ranks, instead of using on-host, imports and loads everything only once."""
-    pid = os.environ["TACIT_HOST_PIDS"].split()[rank]
-    for namespace in ("net", "uts"):
-        with open(f"/proc/{pid}/ns/{namespace}") as file:
-            if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0) != 0:
-                raise OSError(ctypes.get_errno(), f"cannot enter {file.name}")
-    os.environ.update(RANK=str(rank), WORLD_SIZE=str(len(HOSTS)), MASTER_ADDR=HOSTS[0], MASTER_PORT=str(PORT),
-                      GLOO_SOCKET_IFNAME="eth0")
-
-
 def train(config, model, rank, barrier):
     enter_host(rank)
+    os.environ.update(RANK=str(rank), WORLD_SIZE=str(len(HOSTS)), MASTER_ADDR=HOSTS[0], MASTER_PORT=str(PORT),
+                      GLOO_SOCKET_IFNAME="eth0")
     if config.method in PEERS:
         dist.init_process_group("gloo")
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]

@@ -111,8 +111,19 @@ typedef enum tacit_step_flag {
   /* Some rank's gradient was not finite and was excluded from the average. */
   TACIT_STEP_GRADIENT_EXCLUDED = 4,
   /* tacit_end_step reset the bound optimizer state. The caller should reset the rest, such as Adam's step. */
-  TACIT_STEP_OPTIMIZER_RESET = 8
+  TACIT_STEP_OPTIMIZER_RESET = 8,
+  /* tacit_end_step will read and write the parameters. Set only between tacit_begin_step and that call. */
+  TACIT_STEP_ROUND = 16
 } tacit_step_flag;
+
+/* The argument of tacit_report_work. */
+typedef struct tacit_work {
+  long steps;        /* optimizer steps since the last report */
+  long long samples; /* in these steps */
+  double lr_sum;     /* of the learning rates of these steps */
+  double step_s;     /* the expected duration of the session's next steps */
+  double overhead_s; /* time since the last report for which exchanging the model has paused training */
+} tacit_work;
 
 /* A named part of a rank's state. The one named "metadata" holds bytes, and the others hold float32. */
 typedef struct tacit_state_tensor {
@@ -163,6 +174,9 @@ int tacit_open(const char* method, tacit_session** session);
  *   guard                0 accepts non-finite and outlier updates.
  *   threads              Threads that compress and apply updates in host memory. Default: 1.
  *   average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
+ *   require.NAME         Any text that must be equal on all ranks, such as a checksum of frozen weights.
+ *   total_samples        On a site, the samples that its model has been trained on. A job continues from the
+ *                        model with the most.
  */
 int tacit_set(tacit_session* session, const char* key, const char* value);
 
@@ -175,7 +189,8 @@ int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* 
 /* Registers a function that is polled on the calling thread, about every 0.1 s, while a call on this session
  * waits. A nonzero result aborts the run on all ranks, and the call fails with TACIT_ERROR_INTERRUPTED. It
  * is not polled with MPI, or while a tacit_network blocks in `wait`, which can return that status itself. It
- * must not use the session. Must be called before tacit_start. Returns a tacit_status. */
+ * may call only tacit_exchange_status on the session. Must be called before tacit_start. Returns a
+ * tacit_status. */
 int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user);
 
 /* Returns 1 if tacit_start will join a job that is already training (see min_ranks), 0 if not, or an error.
@@ -251,6 +266,24 @@ int tacit_average_gradients(tacit_session* session, int status, unsigned char* p
  * used in place of an unknown loss to warn if ranks train on identical data. Optional. Returns a
  * tacit_status. */
 int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
+
+/* ---- Sites ----
+ *
+ * With the backend "site(...)", the session is one site of a job that others may join at any time; see
+ * docs/guides/sites.md. A step of the session is then a span of time, about one optimizer step of a typical
+ * site, and the caller trains a copy of the bound parameters on another thread. In a step with
+ * TACIT_STEP_ROUND, it adds the copy's change to the parameters and reports that work. tacit_average_model
+ * does not communicate. */
+
+/* Reports work that the caller has added to the parameters. A site without new work has no weight in a round.
+ * Call it once before the first step, to set `step_s`. Returns a tacit_status. */
+int tacit_report_work(tacit_session* session, const tacit_work* work);
+/* Returns the samples of all sites that the shared model has been trained on. */
+long long tacit_total_samples(const tacit_session* session);
+/* Publishes `report`, which is JSON of at most 4096 bytes, to the other sites. Stores the job's status in
+ * `*json`, as `tacit status --json` prints it, valid until the next call of this function or tacit_close.
+ * Does not wait for the network. Returns a tacit_status. */
+int tacit_exchange_status(tacit_session* session, const char* report, const char** json);
 
 /* ---- Evaluation and checkpoints. Call these between steps. Each returns a tacit_status. ---- */
 

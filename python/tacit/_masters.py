@@ -19,6 +19,11 @@ def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
+def is_adaptive(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether the optimizer normalizes gradients. Its options reveal that even through a framework's wrapper."""
+    return any(key in group for group in optimizer.param_groups for key in ("betas", "eps", "ns_steps"))
+
+
 @torch.no_grad()
 def _all_equal(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> bool:
     """Return whether each master rounds to its parameter, counting NaNs as equal. Normally waits for the device once."""

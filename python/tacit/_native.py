@@ -69,6 +69,13 @@ class StepFlag(enum.IntFlag):
     """Some rank's gradient was not finite and was excluded from the average."""
     OPTIMIZER_RESET = 8
     """`end_step` reset the bound optimizer state. The caller should reset the rest, such as Adam's step count."""
+    ROUND = 16
+    """`end_step` will read and write the parameters."""
+
+
+class Work(ctypes.Structure):
+    _fields_ = [("steps", ctypes.c_long), ("samples", ctypes.c_longlong), ("lr_sum", ctypes.c_double),
+                ("step_s", ctypes.c_double), ("overhead_s", ctypes.c_double)]
 
 
 class Tensor(ctypes.Structure):
@@ -112,6 +119,7 @@ def _load() -> ctypes.CDLL:
     library.tacit_version.restype = library.tacit_last_error.restype = text
     library.tacit_close.restype = library.tacit_free_state.restype = None
     library.tacit_squared_norm.restype, library.tacit_squared_norm.argtypes = real, (pointer, size)
+    library.tacit_total_samples.restype = ctypes.c_longlong
     library.tacit_open.argtypes = text, pointer
     arguments_after_session: dict[str, tuple[type, ...]] = {
         "set": (text, text), "bind": (integer, integer, pointer, size), "set_interrupt_callback": (InterruptCallback, pointer),
@@ -121,7 +129,7 @@ def _load() -> ctypes.CDLL:
         "gradient_ready": (size, pointer), "average_gradients": (integer, pointer), "fingerprint_batch": (real,),
         "average_model": (), "restore_model": (), "replace_model": (integer,), "save": (text,), "load": (text,), "end": (),
         "export_state": (integer, pointer), "import_state": (pointer, size), "free_state": (), "request_leave": (),
-        "exit_barrier": (real,), "close": ()}
+        "exit_barrier": (real,), "close": (), "report_work": (pointer,), "total_samples": (), "exchange_status": (text, pointer)}
     for name, arguments in arguments_after_session.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments
     return library

@@ -31,6 +31,20 @@ def like(parameter: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
     return whole
 
 
+def unwrap(model: torch.nn.Module) -> torch.nn.Module:
+    """Return the model without the wrappers of DistributedDataParallel and torch.compile."""
+    while type(model).__name__ in ("DistributedDataParallel", "OptimizedModule"):
+        model = model.get_submodule("module" if hasattr(model, "module") else "_orig_mod")
+    return model
+
+
+def reshard(model: torch.nn.Module) -> None:
+    """Discard the stale parameters that FSDP keeps gathered after a forward pass."""
+    for module in model.modules():
+        if callable(method := getattr(module, "reshard", None)):
+            method()
+
+
 def mesh_of(model: torch.nn.Module) -> DeviceMesh | None:
     """Return the mesh over which the model is sharded, if any."""
     if type(model).__name__ == "FullyShardedDataParallel":

@@ -32,18 +32,20 @@ if torch.__version__ < "2.3":  # compares as a version
 from . import _convolutions, _frozen, _gradients, _group, _lightning, _methods, _shards, _state
 from ._binder import Binder
 from ._errors import ConfigError, Error, warn
-from ._masters import MasterWeights, optimized_parameters
+from ._masters import MasterWeights, is_adaptive, optimized_parameters
 from ._methods import MethodLike
 from ._monitor import Monitor, unsynchronized
 from ._native import GradientMode, GradientStatus, Role, StepFlag
 from ._sampler import Sampler
 from ._session import Session
+from ._shards import unwrap
+from ._site import Site
 
 if dist.is_available():
     from ._ddp import DdpControl
     from ._hook import HookState, comm_hook
 
-__all__ = ["HookState", "Optimizer", "Sampler", "averaged", "comm_hook", "end"]
+__all__ = ["HookState", "Optimizer", "Sampler", "Site", "averaged", "comm_hook", "end"]
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -122,7 +124,7 @@ class Optimizer(torch.optim.Optimizer):
                  distributed_checkpoint: bool | None = None) -> None:
         _check_arguments(optimizer, model)
         self.optimizer = optimizer
-        outer_model, model = model, _unwrap(model)
+        outer_model, model = model, unwrap(model)
         _end_earlier_runs(optimizer, model)
         mesh = _shards.mesh_of(model)
         if mesh is not None:
@@ -142,7 +144,7 @@ class Optimizer(torch.optim.Optimizer):
         self.session = Session(method, steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend,
                                min_ranks=min_ranks, timeout_s=timeout_s, guard=guard, output_dir=output_dir, log_every=log_every,
                                save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume,
-                               state_count=len(self._state_names), adaptive_optimizer=_is_adaptive(optimizer),
+                               state_count=len(self._state_names), adaptive_optimizer=is_adaptive(optimizer),
                                average_in_backward=not overlap_backward, threads=min(torch.get_num_threads(), _MAX_THREADS))
         owns_group = (process_group, backend, min_ranks, timeout_s) == (None, None, None, None)
         if owns_group:
@@ -461,7 +463,7 @@ class Optimizer(torch.optim.Optimizer):
         self._average_valid: bool | None = None  # whether the averaged gradients are usable; None: not averaged yet
         self._averages_in_step, self._advised_no_sync = 0, False
         self._early_versions: dict[int, int] = {}  # version counters of the gradients reported as ready, by position
-        self._monitor = Monitor(_unwrap(model), parameters, self.optimizer)
+        self._monitor = Monitor(unwrap(model), parameters, self.optimizer)
         self._hooks: list[_Releasable] = [self._monitor]
         self._ddp = None
         if dist.is_available():
@@ -714,13 +716,13 @@ def averaged(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
     if optimizer.session.active:
         optimizer._report_replaced_weights()
     optimizer.session.average_model()
-    _reshard(model)
+    _shards.reshard(model)
     try:
         with optimizer._monitor.ignoring_loads():
             yield model
     finally:
         optimizer.session.restore_model()
-        _reshard(model)
+        _shards.reshard(model)
 
 
 class _Releasable(Protocol):
@@ -759,29 +761,10 @@ def _end_earlier_runs(optimizer: torch.optim.Optimizer, model: torch.nn.Module) 
 
 
 def _optimizer_of(model: torch.nn.Module, caller: str) -> Optimizer:
-    optimizer = _optimizers.get(_unwrap(model)) if isinstance(model, torch.nn.Module) else None
+    optimizer = _optimizers.get(unwrap(model)) if isinstance(model, torch.nn.Module) else None
     if optimizer is None:
         raise ConfigError(f"{caller}() needs the model whose optimizer was wrapped: tacit.torch.Optimizer(optimizer, model, ...)")
     return optimizer
-
-
-def _unwrap(model: torch.nn.Module) -> torch.nn.Module:
-    """Return the model without the wrappers of DistributedDataParallel and torch.compile."""
-    while type(model).__name__ in ("DistributedDataParallel", "OptimizedModule"):
-        model = model.get_submodule("module" if hasattr(model, "module") else "_orig_mod")
-    return model
-
-
-def _reshard(model: torch.nn.Module) -> None:
-    """Discard the stale parameters that FSDP keeps gathered after a forward pass."""
-    for module in model.modules():
-        if callable(reshard := getattr(module, "reshard", None)):
-            reshard()
-
-
-def _is_adaptive(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether the optimizer normalizes gradients. Its options reveal that even through a framework's wrapper."""
-    return any(key in group for group in optimizer.param_groups for key in ("betas", "eps", "ns_steps"))
 
 
 def _sets_optimizer_state(method: MethodLike) -> bool:

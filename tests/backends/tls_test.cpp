@@ -3,6 +3,7 @@
 #include <gtest/gtest.h>
 
 #include <array>
+#include <asio/ssl.hpp>
 #include <cstdlib>
 
 #include "tcp_ranks.h"
@@ -14,24 +15,14 @@ namespace {
 using testing::AllOf;
 using testing::Each;
 using testing::HasSubstr;
+using enum Encryption;
 
-// Creates a directory with its own CA and a certificate signed by it. Returns "" if openssl is unavailable.
-std::string make_certificates(const TempDirectory& directory, const std::string& name) {
-  const std::string path = (directory.path() / name).string();
-  std::filesystem::create_directory(path);
-  const std::string commands =
-      "cd '" + path +
-      "' && exec 2>log && umask 077 && openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=ca-" +
-      name +
-      " -keyout ca.key -out ca.pem && openssl req -newkey rsa:2048 -nodes -subj /CN=rank -keyout key.pem "
-      "-out request && openssl x509 -req -in request -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -out "
-      "cert.pem";
-  return std::system(commands.c_str()) == 0 ? path : "";
-}
+const Secret secret = find_secret(environment_with({{"TACIT_SECRET", some_secret}}));
 
-Configure encrypted(const std::vector<std::string>& directories) {
-  return [directories](int rank, JobSettings& settings) {
-    settings.tls = directories[static_cast<std::size_t>(rank)];
+Configure encrypted(const std::vector<Encryption>& modes, const std::string& secret_of_rank_1 = some_secret) {
+  return [=](int rank, JobSettings& settings) {
+    settings.encryption = modes[static_cast<std::size_t>(rank)];
+    settings.environment = environment_with({{"TACIT_SECRET", rank == 1 ? secret_of_rank_1 : some_secret}});
     settings.start_timeout_s = 1.5;
     settings.streams = 2;
   };
@@ -41,18 +32,8 @@ void rendezvous(Backend& backend) {
   backend.rendezvous({});
 }
 
-class TcpWithTls : public testing::Test {
- protected:
-  void SetUp() override {
-    one_ = make_certificates(directory_, "one");
-    if (one_.empty()) GTEST_SKIP() << "openssl is needed to create certificates";
-  }
-  TempDirectory directory_;
-  std::string one_;
-};
-
-TEST_F(TcpWithTls, RunsAJob) {
-  const Ranks ranks(3, encrypted({one_, one_, one_}));
+TEST(TcpWithTls, RunsAJob) {
+  const Ranks ranks(3, encrypted({always, always, always}));
   EXPECT_THAT(ranks.run([](Backend& backend) {
     backend.run(averaging(20));
     backend.run(averaging(20));
@@ -60,10 +41,10 @@ TEST_F(TcpWithTls, RunsAJob) {
               Each(""));
 }
 
-TEST_F(TcpWithTls, DoesNotTouchBuffersAfterStop) {
+TEST(TcpWithTls, DoesNotTouchBuffersAfterStop) {
   asio::io_context io;
   const auto work_guard = asio::make_work_guard(io);
-  const auto tls = load_tls(one_);
+  const auto tls = make_tls(secret, true);
   auto both = socket_pair(io, io);
   std::unique_ptr<Stream> server, client;
   const auto keep = [](std::unique_ptr<Stream>& target) {
@@ -85,34 +66,40 @@ TEST_F(TcpWithTls, DoesNotTouchBuffersAfterStop) {
   EXPECT_EQ(received[0], std::byte{0});
 }
 
-TEST_F(TcpWithTls, RejectsACertificateFromADifferentAuthority) {
-  const std::string other = make_certificates(directory_, "other");
-  const Ranks ranks(2, encrypted({one_, other}));
-  const auto errors = ranks.run(rendezvous);
-  EXPECT_THAT(errors[1],
-              AllOf(HasSubstr("TLS handshake failed"), HasSubstr("verify failed"), HasSubstr("`tls`")));
-  EXPECT_THAT(errors[0], AllOf(HasSubstr("for rank 1 of 2"), HasSubstr("failed the TLS handshake")));
+TEST(TcpWithTls, ReportsADifferentSecretOnBothSides) {
+  const auto errors = Ranks(2, encrypted({always, always}, other_secret)).run(rendezvous);
+  EXPECT_THAT(errors[1], HasSubstr("the peer has a different secret"));
+  EXPECT_THAT(errors[0], AllOf(HasSubstr("for rank 1 of 2"), HasSubstr("had a different secret")));
 }
 
-TEST_F(TcpWithTls, ReportsATlsMismatchBetweenRanks) {
-  for (const auto& directories : {std::vector<std::string>{one_, ""}, {"", one_}}) {
-    const auto errors = Ranks(2, encrypted(directories)).run(rendezvous);
+TEST(TcpWithTls, ReportsATlsMismatchBetweenRanks) {
+  for (const auto& modes : {std::vector{always, never}, {never, always}}) {
+    const auto errors = Ranks(2, encrypted(modes)).run(rendezvous);
     EXPECT_THAT(errors[1], AllOf(HasSubstr("`tls`"), HasSubstr("the same on all ranks")));
-    EXPECT_THAT(errors[0], HasSubstr("for rank 1 of 2"));
+    EXPECT_THAT(errors[0], HasSubstr(modes[0] == always ? "were not encrypted" : "sent no valid handshake"));
   }
 }
 
-TEST_F(TcpWithTls, ReportsAMissingOrInvalidFile) {
-  const auto error = [&](const std::string& directory) {
-    return Ranks(2, encrypted({directory, directory})).run_one(0, rendezvous);
-  };
-  EXPECT_THAT(error("/nowhere"), HasSubstr("/nowhere/ca.pem"));
-  std::filesystem::permissions(one_ + "/key.pem", std::filesystem::perms::others_read,
-                               std::filesystem::perm_options::add);
-  EXPECT_THAT(error(one_), AllOf(HasSubstr("key.pem"), HasSubstr("chmod 600")));
-  directory_.write("one/cert.pem", "no certificate");
-  std::filesystem::permissions(one_ + "/key.pem", std::filesystem::perms::owner_read);
-  EXPECT_THAT(error(one_), HasSubstr("cert.pem': "));
+// An attacker without the secret could offer an ordinary TLS handshake instead.
+TEST(TcpWithTls, RejectsAServerWithACertificate) {
+  const TempDirectory directory;
+  const std::string pem = (directory.path() / "server.pem").string();
+  const std::string command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=tacit -keyout " + pem +
+                              " -out " + pem + " 2>/dev/null";
+  if (std::system(command.c_str()) != 0) GTEST_SKIP() << "openssl is needed to create a certificate";
+  asio::io_context io;
+  auto both = socket_pair(io, io);
+  asio::ssl::context context(asio::ssl::context::tls);
+  context.use_certificate_chain_file(pem);
+  context.use_private_key_file(pem, asio::ssl::context::pem);
+  asio::ssl::stream<asio::ip::tcp::socket> server(std::move(both.first), context);
+  server.async_handshake(asio::ssl::stream_base::server, [](const std::error_code&) {});
+  const auto tls = make_tls(secret, true);
+  std::string problem;
+  const auto handshake = open_stream(tls.get(), std::move(both.second), false,
+                                     [&](auto, const std::error_code& error) { problem = error.message(); });
+  io.run();
+  EXPECT_THAT(problem, HasSubstr("certificate verify failed"));
 }
 
 }  // namespace

@@ -86,14 +86,9 @@ class Commands(DocsTestCase):
         for output in self.run_blocks("slurm") + self.run_blocks("slurm_elastic"):
             self.assertRegex(output, r"(?m)^3 +host2 ")
 
-    def test_tls(self):
-        certificates, use = blocks("tls")
-        self.run_checked(["bash", "-euc", certificates])
-        self.run_block(use)
-
     def test_every_tag_is_covered(self):
         tags = {tag for tag, _ in BLOCK.findall(TEXT)}
-        self.assertEqual(tags, {"manual", "hosts", "mpirun", "mpirun_hosts", "torchrun", "slurm", "slurm_elastic", "tls"})
+        self.assertEqual(tags, {"manual", "hosts", "mpirun", "mpirun_hosts", "torchrun", "slurm", "slurm_elastic"})
 
 
 @unittest.skipUnless(cluster.has_mpi(), "mpirun not found, or tacit was built without MPI")

@@ -74,6 +74,10 @@ class Backend {
   virtual std::string broadcast(const std::string& text) { return text; }
   // Returns the members that have joined since this process last ran. They may reuse the ids of lost members.
   [[nodiscard]] virtual std::vector<int> joined_members() const { return {}; }
+  // Returns whether the members are sites, which keep their own pace and may join at any time.
+  [[nodiscard]] virtual bool connects_sites() const { return false; }
+  // Publishes a site's report, and returns the status of the job with the latest reports. Both are JSON.
+  virtual std::string exchange_status(const std::string& /*report*/) { return "{}"; }
   // Returns 1 plus the number of membership changes.
   [[nodiscard]] virtual long generation() const { return 1; }
   // Returns a printable table of where the processes run, or an empty string for a single process.

@@ -40,21 +40,21 @@ bool is_link_local(const std::string& address) {
   return address.starts_with("fe80:") || address.starts_with("169.254.");
 }
 
-AddressInfo look_up(const std::string& host) {
+AddressInfo look_up(const std::string& host, const std::string& label = "the master") {
   addrinfo hints{};
   hints.ai_socktype = SOCK_DGRAM;
   addrinfo* first = nullptr;
   const int failed = getaddrinfo(host.c_str(), "9", &hints, &first);
   if (failed != 0) {
-    fail("cannot resolve the master '{}': {}; use an address or a host name that this host can resolve", host,
+    fail("cannot resolve {} '{}': {}; use an address or a host name that this host can resolve", label, host,
          gai_strerror(failed));
   }
   return {first, &freeaddrinfo};
 }
 
 // Returns the numeric addresses of `host`.
-std::vector<std::string> resolve(const std::string& host) {
-  const AddressInfo all = look_up(host);
+std::vector<std::string> resolve(const std::string& host, const std::string& label = "the master") {
+  const AddressInfo all = look_up(host, label);
   std::vector<std::string> addresses;
   for (const addrinfo* found = all.get(); found != nullptr; found = found->ai_next)
     addresses.push_back(format_address(found->ai_addr));
@@ -182,6 +182,10 @@ Interface choose_interface(const std::string& filter, const std::string& master,
 
 Interface choose_external_interface(const std::string& filter, const Environment& environment) {
   return external_interface(allowed_interfaces(filter, environment, list_interfaces()));
+}
+
+std::vector<std::string> resolve_host(const std::string& host, const std::string& label) {
+  return resolve(host, label);
 }
 
 bool is_loopback_host(const std::string& host) {

@@ -41,6 +41,9 @@ Interface choose_external_interface(const std::string& filter,
 // `chosen`, because the master's own host may resolve its name to the loopback interface.
 std::vector<std::string> master_addresses(const std::string& master, const Interface& chosen);
 
+// Returns the numeric addresses of a host. Otherwise throws an Error in which `label` describes it.
+std::vector<std::string> resolve_host(const std::string& host, const std::string& label);
+
 // Returns true if `host` refers to the local host on every machine.
 bool is_loopback_host(const std::string& host);
 

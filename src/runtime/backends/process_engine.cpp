@@ -115,7 +115,10 @@ void ProcessEngine::await(int id, const std::atomic<int>& pending) {
     transport_.publish(status_ = waiting_status(id, begin));
     return status_.bytes_transferred + transport_.peer_bytes_transferred();
   };
-  const bool completed = wait_with_progress(wait, total_bytes, context_.timeout_s);
+  bool completed = false;
+  do {
+    completed = wait_with_progress(wait, total_bytes, context_.timeout_s);
+  } while (!completed && transport_.recovers_from_timeout(status_.peer));
   traffic_.waited_s += now() - begin;
   if (!completed) fail_timeout(id, begin);
 }

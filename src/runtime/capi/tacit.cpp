@@ -12,6 +12,7 @@
 #include <type_traits>
 #include <utility>
 
+#include "backends/tcp/sites.h"
 #include "base/error.h"
 #include "base/scope_exit.h"
 #include "base/text.h"
@@ -30,7 +31,7 @@ struct tacit_session {
   bool interrupted = false;  // the interrupt callback has returned nonzero
   bool in_call = false;      // a callback may be running
   std::optional<tacit::ExternalLoop> loop;
-  std::string stats;
+  std::string stats, job_status;
   std::int64_t min_ranks = 0;  // 0: as set by the launcher
   std::optional<double> timeout_s;
   bool has_network = false;      // the caller has supplied a tacit_network
@@ -149,6 +150,9 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   if (key == "keep_checkpoints") return parse_count(key, value, options.keep_checkpoints);
   if (key == "batch_size") return parse_count(key, value, settings.batch_size);
   if (key == "steps_per_epoch") return parse_count(key, value, settings.steps_per_epoch);
+  if (key == "total_samples") return parse_count(key, value, settings.total_samples);
+  if (constexpr std::string_view prefix = "require."; key.starts_with(prefix))
+    return settings.config_entries.push_back({key.substr(prefix.size()), value});
   if (key == "state_count") return parse_count(key, value, settings.optimizer_states);
   if (key == "adaptive_optimizer") return parse_flag(key, value, settings.adaptive_optimizer);
   if (key == "threads") {
@@ -218,6 +222,12 @@ void create_backend(tacit_session& session) {
   }
   if (session.backend) return;  // created by tacit_is_joining
   if (text.empty()) text = tacit::default_backend();
+  if (const tacit::Spec spec = tacit::parse_spec(text); spec.name == "site") {
+    if (session.min_ranks > 0 || session.timeout_s)
+      fail("a site takes neither min_ranks nor timeout_s outside of its spec");
+    tacit::Args args(spec);
+    return void(session.backend = tacit::tcp::make_backend(tacit::tcp::parse_site_settings(args)));
+  }
   const auto set_parameter = [&](const char* name, tacit::Value value) {
     tacit::Spec spec = tacit::parse_spec(text);
     tacit::set_backend_argument(spec, name, std::move(value));
@@ -235,7 +245,6 @@ void start(tacit_session& session) {
   const tacit::BoundTensors& parameters = session.memory.tensors(TACIT_PARAMETERS);
   settings.layout = layout_of(parameters);
   settings.statistics = layout_of(session.memory.tensors(TACIT_RUNNING_MEANS));
-  settings.config_entries.clear();
   for (const tacit::BoundTensor& tensor : parameters)
     settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
@@ -348,7 +357,8 @@ int tacit_step_flags(const tacit_session* session) {
   return (session->loop->has_new_gradients() ? TACIT_STEP_NEW_GRADIENTS : 0) |
          (session->loop->was_restored() ? TACIT_STEP_RESTORED : 0) |
          (session->loop->all_finite() ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
-         (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0);
+         (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0) |
+         (session->loop->has_round() ? TACIT_STEP_ROUND : 0);
 }
 
 int tacit_stats(tacit_session* session, const char** json) {
@@ -398,6 +408,25 @@ int tacit_average_gradients(tacit_session* session, int status, unsigned char* p
 
 int tacit_fingerprint_batch(tacit_session* session, double fingerprint) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.fingerprint_batch(fingerprint); });
+}
+
+int tacit_report_work(tacit_session* session, const tacit_work* work) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    loop.report_work({work->steps, work->samples, work->lr_sum, work->overhead_s}, work->step_s);
+  });
+}
+
+long long tacit_total_samples(const tacit_session* session) {
+  return session->loop ? session->loop->total_samples() : session->settings.total_samples;
+}
+
+int tacit_exchange_status(tacit_session* session, const char* report, const char** json) {
+  *json = nullptr;
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    session->job_status =
+        session->backend && !is_inherited(session) ? session->backend->exchange_status(report) : "{}";
+    *json = session->job_status.c_str();
+  });
 }
 
 int tacit_average_model(tacit_session* session) {
@@ -453,7 +482,7 @@ void tacit_free_state(tacit_state* state) {
 int tacit_end(tacit_session* session) {
   return with_loop(session, [&](ExternalLoop& loop) {
     loop.end();
-    if (!session->has_network && session->backend) keep_idle(*session);
+    if (!session->has_network && session->backend && !session->backend->connects_sites()) keep_idle(*session);
   });
 }
 

@@ -10,13 +10,20 @@ AverageScalars::AverageScalars(NodeContext& node)
 // The weight is the number of samples since the last round. Weights are uniform if models already mix through
 // gossip or groups, or if the schedule measures consensus distance. A node without new samples has weight
 // zero, except under push-sum, where no mass may be left out.
+//
+// An update that spans more steps is longer already. With time-based steps and lookahead, the weight is
+// therefore the batch size, so that every sample counts equally; see mean_factor().
 double AverageScalars::next_weight() const {
   const Method& method = node_.method;
-  const bool may_abstain = (node_.batch.out_of_data || node_.update_rejected) && !node_.config.push_sum;
-  const long long samples = std::max(node_.stats.samples, may_abstain ? 0LL : 1LL);
+  const PeriodStats& stats = node_.stats;
+  if (method.is_time_based && method.looks_ahead)
+    return static_cast<double>(stats.samples) / static_cast<double>(std::max(1L, stats.optimizer_steps));
+  const bool may_abstain =
+      (node_.batch.out_of_data || node_.update_rejected || method.is_time_based) && !node_.config.push_sum;
+  const long long count = std::max(stats.samples, may_abstain ? 0LL : 1LL);
   const bool uniform =
       method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance;
-  return static_cast<double>(uniform ? std::min(samples, 1LL) : samples);
+  return static_cast<double>(uniform ? std::min(count, 1LL) : count);
 }
 
 void AverageScalars::open(const UpdateScale::Update& update) {
@@ -35,14 +42,26 @@ void AverageScalars::open(const UpdateScale::Update& update) {
            stats.waited_s};
   if (node_.method.schedule->adapts_to_link) share_times(stats);
   if (node_.method.rescales && node_.rounds.due != SyncAction::exact && weight_ > 0)
-    UpdateScale::write_scalars(update, stats.lr_sum, std::span(sums_).subspan(first_of_scale));
+    UpdateScale::write_scalars(update, stats.lr_sum, scale_scalars());
+  if (node_.method.is_time_based && weight_ > 0) {
+    sums_[samples] = static_cast<double>(stats.samples);
+    sums_[batch_sizes] = weight_;
+    sums_[steps_term] = maximum_term(static_cast<double>(stats.optimizer_steps));
+  }
   sent_ = sums_;
   cost = {};
 }
 
+double AverageScalars::mean_factor() const {
+  if (sums_[samples] == 0) return 1;
+  const double max_steps = maximum_of(sums_[steps_term], node_.engine.size() - vote_totals().abstained);
+  return std::max(1.0, max_steps * sums_[batch_sizes] / sums_[samples]);
+}
+
 void AverageScalars::share_times(const PeriodStats& stats) {
   shared_bytes_ = cost.bytes;
-  sums_[background_nodes] = node_.storage != nullptr && node_.parameters.is_in_place() ? 1 : 0;
+  sums_[background_nodes] =
+      node_.storage != nullptr && node_.parameters.is_in_place() && !node_.method.is_time_based ? 1 : 0;
   sums_[step_term] = maximum_term(stats.computed_s / std::max(1.0, stats.timed_steps));
   sums_[codec_term] = maximum_term(cost.codec_s);
   sums_[received_term] = minimum_term(cost.received_s);
@@ -70,6 +89,7 @@ bool AverageScalars::is_idle() const {
 
 void AverageScalars::close(double squared_norm) {
   ++node_.global_rounds;
+  node_.total_samples += std::llround(sums_[samples]);
   node_.vote_totals = vote_totals();
   const AverageStats stats = statistics(squared_norm);
   node_.schedule.on_anchor_updated();
@@ -80,8 +100,7 @@ void AverageScalars::close(double squared_norm) {
 
 void AverageScalars::update_scale() {
   const int nodes = node_.engine.size();
-  auto energies =
-      UpdateScale::energies(std::span(sums_).subspan(first_of_scale), nodes - node_.vote_totals.abstained);
+  auto energies = UpdateScale::energies(scale_scalars(), nodes - node_.vote_totals.abstained);
   node_.average_over_shards(energies);
   if (scale_.observe(energies, nodes)) ++node_.back_offs;
 }
@@ -127,6 +146,7 @@ void AverageScalars::serialize(Archive& archive) {
 
 void AverageScalars::serialize_common(Archive& archive) {
   if (node_.method.rescales) scale_.serialize(archive);
+  if (node_.method.is_time_based) archive.scalar("total_samples", node_.total_samples);
 }
 
 void AverageScalars::serialize_round(Archive& archive, bool received) {

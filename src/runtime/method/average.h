@@ -59,6 +59,9 @@ class AverageScalars {
   [[nodiscard]] std::span<double> values() { return {sums_.data(), node_.method.average_scalars()}; }
   // Returns whether the sums show that the training script has made its last update on all ranks.
   [[nodiscard]] bool is_idle() const;
+  // Returns the factor for the mean of the received updates. It is 1 unless nodes have taken different
+  // numbers of steps, and then gives the mean the length of the longest update.
+  [[nodiscard]] double mean_factor() const;
   // Passes the sums to the node and the schedule. `squared_norm` is that of the averaged update.
   void close(double squared_norm);
 
@@ -87,10 +90,17 @@ class AverageScalars {
     codec_term = wait_s,
     received_term,
     confirmed_term,
-    first_of_scale
+    first_of_scale,
+    // With time-based steps.
+    samples = first_of_scale + UpdateScale::scalars,
+    batch_sizes,
+    steps_term,
   };
-  using Scalars = std::array<double, first_of_scale + UpdateScale::scalars>;
+  using Scalars = std::array<double, steps_term + 1>;
 
+  [[nodiscard]] std::span<double> scale_scalars() {
+    return std::span(sums_).subspan(first_of_scale, UpdateScale::scalars);
+  }
   [[nodiscard]] Votes vote_totals() const { return Votes::unpack(sums_[votes_a], sums_[votes_b]); }
   [[nodiscard]] AverageStats statistics(double squared_norm) const;
   [[nodiscard]] RoundTimes shared_times() const;

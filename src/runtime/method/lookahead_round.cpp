@@ -141,7 +141,7 @@ UpdateScale::Update LookaheadRound::encode_update(float lookahead, bool encodes)
 
 bool LookaheadRound::receive() {
   const double begin_s = busy_s();
-  const bool is_complete = all_reduce_.receive();
+  const bool is_complete = all_reduce_.receive([this] { return scalars_.mean_factor(); });
   scalars_.cost.codec_s += busy_s() - begin_s;
   scalars_.cost.received_s = all_reduce_.received_s();
   scalars_.cost.confirmed_s = all_reduce_.confirmed_s();

@@ -42,6 +42,8 @@ struct Method {
   LrScale lr_scale = LrScale::none;
   OuterOn outer_on = OuterOn::averages;
   bool looks_ahead = false, rescales = false;
+  // A step is a span of time, in which each node does as much work as it can; see Node::add_work.
+  bool is_time_based = false;
 
   // Returns the inner learning rate, scaled for the number of nodes.
   [[nodiscard]] double lr(long step, const Horizon& horizon) const;
@@ -66,6 +68,7 @@ struct Method {
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
+    if (is_time_based) return 18;
     return schedule->adapts_to_link || rescales ? 15 : schedule->wants_times ? 7 : 5;
   }
   // Returns the number of scalars that are sent with a gradient.

@@ -134,7 +134,9 @@ void Node::begin_step() {
   PeriodStats& stats = context_.stats;
   stats.computed_s += batch.computed_s;
   ++stats.timed_steps;
-  stats.lr_sum += context_.lr();
+  if (!context_.method.is_time_based) stats.lr_sum += context_.lr();
+  // A site keeps training during this wait, and the next round includes that work.
+  if (context_.method.is_time_based && context_.rounds.applies_delayed) delayed_.receive();
   gradients_.check();
   if (gradients_.usable()) {
     const bool last_only = context_.method.schedule->wants_last_loss;
@@ -156,8 +158,17 @@ bool Node::begin_update() {
   }
   // Bias corrections treat a missing gradient as zero; skipping the step would leave a permanent error.
   const bool steps = gradients_.usable() || correction != Correction::none;
-  if (steps && !context_.batch.out_of_data) context_.stats.samples += std::llround(context_.batch_size);
+  if (steps && !context_.batch.out_of_data && !context_.method.is_time_based)
+    context_.stats.samples += std::llround(context_.batch_size);
   return steps;
+}
+
+void Node::add_work(const Work& work) {
+  PeriodStats& stats = context_.stats;
+  stats.samples += work.samples;
+  stats.optimizer_steps += work.steps;
+  stats.lr_sum += work.lr_sum;
+  scalars_.cost.codec_s += work.overhead_s;
 }
 
 void Node::step_optimizer() {
@@ -271,6 +282,8 @@ void Node::open_round() {
 
 void Node::open_blocking_round() {
   if (context_.rounds.starts == RoundType::none) return;
+  // A site on its own sends no compressed rounds, so its residual would be stale by the next one.
+  if (context_.method.is_time_based && context_.rounds.due == SyncAction::exact) context_.clear_residuals();
   blocking_average_ = context_.rounds.due == SyncAction::exact ? &averaging_ : &delayed_average();
   context_.rounds.starts == RoundType::average ? blocking_average_->send({}) : gossip_.open();
   blocking_.mark_sent(context_.phase);

@@ -63,6 +63,11 @@ class Node {
   bool begin_update();
   // Runs the method's inner optimizer. A training script runs its own optimizer instead.
   void step_optimizer();
+  // With time-based steps, adds work that the parameters already contain. The next round sends it.
+  void add_work(const Work& work);
+  [[nodiscard]] long long total_samples() const { return context_.total_samples; }
+  // Returns whether the rounds of this step read or write the parameters.
+  [[nodiscard]] bool touches_model() const;
   // Follows every begin_update(). Throws Error if the parameters are no longer finite.
   void end_update();
   // Applies a delayed round that is due, then opens the parameter rounds of this step.
@@ -121,6 +126,8 @@ class Node {
   void serialize_local(Archive& archive);
   void serialize_common(Archive& archive);
   [[nodiscard]] long global_rounds() const { return context_.global_rounds; }
+  // Returns a checksum of the state that a blocking or lookahead round leaves identical on all nodes.
+  [[nodiscard]] std::uint32_t shared_checksum();
   // Returns the buffers that the members average to resynchronize.
   [[nodiscard]] std::vector<Buffer> resync_buffers();
   // Stores the averaged buffers. `rounds` is the largest global_rounds() of any member.
@@ -128,8 +135,6 @@ class Node {
   void optimizers_diverged() { context_.schedule.state().optimizers_diverged(); }
 
  private:
-  // Returns whether the rounds of this step read or write the parameters.
-  [[nodiscard]] bool touches_model() const;
   void begin_step();
   [[nodiscard]] Average& delayed_average();
   [[nodiscard]] Buffer fetch_buffer() const;

@@ -118,6 +118,7 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
 }
 
 bool exchanges_gradients(const Method& method) {
+  if (method.is_time_based) return false;
   return method.all_reduces_gradients() || method.schedule->averages_gradients ||
          method.recipe.group_size > 1;
 }

@@ -17,7 +17,8 @@ NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
       fragments(split_layout(layout, method.recipe.fragments)),
       buffers(allocate_buffers(method, config, layout, engine)),
       parameters(ops, layout, storage, buffers),
-      schedule(method, horizon) {}
+      schedule(method, horizon),
+      total_samples(settings.total_samples) {}
 
 StepKeys NodeContext::keys(Channel channel, long step) const {
   constexpr std::uint64_t shared = ~std::uint64_t{0};

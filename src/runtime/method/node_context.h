@@ -13,6 +13,7 @@ struct PeriodStats {
   double loss_sum = 0, loss_count = 0;
   double computed_s = 0, timed_steps = 0, waited_s = 0;
   double lr_sum = 0;
+  long optimizer_steps = 0;  // if steps are time-based
 };
 
 struct NodeContext {
@@ -70,6 +71,7 @@ struct NodeContext {
   long dropped_steps = 0;     // steps skipped because a gradient was not finite
   long inner_start_step = 0;  // the step at which the inner optimizer's state was last reset
   long global_rounds = 0;     // completed rounds that involved all nodes
+  long long total_samples;    // of all nodes in the applied rounds, if steps are time-based
   long back_offs = 0;         // of UpdateScale, since this node started
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far

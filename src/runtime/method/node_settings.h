@@ -19,6 +19,14 @@ struct Batch {
   double computed_s = 0;
 };
 
+// What a site has done since its last report, if steps are time-based.
+struct Work {
+  long steps = 0;  // of its optimizer
+  long long samples = 0;
+  double lr_sum = 0;      // over these steps
+  double overhead_s = 0;  // for which it has paused training to exchange its model
+};
+
 enum class Role : unsigned char {
   parameters,
   gradient,
@@ -96,6 +104,7 @@ struct NodeSettings {
   Horizon horizon;
   ModelStorage* storage = nullptr;  // set if a training script owns the model
   long batch_size = 1;              // may differ between nodes
+  long long total_samples = 0;      // that the initial model has been trained on; see NodeContext
 };
 
 }  // namespace tacit

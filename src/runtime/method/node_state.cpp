@@ -1,4 +1,5 @@
 // The parts of Node that handle checkpoints and membership changes.
+#include "kernels/crc32c.h"
 #include "method/node.h"
 
 namespace tacit {
@@ -132,6 +133,22 @@ void Node::serialize_local(Archive& archive) {
   if (lookahead_) lookahead_->serialize_local(archive);
 }
 
+std::uint32_t Node::shared_checksum() {
+  std::uint32_t sum = 0;
+  std::vector<float> staged;
+  const auto add = [&](Buffer buffer) {
+    sum = crc32c(std::as_bytes(on_host(context_.ops, buffer, staged)), sum);
+  };
+  context_.for_each_buffer([&](const std::string&, BufferKind kind, Buffer& buffer) {
+    if (is_resynchronized(kind)) add(buffer);
+  });
+  if (context_.buffers.anchor.size > 0 || !is_in_storage()) return sum;
+  const DetachedBuffer copy = allocate(context_.ops, context_.layout.size());
+  read_stored_model(copy.buffer);
+  add(copy.buffer);
+  return sum;
+}
+
 // Parameters in storage are averaged in a copy, so that another membership change cannot leave them partly
 // averaged. With lookahead, their mean also becomes the anchor.
 std::vector<Buffer> Node::resync_buffers() {
@@ -154,7 +171,7 @@ std::vector<Buffer> Node::resync_buffers() {
 void Node::finish_resync(long rounds) {
   if (const DetachedBuffer mean = std::exchange(resync_model_, {}); mean.buffer.size > 0)
     context_.parameters.assign(mean.buffer);
-  if (context_.global_rounds < rounds) context_.clear_residuals();
+  if (context_.global_rounds != rounds) context_.clear_residuals();
   context_.global_rounds = rounds + 1;
 }
 

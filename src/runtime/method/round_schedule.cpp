@@ -71,7 +71,8 @@ RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)
 
 void RoundSchedule::begin(long step) {
   start_step_ = step;
-  state_ = method_.schedule->start({horizon_.steps - step, horizon_.steps_per_epoch, horizon_.nodes, step});
+  state_ = method_.schedule->start(
+      {horizon_.steps - step, horizon_.steps_per_epoch, horizon_.nodes, step, horizon_.is_time_based});
   period_ = period();
 }
 

@@ -225,7 +225,7 @@ double SparseAllReduce::confirmed_s() const {
   return is_timed ? released.confirmed_s() - posted_s_ : confirmed_s_;
 }
 
-bool SparseAllReduce::receive() {
+bool SparseAllReduce::receive(const std::function<double()>& mean_factor) {
   flush();
   const std::span<const Message> others = request_.wait();
   if (!is_second_pass_) {
@@ -238,7 +238,7 @@ bool SparseAllReduce::receive() {
                    {{},
                     is_second_pass_ || sent_.ends.empty() ? own : own.subspan(sent_.ends.back()),
                     outbox_.scalars[outbox_.slot]});
-  if (!is_second_pass_) read_updates();
+  if (!is_second_pass_) read_updates(mean_factor);
   if (sent_.slicing == Slicing::none) return true;
   if (!is_second_pass_) accumulate_slice();
   if (is_second_pass_ || sent_.slicing == Slicing::pipelined) {
@@ -255,13 +255,14 @@ bool SparseAllReduce::receive() {
   return false;
 }
 
-void SparseAllReduce::read_updates() {
+void SparseAllReduce::read_updates(const std::function<double()>& mean_factor) {
   double total_weight = 0;
   std::ranges::fill(scalars_, 0.0);
   for (const Message& message : messages_) {
     for (std::size_t k = 0; k < scalars_.size(); ++k) scalars_[k] += message.scalars[k];
     total_weight += message.scalars.back();
   }
+  total_weight /= mean_factor();
   const std::size_t elements = sent_.partition->slices[sent_.slicing == Slicing::none ? 0 : rank()].size;
   summands_.clear();
   for (const Message& message : messages_) {

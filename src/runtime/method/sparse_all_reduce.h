@@ -50,7 +50,8 @@ class SparseAllReduce {
   // Charges a simulated clock for decoding this node's message once.
   void charge_own_message() const;
   // Waits for the messages, and throws Error if one is malformed. Returns false if it has sent a second pass.
-  bool receive();
+  // Once the scalars have been summed, `mean_factor` is called for the multiple of the mean to apply.
+  bool receive(const std::function<double()>& mean_factor);
   // Return the times of the first pass, counted from sending. See the functions of Request.
   [[nodiscard]] double received_s() const { return received_s_; }
   // After release(), this includes a confirmation that has arrived since, if the engine can time it.
@@ -102,7 +103,7 @@ class SparseAllReduce {
   void encode_mean(const codec::sparse::MessageWriter& out);
   void commit(long step, std::span<double> scalars, double weight);
   void post(long tag, const Message& message, std::span<const std::size_t> ends);
-  void read_updates();
+  void read_updates(const std::function<double()>& mean_factor);
   void accumulate_slice();
   void read_means();
   void add_summand(ByteView bytes, std::size_t elements, float weight);

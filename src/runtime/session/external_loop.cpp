@@ -79,6 +79,16 @@ bool ExternalLoop::end_step() {
   return std::exchange(state_was_reset_, false);
 }
 
+void ExternalLoop::report_work(const Work& work, double step_s) {
+  if (failure_) std::rethrow_exception(failure_);
+  if (!method_.is_time_based || stage_ == Stage::ended)
+    fail<ErrorKind::call_order>("work can be reported only by a site whose run has not ended");
+  if (work.steps < 0 || work.samples < work.steps || !(work.overhead_s >= 0) || !(step_s > 0))
+    fail<ErrorKind::invalid_argument>("work needs a positive step time, and at least one sample per step");
+  step_s_ = step_s;
+  trainer_->node().add_work(work);
+}
+
 const Summary& ExternalLoop::end() {
   if (stage_ == Stage::updating || stage_ == Stage::round_started)
     fail<ErrorKind::call_order>("a step has begun; end it first");
@@ -86,7 +96,7 @@ const Summary& ExternalLoop::end() {
   out_of_data_ = true;
   if (stage_ != Stage::ended) {
     collectives_.end();
-    try_on_engine([this] { trainer_->submit_batch({.out_of_data = true}); });
+    try_on_engine([this] { trainer_->submit_batch({.out_of_data = true, .step_s = step_s_}); });
     run_until_script();
   }
   if (failure_) std::rethrow_exception(failure_);
@@ -149,7 +159,7 @@ void ExternalLoop::run_trainer() {
       stage_ = Stage::between_steps;
       if (!out_of_data_) return;
       poll_interrupt();
-      trainer_->submit_batch({.out_of_data = true});
+      trainer_->submit_batch({.out_of_data = true, .step_s = step_s_});
     } else if (trainer_->needs_update()) {
       has_new_gradients_ = has_fetched_gradient_ && !out_of_data_;
       if (has_new_gradients_) storage_.put(Role::gradient, 0, trainer_->node().gradient());
@@ -166,8 +176,10 @@ void ExternalLoop::run_trainer() {
 // theirs.
 void ExternalLoop::prepare_batch() {
   if (std::exchange(step_, trainer_->step()) != trainer_->step() && !state_loaded_) averages_ = 0;
-  if (!std::exchange(agrees_on_averages_, true)) agree_on_averages();
-  if (std::exchange(state_loaded_, false)) script_step_ = step_;
+  if (!std::exchange(agrees_on_averages_, true) && !method_.is_time_based) agree_on_averages();
+  // The steps of a site are not those of its script, so it has nothing to catch up with.
+  if (std::exchange(state_loaded_, false) || method_.is_time_based) script_step_ = step_;
+  total_samples_ = trainer_->node().total_samples();
   const bool is_first = script_step_ < 0;
   if (is_first) {
     script_step_ = backend_.generation() == 1 ? step_ : std::max(step_ - 1, 0L);
@@ -195,7 +207,7 @@ void ExternalLoop::submit_batch() {
   keep_average();
   if (!std::exchange(step_counted_, false)) collectives_.count_step();
   const bool has_loss = !std::isnan(batch_.loss);
-  trainer_->submit_batch({!batch_.usable ? unknown : has_loss ? batch_.loss : 0, has_loss});
+  trainer_->submit_batch({!batch_.usable ? unknown : has_loss ? batch_.loss : 0, has_loss, false, step_s_});
 }
 
 // Continues from the averaged model if the script has not restored its own.

@@ -32,6 +32,7 @@ struct LoopSettings {
   bool adaptive_optimizer = false;               // see InnerOptimizer::normalizes_updates
   int threads = 1;                               // for passes over the parameters
   bool average_in_backward = false;  // the script calls `average_gradients` if the recipe allows it
+  long long total_samples = 0;       // that a site's model has been trained on
 };
 
 struct LoopBatch {
@@ -82,6 +83,17 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void end_step_async();
   // Completes the round, logs and saves checkpoints. Returns true if the optimizer state has been reset.
   bool end_step();
+  // On a site, reports work that has been added to the parameters, and how long the following steps will
+  // take.
+  void report_work(const Work& work, double step_s);
+  // Returns whether the current step has a round. A site must then add its work before `end_step`.
+  [[nodiscard]] bool has_round() const {
+    return stage_ == Stage::updating && trainer_->node().touches_model();
+  }
+  // Returns the samples of all sites that the shared model has been trained on.
+  [[nodiscard]] long long total_samples() const {
+    return trainer_ ? trainer_->node().total_samples() : total_samples_;
+  }
   // Returns whether all ranks' gradients were finite, if the current step has exchanged them.
   [[nodiscard]] bool all_finite() const { return all_finite_; }
   // Returns whether the current step has replaced the script's gradients.
@@ -146,7 +158,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void on_start(const RunInfo& info) override;
   void on_metrics(const LogRecord& record) override { summary_.last = record; }
   void on_warning(const Warning& warning) override { warn(warning.text); }
-  void on_membership_change(const MembershipChange& change) override { warn(describe(change)); }
+  void on_membership_change(const MembershipChange& change) override;
   void on_finish(const Summary& summary) override;
 
   // The script's storage as the Node sees it.
@@ -237,6 +249,8 @@ class ExternalLoop final : private ModelStorage, private Sink {
   Buffer saved_parameters_;     // replace the script's parameters while the state is saved
   bool warned_of_no_updates_ = false;
   double final_weight_ = 0;
+  double step_s_ = 0;                                  // see `report_work`
+  long long total_samples_ = settings_.total_samples;  // while there is no trainer
 
   // The current step.
   LoopBatch batch_;

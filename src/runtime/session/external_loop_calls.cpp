@@ -76,6 +76,23 @@ void resolve_length(RunOptions& options, const RunConfig& run) {
   if (options.log_every == 0) options.log_every = default_log_every;
 }
 
+// Sites save and evaluate at different times, so every round must leave the shared model on all of them.
+void check_method_for_sites(const Method& method) {
+  const Recipe& recipe = method.recipe;
+  const Schedule& schedule = *method.schedule;
+  const bool blocks =
+      recipe.delay == 0 && !is_streaming(recipe) && !schedule.is_adaptive && !schedule.averages_gradients;
+  const bool averages_only = schedule.averages_parameters && !method.all_reduces_gradients() &&
+                             !method.gossips() && recipe.group_size == 1 &&
+                             method.correction == Correction::none &&
+                             method.optimizer_state == OptimizerStatePolicy::keep;
+  if (!averages_only || !(blocks || schedule.adapts_to_link))
+    fail(
+        "sites support auto, and methods that only average whole models with a fixed period and no delay, "
+        "such as "
+        "local, diloco and sparseloco");
+}
+
 }  // namespace
 
 // Gives the method the learning rate and the state size of the script's optimizer.
@@ -99,11 +116,18 @@ class ExternalLoop::ScriptOptimizer final : public InnerOptimizer {
 
 void ExternalLoop::adapt(Method& method) {
   method.inner = std::make_unique<ScriptOptimizer>(*this);
+  method.is_time_based = backend_.connects_sites();
 }
 
 void ExternalLoop::on_start(const RunInfo& info) {
   summary_.info = info;
   if (generation_ > 1) summary_.info.warnings.clear();  // another rank has reported them
+}
+
+void ExternalLoop::on_membership_change(const MembershipChange& change) {
+  if (!method_.is_time_based) return warn(describe(change));
+  const std::size_t sites = change.members.size();
+  warn(fmt::format("{}; continuing with {} site{}", change.reason, sites, sites == 1 ? "" : "s"));
 }
 
 void ExternalLoop::on_finish(const Summary& summary) {
@@ -123,6 +147,7 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
   if (method_.lr_scale != LrScale::none)
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
   adapt(method_);
+  if (method_.is_time_based) check_method_for_sites(method_);
   exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters;
   wants_gradients_ = exchanges_gradients(method_) || method_.correction == Correction::tracking;
   shares_gradients_only_ = exchanges_gradients(method_) && !exchanges_models_;
@@ -146,17 +171,20 @@ void ExternalLoop::start_run() {
   if (!backend_.is_joining()) {
     collectives_.rendezvous(config_entries(settings_));
     with_replica([this] { replica_->broadcast(0); });
-    is_first_step_ = true;
+    is_first_step_ = !method_.is_time_based;
   }
   const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
                         settings_.batch_size,
-                        settings_.steps_per_epoch};
+                        settings_.steps_per_epoch,
+                        false,
+                        settings_.total_samples};
   RunConfig& config = config_.emplace(method_, backend_, model);
   config.info.name = settings_.method;
   config.info.task = "program";
   config.info.backend = settings_.backend;
   config.storage = this;
+  config.config_entries = config_entries(settings_);  // for ranks that join later
   RunOptions options = settings_.options;
   const std::optional<long> resumed_step = resolve_resume(options, backend_);
   if (!options.resume.empty()) summary_.last.step = find_checkpoint(options.resume).step;
@@ -176,6 +204,7 @@ void ExternalLoop::start_run() {
 void ExternalLoop::finish_run() {
   backend_.close_engine();
   has_engine_ = false;
+  total_samples_ = trainer_->node().total_samples();
   trainer_ = nullptr;
   stage_ = Stage::ended;
   const Summary summary = run_->finish();
@@ -399,7 +428,8 @@ void ExternalLoop::average() {
   call_between_steps("average the model", [&] {
     const bool is_skipped = is_behind() || script_averages_ < averages_;
     // With a shared model, only running statistics differ between ranks.
-    const bool communicates = !is_skipped && (!method_.looks_ahead || settings_.statistics.size() > 0);
+    const bool communicates =
+        !is_skipped && !method_.is_time_based && (!method_.looks_ahead || settings_.statistics.size() > 0);
     if (communicates) expect_all_ranks("averaged()");
     Node& node = trainer_->node();
     const Replica::Snapshot own = own_model_ ? *own_model_ : replica_->snapshot(node.spare_buffer());

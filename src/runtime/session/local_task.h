@@ -9,6 +9,7 @@ struct BatchResult {
   double loss = 0;       // not finite: the gradient is unusable
   bool has_loss = true;  // if false, `loss` is left out of log records
   bool out_of_data = false;
+  double step_s = 0;  // replaces the measured time if steps are time-based
 };
 
 // One node's shard of a built-in task. `buffers` are the model's buffers; see ModelBuffers.

@@ -65,6 +65,12 @@ bool Resync::next(long step) {
         .completed_generation = static_cast<double>(state.log->completed),
         .last = state.last,
         .previous = state.previous};
+    if (method_.is_time_based) {
+      own_.has_model = 1;
+      own_.samples = static_cast<double>(node_.total_samples());
+      own_.joined = state.joined ? 1 : 0;
+      own_.checksum = node_.shared_checksum();
+    }
     report_scalars_.resize(std::span(reports_).size_bytes() / sizeof(double));
     std::ranges::copy(std::as_bytes(std::span(reports_)),
                       std::as_writable_bytes(std::span(report_scalars_)).begin());
@@ -86,14 +92,14 @@ void Resync::read_reports() {
   if (std::ranges::count(reports_, 0, &Report::has_model) == std::ssize(reports_))
     fail("all ranks that held the model were lost before a joining rank received it; restart all ranks");
   double interrupted_generation = 1;  // the last one that any rank has resynchronized
-  for (const Report& report : reports_) {
-    max_rounds_ = std::max(max_rounds_, report.has_model * report.global_rounds);
+  for (const Report& report : reports_)
     interrupted_generation = std::max(interrupted_generation, report.completed_generation);
-  }
+  newest_ = &*std::ranges::max_element(reports_, {}, precedence);
   bool models_agree = method_.recipe.group_size == 1;
   const Report* leader = nullptr;
   for (const Report& report : reports_) {
-    models_agree = models_agree && is_up_to_date(report);
+    const bool is_same = report.checksum == newest_->checksum && report.samples == newest_->samples;
+    models_agree = models_agree && (method_.is_time_based ? is_same : is_up_to_date(report));
     if (is_up_to_date(report) && (leader == nullptr || report.step > leader->step)) leader = &report;
   }
   if (local_.state.last.generation == interrupted_generation) local_.state.previous = local_.state.last;
@@ -125,7 +131,7 @@ bool Resync::average(std::size_t index) {
     return true;
   }
   if (model_buffers_.size > 0) engine_.ops().read(model_buffers_, local_.model_buffers);
-  if (!to_average_.empty()) node_.finish_resync(std::lround(max_rounds_));
+  if (!to_average_.empty() || method_.is_time_based) node_.finish_resync(std::lround(newest_->global_rounds));
   return false;
 }
 

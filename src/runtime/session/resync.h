@@ -3,6 +3,7 @@
 #pragma once
 
 #include <functional>
+#include <tuple>
 #include <vector>
 
 #include "base/memory_archive.h"
@@ -62,12 +63,16 @@ class Resync {
   // What each rank sends in the first round.
   struct Report {
     double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
+    double samples = 0, joined = 0, checksum = 0;  // with time-based steps
     MemberState::Interruption last, previous;
   };
 
-  // Returns whether a rank has a model and no rank has completed more global rounds.
+  // Orders the ranks' models by how advanced they are. A joining site may bring a newer one than the job's.
+  [[nodiscard]] static auto precedence(const Report& report) {
+    return std::tuple(report.has_model, report.samples, -report.joined, report.global_rounds);
+  }
   [[nodiscard]] bool is_up_to_date(const Report& report) const {
-    return report.has_model > 0 && report.global_rounds == max_rounds_;
+    return precedence(report) == precedence(*newest_);
   }
   void post(Buffer buffer, std::span<double> scalars, double weight = 1);
   void read_reports();
@@ -81,8 +86,8 @@ class Resync {
   std::vector<Report> reports_;  // by rank
   Report& own_;
   std::vector<double> report_scalars_, common_scalars_;  // all-reduce buffers
-  double max_rounds_ = 0;
-  std::vector<Buffer> to_average_;  // averaged one at a time
+  const Report* newest_ = nullptr;                       // of the highest precedence
+  std::vector<Buffer> to_average_;                       // averaged one at a time
   Buffer model_buffers_;
   std::size_t round_ = 0;
   Request request_;

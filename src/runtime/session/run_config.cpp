@@ -92,7 +92,7 @@ void RunConfig::rendezvous() const {
       {"version", TACIT_VERSION},
       {"task", info.task},
       {"parameters", std::to_string(info.parameters)},
-      {"nodes", std::to_string(info.nodes)},
+      {"nodes", backend.connects_sites() ? "any" : std::to_string(info.nodes)},
       {"steps", std::to_string(options.steps)},
       {"log_every", std::to_string(options.effective_log_every())},
       {"eval_every", std::to_string(options.eval_every)},
@@ -106,6 +106,7 @@ void RunConfig::rendezvous() const {
   for (const RecipeKey& key : recipe_keys()) {
     if (key.name != "description") entries.push_back({std::string(key.name), get(method.recipe, key)});
   }
+  entries.insert(entries.end(), config_entries.begin(), config_entries.end());
   backend.rendezvous(entries);
 }
 

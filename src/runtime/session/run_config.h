@@ -70,6 +70,7 @@ struct ModelInfo {
   long batch_size = 0;       // examples or tokens; 0: unknown
   long steps_per_epoch = 0;  // 0: no epochs
   bool has_accuracy = false;
+  long long total_samples = 0;  // see NodeSettings
 };
 
 struct RunConfig {
@@ -80,7 +81,9 @@ struct RunConfig {
   void set_options(const RunOptions& requested);
   // Collective: connects the processes. Throws Error if their configurations differ.
   void rendezvous() const;
-  [[nodiscard]] Horizon horizon() const { return {options.steps, model.steps_per_epoch, backend.nodes()}; }
+  [[nodiscard]] Horizon horizon() const {
+    return {options.steps, model.steps_per_epoch, backend.nodes(), 0, method.is_time_based};
+  }
 
   const Method& method;
   Backend& backend;
@@ -88,7 +91,8 @@ struct RunConfig {
   std::shared_ptr<const Graph> graph;  // connects the groups; shared by all nodes
   RunInfo info;
   RunOptions options;
-  ModelStorage* storage = nullptr;  // set if a training script owns the model
+  ModelStorage* storage = nullptr;          // set if a training script owns the model
+  std::vector<ConfigEntry> config_entries;  // further settings that must be equal on all processes
 };
 
 // Returns the simulated time of a local step, or `unknown` if time is real or is measured in every step.

@@ -17,7 +17,8 @@ Trainer::Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask
       stop_(stop),
       saved_(saved),
       node_({run.method, *run.graph, run.model.traits.layout, run.horizon(), run.storage,
-             std::max(1L, run.model.batch_size) * (task_ ? task_->batches_per_step() : 1)},
+             std::max(1L, run.model.batch_size) * (task_ ? task_->batches_per_step() : 1),
+             run.model.total_samples},
             engine),
       model_buffers_(run.model.buffers.initial_values()),
       measurement_(run, node_, task_.get(), model_buffers_) {
@@ -137,7 +138,7 @@ void Trainer::record_phase_time() {
 
 void Trainer::begin_batch() {
   step_start_s_ = phase_start_.time_s;
-  if (!task_) compare_batch_times();
+  if (!task_ && !run_.method.is_time_based) compare_batch_times();
   batch_start_s_ = engine_.now();
   waited_before_batch_s_ = engine_.traffic().waited_s;
   engine_.begin_compute();
@@ -149,7 +150,9 @@ void Trainer::end_batch(const BatchResult& result) {
   if (!result.out_of_data && result.has_loss) measurement_.add_loss(result.loss);
   engine_.end_compute(step_);
   Batch batch{step_, result.loss, result.out_of_data, engine_.now() - batch_start_s_};
-  if (!task_) {
+  if (run_.method.is_time_based) {
+    batch.computed_s = result.step_s;
+  } else if (!task_) {
     batch.computed_s -= engine_.traffic().waited_s - waited_before_batch_s_;  // the script's collective calls
     batch_times_s_.push_back(result.out_of_data ? unknown : batch.computed_s);
   }

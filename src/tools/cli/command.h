@@ -29,6 +29,7 @@ void add_evaluate_command(CLI::App& program);
 void add_export_command(CLI::App& program);
 void add_report_command(CLI::App& program);
 void add_watch_command(CLI::App& program);
+void add_status_command(CLI::App& program);
 void add_plan_command(CLI::App& program);
 void add_simulate_command(CLI::App& program);
 

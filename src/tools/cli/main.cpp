@@ -76,7 +76,7 @@ int run_program(int argc, char** argv) {
   for (const auto add : {add_run_command, add_compare_command, add_list_command, add_topology_command,
                          add_doctor_command, add_reproduce_command, add_bench_command, add_launch_command,
                          add_evaluate_command, add_export_command, add_report_command, add_watch_command,
-                         add_plan_command, add_simulate_command, add_help_command})
+                         add_status_command, add_plan_command, add_simulate_command, add_help_command})
     add(program);
   try {
     program.parse(normalize_launch_args(program, argc, argv), argv);  // also runs the command

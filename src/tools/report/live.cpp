@@ -76,21 +76,21 @@ void respond(httplib::Response& response, int status, const std::string& text,
 }  // namespace
 
 // The routes and the cached report. Handlers run concurrently.
-class LiveReport::Site {
+class LiveReport::Server {
  public:
-  Site(std::vector<std::string> paths, std::string access_token)
-      : token(std::move(access_token)), paths_(std::move(paths)) {
-    server.new_task_queue = [] { return new httplib::ThreadPool(max_connections); };
-    server.set_keep_alive_max_count(1);
+  Server(std::vector<std::string> paths, std::function<Report()> render, std::string access_token)
+      : token(std::move(access_token)), paths_(std::move(paths)), render_(std::move(render)) {
+    http.new_task_queue = [] { return new httplib::ThreadPool(max_connections); };
+    http.set_keep_alive_max_count(1);
     // The default, SO_REUSEPORT, would share a port that is in use.
-    server.set_socket_options([](int socket) {
+    http.set_socket_options([](int socket) {
       const int on = 1;
       setsockopt(socket, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
     });
-    server.set_default_headers({{"Cache-Control", "no-store"},
-                                {"X-Content-Type-Options", "nosniff"},
-                                {"Referrer-Policy", "no-referrer"}});
-    server.set_pre_routing_handler([this](const httplib::Request& request, httplib::Response& response) {
+    http.set_default_headers({{"Cache-Control", "no-store"},
+                              {"X-Content-Type-Options", "nosniff"},
+                              {"Referrer-Policy", "no-referrer"}});
+    http.set_pre_routing_handler([this](const httplib::Request& request, httplib::Response& response) {
       handle(request, response);  // before httplib reads a request body
       return httplib::Server::HandlerResponse::Handled;
     });
@@ -103,10 +103,10 @@ class LiveReport::Site {
     closing_ = true;
     changed_.notify_all();
     changed_.wait_for(lock, shutdown_timeout / 2, [this] { return streams_ == 0; });
-    server.stop();
+    http.stop();
   }
 
-  httplib::Server server;
+  httplib::Server http;
   const std::string token;  // empty on loopback
 
  private:
@@ -180,7 +180,8 @@ class LiveReport::Site {
     const auto start = std::chrono::steady_clock::now();
     if (start < next_render_) return;
     const auto runs = read_runs();
-    if (std::exchange(stale_, false)) {
+    if (std::exchange(stale_, false) || render_) {
+      if (render_) report_ = render_();
       if (!runs.empty()) report_ = make_report(runs);
       const bool running = runs.empty() || std::ranges::any_of(runs, [](const RunLog* run) {
                              return run->stop_reason.empty();
@@ -190,11 +191,12 @@ class LiveReport::Site {
       ++version_;
     }
     const auto now = std::chrono::steady_clock::now();
-    next_render_ = now + render_backoff * (now - start);
+    next_render_ = now + (render_ ? 1s : render_backoff * (now - start));
   }
 
   const std::vector<std::string> paths_;
-  std::mutex mutex_;  // guards all members below
+  const std::function<Report()> render_;  // may be empty
+  std::mutex mutex_;                      // guards all members below
   std::condition_variable changed_;
   std::map<std::filesystem::path, RunLogReader> readers_;
   Report report_{"tacit",
@@ -207,34 +209,44 @@ class LiveReport::Site {
 };
 
 LiveReport::LiveReport(const std::string& address, std::vector<std::string> paths) {
+  listen(address, std::move(paths), {});
+}
+
+LiveReport::LiveReport(const std::string& address, std::function<Report()> render) {
+  listen(address, {}, std::move(render));
+}
+
+void LiveReport::listen(const std::string& address, std::vector<std::string> paths,
+                        std::function<Report()> render) {
   const auto [host, requested_port] = parse_listen_address(address);
-  site_ = std::make_shared<Site>(std::move(paths), is_loopback_host(host) ? "" : random_hex(16));
-  httplib::Server& server = site_->server;
+  server_ = std::make_shared<Server>(std::move(paths), std::move(render),
+                                     is_loopback_host(host) ? "" : random_hex(16));
+  httplib::Server& http = server_->http;
   int port = *requested_port;
   if (port == 0) {
-    port = server.bind_to_any_port(host);
-  } else if (!server.bind_to_port(host, port)) {
+    port = http.bind_to_any_port(host);
+  } else if (!http.bind_to_port(host, port)) {
     port = -1;
   }
   if (port < 0) {
     fail("serve: cannot listen on port {} of {}; use an address of this machine and a free port, or port 0",
          *requested_port, host);
   }
-  const std::string& token = site_->token;
+  const std::string& token = server_->token;
   url_ = fmt::format("http://{}:{}/{}{}", host_for_url(host), port, token.empty() ? "" : "?token=", token);
-  std::packaged_task<void()> serve([site = site_] {
+  std::packaged_task<void()> serve([server = server_] {
     // Yield the CPU to training. The pool's threads inherit the priority.
     setpriority(PRIO_PROCESS, static_cast<id_t>(gettid()), 10);
-    site->server.listen_after_bind();
+    server->http.listen_after_bind();
   });
   stopped_ = serve.get_future();
   std::thread(std::move(serve)).detach();
-  while (!server.is_running() && stopped_.wait_for(1ms) != std::future_status::ready) {  // or stop() is lost
+  while (!http.is_running() && stopped_.wait_for(1ms) != std::future_status::ready) {  // or stop() is lost
   }
 }
 
 LiveReport::~LiveReport() {
-  site_->close();
+  server_->close();
   stopped_.wait_for(shutdown_timeout / 2);
 }
 

@@ -1,10 +1,13 @@
 // HTTP server for the report and Prometheus metrics of running jobs. It only reads the runs' log files.
 #pragma once
 
+#include <functional>
 #include <future>
 #include <memory>
 #include <string>
 #include <vector>
+
+#include "report/report.h"
 
 namespace tacit {
 
@@ -13,15 +16,19 @@ class LiveReport {
   // Serves the runs in `paths`, including runs that start later. `address` is PORT (loopback only) or
   // ADDRESS:PORT, in which case clients need the token in url(). Throws Error if it cannot listen.
   LiveReport(const std::string& address, std::vector<std::string> paths);
+  // Serves the result of `render` instead, which is called about once a second while there are clients.
+  LiveReport(const std::string& address, std::function<Report()> render);
   // Sends the final report to connected browsers. Waits at most two seconds for slow clients.
   ~LiveReport();
 
   [[nodiscard]] const std::string& url() const { return url_; }
 
  private:
-  class Site;
+  class Server;
 
-  std::shared_ptr<Site> site_;  // shared with the server's threads, which a stalled client may keep alive
+  void listen(const std::string& address, std::vector<std::string> paths, std::function<Report()> render);
+
+  std::shared_ptr<Server> server_;  // shared with the server's threads, which a stalled client may keep alive
   std::future<void> stopped_;
   std::string url_;
 };

@@ -154,18 +154,21 @@ class AutoState final : public ScheduleState {
       : rule_(std::move(rule)),
         nodes_(horizon.nodes),
         first_step_(horizon.first_step),
-        wants_probe_(nodes_ > 1 && rule_.replay.empty()) {}
+        is_time_based_(horizon.is_time_based),
+        wants_probe_(nodes_ > 1 && rule_.replay.empty()),
+        may_average_gradients_(!is_time_based_) {}
 
   SyncAction at(long step) override {
     if (const auto next = rule_.replay.upper_bound(first_step_ + step); next != rule_.replay.begin())
       plan_ = std::prev(next)->second;
+    if (is_time_based_ && nodes_ == 1) return SyncAction::exact;
     if (is_synchronous()) return SyncAction::gradients;
     if (step < next_round_) return SyncAction::none;
     next_round_ = step + plan_.period;
     return plan_.message.overlaps ? SyncAction::parameters : SyncAction::blocking;
   }
 
-  bool wants_probe() const override { return wants_probe_; }
+  bool wants_probe() const override { return wants_probe_ && nodes_ > 1; }
   void on_probe(const LinkStats& link) override {
     wants_probe_ = false;
     link_ = link;
@@ -250,10 +253,11 @@ class AutoState final : public ScheduleState {
   const AutoRule rule_;
   const int nodes_;
   const long first_step_;
+  const bool is_time_based_;
   Plan plan_;
   long next_round_ = 0;
   bool wants_probe_;
-  bool may_average_gradients_ = true;
+  bool may_average_gradients_;
   double excess_wait_ = 0;  // of synchronous steps
   double ratio_ = 0;        // the reason for the plan
   LinkStats link_;

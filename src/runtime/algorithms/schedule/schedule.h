@@ -24,7 +24,8 @@ struct Horizon {
   long steps = 0;            // length of the run
   long steps_per_epoch = 0;  // 0 if the task has no epochs
   int nodes = 1;
-  long first_step = 0;  // the run's step at which the schedule starts
+  long first_step = 0;         // the run's step at which the schedule starts
+  bool is_time_based = false;  // steps have no gradients; see Method::is_time_based
 };
 
 // The properties of the link and of the work that determine which rounds are affordable.

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <asio/ip/address.hpp>
+#include <asio/ip/v6_only.hpp>
 #include <utility>
 
 #include "backends/tcp/sockets.h"
@@ -68,7 +69,7 @@ class HandshakeSession {
   Timer deadline_;
   std::shared_ptr<void> opening_;
   std::unique_ptr<Stream> stream_;
-  std::array<std::byte, response_bytes> buffer_{};
+  std::array<std::byte, std::max(response_bytes, verdict_bytes)> buffer_{};
   bool is_done_ = false;
 };
 
@@ -83,10 +84,23 @@ class Listener::Pending final : public HandshakeSession {
                                       [this] { finish("timed out in the handshake"); });
     opening_ =
         open_stream(listener_.options_.tls, std::move(socket), true, [this](auto stream, const auto& error) {
-          if (error) return finish("failed the TLS handshake", error.message() + ", ");
+          if (is_secret_mismatch(error)) return finish("had a different secret");
+          if (error == std::errc::wrong_protocol_type) return finish("were not encrypted");
+          if (error) return on_io_error(error);
           stream_ = std::move(stream);
           read(0, preamble_bytes, [this] { on_preamble(); });
         });
+  }
+
+  void serve(std::unique_ptr<Stream> callback, double idle_s, std::function<void()> on_used) {
+    recorded_ = true;  // an unused callback is not a rejection
+    deadline_ = listener_.loop_.after(idle_s, [this] { finish(); });
+    stream_ = std::move(callback);
+    read(0, preamble_bytes, [this, on_used = std::move(on_used)] {
+      deadline_ = listener_.loop_.after(listener_.options_.deadline_s, [this] { finish(); });
+      on_used();
+      on_preamble();
+    });
   }
 
   [[nodiscard]] const std::string& address() const { return address_; }
@@ -172,10 +186,14 @@ Listener::Listener(EventLoop& loop, const ListenerOptions& options, AcceptPolicy
 Listener::~Listener() = default;
 
 bool Listener::listen(const tcp::endpoint& at) {
-  acceptor_.open(at.protocol());
+  const bool is_wildcard = at.address().is_v6() && at.address().is_unspecified();
+  std::error_code error;
+  acceptor_.open(at.protocol(), error);
+  if (error && is_wildcard) return listen({tcp::v4(), at.port()});  // the kernel has no IPv6
+  if (error) fail("cannot create a socket for {}: {}", at.address().to_string(), error.message());
   close_in_children(acceptor_.native_handle());
   acceptor_.set_option(tcp::acceptor::reuse_address(true));
-  std::error_code error;
+  if (is_wildcard) acceptor_.set_option(asio::ip::v6_only(false));
   acceptor_.bind(at, error);
   if (!error) acceptor_.listen(tcp::acceptor::max_listen_connections, error);
   if (!error) return true;
@@ -193,8 +211,13 @@ void Listener::open(const std::string& address, int first, int count) {
                                        : fmt::format("ports {} to {} are", first, first + count - 1);
   fail(
       "cannot listen on {}: {} in use by another process (see `ss -ltnp`); stop that process, or choose "
-      "another port with `port` or MASTER_PORT",
-      address, which);
+      "another port with `port` or MASTER_PORT (for a site, TACIT_PORT)",
+      address == all_interfaces ? "this host" : address, which);
+}
+
+void Listener::serve(AuthenticatedPeer callback, double idle_s, std::function<void()> on_used) {
+  pending_.push_back(std::make_unique<Pending>(*this, callback.address));
+  pending_.back()->serve(std::move(callback.stream), idle_s, std::move(on_used));
 }
 
 void Listener::accept() {
@@ -214,10 +237,11 @@ void Listener::accept() {
 void Listener::on_accept(tcp::socket socket) {
   close_in_children(socket.native_handle());
   std::error_code error;
-  const auto from = socket.remote_endpoint(error);
+  asio::ip::address from = socket.remote_endpoint(error).address();
   if (error) return;
+  if (from.is_v6() && from.to_v6().is_v4_mapped()) from = make_address_v4(asio::ip::v4_mapped, from.to_v6());
   if (pending_.size() >= options_.max_pending) evict_pending();
-  pending_.push_back(std::make_unique<Pending>(*this, from.address().to_string()));
+  pending_.push_back(std::make_unique<Pending>(*this, from.to_string()));
   pending_.back()->start(std::move(socket));
 }
 
@@ -254,27 +278,77 @@ class Dialer::Attempt final : public HandshakeSession {
 
   void start() {
     deadline_ = dialer_.loop_.after(target_.deadline_s, [this] {
-      abort(fmt::format("no {} within {:.0f} s", stream_ ? "response" : "connection", target_.deadline_s));
+      if (!is_on_callback_) dialer_.reachable_.erase(target_.rank);
+      abort(!direct_error_.empty() ? direct_error_
+                                   : fmt::format("no {} within {:.0f} s", stream_ ? "response" : "connection",
+                                                 target_.deadline_s));
     });
-    const tcp::endpoint endpoint(asio::ip::make_address(target_.address),
-                                 static_cast<unsigned short>(target_.port));
+    try_next_route();
+  }
+
+  // Returns true if this attempt continues on the callback. One that has not answered yet may be dead.
+  bool offer(AuthenticatedPeer& callback) {
+    const bool is_committed = is_done_ || client_.version() != 0 || (stream_ && !is_on_callback_);
+    if (!target_.may_use_callback || is_committed || static_cast<int>(callback.hello.rank) != target_.rank)
+      return false;
+    std::error_code ignored;
+    socket_->close(ignored);
+    opening_ = retry_timer_ = nullptr;
+    is_on_callback_ = true;
+    address_ = callback.address;
+    send_hello(std::move(callback.stream));
+    return true;
+  }
+
+ private:
+  void try_next_route() {
+    constexpr double callback_wait_s = 2.5;  // sites renew a callback that may be needed every second
+    const bool prefers_direct = !has_dialed_ && dialer_.reachable_.contains(target_.rank);
+    const auto callback = dialer_.callbacks_.find(target_.rank);
+    if (!prefers_direct && callback != dialer_.callbacks_.end() && offer(callback->second))
+      return void(dialer_.callbacks_.erase(callback));
+    if (!std::exchange(has_dialed_, true)) return connect();
+    retry_timer_ = dialer_.loop_.after(callback_wait_s, [this] {
+      abort(direct_error_.empty() ? "the peer closed the connection without responding" : direct_error_);
+    });
+  }
+
+  // Handles a failure that precedes the peer's first response.
+  void on_route_failed(const std::string& reason) {
+    if (!std::exchange(is_on_callback_, false)) {
+      dialer_.reachable_.erase(target_.rank);
+      direct_error_ = reason;
+    }
+    if (!target_.may_use_callback) return abort(reason);
+    retry_timer_ = dialer_.loop_.after(0, [this] {
+      stream_ = nullptr;
+      try_next_route();
+    });
+  }
+
+  void connect() {
     std::error_code ignored;  // async_connect() reports the error
+    const tcp::endpoint endpoint(asio::ip::make_address(target_.address, ignored),
+                                 static_cast<unsigned short>(target_.address.empty() ? 0 : target_.port));
+    address_ = target_.address;
     socket_->open(endpoint.protocol(), ignored);
     close_in_children(socket_->native_handle());
     socket_->async_connect(endpoint, [this, socket = socket_](const std::error_code& error) {
       if (!socket->is_open()) return;
-      error ? abort(error.message()) : connected();
+      error ? on_route_failed(error.message()) : connected();
     });
   }
 
- private:
   void connected() {
     opening_ = open_stream(dialer_.tls_, std::move(*socket_), false, [this](auto stream, const auto& error) {
-      if (error)
-        return abort("TLS handshake failed (" + error.message() + "); `tls` must be the same on all ranks");
-      stream_ = std::move(stream);
-      write(client_.hello(), [this] { read(0, preamble_bytes, [this] { on_preamble(); }); });
+      if (is_secret_mismatch(error)) return reject(Rejection::secret);
+      error ? on_io_error(error) : send_hello(std::move(stream));
     });
+  }
+
+  void send_hello(std::unique_ptr<Stream> stream) {
+    stream_ = std::move(stream);
+    write(client_.hello(), [this] { read(0, preamble_bytes, [this] { on_preamble(); }); });
   }
 
   void on_preamble() {
@@ -284,7 +358,7 @@ class Dialer::Attempt final : public HandshakeSession {
   }
 
   void on_response() {
-    const Rejection reason = client_.on_response(buffer_);
+    const Rejection reason = client_.on_response(received(response_bytes));
     if (reason == Rejection::none) {
       return write(client_.proof(), [this] { read(0, verdict_bytes, [this] { on_verdict(); }); });
     }
@@ -299,14 +373,14 @@ class Dialer::Attempt final : public HandshakeSession {
     if (target_.rank >= 0 && static_cast<int>(other.rank) != target_.rank) {
       return abort(fmt::format("the peer is rank {} (host {}, pid {})", other.rank, other.host, other.pid));
     }
-    end({std::move(stream_), other, target_.address, "", false});
+    if (!is_on_callback_) dialer_.reachable_.insert(target_.rank);
+    end({std::move(stream_), other, address_, "", false});
   }
 
   void on_io_error(const std::error_code& error) override {
-    const bool responded = client_.version() != 0;
-    abort(responded ? "the peer closed the connection: " + error.message()
-                    : "the peer closed the connection without responding (" + error.message() +
-                          "); check that it is a tacit process and that `tls` is the same on all ranks");
+    if (client_.version() != 0) return abort("the peer closed the connection: " + error.message());
+    on_route_failed("the peer closed the connection without responding (" + error.message() +
+                    "); check that it is a tacit process and that `tls` is the same on all ranks");
   }
 
   // Another job may hold the port temporarily, but a version or secret mismatch is permanent.
@@ -320,7 +394,7 @@ class Dialer::Attempt final : public HandshakeSession {
   }
 
   void end(DialResult result) {
-    deadline_ = nullptr;
+    deadline_ = retry_timer_ = nullptr;
     if (std::exchange(is_done_, true)) return;
     const auto callback = std::move(done_);
     dialer_.loop_.post([&dialer = dialer_] {
@@ -334,6 +408,10 @@ class Dialer::Attempt final : public HandshakeSession {
   ClientHandshake client_;
   std::shared_ptr<tcp::socket> socket_;
   std::function<void(DialResult)> done_;
+  Timer retry_timer_;
+  bool has_dialed_ = false, is_on_callback_ = false;
+  std::string address_;       // of the peer, on the current route
+  std::string direct_error_;  // of dialing the target
 };
 
 Dialer::Dialer(EventLoop& loop, const Secret& secret, Tls* tls) : loop_(loop), secret_(secret), tls_(tls) {}
@@ -343,6 +421,12 @@ Dialer::~Dialer() = default;
 void Dialer::dial(const Target& target, const Hello& local, std::function<void(DialResult)> done) {
   attempts_.push_back(std::make_unique<Attempt>(*this, target, local, std::move(done)));
   attempts_.back()->start();
+}
+
+void Dialer::add_callback(AuthenticatedPeer peer) {
+  const auto rank = static_cast<int>(peer.hello.rank);
+  if (std::ranges::none_of(attempts_, [&](const auto& attempt) { return attempt->offer(peer); }))
+    callbacks_[rank] = std::move(peer);
 }
 
 }  // namespace tacit::tcp

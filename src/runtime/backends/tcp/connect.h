@@ -3,6 +3,7 @@
 
 #include <list>
 #include <map>
+#include <set>
 
 #include "backends/tcp/event_loop.h"
 #include "backends/tcp/handshake.h"
@@ -39,12 +40,17 @@ struct ListenerOptions {
 // diagnostics.
 class Listener {
  public:
+  static constexpr const char* all_interfaces = "::";  // an address for open(); includes IPv4
+
   Listener(EventLoop& loop, const ListenerOptions& options, AcceptPolicy& policy);
   ~Listener();
 
   // Listens on the first free port in [first, first + count), or on any port if `first` is 0. Throws Error if
   // none is free.
   void open(const std::string& address, int first, int count = 1);
+  // Waits up to `idle_s` for a handshake on a callback that this process has opened. Calls `on_used` once the
+  // handshake begins.
+  void serve(AuthenticatedPeer callback, double idle_s, std::function<void()> on_used);
   [[nodiscard]] int port() const { return acceptor_.local_endpoint().port(); }
   [[nodiscard]] std::size_t pending_count() const { return pending_.size(); }
   // Returns a summary of the rejected connections, or "" if there were none.
@@ -77,6 +83,7 @@ struct Target {
   int port = 0;
   int rank = 0;  // expected rank of the server, or -1 for any
   double deadline_s = 5;
+  bool may_use_callback = false;  // see Dialer::add_callback
 };
 
 // The result of a connection attempt: a stream or an error.
@@ -96,6 +103,9 @@ class Dialer {
   ~Dialer();
 
   void dial(const Target& target, const Hello& local, std::function<void(DialResult)> done);
+  // Keeps a connection that a peer has opened, in place of its previous one. If that peer cannot be dialed,
+  // the handshake runs over this connection instead, with the roles reversed.
+  void add_callback(AuthenticatedPeer peer);
 
  private:
   class Attempt;
@@ -104,6 +114,8 @@ class Dialer {
   const Secret& secret_;
   Tls* tls_;
   std::list<std::unique_ptr<Attempt>> attempts_;
+  std::map<int, AuthenticatedPeer> callbacks_;  // by rank
+  std::set<int> reachable_;                     // the ranks whose last direct connection has succeeded
 };
 
 }  // namespace tacit::tcp

@@ -200,6 +200,14 @@ class Client final : public ControlEndpoint {
     channel_.reset();
   }
 
+  void publish(const SiteReport& report) override {
+    members_.record_site_report(report);
+    if (channel_ && channel_->unsent_bytes() == 0) channel_->send(MessageType::site_report, pack(report));
+  }
+  void introduce(const RankInfo& info) override {
+    if (channel_) channel_->send(MessageType::introduction, pack(info));
+  }
+
  private:
   void contribute(const RoundMessage& part, const Combiner& /*combine*/) override {
     if (disconnected_ && survives_coordinator()) return;  // the next coordinator resolves the round
@@ -254,17 +262,12 @@ class Client final : public ControlEndpoint {
         }
         return;
       case MessageType::result: return end_round(unpack<RoundMessage>(text));
-      case MessageType::members: {
-        const auto next = unpack<Generation>(text);
-        for (const int rank : next.members) check_rank(rank);
-        for (const auto* list : {&next.all, &next.joined}) {
-          for (const RankInfo& entry : *list) {
-            check_rank(entry.rank);
-            if (entry.rank != members_.rank()) members_.set_member(entry);
-          }
-        }
-        in_round_ = false;
-        return members_.set_generation(next);
+      case MessageType::members: return on_generation(unpack<Generation>(text));
+      case MessageType::site_report: {
+        const auto report = unpack<SiteReport>(text);
+        check_rank(report.rank);
+        if (report.rank == coordinator_.rank) members_.set_has_quorum(report.has_quorum);
+        return members_.record_site_report(report);
       }
       case MessageType::failed: {
         const auto failure = unpack<FailureReport>(text);
@@ -281,9 +284,25 @@ class Client final : public ControlEndpoint {
         queue_goodbye();
         if (in_round_) fail_coordinator_left();
         return finish_if_drained();
+      case MessageType::introduction:
       case MessageType::contribution: break;
     }
     tacit::fail("the coordinator sent a message type reserved for other ranks");
+  }
+
+  // This rank may know of a generation that the coordinator has missed, so it checks the majority itself.
+  void on_generation(const Generation& next) {
+    for (const int rank : next.members) check_rank(rank);
+    if (members_.is_open() && !members_.is_majority(next.members))
+      return members_.fail(evicted_prefix + ": the remaining sites are not a majority");
+    for (const auto* list : {&next.all, &next.joined}) {
+      for (const RankInfo& entry : *list) {
+        check_rank(entry.rank);
+        if (entry.rank != members_.rank()) members_.set_member(entry);
+      }
+    }
+    in_round_ = false;
+    members_.set_generation(next);
   }
 
   // Record the members' addresses immediately, since the coordinator may fail before the node's thread wakes.
@@ -303,8 +322,11 @@ class Client final : public ControlEndpoint {
   }
 
   void on_disconnect(const std::string& reason) {
-    if (!disconnected_ && !goodbye_sent_) on_coordinator_lost(disconnect_message(coordinator_.rank, reason));
     finish_if_drained();
+    if (disconnected_ || goodbye_sent_) return;
+    const std::string message = disconnect_message(coordinator_.rank, reason);
+    if (!coordinator_.on_closed || !survives_coordinator()) return on_coordinator_lost(message);
+    loop_.post([on_closed = coordinator_.on_closed, message] { on_closed(message); });
   }
 
   bool admitted_ = false, in_round_ = false, goodbye_sent_ = false, disconnected_ = false;

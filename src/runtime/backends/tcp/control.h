@@ -86,6 +86,10 @@ class ControlEndpoint {
   void send_goodbye(std::function<void()> on_done);
   // Enables or disables membership changes. Call on the event loop thread.
   void set_elastic(bool enabled) { elastic_ = enabled; }
+  // Send a site's report to all other sites, and the address of a new site to the coordinator. Call on the
+  // event loop thread.
+  virtual void publish(const SiteReport& report) = 0;
+  virtual void introduce(const RankInfo& info) = 0;
   // Deactivates this endpoint after its replacement has connected to `coordinator`. It then ignores incoming
   // messages and only redirects its own clients. Call on the event loop thread, outside this object's
   // callbacks.
@@ -143,6 +147,8 @@ struct CoordinatorConnection {
   std::function<void(const std::string& reason, int next)> on_lost;
   std::function<void()> on_alive = [] {};  // called for each message from the coordinator
   bool joining = false;                    // this process is joining a running job
+  // If set, it replaces `on_lost` when only the connection has closed.
+  std::function<void(const std::string& reason)> on_closed = {};
 };
 // Returns the endpoint of a rank other than the coordinator.
 std::unique_ptr<ControlEndpoint> make_client(Scheduler& loop, Membership& members,

@@ -32,6 +32,7 @@ Coordinator& ControlPlane::lead(const std::optional<std::string>& failover_reaso
 
 bool ControlPlane::expects(const Hello& client) const {
   if (control() == nullptr) return client.purpose == ConnectionKind::probe;
+  if (members_.is_open()) return elastic_;
   if (coordinator_ != nullptr) return !coordinator_->is_for_next_job(client);
   return elastic_ && policy_.min_ranks > 0;
 }
@@ -62,9 +63,31 @@ void ControlPlane::follow(DialResult connection, bool joining) {
     for (AuthenticatedPeer& peer : std::exchange(pending_peers_, {}))
       control()->reject(std::move(peer), "", coordinator);
   };
-  use(make_client(loop_, members_, policy_,
-                  {coordinator, std::move(connection.stream), on_lost, on_alive, joining}),
-      coordinator);
+  CoordinatorConnection link{coordinator, std::move(connection.stream), on_lost, on_alive, joining};
+  if (members_.is_open()) {
+    link.on_closed = [this, on_lost, joining, hello = connection.hello](const std::string& reason) {
+      if (joining && members_.generation().number == 1) return on_lost(reason, -1);
+      reconnect(hello, loop_.now() + policy_.heartbeat_timeout_s, [on_lost, reason] { on_lost(reason, -1); });
+    };
+  }
+  use(make_client(loop_, members_, policy_, std::move(link)), coordinator);
+}
+
+// A connection between sites may be reset while both are alive. The coordinator waits equally long.
+void ControlPlane::reconnect(const Hello& coordinator, double until_s, const std::function<void()>& give_up) {
+  constexpr double pause_s = 0.25;
+  if (members_.failure()) return;
+  dial_(static_cast<int>(coordinator.rank), ConnectionKind::control, [=, this](DialResult result) {
+    const bool was_restarted =
+        result.hello.incarnation != 0 && result.hello.incarnation != coordinator.incarnation;
+    if (result.stream && !was_restarted) return follow(std::move(result), false);
+    if (was_restarted || loop_.now() >= until_s) return give_up();
+    reconnect_timer_ = loop_.after(pause_s, [=, this] { reconnect(coordinator, until_s, give_up); });
+  });
+}
+
+void ControlPlane::dissolve(const std::string& reason) {
+  coordinator_ != nullptr ? coordinator_->fail_job(reason) : members_.fail(reason);
 }
 
 void ControlPlane::find_coordinator(std::vector<int> succession, const std::string& reason) {

@@ -34,9 +34,12 @@ class ControlPlane {
   // Accepts a peer that considers this process the coordinator, which it may be about to become.
   void accept(AuthenticatedPeer peer);
   void set_elastic(bool enabled);
+  // Makes this process leave the job. If it is the coordinator, all members leave.
+  void dissolve(const std::string& reason);
 
  private:
   void use(std::unique_ptr<ControlEndpoint> control, int coordinator_rank);
+  void reconnect(const Hello& coordinator, double until_s, const std::function<void()>& give_up);
   void find_coordinator(std::vector<int> succession, const std::string& reason);
   void probe_ranks(std::vector<int> others);
 
@@ -52,6 +55,7 @@ class ControlPlane {
   int redirected_by_ = -1;                                  // the rank that last redirected this process
   std::vector<std::unique_ptr<ControlEndpoint>> controls_;  // the node may still use a retired endpoint
   std::atomic<ControlEndpoint*> control_{nullptr};
+  Timer reconnect_timer_;
   int coordinator_rank_ = 0;
   Coordinator* coordinator_ = nullptr;  // the active endpoint, if this rank is the coordinator
 };

@@ -34,7 +34,9 @@ struct Coordinator::RankState {
   // Has restarted and is not a member yet. `join_request` holds its request once received.
   bool joining = false;
   std::optional<RoundMessage> join_request;
+  std::string address;  // from which it has connected
   double reported_at_s = -1e9;
+  int reports = 0;                   // of its failure, in quick succession
   std::optional<RoundMessage> part;  // for the current round
   Status status;                     // last reported status
   int stalled_ticks = 0;             // ticks since the status last changed
@@ -45,13 +47,17 @@ Coordinator::Coordinator(Scheduler& loop, Membership& members, const FailurePoli
     : ControlEndpoint(loop, members, policy),
       succession_(members.generation().members),
       probe_(std::move(probe)) {
-  for (int rank = 0; rank < members.size(); ++rank) ranks_.push_back(std::make_unique<RankState>());
+  for (int rank = 0; rank < members.size(); ++rank) {
+    ranks_.push_back(std::make_unique<RankState>());
+    state(rank).evicted = members.is_open() && rank != members.rank();
+  }
+  assembled_ = members.is_open();
 }
 
 Coordinator::~Coordinator() = default;
 
 bool Coordinator::wait_for_ranks(double seconds) {
-  return members_.wait([this] { return connected_ == members_.size(); }, seconds);
+  return members_.wait([this] { return members_.is_open() || connected_ == members_.size(); }, seconds);
 }
 
 std::vector<int> Coordinator::missing() const {
@@ -96,6 +102,8 @@ std::string Coordinator::rejection_reason(const AuthenticatedPeer& peer) const {
   if (!is_join && (state(rank).evicted || is_recovering()))
     return fmt::format("{}, according to {}", evicted_prefix, members_.describe_rank(members_.rank()));
   if (rank == members_.rank() || (state(rank).channel && (!is_join || is_alive(rank)))) {
+    if (members_.is_open())
+      return fmt::format("a running site is already named {}; give each site its own name", hello.host);
     return fmt::format("two processes claim rank {}: {} and {}; each process needs a unique rank", rank,
                        members_.describe_rank(rank), client);
   }
@@ -106,6 +114,11 @@ void Coordinator::accept(AuthenticatedPeer peer) {
   const Hello& hello = peer.hello;
   const bool is_join = hello.purpose == ConnectionKind::join;
   if (goodbye_sent_ && is_elastic()) return reject(std::move(peer), "");  // it will find the next coordinator
+  // A site that has chosen the rank of another one tries again.
+  const bool is_taken =
+      members_.is_open() && hello.rank < ranks_.size() && !state(static_cast<int>(hello.rank)).evicted;
+  if (is_taken && members_.member(static_cast<int>(hello.rank)).host != hello.host)
+    return reject(std::move(peer), "");
   if (const std::string reason = rejection_reason(peer); !reason.empty()) {
     reject(std::move(peer), reason);
     if (!assembled_ && !is_recovering()) fail_job(reason, ErrorKind::invalid_argument);
@@ -116,6 +129,7 @@ void Coordinator::accept(AuthenticatedPeer peer) {
     if (!state(rank).evicted) continue_without({rank}, members_.describe_rank(rank) + " was restarted");
     connect(rank, std::move(peer.stream));
     state(rank).evicted = state(rank).joining = true;
+    state(rank).address = peer.address;
     return;
   }
   if (!assembled_)
@@ -164,14 +178,16 @@ void Coordinator::await_members() {
   const auto present = std::ssize(next.members);
   // Some ranks may have been evicted before a generation without them could start.
   const bool all_reconnected = std::ranges::find_first_of(missed, last) == missed.end();
-  const bool has_quorum = present >= policy_.min_ranks;
-  const bool quorum_without_joiners = present - std::ssize(next.joined) >= policy_.min_ranks;
+  std::vector<int> survivors = next.members;
+  survivors.resize(survivors.size() - next.joined.size());
+  const bool has_quorum = is_quorum(next.members), quorum_without_joiners = is_quorum(survivors);
   const double waited_s = loop_.now() - recovery_start_s_;
   const double required_wait_s = quorum_without_joiners ? std::min(grace_s, policy_.heartbeat_timeout_s)
                                                         : 1.5 * policy_.heartbeat_timeout_s;
   if (has_quorum && (all_reconnected || waited_s >= required_wait_s))
     return continue_without(missed, recovery_reason_);
-  if (!has_quorum && waited_s > max_timeouts * policy_.heartbeat_timeout_s) {
+  members_.set_has_quorum(has_quorum || waited_s <= grace_s);
+  if (!has_quorum && !members_.is_open() && waited_s > max_timeouts * policy_.heartbeat_timeout_s) {
     return fail_job(
         fmt::format("{}\nonly {} of {} ranks remain, but {} are required to continue; see `min_ranks`",
                     recovery_reason_, present, members_.size(), policy_.min_ranks));
@@ -181,6 +197,27 @@ void Coordinator::await_members() {
   std::vector<int> absent = members_.started_generation().members;
   std::erase_if(absent, [this](int rank) { return rank == members_.rank() || state(rank).channel; });
   probe_(absent);
+}
+
+bool Coordinator::is_quorum(const std::vector<int>& ranks) const {
+  return members_.is_open() ? members_.is_majority(ranks) : std::ssize(ranks) >= policy_.min_ranks;
+}
+
+void Coordinator::publish(const SiteReport& report) {
+  members_.record_site_report(report);
+  const std::string text = pack(report);
+  for (int rank = 0; rank < members_.size(); ++rank) {
+    const RankState& peer = state(rank);
+    if (rank != report.rank && (peer.is_active() || peer.joining))
+      peer.channel->send(MessageType::site_report, text);
+  }
+}
+
+void Coordinator::introduce(const RankInfo& info) {
+  check_rank(info.rank);
+  const bool is_vacant = state(info.rank).evicted && !state(info.rank).joining;
+  if (is_vacant && members_.member(info.rank).incarnation != info.member.incarnation)
+    members_.set_member(info);
 }
 
 // Each client closes its connection when it receives the redirect.
@@ -203,7 +240,8 @@ void Coordinator::drop(int rank) {
 // replacement can connect.
 bool Coordinator::is_alive(int rank) const {
   constexpr double recent_s = 1;
-  return !state(rank).evicted && state(rank).silent_ticks * tick_s_ < recent_s;
+  return !state(rank).evicted && state(rank).channel->is_open() &&
+         state(rank).silent_ticks * tick_s_ < recent_s;
 }
 
 void Coordinator::connect(int rank, std::unique_ptr<Stream> stream) {
@@ -221,18 +259,22 @@ void Coordinator::admit(int rank, const RoundMessage& part) {
   std::optional<std::string> rejection = members_.failure();
   if (!is_elastic() || is_done()) rejection = "the job is finishing";
   const JoinResponse response = members_.join_response();
-  std::vector<RankInfo> all = response.all;
-  for (RankInfo& info : all) info.config = response.config;
-  RankInfo& joining_rank = all[static_cast<std::size_t>(rank)];
-  joining_rank = unpack<RankInfo>(part.text);
+  RankInfo joining_rank = unpack<RankInfo>(part.text);
   joining_rank.rank = rank;
+  if (joining_rank.member.address.empty()) joining_rank.member.address = state(rank).address;
+  std::vector<RankInfo> all;
+  for (const RankInfo& info : response.all) {
+    if (info.rank == rank) all.push_back(joining_rank);
+    if (info.rank != rank && (!members_.is_open() || !state(info.rank).evicted))
+      all.push_back({info.member, info.port, response.config, info.rank});
+  }
   for (RankInfo& info : all)
     std::erase_if(info.config, [](const auto& entry) { return entry.name == "resume"; });
   const ErrorKind kind = rejection ? ErrorKind::peer_lost : ErrorKind::invalid_argument;
   if (!rejection) rejection = config_mismatch(all);
   if (rejection) return send_failure(rank, *rejection, kind);
   members_.set_member(joining_rank);
-  state(rank).join_request = part;
+  state(rank).join_request = {part.round, part.kind, pack(joining_rank)};
   continue_without({}, "");
 }
 
@@ -260,6 +302,12 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
       if (!goodbye_sent_) from.channel->send(MessageType::bye, "");
       if (is_elastic()) continue_without({rank}, members_.describe_rank(rank) + " has left");
       return finish_if_drained();
+    case MessageType::site_report: {
+      auto report = unpack<SiteReport>(text);
+      report.rank = rank;
+      return publish(report);
+    }
+    case MessageType::introduction: return introduce(unpack<RankInfo>(text));
     case MessageType::digest:
     case MessageType::members:
     case MessageType::result: break;
@@ -267,7 +315,8 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
   tacit::fail("it sent a message type reserved for the coordinator");
 }
 
-// A client that has not contributed yet may have timed out and will reconnect.
+// A client that has not contributed yet may have timed out and will reconnect. A site may reconnect until its
+// heartbeats time out.
 void Coordinator::on_disconnect(int rank, const std::string& reason) {
   if (retired_) return drop(rank);
   RankState& peer = state(rank);
@@ -276,7 +325,7 @@ void Coordinator::on_disconnect(int rank, const std::string& reason) {
     drop(rank);
   } else if (peer.joining) {
     drop(rank);
-  } else if (!peer.left && !peer.evicted) {
+  } else if (!peer.left && !peer.evicted && !(members_.is_open() && is_elastic() && !is_recovering())) {
     continue_without({rank}, disconnect_message(rank, reason), last_status_suffix({rank}));
   }
   finish_if_drained();
@@ -286,7 +335,7 @@ void Coordinator::on_disconnect(int rank, const std::string& reason) {
 // rank is alive, the connection between the two may have been reset: a new generation reopens all
 // connections, and the rank is evicted only if it is reported again.
 void Coordinator::report(const FailureReport& failure, int reporter) {
-  RankState& suspect = state(failure.failed_rank);
+  const RankState& suspect = state(failure.failed_rank);
   if (reporter == failure.failed_rank)
     return continue_without({reporter}, members_.describe_rank(reporter) + " failed: " + failure.message, "",
                             failure.kind);
@@ -294,15 +343,25 @@ void Coordinator::report(const FailureReport& failure, int reporter) {
   const bool earlier = failure.epoch < epoch_base(generation_) || suspect.evicted || is_recovering();
   if (earlier || (std::exchange(failure_reported_, true) && !failure.certain)) return;
   constexpr double report_delay_s = 0.5;
-  report_timer_ = loop_.after(failure.certain ? 0 : report_delay_s, [this, failure, reporter, &suspect] {
-    constexpr double repeat_window_s = 60;
-    const bool repeated = loop_.now() - std::exchange(suspect.reported_at_s, loop_.now()) < repeat_window_s;
-    const std::vector<int> lost(repeated || !is_elastic() ? 1 : 0, failure.failed_rank);
-    continue_without(lost,
+  report_timer_ = loop_.after(failure.certain ? 0 : report_delay_s, [this, failure, reporter] {
+    continue_without(ranks_to_evict(failure.failed_rank, reporter),
                      fmt::format("{}: {}, as reported by {}", members_.describe_rank(failure.failed_rank),
                                  failure.message, members_.describe_rank(reporter)),
                      last_status_suffix({failure.failed_rank}));
   });
+}
+
+// Links between sites are reset more often. If one keeps failing, the younger of its two ends is evicted.
+std::vector<int> Coordinator::ranks_to_evict(int suspect, int reporter) {
+  const bool is_open = members_.is_open();
+  const double window_s = is_open ? 2 * policy_.heartbeat_timeout_s : 60;
+  if (is_open && std::ranges::find(succession_, suspect) < std::ranges::find(succession_, reporter))
+    suspect = reporter;
+  RankState& peer = state(suspect);
+  peer.reports =
+      loop_.now() - std::exchange(peer.reported_at_s, loop_.now()) < window_s ? peer.reports + 1 : 1;
+  if (is_elastic() && peer.reports < (is_open ? 4 : 2)) return {};
+  return {suspect};
 }
 
 // Returns the next generation: the surviving ranks followed by the joining ranks.
@@ -316,7 +375,6 @@ Generation Coordinator::next_generation(const std::vector<int>& lost, const std:
     if (!state(rank).join_request) continue;
     next.members.push_back(rank);
     next.joined.push_back(unpack<RankInfo>(state(rank).join_request->text));
-    next.joined.back().rank = rank;
     next.joined.back().config.clear();
     next.reason +=
         fmt::format("{}{} has joined", next.reason.empty() ? "" : "; ", members_.describe_rank(rank));
@@ -343,7 +401,7 @@ void Coordinator::continue_without(const std::vector<int>& lost, const std::stri
   if (next.members.empty() || next.members.front() != members_.rank()) {
     return members_.fail(reason + details, kind);  // the others continue once this rank sends its goodbye
   }
-  if (std::ssize(next.members) < policy_.min_ranks) {
+  if (!is_quorum(next.members)) {
     for (const int rank : lost) drop(rank);
     return take_over(reason + details, loop_.now());
   }

@@ -21,6 +21,8 @@ class Coordinator final : public ControlEndpoint {
   ~Coordinator() override;
 
   void retire(int coordinator) override;
+  void publish(const SiteReport& report) override;
+  void introduce(const RankInfo& info) override;
   // Returns whether the client is looking for a later job at this address. Call on the event loop thread.
   [[nodiscard]] bool is_for_next_job(const Hello& client) const;
   // Accepts an authenticated rank. Call on the event loop thread.
@@ -47,6 +49,8 @@ class Coordinator final : public ControlEndpoint {
   void tick() override;
 
   void await_members();
+  [[nodiscard]] bool is_quorum(const std::vector<int>& ranks) const;
+  [[nodiscard]] std::vector<int> ranks_to_evict(int suspect, int reporter);
   void drop(int rank);
   [[nodiscard]] std::string rejection_reason(const AuthenticatedPeer& peer) const;
   [[nodiscard]] bool is_alive(int rank) const;

@@ -67,8 +67,11 @@ JobSettings parse_job_settings(Args& args) {
   // A restarted rank waits less: ranks that do not connect within this time have already finished.
   constexpr double restart_timeout_s = 10;
   if (settings.restarted) settings.start_timeout_s = std::min(settings.start_timeout_s, restart_timeout_s);
-  settings.tls =
-      args.text("tls", "", "Directory with ca.pem, cert.pem and key.pem; empty disables encryption");
+  const std::string tls =
+      args.choice("tls", {"auto", "on", "off"}, "Encryption; auto encrypts between hosts");
+  settings.encryption = tls == "on"    ? Encryption::always
+                        : tls == "off" ? Encryption::never
+                                       : Encryption::between_hosts;
   if (args.is_introspecting()) return settings;
   if (nodes > 0) overrides.size = nodes;
   if (rank >= 0) overrides.rank = rank;

@@ -1,5 +1,6 @@
 #include "backends/tcp/membership.h"
 
+#include <algorithm>
 #include <utility>
 
 #include "backends/process_backend.h"
@@ -14,18 +15,20 @@ void throw_failure(const std::string& failure, ErrorKind kind) {
   throw Error(failure, kind);
 }
 
-Membership::Membership(int rank, int size, std::function<void()> poll)
-    : rank_(rank), poll_(std::move(poll)), entries_(static_cast<std::size_t>(size)) {
+Membership::Membership(int rank, int size, std::function<void()> poll, bool is_open)
+    : rank_(rank), is_open_(is_open), poll_(std::move(poll)), entries_(static_cast<std::size_t>(size)) {
   for (Entry& item : entries_) {
     item.info = &known_.emplace_back(RankInfo{{}, 0, {}, static_cast<int>(known_.size())});
-    newest_.members.push_back(known_.back().rank);
+    if (!is_open || known_.back().rank == rank) newest_.members.push_back(known_.back().rank);
   }
   started_ = newest_;
+  electorates_ = {newest_.members};
 }
 
 void Membership::set_member(int rank, const Member& member, int port) {
   const std::lock_guard lock(mutex_);
   Entry& entry = entries_[static_cast<std::size_t>(rank)];
+  if (entry.info.load()->member.incarnation != member.incarnation) entry.site_report.clear();
   entry.info = &known_.emplace_back(RankInfo{member, static_cast<std::uint16_t>(port), {}, rank});
   entry.reported_at_s = monotonic_seconds();
 }
@@ -48,15 +51,19 @@ JoinResponse Membership::join_response() const {
 }
 
 void Membership::adopt(const JoinResponse& join_response) {
-  update([this] { started_.number = 0; });
+  update([this] {
+    started_.number = 0;
+    electorates_.clear();
+  });
   set_config(join_response.config);
   set_broadcast(join_response.last_broadcast);
   for (const RankInfo& item : join_response.all)
-    if (item.rank != rank_) set_member(item);
+    if (item.rank != rank_ || is_open_) set_member(item);  // a site learns its own address here
 }
 
 std::string Membership::describe_rank(int rank) const {
   const Member& process = member(rank);
+  if (is_open_ && !process.host.empty()) return "site " + process.host;
   return process.host.empty() ? fmt::format("rank {}", rank) : describe(rank, process);
 }
 
@@ -104,16 +111,42 @@ std::string Membership::last_status(int rank) const {
 std::string Membership::describe_others() const {
   std::string text;
   for (int rank = 0; rank < size(); ++rank) {
-    if (rank != rank_) text += (text.empty() ? "" : "\n") + last_status(rank);
+    const bool is_unused = is_open_ && member(rank).host.empty();
+    if (rank != rank_ && !is_unused) text += (text.empty() ? "" : "\n") + last_status(rank);
   }
   return text;
 }
 
+// Sites take the steps of a long period at their own pace, so their steps count as progress too.
 double Membership::peer_bytes_transferred() const {
   const std::lock_guard lock(mutex_);
   double bytes = 0;
-  for (int rank = 0; rank < size(); ++rank) bytes += rank == rank_ ? 0 : entry(rank).status.bytes_transferred;
+  for (int rank = 0; rank < size(); ++rank) {
+    const Status& status = entry(rank).status;
+    if (rank != rank_)
+      bytes += status.bytes_transferred + (is_open_ ? static_cast<double>(status.position.steps) : 0);
+  }
   return bytes;
+}
+
+void Membership::record_site_report(const SiteReport& report) {
+  const std::lock_guard lock(mutex_);
+  entries_[static_cast<std::size_t>(report.rank)].site_report = report.text;
+}
+
+std::string Membership::site_report(int rank) const {
+  const std::lock_guard lock(mutex_);
+  return entry(rank).site_report;
+}
+
+bool Membership::is_majority(const std::vector<int>& ranks) const {
+  const auto is_present = [&](int rank) { return std::ranges::count(ranks, rank) > 0; };
+  const std::lock_guard lock(mutex_);
+  return std::ranges::all_of(electorates_, [&](const std::vector<int>& voters) {
+    const auto votes = 2 * std::ranges::count_if(voters, is_present);
+    return votes > std::ssize(voters) ||
+           (votes == std::ssize(voters) && is_present(std::ranges::min(voters)));
+  });
 }
 
 void Membership::fail(const std::string& message, ErrorKind kind) {
@@ -131,6 +164,8 @@ void Membership::fail(const std::string& message, ErrorKind kind) {
 void Membership::set_generation(const Generation& next) {
   update([&] {
     const Generation before = std::exchange(newest_, next);
+    if (!next.members.empty()) electorates_.push_back(next.members);
+    has_quorum_ = true;
     if (!change_pending_.exchange(true)) return;
     newest_.joined.insert(newest_.joined.begin(), before.joined.begin(), before.joined.end());
     newest_.reason = before.reason + "; " + next.reason;  // the node has not seen the previous change
@@ -159,7 +194,10 @@ Generation Membership::started_generation() const {
 
 void Membership::mark_started(std::uint64_t round) {
   const std::lock_guard lock(mutex_);
-  if (round > round_base(newest_.number)) started_ = newest_;
+  if (round > round_base(newest_.number)) {
+    started_ = newest_;
+    electorates_ = {newest_.members};
+  }
   for (Entry& item : entries_) item.status.position = {};  // it may belong to an earlier run
 }
 

@@ -28,8 +28,10 @@ inline const std::string evicted_prefix = "this rank was evicted from the job";
 
 class Membership {
  public:
-  // `poll`, if set, is called about every 100 ms during `wait`.
-  Membership(int rank, int size, std::function<void()> poll = {});
+  // `poll`, if set, is called about every 100 ms during `wait`. An open job starts with this rank alone, and
+  // any other may join.
+  Membership(int rank, int size, std::function<void()> poll = {}, bool is_open = false);
+  [[nodiscard]] bool is_open() const { return is_open_; }
   [[nodiscard]] int rank() const { return rank_; }
   [[nodiscard]] int size() const { return static_cast<int>(entries_.size()); }
 
@@ -59,6 +61,21 @@ class Membership {
   [[nodiscard]] std::string describe_others() const;
   // See Transport::peer_bytes_transferred().
   [[nodiscard]] double peer_bytes_transferred() const;
+
+  void record_site_report(const SiteReport& report);
+  // Returns the text of a rank's last SiteReport, or "".
+  [[nodiscard]] std::string site_report(int rank) const;
+  // Count and return the bytes that this process has sent and received on data connections.
+  void count_traffic(std::size_t sent, std::size_t received) { sent_ += sent, received_ += received; }
+  [[nodiscard]] std::pair<std::size_t, std::size_t> traffic() const { return {sent_, received_}; }
+
+  // Returns whether `ranks` may continue an open job: they are a majority of the last started generation, and
+  // of each later one, which other ranks may have started. The lowest rank breaks a tie. No two disjoint sets
+  // can qualify.
+  [[nodiscard]] bool is_majority(const std::vector<int>& ranks) const;
+  // False while the coordinator is known to be waiting for a quorum.
+  [[nodiscard]] bool has_quorum() const { return has_quorum_; }
+  void set_has_quorum(bool has_quorum) { has_quorum_ = has_quorum; }
 
   // Records the first failure and wakes all waiters.
   void fail(const std::string& message, ErrorKind kind = ErrorKind::peer_lost);
@@ -91,10 +108,12 @@ class Membership {
     Status status;
     bool reported = false;     // has reported a status
     double reported_at_s = 0;  // local time of the last report
+    std::string site_report;
   };
   [[nodiscard]] const Entry& entry(int rank) const { return entries_[static_cast<std::size_t>(rank)]; }
 
   const int rank_;
+  const bool is_open_;
   const std::function<void()> poll_;
   mutable std::mutex mutex_;
   std::condition_variable changed_;
@@ -106,7 +125,9 @@ class Membership {
   std::optional<std::string> failure_;
   std::atomic<ErrorKind> failure_kind_{ErrorKind::peer_lost};
   Generation newest_, started_;
-  std::atomic<bool> change_pending_{false};
+  std::vector<std::vector<int>> electorates_;  // the members of `started_` and of all later generations
+  std::atomic<bool> change_pending_{false}, has_quorum_{true};
+  std::atomic<std::size_t> sent_{0}, received_{0};
   std::mutex callback_mutex_;
   std::function<void()> on_change_;
 };

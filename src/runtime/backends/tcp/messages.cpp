@@ -33,19 +33,20 @@ std::string format_value(const ConfigValue& value) {
 std::string describe_mismatch(const std::string& name, const std::vector<RankInfo>& ranks) {
   using Group = std::pair<ConfigValue, std::vector<int>>;
   std::vector<Group> groups;
-  for (std::size_t r = 0; r < ranks.size(); ++r) {
-    const auto entry = std::ranges::find(ranks[r].config, name, &ConfigEntry::name);
-    const ConfigValue value = entry == ranks[r].config.end() ? ConfigValue() : entry->value;
+  for (const RankInfo& info : ranks) {
+    const auto entry = std::ranges::find(info.config, name, &ConfigEntry::name);
+    const ConfigValue value = entry == info.config.end() ? ConfigValue() : entry->value;
     auto same = std::ranges::find(groups, value, &Group::first);
     if (same == groups.end()) same = groups.insert(same, {value, {}});
-    same->second.push_back(static_cast<int>(r));
+    same->second.push_back(info.rank);
   }
   if (groups.size() < 2) return "";
   std::vector<std::string> items;
   for (const auto& [value, holders] : groups) {
     items.push_back(fmt::format("{} on {}", format_value(value), name_of(holders)));
     if (holders.size() == 1)
-      items.back() += fmt::format(" (host {})", ranks[static_cast<std::size_t>(holders.front())].member.host);
+      items.back() +=
+          fmt::format(" (host {})", std::ranges::find(ranks, holders.front(), &RankInfo::rank)->member.host);
   }
   return fmt::format("`{}` is {}", name, join_list(items));
 }
@@ -58,6 +59,8 @@ std::size_t max_message_bytes(MessageType type) {
     case MessageType::digest: return std::size_t{8} << 20;
     case MessageType::contribution: return std::size_t{1} << 20;
     case MessageType::result: return std::size_t{16} << 20;
+    case MessageType::site_report:
+    case MessageType::introduction:
     case MessageType::failed: return std::size_t{1} << 16;
     case MessageType::members: return std::size_t{1} << 24;
     case MessageType::bye: break;
@@ -72,7 +75,7 @@ std::uint32_t checksum(std::span<const std::byte> header, std::string_view text)
 MessageHeader read_message_header(std::span<const std::byte> from) {
   const auto header = load_value<MessageHeader>(from, 0);
   const auto type = static_cast<std::uint32_t>(header.type);
-  if (header.type < MessageType::heartbeat || header.type > MessageType::members)
+  if (header.type < MessageType::heartbeat || header.type > MessageType::introduction)
     fail("unknown control message type {}", type);
   if (header.length > max_message_bytes(header.type)) {
     fail("a control message of type {} is limited to {} bytes, got {}", type, max_message_bytes(header.type),

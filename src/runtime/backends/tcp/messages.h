@@ -26,6 +26,8 @@ enum class MessageType : std::uint32_t {
   failed,         // a FailureReport: a suspicion from a rank, or the decision of the coordinator
   bye,            // the last message; may name the next coordinator
   members,        // from the coordinator: a new Generation
+  site_report,    // a SiteReport, which the coordinator forwards to all other sites
+  introduction,   // to the coordinator: the RankInfo of a site that is about to join
 };
 
 // Its memory layout is the wire format.
@@ -72,6 +74,14 @@ struct StatusReport {
   double age_s = 0;
   Status status;
   auto fields() { return std::tie(rank, age_s, status); }
+};
+
+// What a site publishes about itself.
+struct SiteReport {
+  int rank = 0;
+  bool has_quorum = true;
+  std::string text;  // JSON
+  auto fields() { return std::tie(rank, has_quorum, text); }
 };
 
 // The information that a process contributes to the rendezvous.

@@ -8,9 +8,11 @@
 #include <cstdio>
 #include <future>
 #include <mutex>
+#include <set>
 #include <thread>
 
 #include "backends/interface.h"
+#include "backends/tcp/control_plane.h"
 #include "base/error.h"
 #include "base/system.h"
 
@@ -21,6 +23,45 @@ constexpr int next_ports = 8;  // ports to try if a launcher occupies the first
 constexpr std::size_t max_pending_limit = 4096;
 constexpr double probe_timeout_s = 1, min_attempt_s = 0.2, advertise_interval_s = 1;
 
+class MasterRendezvous final : public Rendezvous {
+ public:
+  explicit MasterRendezvous(const Context& context) : Rendezvous(context) {}
+  ~MasterRendezvous() override;
+
+  bool find_running_job() override;
+  DialResult connect_to_coordinator() override;
+  void open() override;
+  DialResult connect_to_master() override;
+  void check_not_running() override;
+  void complete(Hello& local) const override {
+    if (probing_ && local.coordinator.port == 0) local.purpose = ConnectionKind::probe;
+  }
+  void on_client(AuthenticatedPeer& peer) override;
+  void start_advertising() override;
+  void stop_advertising() override { advertise_timer_ = nullptr, master_listener_ = nullptr; }
+
+ private:
+  void listen(const std::string& master, int first, int count);
+  void maintain_file(const std::stop_token& stop);
+  [[nodiscard]] std::vector<Endpoint> candidate_endpoints() const;
+  [[nodiscard]] bool uses_file() const { return !settings_.rendezvous.empty(); }
+  Endpoint probe(double seconds);
+  Endpoint await_clients(double seconds);
+
+  Endpoint master_;       // the original address of rank 0
+  Endpoint coordinator_;  // the coordinator of the running job
+  // Accessed on the event loop thread.
+  std::unique_ptr<Listener> master_listener_;  // takes over `master_` after rank 0 is lost
+  Timer advertise_timer_;
+  std::atomic<bool> is_coordinator_{false};
+  bool probing_ = false;  // the result of find_running_job() is still unknown
+  // Guarded by the Membership mutex: the ranks that have connected, and the coordinator that one of them
+  // reported.
+  std::set<std::uint32_t> clients_;
+  Endpoint reported_coordinator_;
+  std::jthread file_thread_;  // maintains the rendezvous file, so that a stalled disk cannot block the loop
+};
+
 }  // namespace
 
 double backoff_s(int attempts, int rank) {
@@ -28,18 +69,24 @@ double backoff_s(int attempts, int rank) {
   return std::min(0.5, 0.02 * std::pow(1.5, attempts)) * (0.75 + 0.5 * jitter);
 }
 
-Rendezvous::Rendezvous(const JobSettings& settings, const Secret& secret, EventLoop& loop,
-                       Membership& members, AcceptPolicy& policy)
-    : settings_(settings),
-      secret_(secret),
-      tls_(settings.tls.empty() ? nullptr : load_tls(settings.tls)),
-      loop_(loop),
-      members_(members),
-      policy_(policy),
+Rendezvous::Rendezvous(const Context& context)
+    : settings_(context.settings),
+      secret_(context.secret),
+      tls_(settings_.encryption == Encryption::never
+               ? nullptr
+               : make_tls(secret_, settings_.encryption == Encryption::always)),
+      loop_(context.loop),
+      members_(context.members),
+      control_plane_(context.control_plane),
+      policy_(context.policy),
       self_{host_name(), "", "", getpid(), std::stoull(random_hex(sizeof Member::incarnation), nullptr, 16)},
-      dialer_(loop, secret, tls_.get()) {}
+      dialer_(loop_, secret_, tls_.get()) {}
 
-Rendezvous::~Rendezvous() {
+std::unique_ptr<Rendezvous> make_master_rendezvous(const Rendezvous::Context& context) {
+  return std::make_unique<MasterRendezvous>(context);
+}
+
+MasterRendezvous::~MasterRendezvous() {
   file_thread_ = {};
   if (!uses_file() || endpoint_.port == 0) return;
   const auto published = read_rendezvous_file(settings_.rendezvous);  // a later job may have overwritten it
@@ -56,7 +103,7 @@ std::unique_ptr<Listener> Rendezvous::make_listener(const std::string& address, 
   return listener;
 }
 
-void Rendezvous::listen(const std::string& master, int first, int count) {
+void MasterRendezvous::listen(const std::string& master, int first, int count) {
   // Without a master, the rendezvous file publishes the address. Accept other hosts only if a secret is set.
   const Interface interface = master.empty() && secret_.provided
                                   ? choose_external_interface(settings_.interface, settings_.environment)
@@ -78,7 +125,7 @@ void Rendezvous::listen(const std::string& master, int first, int count) {
   members_.set_member(identity_.rank, self_, endpoint_.port);
 }
 
-void Rendezvous::open() {
+void MasterRendezvous::open() {
   const int first = settings_.any_port ? 0 : identity_.port + (identity_.port_taken ? 1 : 0);
   if (!listener_)
     listen(identity_.master, first, identity_.port_taken && !settings_.any_port ? next_ports : 1);
@@ -86,7 +133,7 @@ void Rendezvous::open() {
   master_ = endpoint_;
 }
 
-std::vector<Endpoint> Rendezvous::candidate_endpoints() const {
+std::vector<Endpoint> MasterRendezvous::candidate_endpoints() const {
   std::vector<Endpoint> endpoints;
   if (uses_file()) {
     if (const auto endpoint = read_rendezvous_file(settings_.rendezvous)) endpoints.push_back(*endpoint);
@@ -110,7 +157,7 @@ DialResult Rendezvous::dial_once(const Target& target, ConnectionKind purpose) {
   return promise->get_future().get();
 }
 
-DialResult Rendezvous::connect_to_master() {
+DialResult MasterRendezvous::connect_to_master() {
   if (!uses_file()) listen(identity_.master, 0, 1);
   // With a fixed address and port, the peer must be rank 0, so a rejection is final.
   const bool is_fixed = !uses_file() && !identity_.port_taken;
@@ -149,18 +196,23 @@ DialResult Rendezvous::connect_to_master() {
       identity_.rank, self_.host, settings_.start_timeout_s, where, last_error);
 }
 
-bool Rendezvous::find_running_job(double seconds) {
-  coordinator_ = probe(seconds);
+// A killed predecessor may still be considered alive, so the probe is longer if the launcher reports a
+// restart. If no job is found, all ranks start from scratch.
+bool MasterRendezvous::find_running_job() {
+  constexpr double probe_s = 2, restart_probe_s = 5;
+  if (settings_.min_ranks == 0 || (!settings_.restarted && settings_.environment("TACIT_LAUNCH")))
+    return false;
+  coordinator_ = probe(settings_.restarted ? restart_probe_s : probe_s);
   return coordinator_.port > 0;
 }
 
-void Rendezvous::check_not_running() {
+void MasterRendezvous::check_not_running() {
   if (settings_.min_ranks > 0 && probe(0).port > 0)
     throw LeftBehind(evicted_prefix + ": the job was already running when it started");
 }
 
 // Returns the coordinator's address. The port is 0 if no job was found or the job is still starting.
-Endpoint Rendezvous::probe(double seconds) {
+Endpoint MasterRendezvous::probe(double seconds) {
   const double until_s = monotonic_seconds() + seconds;
   const bool listens_as_master = identity_.rank == 0 && !uses_file();
   if (listens_as_master && (listener_ || !identity_.port_taken)) {
@@ -199,7 +251,7 @@ Endpoint Rendezvous::probe(double seconds) {
 }
 
 // On rank 0, waits for connections from a running job or from the ranks that start with it.
-Endpoint Rendezvous::await_clients(double seconds) {
+Endpoint MasterRendezvous::await_clients(double seconds) {
   master_ = endpoint_;
   loop_.run([this] { probing_ = true; });
   members_.wait(
@@ -212,7 +264,8 @@ Endpoint Rendezvous::await_clients(double seconds) {
   return found;
 }
 
-void Rendezvous::record_client(const Hello& client) {
+void MasterRendezvous::on_client(AuthenticatedPeer& peer) {
+  const Hello& client = peer.hello;
   members_.update([&] {
     clients_.insert(client.rank);
     if (client.coordinator.port > 0) reported_coordinator_ = client.coordinator;
@@ -220,12 +273,13 @@ void Rendezvous::record_client(const Hello& client) {
 }
 
 // Retries the lookup, since the reported coordinator may be out of date.
-DialResult Rendezvous::connect_to_coordinator() {
+DialResult MasterRendezvous::connect_to_coordinator() {
   const double timeout_s = std::min(5.0, settings_.start_timeout_s),
                until_s = monotonic_seconds() + timeout_s;
   std::string last_error = "no rank reported the coordinator's address";
   for (int round = 0; round == 0 || monotonic_seconds() < until_s; ++round) {
-    if (coordinator_.port == 0 && !find_running_job(until_s - monotonic_seconds())) continue;
+    if (coordinator_.port == 0) coordinator_ = probe(until_s - monotonic_seconds());
+    if (coordinator_.port == 0) continue;
     DialResult result = dial_once({coordinator_.address, coordinator_.port, -1, 2}, ConnectionKind::join);
     if (result.stream) {
       if (!listener_) listen(result.address, 0, 1);
@@ -243,12 +297,13 @@ DialResult Rendezvous::connect_to_coordinator() {
 // Restarted ranks probe the original address of rank 0, so a member on that host listens there, or the
 // rendezvous file is kept current. If a restarted rank 0 listens there itself, the coordinator connects to
 // it.
-void Rendezvous::start_advertising(const std::function<int()>& coordinator) {
-  is_coordinator_ = coordinator() == identity_.rank;
+void MasterRendezvous::start_advertising() {
+  const int coordinator = control_plane_.coordinator_rank();
+  is_coordinator_ = coordinator == identity_.rank;
   if (uses_file() && !file_thread_.joinable())
     file_thread_ = std::jthread([this](const std::stop_token& stop) { maintain_file(stop); });
   // Rank 0 may have rejoined on another port.
-  const bool coordinator_at_master = coordinator() == 0 && members_.port(0) == master_.port;
+  const bool coordinator_at_master = coordinator == 0 && members_.port(0) == master_.port;
   const bool master_vacant = !uses_file() && !coordinator_at_master && endpoint_ != master_;
   try {
     if (master_vacant && !master_listener_ && endpoint_.address == master_.address)
@@ -260,12 +315,11 @@ void Rendezvous::start_advertising(const std::function<int()>& coordinator) {
     local.purpose = ConnectionKind::probe;
     dialer_.dial({master_.address, master_.port, -1, probe_timeout_s}, local, [](const DialResult&) {});
   }
-  advertise_timer_ =
-      loop_.after(advertise_interval_s, [this, coordinator] { start_advertising(coordinator); });
+  advertise_timer_ = loop_.after(advertise_interval_s, [this] { start_advertising(); });
 }
 
 // Rewrites the file if a partitioned rank has published itself as the coordinator.
-void Rendezvous::maintain_file(const std::stop_token& stop) {
+void MasterRendezvous::maintain_file(const std::stop_token& stop) {
   std::mutex mutex;
   std::condition_variable_any pause;
   std::unique_lock lock(mutex);

@@ -22,10 +22,6 @@ Secret find_secret(const Environment& environment);
 // Error if its directory is not private to the user.
 Secret secret_or_local(const Environment& environment);
 
-// Reads up to 64 KiB from a file that is private to this user. Otherwise throws an Error that starts with
-// `label`.
-std::string read_private_file(const std::string& label, const std::string& path);
-
 // Instructions for error messages.
 inline constexpr const char* secret_hint =
     "run `openssl rand -hex 32 > FILE && chmod 600 FILE`, copy the file to every host, and set "

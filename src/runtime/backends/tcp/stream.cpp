@@ -11,17 +11,17 @@
 #include <memory_resource>
 #include <utility>
 
-#include "backends/tcp/secret.h"
+#include "backends/tcp/handshake.h"
 #include "backends/tcp/sockets.h"
 #include "base/error.h"
-#include "base/system.h"
 
 namespace tacit::tcp {
 namespace {
 
 using TlsSocket = asio::ssl::stream<asio::ip::tcp::socket>;
 
-constexpr std::size_t max_buffers = 64;  // Asio's limit per write
+constexpr std::size_t max_buffers = 64;        // Asio's limit per write
+constexpr unsigned char identity[] = "tacit";  // of the pre-shared key
 
 // Prevents Asio from touching the caller's buffers with data that it still has to decrypt or encrypt.
 void quiesce(asio::ip::tcp::socket& /*socket*/) {}
@@ -130,16 +130,76 @@ class PlainStream final : public SocketStream<asio::ip::tcp::socket> {
   const int handle_;
 };
 
-// A TLS handshake in progress.
-struct TlsHandshake {
-  std::unique_ptr<TlsSocket> stream;
-  OpenCallback done;
+// A connection whose stream has not been created yet.
+class Opening : public std::enable_shared_from_this<Opening> {
+ public:
+  Opening(asio::ssl::context& context, asio::ip::tcp::socket socket, OpenCallback done)
+      : stream_(std::move(socket), context), done_(std::move(done)) {}
+
+  // A client trusts no authority, so it rejects a server that presents a certificate instead of the key.
+  void start_tls(asio::ssl::stream_base::handshake_type side) {
+    if (side == asio::ssl::stream_base::client) stream_.set_verify_mode(asio::ssl::verify_peer);
+    stream_.async_handshake(side, [self = shared_from_this()](const std::error_code& error) {
+      if (error || !self->done_) return self->finish(nullptr, error);
+      self->finish(std::make_unique<SocketStream<TlsSocket>>(std::move(self->stream_)), {});
+    });
+  }
+
+  // The client's first byte shows whether it uses TLS.
+  void accept(bool allows_plaintext) {
+    const auto on_peeked = [self = shared_from_this(), allows_plaintext](const std::error_code& error, auto) {
+      constexpr char handshake_record = 0x16;
+      if (error || !self->done_) return self->finish(nullptr, error);
+      if (self->first_byte_ == handshake_record) return self->start_tls(asio::ssl::stream_base::server);
+      if (!allows_plaintext)
+        return self->finish(nullptr, std::make_error_code(std::errc::wrong_protocol_type));
+      self->finish(make_plain_stream(std::move(self->stream_.next_layer())), {});
+    };
+    stream_.next_layer().async_receive(asio::buffer(&first_byte_, 1), asio::socket_base::message_peek,
+                                       on_peeked);
+  }
+
+  void cancel() {
+    std::error_code ignored;
+    if (std::exchange(done_, nullptr)) stream_.lowest_layer().close(ignored);
+  }
+
+ private:
+  void finish(std::unique_ptr<Stream> stream, const std::error_code& error) {
+    if (const OpenCallback done = std::exchange(done_, nullptr)) done(std::move(stream), error);
+  }
+
+  TlsSocket stream_;
+  OpenCallback done_;
+  char first_byte_ = 0;
 };
 
-std::string read_file(const std::string& path) {
-  auto text = try_read_file(path);
-  if (!text) fail("tls: cannot read '{}'", path);
-  return std::move(*text);
+bool is_within_host(const asio::ip::tcp::socket& socket) {
+  std::error_code error;
+  const auto local = socket.local_endpoint(error).address(), remote = socket.remote_endpoint(error).address();
+  return !error && (remote == local || remote.is_loopback());
+}
+
+using Session = std::unique_ptr<SSL_SESSION, decltype(&SSL_SESSION_free)>;
+
+// Returns the index under which a context stores its key. Asio uses the application's slot itself.
+int key_index() {
+  static const int index = SSL_CTX_get_ex_new_index(0, nullptr, nullptr, nullptr, nullptr);
+  return index;
+}
+
+// Returns a new session with the pre-shared key, or null on failure.
+SSL_SESSION* make_session(SSL* ssl) {
+  constexpr unsigned char aes_128_gcm_sha256[] = {0x13, 0x01};
+  const auto* const key = static_cast<const Hash*>(SSL_CTX_get_ex_data(SSL_get_SSL_CTX(ssl), key_index()));
+  Session session(SSL_SESSION_new(), SSL_SESSION_free);
+  const bool is_valid =
+      session &&
+      SSL_SESSION_set1_master_key(session.get(), reinterpret_cast<const unsigned char*>(key->data()),
+                                  key->size()) == 1 &&
+      SSL_SESSION_set_cipher(session.get(), SSL_CIPHER_find(ssl, aes_128_gcm_sha256)) == 1 &&
+      SSL_SESSION_set_protocol_version(session.get(), TLS1_3_VERSION) == 1;
+  return is_valid ? session.release() : nullptr;
 }
 
 }  // namespace
@@ -172,52 +232,53 @@ void write_all(Stream& stream, std::span<const std::byte> from, CompletionCallba
 }
 
 struct Tls {
+  Hash key;
+  bool always;
   asio::ssl::context ssl{asio::ssl::context::tls};
 };
 
-std::shared_ptr<Tls> load_tls(const std::string& directory) {
-  auto tls = std::make_shared<Tls>();
-  const std::string ca = read_file(directory + "/ca.pem");
-  const std::string certificate = read_file(directory + "/cert.pem");
-  const std::string key = read_private_file("tls", directory + "/key.pem");
-  std::string file = "ca.pem";
-  try {
-    asio::ssl::context& ssl = tls->ssl;
-    ssl.set_options(asio::ssl::context::default_workarounds | asio::ssl::context::no_tlsv1 |
-                    asio::ssl::context::no_tlsv1_1 | asio::ssl::context::no_sslv3);
-    ssl.add_certificate_authority(asio::buffer(ca));
-    file = "cert.pem";
-    ssl.use_certificate_chain(asio::buffer(certificate));
-    file = "key.pem";
-    ssl.use_private_key(asio::buffer(key), asio::ssl::context::pem);
-    ssl.set_verify_mode(asio::ssl::verify_peer | asio::ssl::verify_fail_if_no_peer_cert);
-  } catch (const std::system_error& error) {
-    fail("tls: cannot load '{}/{}': {}", directory, file, error.what());
-  }
+// OpenSSL combines the key with an ephemeral key exchange, so a leaked secret does not expose past traffic.
+std::shared_ptr<Tls> make_tls(const Secret& secret, bool always) {
+  std::string material = "tacit tls ";
+  material.append(reinterpret_cast<const char*>(secret.bytes.data()), secret.bytes.size());
+  auto tls = std::make_shared<Tls>(Tls{sha256(material), always});
+  SSL_CTX* const context = tls->ssl.native_handle();
+  if (SSL_CTX_set_min_proto_version(context, TLS1_3_VERSION) != 1 ||
+      SSL_CTX_set_ciphersuites(context, "TLS_AES_128_GCM_SHA256") != 1 ||
+      SSL_CTX_set_num_tickets(context, 0) != 1 || SSL_CTX_set_ex_data(context, key_index(), &tls->key) != 1)
+    fail("OpenSSL does not provide TLS 1.3 with AES-GCM");
+  SSL_CTX_set_psk_use_session_callback(
+      // NOLINTNEXTLINE(readability-function-size): OpenSSL defines the parameters
+      context,
+      [](SSL* ssl, const EVP_MD*, const unsigned char** id, std::size_t* size, SSL_SESSION** session) {
+        *id = identity;
+        *size = sizeof identity - 1;
+        return (*session = make_session(ssl)) != nullptr ? 1 : 0;
+      });
+  SSL_CTX_set_psk_find_session_callback(
+      context, [](SSL* ssl, const unsigned char*, std::size_t, SSL_SESSION** session) {
+        return (*session = make_session(ssl)) != nullptr ? 1 : 0;
+      });
   return tls;
 }
 
+// The alert that a client receives depends on the server's version of OpenSSL.
+bool is_secret_mismatch(const std::error_code& error) {
+  const int reason = ERR_GET_REASON(static_cast<unsigned long>(error.value()));
+  return error.category() == asio::error::get_ssl_category() &&
+         (reason == SSL_R_BINDER_DOES_NOT_VERIFY || reason == SSL_R_SSLV3_ALERT_ILLEGAL_PARAMETER ||
+          reason == SSL_R_TLSV1_ALERT_DECRYPT_ERROR);
+}
+
 std::shared_ptr<void> open_stream(Tls* tls, asio::ip::tcp::socket socket, bool is_server, OpenCallback done) {
-  if (tls == nullptr) {
+  const bool allows_plaintext = tls == nullptr || (!tls->always && is_within_host(socket));
+  if (tls == nullptr || (allows_plaintext && !is_server)) {
     done(make_plain_stream(std::move(socket)), {});
     return nullptr;
   }
-  const auto opening = std::make_shared<TlsHandshake>();
-  opening->stream = std::make_unique<TlsSocket>(std::move(socket), tls->ssl);
-  opening->done = std::move(done);
-  const auto side = is_server ? asio::ssl::stream_base::server : asio::ssl::stream_base::client;
-  opening->stream->async_handshake(side, [opening](const std::error_code& error) {
-    if (const OpenCallback callback = std::exchange(opening->done, nullptr)) {
-      callback(error ? nullptr : std::make_unique<SocketStream<TlsSocket>>(std::move(*opening->stream)),
-               error);
-    }
-  });
-  // Clears the callback. The stream must stay alive until the handshake's handler runs.
-  return {nullptr, [opening](void*) {
-            opening->done = nullptr;
-            std::error_code ignored;
-            opening->stream->lowest_layer().close(ignored);
-          }};
+  const auto opening = std::make_shared<Opening>(tls->ssl, std::move(socket), std::move(done));
+  is_server ? opening->accept(allows_plaintext) : opening->start_tls(asio::ssl::stream_base::client);
+  return {nullptr, [opening](void*) { opening->cancel(); }};
 }
 
 }  // namespace tacit::tcp

@@ -9,6 +9,8 @@
 #include <string>
 #include <system_error>
 
+#include "backends/tcp/secret.h"
+
 namespace tacit::tcp {
 
 // Allows at most one outstanding read and one outstanding write. Destruction closes the stream without
@@ -45,15 +47,16 @@ using CompletionCallback = std::function<void(const std::error_code& error)>;
 void read_all(Stream& stream, std::span<std::byte> into, CompletionCallback done);
 void write_all(Stream& stream, std::span<const std::byte> from, CompletionCallback done);
 
-// The TLS configuration, with mutual certificate authentication.
+// TLS 1.3 with a key that is derived from the job's secret, in place of certificates.
 struct Tls;
-// Loads ca.pem, cert.pem and key.pem. The key must be private to this user. Throws Error if a file is
-// invalid.
-std::shared_ptr<Tls> load_tls(const std::string& directory);
+// Unless `always` is set, connections within a host stay unencrypted.
+std::shared_ptr<Tls> make_tls(const Secret& secret, bool always);
+// Returns whether a TLS handshake has failed because the two ends have different secrets.
+bool is_secret_mismatch(const std::error_code& error);
 
-// Creates a stream from a connected socket, synchronously if `tls` is null. `is_server` is true for an
-// accepted connection. Destroying the returned handle cancels the callback and closes an unfinished
-// connection.
+// Creates a stream from a connected socket, possibly before it returns. `tls` may be null. `is_server` is
+// true for an accepted connection. Destroying the returned handle cancels the callback and closes an
+// unfinished connection.
 using OpenCallback = std::function<void(std::unique_ptr<Stream> stream, const std::error_code& error)>;
 std::shared_ptr<void> open_stream(Tls* tls, asio::ip::tcp::socket socket, bool is_server, OpenCallback done);
 

@@ -4,7 +4,7 @@
 
 #include "backends/process_engine.h"
 #include "backends/tcp/control_plane.h"
-#include "backends/tcp/rendezvous.h"
+#include "backends/tcp/sites.h"
 #include "backends/tcp/tcp_transport.h"
 #include "base/error.h"
 #include "base/system.h"
@@ -35,6 +35,10 @@ class TcpBackend final : public ProcessBackend,
   std::vector<int> joined_members() const override { return joined_ranks_; }
   long generation() const override { return generation_; }
   bool is_joining() const override { return joining_; }
+  bool connects_sites() const override { return settings_.site.has_value(); }
+  std::string exchange_status(const std::string& report) override {
+    return rendezvous_->exchange_status(report);
+  }
   bool writes_host_files() const override;
   std::string process_table() const override;
   void rendezvous(const std::vector<ConfigEntry>& entries) override;
@@ -46,8 +50,14 @@ class TcpBackend final : public ProcessBackend,
     return is_elastic() && this->nodes() - nodes >= settings_.min_ranks;
   }
   void leave() override { leaving_ = true; }
-  void interrupt(const std::string& reason) override { fail(rank_, reason); }
-  void publish_position(const Position& position) override { members_.publish(position); }
+  // A site may be waiting for a quorum, without a coordinator that could act on its report.
+  void interrupt(const std::string& reason) override {
+    connects_sites() ? members_.fail(reason) : fail(rank_, reason);
+  }
+  void publish_position(const Position& position) override {
+    active_s_ = monotonic_seconds();
+    members_.publish(position);
+  }
   Position position_of(int rank) override { return members_.last_report(rank).status.position; }
 
  private:
@@ -73,7 +83,11 @@ class TcpBackend final : public ProcessBackend,
   std::string change_membership(std::unique_ptr<NodeProgram> program) override;
   void dial_member(int global_rank, ConnectionKind purpose, std::function<void(DialResult)> done);
   void advertise() {
-    if (is_elastic()) rendezvous_.start_advertising([this] { return control_plane_.coordinator_rank(); });
+    if (is_elastic()) rendezvous_->start_advertising();
+  }
+  void poll_while_waiting() {
+    active_s_ = monotonic_seconds();
+    poll();
   }
   void check_links();
   void destroy_transport();
@@ -96,38 +110,44 @@ class TcpBackend final : public ProcessBackend,
   std::vector<int> joined_ranks_;
   std::uint32_t epoch_ = 0, generation_ = 1;
   bool elastic_ = false;
+  std::atomic<double> active_s_{0};  // when the node's thread last took a step or waited
   // The members below are accessed on the event loop thread.
   Hello hello_;
   std::unique_ptr<TcpTransport> transport_;
   Timer link_check_timer_;
-  Rendezvous rendezvous_;
   ControlPlane control_plane_;
+  std::unique_ptr<Rendezvous> rendezvous_;
   std::optional<ProcessEngine> engine_;  // used on the caller's thread
 };
 
 TcpBackend::TcpBackend(const JobSettings& settings)
     : settings_(settings),
       secret_(secret_or_local(settings.environment)),
-      members_(settings.identity.rank, settings.identity.size, [this] { poll(); }),
+      members_(
+          settings.identity.rank, settings.identity.size, [this] { poll_while_waiting(); },
+          settings.site.has_value()),
       loop_([this](const std::string& message) { fail(rank_, "I/O thread: " + message); }),
-      rendezvous_(settings_, secret_, loop_, members_, *this),
       control_plane_(loop_, members_, {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks},
                      [this](int global_rank, ConnectionKind purpose, auto done) {
                        dial_member(global_rank, purpose, std::move(done));
                      }) {
   hello_.rank = static_cast<std::uint32_t>(rank_);
   hello_.size = static_cast<std::uint32_t>(size_);
-  hello_.pid = static_cast<std::uint64_t>(rendezvous_.self().pid);
-  hello_.incarnation = rendezvous_.self().incarnation;
-  hello_.host = rendezvous_.self().host;
   hello_.job = sha256(settings.identity.job);
-  // A killed predecessor may still be considered alive, so probe longer if the launcher reports a restart. If
-  // no job is found, all ranks start from scratch.
-  constexpr double probe_s = 2, restart_probe_s = 5;
-  const bool should_probe =
-      settings.min_ranks > 0 && (settings.restarted || !settings.environment("TACIT_LAUNCH"));
-  joining_ = should_probe && rendezvous_.find_running_job(settings.restarted ? restart_probe_s : probe_s);
-  if (joining_)  // a joining rank comes last
+  try {
+    loop_.run([this] {  // so that no client is served before the rendezvous exists
+      const Rendezvous::Context context{settings_, secret_, loop_, members_, control_plane_, *this};
+      rendezvous_ = connects_sites() ? make_site_rendezvous(context) : make_master_rendezvous(context);
+      hello_.pid = static_cast<std::uint64_t>(rendezvous_->self().pid);
+      hello_.incarnation = rendezvous_->self().incarnation;
+      hello_.host = rendezvous_->self().host;
+    });
+    joining_ = rendezvous_->find_running_job();
+  } catch (...) {
+    loop_.stop();
+    throw;
+  }
+  if (joining_ && !connects_sites())  // a joining rank comes last
     std::rotate(active_ranks_.begin() + rank_, active_ranks_.begin() + rank_ + 1, active_ranks_.end());
 }
 
@@ -143,10 +163,10 @@ void TcpBackend::rendezvous(const std::vector<ConfigEntry>& entries) {
   config.push_back({"min_ranks", fmt::format("{}", settings_.min_ranks)});
   loop_.run([&] { hello_.config_hash = sha256(pack(RankInfo{{}, 0, config})); });
   if (control_plane_.control() == nullptr) {
-    members_.set_member(rank_, rendezvous_.self(), rendezvous_.endpoint().port);
+    members_.set_member(rank_, rendezvous_->self(), rendezvous_->endpoint().port);
     rank_ == 0 && !joining_ ? await_ranks() : join();
   }
-  const RankInfo local{rendezvous_.self(), static_cast<std::uint16_t>(rendezvous_.endpoint().port), config,
+  const RankInfo local{rendezvous_->self(), static_cast<std::uint16_t>(rendezvous_->endpoint().port), config,
                        rank_};
   const std::string all =
       control_plane_.control()->run_round(RoundKind::rendezvous, pack(local), combine_rank_infos);
@@ -165,11 +185,11 @@ void TcpBackend::rendezvous(const std::vector<ConfigEntry>& entries) {
 void TcpBackend::await_ranks() {
   Coordinator* coordinator = nullptr;
   loop_.run([&] { coordinator = &control_plane_.lead(); });
-  rendezvous_.open();
+  rendezvous_->open();
   const double until_s = monotonic_seconds() + settings_.start_timeout_s;
   while (!coordinator->wait_for_ranks(std::min(1.0, until_s - monotonic_seconds()))) {
     if (monotonic_seconds() >= until_s) fail_missing_ranks(*coordinator);
-    rendezvous_.check_not_running();
+    rendezvous_->check_not_running();
   }
 }
 
@@ -181,12 +201,12 @@ void TcpBackend::fail_missing_ranks(Coordinator& coordinator) {
       if (!std::binary_search(missing.begin(), missing.end(), other))
         connected += ", " + members_.describe_rank(other);
     }
-    const std::string rejections = rendezvous_.rejection_summary();
+    const std::string rejections = rendezvous_->rejection_summary();
     coordinator.fail_job(
         fmt::format("{} timed out after {:.3g} s at {}, port {}, waiting for {} of {}{}{}{}. Check that they "
                     "are running and use the same master, port and number of processes",
-                    members_.describe_rank(0), settings_.start_timeout_s, rendezvous_.endpoint().address,
-                    rendezvous_.endpoint().port, name_of(missing), size_,
+                    members_.describe_rank(0), settings_.start_timeout_s, rendezvous_->endpoint().address,
+                    rendezvous_->endpoint().port, name_of(missing), size_,
                     connected.empty() ? "; no rank connected" : "; connected: " + connected.substr(2),
                     rejections.empty() ? "" : "; rejected connections: ", rejections),
         ErrorKind::timeout);
@@ -196,7 +216,7 @@ void TcpBackend::fail_missing_ranks(Coordinator& coordinator) {
 
 // Connects to the coordinator. Every rank also listens for connections from higher ranks.
 void TcpBackend::join() {
-  DialResult result = joining_ ? rendezvous_.connect_to_coordinator() : rendezvous_.connect_to_master();
+  DialResult result = joining_ ? rendezvous_->connect_to_coordinator() : rendezvous_->connect_to_master();
   loop_.run([&] {
     const auto coordinator = static_cast<int>(result.hello.rank);
     members_.set_member(coordinator, {result.hello.host, "", "", static_cast<long>(result.hello.pid),
@@ -210,21 +230,20 @@ void TcpBackend::dial_member(int global_rank, ConnectionKind purpose, std::funct
   Hello local = hello_;
   local.purpose = purpose;
   local.epoch = members_.generation().number;
-  const Target target{members_.member(global_rank).address, members_.port(global_rank), global_rank,
-                      std::min(settings_.heartbeat_timeout_s, dial_timeout_s)};
-  rendezvous_.dial(target, local, std::move(done));
+  const Target target =
+      rendezvous_->target(global_rank, std::min(settings_.heartbeat_timeout_s, dial_timeout_s));
+  rendezvous_->dial(target, local, std::move(done));
 }
 
 Hello TcpBackend::hello() const {
   Hello local = hello_;
-  if (rendezvous_.is_probing()) local.purpose = ConnectionKind::probe;
-  if (!is_elastic()) return local;
-  const int coordinator = control_plane_.coordinator_rank();
-  local.purpose = ConnectionKind::join;
-  local.epoch = members_.started_generation().number;
-  local.coordinator = coordinator == rank_
-                          ? rendezvous_.endpoint()
-                          : Endpoint{members_.member(coordinator).address, members_.port(coordinator)};
+  if (is_elastic()) {
+    const int coordinator = local.coordinator_rank = control_plane_.coordinator_rank();
+    local.purpose = ConnectionKind::join;
+    local.epoch = members_.started_generation().number;
+    local.coordinator = {members_.member(coordinator).address, members_.port(coordinator)};
+  }
+  rendezvous_->complete(local);
   return local;
 }
 
@@ -233,12 +252,12 @@ bool TcpBackend::writes_host_files() const {
   const bool all_present = std::ssize(active_ranks_) == size_;
   if ((settings_.identity.launcher != "flags" && all_present) || !rendezvous_done_)
     return settings_.identity.local_rank == 0;
-  const auto same = [&](int rank) { return members_.member(rank).host == rendezvous_.self().host; };
+  const auto same = [&](int rank) { return members_.member(rank).host == rendezvous_->self().host; };
   return *std::find_if(active_ranks_.begin(), active_ranks_.end(), same) == rank_;
 }
 
 std::string TcpBackend::process_table() const {
-  if (!rendezvous_done_) return "";
+  if (!rendezvous_done_ || connects_sites()) return "";
   std::vector<Member> processes;
   for (int rank = 0; rank < size_; ++rank) processes.push_back(members_.member(rank));
   return format_members(processes);
@@ -254,17 +273,24 @@ std::string TcpBackend::broadcast(const std::string& text) {
   return result;
 }
 
-// Heartbeats pass through the coordinator, so they cannot detect a broken link between two other ranks.
+// Heartbeats pass through the coordinator, so they cannot detect a broken link between two other ranks. Nor
+// do they detect a stalled node, which would hold up the other sites.
 void TcpBackend::check_links() {
   if (!transport_) return;
   const double interval_s = settings_.heartbeat_timeout_s / TcpTransport::max_stalled_checks;
   transport_->check_links(interval_s);
+  const bool is_stalled = monotonic_seconds() > active_s_ + settings_.timeout_s;
+  if (connects_sites() && is_stalled && members_.generation().members.size() > 1) {
+    members_.fail(fmt::format("{}: it was stalled for {:.3g} s", evicted_prefix, settings_.timeout_s));
+    return control_plane_.control()->send_goodbye([] {});
+  }
   link_check_timer_ = loop_.after(interval_s, [this] { check_links(); });
 }
 
 // Creates the transport for a new epoch and waits for all ranks to do the same.
 Engine& TcpBackend::open_engine() {
   if (!rendezvous_done_) rendezvous({});
+  active_s_ = monotonic_seconds();
   loop_.run([&] {
     hello_.epoch = ++epoch_;
     const TransportOptions options{
@@ -277,7 +303,7 @@ Engine& TcpBackend::open_engine() {
   control_plane_.control()->run_round(RoundKind::begin, "", empty_result);
   return engine_.emplace(
       *transport_, RankContext{current_rank(), nodes(), settings_.timeout_s, std::chrono::steady_clock::now(),
-                               is_elastic(), [this] { poll(); }});
+                               is_elastic(), [this] { poll_while_waiting(); }});
 }
 
 // The engine lives until all ranks have finished, because its buffers may still be in transit.
@@ -322,6 +348,7 @@ std::string TcpBackend::change_membership(std::unique_ptr<NodeProgram> program) 
   engine_.reset();
   const Generation next = members_.take_change();
   active_ranks_ = next.members;
+  joining_ = false;
   joined_ranks_.clear();
   for (const RankInfo& info : next.joined) joined_ranks_.push_back(info.rank);
   generation_ = next.number;
@@ -337,7 +364,7 @@ void TcpBackend::set_elastic(bool enabled) {
   loop_.run([&] {
     elastic_ = enabled;
     control_plane_.set_elastic(enabled);
-    if (!enabled) return rendezvous_.stop_advertising();
+    if (!enabled) return rendezvous_->stop_advertising();
     advertise();
   });
 }
@@ -356,6 +383,8 @@ void TcpBackend::fail(int failed_rank, const std::string& message) {
 }
 
 bool TcpBackend::accepts(const Hello& client) {
+  if (client.purpose > ConnectionKind::probe) return connects_sites();
+  if (client.purpose == ConnectionKind::probe && connects_sites()) return true;
   if (client.purpose != ConnectionKind::data) return control_plane_.expects(client);
   return transport_ && client.epoch == hello_.epoch && client.config_hash == hello_.config_hash &&
          transport_->accepts_from(static_cast<int>(client.rank)) && client.index < settings_.streams;
@@ -364,8 +393,9 @@ bool TcpBackend::accepts(const Hello& client) {
 void TcpBackend::on_connected(AuthenticatedPeer peer) {
   const Hello& client = peer.hello;
   if (client.purpose != ConnectionKind::data) {
-    rendezvous_.record_client(client);
-    return client.purpose == ConnectionKind::probe ? void() : control_plane_.accept(std::move(peer));
+    const bool is_control = client.purpose < ConnectionKind::probe;
+    rendezvous_->on_client(peer);
+    return is_control ? control_plane_.accept(std::move(peer)) : void();
   }
   if (transport_) transport_->adopt(static_cast<int>(client.rank), client.index, std::move(peer.stream));
 }
@@ -381,9 +411,9 @@ void TcpBackend::dial(int peer, int index) {
 void TcpBackend::try_dial(const std::shared_ptr<PendingDial>& pending) {
   const auto is_stale = [this, pending] { return !transport_ || pending->local.epoch != hello_.epoch; };
   if (is_stale()) return;
-  const Target target{members_.member(pending->peer).address, members_.port(pending->peer), pending->peer,
-                      std::max(1.0, pending->until_s - monotonic_seconds())};
-  rendezvous_.dial(target, pending->local, [this, pending, is_stale](DialResult result) {
+  const Target target =
+      rendezvous_->target(pending->peer, std::max(1.0, pending->until_s - monotonic_seconds()));
+  rendezvous_->dial(target, pending->local, [this, pending, is_stale](DialResult result) {
     if (is_stale()) return;
     if (result.stream)
       return transport_->adopt(pending->peer, pending->local.index, std::move(result.stream));

@@ -12,16 +12,26 @@
 
 namespace tacit::tcp {
 
+enum class Encryption : unsigned char { between_hosts, always, never };
+
+// See parse_site_settings().
+struct SiteSettings {
+  std::string name, join, advertise;
+  int port = 0;
+};
+
 struct JobSettings {
   Identity identity;
   std::string rendezvous;  // path of the rendezvous file; if empty, rank 0 listens on the master's port
   bool any_port = false;   // rank 0 picks a free port and publishes it in the file
-  std::string interface, tls;
+  std::string interface;
+  Encryption encryption = Encryption::between_hosts;
   double timeout_s = 300, heartbeat_timeout_s = 10;
   double start_timeout_s = 60;  // time allowed for all ranks to connect
   int streams = 1;
-  int min_ranks = 0;       // quorum needed to continue after a failure; 0 disables fault tolerance
-  bool restarted = false;  // this process was restarted, so the job is probably running
+  int min_ranks = 0;                 // quorum needed to continue after a failure; 0 disables fault tolerance
+  bool restarted = false;            // this process was restarted, so the job is probably running
+  std::optional<SiteSettings> site;  // set if the members are sites instead of the ranks of one launcher
   Environment environment = process_environment();
   std::shared_ptr<const std::ptrdiff_t> instance_index = {};  // index among the backends of this process
 };

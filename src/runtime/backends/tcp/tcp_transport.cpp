@@ -186,6 +186,7 @@ std::optional<Destination> TcpTransport::Connection::match(const Frame& frame) {
 void TcpTransport::Connection::complete(const Frame& frame) {
   const Lock lock(transport_.mutex_);
   receive_queue_.complete(frame);
+  transport_.members_.count_traffic(0, header_bytes + frame.length);
   transport_.completions_.add(
       {true, peer_, frame.tag(), frame.offset, frame.offset + frame.length, frame.total});
 }
@@ -317,6 +318,7 @@ void TcpTransport::Connection::write_rest() {
 void TcpTransport::Connection::on_batch_written() {
   for (const Frame& frame : send_queue.frames()) {
     if (frame.kind != FrameKind::chunk) continue;
+    transport_.members_.count_traffic(header_bytes + frame.length, 0);
     transport_.completions_.add(
         {false, peer_, frame.tag(), frame.offset, frame.offset + frame.length, frame.total});
   }
@@ -410,6 +412,19 @@ void TcpTransport::adopt(int global, int index, std::unique_ptr<Stream> stream) 
 void TcpTransport::report_failure(int peer, const std::string& message) {
   provider_.fail(global_rank(peer), message);
   wake();
+}
+
+// A site on its own never waits, so this is its only chance to notice that it must leave.
+bool TcpTransport::membership_changed() const {
+  const std::optional<std::string> failure = members_.is_open() ? members_.failure() : std::nullopt;
+  if (failure) throw_failure(*failure, members_.failure_kind());
+  return members_.has_pending_change();
+}
+
+bool TcpTransport::recovers_from_timeout(int peer) {
+  if (!members_.is_open() || options_.members.size() < 2) return false;
+  report_failure(peer >= 0 ? peer : options_.rank == 0 ? 1 : 0, "no data has arrived from it in time");
+  return true;
 }
 
 void TcpTransport::wake() {

@@ -114,6 +114,7 @@ class TcpTransport final : public Transport {
   void send(const SendOp& op) override;
   void receive(const ReceiveOp& op) override;
   bool wait(const std::atomic<int>& pending, double seconds) override;
+  bool recovers_from_timeout(int peer) override;
   void publish(const Status& status) override {
     Status translated = status;
     if (translated.peer >= 0) translated.peer = global_rank(translated.peer);
@@ -125,7 +126,7 @@ class TcpTransport final : public Transport {
   [[nodiscard]] int global_rank(int rank) const override {
     return options_.members[static_cast<std::size_t>(rank)];
   }
-  [[nodiscard]] bool membership_changed() const override { return members_.has_pending_change(); }
+  [[nodiscard]] bool membership_changed() const override;
 
  private:
   using Lock = CompletionQueue::Lock;

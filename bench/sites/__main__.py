@@ -1,0 +1,120 @@
+"""Measures jobs of sites on virtual hosts. Results are cached, so an interrupted benchmark resumes. See docs/results/benchmarks.md.
+
+lora     Trainer with LoRA on four sites behind firewalls, with a failure and a late join, against an undisturbed run
+speeds   throughput and time to a loss if a third site has a third of the speed
+traffic  bytes between sites with one and with two ranks each, and a packet capture
+faults   random faults in jobs of two to four sites
+"""
+
+import argparse
+import collections
+import contextlib
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path += [str(ROOT / "bench/efficiency"), str(ROOT / "tests/python")]
+
+from runs import Cache
+
+RTT_MS, BURST_BYTES, RATIO = 50, 2 * 1514, 30
+SMALL_PARAMETERS, SMALL_STEP_S = 108_672, 0.1  # of small_model.py
+LORA_MODEL, LORA_BIT_PER_S = "distilbert/distilgpt2", 400_000
+SEEDS, FAULT_JOBS, FAULTS_PER_JOB = range(3), 10, 54
+
+
+def measure(cache, script, hosts, bit_per_s, **config):
+    """Returns the result of a script that runs inside of scripts/hosts."""
+    key = f"{script} {json.dumps(config)}"
+    if key not in cache.results:
+        print(key, file=sys.stderr)
+        command = [ROOT / "scripts/hosts", f"-n={hosts}", f"--rate={bit_per_s:.0f}bit", f"--burst={BURST_BYTES}",
+                   f"--rtt-ms={RTT_MS}",
+                   sys.executable, "-B", Path(__file__).with_name(f"{script}.py"), json.dumps(config)]
+        cache.add(key, json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
+    return cache.results[key]
+
+
+def small_model(cache, **config):
+    """Uses the link on which an all-reduce between two sites takes RATIO steps."""
+    return measure(cache, "small_model", len(config["speeds"]), 32 * SMALL_PARAMETERS / (RATIO * SMALL_STEP_S),
+                   step_s=SMALL_STEP_S, **config)
+
+
+def lora(cache):
+    from huggingface_hub import snapshot_download  # the hosts cannot reach the Hub
+    os.environ["PRETRAINED"] = snapshot_download(LORA_MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    print("| Run | Sequences | Validation loss | Adapters | R | Goodput | Round trip under load |")
+    print("| --- | --: | --: | --- | --: | --: | --: |")
+    for name, disturbed in (("Undisturbed", False), ("Failure and late join", True)):
+        run = measure(cache, "lora", 4, LORA_BIT_PER_S, disturbed=disturbed, bit_per_s=LORA_BIT_PER_S)
+        print(f"| {name} | {run['sequences']} | {run['loss']:.4f} | {run['distinct_adapters']} distinct of {run['sites']} | {run['ratio']:.0f} "
+              f"| {run['goodput']:.2f} | {run['round_trip_ms']:.0f} ms |")
+
+
+def time_to(curve, loss):
+    """Returns the time at which a curve of (seconds, loss) first reaches a loss, interpolated."""
+    for (before_s, above), (after_s, below) in zip(curve, curve[1:]):
+        if below <= loss:
+            return before_s + (after_s - before_s) * (above - loss) / (above - below)
+    return float("inf")
+
+
+def speeds(cache):
+    print("| Data | Sites | Throughput | Final loss | Seconds to the target |\n| --- | --- | --: | --: | --: |")
+    for iid in (True, False):
+        runs = {name: [small_model(cache, speeds=speeds, iid=iid, seed=seed, seconds=100) for seed in SEEDS]
+                for name, speeds in (("1 : 1", [1, 1]), ("1 : 1 : 1/3", [1, 1, 1 / 3]))}
+        targets = [1.01 * run["curve"][-1][1] for run in runs["1 : 1"]]  # the curves are flat at their ends
+        for name, results in runs.items():
+            times = [time_to(run["curve"], target) for run, target in zip(results, targets)]
+            print(f"| {'IID' if iid else 'Non-IID'} | {name} | {statistics.fmean(run['throughput'] for run in results):.1%} "
+                  f"| {', '.join(format(run['curve'][-1][1], '.3f') for run in results)} | {', '.join(f'{t:.0f}' for t in times)} |")
+
+
+def traffic(cache):
+    print("| Method | Ranks per site | Bytes per step | Other ports | Plaintext |\n| --- | --- | --: | --- | --- |")
+    for method in ("auto", 'schedule = "every(50)"'):
+        for name, ranks, parallel in (("1", 1, None), ("2, DDP", 2, "ddp"), ("2, FSDP2", 2, "fsdp")):
+            run = small_model(cache, speeds=[1, 1], seconds=60, method=method, ranks=ranks, parallel=parallel, captures=True)
+            print(f"| {'auto' if method == 'auto' else 'local'} | {name} | {run['bytes_per_step']:,.0f} | {run['other_ports'] or 'none'} "
+                  f"| {run['plaintext'] or 'none'} |")
+
+
+def faults(cache):
+    from site_faults import inject_faults
+    totals = collections.Counter()
+    for seed in range(FAULT_JOBS):
+        if (key := f"faults seed={seed}") not in cache.results:
+            with tempfile.TemporaryDirectory() as directory, contextlib.redirect_stdout(sys.stderr):
+                cache.add(key, inject_faults(directory, seed, FAULTS_PER_JOB))
+        totals.update(cache.results[key])
+    print(", ".join(f"{name}: {count}" for name, count in totals.items()))
+
+
+def main():
+    parts = {function.__name__: function for function in (lora, speeds, traffic, faults)}
+    parser = argparse.ArgumentParser("scripts/bench sites", description=__doc__,
+                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run (default: all)")
+    parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose name matches")
+    parser.add_argument("--results", type=Path, default=ROOT / "bench/results/sites.jsonl", metavar="FILE", help="cache file")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.parts) - set(parts):
+        parser.error(f"unknown part {unknown.pop()}; choose from {', '.join(parts)}")
+    if "TACIT_DATA" not in os.environ and arguments.parts != ["faults"]:
+        sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/ and wikitext-2/.")
+    cache = Cache(arguments.results)
+    if arguments.rerun:
+        cache.drop(arguments.rerun)
+    for name in arguments.parts or parts:
+        parts[name](cache)
+        print(flush=True)
+
+
+main()

@@ -1,0 +1,99 @@
+"""Runs examples/sites/with_trainer.py under torchrun on each virtual host, inside scripts/hosts. Prints the result as JSON.
+
+Hosts 2 and 3 accept no connections, and reach each other by WireGuard through host 1. In a disturbed run, host 3 is killed and
+restarted, and host 4 joins late, without WireGuard.
+"""
+
+import json
+import os
+import pathlib
+import re
+import secrets
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+
+from safetensors.numpy import load_file
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT / "tests/hosts"))
+
+import firewalls
+
+SEQUENCES, POLL_S = 6000, 5
+
+
+def start(host, directory):
+    data = pathlib.Path(os.environ["TACIT_DATA"], "wikitext-2").resolve()
+    command = [sys.executable, "-B", "-m", "torch.distributed.run", "--standalone", ROOT / "examples/sites/with_trainer.py",
+               data / "train.txt", data / "valid.txt", "--model", os.environ["PRETRAINED"], f"--out={directory}/host{host}/out",
+               f"--sequences={SEQUENCES}", "--min-sites=2"]
+    join = {1: "", 4: "host1"}.get(host, firewalls.HUB)
+    with open(f"{directory}/log{host}", "a") as log:
+        return subprocess.Popen(["on-host", str(host), *command], stdout=log, stderr=log, env=os.environ | {"TACIT_JOIN": join})
+
+
+def kill(process):
+    """Kills torchrun and its worker, which has its own process group."""
+    workers = pathlib.Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+    for pid in (process.pid, *map(int, workers)):
+        os.kill(pid, signal.SIGKILL)
+    process.wait()
+
+
+def reports():
+    """Returns the reports of the sites that have not finished."""
+    done = subprocess.run(["on-host", "1", os.environ["TACIT_PROGRAM"], "status", "--json"], capture_output=True, text=True)
+    members = [site for site in json.loads(done.stdout or "{}").get("sites", []) if site["is_member"]]
+    return [site["report"] for site in members if site.get("report", {}).get("step_s") and site["report"]["state"] != "finished"]
+
+
+def supervise(sites, directory, disturbed):
+    """Waits for the sites. Returns the samples that the members could have processed, and their step times."""
+    capacity, step_times, events, polled_s = 0, [], [0.2, 0.55] if disturbed else [], time.monotonic()
+    while any(process.poll() is None for process in sites.values()):
+        if any(process.poll() for process in sites.values()):
+            sys.exit("".join(path.read_text()[-3000:] for path in pathlib.Path(directory).glob("log*")))
+        time.sleep(POLL_S)
+        current = reports()
+        capacity += (time.monotonic() - polled_s) * sum(report["samples_per_s"] for report in current)
+        step_times += [report["step_s"] for report in current]
+        polled_s = time.monotonic()
+        if events and any(report["job_samples"] > events[0] * SEQUENCES for report in current):
+            host = 3 if events.pop(0) < 0.5 else 4
+            if host in sites:
+                kill(sites[host])
+                time.sleep(15)
+            sites[host] = start(host, directory)
+    return capacity, step_times
+
+
+def main():
+    config = json.loads(sys.argv[1])
+    os.environ.update(TACIT_SECRET=secrets.token_hex(32), OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
+    with tempfile.TemporaryDirectory() as directory:
+        for host in (2, 3):
+            firewalls.refuse_inbound(host)
+        firewalls.start_wireguard(directory)
+        ping = subprocess.Popen(["on-host", "2", "ping", "-i", "2", "host1"], stdout=subprocess.PIPE, text=True)
+        sites = {host: start(host, directory) for host in (1, 2, 3)}
+        capacity, step_times = supervise(sites, directory, config["disturbed"])
+        ping.send_signal(signal.SIGINT)
+        round_trips = [float(ms) for ms in re.findall(r"time=([\d.]+)", ping.communicate()[0])]
+        logs = [pathlib.Path(directory, f"log{host}").read_text() for host in sites]
+        print(*re.findall(r"tacit: .*", logs[0]), sep="\n", file=sys.stderr)
+        files = [pathlib.Path(directory, f"host{host}/out/adapter_model.safetensors") for host in sites]
+        sequences, loss = re.search(r"(\d+) sequences, validation loss (\S+)", logs[0]).groups()
+        all_reduce_s = 2 * (len(sites) - 1) / len(sites) * 8 * sum(t.nbytes
+                                                                   for t in load_file(files[0]).values()) / config["bit_per_s"]
+        print(json.dumps({"sites": len(sites), "distinct_adapters": len({file.read_bytes() for file in files}),
+                          "sequences": int(sequences),
+                          "loss": float(loss), "ratio": round(all_reduce_s / statistics.median(step_times), 1),
+                          "goodput": round(int(sequences) / capacity, 3), "round_trip_ms": statistics.median(round_trips),
+                          "joins": logs[0].count("has joined")}))
+
+
+main()

@@ -1,0 +1,359 @@
+"""Connects independent training jobs, the sites, over a slow link."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import time
+import warnings
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar, cast
+
+import torch
+
+from . import _frozen, _shards
+from ._errors import ConfigError, Error, TimeoutError, warn
+from ._masters import is_adaptive
+from ._methods import MethodLike
+from ._session import Session
+from ._site_model import Ranks, SiteModel
+from ._site_sampler import SiteSampler, find_batch_sampler
+from ._site_thread import Offer, Settings, SiteThread
+
+_Result = TypeVar("_Result")
+_WAIT_S = 0.5  # between messages to the other ranks of the site, while rank 0 waits
+_FINGERPRINTED_BATCHES = 8
+_MAX_THREADS = 8
+
+
+class _Decision(NamedTuple):
+    """What rank 0 tells the other ranks of its site."""
+
+    offer: Offer | None
+    must_wait: bool
+    samples: int
+    sites: tuple[str, ...]
+    share: tuple[float, float]
+
+
+class Site:
+    """Makes a training script one site of a job, whose sites train a shared model over a slow link.
+
+    ```python
+    site = tacit.torch.Site(model, optimizer, join="first.example.org", batch_size=32, steps=10_000)
+    site.shard(loader)
+    while not site.finished:
+        ...  # the training loop, unchanged
+    site.end()
+    ```
+
+    A site is an ordinary job: one process, or all ranks of the default process group, with DistributedDataParallel or
+    `fully_shard`. Sites train at their own speeds, and may join, fail and return at any time. All ranks of a site must call the
+    constructor and each method together. Create the site after loading any checkpoint. The constructor returns once the site
+    has the job's model.
+
+    Args:
+        model: The model, on its final device and with any adapters added. Its trainable parameters are synchronized, and its
+            frozen parameters must be the same on all sites.
+        optimizer: Its optimizer. It is not wrapped; the site acts after each of its steps.
+        method: "auto", `tacit.LocalSGD`, `tacit.DiLoCo` or `tacit.SparseLoCo`. Periods count the steps of a typical site.
+        batch_size: The samples that one rank processes per optimizer step.
+        steps: The steps that this site would take on its own. The job is `finished` once all sites together have processed as
+            many samples.
+        scheduler: A learning rate scheduler that the script steps once per optimizer step. It is advanced for the other
+            sites' samples too, so that it follows `step`.
+        state: The result of `state_dict` for the weights that the model has loaded. A job continues from the most advanced
+            model of any of its sites.
+        join: The address of any other site as "HOST[:PORT]", or several separated by commas. Default: TACIT_JOIN. A site
+            without one starts the job.
+        name: A name that is unique in the job and stays the same when the site restarts. Default: TACIT_SITE, or the host name.
+        port: The port on which rank 0 listens. Default: TACIT_PORT, or 29600.
+        advertise: The "HOST[:PORT]" at which other sites reach that port. Default: TACIT_ADVERTISE, or the address from which
+            this site connects.
+        min_sites: Training pauses while the job has fewer sites.
+        timeout_s: The time for which training may pause, or the site may look for its job, before that is an error.
+        heartbeat_timeout_s: The time after which an unreachable site is dropped.
+        stall_timeout_s: The time after which a site that blocks the others is dropped. A site also pauses once it has trained
+            for this long while a round was pending.
+        streams: The number of TCP connections to each site.
+
+    Raises:
+        tacit.ConfigError: A setting or the sharding is unsupported, or the secret, version, method, shapes or frozen weights
+            differ from the job's.
+        tacit.TimeoutError: No site answered within `timeout_s`.
+    """
+
+    def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, method: MethodLike = "auto", *, batch_size: int,
+                 steps: int | None = None, scheduler: torch.optim.lr_scheduler.LRScheduler | None = None,
+                 state: Mapping[str, int] | None = None, join: str | None = None, name: str | None = None,
+                 port: int | None = None, advertise: str | None = None, min_sites: int = 1, timeout_s: float = 1800,
+                 heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1) -> None:
+        if not isinstance(model, torch.nn.Module) or not hasattr(optimizer, "param_groups"):
+            raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
+        if hasattr(optimizer, "session"):
+            raise ConfigError("a site needs the plain optimizer, not a tacit.torch.Optimizer")
+        if batch_size < 1 or (steps is not None and steps < 1):
+            raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}")
+        model = _shards.unwrap(model)
+        while isinstance(getattr(optimizer, "optimizer", None), torch.optim.Optimizer):  # a framework's wrapper
+            optimizer = optimizer.optimizer  # type: ignore[attr-defined]
+        self._optimizer, self._scheduler, self._steps, self._timeout_s = optimizer, scheduler, steps, timeout_s
+        self._ranks = Ranks()
+        self._batch_size = batch_size * self._ranks.size
+        self._model = SiteModel(model, optimizer, self._ranks)
+        self._latest = _Decision(None, False, int(state["samples"]) if state else 0, (), (0.0, 1.0))
+        self._shared_samples: int | None = None  # within `shared_model`
+        self._finished = self._job_has_ended = self._has_stepped = False
+        self._thread: SiteThread | None = None
+        self._hooks: list[Any] = []
+        backend = {"join": _setting(join, "TACIT_JOIN"), "name": _setting(name, "TACIT_SITE"), "streams": streams,
+                   "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
+                   "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s}
+        options: dict[str, Any] = {"adaptive_optimizer": is_adaptive(optimizer),
+                                   "threads": min(torch.get_num_threads(), _MAX_THREADS)}
+        settings = Settings(backend, lambda spec: Session(method, backend=spec, **options),
+                            {"the checksum of the frozen parameters": self._model.frozen_checksum()}, self._batch_size,
+                            min_sites, timeout_s)
+        if self._ranks.rank == 0:
+            self._thread = SiteThread(self._model.copy, self._latest.samples, settings)
+        atexit.register(self._at_exit)
+        self._synchronize(until=lambda offer: offer.discards)
+        self._follow_schedule(self.step)
+        self._hooks += [optimizer.register_step_post_hook(lambda *_: self._after_step()),
+                        model.register_load_state_dict_pre_hook(_refuse_load),
+                        model.register_forward_pre_hook(_Fingerprint(self._thread), with_kwargs=True)]
+        self._resumed_s = time.monotonic()
+
+    @property
+    def samples(self) -> int:
+        """The samples that all sites together have processed, as far as this site knows."""
+        return self._latest.samples
+
+    @property
+    def step(self) -> int:
+        """The job's progress: `samples`, counted in steps of this site."""
+        return self.samples // self._batch_size
+
+    @property
+    def finished(self) -> bool:
+        """Whether the job has reached `steps`, or has ended. It is the same on all ranks of the site."""
+        return self._finished
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        """The names of the job's current sites."""
+        return self._latest.sites
+
+    @property
+    def holds_shared_model(self) -> bool:
+        """Whether the parameters are those of the shared model, as they are within `shared_model` and after `end`."""
+        return self._shared_samples is not None or (self._job_has_ended and not self._hooks)
+
+    def shard(self, loader: torch.utils.data.DataLoader[Any], seed: int = 0) -> None:
+        """Replace a loader's sampler with one that divides the dataset among the sites, in proportion to their speeds.
+
+        A pass over the loader keeps its length. Sites that join or leave change the division as training continues.
+
+        Args:
+            loader: A loader with a RandomSampler, SequentialSampler or DistributedSampler, possibly prepared by Accelerate.
+            seed: Random seed, which must be the same on all sites.
+
+        Raises:
+            tacit.ConfigError: The loader has another kind of sampler or dataset.
+        """
+        batch_sampler, is_divided = find_batch_sampler(loader)
+        if batch_sampler is None:
+            raise ConfigError("only a DataLoader with a RandomSampler, SequentialSampler or DistributedSampler can be sharded; "
+                              "give each site its own data or random seed instead")
+        old = batch_sampler.sampler
+        shuffles = getattr(old, "shuffle", not isinstance(old, torch.utils.data.SequentialSampler))
+        ranks = (0, 1) if is_divided else (self._ranks.rank, self._ranks.size)
+        batch_sampler.sampler = SiteSampler(len(loader.dataset), len(old), self.samples,  # type: ignore[arg-type]
+                                            lambda: self._latest.share, ranks, seed if shuffles else None)
+
+    @contextlib.contextmanager
+    def shared_model(self) -> Iterator[None]:
+        """Replace the parameters with those of the shared model for the duration of the block, to evaluate or save it.
+
+        The other sites keep training. Running statistics, such as those of batch normalization, remain this site's own.
+        """
+        if not self._hooks or self._shared_samples is not None:
+            yield
+            return
+        snapshot = None
+
+        def poll() -> int | None:
+            nonlocal snapshot
+            assert self._thread is not None
+            snapshot = self._thread.snapshot(_WAIT_S)
+            return snapshot[1] if snapshot else None
+
+        while (samples := self._on_rank_0(poll)) is None:
+            self._synchronize()
+        previous = self._model.replace(snapshot[0] if snapshot else {})
+        self._shared_samples, snapshot = samples, None
+        try:
+            yield
+        finally:
+            self._model.restore(previous)
+            self._shared_samples, self._resumed_s = None, time.monotonic()
+
+    def state_dict(self) -> dict[str, int]:
+        """Return the state to save with the model. Call it within `shared_model`, or after `end`. Any rank may call this alone.
+
+        Raises:
+            tacit.Error: The model holds this site's own weights, from which a job cannot resume.
+        """
+        if self._hooks and self._shared_samples is None:
+            raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
+        return {"samples": self.samples if self._shared_samples is None else self._shared_samples}
+
+    def end(self) -> None:
+        """Contribute this site's last steps and wait until all sites have finished. They then hold the same model."""
+        if not self._hooks:
+            return
+        if self._job_has_ended:  # the script may have taken further steps
+            self._model.exchange(Offer(discards=True))
+        else:
+            if self._thread is not None:
+                self._thread.finish()
+            self._synchronize(until=lambda offer: offer.is_final)
+        self.close()
+
+    def close(self) -> None:
+        """Leave the job at once. The other sites continue if they are a majority. Any rank may call this alone."""
+        atexit.unregister(self._at_exit)
+        while self._hooks:
+            self._hooks.pop().remove()
+        if self._thread is not None:
+            self._thread.close()
+
+    def __enter__(self) -> Site:
+        """Return this object."""
+        return self
+
+    def __exit__(self, exception_type: type[BaseException] | None, *_: object) -> None:
+        """Call `end`, or `close` if the block raised an exception."""
+        self.close() if exception_type else self.end()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_step(self) -> None:
+        lr = max(float(group["lr"]) for group in self._optimizer.param_groups)
+        if self._shared_samples is not None:
+            raise Error("the optimizer must not step within `with site.shared_model():`")
+        if self._job_has_ended:
+            return
+        if self._thread is not None:
+            self._thread.count_step(time.monotonic() - self._resumed_s, lr)
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._model.check_replicas()
+        self._synchronize()
+        self._follow_schedule(self.step - 1)  # the script steps the scheduler next
+        self._resumed_s = time.monotonic()
+
+    def _synchronize(self, until: Callable[[Offer], bool] | None = None) -> None:
+        """Serve the current offer, if any. Continue while training must pause, and until an offer satisfies `until`."""
+        begin, reported, wait_s = time.monotonic(), set[str](), 0.0
+        try:
+            while True:
+                decision = self._latest = self._on_rank_0(functools.partial(self._decide, wait_s, begin, reported))
+                if decision.offer is not None:
+                    self._serve(decision.offer)
+                    until = None if until is None or until(decision.offer) else until
+                if self._job_has_ended or (until is None and not decision.must_wait):
+                    break
+                wait_s = _WAIT_S
+        except BaseException:
+            self.close()  # the copy of the model may be partly updated
+            raise
+        self._finished = self._finished or self._job_has_ended or (self._steps is not None and self.step >= self._steps)
+
+    def _decide(self, wait_s: float, begin: float, reported: set[str]) -> _Decision:
+        thread = self._thread
+        assert thread is not None
+        before = time.monotonic()
+        offer = thread.claim(wait_s)
+        thread.count_wait(time.monotonic() - before if self._hooks else 0)
+        obstacle = thread.obstacle()
+        if obstacle and time.monotonic() > begin + 2 and obstacle not in reported and self.sites:
+            reported.add(obstacle)
+            warn(f"training is paused, because {obstacle}")
+        if obstacle and self.sites and time.monotonic() > begin + self._timeout_s:
+            raise TimeoutError(f"training was paused for {self._timeout_s:g} s, because {obstacle}")
+        unsent = 0 if offer is not None and offer.discards else thread.unsent.count * self._batch_size
+        sites = thread.site_names()
+        if sites and not self.sites:
+            warn(thread.describe_job())
+        return _Decision(offer, bool(obstacle), thread.samples + unsent, sites, thread.data_share())
+
+    def _serve(self, offer: Offer) -> None:
+        begin = time.monotonic()
+        if offer.gives or offer.takes or offer.discards:
+            self._model.exchange(offer)
+        if offer.resets:
+            self._optimizer.state.clear()
+        self._job_has_ended = offer.is_final
+        if self._thread is not None:
+            self._thread.release(time.monotonic() - begin)
+
+    def _on_rank_0(self, function: Callable[[], _Result]) -> _Result:
+        """Return the result of rank 0's call on all ranks, or raise its error."""
+        result: Any = None
+        error = None
+        try:
+            result = function() if self._ranks.rank == 0 else None
+        except Error as caught:
+            error = caught
+        result, error = self._ranks.broadcast((result, error))
+        if error is not None:
+            raise error
+        return cast(_Result, result)
+
+    def _follow_schedule(self, step: int) -> None:
+        scheduler = self._scheduler
+        if scheduler is None or scheduler.last_epoch >= (step := min(step, (self._steps or step + 1) - 1)):
+            return
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about stepping before the optimizer
+            for _ in range(step - scheduler.last_epoch):
+                scheduler.step()
+
+    def _at_exit(self) -> None:
+        if self._ranks.rank == 0 and not self._job_has_ended:
+            warn("this site is leaving its job without having called end(), so its model is not the final one")
+        self.close()
+
+
+class _Fingerprint:
+    """A forward hook that records the first training batches, so that sites can notice if theirs are the same."""
+
+    def __init__(self, thread: SiteThread | None) -> None:
+        self._thread = thread
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _Fingerprint, (None,)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def __call__(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        if self._thread is None or len(self._thread.fingerprints) >= _FINGERPRINTED_BATCHES or not torch.is_grad_enabled():
+            return
+        if sums := [_frozen.checksum(value) for value in (*args, *kwargs.values()) if isinstance(value, torch.Tensor)]:
+            self._thread.fingerprints.append(zlib.crc32(repr(sums).encode()))
+
+
+def _refuse_load(*_: object) -> None:
+    raise ConfigError("weights that are loaded now would be sent as an update; load the checkpoint before creating the site")
+
+
+def _setting(value: object, variable: str) -> str:
+    return os.environ.get(variable, "") if value is None else str(value)
+
+
+def _port(text: str) -> int:
+    if text and not text.isdigit():
+        raise ConfigError(f"the port must be a number, got {text!r}")
+    return int(text or 0)

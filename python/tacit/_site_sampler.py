@@ -1,0 +1,62 @@
+"""Divides a dataset among the sites of a job, in proportion to their speeds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+_GOLDEN = 0x9E3779B97F4A7C15  # 2^64 / golden ratio; its multiples spread evenly over any interval
+
+
+class SiteSampler(torch.utils.data.Sampler[int]):
+    """Yields a site's share of an endless sequence of shuffled epochs that is the same on all sites.
+
+    Each position in the sequence maps to a point in [0, 1), and belongs to the site whose interval contains that point.
+    Intervals are proportional to speed, so all sites move through the sequence together without any coordination.
+
+    Args:
+        size: The number of samples in the dataset.
+        length: The number of samples in one pass of this sampler.
+        position: The position in the sequence at which to start.
+        share: Returns the site's current interval, which must be the same on all of its ranks.
+        ranks: This rank, and the number of ranks that divide the site's samples.
+        seed: Random seed, or None to keep the order of the dataset.
+    """
+
+    def __init__(self, size: int, length: int, position: int, share: Callable[[], tuple[float, float]], ranks: tuple[int, int],
+                 seed: int | None) -> None:
+        self._size, self._length, self._position, self._share, self._ranks, self._seed = size, length, position, share, ranks, seed
+        self._epoch, self._order = -1, torch.empty(0)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[int]:
+        rank, count = self._ranks
+        for _ in range(self._length):
+            yield [self._next() for _ in range(count)][rank]
+
+    def _next(self) -> int:
+        low, high = self._share()
+        while not low <= self._position * _GOLDEN % 2**64 / 2**64 < high:
+            self._position += 1
+        epoch, offset = divmod(self._position, self._size)
+        self._position += 1
+        if self._seed is None:
+            return offset
+        if epoch != self._epoch:
+            generator = torch.Generator().manual_seed(1_000_003 * self._seed + epoch)
+            self._epoch, self._order = epoch, torch.randperm(self._size, generator=generator)
+        return int(self._order[offset])
+
+
+def find_batch_sampler(loader: Any) -> tuple[Any, bool]:
+    """Return the loader's BatchSampler if its sampler is a standard one, and whether Accelerate divides its batches among ranks."""
+    outer = getattr(loader, "batch_sampler", None)
+    inner: Any = getattr(outer, "batch_sampler", outer)
+    standard = (torch.utils.data.RandomSampler, torch.utils.data.SequentialSampler, torch.utils.data.DistributedSampler)
+    is_supported = isinstance(getattr(inner, "sampler", None),
+                              standard) and type(inner.sampler).__name__ != "DistributedSamplerWrapper"
+    return inner if is_supported else None, inner is not outer

@@ -1,0 +1,97 @@
+"""Sites for Lightning."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import Any
+
+from lightning.pytorch import Callback, LightningModule, Trainer
+
+from .._errors import ConfigError, warn
+from .._site_sampler import find_batch_sampler
+from ..torch import Site
+
+
+class SiteCallback(Callback):
+    """Makes a Lightning Trainer one site of a job.
+
+    ```python
+    trainer = Trainer(max_steps=10_000, callbacks=[SiteCallback(join="first.example.org")])
+    ```
+
+    The sites divide the dataset, and together process as many samples as the Trainer would alone. A scheduler with the interval
+    "step" follows their joint progress. Validation and checkpoints use the shared model, which is also the model after `fit`.
+
+    Args:
+        **options: Arguments of `tacit.torch.Site`. `batch_size` is required unless the DataLoader has one.
+
+    Attributes:
+        site: The site, from the start of training.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        self._options = options
+        self._shared = contextlib.ExitStack()  # open during validation
+        self._resumed: dict[str, int] | None = None
+        self.site: Site | None = None
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Join the job."""
+        loader: Any = trainer.train_dataloader
+        if len(trainer.optimizers) != 1 or not (getattr(loader, "batch_size", None) or "batch_size" in self._options):
+            raise ConfigError("SiteCallback needs exactly one optimizer, and a DataLoader with a batch size or else `batch_size`")
+        configs = trainer.lr_scheduler_configs
+        per_step = (c.scheduler for c in configs if c.interval == "step" and c.frequency == 1 and not c.reduce_on_plateau)
+        scheduler = next(per_step, None)
+        if len(configs) > (scheduler is not None):
+            warn("only one scheduler with the interval 'step' follows the progress of all sites; others count this site's steps")
+        steps = trainer.estimated_stepping_batches
+        options: dict[str, Any] = {
+            "batch_size": (getattr(loader, "batch_size", None) or 0) * trainer.accumulate_grad_batches,
+            "steps": int(steps) if 0 < steps < math.inf else None,
+            "scheduler": scheduler,
+            "state": self._resumed,
+        }
+        self.site = Site(pl_module, trainer.optimizers[0], **options | self._options)
+        if find_batch_sampler(loader)[0] is not None:
+            self.site.shard(loader)
+            iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched with the old sampler
+
+    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
+        """Stop when the job is finished."""
+        assert self.site is not None
+        if self.site.finished:
+            trainer.should_stop = True
+            self.site.end()
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Switch to the shared model."""
+        if self.site is not None:
+            self._shared.enter_context(self.site.shared_model())
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Return to this site's own model."""
+        self._shared.close()
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Replace the checkpoint's weights with those of the shared model."""
+        if self.site is not None:
+            with self.site.shared_model():
+                checkpoint["state_dict"] = {name: value.detach().to("cpu", copy=True) if hasattr(value, "detach") else value
+                                            for name, value in trainer.strategy.lightning_module_state_dict().items()}
+                checkpoint["tacit"] = self.site.state_dict()
+
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Read the job's progress."""
+        self._resumed = checkpoint.get("tacit")
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Wait for the other sites."""
+        assert self.site is not None
+        self.site.end()
+
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        """Leave the job."""
+        if self.site is not None:
+            self.site.close()

@@ -1,0 +1,57 @@
+"""Sites for Ray Train. Call these functions on all workers of a TorchTrainer."""
+
+from __future__ import annotations
+
+import pathlib
+import tempfile
+from collections.abc import Callable
+from typing import Any
+
+import ray.train
+import torch
+
+from .._shards import unwrap
+from ..torch import Site
+
+_FILE = "checkpoint.pt"
+
+
+def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> tuple[Site, Callable[..., None]]:
+    """Restore the run's latest checkpoint, if any, and make its workers one site of a job.
+
+    ```python
+    model = ray.train.torch.prepare_model(model)
+    site, report = prepare_site(model, optimizer, batch_size=32, steps=10_000)
+    ```
+
+    With a FailureConfig, Ray restarts a site whose worker has failed, and the site then rejoins.
+
+    Args:
+        model: The model from `ray.train.torch.prepare_model`.
+        optimizer: Its optimizer.
+        **options: Arguments of `tacit.torch.Site`.
+
+    Returns:
+        The site, and a replacement for `ray.train.report(metrics)` that also stores a checkpoint. That is a file "checkpoint.pt"
+            with the shared "model", and the states of the "optimizer", "scheduler" and "site".
+    """
+    objects: dict[str, Any] = {"model": unwrap(model), "optimizer": optimizer, "scheduler": options.get("scheduler")}
+    objects = {name: value for name, value in objects.items() if value is not None}
+    saved = {}
+    if checkpoint := ray.train.get_checkpoint():
+        with checkpoint.as_directory() as directory:
+            saved = torch.load(pathlib.Path(directory, _FILE), map_location="cpu")
+        for name, value in objects.items():
+            value.load_state_dict(saved[name])
+    options.setdefault("state", saved.get("site"))
+    site = Site(model, optimizer, **options)
+
+    def report(metrics: dict[str, Any]) -> None:
+        with site.shared_model(), tempfile.TemporaryDirectory() as directory:
+            is_first = ray.train.get_context().get_world_rank() == 0
+            if is_first:
+                torch.save({name: value.state_dict() for name, value in {**objects, "site": site}.items()},
+                           pathlib.Path(directory, _FILE))
+            ray.train.report(metrics, checkpoint=ray.train.Checkpoint.from_directory(directory) if is_first else None)
+
+    return site, report

@@ -1,0 +1,77 @@
+"""Sites for the Trainer of Hugging Face transformers, and its subclasses in TRL."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import torch
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_callback import ExportableState
+
+from .._site_sampler import find_batch_sampler
+from ..torch import Site
+
+
+class SiteCallback(TrainerCallback, ExportableState):
+    """Makes a Trainer one site of a job.
+
+    ```python
+    trainer = Trainer(model, arguments, train_dataset=dataset, callbacks=[SiteCallback(join="first.example.org")])
+    ```
+
+    The sites divide the dataset, and together process as many samples as `arguments` specifies. The learning rate follows their
+    joint progress. Evaluations and checkpoints use the shared model, which is also the model after `train`.
+
+    Args:
+        **options: Arguments of `tacit.torch.Site`.
+
+    Attributes:
+        site: The site, from the start of training.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        self._options = options
+        self._shared = contextlib.ExitStack()  # open from a request to evaluate or save until the next step
+        self.site: Site | None = None
+
+    def state(self) -> dict[str, Any]:
+        """Return what the Trainer stores with a checkpoint."""
+        is_saved = self.site is not None and self.site.holds_shared_model
+        return {"args": {}, "attributes": {}, "site": self.site.state_dict() if self.site and is_saved else None}
+
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
+        """Join the job."""
+        saved = (state.stateful_callbacks or {}).get(type(self).__name__) if state.global_step > 0 else None
+        batch_size = (state.train_batch_size or args.train_batch_size) * args.gradient_accumulation_steps
+        resumed = (saved or {}).get("site") or {"samples": state.global_step * batch_size * args.world_size}
+        scheduler = objects["lr_scheduler"]
+        follows = not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
+        options: dict[str, Any] = {"batch_size": batch_size, "steps": state.max_steps, "scheduler": scheduler if follows else None,
+                                   "state": resumed}
+        self.site = Site(objects["model"], objects["optimizer"], **options | self._options)
+        if find_batch_sampler(objects["train_dataloader"])[0] is not None:
+            self.site.shard(objects["train_dataloader"], args.seed if args.data_seed is None else args.data_seed)
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Return to this site's own model."""
+        self._shared.close()
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Stop when the job is finished, and switch to the shared model if the Trainer is about to evaluate or save."""
+        assert self.site is not None
+        if self.site.finished and not control.should_training_stop:
+            control.should_training_stop = True
+            control.should_save = control.should_save or args.save_strategy == "steps"
+        if control.should_training_stop:
+            self.on_train_end(args, state, control)
+        elif control.should_evaluate or control.should_save:
+            self._shared.enter_context(self.site.shared_model())
+
+    on_epoch_end = on_step_end
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Wait for the other sites."""
+        assert self.site is not None
+        self._shared.close()
+        self.site.end()

@@ -1,0 +1,454 @@
+#include "backends/tcp/sites.h"
+
+#include <fmt/ranges.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <array>
+#include <future>
+#include <nlohmann/json.hpp>
+#include <sstream>
+
+#include "backends/interface.h"
+#include "backends/tcp/control_plane.h"
+#include "base/system.h"
+#include "base/text.h"
+
+namespace tacit::tcp {
+namespace {
+
+using nlohmann::ordered_json;
+
+constexpr const char* job_name = "sites";  // the secret tells jobs apart
+constexpr double dial_s = 3, report_interval_s = 1;
+// A callback is renewed often while the other site may need one, and otherwise rarely.
+constexpr double unsettled_interval_s = 1, settled_interval_s = 10;
+// The first site waits this long for the callbacks of a job that is already running.
+constexpr double discovery_s = 3;
+
+// Returns all numeric addresses of a comma-separated list of HOST[:PORT].
+std::vector<Endpoint> resolve_endpoints(const std::string& list, const std::string& label, int default_port) {
+  std::vector<Endpoint> endpoints;
+  std::istringstream items(list);
+  for (std::string item; std::getline(items >> std::ws, item, ',');) {
+    const auto [host, port] = parse_host_port(label, item);
+    for (const std::string& address : resolve_host(host, "the address in `" + label + "`"))
+      endpoints.push_back({address, port.value_or(default_port)});
+  }
+  return endpoints;
+}
+
+std::string format_endpoint(const std::string& address, int port) {
+  if (address.empty()) return "";
+  return address.find(':') == std::string::npos ? fmt::format("{}:{}", address, port)
+                                                : fmt::format("[{}]:{}", address, port);
+}
+
+Secret secret_for(const std::vector<Endpoint>& endpoints, const Environment& environment) {
+  const Secret secret = secret_or_local(environment);
+  const auto is_local = [](const Endpoint& endpoint) { return is_loopback_host(endpoint.address); };
+  if (!secret.provided && !std::ranges::all_of(endpoints, is_local))
+    fail("connecting to a site on another host requires the job's secret: {}", secret_hint);
+  return secret;
+}
+
+// Returns the rank that a site of this name has had, or else an unused one, or else that of a former site.
+// The search starts at a hash of the name, so that sites that join at the same time rarely choose the same.
+int choose_rank(const ordered_json& status, const std::string& name) {
+  std::array<int, max_sites> use{};  // 1: a former site, 2: a member
+  for (const ordered_json& site : status.at("sites")) {
+    const int rank = site.at("rank").get<int>();
+    if (site.at("name") == name && rank > 0) return rank;
+    use.at(static_cast<std::size_t>(rank)) = site.at("is_member").get<bool>() ? 2 : 1;
+  }
+  std::size_t best = 0;
+  for (std::size_t k = 0; k + 1 < use.size(); ++k) {
+    const std::size_t rank = 1 + (fnv1a(name) / 2 + k) % (use.size() - 1);
+    if (best == 0 || use[rank] < use[best]) best = rank;
+  }
+  if (use[best] == 2) fail("the job already has {} sites, which is the maximum", max_sites);
+  return static_cast<int>(best);
+}
+
+// Returns whether the job of one site takes precedence over that of another, should both exist.
+bool outranks(const Hello& one, const Hello& other) {
+  if (one.started_ms == other.started_ms && !one.has_quorum) return false;  // their coordinators will merge
+  return std::tuple(one.has_quorum, other.started_ms, one.epoch, other.coordinator_rank) >
+         std::tuple(other.has_quorum, one.started_ms, other.epoch, one.coordinator_rank);
+}
+
+// A site keeps an idle connection, its callback, to every other site that it can reach. The other site uses
+// it in place of dialing, so a connection works if either side can dial. Callbacks also go to former members,
+// which is how a restarted site learns that its job is still running.
+class SiteRendezvous final : public Rendezvous {
+ public:
+  explicit SiteRendezvous(const Context& context);
+
+  bool find_running_job() override;
+  DialResult connect_to_coordinator() override;
+  void open() override;
+  DialResult connect_to_master() override { fail("a site can only start or join a job"); }
+  [[nodiscard]] Target target(int rank, double deadline_s) const override;
+  void complete(Hello& local) const override;
+  void on_client(AuthenticatedPeer& peer) override;
+  [[nodiscard]] std::string exchange_status(const std::string& report) override;
+
+ private:
+  struct Callback {
+    bool is_dialing = false;
+    double dialed_s = -settled_interval_s;
+    long number = 0;    // of the newest one
+    std::string error;  // of the last attempt
+  };
+
+  void tick();
+  void open_callback(int rank);
+  void on_contact(const Hello& other, const Endpoint& dialed);
+  void publish_report();
+  [[nodiscard]] bool is_member(int rank) const {
+    return std::ranges::count(members_.generation().members, rank) > 0;
+  }
+  [[nodiscard]] std::string job_status() const;
+
+  const std::vector<Endpoint> seeds_ = resolve_endpoints(settings_.site->join, "join", default_site_port);
+  // Guarded by the Membership mutex.
+  std::optional<Hello> found_;  // from a site of the running job
+  // Accessed on the event loop thread.
+  std::map<int, Endpoint> routes_;  // the seeds that have answered; they may differ from the known addresses
+  std::array<Callback, max_sites> callbacks_;
+  std::list<ControlChannel> status_clients_;
+  std::uint64_t started_ms_ = 0;
+  std::string script_report_ = "{}";
+  double reported_s_ = 0;
+  Timer timer_;
+};
+
+SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
+  const SiteSettings& site = *settings_.site;
+  const auto is_local = [](const Endpoint& seed) { return is_loopback_host(seed.address); };
+  if (!secret_.provided && !(site.advertise.empty() && std::ranges::all_of(seeds_, is_local)))
+    fail("connecting to a site on another host requires the job's secret: {}", secret_hint);
+  const std::string address = !secret_.provided ? "127.0.0.1"
+                              : settings_.interface.empty()
+                                  ? Listener::all_interfaces
+                                  : choose_external_interface(settings_.interface).address;
+  // Without an explicit port, further sites on one host take the following ones.
+  const int ports = site.port == 0 && identity_.rank > 0 ? max_sites : 1;
+  loop_.run([&] {
+    listener_ = make_listener(address, site.port == 0 ? default_site_port : site.port, ports);
+    endpoint_ = {"", listener_->port()};
+  });
+  if (!site.advertise.empty())
+    endpoint_ = resolve_endpoints(site.advertise, "advertise", endpoint_.port).front();
+  self_.host = site.name;
+  self_.address = endpoint_.address;
+  members_.set_member(identity_.rank, self_, endpoint_.port);
+}
+
+// Only the first site starts a job, and only if it has not belonged to one.
+bool SiteRendezvous::find_running_job() {
+  if (!seeds_.empty()) return true;
+  return members_.wait([this] { return found_.has_value(); }, discovery_s);
+}
+
+void SiteRendezvous::open() {
+  loop_.run([this] {
+    const auto now = std::chrono::system_clock::now().time_since_epoch();
+    started_ms_ =
+        static_cast<std::uint64_t>(std::chrono::duration_cast<std::chrono::milliseconds>(now).count());
+    tick();
+  });
+}
+
+DialResult SiteRendezvous::connect_to_coordinator() {
+  const double until_s = monotonic_seconds() + settings_.start_timeout_s;
+  std::string last_error = "no site has answered";
+  for (int round = 0; round == 0 || monotonic_seconds() < until_s; ++round) {
+    const auto has_found = [&] { return members_.wait([this] { return found_.has_value(); }, 0); };
+    for (std::size_t k = 0; k < seeds_.size() && !has_found(); ++k) {
+      const Endpoint& seed = seeds_[(k + static_cast<std::size_t>(round)) % seeds_.size()];
+      DialResult probe = dial_once({seed.address, seed.port, -1, dial_s}, ConnectionKind::probe);
+      if (!probe.stream) last_error = probe.error;
+      if (probe.stream) loop_.run([&] { probe.stream = nullptr, on_contact(probe.hello, seed); });
+    }
+    if (!members_.wait([this] { return found_.has_value(); }, backoff_s(round, identity_.rank))) continue;
+    Hello found;
+    members_.update([&] { found = *std::exchange(found_, {}); });
+    last_error = "the job still lists a previous process of this site";
+    if (found.coordinator_rank == identity_.rank) continue;
+    Target coordinator{found.coordinator.address, found.coordinator.port, found.coordinator_rank, dial_s,
+                       true};
+    loop_.run([&] {
+      if (routes_.contains(coordinator.rank)) coordinator = target(coordinator.rank, dial_s);
+    });
+    DialResult result = dial_once(coordinator, ConnectionKind::join);
+    last_error = "cannot connect to the job's coordinator at " + result.error;
+    if (!result.stream) continue;
+    loop_.run([&] { started_ms_ = result.hello.started_ms, tick(); });
+    return result;
+  }
+  fail<ErrorKind::timeout>("{}", last_error);
+}
+
+Target SiteRendezvous::target(int rank, double deadline_s) const {
+  const auto route = routes_.find(rank);
+  const Endpoint at =
+      route != routes_.end() ? route->second : Endpoint{members_.member(rank).address, members_.port(rank)};
+  return {at.address, at.port, rank, deadline_s, true};
+}
+
+void SiteRendezvous::complete(Hello& local) const {
+  local.listener = endpoint_;
+  local.started_ms = local.coordinator.port > 0 ? started_ms_ : 0;
+  local.has_quorum = members_.has_quorum();
+  // A joining site tells the first site under which address it has found it.
+  if (const auto route = routes_.find(0); local.started_ms == 0 && route != routes_.end())
+    local.coordinator.address = route->second.address;
+}
+
+void SiteRendezvous::on_client(AuthenticatedPeer& peer) {
+  const Hello& client = peer.hello;
+  const auto rank = static_cast<int>(client.rank);
+  if (client.purpose == ConnectionKind::status) {
+    constexpr std::size_t max_clients = 16;
+    if (status_clients_.size() == max_clients) status_clients_.pop_front();
+    const ControlChannel::Callbacks ignore{[](MessageType, std::string_view) {}, [](const std::string&) {}};
+    return status_clients_.emplace_back(std::move(peer.stream), ignore)
+        .send(MessageType::result, job_status());
+  }
+  if (rank < 0 || rank >= max_sites) return;
+  const Member& own = members_.member(identity_.rank);
+  const bool names_this_site =
+      identity_.rank == 0 && client.started_ms == 0 && !client.coordinator.address.empty();
+  if (names_this_site && endpoint_.address.empty() && (own.address.empty() || is_loopback_host(own.address)))
+    members_.set_member(0, {own.host, client.coordinator.address, "", own.pid, own.incarnation},
+                        endpoint_.port);
+  if (client.purpose == ConnectionKind::probe && control_plane_.control() != nullptr) {
+    // The coordinator may be unreachable, and must then open a callback to the new site.
+    const std::string& address = client.listener.address.empty() ? peer.address : client.listener.address;
+    const Member member{client.host, address, "", static_cast<long>(client.pid), client.incarnation};
+    control_plane_.control()->introduce({member, static_cast<std::uint16_t>(client.listener.port), {}, rank});
+  }
+  if (client.purpose != ConnectionKind::callback) return;
+  on_contact(client, {});
+  dialer_.add_callback(std::move(peer));
+}
+
+// Records a running job for a site that is looking for one. A member that meets a job that outranks its own
+// leaves, so that it can join the other.
+void SiteRendezvous::on_contact(const Hello& other, const Endpoint& dialed) {
+  const auto rank = static_cast<int>(other.rank);
+  if (other.started_ms == 0 || rank < 0 || rank >= max_sites || other.coordinator_rank >= max_sites) return;
+  if (dialed.port > 0) routes_[rank] = dialed;
+  if (started_ms_ == 0) return members_.update([&] { found_ = other; });
+  const Hello own = policy_.hello();
+  if (is_member(rank) && members_.member(rank).incarnation == other.incarnation) return;
+  if (own.started_ms > 0 && own.epoch > 0 && outranks(other, own))
+    control_plane_.dissolve(
+        fmt::format("{}: site {} belongs to a job that takes precedence", evicted_prefix, other.host));
+}
+
+void SiteRendezvous::tick() {
+  constexpr double tick_s = 0.25, recent_s = 2;
+  timer_ = loop_.after(tick_s, [this] { tick(); });
+  if (members_.failure()) return;
+  const bool is_starting = members_.started_generation().number != members_.generation().number;
+  for (int rank = 0; rank < max_sites; ++rank) {
+    if (rank == identity_.rank || members_.port(rank) == 0) continue;
+    const bool is_settled = !is_starting && is_member(rank) && members_.last_report(rank).age_s < recent_s;
+    const Callback& callback = callbacks_[static_cast<std::size_t>(rank)];
+    if (loop_.now() >= callback.dialed_s + (is_settled ? settled_interval_s : unsettled_interval_s))
+      open_callback(rank);
+  }
+  if (loop_.now() >= reported_s_ + report_interval_s) publish_report();
+}
+
+void SiteRendezvous::open_callback(int rank) {
+  Callback& callback = callbacks_[static_cast<std::size_t>(rank)];
+  Hello local = policy_.hello();
+  if (local.started_ms == 0 || members_.failure() || std::exchange(callback.is_dialing, true)) return;
+  callback.dialed_s = loop_.now();
+  local.purpose = ConnectionKind::callback;
+  Target direct = target(rank, dial_s);
+  direct.may_use_callback = false;
+  dialer_.dial(direct, local, [this, rank, &callback](DialResult result) {
+    callback.is_dialing = false;
+    callback.error = result.error;
+    if (!result.stream) return void(routes_.erase(rank));
+    on_contact(result.hello, {});
+    // The other site closes a callback when it receives a newer one.
+    const auto on_used = [this, rank, &callback, number = ++callback.number] {
+      if (number == callback.number) open_callback(rank);
+    };
+    listener_->serve({std::move(result.stream), result.hello, result.address}, 3 * settled_interval_s,
+                     on_used);
+  });
+}
+
+void SiteRendezvous::publish_report() {
+  reported_s_ = loop_.now();
+  if (control_plane_.control() == nullptr) return;
+  const auto [sent, received] = members_.traffic();
+  ordered_json report = {
+      {"sent_bytes", sent}, {"received_bytes", received}, {"cannot_dial", ordered_json::object()}};
+  for (const int rank : members_.generation().members) {
+    const std::string& error = callbacks_[static_cast<std::size_t>(rank)].error;
+    if (!error.empty()) report["cannot_dial"][members_.member(rank).host] = error;
+  }
+  report["report"] = ordered_json::parse(script_report_, nullptr, false);
+  control_plane_.control()->publish({identity_.rank, members_.has_quorum(), report.dump()});
+}
+
+std::string SiteRendezvous::exchange_status(const std::string& report) {
+  constexpr std::size_t max_report_bytes = 4096;
+  if (report.size() > max_report_bytes || !ordered_json::accept(report))
+    fail<ErrorKind::invalid_argument>("a site's report must be JSON of at most {} bytes", max_report_bytes);
+  std::string status;
+  loop_.run([&] {
+    script_report_ = report;
+    status = job_status();
+  });
+  return status;
+}
+
+std::string SiteRendezvous::job_status() const {
+  const Hello own = policy_.hello();
+  ordered_json status = {
+      {"rank", identity_.rank},
+      {"listener", fmt::format("port {}{}", listener_->port(),
+                               secret_.provided ? "" : " of this host only, because no secret is set")},
+      {"is_running", own.started_ms > 0},
+      {"generation", members_.generation().number},
+      {"coordinator", own.coordinator_rank},
+      {"has_quorum", own.has_quorum},
+      {"rejected", listener_->rejection_summary()},
+      {"sites", ordered_json::array()}};
+  for (int rank = 0; rank < max_sites; ++rank) {
+    const Member& member = members_.member(rank);
+    if (member.host.empty()) continue;
+    const Target at = target(rank, 0);
+    ordered_json site = {{"rank", rank},
+                         {"name", member.host},
+                         {"address", format_endpoint(at.address, at.port)},
+                         {"is_member", is_member(rank)},
+                         {"silent_s", rank == identity_.rank ? 0 : members_.last_report(rank).age_s}};
+    const ordered_json report = ordered_json::parse(members_.site_report(rank), nullptr, false);
+    if (report.is_object()) site.update(report);
+    status["sites"].push_back(site);
+  }
+  return status.dump();
+}
+
+// Returns the text of the first message, or the error.
+std::pair<std::optional<std::string>, DialResult> request_status(const Endpoint& endpoint,
+                                                                 const Secret& secret) {
+  constexpr double response_s = 10;
+  const std::shared_ptr<Tls> tls = make_tls(secret, true);
+  EventLoop loop([](const std::string&) {});
+  Dialer dialer(loop, secret, tls.get());
+  std::optional<ControlChannel> channel;
+  std::promise<void> done;
+  std::pair<std::optional<std::string>, DialResult> result;
+  bool is_done = false;
+  const auto finish = [&] {
+    if (!std::exchange(is_done, true)) done.set_value();
+  };
+  Hello local;
+  local.purpose = ConnectionKind::status;
+  local.job = sha256(job_name);
+  result.second.error = format_endpoint(endpoint.address, endpoint.port) + ": no response";
+  loop.run([&] {
+    dialer.dial({endpoint.address, endpoint.port, -1, dial_s}, local, [&](DialResult dialed) {
+      if (!dialed.stream) return result.second = std::move(dialed), finish();
+      const auto on_message = [&](MessageType, std::string_view text) { result.first = text, finish(); };
+      channel.emplace(std::move(dialed.stream),
+                      ControlChannel::Callbacks{on_message, [&](const auto&) { finish(); }});
+    });
+  });
+  done.get_future().wait_for(to_duration(response_s));
+  loop.stop();
+  return result;
+}
+
+}  // namespace
+
+// A corrupted handshake can look like a different secret, so that is believed only if it repeats.
+std::string request_job_status(const std::string& addresses, const Environment& environment) {
+  constexpr int confirmations = 3;
+  const std::vector<Endpoint> endpoints = resolve_endpoints(addresses, "join", default_site_port);
+  const Secret secret = secret_for(endpoints, environment);
+  std::vector<std::string> errors;
+  for (const Endpoint& endpoint : endpoints) {
+    for (int attempt = 1;; ++attempt) {
+      const auto [status, failure] = request_status(endpoint, secret);
+      if (status) return *status;
+      if (failure.permanent && attempt == confirmations)
+        fail<ErrorKind::invalid_argument>("cannot connect to {}", failure.error);
+      if (failure.permanent) continue;
+      errors.push_back(failure.error);
+      break;
+    }
+  }
+  fail<ErrorKind::timeout>("cannot connect to {}", fmt::join(errors, "; "));
+}
+
+JobSettings parse_site_settings(Args& args) {
+  constexpr std::size_t max_name_size = 47;
+  JobSettings settings;
+  SiteSettings& site = settings.site.emplace();
+  site.join =
+      args.text("join", "", "Comma-separated HOST[:PORT] of sites of the job; empty on the first site");
+  site.port = static_cast<int>(args.integer("port", 0, "Listening port; 0 means 29600", between(0, 65535)));
+  site.advertise = args.text("advertise", "", "HOST[:PORT] at which other sites reach this one");
+  site.name = args.text("name", "", "Unique name that is kept across restarts; empty uses the host name");
+  const auto rank =
+      static_cast<int>(args.integer("rank", -1, "Rank that this site has had", between(-1, max_sites - 1)));
+  settings.interface = args.text("interface", "", "Network interface to listen on; empty means all");
+  settings.start_timeout_s =
+      args.number("start_timeout_s", 10, "Seconds to look for the coordinator", greater_than(0));
+  settings.timeout_s =
+      args.number("timeout_s", 60, "Seconds after which a stalled site is dropped", greater_than(0));
+  settings.heartbeat_timeout_s =
+      args.number("heartbeat_timeout_s", 10, "Seconds after which a silent site is dropped", greater_than(0));
+  settings.streams =
+      static_cast<int>(args.integer("streams", 1, "Number of connections to each site", between(1, 64)));
+  args.reject_unused();
+  if (site.name.empty())
+    site.name =
+        host_name().substr(0, max_name_size - 6) + (site.port > 0 ? fmt::format(":{}", site.port) : "");
+  const auto is_valid = [](unsigned char c) {
+    return std::isalnum(c) != 0 ||
+           std::string_view(".-_:").find(static_cast<char>(c)) != std::string_view::npos;
+  };
+  if (site.name.size() > max_name_size || !std::ranges::all_of(site.name, is_valid))
+    fail("name must consist of at most {} letters, digits and the characters .-_: but is '{}'", max_name_size,
+         site.name);
+  settings.encryption = Encryption::always;
+  settings.min_ranks = 1;
+  settings.identity.job = job_name;
+  settings.identity.size = max_sites;
+  settings.identity.rank = std::max(rank, 0);
+  if (rank >= 0 || site.join.empty()) return settings;
+  const auto status = ordered_json::parse(request_job_status(site.join, settings.environment));
+  if (!status.at("is_running").get<bool>())
+    fail<ErrorKind::timeout>("the site at {} is not part of a job yet", site.join);
+  for (const ordered_json& other : status.at("sites")) {
+    if (other.at("name") == site.name && other.at("rank") == status.at("rank"))
+      fail(
+          "the site at {} is also named {}; give each site its own name, and the first site no address to "
+          "join",
+          site.join, site.name);
+    // Not fatal, because the member may be this site's previous process, which will soon be dropped.
+    if (other.at("name") == site.name && other.at("rank") == 0 && other.at("is_member").get<bool>())
+      fail<ErrorKind::timeout>("the job's first site is also named {}; give each site its own name",
+                               site.name);
+  }
+  settings.identity.rank = choose_rank(status, site.name);
+  return settings;
+}
+
+std::unique_ptr<Rendezvous> make_site_rendezvous(const Rendezvous::Context& context) {
+  return std::make_unique<SiteRendezvous>(context);
+}
+
+}  // namespace tacit::tcp

@@ -1,0 +1,100 @@
+#include "report/site_status.h"
+
+#include <fmt/format.h>
+
+#include <cmath>
+#include <nlohmann/json.hpp>
+
+#include "report/page.h"
+
+namespace tacit {
+namespace {
+
+using nlohmann::ordered_json;
+
+// Returns NaN if the site has not reported the number.
+double number(const ordered_json& site, const char* path) {
+  const ordered_json::json_pointer pointer(path);
+  return site.contains(pointer) && site[pointer].is_number() ? site[pointer].get<double>() : std::nan("");
+}
+
+std::string state_of(const ordered_json& site) {
+  constexpr double max_silence_s = 3;
+  if (!site.at("is_member").get<bool>()) return "gone";
+  if (const double silent_s = number(site, "/silent_s"); silent_s > max_silence_s)
+    return fmt::format("silent for {:.0f} s", silent_s);
+  const ordered_json::json_pointer state("/report/state");
+  return site.contains(state) && site[state].is_string() ? site[state].get<std::string>() : "starting";
+}
+
+std::string whole_number(double value) {
+  return std::isnan(value) ? "-" : fmt::format("{:.0f}", value);
+}
+
+}  // namespace
+
+std::string summarize_job(const ordered_json& status) {
+  if (!status.at("is_running").get<bool>()) return "This site is not part of a job yet.";
+  int members = 0;
+  double samples = 0, speed = 0;
+  for (const ordered_json& site : status.at("sites")) {
+    if (!site.at("is_member").get<bool>()) continue;
+    ++members;
+    samples = std::fmax(samples, number(site, "/report/job_samples"));
+    if (state_of(site) == "training") speed += std::fmax(0, number(site, "/report/samples_per_s"));
+  }
+  return fmt::format(
+      "{} site{}, {:.0f} samples, {} samples/s.{}", members, members == 1 ? "" : "s", samples,
+      format_cell(speed, 3),
+      status.at("has_quorum").get<bool>() ? "" : " This site is waiting for a majority of them.");
+}
+
+Table site_table(const ordered_json& status) {
+  Table table{{"site", "address", "state", "steps", "samples/s", "MB sent", "MB received", "waiting"}, {}, 3};
+  for (const ordered_json& site : status.at("sites")) {
+    const double waiting = number(site, "/report/waited_s") / number(site, "/report/elapsed_s");
+    table.rows.push_back({site.at("name").get<std::string>(), site.at("address").get<std::string>(),
+                          state_of(site), whole_number(number(site, "/report/steps")),
+                          format_cell(number(site, "/report/samples_per_s"), 3),
+                          format_cell(1e-6 * number(site, "/sent_bytes"), 3),
+                          format_cell(1e-6 * number(site, "/received_bytes"), 3),
+                          std::isnan(waiting) ? "-" : fmt::format("{:.1f}%", 100 * waiting)});
+  }
+  return table;
+}
+
+bool cannot_dial(const ordered_json& from, const ordered_json& to) {
+  return from.contains("cannot_dial") && from["cannot_dial"].contains(to.at("name").get<std::string>());
+}
+
+std::vector<std::string> connection_problems(const ordered_json& status) {
+  std::vector<std::string> problems;
+  for (const ordered_json& from : status.at("sites")) {
+    for (const ordered_json& to : status.at("sites")) {
+      if (!from.at("is_member").get<bool>() || !to.at("is_member").get<bool>() || !cannot_dial(from, to))
+        continue;
+      const auto source = from.at("name").get<std::string>(), target = to.at("name").get<std::string>();
+      const std::string fix = cannot_dial(to, from)
+                                  ? fmt::format(
+                                        "Neither can dial the other, so they cannot train together. Allow "
+                                        "inbound TCP to that port on {0}, "
+                                        "set TACIT_ADVERTISE there if its public address or port differs, or "
+                                        "connect the hosts with WireGuard.",
+                                        target)
+                                  : fmt::format("This is harmless, because {} dials {}.", target, source);
+      problems.push_back(fmt::format("{} cannot reach {} at {}. {}", source, target,
+                                     from["cannot_dial"][target].get<std::string>(), fix));
+    }
+  }
+  return problems;
+}
+
+Report make_site_report(const ordered_json& status) {
+  std::string body = fmt::format("<header><h1>Sites</h1>\n<p class=\"lead\">{}</p></header>\n<section>\n{}",
+                                 escape_html(summarize_job(status)), html_table(site_table(status), ""));
+  for (const std::string& problem : connection_problems(status))
+    body += "<p>" + escape_html(problem) + "</p>\n";
+  return {"tacit: sites", body + "</section>\n"};
+}
+
+}  // namespace tacit

@@ -1,0 +1,70 @@
+"""Injects random faults into a job of sites."""
+
+import collections
+import random
+import signal
+import time
+
+from sites import Cluster, wait_until
+
+KINDS = ["kill", "stall", "reset", "partition", "corruption", "wrong secret"]
+
+
+def begin_fault(cluster, kind, site):
+    """Return the function that ends the fault."""
+    if kind == "kill":
+        site.kill()
+        return site.start
+    if kind == "stall":
+        site.send_signal(signal.SIGSTOP)
+        return lambda: site.send_signal(signal.SIGCONT)
+    if kind == "partition":
+        site.is_cut_off = True
+        return lambda: setattr(site, "is_cut_off", False)
+    if kind == "reset":
+        cluster.reset(site)
+    elif kind == "corruption":
+        cluster.corrupt(site)
+    else:
+        stranger = cluster.sites["stranger"]
+        rejections = stranger.output.count("has a different secret") if stranger.processes else 0
+        assert stranger.start().result() is None and stranger.output.count("has a different secret") > rejections, stranger.output
+    return lambda: None
+
+
+def inject_faults(directory, seed, count):
+    """Run a job of two to four sites with `auto`, of which one refuses connections. Return the number of faults by kind.
+
+    A quarter of the faults overlap with one on another site. After each, all sites must train together again, from a model that
+    is at least as advanced as every checkpoint. Sites that have seen the same samples must have identical models throughout.
+    """
+    import torch
+
+    generator, counts = random.Random(seed), collections.Counter()
+    with Cluster(directory, heartbeat_timeout_s=1.5, stall_timeout_s=10, save_every=10) as cluster:
+        sites = [cluster.add(name, accepts=name != "b") for name in "abcd"[:2 + seed % 3]]
+        cluster.add("stranger", start=False).secret = "77" * 32
+        cluster.await_training(*sites)
+        wait_until(lambda: sites[0].recent("loss")[-1]["loss"] < 0.2, 60, cluster.describe)
+        plan = [KINDS[k % len(KINDS)] for k in range(count)]
+        generator.shuffle(plan)
+        while plan:
+            kinds = [plan.pop()]
+            if plan and plan[-1] in KINDS[:4] and generator.random() < 0.25:
+                kinds.append(plan.pop())
+            victims, ends = generator.sample(sites, len(kinds)), []
+            print(f"{time.time():.1f}:", ", ".join(f"{kind} of {site.name}" for kind, site in zip(kinds, victims)), flush=True)
+            for kind, site in zip(kinds, victims):
+                ends.append(begin_fault(cluster, kind, site))
+                time.sleep(generator.uniform(0, 4 if kind in ("kill", "stall", "partition") else 0.2))
+            for end in ends:
+                end()
+            counts.update(kinds)
+            saved = max(torch.load(site.directory / "checkpoint.pt")["site"]["samples"] for site in sites)
+            cluster.await_training(*sites)
+            wait_until(lambda saved=saved: all(site.recent("samples")[-1]["samples"] > saved for site in sites), 5,
+                       cluster.describe)
+            assert all(site.recent("loss")[-1]["loss"] < 0.4 for site in sites), cluster.describe()
+        cluster.finish(*sites)
+        return {**counts, "compared models": cluster.check_shared_models(),
+                "jobs started": sites[0].output.count("has started a job")}

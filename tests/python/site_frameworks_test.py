@@ -1,0 +1,122 @@
+"""Tests sites against the real frameworks, mostly by running the examples and comparing the files that they save."""
+
+import json
+import os
+import pathlib
+import re
+import signal
+import subprocess
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from site_frameworks import language_model
+from sites import Cluster, wait_until
+
+EXAMPLES = pathlib.Path(__file__).resolve().parents[2] / "examples/sites"
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Cluster(tmp_path) as result:
+        yield result
+
+
+def are_equal(first, *others):
+    return all(first.keys() == other.keys() and all(torch.equal(first[key], other[key]) for key in first) for other in others)
+
+
+def results_of(cluster, sites, seconds=300):
+    wait_until(lambda: not any(site.is_running() for site in sites) or any(p.poll() for site in sites for p in site.processes),
+               seconds,
+               cluster.describe)
+    assert not any(process.poll() for site in sites for process in site.processes), cluster.describe()
+    return [site.result()[0] for site in sites]
+
+
+@pytest.mark.parametrize("trl", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_trainers_divide_one_epoch_and_save_the_shared_model(cluster, trl):
+    sites = [cluster.add(name, program="site_frameworks.train_with_trainer", trl=trl, min_sites=2) for name in "ab"]
+    first, second = results = results_of(cluster, sites)
+    file = "adapter_model.safetensors" if trl else "model.safetensors"
+    assert are_equal(*(load_file(site.directory / file) for site in sites))
+    assert len(first["seen"] + second["seen"]) < 1.15 * 2400 and len({*first["seen"], *second["seen"]}) > 0.8 * 2400
+    assert all(result["lrs"][-1] < 0.001 and len(result["lrs"]) < 220 and result["collectives"] == 0 for result in results)
+
+    def by_samples(site):
+        states = {path.parent: json.loads(path.read_text()) for path in site.directory.glob("checkpoint-*/trainer_state.json")}
+        return {state["stateful_callbacks"]["SiteCallback"]["site"]["samples"]: path for path, state in states.items()}
+
+    saved = [by_samples(site) for site in sites]
+    common = saved[0].keys() & saved[1].keys()
+    assert len(common) > (0 if trl else 5)
+    assert all(are_equal(*(load_file(paths[samples] / file) for paths in saved)) for samples in common)
+
+
+@pytest.mark.full
+def test_trainers_continue_without_a_killed_one(cluster):
+    sites = [cluster.add(name, program="site_frameworks.train_with_trainer", dies_at=20 if name == "c" else None) for name in "abc"]
+    results_of(cluster, sites[:2])
+    assert sites[2].result() is None
+    assert are_equal(*(load_file(site.directory / "model.safetensors") for site in sites[:2]))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("script", "load"), [
+    ("with_fsdp.py", lambda out: torch.load(out / "checkpoint.pt")["model"]),
+    ("with_accelerate.py", lambda out: load_file(out / "model.safetensors")),
+    ("with_lightning.py", lambda out: torch.load(out / "last.ckpt")["state_dict"])])
+def test_example_trains_one_model_and_resumes(cluster, script, load):
+    def program(steps):
+        return [EXAMPLES / script, "--min-sites=2", f"--steps={steps}"]
+
+    first = cluster.add("a", ranks=2 if script == "with_fsdp.py" else 1, program=program(1200))
+    second = cluster.add("b", ranks=3 if script == "with_fsdp.py" else 2, program=program(400 if first.ranks == 2 else 600))
+    for output in results_of(cluster, [first, second]):
+        assert float(re.findall(r"accuracy ([\d.]+)%", output)[-1]) > 90
+    assert are_equal(*(load(site.directory / "trained") for site in (first, second)))
+
+    first.program = [EXAMPLES / script, "--steps=1500"]
+    output = results_of(cluster, [first.start()])[0]
+    assert int(re.findall(r"has started a job at sample (\d+)", output)[-1]) >= 1200 * 32 * first.ranks
+
+
+@pytest.mark.full
+def test_trainer_example(cluster, tmp_path):
+    from transformers import ByT5Tokenizer
+    language_model().save_pretrained(tmp_path / "small")
+    ByT5Tokenizer().save_pretrained(tmp_path / "small")
+    program = [EXAMPLES / "with_trainer.py", __file__, __file__, "--model", tmp_path / "small", "--lr=0.01"]
+    sites = [cluster.add(name, ranks, program=[*program, "--min-sites=2"]) for name, ranks in (("a", 1), ("b", 2))]
+    losses = [float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in results_of(cluster, sites)]
+    assert losses[0] < 5.8 and losses[1] == pytest.approx(losses[0], rel=0.01)
+    assert are_equal(*(load_file(site.directory / "finetuned/adapter_model.safetensors") for site in sites))
+
+    sites[1].program, cluster.sites = [*program, "--sequences=2400"], {"b": sites[1],
+                                                                       "a": sites[0]}  # the second one starts the job
+    output = results_of(cluster, [sites[1].start()])[0]
+    assert int(re.findall(r"has started a job at sample (\d+)", output)[-1]) >= 2000
+
+
+@pytest.mark.full
+def test_ray_restarts_a_site_that_has_lost_a_worker(cluster):
+    def members():
+        done = subprocess.run([os.environ["TACIT_PROGRAM"], "status", f"localhost:{sites[0].port}", "--json"], capture_output=True,
+                              env=os.environ | {"TACIT_SECRET": sites[0].secret})
+        known = json.loads(done.stdout or "{}").get("sites", [])
+        return {site["name"]: site.get("report", {}).get("steps", 0) for site in known if site["is_member"]}
+
+    def workers(site):
+        found = subprocess.run(["pgrep", "-f", "^ray::RayTrainWorker"], capture_output=True, text=True).stdout.split()
+        marker = f"TACIT_PORT={site.port}\0".encode()
+        return [int(pid) for pid in found if marker in pathlib.Path(f"/proc/{pid}/environ").read_bytes()]
+
+    sites = [cluster.add(name, program=[EXAMPLES / "with_ray.py", "--steps=30000"]) for name in "abc"]
+    wait_until(lambda: members().get("c", 0) > 400 and len(members()) == 3, 400, cluster.describe)
+    before = members()
+    os.kill(max(workers(sites[2])), signal.SIGKILL)
+    wait_until(lambda: sites[0].output.count("site c has joined") > 1, 300, cluster.describe)
+    assert all(members()[name] > before[name] for name in "ab")
+    paths = [re.search(r"accuracy (?:9\d|100)\.\d%, checkpoint (\S+)", output)[1] for output in results_of(cluster, sites, 900)]
+    assert are_equal(*(torch.load(pathlib.Path(path, "checkpoint.pt"))["model"] for path in paths))

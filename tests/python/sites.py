@@ -1,0 +1,315 @@
+"""Runs jobs of sites on the loopback interface, behind proxies that can refuse, reset, corrupt or hold their connections."""
+
+import asyncio
+import contextlib
+import json
+import os
+import pathlib
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+import zlib
+
+import job
+
+SECRET = "5e" * 32
+
+
+def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, dtype="float32", frozen_seed=0, width=64,
+          data_seed=None, **options):
+    """Train as one site until the job is finished or the file `stop` exists. Resume from the site's checkpoint, if any."""
+    import torch
+    import torch.distributed as dist
+
+    import tacit.torch
+
+    torch.set_num_threads(1)
+    directory, rank = pathlib.Path(directory), int(os.environ.get("RANK", 0))
+
+    def log(**event):
+        with open(directory / "events.jsonl", "a") as file:
+            file.write(json.dumps({"time": time.time(), **event}) + "\n")
+
+    def whole_state():
+        return {name: value.full_tensor() if hasattr(value, "full_tensor") else value for name, value in model.state_dict().items()}
+
+    def checksum(state):
+        return zlib.crc32(b"".join(value.float().numpy().tobytes() for value in state.values()))
+
+    (directory / f"{rank}.pid").write_text(str(os.getpid()))
+    torch.manual_seed(frozen_seed)
+    frozen = torch.nn.Linear(32, 32).requires_grad_(False)
+    torch.manual_seed(os.getpid())
+    model = torch.nn.Sequential(frozen, torch.nn.Linear(32, width), torch.nn.ReLU(),
+                                torch.nn.Linear(width, 7)).to(getattr(torch, dtype))
+    saved = torch.load(directory / "checkpoint.pt") if (directory / "checkpoint.pt").exists() else {}
+    if saved:
+        model.load_state_dict(saved["model"])
+    if parallel:
+        dist.init_process_group("gloo")
+        for tensor in model.state_dict().values():
+            dist.broadcast(tensor, 0)
+    trained = torch.nn.parallel.DistributedDataParallel(model) if parallel == "ddp" else model
+    if parallel == "fsdp":
+        from torch.distributed.fsdp import fully_shard
+        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.003)
+    site = tacit.torch.Site(trained, optimizer, method, batch_size=16, state=saved.get("site"), **options)
+    if data_seed is not None:
+        torch.manual_seed(data_seed)
+    steps = 0
+    while not site.finished and not site._ranks.broadcast((directory / "stop").exists()):
+        while (directory / "pause").exists():
+            time.sleep(0.05)
+        inputs = torch.randn(16, 32, dtype=frozen.weight.dtype)
+        optimizer.zero_grad()
+        loss = (trained(inputs) - inputs[:, :7]).square().mean()
+        loss.backward()
+        time.sleep(step_s)
+        optimizer.step()
+        steps += 1
+        if steps % 5:
+            continue
+        with site.shared_model():
+            state = whole_state()
+            if rank == 0:
+                log(steps=steps, loss=loss.item(), sites=sorted(site.sites), generation=site._thread.status["generation"],
+                    checksum=checksum(state), **site.state_dict())
+            if rank == 0 and steps % save_every == 0:
+                torch.save({"model": state, "site": site.state_dict()}, directory / "checkpoint.tmp")
+                os.replace(directory / "checkpoint.tmp", directory / "checkpoint.pt")
+    site.end()
+    return {"steps": steps, "samples": site.samples, "checksum": checksum(whole_state())}
+
+
+def free_port():
+    """Return an unused port below the ephemeral range, so that no outgoing connection takes it while a site restarts."""
+    while True:
+        port = 10000 + int.from_bytes(os.urandom(2), "little") % 19000
+        with contextlib.suppress(OSError), socket.socket() as probe:
+            probe.bind(("", port))
+            return port
+
+
+def wait_until(condition, seconds, explain=str):
+    deadline = time.monotonic() + seconds
+    while not (result := condition()):
+        if time.monotonic() > deadline:
+            raise TimeoutError(explain())
+        time.sleep(0.05)
+    return result
+
+
+class Site:
+    """The processes and files of one site.
+
+    Attributes:
+        accepts: Whether other sites can connect to it.
+        is_cut_off: Whether all of its traffic is held up.
+    """
+
+    def __init__(self, cluster, name, ranks, accepts, program, options):
+        self.cluster, self.name, self.ranks, self.accepts = cluster, name, ranks, accepts
+        self.program, self.options = program, options
+        self.directory = cluster.directory / name
+        self.directory.mkdir()
+        self.port, self.proxy_port = free_port(), free_port()
+        self.is_cut_off, self.processes, self.secret = False, [], SECRET
+        self.events, self._read_bytes, self.started = [], 0, 0.0
+
+    def start(self):
+        first = next(iter(self.cluster.sites.values()))
+        join = "" if self is first else f"127.0.0.1:{first.proxy_port}"
+        environment = os.environ | {"TACIT_SECRET": self.secret, "TACIT_SITE": self.name, "TACIT_PORT": str(self.port),
+                                    "TACIT_JOIN": join, "TACIT_ADVERTISE": f"127.0.0.1:{self.proxy_port}",
+                                    "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+        self.started = time.time()
+        for path in self.directory.glob("*.pid"):
+            path.write_text("")
+        with open(self.directory / "output", "a") as output:
+            self.processes = [subprocess.Popen(command, env=environment | variables, cwd=self.directory, stdout=output,
+                                               stderr=output)
+                              for command, variables in self._commands()]
+        return self
+
+    def _commands(self):
+        """Return each process's command and variables. A script runs under torchrun if it has several ranks."""
+        if isinstance(self.program, list):
+            torchrun = ["-m", "torch.distributed.run", "--standalone", "--local_addr=127.0.0.1", f"--nproc_per_node={self.ranks}"]
+            return [([sys.executable, "-B", *(torchrun if self.ranks > 1 else []), *self.program], {})]
+        calls = json.dumps([[self.program, {"directory": str(self.directory), **self.options}]])
+        common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(self.ranks)}
+        return [([sys.executable, "-S", "-B", job.__file__, job.fork_server(), calls, self.directory],
+                 common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} if self.ranks > 1 else {}) for rank in range(self.ranks)]
+
+    def recent(self, key, since=None):
+        """Return the events with a key since a time, by default that of the last start."""
+        with contextlib.suppress(FileNotFoundError), open(self.directory / "events.jsonl", "rb") as file:
+            file.seek(self._read_bytes)
+            for line in file:
+                if line.endswith(b"\n"):
+                    self._read_bytes += len(line)
+                    self.events.append(json.loads(line))
+        return [event for event in self.events if key in event and event["time"] >= (self.started if since is None else since)]
+
+    @property
+    def pids(self):
+        return [int(text) for path in sorted(self.directory.glob("*.pid")) if (text := path.read_text())]
+
+    @property
+    def output(self):
+        return (self.directory / "output").read_text()
+
+    def send_signal(self, number):
+        for pid in self.pids if self.is_running() else ():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def is_running(self):
+        return any(process.poll() is None for process in self.processes)
+
+    def kill(self):
+        self.send_signal(signal.SIGKILL)
+        for process in self.processes:
+            process.terminate()  # torchrun and Ray then stop their workers
+            process.wait()
+
+    def result(self, seconds=60):
+        """Wait for the site to exit, and return the results of its ranks, or None if it has failed."""
+        wait_until(lambda: not self.is_running(), seconds, self.cluster.describe)
+        if any(process.returncode for process in self.processes):
+            return None
+        if isinstance(self.program, list):
+            return [self.output]
+        return [json.loads((self.directory / f"{rank}.json").read_text())[0] for rank in range(self.ranks)]
+
+
+class Cluster:
+    """Starts sites, of which the first starts the job. Use it as a context manager.
+
+    Attributes:
+        bytes: The bytes that have crossed the proxies.
+    """
+
+    def __init__(self, directory, **options):
+        self.directory, self.options = pathlib.Path(directory), {"heartbeat_timeout_s": 2, "timeout_s": 90, **options}
+        self.sites, self.bytes = {}, 0
+        self._connections, self._corrupts, self._servers = {}, set(), []
+        self._loop = asyncio.new_event_loop()
+        threading.Thread(target=self._loop.run_forever, daemon=True).start()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for site in self.sites.values():
+            site.kill()
+            self.reset(site)
+        for server in self._servers:
+            self._loop.call_soon_threadsafe(server.close)
+
+    def add(self, name, ranks=1, accepts=True, program="sites.train", start=True, **options):
+        """Add a site whose program is a function, which receives the options, or a list of a script and its arguments."""
+        site = self.sites[name] = Site(self, name, ranks, accepts, program, self.options | options)
+        serve = asyncio.start_server(lambda *streams: self._forward(site, *streams), "127.0.0.1", site.proxy_port)
+        self._servers.append(asyncio.run_coroutine_threadsafe(serve, self._loop).result())
+        return site.start() if start else site
+
+    def reset(self, site):
+        """Reset all connections of a site."""
+        def abort():
+            for writer, ends in list(self._connections.items()):
+                if site in ends:
+                    _reset(writer)
+        self._loop.call_soon_threadsafe(abort)
+
+    def corrupt(self, site):
+        """Flip a bit in the next large block that a site sends or receives."""
+        self._corrupts.add(site)
+        wait_until(lambda: site not in self._corrupts, 30, self.describe)
+
+    def await_training(self, *sites, seconds=60):
+        """Wait until the shared model advances on all of these sites, with exactly them as the job's members."""
+        since, names = time.time(), sorted(site.name for site in sites)
+
+        def advances(site):
+            return len({event["samples"] for event in site.recent("samples", since) if event["sites"] == names}) > 2
+
+        wait_until(lambda: all(map(advances, sites)), seconds, self.describe)
+
+    def finish(self, *sites):
+        """Stop the sites, check that the job had one shared model throughout, and return their ranks' results."""
+        for site in sites:
+            (site.directory / "stop").touch()
+        results = [result for site in sites for result in site.result() or [None]]
+        assert all(results), self.describe()
+        assert len({(result["checksum"], result["samples"]) for result in results}) == 1, self.describe()
+        self.check_shared_models()
+        return results
+
+    def check_shared_models(self):
+        """Check that sites which have seen the same samples in the same generation have the same model."""
+        seen, compared = {}, 0
+        for site in self.sites.values():
+            for event in site.recent("checksum", 0):
+                first = seen.setdefault((event["generation"], tuple(event["sites"]), event["samples"]), (site, event))
+                assert first[0] is site or first[1]["checksum"] == event["checksum"], (first[1], event)
+                compared += first[0] is not site
+        return compared
+
+    def describe(self):
+        return "".join(f"\n=== {site.name}: {site.recent('samples')[-1:]}\n{site.output[-1500:]}" for site in self.sites.values()
+                       if site.processes)
+
+    def _owner(self, port):
+        """Return the site that has opened a connection from this local port."""
+        rows = (line.split() for line in pathlib.Path("/proc/net/tcp").read_text().splitlines())
+        names = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(f":{port:04X}")}
+        for site in list(self.sites.values()):
+            for pid in site.pids:
+                for descriptor in pathlib.Path(f"/proc/{pid}").glob("fd/*"):
+                    with contextlib.suppress(OSError):
+                        if os.readlink(descriptor) in names:
+                            return site
+        return None
+
+    async def _forward(self, target, reader, writer):
+        ends, writers = {target}, [writer]
+        with contextlib.suppress(OSError):
+            ends = {target, self._owner(writer.get_extra_info("peername")[1])} - {None}
+            if target.accepts:
+                await self._pass_partition(ends)
+                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target.port)
+                writers.append(far_writer)
+                self._connections |= dict.fromkeys(writers, ends)
+                await asyncio.gather(self._copy(reader, far_writer, ends), self._copy(far_reader, writer, ends))
+        for one in writers:
+            self._connections.pop(one, None)
+            one.close() if len(writers) > 1 else _reset(one)
+
+    async def _pass_partition(self, ends):
+        while any(site.is_cut_off for site in ends):
+            await asyncio.sleep(0.05)
+
+    async def _copy(self, reader, writer, ends):
+        with contextlib.suppress(OSError):
+            while data := bytearray(await reader.read(1 << 16)):
+                await self._pass_partition(ends)
+                if len(data) > 600 and self._corrupts & ends:
+                    self._corrupts -= ends
+                    data[len(data) // 2] ^= 4
+                self.bytes += len(data)
+                writer.write(data)
+                await writer.drain()
+        await self._pass_partition(ends)
+        writer.close()
+
+
+def _reset(writer):
+    with contextlib.suppress(OSError):
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    writer.transport.abort()

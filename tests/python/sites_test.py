@@ -1,0 +1,197 @@
+"""Tests jobs of sites, each with its own processes."""
+
+import os
+import shutil
+import signal
+import time
+
+import pytest
+
+from site_faults import inject_faults
+from sites import Cluster, wait_until
+
+DILOCO = '''schedule = "every(8)"
+outer = "nesterov(lr=0.7, momentum=0.5)"'''
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Cluster(tmp_path) as result:
+        yield result
+
+
+def generations(site, since):
+    return {event["generation"] for event in site.recent("generation", since)}
+
+
+def last(site, key="samples"):
+    return site.recent(key)[-1][key]
+
+
+@pytest.mark.parametrize("method", ["auto", "local", pytest.param(DILOCO, id="diloco", marks=pytest.mark.full)])
+def test_a_job_starts_with_one_site_and_grows(cluster, method):
+    sites = []
+    for name in "abcd":
+        sites.append(cluster.add(name, method=method))
+        cluster.await_training(*sites)
+        wait_until(lambda: last(sites[0], "loss") < 0.3, 60, cluster.describe)
+    assert sites[0].recent("loss")[0]["loss"] > 0.6
+    assert sites[-1].recent("loss")[0]["loss"] < 0.45  # it has received the trained model
+    results = cluster.finish(*sites)
+    assert results[0]["samples"] >= 0.9 * 16 * sum(result["steps"] for result in results)
+    assert cluster.check_shared_models() > 0
+
+
+def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(cluster):
+    first, second = cluster.add("a", save_every=10**9), cluster.add("b", accepts=False, save_every=10**9)
+    cluster.await_training(first, second)
+    second.kill()
+    cluster.await_training(first)
+    cluster.await_training(first, second.start())
+    first.kill()
+    wait_until(lambda: "training is paused" in second.output, 30, cluster.describe)
+    samples = last(second)
+    cluster.await_training(first.start(), second)
+    assert first.recent("samples")[0]["samples"] >= samples  # it has no checkpoint, so it got the waiting site's model
+    cluster.finish(first, second)
+
+
+def test_only_the_first_of_two_sites_trains_during_a_partition(cluster):
+    first, second = cluster.add("a"), cluster.add("b")
+    cluster.await_training(first, second)
+    second.is_cut_off = True
+    cluster.await_training(first)
+    wait_until(lambda: "not a majority" in second.output, 30, cluster.describe)
+    steps = last(second, "steps")
+    cluster.await_training(first)
+    assert last(second, "steps") == steps
+    second.is_cut_off = False
+    cluster.await_training(first, second)
+    cluster.finish(first, second)
+
+
+def test_a_first_site_that_restarts_during_a_partition_merges_with_the_job(cluster):
+    first, *others = sites = [cluster.add(name) for name in "abc"]
+    cluster.await_training(*sites)
+    first.kill()
+    first.is_cut_off = True
+    cluster.await_training(first.start())
+    cluster.await_training(*others)
+    samples = last(others[0])
+    first.is_cut_off = False
+    cluster.await_training(*sites)
+    assert "belongs to a job that takes precedence" in first.output and last(first) > samples
+    cluster.finish(*sites)
+
+
+def test_a_site_joins_although_only_the_coordinator_can_dial(cluster):
+    first, second = cluster.add("a"), cluster.add("b", accepts=False)
+    cluster.await_training(first, second)
+    first.kill()
+    cluster.await_training(first.start(), second)  # the second site is now the coordinator
+    third = cluster.add("c")
+    cluster.await_training(first, second, third)
+    cluster.finish(first, second, third)
+
+
+def test_resets_and_short_outages_do_not_change_the_members(tmp_path):
+    with Cluster(tmp_path, heartbeat_timeout_s=10) as cluster:
+        sites = [cluster.add("a"), cluster.add("b", accepts=False), cluster.add("c")]
+        cluster.await_training(*sites)
+        since = time.time()
+        for site in sites:
+            site.is_cut_off = True
+            cluster.reset(site)
+            time.sleep(1)
+            site.is_cut_off = False
+            cluster.await_training(*sites)
+        assert all(len(event["sites"]) == 3 for site in sites for event in site.recent("sites", since))
+        assert len(generations(sites[0], since)) > 2
+        assert not any("dropped" in site.output for site in sites)
+        cluster.finish(*sites)
+
+
+def test_a_stopped_coordinator_is_dropped_and_rejoins_by_itself(cluster):
+    first, *others = sites = [cluster.add(name) for name in "abc"]
+    cluster.await_training(*sites)
+    first.send_signal(signal.SIGSTOP)
+    cluster.await_training(*others)
+    first.send_signal(signal.SIGCONT)
+    cluster.await_training(*sites)
+    cluster.finish(*sites)
+
+
+def test_a_stalled_script_holds_up_neither_the_rounds_nor_the_end(tmp_path):
+    with Cluster(tmp_path, stall_timeout_s=3) as cluster:
+        first, *others = sites = [cluster.add(name) for name in "abc"]
+        cluster.await_training(*sites)
+        (first.directory / "pause").touch()
+        samples = last(others[0])
+        wait_until(lambda: last(others[0]) > samples + 16 * 200, 60, cluster.describe)
+        results = cluster.finish(*others)
+        (first.directory / "pause").unlink()
+        assert first.result()[0]["checksum"] == results[0]["checksum"]
+        assert "has stalled and all others have finished" in first.output
+
+
+@pytest.mark.parametrize("parallel", ["fsdp", pytest.param("ddp", marks=pytest.mark.full)])
+def test_two_sites_continue_when_one_rank_of_the_third_is_killed(cluster, parallel):
+    *others, third = sites = [cluster.add(name, ranks=2, parallel=parallel) for name in "abc"]
+    cluster.await_training(*sites)
+    os.kill(third.pids[-1], signal.SIGKILL)
+    assert third.result() is None
+    cluster.await_training(*others)
+    cluster.await_training(*others, third.start())
+    cluster.finish(*sites)
+
+
+def test_sites_may_differ_in_ranks_and_sharding(cluster):
+    sites = [cluster.add("a", ranks=3, parallel="fsdp"), cluster.add("b"), cluster.add("c", ranks=2, parallel="ddp")]
+    cluster.await_training(*sites)
+    results = cluster.finish(*sites)
+    assert results[0]["samples"] >= 0.9 * 16 * sum(result["steps"] for result in results)
+
+
+def test_a_job_restarts_from_any_checkpoint_with_another_number_of_sites(tmp_path):
+    for name in ("before", "after"):
+        (tmp_path / name).mkdir()
+    with Cluster(tmp_path / "before", save_every=5) as cluster:
+        sites = [cluster.add(name) for name in "abc"]
+        cluster.await_training(*sites)
+        wait_until(lambda: last(sites[2]) > 16 * 400, 60)
+    with Cluster(tmp_path / "after") as cluster:
+        first, second = cluster.add("d", min_sites=2), cluster.add("e", start=False)
+        shutil.copy(sites[2].directory / "checkpoint.pt", second.directory)
+        cluster.await_training(first, second.start())
+        assert first.recent("samples")[0]["samples"] >= sites[2].recent("samples")[-2]["samples"]
+        assert first.recent("loss")[0]["loss"] < sites[0].recent("loss")[0]["loss"] / 2
+        cluster.finish(first, second)
+
+
+def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):
+    first = cluster.add("a")
+    cluster.await_training(first)
+    stranger = cluster.add("stranger", start=False)
+    stranger.secret = "77" * 32
+    refused = {"the peer has a different secret": stranger.start(),
+               "`the checksum of the frozen parameters` is": cluster.add("frozen", frozen_seed=1),
+               "`shape of 1.weight` is 64x32": cluster.add("wide", width=128),
+               "`schedule` is": cluster.add("local", method="local"),
+               "sites support auto": cluster.add("gossip", method="gossip")}
+    for message, site in refused.items():
+        assert site.result() is None and "ConfigError" in site.output and message in site.output, site.output
+    cluster.await_training(first)
+    assert generations(first, 0) == {1}
+
+
+def test_warns_of_sites_with_identical_batches(cluster):
+    sites = [cluster.add("a", data_seed=1), cluster.add("b", data_seed=2), cluster.add("c", data_seed=1)]
+    wait_until(lambda: "this site and site a train on the same batches" in sites[2].output, 60, cluster.describe)
+    cluster.finish(*sites)
+    assert "same batches" not in sites[1].output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(3))
+def test_survives_random_faults(tmp_path, seed):
+    assert inject_faults(tmp_path, seed, 18)["compared models"] > 0

@@ -31,6 +31,11 @@ std::string whole_number(double value) {
   return std::isnan(value) ? "-" : fmt::format("{:.0f}", value);
 }
 
+// Formats with at least three significant digits, and large values without an exponent.
+std::string amount(double value) {
+  return value >= 100 ? whole_number(value) : format_cell(value, 3);
+}
+
 }  // namespace
 
 std::string summarize_job(const ordered_json& status) {
@@ -44,8 +49,7 @@ std::string summarize_job(const ordered_json& status) {
     if (state_of(site) == "training") speed += std::fmax(0, number(site, "/report/samples_per_s"));
   }
   return fmt::format(
-      "{} site{}, {:.0f} samples, {} samples/s.{}", members, members == 1 ? "" : "s", samples,
-      format_cell(speed, 3),
+      "{} site{}, {:.0f} samples, {} samples/s.{}", members, members == 1 ? "" : "s", samples, amount(speed),
       status.at("has_quorum").get<bool>() ? "" : " This site is waiting for a majority of them.");
 }
 
@@ -53,12 +57,11 @@ Table site_table(const ordered_json& status) {
   Table table{{"site", "address", "state", "steps", "samples/s", "MB sent", "MB received", "waiting"}, {}, 3};
   for (const ordered_json& site : status.at("sites")) {
     const double waiting = number(site, "/report/waited_s") / number(site, "/report/elapsed_s");
-    table.rows.push_back({site.at("name").get<std::string>(), site.at("address").get<std::string>(),
-                          state_of(site), whole_number(number(site, "/report/steps")),
-                          format_cell(number(site, "/report/samples_per_s"), 3),
-                          format_cell(1e-6 * number(site, "/sent_bytes"), 3),
-                          format_cell(1e-6 * number(site, "/received_bytes"), 3),
-                          std::isnan(waiting) ? "-" : fmt::format("{:.1f}%", 100 * waiting)});
+    table.rows.push_back(
+        {site.at("name").get<std::string>(), site.at("address").get<std::string>(), state_of(site),
+         whole_number(number(site, "/report/steps")), amount(number(site, "/report/samples_per_s")),
+         amount(1e-6 * number(site, "/sent_bytes")), amount(1e-6 * number(site, "/received_bytes")),
+         std::isnan(waiting) ? "-" : fmt::format("{:.1f}%", 100 * waiting)});
   }
   return table;
 }

@@ -44,12 +44,10 @@ std::string format_endpoint(const std::string& address, int port) {
                                                 : fmt::format("[{}]:{}", address, port);
 }
 
-Secret secret_for(const std::vector<Endpoint>& endpoints, const Environment& environment) {
-  const Secret secret = secret_or_local(environment);
+void require_secret_if_remote(const Secret& secret, const std::vector<Endpoint>& endpoints, bool advertises) {
   const auto is_local = [](const Endpoint& endpoint) { return is_loopback_host(endpoint.address); };
-  if (!secret.provided && !std::ranges::all_of(endpoints, is_local))
+  if (!secret.provided && (advertises || !std::ranges::all_of(endpoints, is_local)))
     fail("connecting to a site on another host requires the job's secret: {}", secret_hint);
-  return secret;
 }
 
 // Returns the rank that a site of this name has had, or else an unused one, or else that of a former site.
@@ -125,9 +123,7 @@ class SiteRendezvous final : public Rendezvous {
 
 SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
   const SiteSettings& site = *settings_.site;
-  const auto is_local = [](const Endpoint& seed) { return is_loopback_host(seed.address); };
-  if (!secret_.provided && !(site.advertise.empty() && std::ranges::all_of(seeds_, is_local)))
-    fail("connecting to a site on another host requires the job's secret: {}", secret_hint);
+  require_secret_if_remote(secret_, seeds_, !site.advertise.empty());
   const std::string address = !secret_.provided ? "127.0.0.1"
                               : settings_.interface.empty()
                                   ? Listener::all_interfaces
@@ -376,7 +372,8 @@ std::pair<std::optional<std::string>, DialResult> request_status(const Endpoint&
 std::string request_job_status(const std::string& addresses, const Environment& environment) {
   constexpr int confirmations = 3;
   const std::vector<Endpoint> endpoints = resolve_endpoints(addresses, "join", default_site_port);
-  const Secret secret = secret_for(endpoints, environment);
+  const Secret secret = secret_or_local(environment);
+  require_secret_if_remote(secret, endpoints, false);
   std::vector<std::string> errors;
   for (const Endpoint& endpoint : endpoints) {
     for (int attempt = 1;; ++attempt) {

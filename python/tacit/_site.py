@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from . import _frozen, _shards
 from ._errors import ConfigError, Error, TimeoutError, warn
@@ -27,6 +28,7 @@ _Result = TypeVar("_Result")
 _WAIT_S = 0.5  # between messages to the other ranks of the site, while rank 0 waits
 _FINGERPRINTED_BATCHES = 8
 _MAX_THREADS = 8
+_REWINDABLE = (torch.optim.lr_scheduler.LambdaLR, torch.optim.lr_scheduler.OneCycleLR)  # functions of the step alone
 
 
 class _Decision(NamedTuple):
@@ -114,13 +116,17 @@ class Site:
                    "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s}
         options: dict[str, Any] = {"adaptive_optimizer": is_adaptive(optimizer),
                                    "threads": min(torch.get_num_threads(), _MAX_THREADS)}
+        self._initial_buffers = self._model.buffer_checksum()
         settings = Settings(backend, lambda spec: Session(method, backend=spec, **options),
-                            {"the checksum of the frozen parameters": self._model.frozen_checksum()}, self._batch_size,
-                            min_sites, timeout_s)
+                            {"the checksum of the frozen parameters": self._model.frozen_checksum()}, self._initial_buffers,
+                            self._batch_size, min_sites, timeout_s)
         if self._ranks.rank == 0:
             self._thread = SiteThread(self._model.copy, self._latest.samples, settings)
         atexit.register(self._at_exit)
         self._synchronize(until=lambda offer: offer.discards)
+        if scheduler is not None and steps is not None and scheduler.last_epoch > self.step + 0.1 * steps:
+            remedy = "it is set back" if isinstance(scheduler, _REWINDABLE) else "pass `state`, or do not load the scheduler"
+            warn(f"the scheduler is at step {scheduler.last_epoch}, but the job is at step {self.step}; {remedy}")
         self._follow_schedule(self.step)
         self._hooks += [optimizer.register_step_post_hook(lambda *_: self._after_step()),
                         model.register_load_state_dict_pre_hook(_refuse_load),
@@ -169,18 +175,26 @@ class Site:
             raise ConfigError("only a DataLoader with a RandomSampler, SequentialSampler or DistributedSampler can be sharded; "
                               "give each site its own data or random seed instead")
         old = batch_sampler.sampler
+        if not is_divided and getattr(old, "num_replicas", self._ranks.size) != self._ranks.size:
+            raise ConfigError(f"the DistributedSampler has {old.num_replicas} replicas, but this site has {self._ranks.size} "
+                              "ranks; give each site its own data or random seed instead")
         shuffles = getattr(old, "shuffle", not isinstance(old, torch.utils.data.SequentialSampler))
         ranks = (0, 1) if is_divided else (self._ranks.rank, self._ranks.size)
         batch_sampler.sampler = SiteSampler(len(loader.dataset), len(old), self.samples,  # type: ignore[arg-type]
                                             lambda: self._latest.share, ranks, seed if shuffles else None)
 
     @contextlib.contextmanager
-    def shared_model(self) -> Iterator[None]:
+    def shared_model(self, only_rank_0: bool = False) -> Iterator[None]:
         """Replace the parameters with those of the shared model for the duration of the block, to evaluate or save it.
 
         The other sites keep training. Running statistics, such as those of batch normalization, remain this site's own.
+
+        Args:
+            only_rank_0: Replace only rank 0's parameters, so that the others need not call this. The model must not be sharded.
         """
-        if not self._hooks or self._shared_samples is not None:
+        if only_rank_0 and self._model.is_sharded:
+            raise ConfigError("the model is sharded, so all ranks must call shared_model(), without only_rank_0")
+        if not self._hooks or self._shared_samples is not None or (only_rank_0 and self._thread is None):
             yield
             return
         snapshot = None
@@ -188,12 +202,12 @@ class Site:
         def poll() -> int | None:
             nonlocal snapshot
             assert self._thread is not None
-            snapshot = self._thread.snapshot(_WAIT_S)
+            snapshot = self._thread.snapshot(self._timeout_s if only_rank_0 else _WAIT_S, serves_offers=not only_rank_0)
             return snapshot[1] if snapshot else None
 
-        while (samples := self._on_rank_0(poll)) is None:
+        while (samples := poll() if only_rank_0 else self._on_rank_0(poll)) is None:
             self._synchronize()
-        previous = self._model.replace(snapshot[0] if snapshot else {})
+        previous = self._model.replace(snapshot[0] if snapshot else {}, only_rank_0)
         self._shared_samples, snapshot = samples, None
         try:
             yield
@@ -207,7 +221,7 @@ class Site:
         Raises:
             tacit.Error: The model holds this site's own weights, from which a job cannot resume.
         """
-        if self._hooks and self._shared_samples is None:
+        if not self.holds_shared_model:
             raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
         return {"samples": self.samples if self._shared_samples is None else self._shared_samples}
 
@@ -215,6 +229,9 @@ class Site:
         """Contribute this site's last steps and wait until all sites have finished. They then hold the same model."""
         if not self._hooks:
             return
+        if self._ranks.rank == 0 and self._model.buffer_checksum() != self._initial_buffers:
+            warn("the model's buffers have changed in training. Only running statistics are synchronized, so the other buffers "
+                 "differ between sites")
         if self._job_has_ended:  # the script may have taken further steps
             self._model.exchange(Offer(discards=True))
         else:
@@ -251,6 +268,7 @@ class Site:
         if not self._has_stepped:
             self._has_stepped = True
             self._model.check_replicas()
+        self._latest = self._latest._replace(samples=self.samples + self._batch_size)
         self._synchronize()
         self._follow_schedule(self.step - 1)  # the script steps the scheduler next
         self._resumed_s = time.monotonic()
@@ -284,11 +302,13 @@ class Site:
             warn(f"training is paused, because {obstacle}")
         if obstacle and self.sites and time.monotonic() > begin + self._timeout_s:
             raise TimeoutError(f"training was paused for {self._timeout_s:g} s, because {obstacle}")
-        unsent = 0 if offer is not None and offer.discards else thread.unsent.count * self._batch_size
+        samples = thread.samples
+        if offer is None or not offer.discards:  # the sum omits this site's steps in the current round
+            samples = max(self.samples, samples + thread.unsent.count * self._batch_size)
         sites = thread.site_names()
         if sites and not self.sites:
             warn(thread.describe_job())
-        return _Decision(offer, bool(obstacle), thread.samples + unsent, sites, thread.data_share())
+        return _Decision(offer, bool(obstacle), samples, sites, thread.data_share())
 
     def _serve(self, offer: Offer) -> None:
         begin = time.monotonic()
@@ -315,7 +335,12 @@ class Site:
 
     def _follow_schedule(self, step: int) -> None:
         scheduler = self._scheduler
-        if scheduler is None or scheduler.last_epoch >= (step := min(step, (self._steps or step + 1) - 1)):
+        if scheduler is None:
+            return
+        step = min(step, (self._steps or step + 1) - 1)
+        if scheduler.last_epoch > step and isinstance(scheduler, _REWINDABLE):  # steps were lost, or are another site's
+            scheduler.last_epoch = step - 1
+        if scheduler.last_epoch >= step:
             return
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about stepping before the optimizer
@@ -326,6 +351,17 @@ class Site:
         if self._ranks.rank == 0 and not self._job_has_ended:
             warn("this site is leaving its job without having called end(), so its model is not the final one")
         self.close()
+
+
+def shard_or_warn(site: Site, loader: Any, seed: int = 0) -> bool:
+    """Shard a framework's loader if that is possible, and return whether it is."""
+    try:
+        site.shard(loader, seed)
+        return True
+    except ConfigError as error:
+        if site._ranks.rank == 0:
+            warn(f"the dataset is not divided among the sites: {error}")
+        return False
 
 
 class _Fingerprint:
@@ -341,7 +377,7 @@ class _Fingerprint:
     def __call__(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         if self._thread is None or len(self._thread.fingerprints) >= _FINGERPRINTED_BATCHES or not torch.is_grad_enabled():
             return
-        if sums := [_frozen.checksum(value) for value in (*args, *kwargs.values()) if isinstance(value, torch.Tensor)]:
+        if sums := [_frozen.checksum(value) for value in tree_leaves((args, kwargs)) if isinstance(value, torch.Tensor)]:
             self._thread.fingerprints.append(zlib.crc32(repr(sums).encode()))
 
 

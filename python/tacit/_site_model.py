@@ -47,6 +47,7 @@ class SiteModel:
 
     Attributes:
         copy: By role, the tensors that the site's session synchronizes. Empty on all ranks but 0.
+        is_sharded: Whether any trainable parameter is a DTensor.
     """
 
     def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, ranks: Ranks) -> None:
@@ -57,6 +58,7 @@ class SiteModel:
         if not self._parameters:
             raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers before creating the site")
         _check_layout(model, ranks)
+        self.is_sharded = any(hasattr(p, "device_mesh") for p in self._parameters.values())
         self._norm_layers: dict[str, Any] = {_plain(name): layer for name, layer in model.named_modules()
                                              if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
         self._base: Tensors = {}  # the parameters after the last exchange, in their own precision
@@ -71,6 +73,11 @@ class SiteModel:
     def frozen_checksum(self) -> str:
         """Return a hash of the frozen parameters that does not depend on how they are sharded."""
         sums = [(_plain(name), _frozen.checksum(_gather(p))) for name, p in self._model.named_parameters() if not p.requires_grad]
+        return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
+
+    def buffer_checksum(self) -> str:
+        """Return a hash of the floating-point buffers other than running statistics. It does not communicate."""
+        sums = [_frozen.checksum(_shards.local(b)) for b in _frozen.saved_buffers(self._model).values() if b.is_floating_point()]
         return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
 
     def check_replicas(self) -> None:
@@ -101,12 +108,15 @@ class SiteModel:
                     self.copy[role][name].copy_(tensor)
 
     @torch.no_grad()
-    def replace(self, values: Mapping[str, torch.Tensor]) -> Tensors:
+    def replace(self, values: Mapping[str, torch.Tensor], only_rank_0: bool) -> Tensors:
         """Load rank 0's values into the parameters. Return this rank's previous ones, for `restore`."""
         _shards.reshard(self._model)
         previous = {name: _to_host(_shards.local(tensor)) for name, tensor in self._parameters.items()}
         for name, tensor in self._parameters.items():
-            self._scatter(values.get(name), tensor)
+            if only_rank_0:
+                tensor.copy_(values[name])
+            else:
+                self._scatter(values.get(name), tensor)
         return previous
 
     @torch.no_grad()

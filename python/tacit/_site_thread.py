@@ -55,6 +55,7 @@ class Settings:
     backend: dict[str, Any]  # the arguments of `site(...)`
     make_session: Callable[[str], Session]  # takes the backend's spec
     required: Mapping[str, str]  # settings that must be equal on all sites
+    buffer_checksum: str  # of the buffers that are not synchronized
     batch_size: int  # of the whole site
     min_sites: int
     timeout_s: float
@@ -92,7 +93,7 @@ class SiteThread:
         self._steps = 0
         self._overhead_s = self._offered_s = self._waited_s = self._polled_s = 0.0
         self._problem = ""  # why the site is not connected
-        self._warned_of_batches = False
+        self._warned_of_batches = self._warned_of_buffers = False
         self._thread = threading.Thread(target=self._run, name="tacit site", daemon=True)
         self._thread.start()
 
@@ -137,15 +138,21 @@ class SiteThread:
     def count_wait(self, seconds: float) -> None:
         self._waited_s += seconds
 
-    def snapshot(self, wait_s: float) -> tuple[dict[str, torch.Tensor], int] | None:
-        """Return a copy of the shared model and its samples, or None if the caller must serve any offer and ask again."""
+    def snapshot(self, wait_s: float, serves_offers: bool) -> tuple[dict[str, torch.Tensor], int] | None:
+        """Return a copy of the shared model and its samples.
+
+        If none is ready, a caller that serves offers gets None, and must serve any offer and ask again. Others get an error.
+        """
         with self._changed:
-            if self._has_ended:
-                return self._tensors[Role.PARAMETERS], self.samples
             self._wants_snapshot = self._snapshot is None
             self._changed.notify_all()
-            self._changed.wait_for(lambda: self._snapshot or self._offer or self._error, wait_s)
+            self._changed.wait_for(lambda: self._snapshot or self._has_ended or self._error or (serves_offers and self._offer),
+                                   wait_s)
+            if self._has_ended:
+                return self._tensors[Role.PARAMETERS], self.samples
             snapshot, self._snapshot = self._snapshot, None
+            if snapshot is None and not serves_offers:
+                raise self._error or TimeoutError(f"the shared model was unavailable for {wait_s:g} s: {self.obstacle()}")
             return snapshot
 
     def finish(self) -> None:
@@ -375,17 +382,22 @@ class SiteThread:
         state = next(name for name, holds in states.items() if holds)
         report = {"state": state, "steps": self._steps, "step_s": round(step_s, 6), "job_samples": self.samples,
                   "samples_per_s": float(f"{self._settings.batch_size / step_s:.3g}") if step_s else 0,
-                  "waited_s": round(self._waited_s, 1), "elapsed_s": round(now - self._started_s, 1), "batches": self.fingerprints}
+                  "waited_s": round(self._waited_s, 1), "elapsed_s": round(now - self._started_s, 1), "batches": self.fingerprints,
+                  "buffers": self._settings.buffer_checksum}
         text = ctypes.c_char_p()
         if library.tacit_exchange_status(self._active_session._handle, json.dumps(report).encode(), ctypes.byref(text)) < 0:
             return
         status = json.loads(text.value or b"{}")
         if status.get("is_running"):
             self.status = status
-            self._compare_batches()
+            self._compare_sites()
 
-    def _compare_batches(self) -> None:
+    def _compare_sites(self) -> None:
         for site in self._members():
+            if site.get("report", {}).get("buffers") not in (None, self._settings.buffer_checksum) and not self._warned_of_buffers:
+                self._warned_of_buffers = True
+                warn(f"the model's buffers differ from those of site {site['name']}, and only running statistics are synchronized; "
+                     "if buffers are random, create the model with the same seed on all sites")
             common = set(site.get("report", {}).get("batches", ())) & set(self.fingerprints)
             if site["rank"] != self.status["rank"] and len(common) >= 4 and not self._warned_of_batches:
                 self._warned_of_batches = True

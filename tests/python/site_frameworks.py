@@ -58,3 +58,60 @@ def train_with_trainer(directory, trl=False, dies_at=None, **options):
     trainer.train()
     trainer.save_model()
     return {"seen": seen, "lrs": lrs, "collectives": collectives.total()}
+
+
+def resume_trainer(directory, **options):
+    """Train half of an epoch without tacit, and resume as a site. Then stop a new run early."""
+    from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+
+    from tacit.integrations.transformers import SiteCallback
+
+    class Regression(torch.nn.Linear):
+        def forward(self, x, labels):
+            seen.extend(x[:, 0].long().tolist() if self.training else ())
+            return {"loss": super().forward(x / 400).square().mean()}
+
+    class Interruption(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop = state.global_step == 50
+
+    def train(callbacks, checkpoint=None, **changes):
+        arguments = {"num_train_epochs": 1, "per_device_train_batch_size": 4, "save_steps": 50, "report_to": "none",
+                     "train_sampling_strategy": "sequential", "use_cpu": True, "disable_tqdm": True} | changes
+        trainer = Trainer(Regression(1, 1), TrainingArguments(directory, **arguments), train_dataset=data, eval_dataset=data[:8],
+                          callbacks=callbacks)
+        trainer.train(checkpoint)
+
+    torch.set_num_threads(1)
+    seen, data = [], [{"x": torch.tensor([float(k)]), "labels": 0} for k in range(400)]
+    train([Interruption()])
+    train([SiteCallback(**options)], f"{directory}/checkpoint-50")
+    result = {"seen": seen[:]}
+    train([EarlyStoppingCallback(1, 100), SiteCallback(**options)], num_train_epochs=5, eval_strategy="epoch",
+          save_strategy="epoch", load_best_model_at_end=True)
+    return result | {"epochs until the early stop": (len(seen) - len(result["seen"])) // 400}
+
+
+def save_with_accelerate(directory, **options):
+    """Save on the main process alone, with a hook like that of diffusers. Return whether the hook got the shared model."""
+    from accelerate import Accelerator, InitProcessGroupKwargs
+
+    from tacit.integrations.accelerate import prepare_site
+
+    torch.set_num_threads(1)
+    accelerator = Accelerator(cpu=True, kwargs_handlers=[InitProcessGroupKwargs("gloo")])
+    model, loader = torch.nn.Linear(8, 8), torch.utils.data.DataLoader(torch.randn(200, 8), 2)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), 0.01), loader)
+    saved = []
+    accelerator.register_save_state_pre_hook(lambda models, weights, _: saved.append(weights.pop()["bias"].tolist()))
+    site = prepare_site(accelerator, model, optimizer, loader, method=tacit.LocalSGD(period=1000), **options)
+    initial = model.module.bias.tolist()
+    for inputs in loader:
+        accelerator.backward(model(inputs).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        if accelerator.is_main_process:
+            accelerator.save_state(directory)
+    own = model.module.bias.tolist()
+    site.end()
+    return accelerator.is_main_process and saved[-1] == initial != own

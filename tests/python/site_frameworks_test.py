@@ -54,6 +54,16 @@ def test_trainers_divide_one_epoch_and_save_the_shared_model(cluster, trl):
     assert all(are_equal(*(load_file(paths[samples] / file) for paths in saved)) for samples in common)
 
 
+def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):
+    result, = results_of(cluster, [cluster.add("a", program="site_frameworks.resume_trainer")])
+    assert result == {"seen": list(range(400)), "epochs until the early stop": 2}
+
+
+def test_accelerate_saves_the_shared_model_from_the_main_process_alone(cluster):
+    sites = [cluster.add(name, ranks=2, program="site_frameworks.save_with_accelerate", min_sites=2) for name in "ab"]
+    assert results_of(cluster, sites) == [True, True]
+
+
 @pytest.mark.full
 def test_trainers_continue_without_a_killed_one(cluster):
     sites = [cluster.add(name, program="site_frameworks.train_with_trainer", dies_at=20 if name == "c" else None) for name in "abc"]

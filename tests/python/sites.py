@@ -20,7 +20,7 @@ SECRET = "5e" * 32
 
 
 def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, dtype="float32", frozen_seed=0, width=64,
-          data_seed=None, **options):
+          data_seed=None, random_buffer=False, **options):
     """Train as one site until the job is finished or the file `stop` exists. Resume from the site's checkpoint, if any."""
     import torch
     import torch.distributed as dist
@@ -46,6 +46,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
     torch.manual_seed(os.getpid())
     model = torch.nn.Sequential(frozen, torch.nn.Linear(32, width), torch.nn.ReLU(),
                                 torch.nn.Linear(width, 7)).to(getattr(torch, dtype))
+    if random_buffer:
+        model.register_buffer("projection", torch.randn(4))
     saved = torch.load(directory / "checkpoint.pt") if (directory / "checkpoint.pt").exists() else {}
     if saved:
         model.load_state_dict(saved["model"])
@@ -58,7 +60,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         from torch.distributed.fsdp import fully_shard
         fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.003)
-    site = tacit.torch.Site(trained, optimizer, method, batch_size=16, state=saved.get("site"), **options)
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, options["steps"]) if "steps" in options else None
+    site = tacit.torch.Site(trained, optimizer, method, batch_size=16, scheduler=scheduler, state=saved.get("site"), **options)
     if data_seed is not None:
         torch.manual_seed(data_seed)
     steps = 0
@@ -71,7 +74,10 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         loss.backward()
         time.sleep(step_s)
         optimizer.step()
+        if scheduler:
+            scheduler.step()  # raises beyond its last step
         steps += 1
+        assert site.step >= steps or "dropped" in (directory / "output").read_text() or not scheduler
         if steps % 5:
             continue
         with site.shared_model():

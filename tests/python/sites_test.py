@@ -39,7 +39,7 @@ def test_a_job_starts_with_one_site_and_grows(cluster, method):
     assert sites[-1].recent("loss")[0]["loss"] < 0.45  # it has received the trained model
     results = cluster.finish(*sites)
     assert results[0]["samples"] >= 0.9 * 16 * sum(result["steps"] for result in results)
-    assert cluster.check_shared_models() > 0
+    assert cluster.check_shared_models() > 0 and "buffers" not in sites[0].output
 
 
 def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(cluster):
@@ -108,7 +108,43 @@ def test_resets_and_short_outages_do_not_change_the_members(tmp_path):
         assert all(len(event["sites"]) == 3 for site in sites for event in site.recent("sites", since))
         assert len(generations(sites[0], since)) > 2
         assert not any("dropped" in site.output for site in sites)
-        cluster.finish(*sites)
+        results = cluster.finish(*sites)
+        assert results[0]["samples"] == 16 * sum(result["steps"] for result in results)  # including those of repeated rounds
+
+
+def test_progress_and_the_scheduler_keep_up_while_a_round_is_delayed(tmp_path):
+    with Cluster(tmp_path, heartbeat_timeout_s=10, steps=300, min_sites=2) as cluster:
+        first, second = cluster.add("a", step_s=0.01, save_every=10**9), cluster.add("b", step_s=1)
+        while first.is_running():
+            second.is_cut_off = not second.is_cut_off and bool(first.recent("samples"))
+            time.sleep(0.5)
+        second.is_cut_off = False
+        cluster.finish(first, second)
+
+
+def test_outer_momentum_does_not_move_the_model_while_no_site_trains(cluster):
+    sites = [cluster.add(name, method=DILOCO.replace("0.5", "0.99"), step_s=0.005) for name in "ab"]
+    cluster.await_training(*sites)
+    for site in sites:
+        (site.directory / "pause").touch()
+    time.sleep(4)
+    paused = time.time()
+    for site in sites:
+        (site.directory / "pause").unlink()
+    loss = last(sites[0], "loss")
+    assert wait_until(lambda: sites[0].recent("loss", paused), 30, cluster.describe)[-1]["loss"] < 2 * loss
+    cluster.finish(*sites)
+
+
+def test_the_first_site_returns_at_another_address_through_a_list_with_an_unknown_name(cluster):
+    first, second = cluster.add("a"), cluster.add("b")
+    cluster.await_training(first, second)
+    first.kill()
+    wait_until(lambda: "training is paused" in second.output, 30, cluster.describe)
+    moved = cluster.add("moved", start=False, join=f"gone.invalid,127.0.0.1:{second.proxy_port}")
+    moved.name = "a"
+    cluster.await_training(moved.start(), second)
+    cluster.finish(moved, second)
 
 
 def test_a_stopped_coordinator_is_dropped_and_rejoins_by_itself(cluster):
@@ -184,11 +220,10 @@ def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):
     assert generations(first, 0) == {1}
 
 
-def test_warns_of_sites_with_identical_batches(cluster):
-    sites = [cluster.add("a", data_seed=1), cluster.add("b", data_seed=2), cluster.add("c", data_seed=1)]
+def test_warns_of_sites_with_identical_batches_or_different_buffers(cluster):
+    sites = [cluster.add(name, data_seed=seed, random_buffer=True) for name, seed in zip("abc", (1, 2, 1))]
     wait_until(lambda: "this site and site a train on the same batches" in sites[2].output, 60, cluster.describe)
-    cluster.finish(*sites)
-    assert "same batches" not in sites[1].output
+    assert "buffers differ from those of site" in sites[2].output and "same batches" not in sites[1].output
 
 
 @pytest.mark.full

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import pathlib
@@ -11,6 +12,8 @@ import torch
 from accelerate import Accelerator
 from accelerate.scheduler import AcceleratedScheduler
 
+from .._errors import ConfigError
+from .._site import shard_or_warn
 from ..torch import Site
 
 _STATE_FILE = "tacit.json"
@@ -44,28 +47,28 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
         accelerator.load_state(os.fspath(resume_from))
         path = pathlib.Path(resume_from, _STATE_FILE)
         state = json.loads(path.read_text()) if path.exists() else None
-    batch_size = loader.total_batch_size // accelerator.num_processes * accelerator.gradient_accumulation_steps
+    if "batch_size" not in options:
+        try:
+            size = loader.total_batch_size
+        except AttributeError:  # as for an IterableDataset
+            raise ConfigError("pass batch_size, the samples that one process trains on per optimizer step") from None
+        options["batch_size"] = size // accelerator.num_processes * accelerator.gradient_accumulation_steps
     follower = _Scheduler(scheduler, accelerator) if isinstance(scheduler, AcceleratedScheduler) else scheduler
-    site = Site(model, optimizer, **{"batch_size": batch_size, "scheduler": follower, "state": state} | options)
-    site.shard(loader)
+    site = Site(model, optimizer, **{"scheduler": follower, "state": state} | options)
+    shard_or_warn(site, loader)
+    save_state = accelerator.save_state
 
-    def save_shared_model(models: list[torch.nn.Module], weights: list[dict[str, torch.Tensor]], directory: str) -> None:
-        with site.shared_model():
-            for index, own in enumerate(weights):
-                if models[index] is model:
-                    own.update(_copy(accelerator.get_state_dict(model, unwrap=False)))
-            if accelerator.is_main_process:
+    # A hook cannot replace the weights: FSDP saves them before any hook runs, and other hooks may have saved them too.
+    @functools.wraps(save_state)
+    def save_shared_state(*args: Any, **kwargs: Any) -> Any:
+        with site.shared_model(only_rank_0=not (site._model.is_sharded or accelerator.project_configuration.save_on_each_node)):
+            directory = save_state(*args, **kwargs)
+            if accelerator.is_main_process and site.holds_shared_model:
                 pathlib.Path(directory, _STATE_FILE).write_text(json.dumps(site.state_dict()))
+        return directory
 
-    accelerator.register_save_state_pre_hook(save_shared_model)
+    accelerator.save_state = save_shared_state
     return site
-
-
-def _copy(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Return copies in host memory. Tied weights stay tied, so that they are saved once."""
-    copies = {(tensor.data_ptr(), tensor.shape): tensor for tensor in tensors.values()}
-    copies = {key: tensor.to("cpu", copy=True) for key, tensor in copies.items()}
-    return {name: copies[tensor.data_ptr(), tensor.shape] for name, tensor in tensors.items()}
 
 
 class _Scheduler:

@@ -9,7 +9,7 @@ from typing import Any
 from lightning.pytorch import Callback, LightningModule, Trainer
 
 from .._errors import ConfigError, warn
-from .._site_sampler import find_batch_sampler
+from .._site import shard_or_warn
 from ..torch import Site
 
 
@@ -34,6 +34,7 @@ class SiteCallback(Callback):
         self._options = options
         self._shared = contextlib.ExitStack()  # open during validation
         self._resumed: dict[str, int] | None = None
+        self._loader: Any = None
         self.site: Site | None = None
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -54,8 +55,13 @@ class SiteCallback(Callback):
             "state": self._resumed,
         }
         self.site = Site(pl_module, trainer.optimizers[0], **options | self._options)
-        if find_batch_sampler(loader)[0] is not None:
-            self.site.shard(loader)
+        self.on_train_epoch_start(trainer, pl_module)  # not called for a resumed epoch
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Divide the dataset among the sites, whenever the Trainer has a new loader."""
+        assert self.site is not None
+        previous, self._loader = self._loader, trainer.train_dataloader
+        if self._loader is not previous and shard_or_warn(self.site, self._loader):
             iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched with the old sampler
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
@@ -76,11 +82,15 @@ class SiteCallback(Callback):
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Replace the checkpoint's weights with those of the shared model."""
-        if self.site is not None:
-            with self.site.shared_model():
-                checkpoint["state_dict"] = {name: value.detach().to("cpu", copy=True) if hasattr(value, "detach") else value
-                                            for name, value in trainer.strategy.lightning_module_state_dict().items()}
-                checkpoint["tacit"] = self.site.state_dict()
+        if self.site is None:
+            return
+        with self.site.shared_model():
+            if not self.site.holds_shared_model:  # training has failed
+                return
+            key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
+            checkpoint[key] = {name: value.detach().to("cpu", copy=True) if hasattr(value, "detach") else value
+                               for name, value in trainer.strategy.lightning_module_state_dict().items()}
+            checkpoint["tacit"] = self.site.state_dict()
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Read the job's progress."""

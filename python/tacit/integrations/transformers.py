@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import ExportableState
 
-from .._site_sampler import find_batch_sampler
+from .._errors import ConfigError, warn
+from .._site import shard_or_warn
 from ..torch import Site
 
 
@@ -21,7 +21,8 @@ class SiteCallback(TrainerCallback, ExportableState):
     ```
 
     The sites divide the dataset, and together process as many samples as `arguments` specifies. The learning rate follows their
-    joint progress. Evaluations and checkpoints use the shared model, which is also the model after `train`.
+    joint progress. Evaluations and checkpoints use the shared model, which is also the model after `train`. List this callback
+    after any that request an evaluation or a checkpoint.
 
     Args:
         **options: Arguments of `tacit.torch.Site`.
@@ -38,20 +39,26 @@ class SiteCallback(TrainerCallback, ExportableState):
     def state(self) -> dict[str, Any]:
         """Return what the Trainer stores with a checkpoint."""
         is_saved = self.site is not None and self.site.holds_shared_model
+        if self.site is not None and not is_saved:
+            warn("this checkpoint has this site's own weights, not the shared model; list SiteCallback after the other callbacks")
         return {"args": {}, "attributes": {}, "site": self.site.state_dict() if self.site and is_saved else None}
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
         """Join the job."""
-        saved = (state.stateful_callbacks or {}).get(type(self).__name__) if state.global_step > 0 else None
-        batch_size = (state.train_batch_size or args.train_batch_size) * args.gradient_accumulation_steps
+        if args.restore_callback_states_from_checkpoint:
+            raise ConfigError("restore_callback_states_from_checkpoint would discard the arguments of SiteCallback; turn it off")
+        saved = state.stateful_callbacks.setdefault(type(self).__name__, {}) if state.global_step > 0 else None
+        # The state's batch size may be that of the site that wrote the checkpoint.
+        micro_batch_size = state.train_batch_size if args.auto_find_batch_size else args.train_batch_size
+        batch_size = micro_batch_size * args.gradient_accumulation_steps
         resumed = (saved or {}).get("site") or {"samples": state.global_step * batch_size * args.world_size}
         scheduler = objects["lr_scheduler"]
-        follows = not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
+        follows = type(scheduler).__name__ not in ("ReduceLROnPlateau", "GreedyLR")  # these follow a metric
         options: dict[str, Any] = {"batch_size": batch_size, "steps": state.max_steps, "scheduler": scheduler if follows else None,
                                    "state": resumed}
         self.site = Site(objects["model"], objects["optimizer"], **options | self._options)
-        if find_batch_sampler(objects["train_dataloader"])[0] is not None:
-            self.site.shard(objects["train_dataloader"], args.seed if args.data_seed is None else args.data_seed)
+        if shard_or_warn(self.site, objects["train_dataloader"], args.seed if args.data_seed is None else args.data_seed):
+            args.ignore_data_skip = True  # the sampler already starts at the job's position
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Return to this site's own model."""
@@ -63,12 +70,18 @@ class SiteCallback(TrainerCallback, ExportableState):
         if self.site.finished and not control.should_training_stop:
             control.should_training_stop = True
             control.should_save = control.should_save or args.save_strategy == "steps"
+            control.should_evaluate = control.should_evaluate or args.eval_strategy == "steps"
         if control.should_training_stop:
             self.on_train_end(args, state, control)
         elif control.should_evaluate or control.should_save:
             self._shared.enter_context(self.site.shared_model())
 
     on_epoch_end = on_step_end
+
+    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
+        """End at the Trainer's summary, because `load_best_model_at_end` loads weights before `on_train_end`."""
+        if "train_runtime" in objects["logs"]:
+            self.on_train_end(args, state, control)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Wait for the other sites."""

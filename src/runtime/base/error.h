@@ -40,7 +40,11 @@ class Error : public std::runtime_error {
 // Throws an Error with a formatted message.
 template <ErrorKind kind = ErrorKind::unspecified, class... T>
 [[noreturn]] void fail(fmt::format_string<T...> format, T&&... args) {
+#if FMT_VERSION >= 100000
+  throw_error(kind, format.get(), fmt::make_format_args(args...));
+#else
   throw_error(kind, format, fmt::make_format_args(args...));
+#endif
 }
 
 // Returns the kind with which other ranks fail after this rank has failed with `error`. A timeout remains a

@@ -47,6 +47,8 @@ void AverageScalars::open(const UpdateScale::Update& update) {
     sums_[samples] = static_cast<double>(stats.samples);
     sums_[batch_sizes] = weight_;
     sums_[steps_term] = maximum_term(static_cast<double>(stats.optimizer_steps));
+    sums_[batch_size_term] = maximum_term(weight_);
+    unapplied_ = stats;
   }
   sent_ = sums_;
   cost = {};
@@ -54,8 +56,17 @@ void AverageScalars::open(const UpdateScale::Update& update) {
 
 double AverageScalars::mean_factor() const {
   if (sums_[samples] == 0) return 1;
-  const double max_steps = maximum_of(sums_[steps_term], node_.engine.size() - vote_totals().abstained);
-  return std::max(1.0, max_steps * sums_[batch_sizes] / sums_[samples]);
+  const int contributors = node_.engine.size() - vote_totals().abstained;
+  const double max_steps = maximum_of(sums_[steps_term], contributors);
+  const double max_batch_size = maximum_of(sums_[batch_size_term], contributors);
+  return std::max(1.0, sums_[batch_sizes] * std::min(max_steps / sums_[samples], 1 / max_batch_size));
+}
+
+// `lr_sum` is not restored, because the aborted update has become part of the residual.
+void AverageScalars::roll_back() {
+  const PeriodStats aborted = std::exchange(unapplied_, {});
+  node_.stats.samples += aborted.samples;
+  node_.stats.optimizer_steps += aborted.optimizer_steps;
 }
 
 void AverageScalars::share_times(const PeriodStats& stats) {
@@ -84,11 +95,13 @@ RoundTimes AverageScalars::shared_times() const {
 bool AverageScalars::is_idle() const {
   const Votes totals = vote_totals();
   const int nodes = node_.engine.size();
-  return node_.storage != nullptr && totals.out_of_data == nodes && totals.abstained == nodes;
+  return totals.abstained == nodes &&
+         (node_.method.is_time_based || (node_.storage != nullptr && totals.out_of_data == nodes));
 }
 
 void AverageScalars::close(double squared_norm) {
   ++node_.global_rounds;
+  unapplied_ = {};
   node_.total_samples += std::llround(sums_[samples]);
   node_.vote_totals = vote_totals();
   const AverageStats stats = statistics(squared_norm);

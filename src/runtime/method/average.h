@@ -57,13 +57,17 @@ class AverageScalars {
   void open(const UpdateScale::Update& update);
   // Returns the scalars, which the all-reduce replaces with their sums.
   [[nodiscard]] std::span<double> values() { return {sums_.data(), node_.method.average_scalars()}; }
-  // Returns whether the sums show that the training script has made its last update on all ranks.
+  // Returns whether the sums show that the training script has made its last update on all ranks, or that no
+  // site has trained.
   [[nodiscard]] bool is_idle() const;
   // Returns the factor for the mean of the received updates. It is 1 unless nodes have taken different
-  // numbers of steps, and then gives the mean the length of the longest update.
+  // numbers of steps, and then gives the mean the length of the longest update, unless that would apply some
+  // node's update more than once.
   [[nodiscard]] double mean_factor() const;
   // Passes the sums to the node and the schedule. `squared_norm` is that of the averaged update.
   void close(double squared_norm);
+  // Returns the work in an aborted round to the node, so that the next round counts it.
+  void roll_back();
 
   void serialize(Archive& archive);
   // Serializes the state that is identical on all nodes.
@@ -95,8 +99,9 @@ class AverageScalars {
     samples = first_of_scale + UpdateScale::scalars,
     batch_sizes,
     steps_term,
+    batch_size_term,
   };
-  using Scalars = std::array<double, steps_term + 1>;
+  using Scalars = std::array<double, batch_size_term + 1>;
 
   [[nodiscard]] std::span<double> scale_scalars() {
     return std::span(sums_).subspan(first_of_scale, UpdateScale::scalars);
@@ -112,6 +117,7 @@ class AverageScalars {
   double shared_bytes_ = 0;  // of the round whose cost the open round shares
   double weight_ = 1;
   Scalars sums_{}, sent_{};
+  PeriodStats unapplied_;  // of the open round, if steps are time-based
 };
 
 }  // namespace tacit

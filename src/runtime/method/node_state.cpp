@@ -92,6 +92,7 @@ bool Node::abort_rounds() {
   if (was_averaging) (delayed_.is_average() ? delayed_average() : *blocking_average_).roll_back();
   if (lookahead_) lookahead_->roll_back();  // sending may have failed before the round was open
   averaging_.abort_inner_state();
+  scalars_.roll_back();
   DelayTiming& timing = context_.schedule.delay_timing();
   timing.open = false;
   if (was_averaging || (in_step_ && opens_average)) timing.average_pending = true;
@@ -131,6 +132,10 @@ void Node::serialize_local(Archive& archive) {
   archive.scalar("dropped_steps", context_.dropped_steps);
   archive.scalar("global_rounds", context_.global_rounds);
   if (lookahead_) lookahead_->serialize_local(archive);
+  if (!context_.method.is_time_based) return;
+  archive.scalar("samples", context_.stats.samples);
+  archive.scalar("optimizer_steps", context_.stats.optimizer_steps);
+  archive.scalar("lr_sum", context_.stats.lr_sum);
 }
 
 std::uint32_t Node::shared_checksum() {
@@ -167,11 +172,15 @@ std::vector<Buffer> Node::resync_buffers() {
   return buffers;
 }
 
-// The residuals of a node that missed a round may already have been applied, or refer to an older model.
+// The residuals and work of a node that missed a round may already have been applied, or refer to an older
+// model.
 void Node::finish_resync(long rounds) {
   if (const DetachedBuffer mean = std::exchange(resync_model_, {}); mean.buffer.size > 0)
     context_.parameters.assign(mean.buffer);
-  if (context_.global_rounds != rounds) context_.clear_residuals();
+  if (context_.global_rounds != rounds) {
+    context_.clear_residuals();
+    if (context_.method.is_time_based) context_.stats = {};
+  }
   context_.global_rounds = rounds + 1;
 }
 

@@ -277,12 +277,7 @@ class Dialer::Attempt final : public HandshakeSession {
   }
 
   void start() {
-    deadline_ = dialer_.loop_.after(target_.deadline_s, [this] {
-      if (!is_on_callback_) dialer_.reachable_.erase(target_.rank);
-      abort(!direct_error_.empty() ? direct_error_
-                                   : fmt::format("no {} within {:.0f} s", stream_ ? "response" : "connection",
-                                                 target_.deadline_s));
-    });
+    set_deadline(target_.deadline_s);
     try_next_route();
   }
 
@@ -301,6 +296,15 @@ class Dialer::Attempt final : public HandshakeSession {
   }
 
  private:
+  void set_deadline(double seconds) {
+    deadline_ = dialer_.loop_.after(seconds, [this, seconds] {
+      if (!is_on_callback_) dialer_.reachable_.erase(target_.rank);
+      abort(!direct_error_.empty()
+                ? direct_error_
+                : fmt::format("no {} within {:.0f} s", stream_ ? "response" : "connection", seconds));
+    });
+  }
+
   void try_next_route() {
     constexpr double callback_wait_s = 2.5;  // sites renew a callback that may be needed every second
     const bool prefers_direct = !has_dialed_ && dialer_.reachable_.contains(target_.rank);
@@ -340,6 +344,7 @@ class Dialer::Attempt final : public HandshakeSession {
   }
 
   void connected() {
+    if (target_.handshake_s > 0) set_deadline(target_.handshake_s);
     opening_ = open_stream(dialer_.tls_, std::move(*socket_), false, [this](auto stream, const auto& error) {
       if (is_secret_mismatch(error)) return reject(Rejection::secret);
       error ? on_io_error(error) : send_hello(std::move(stream));

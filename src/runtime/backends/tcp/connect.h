@@ -84,6 +84,7 @@ struct Target {
   int rank = 0;  // expected rank of the server, or -1 for any
   double deadline_s = 5;
   bool may_use_callback = false;  // see Dialer::add_callback
+  double handshake_s = 0;  // if positive, the deadline is reset to this once a TCP connection is established
 };
 
 // The result of a connection attempt: a stream or an error.

@@ -354,7 +354,8 @@ void Coordinator::report(const FailureReport& failure, int reporter) {
 // Links between sites are reset more often. If one keeps failing, the younger of its two ends is evicted.
 std::vector<int> Coordinator::ranks_to_evict(int suspect, int reporter) {
   const bool is_open = members_.is_open();
-  const double window_s = is_open ? 2 * policy_.heartbeat_timeout_s : 60;
+  const double window_s =
+      is_open ? std::max(20.0, 2 * policy_.heartbeat_timeout_s) : 60;  // outlasts a failed dial
   if (is_open && std::ranges::find(succession_, suspect) < std::ranges::find(succession_, reporter))
     suspect = reporter;
   RankState& peer = state(suspect);

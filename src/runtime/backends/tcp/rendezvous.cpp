@@ -98,6 +98,7 @@ std::unique_ptr<Listener> Rendezvous::make_listener(const std::string& address, 
   const std::size_t expected_connections =
       settings_.identity.size * static_cast<std::size_t>(settings_.streams);
   options.max_pending = std::clamp(2 * expected_connections, options.max_pending, max_pending_limit);
+  if (settings_.site) options.deadline_s = std::max(options.deadline_s, settings_.heartbeat_timeout_s);
   auto listener = std::make_unique<Listener>(loop_, options, policy_);
   listener->open(address, first, count);
   return listener;

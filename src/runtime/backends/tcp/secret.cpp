@@ -57,7 +57,7 @@ void check_private(int descriptor, const std::string& label, const std::string& 
 void create_once(const std::string& path) {
   if (access(path.c_str(), F_OK) == 0) return;
   const std::string text = random_hex(sizeof Secret::bytes);
-  const std::string temporary = fmt::format("{}.{}.{}", path, getpid(), gettid());
+  const std::string temporary = fmt::format("{}.{}", path, random_hex(8));
   const int file = open(temporary.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC | O_NOFOLLOW, 0600);
   const bool written =
       file >= 0 && ::write(file, text.data(), text.size()) == static_cast<ssize_t>(text.size());

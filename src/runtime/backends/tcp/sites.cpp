@@ -20,21 +20,29 @@ namespace {
 using nlohmann::ordered_json;
 
 constexpr const char* job_name = "sites";  // the secret tells jobs apart
-constexpr double dial_s = 3, report_interval_s = 1;
+constexpr double dial_s = 3;  // for a TCP connection; the handshake takes several more round trips
+constexpr double report_interval_s = 1;
 // A callback is renewed often while the other site may need one, and otherwise rarely.
 constexpr double unsettled_interval_s = 1, settled_interval_s = 10;
 // The first site waits this long for the callbacks of a job that is already running.
 constexpr double discovery_s = 3;
 
-// Returns all numeric addresses of a comma-separated list of HOST[:PORT].
+// Returns all numeric addresses of a comma-separated list of HOST[:PORT]. A host's name may exist only while
+// it runs, so names that do not resolve are skipped. Throws Error of kind `timeout` if that leaves none.
 std::vector<Endpoint> resolve_endpoints(const std::string& list, const std::string& label, int default_port) {
   std::vector<Endpoint> endpoints;
+  std::string last_error;
   std::istringstream items(list);
   for (std::string item; std::getline(items >> std::ws, item, ',');) {
     const auto [host, port] = parse_host_port(label, item);
-    for (const std::string& address : resolve_host(host, "the address in `" + label + "`"))
-      endpoints.push_back({address, port.value_or(default_port)});
+    try {
+      for (const std::string& address : resolve_host(host, "the address in `" + label + "`"))
+        endpoints.push_back({address, port.value_or(default_port)});
+    } catch (const Error& error) {
+      last_error = error.what();
+    }
   }
+  if (endpoints.empty() && !last_error.empty()) fail<ErrorKind::timeout>("{}", last_error);
   return endpoints;
 }
 
@@ -95,8 +103,9 @@ class SiteRendezvous final : public Rendezvous {
   struct Callback {
     bool is_dialing = false;
     double dialed_s = -settled_interval_s;
-    long number = 0;    // of the newest one
-    std::string error;  // of the last attempt
+    long number = 0;         // of the newest one
+    std::string error;       // of the last attempt
+    bool uses_route = true;  // failed attempts alternate between `routes_` and the known address
   };
 
   void tick();
@@ -106,6 +115,7 @@ class SiteRendezvous final : public Rendezvous {
   [[nodiscard]] bool is_member(int rank) const {
     return std::ranges::count(members_.generation().members, rank) > 0;
   }
+  [[nodiscard]] double handshake_s() const { return std::max(dial_s, settings_.heartbeat_timeout_s); }
   [[nodiscard]] std::string job_status() const;
 
   const std::vector<Endpoint> seeds_ = resolve_endpoints(settings_.site->join, "join", default_site_port);
@@ -163,7 +173,8 @@ DialResult SiteRendezvous::connect_to_coordinator() {
     const auto has_found = [&] { return members_.wait([this] { return found_.has_value(); }, 0); };
     for (std::size_t k = 0; k < seeds_.size() && !has_found(); ++k) {
       const Endpoint& seed = seeds_[(k + static_cast<std::size_t>(round)) % seeds_.size()];
-      DialResult probe = dial_once({seed.address, seed.port, -1, dial_s}, ConnectionKind::probe);
+      DialResult probe =
+          dial_once({seed.address, seed.port, -1, dial_s, false, handshake_s()}, ConnectionKind::probe);
       if (!probe.stream) last_error = probe.error;
       if (probe.stream) loop_.run([&] { probe.stream = nullptr, on_contact(probe.hello, seed); });
     }
@@ -172,10 +183,10 @@ DialResult SiteRendezvous::connect_to_coordinator() {
     members_.update([&] { found = *std::exchange(found_, {}); });
     last_error = "the job still lists a previous process of this site";
     if (found.coordinator_rank == identity_.rank) continue;
-    Target coordinator{found.coordinator.address, found.coordinator.port, found.coordinator_rank, dial_s,
-                       true};
+    Target coordinator{found.coordinator.address, found.coordinator.port, found.coordinator_rank,
+                       handshake_s(), true};
     loop_.run([&] {
-      if (routes_.contains(coordinator.rank)) coordinator = target(coordinator.rank, dial_s);
+      if (routes_.contains(coordinator.rank)) coordinator = target(coordinator.rank, handshake_s());
     });
     DialResult result = dial_once(coordinator, ConnectionKind::join);
     last_error = "cannot connect to the job's coordinator at " + result.error;
@@ -188,9 +199,10 @@ DialResult SiteRendezvous::connect_to_coordinator() {
 
 Target SiteRendezvous::target(int rank, double deadline_s) const {
   const auto route = routes_.find(rank);
+  const bool uses_route = route != routes_.end() && callbacks_[static_cast<std::size_t>(rank)].uses_route;
   const Endpoint at =
-      route != routes_.end() ? route->second : Endpoint{members_.member(rank).address, members_.port(rank)};
-  return {at.address, at.port, rank, deadline_s, true};
+      uses_route ? route->second : Endpoint{members_.member(rank).address, members_.port(rank)};
+  return {at.address, at.port, rank, deadline_s, true, handshake_s()};
 }
 
 void SiteRendezvous::complete(Hello& local) const {
@@ -270,7 +282,7 @@ void SiteRendezvous::open_callback(int rank) {
   dialer_.dial(direct, local, [this, rank, &callback](DialResult result) {
     callback.is_dialing = false;
     callback.error = result.error;
-    if (!result.stream) return void(routes_.erase(rank));
+    if (!result.stream) return void(callback.uses_route = !callback.uses_route);
     on_contact(result.hello, {});
     // The other site closes a callback when it receives a newer one.
     const auto on_used = [this, rank, &callback, number = ++callback.number] {
@@ -338,7 +350,7 @@ std::string SiteRendezvous::job_status() const {
 // Returns the text of the first message, or the error.
 std::pair<std::optional<std::string>, DialResult> request_status(const Endpoint& endpoint,
                                                                  const Secret& secret) {
-  constexpr double response_s = 10;
+  constexpr double handshake_s = 10, response_s = 2 * handshake_s;
   const std::shared_ptr<Tls> tls = make_tls(secret, true);
   EventLoop loop([](const std::string&) {});
   Dialer dialer(loop, secret, tls.get());
@@ -354,12 +366,13 @@ std::pair<std::optional<std::string>, DialResult> request_status(const Endpoint&
   local.job = sha256(job_name);
   result.second.error = format_endpoint(endpoint.address, endpoint.port) + ": no response";
   loop.run([&] {
-    dialer.dial({endpoint.address, endpoint.port, -1, dial_s}, local, [&](DialResult dialed) {
-      if (!dialed.stream) return result.second = std::move(dialed), finish();
-      const auto on_message = [&](MessageType, std::string_view text) { result.first = text, finish(); };
-      channel.emplace(std::move(dialed.stream),
-                      ControlChannel::Callbacks{on_message, [&](const auto&) { finish(); }});
-    });
+    dialer.dial(
+        {endpoint.address, endpoint.port, -1, dial_s, false, handshake_s}, local, [&](DialResult dialed) {
+          if (!dialed.stream) return result.second = std::move(dialed), finish();
+          const auto on_message = [&](MessageType, std::string_view text) { result.first = text, finish(); };
+          channel.emplace(std::move(dialed.stream),
+                          ControlChannel::Callbacks{on_message, [&](const auto&) { finish(); }});
+        });
   });
   done.get_future().wait_for(to_duration(response_s));
   loop.stop();
@@ -435,10 +448,11 @@ JobSettings parse_site_settings(Args& args) {
           "the site at {} is also named {}; give each site its own name, and the first site no address to "
           "join",
           site.join, site.name);
+    if (other.at("name") != site.name || other.at("rank") != 0 || !other.at("is_member").get<bool>())
+      continue;
+    if (!status.at("has_quorum").get<bool>()) return settings;  // the job is waiting for its first site
     // Not fatal, because the member may be this site's previous process, which will soon be dropped.
-    if (other.at("name") == site.name && other.at("rank") == 0 && other.at("is_member").get<bool>())
-      fail<ErrorKind::timeout>("the job's first site is also named {}; give each site its own name",
-                               site.name);
+    fail<ErrorKind::timeout>("the job's first site is also named {}; give each site its own name", site.name);
   }
   settings.identity.rank = choose_rank(status, site.name);
   return settings;

@@ -57,6 +57,6 @@ def find_batch_sampler(loader: Any) -> tuple[Any, bool]:
     outer = getattr(loader, "batch_sampler", None)
     inner: Any = getattr(outer, "batch_sampler", outer)
     standard = (torch.utils.data.RandomSampler, torch.utils.data.SequentialSampler, torch.utils.data.DistributedSampler)
-    is_supported = isinstance(getattr(inner, "sampler", None),
-                              standard) and type(inner.sampler).__name__ != "DistributedSamplerWrapper"
+    sampler = getattr(inner, "sampler", None)
+    is_supported = isinstance(sampler, standard) and type(sampler).__name__ != "DistributedSamplerWrapper"
     return inner if is_supported else None, inner is not outer

@@ -29,8 +29,7 @@ def are_equal(first, *others):
 
 def results_of(cluster, sites, seconds=300):
     wait_until(lambda: not any(site.is_running() for site in sites) or any(p.poll() for site in sites for p in site.processes),
-               seconds,
-               cluster.describe)
+               seconds, cluster.describe)
     assert not any(process.poll() for site in sites for process in site.processes), cluster.describe()
     return [site.result()[0] for site in sites]
 
@@ -103,8 +102,8 @@ def test_trainer_example(cluster, tmp_path):
     assert losses[0] < 5.8 and losses[1] == pytest.approx(losses[0], rel=0.01)
     assert are_equal(*(load_file(site.directory / "finetuned/adapter_model.safetensors") for site in sites))
 
-    sites[1].program, cluster.sites = [*program, "--sequences=2400"], {"b": sites[1],
-                                                                       "a": sites[0]}  # the second one starts the job
+    sites[1].program = [*program, "--sequences=2400"]
+    cluster.sites = {"b": sites[1], "a": sites[0]}  # the second one starts the job
     output = results_of(cluster, [sites[1].start()])[0]
     assert int(re.findall(r"has started a job at sample (\d+)", output)[-1]) >= 2000
 

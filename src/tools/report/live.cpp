@@ -236,7 +236,7 @@ void LiveReport::listen(const std::string& address, std::vector<std::string> pat
   url_ = fmt::format("http://{}:{}/{}{}", host_for_url(host), port, token.empty() ? "" : "?token=", token);
   std::packaged_task<void()> serve([server = server_] {
     // Yield the CPU to training. The pool's threads inherit the priority.
-    setpriority(PRIO_PROCESS, static_cast<id_t>(gettid()), 10);
+    setpriority(PRIO_PROCESS, 0, 10);
     server->http.listen_after_bind();
   });
   stopped_ = serve.get_future();

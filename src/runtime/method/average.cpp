@@ -44,6 +44,9 @@ void AverageScalars::open(const UpdateScale::Update& update) {
   if (node_.method.rescales && node_.rounds.due != SyncAction::exact && weight_ > 0)
     UpdateScale::write_scalars(update, stats.lr_sum, scale_scalars());
   if (node_.method.is_time_based && weight_ > 0) {
+    // The energy falls with 1 / steps if gradients are noisy, and not at all if they agree. With this
+    // compromise, a round that is much longer or shorter than usual does not look like an instability.
+    scale_scalars()[0] *= std::sqrt(static_cast<double>(stats.optimizer_steps));
     sums_[samples] = static_cast<double>(stats.samples);
     sums_[batch_sizes] = weight_;
     sums_[steps_term] = maximum_term(static_cast<double>(stats.optimizer_steps));

@@ -232,6 +232,7 @@ class Client final : public ControlEndpoint {
   void tick() override {
     if (disconnected_ || !channel_->is_open() || goodbye_sent_) return;
     if (channel_->unsent_bytes() == 0) channel_->send(MessageType::heartbeat, make_heartbeat());
+    if (members_.take_data_heartbeat(coordinator_.rank)) silent_ticks_ = 0;
     if (++silent_ticks_ <= timeout_ticks()) return;
     report({coordinator_.rank, timeout_message(), true});
     disconnected_ = true;  // do not wait for its goodbye

@@ -541,6 +541,7 @@ void Coordinator::check_heartbeats() {
     RankState& peer = state(rank);
     if (!peer.is_active()) continue;
     ++others;
+    if (members_.take_data_heartbeat(rank)) peer.silent_ticks = 0;
     if (++peer.silent_ticks > timeout_ticks()) timed_out.push_back(rank);
     if (peer.silent_ticks > timeout_ticks() / 2) silent.push_back(rank);
   }

@@ -68,6 +68,12 @@ class Membership {
   // Count and return the bytes that this process has sent and received on data connections.
   void count_traffic(std::size_t sent, std::size_t received) { sent_ += sent, received_ += received; }
   [[nodiscard]] std::pair<std::size_t, std::size_t> traffic() const { return {sent_, received_}; }
+  // Record that data has arrived from a rank, and return whether it has since the last call. Between sites,
+  // data counts as a heartbeat, because it can crowd out the real ones.
+  void note_data(int rank) { entries_[static_cast<std::size_t>(rank)].has_sent_data = true; }
+  bool take_data_heartbeat(int rank) {
+    return is_open_ && entries_[static_cast<std::size_t>(rank)].has_sent_data.exchange(false);
+  }
 
   // Returns whether `ranks` may continue an open job: they are a majority of the last started generation, and
   // of each later one, which other ranks may have started. The lowest rank breaks a tie. No two disjoint sets
@@ -109,6 +115,7 @@ class Membership {
     bool reported = false;     // has reported a status
     double reported_at_s = 0;  // local time of the last report
     std::string site_report;
+    std::atomic<bool> has_sent_data = false;
   };
   [[nodiscard]] const Entry& entry(int rank) const { return entries_[static_cast<std::size_t>(rank)]; }
 

@@ -60,6 +60,8 @@ void keep_alive(int socket) {
   set(socket, IPPROTO_TCP, TCP_KEEPIDLE, interval_s);
   set(socket, IPPROTO_TCP, TCP_KEEPINTVL, interval_s);
   set(socket, IPPROTO_TCP, TCP_KEEPCNT, probes);
+  // On a congested link, exponential backoff would delay a lost heartbeat beyond its timeout.
+  set(socket, IPPROTO_TCP, TCP_THIN_LINEAR_TIMEOUTS, 1);
 }
 
 // Returns nullopt if the kernel is too old to provide all required fields.

@@ -205,6 +205,7 @@ void TcpTransport::Connection::start_read() {
 
 // A read that fills its buffer suggests that more data is available.
 void TcpTransport::Connection::on_read(std::size_t bytes) {
+  if (transport_.members_.is_open()) transport_.members_.note_data(transport_.global_rank(peer_));
   for (std::size_t total = bytes; bytes > 0; total += bytes) {
     reader_.filled(bytes);
     {

@@ -1,9 +1,11 @@
-"""Measures jobs of sites on virtual hosts. Results are cached, so an interrupted benchmark resumes. See docs/results/benchmarks.md.
+"""Measures jobs of sites on virtual hosts. Results are cached, so an interrupted benchmark resumes.
 
-lora     Trainer with LoRA on four sites behind firewalls, with a failure and a late join, against an undisturbed run
-speeds   throughput and time to a loss if a third site has a third of the speed
-traffic  bytes between sites with one and with two ranks each, and a packet capture
-faults   random faults in jobs of two to four sites
+lora        Trainer with LoRA on four sites behind firewalls, with a failure and a late join, against an undisturbed run
+speeds      throughput and time to a loss if a third site has a third of the speed
+traffic     bytes between sites with one and with two ranks each, and a packet capture
+goodput     the work that reaches the model with one failure a minute, against torchft
+throughput  the rate of uncompressed rounds on a long link, against iperf3
+faults      random faults in jobs of two to four sites
 """
 
 import argparse
@@ -22,28 +24,30 @@ sys.path += [str(ROOT / "bench/efficiency"), str(ROOT / "tests/python")]
 
 from runs import Cache
 
-RTT_MS, BURST_BYTES, RATIO = 50, 2 * 1514, 30
+RATIO = 30
 SMALL_PARAMETERS, SMALL_STEP_S = 108_672, 0.1  # of small_model.py
-LORA_MODEL, LORA_BIT_PER_S = "distilbert/distilgpt2", 400_000
+SMALL_BIT_PER_S = 32 * SMALL_PARAMETERS / (RATIO * SMALL_STEP_S)  # an all-reduce between two sites takes RATIO steps
+LORA_MODEL, LORA_BIT_PER_S = "distilbert/distilgpt2", 300_000
 SEEDS, FAULT_JOBS, FAULTS_PER_JOB = range(3), 10, 54
 
 
-def measure(cache, script, hosts, bit_per_s, **config):
+def slow_link(bit_per_s):
+    return [f"--rate={bit_per_s:.0f}bit", f"--burst={2 * 1514}", "--rtt-ms=50"]
+
+
+def measure(cache, script, hosts, link, **config):
     """Returns the result of a script that runs inside of scripts/hosts."""
     key = f"{script} {json.dumps(config)}"
     if key not in cache.results:
         print(key, file=sys.stderr)
-        command = [ROOT / "scripts/hosts", f"-n={hosts}", f"--rate={bit_per_s:.0f}bit", f"--burst={BURST_BYTES}",
-                   f"--rtt-ms={RTT_MS}",
-                   sys.executable, "-B", Path(__file__).with_name(f"{script}.py"), json.dumps(config)]
+        command = [ROOT / "scripts/hosts", f"-n={hosts}", *link, sys.executable, "-B", Path(__file__).with_name(f"{script}.py"),
+                   json.dumps(config)]
         cache.add(key, json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
     return cache.results[key]
 
 
 def small_model(cache, **config):
-    """Uses the link on which an all-reduce between two sites takes RATIO steps."""
-    return measure(cache, "small_model", len(config["speeds"]), 32 * SMALL_PARAMETERS / (RATIO * SMALL_STEP_S),
-                   step_s=SMALL_STEP_S, **config)
+    return measure(cache, "small_model", len(config["speeds"]), slow_link(SMALL_BIT_PER_S), step_s=SMALL_STEP_S, **config)
 
 
 def lora(cache):
@@ -52,9 +56,9 @@ def lora(cache):
     print("| Run | Sequences | Validation loss | Adapters | R | Goodput | Round trip under load |")
     print("| --- | --: | --: | --- | --: | --: | --: |")
     for name, disturbed in (("Undisturbed", False), ("Failure and late join", True)):
-        run = measure(cache, "lora", 4, LORA_BIT_PER_S, disturbed=disturbed, bit_per_s=LORA_BIT_PER_S)
-        print(f"| {name} | {run['sequences']} | {run['loss']:.4f} | {run['distinct_adapters']} distinct of {run['sites']} | {run['ratio']:.0f} "
-              f"| {run['goodput']:.2f} | {run['round_trip_ms']:.0f} ms |")
+        run = measure(cache, "lora", 4, slow_link(LORA_BIT_PER_S), disturbed=disturbed, bit_per_s=LORA_BIT_PER_S)
+        print(f"| {name} | {run['sequences']} | {run['loss']:.4f} | {run['distinct_adapters']} distinct of {run['sites']} "
+              f"| {run['ratio']:.0f} | {run['goodput']:.2f} | {run['round_trip_ms']:.0f} ms |")
 
 
 def time_to(curve, loss):
@@ -74,16 +78,29 @@ def speeds(cache):
         for name, results in runs.items():
             times = [time_to(run["curve"], target) for run, target in zip(results, targets)]
             print(f"| {'IID' if iid else 'Non-IID'} | {name} | {statistics.fmean(run['throughput'] for run in results):.1%} "
-                  f"| {', '.join(format(run['curve'][-1][1], '.3f') for run in results)} | {', '.join(f'{t:.0f}' for t in times)} |")
+                  f"| {', '.join(format(run['curve'][-1][1], '.3f') for run in results)} "
+                  f"| {', '.join(f'{t:.0f}' for t in times)} |")
 
 
 def traffic(cache):
-    print("| Method | Ranks per site | Bytes per step | Other ports | Plaintext |\n| --- | --- | --: | --- | --- |")
+    print("| Method | Ranks per site | Bytes per step | Per round | Other ports | Plaintext |\n| --- | --- | --: | --: | --- | --- |")
     for method in ("auto", 'schedule = "every(50)"'):
         for name, ranks, parallel in (("1", 1, None), ("2, DDP", 2, "ddp"), ("2, FSDP2", 2, "fsdp")):
             run = small_model(cache, speeds=[1, 1], seconds=60, method=method, ranks=ranks, parallel=parallel, captures=True)
-            print(f"| {'auto' if method == 'auto' else 'local'} | {name} | {run['bytes_per_step']:,.0f} | {run['other_ports'] or 'none'} "
-                  f"| {run['plaintext'] or 'none'} |")
+            print(f"| {'auto' if method == 'auto' else 'local'} | {name} | {run['bytes_per_step']:,.0f} "
+                  f"| {run['bytes_per_round']:,.0f} | {run['other_ports'] or 'none'} | {run['plaintext'] or 'none'} |")
+
+
+def goodput(cache):
+    for library in ("tacit", "torchft"):
+        run = measure(cache, "goodput", 3, slow_link(SMALL_BIT_PER_S), library=library, step_s=SMALL_STEP_S)
+        print(f"{library}: {run['goodput']:.2f}")
+
+
+def throughput(cache):
+    for mbit_per_s in (100, 200):
+        run = measure(cache, "throughput", 2, [f"--rate={mbit_per_s}mbit", "--rtt-ms=100"], mbit_per_s=mbit_per_s)
+        print(f"{mbit_per_s} Mbit/s: iperf3 {run['iperf3']}, tacit {run['tacit']} ({run['tacit'] / run['iperf3']:.0%})")
 
 
 def faults(cache):
@@ -98,7 +115,7 @@ def faults(cache):
 
 
 def main():
-    parts = {function.__name__: function for function in (lora, speeds, traffic, faults)}
+    parts = {function.__name__: function for function in (lora, speeds, traffic, goodput, throughput, faults)}
     parser = argparse.ArgumentParser("scripts/bench sites", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run (default: all)")

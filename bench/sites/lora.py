@@ -23,14 +23,14 @@ sys.path.append(str(ROOT / "tests/hosts"))
 
 import firewalls
 
-SEQUENCES, POLL_S = 6000, 5
+SEQUENCES, POLL_S = 1600, 5
 
 
 def start(host, directory):
     data = pathlib.Path(os.environ["TACIT_DATA"], "wikitext-2").resolve()
     command = [sys.executable, "-B", "-m", "torch.distributed.run", "--standalone", ROOT / "examples/sites/with_trainer.py",
                data / "train.txt", data / "valid.txt", "--model", os.environ["PRETRAINED"], f"--out={directory}/host{host}/out",
-               f"--sequences={SEQUENCES}", "--min-sites=2"]
+               f"--sequences={SEQUENCES}", "--batch-size=2", "--min-sites=2"]
     join = {1: "", 4: "host1"}.get(host, firewalls.HUB)
     with open(f"{directory}/log{host}", "a") as log:
         return subprocess.Popen(["on-host", str(host), *command], stdout=log, stderr=log, env=os.environ | {"TACIT_JOIN": join})
@@ -74,6 +74,7 @@ def supervise(sites, directory, disturbed):
 def main():
     config = json.loads(sys.argv[1])
     os.environ.update(TACIT_SECRET=secrets.token_hex(32), OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
+    os.environ.update(MALLOC_MMAP_THRESHOLD_=str(2**30), MALLOC_TRIM_THRESHOLD_=str(2**31))  # page faults would slow each step
     with tempfile.TemporaryDirectory() as directory:
         for host in (2, 3):
             firewalls.refuse_inbound(host)
@@ -87,11 +88,11 @@ def main():
         print(*re.findall(r"tacit: .*", logs[0]), sep="\n", file=sys.stderr)
         files = [pathlib.Path(directory, f"host{host}/out/adapter_model.safetensors") for host in sites]
         sequences, loss = re.search(r"(\d+) sequences, validation loss (\S+)", logs[0]).groups()
-        all_reduce_s = 2 * (len(sites) - 1) / len(sites) * 8 * sum(t.nbytes
-                                                                   for t in load_file(files[0]).values()) / config["bit_per_s"]
+        model_bits = 8 * sum(tensor.nbytes for tensor in load_file(files[0]).values())
+        all_reduce_s = 2 * (len(sites) - 1) / len(sites) * model_bits / config["bit_per_s"]
         print(json.dumps({"sites": len(sites), "distinct_adapters": len({file.read_bytes() for file in files}),
-                          "sequences": int(sequences),
-                          "loss": float(loss), "ratio": round(all_reduce_s / statistics.median(step_times), 1),
+                          "sequences": int(sequences), "loss": float(loss),
+                          "ratio": round(all_reduce_s / statistics.median(step_times), 1),
                           "goodput": round(int(sequences) / capacity, 3), "round_trip_ms": statistics.median(round_trips),
                           "joins": logs[0].count("has joined")}))
 

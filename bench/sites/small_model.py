@@ -50,6 +50,7 @@ def train(config, model, index, rank):
     site = tacit.torch.Site(forward, optimizer, config.method, batch_size=model.BATCH, steps=steps, scheduler=scheduler,
                             join=HOSTS[0] if index else "", min_sites=len(config.speeds))
     sequences, generator = sequences_of(config, model, index), torch.Generator().manual_seed(1000 * config.seed + 10 * index + rank)
+    bytes_by_round = {}  # the key is the number of samples in the shared model
     saved, count, start_s, start_bytes = [], 0, time.monotonic(), sent_bytes()
     while not site.finished:
         deadline = time.monotonic() + config.step_s / config.speeds[index]
@@ -59,10 +60,15 @@ def train(config, model, index, rank):
         optimizer.step()
         scheduler.step()
         count += 1
+        if rank == 0:
+            bytes_by_round.setdefault(site._thread.samples, sent_bytes())
         if index == 0 and not config.parallel and time.monotonic() - start_s > (len(saved) + 1) * config.seconds / EVALUATIONS:
             with site.shared_model():
                 saved.append((time.monotonic() - start_s, {name: value.clone() for name, value in model.state_dict().items()}))
     result = {"steps_per_s": count / (time.monotonic() - start_s), "bytes_per_step": (sent_bytes() - start_bytes) / count}
+    if rank == 0:
+        _, *totals = bytes_by_round.values()
+        result["bytes_per_round"] = (totals[-1] - totals[0]) / (len(totals) - 1)
     site.end()
     if saved:
         saved.append((time.monotonic() - start_s, {name: value.clone() for name, value in model.state_dict().items()}))
@@ -111,7 +117,8 @@ def main():
                                               nprocs=len(config.speeds) * config.ranks, start_method="fork")
         sites = [json.loads(pathlib.Path(config.directory, f"{index}.0").read_text()) for index in range(len(config.speeds))]
         result = {"throughput": round(sum(site["steps_per_s"] for site in sites) * config.step_s / sum(config.speeds), 4),
-                  "bytes_per_step": round(sites[0]["bytes_per_step"]), "curve": sites[0].get("curve")}
+                  "bytes_per_step": round(sites[0]["bytes_per_step"]), "bytes_per_round": round(sites[0]["bytes_per_round"]),
+                  "curve": sites[0].get("curve")}
         if capture:
             capture.terminate()
             capture.wait()

@@ -17,7 +17,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from tacit.integrations.transformers import SiteCallback
 
-BATCH_SIZE, LENGTH, VALIDATION_SEQUENCES = 4, 64, 128
+LENGTH, VALIDATION_SEQUENCES = 64, 128
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=argparse.ArgumentDefaultsHelpFormatter)
 parser.add_argument("train", type=pathlib.Path, help="training text")
@@ -25,6 +25,7 @@ parser.add_argument("valid", type=pathlib.Path, help="validation text")
 parser.add_argument("--model", default="distilbert/distilgpt2", help="directory, or name on the Hugging Face Hub")
 parser.add_argument("--out", type=pathlib.Path, default="finetuned", help="directory for checkpoints and the adapters")
 parser.add_argument("--sequences", type=int, default=2000, help="sequences that all sites together train on")
+parser.add_argument("--batch-size", type=int, default=4, help="sequences per rank and step")
 parser.add_argument("--lr", type=float, default=1e-3, help="peak learning rate")
 parser.add_argument("--save-every", type=int, default=20, help="steps between checkpoints")
 parser.add_argument("--min-sites", type=int, default=1, help="pause while the job has fewer sites")
@@ -39,8 +40,8 @@ def read_sequences(file):
 
 
 on_cpu, ranks = not torch.cuda.is_available(), int(os.environ.get("WORLD_SIZE", 1))
-arguments = TrainingArguments(options.out, max_steps=options.sequences // (BATCH_SIZE * ranks), learning_rate=options.lr,
-                              warmup_steps=0.05, per_device_train_batch_size=BATCH_SIZE, save_steps=options.save_every,
+arguments = TrainingArguments(options.out, max_steps=options.sequences // (options.batch_size * ranks), learning_rate=options.lr,
+                              warmup_steps=0.05, per_device_train_batch_size=options.batch_size, save_steps=options.save_every,
                               save_total_limit=2, logging_steps=10, report_to="none", disable_tqdm=True, use_cpu=on_cpu,
                               ddp_backend="gloo" if on_cpu and ranks > 1 else None)
 set_seed(0)  # sites that start with the same adapters need not transfer them

@@ -233,7 +233,6 @@ class SiteThread:
         while True:
             try:
                 self._start_session(spec)
-                self._problem = ""
                 return True
             except (PeerLostError, TimeoutError) as error:
                 self._close_session()
@@ -256,7 +255,9 @@ class SiteThread:
         for role, tensors in self._tensors.items():
             session.bind(role, tensors)
         check(library.tacit_set_interrupt_callback(session._handle, self._callback, None))
+        self._problem = "it is joining the job"
         session._call(library.tacit_start)
+        self._problem = ""
         self._observe(force=True)
 
     def _close_session(self) -> None:

@@ -3,10 +3,12 @@
 import os
 import shutil
 import signal
+import subprocess
 import time
 
 import pytest
 
+import job
 from site_faults import inject_faults
 from sites import Cluster, wait_until
 
@@ -178,6 +180,19 @@ def test_two_sites_continue_when_one_rank_of_the_third_is_killed(cluster, parall
     assert third.result() is None
     cluster.await_training(*others)
     cluster.await_training(*others, third.start())
+    cluster.finish(*sites)
+
+
+def test_status_shows_the_speed_and_traffic_of_each_site(cluster):
+    def table():
+        output = subprocess.check_output([job.PROGRAM, "status", f"localhost:{sites[1].port}"], text=True,
+                                         env=os.environ | {"TACIT_SECRET": sites[1].secret})
+        return {cells[0]: cells for cells in map(str.split, output.splitlines()) if "training" in cells and float(cells[5]) > 0}
+
+    sites = [cluster.add("fast", step_s=0.02), cluster.add("slow", step_s=0.2)]
+    cluster.await_training(*sites)
+    rows = wait_until(lambda: len(found := table()) == 2 and found, 30, cluster.describe)
+    assert float(rows["slow"][4]) <= 16 / 0.2 < float(rows["fast"][4]) <= 16 / 0.02  # samples per second
     cluster.finish(*sites)
 
 

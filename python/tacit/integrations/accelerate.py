@@ -54,7 +54,8 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
             raise ConfigError("pass batch_size, the samples that one process trains on per optimizer step") from None
         options["batch_size"] = size // accelerator.num_processes * accelerator.gradient_accumulation_steps
     follower = _Scheduler(scheduler, accelerator) if isinstance(scheduler, AcceleratedScheduler) else scheduler
-    site = Site(model, optimizer, **{"scheduler": follower, "state": state} | options)
+    options = {"scheduler": follower, "state": state} | options
+    site = Site(model, optimizer, **options)
     shard_or_warn(site, loader)
     save_state = accelerator.save_state
 

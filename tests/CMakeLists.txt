@@ -69,10 +69,11 @@ endif()
 if(TORCH_FOUND)
   file(GLOB torch_tests CONFIGURE_DEPENDS torch/*_test.cpp)
   add_executable(torch_tests ${torch_tests} ${PROJECT_SOURCE_DIR}/src/tools/models/torch/weights.cpp
-    ${PROJECT_SOURCE_DIR}/src/tools/models/torch/layers.cpp)
+    ${PROJECT_SOURCE_DIR}/src/tools/models/torch/layers.cpp ${PROJECT_SOURCE_DIR}/src/tools/models/torch/conv_pool.cpp)
   target_include_directories(torch_tests PRIVATE ${PROJECT_SOURCE_DIR}/src/runtime ${PROJECT_SOURCE_DIR}/src/tools)
   target_include_directories(torch_tests SYSTEM PRIVATE ${TORCH_INCLUDE})
-  target_link_libraries(torch_tests PRIVATE GTest::gtest_main GTest::gmock fmt::fmt ${TORCH_LIBRARY} ${C10_LIBRARY} tacit_flags)
+  target_link_libraries(torch_tests PRIVATE GTest::gtest_main GTest::gmock fmt::fmt ${HWY_LIBRARY} ${TORCH_LIBRARY} ${C10_LIBRARY}
+    tacit_flags)
   gtest_discover_tests(torch_tests DISCOVERY_TIMEOUT 60 PROPERTIES LABELS libtorch)
   add_dependencies(tacit_tests tacit_torch)
   add_test(NAME Papers.SimulatorMatchesPlainPyTorch WORKING_DIRECTORY ${PROJECT_SOURCE_DIR}

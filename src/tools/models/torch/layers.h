@@ -34,6 +34,10 @@ class Linear {
   const at::Tensor &matrix_, &bias_;
 };
 
+// Returns max_pool2d(conv2d(x, filters, bias, 1, 1), 2) for contiguous 3 x 3 filters, with a fused kernel if
+// possible.
+at::Tensor conv_pool(const at::Tensor& x, const at::Tensor& filters, const at::Tensor& bias);
+
 // A 3 x 3 convolution with padding 1.
 class Convolution {
  public:
@@ -48,6 +52,8 @@ class Convolution {
     convolution_warning();
   }
   at::Tensor operator()(const at::Tensor& x) const { return at::conv2d(x, matrix_, bias_, stride_, 1); }
+  // Also applies 2 x 2 max pooling. The stride must be 1.
+  [[nodiscard]] at::Tensor pooled(const at::Tensor& x) const { return conv_pool(x, matrix_, bias_); }
 
  private:
   const at::Tensor &matrix_, &bias_;

@@ -124,10 +124,9 @@ class Cnn final : public TorchModel {
   using TorchModel::TorchModel;
 
   at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& /*context*/) override {
-    // Pooling is vectorized only in this memory format. It commutes with ReLU, which then has less to do.
-    const at::Tensor full = images(examples).contiguous(at::MemoryFormat::ChannelsLast);
-    const at::Tensor half = at::relu(at::max_pool2d(first_(full), 2));
-    return last_(at::relu(at::max_pool2d(second_(half), 2)).flatten(1));
+    // Pooling commutes with ReLU, which then has less to do.
+    const at::Tensor half = at::relu(first_.pooled(images(examples)));
+    return last_(at::relu(second_.pooled(half)).flatten(1));
   }
 
   Convolution first_{weights_, "conv1", {to_int64(architecture_.channels), hidden(), 1, true}};
@@ -154,11 +153,9 @@ class Convnet final : public TorchModel {
 
  private:
   at::Tensor logits(const Examples& examples, Vec /*state*/, ForwardContext& context) override {
-    at::Tensor x = images(examples).contiguous(at::MemoryFormat::ChannelsLast);
-    for (std::size_t k = 0; k < convs_.size(); ++k) {
-      x = convs_[k](x);
-      x = at::relu(norms_[k](k < 3 ? at::max_pool2d(x, 2) : x, context));
-    }
+    at::Tensor x = images(examples);
+    for (std::size_t k = 0; k < convs_.size(); ++k)
+      x = at::relu(norms_[k](k < 3 ? convs_[k].pooled(x) : convs_[k](x), context));
     return (*last_)(x.mean({2, 3}));
   }
 

@@ -69,6 +69,11 @@ row = [{name = "parallel", method = "parallel"}])toml");
   EXPECT_FALSE(holds_out.back());
 }
 
+TEST(NeuralExperiments, SelectUnnamedPartByTitle) {
+  if (!has_model_library()) GTEST_SKIP() << model_library();
+  EXPECT_EQ(ExperimentRun("pga-gap", {.part = "batch 4"}).panels().size(), 1U);
+}
+
 TEST(NeuralExperiments, RejectEmptyDataDirectory) {
   const TempDirectory directory;
   EXPECT_THROW(experiments::data_spec("images", {.data = directory.path().string()}), Error);

@@ -80,10 +80,6 @@ struct Results {
   }
 };
 
-std::string panel_name(const experiments::Panel& panel) {
-  return panel.part.keys.text(panel.part.keys.contains("name") ? "name" : "title");
-}
-
 // Prints the result tables; an empty column name starts a new table. Columns without any value are omitted,
 // and the paper's value follows the column of the same name.
 void show_rows(const experiments::Panel& panel, Results& results, CommandOutput& out) {
@@ -109,7 +105,7 @@ void show_rows(const experiments::Panel& panel, Results& results, CommandOutput&
     for (std::size_t k = 0; k < values.size(); ++k) {
       table.rows[k].push_back(number_cell(values[k]));
       set_if_finite(rows[k], name.c_str(), values[k]);
-      results.rows += fmt::format("\"{}\",{},\"{}\",\"{}\",{}\n", panel_name(panel), panel.nodes,
+      results.rows += fmt::format("\"{}\",{},\"{}\",\"{}\",{}\n", panel.part.name(), panel.nodes,
                                   panel.rows[k].name, name, csv_cell(values[k]));
     }
   };
@@ -140,14 +136,14 @@ void add_curves(const experiments::Panel& panel, const std::string& title, Resul
     for (const MetricField& field : metric_fields()) curves.csv += fmt::format(",{}", field.name);
     curves.csv += '\n';
   }
-  Panel chart_panel{fmt::format("{}, n = {}", panel_name(panel), panel.nodes), {}};
+  Panel chart_panel{fmt::format("{}, n = {}", panel.part.name(), panel.nodes), {}};
   for (FormulaContext cursor = context; cursor.row < panel.rows.size(); ++cursor.row) {
     Series series{panel.rows[cursor.row].name, {}, {}};
     for (cursor.run = 0; cursor.run < panel.rows[cursor.row].runs.size(); ++cursor.run) {
       const std::span<const LogRecord> records = cursor.records();
       for (cursor.record_index = 0; cursor.record_index < records.size();
            cursor.record_index += std::max<std::size_t>(1, records.size() / max_points)) {
-        curves.csv += fmt::format("\"{}\",{},\"{}\",{}", panel_name(panel), panel.nodes, series.name,
+        curves.csv += fmt::format("\"{}\",{},\"{}\",{}", panel.part.name(), panel.nodes, series.name,
                                   panel.options.seed + static_cast<long>(cursor.run));
         for (const MetricField& field : metric_fields())
           curves.csv += ',' + csv_cell(field.get(records[cursor.record_index]));
@@ -167,7 +163,7 @@ void show_panel(const experiments::Panel& panel, const std::string& title, Resul
   const std::string task = experiments::task_spec({&panel});
   out.add_heading(fmt::format("{}: {}, {} nodes, {} steps, {} trials", panel.part.keys.text("title"), task,
                               panel.nodes, panel.steps, panel.trials));
-  results.document["results"].push_back({{"part", panel_name(panel)},
+  results.document["results"].push_back({{"part", panel.part.name()},
                                          {"task", task},
                                          {"backend", panel.backend},
                                          {"nodes", panel.nodes},
@@ -286,7 +282,7 @@ void add_reproduce_command(CLI::App& program) {
       ->check(at_least(1));
   app.add_option("--seed", options.seed, "Random seed")->capture_default_str()->check(at_least(0));
   app.add_option("--variant", options.part,
-                 "Part of the experiment to run, or all. For figure1: ring (the published figure), iid, "
+                 "Name or title of the part to run, or all. For figure1: ring (the published figure), iid, "
                  "grid, grid-iid, exponential or exponential-iid");
   app.add_option("--backend", options.backend, "Communication backend (default: from the experiment)");
   app.add_option("--latency-us", options.latency_us, "Simulated link latency in microseconds")

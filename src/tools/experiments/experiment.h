@@ -31,6 +31,8 @@ struct Settings : std::map<std::string, Setting, std::less<>> {
 struct Part {
   Settings keys;
   std::vector<Settings> rows, claims;
+
+  [[nodiscard]] std::string name() const { return keys.text(keys.contains("name") ? "name" : "title"); }
 };
 
 struct Experiment {

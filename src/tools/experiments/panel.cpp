@@ -255,7 +255,7 @@ std::deque<Panel> make_panels(const Experiment& experiment, const ExperimentOpti
   std::deque<Panel> panels;
   std::vector<std::string> names = {"all"};
   for (const Part& part : experiment.parts) {
-    const std::string name = part.keys.text("name");
+    const std::string name = part.name();
     const std::string requested = options.part.empty() ? part.keys.text("default_variant") : options.part;
     if (requested.empty() || requested == "all" || requested == name) add_panels(part, options, panels);
     names.push_back(name);

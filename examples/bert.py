@@ -3,8 +3,9 @@
     torchrun --nnodes 8 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 bert.py wikipedia.txt books.txt
 
 The ranks of a host average their gradients in every step, and the method connects the hosts. The number of steps follows from
-the paper's training times. The batch size and learning rate are assumptions, based on You et al. 2020. This script has been
-tested only for a few steps on small data. Requires transformers, datasets and pytorch-optimizer.
+the paper's training times. The batch size and learning rate are assumptions, based on You et al. 2020. Training is in float32,
+and has no second phase with longer sequences. This script has been tested only for a few steps on small data. Requires
+transformers, datasets and pytorch-optimizer.
 """
 import argparse
 import datetime

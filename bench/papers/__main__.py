@@ -1,6 +1,6 @@
 """Runs the papers' experiments that have no stored result, and generates docs/results/papers.md from all results.
 
-All experiments together take about seven hours on two cores. An interrupted benchmark resumes.
+All experiments together take about six hours on two cores. To resume after an interruption, run this without names.
 """
 
 import argparse
@@ -25,7 +25,11 @@ def main():
         # Without a data set, `tacit reproduce` would train on synthetic data.
         if missing := [name for name in ("cifar10", "mnist", "tinyshakespeare", "libsvm/a9a") if not (data / name).exists()]:
             sys.exit(f"Set TACIT_DATA to the directory that contains {', '.join(missing)}.")
-        experiments.run_all(arguments.names or experiments.without_results(), data)
+        if len(list((data / "cifar10").rglob("data_batch_*"))) != 2:
+            sys.exit(f"The experiments use 20,000 images, so {data / 'cifar10'} must contain only the first two training batches.")
+        for name in arguments.names:
+            experiments.result_file(name).unlink(missing_ok=True)
+        experiments.run_all(experiments.without_results(), data)
     if missing := experiments.without_results():
         sys.exit(f"The page also needs the results of {', '.join(missing)}; run scripts/bench papers.")
     page.write()
@@ -34,4 +38,4 @@ def main():
 try:
     main()
 except (KeyboardInterrupt, subprocess.CalledProcessError) as error:
-    sys.exit(f"{error}\nFinished runs are stored; repeat the command to resume.")
+    sys.exit(f"{error}\nFinished runs are stored; run scripts/bench papers to resume.")

@@ -30,7 +30,7 @@ EXPERIMENTS = {
     "adpsgd-images": (DATA, 30),
     "periods": (DATA, 15),
     "lupa": ("--data data/libsvm/a9a", 1),
-    "lupa-screening": (DATA, 15),
+    "periods-screening": (DATA, 25),
     "a2sgd": ("", 1),
     "a2sgd-length": (DATA, 20),
     "a2sgd-deep": (DATA, 60),

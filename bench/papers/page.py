@@ -10,7 +10,7 @@ import jinja2
 from experiments import EXPERIMENTS, ROOT, command, result_file
 
 PAGE, CHART = ROOT / "docs/results/papers.md", ROOT / "docs/images/pga-gap.svg"
-T_CRITICAL = {3: 2.92}  # of a one-sided t-test at the 5 % level, by the number of seeds
+T_CRITICAL = {3: 2.92, 4: 2.35, 5: 2.13}  # of a one-sided t-test at the 5 % level, by the number of seeds
 
 
 class Sample(tuple):
@@ -58,7 +58,7 @@ def read(name):
 def number(value, digits=1, sign=""):
     """Formats a number, or a sample as its mean and standard deviation."""
     if not isinstance(value, Sample):
-        return f"{value:{sign},.{digits}f}".replace("-", "−")
+        return f"{value:{sign},.{digits}f}".replace("-", "−") if round(value, digits) else f"{0:.{digits}f}"
     return number(value.mean, digits, sign) + (f"&nbsp;±&nbsp;{value.deviation:.{digits}f}" if len(value) > 1 else "")
 
 
@@ -82,7 +82,7 @@ def draw_gap(parts):
     """Plots the accuracy of Gossip-PGA relative to parallel SGD against the two factors of `pga-gap`."""
     from matplotlib import figure, rc_context
 
-    panels = {"Batch size per node (20,000 images, augmented)": {size: f"batch {size}" for size in (4, 16, 64, 256)},
+    panels = {"Batch size per node (20,000 images, augmented)": {size: f"batch {size}" for size in (4, 16, 128)},
               "Training images (batch size 16, not augmented)": {count: f"{count} images, no augmentation"
                                                                  for count in (4000, 8000, 20000)}}
     chart = figure.Figure(figsize=(9, 3.4), layout="constrained")

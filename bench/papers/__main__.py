@@ -1,6 +1,6 @@
 """Runs the papers' experiments that have no stored result, and generates docs/results/papers.md from all results.
 
-All experiments together take about six hours on two cores. To resume after an interruption, run this without names.
+All experiments together take about five hours on two cores. To resume after an interruption, run this without names.
 """
 
 import argparse

@@ -21,11 +21,11 @@ EXPERIMENTS = {
     "table5": ("", 1),
     "aga": ("", 1),
     "table7": (DATA, 100),
-    "table10": (DATA, 70),
+    "table10": (DATA, 55),
     "table11": (DATA, 50),
     "pga-screening": (DATA, 50),
-    "pga-gap": (DATA, 120),
-    "pga-convnet": (DATA, 190),
+    "pga-gap": (DATA, 70),
+    "pga-convnet": (DATA, 55),
     "adpsgd": ("", 1),
     "adpsgd-images": (DATA, 30),
     "periods": (DATA, 15),
@@ -33,7 +33,7 @@ EXPERIMENTS = {
     "periods-screening": (DATA, 25),
     "a2sgd": ("", 1),
     "a2sgd-length": (DATA, 20),
-    "a2sgd-deep": (DATA, 60),
+    "a2sgd-deep": (DATA, 90),
 }
 
 

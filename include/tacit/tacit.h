@@ -113,7 +113,9 @@ typedef enum tacit_step_flag {
   /* tacit_end_step reset the bound optimizer state. The caller should reset the rest, such as Adam's step. */
   TACIT_STEP_OPTIMIZER_RESET = 8,
   /* tacit_end_step will read and write the parameters. Set only between tacit_begin_step and that call. */
-  TACIT_STEP_ROUND = 16
+  TACIT_STEP_ROUND = 16,
+  /* A joining site has brought a more advanced model. The caller should discard its unsent changes. */
+  TACIT_STEP_MODEL_REPLACED = 32
 } tacit_step_flag;
 
 /* The argument of tacit_report_work. */

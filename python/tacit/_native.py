@@ -71,6 +71,8 @@ class StepFlag(enum.IntFlag):
     """`end_step` reset the bound optimizer state. The caller should reset the rest, such as Adam's step count."""
     ROUND = 16
     """`end_step` will read and write the parameters."""
+    MODEL_REPLACED = 32
+    """A joining site has brought a more advanced model. The caller should discard its unsent changes."""
 
 
 class Work(ctypes.Structure):

@@ -21,7 +21,7 @@ from ._masters import is_adaptive
 from ._methods import MethodLike
 from ._session import Session
 from ._site_model import Ranks, SiteModel
-from ._site_sampler import SiteSampler, find_batch_sampler
+from ._site_sampler import Share, SiteSampler, find_batch_sampler
 from ._site_thread import Offer, Settings, SiteThread
 
 _Result = TypeVar("_Result")
@@ -38,7 +38,7 @@ class _Decision(NamedTuple):
     must_wait: bool
     samples: int
     sites: tuple[str, ...]
-    share: tuple[float, float]
+    share: Share
 
 
 class Site:
@@ -106,7 +106,7 @@ class Site:
         self._ranks = Ranks()
         self._batch_size = batch_size * self._ranks.size
         self._model = SiteModel(model, optimizer, self._ranks)
-        self._latest = _Decision(None, False, int(state["samples"]) if state else 0, (), (0.0, 1.0))
+        self._latest = _Decision(None, False, int(state["samples"]) if state else 0, (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
         self._finished = self._job_has_ended = self._has_stepped = False
         self._thread: SiteThread | None = None
@@ -119,7 +119,7 @@ class Site:
         self._initial_buffers = self._model.buffer_checksum()
         settings = Settings(backend, lambda spec: Session(method, backend=spec, **options),
                             {"the checksum of the frozen parameters": self._model.frozen_checksum()}, self._initial_buffers,
-                            self._batch_size, min_sites, timeout_s)
+                            self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s)
         if self._ranks.rank == 0:
             self._thread = SiteThread(self._model.copy, self._latest.samples, settings)
         atexit.register(self._at_exit)
@@ -128,9 +128,10 @@ class Site:
             remedy = "it is set back" if isinstance(scheduler, _REWINDABLE) else "pass `state`, or do not load the scheduler"
             warn(f"the scheduler is at step {scheduler.last_epoch}, but the job is at step {self.step}; {remedy}")
         self._follow_schedule(self.step)
+        self._fingerprint = _Fingerprint(self._thread)
         self._hooks += [optimizer.register_step_post_hook(lambda *_: self._after_step()),
                         model.register_load_state_dict_pre_hook(_refuse_load),
-                        model.register_forward_pre_hook(_Fingerprint(self._thread), with_kwargs=True)]
+                        model.register_forward_pre_hook(self._fingerprint, with_kwargs=True)]
         self._resumed_s = time.monotonic()
 
     @property
@@ -275,10 +276,10 @@ class Site:
 
     def _synchronize(self, until: Callable[[Offer], bool] | None = None) -> None:
         """Serve the current offer, if any. Continue while training must pause, and until an offer satisfies `until`."""
-        begin, reported, wait_s = time.monotonic(), set[str](), 0.0
+        self._unobstructed_s, reported, wait_s = time.monotonic(), set[str](), 0.0
         try:
             while True:
-                decision = self._latest = self._on_rank_0(functools.partial(self._decide, wait_s, begin, reported))
+                decision = self._latest = self._on_rank_0(functools.partial(self._decide, wait_s, reported))
                 if decision.offer is not None:
                     self._serve(decision.offer)
                     until = None if until is None or until(decision.offer) else until
@@ -290,17 +291,20 @@ class Site:
             raise
         self._finished = self._finished or self._job_has_ended or (self._steps is not None and self.step >= self._steps)
 
-    def _decide(self, wait_s: float, begin: float, reported: set[str]) -> _Decision:
+    def _decide(self, wait_s: float, reported: set[str]) -> _Decision:
         thread = self._thread
         assert thread is not None
         before = time.monotonic()
         offer = thread.claim(wait_s)
         thread.count_wait(time.monotonic() - before if self._hooks else 0)
         obstacle = thread.obstacle()
-        if obstacle and time.monotonic() > begin + 2 and obstacle not in reported and self.sites:
+        if not obstacle:
+            self._unobstructed_s = time.monotonic()
+        paused_s = time.monotonic() - self._unobstructed_s
+        if obstacle and paused_s > 2 and obstacle not in reported and self.sites:
             reported.add(obstacle)
             warn(f"training is paused, because {obstacle}")
-        if obstacle and self.sites and time.monotonic() > begin + self._timeout_s:
+        if obstacle and self.sites and paused_s > self._timeout_s:
             raise TimeoutError(f"training was paused for {self._timeout_s:g} s, because {obstacle}")
         samples = thread.samples
         if offer is None or not offer.discards:  # the sum omits this site's steps in the current round
@@ -308,7 +312,7 @@ class Site:
         sites = thread.site_names()
         if sites and not self.sites:
             warn(thread.describe_job())
-        return _Decision(offer, bool(obstacle), samples, sites, thread.data_share())
+        return _Decision(offer, bool(obstacle), samples, sites, Share(*thread.data_share(), thread.returned_at))
 
     def _serve(self, offer: Offer) -> None:
         begin = time.monotonic()
@@ -362,6 +366,13 @@ def shard_or_warn(site: Site, loader: Any, seed: int = 0) -> bool:
         if site._ranks.rank == 0:
             warn(f"the dataset is not divided among the sites: {error}")
         return False
+
+
+def check_step_counter(site: Site, step: int) -> None:
+    """Warn if a framework has resumed at a step that would make it stop well before the job is finished."""
+    if site._steps and site._ranks.rank == 0 and min(step, site._steps) > site.step + 0.05 * site._steps:
+        warn(f"the trainer resumes at step {step} of {site._steps}, but the job is at step {site.step}, so this site may stop "
+             "before the job is finished; use the total batch size of the site that wrote the checkpoint")
 
 
 class _Fingerprint:

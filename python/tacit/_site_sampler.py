@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 _GOLDEN = 0x9E3779B97F4A7C15  # 2^64 / golden ratio; its multiples spread evenly over any interval
+
+
+class Share(NamedTuple):
+    """The part of the sequence of samples that belongs to a site."""
+
+    low: float = 0
+    high: float = 1
+    start: int = 0  # other sites have covered the positions before it, while this one was absent
 
 
 class SiteSampler(torch.utils.data.Sampler[int]):
@@ -20,12 +28,12 @@ class SiteSampler(torch.utils.data.Sampler[int]):
         size: The number of samples in the dataset.
         length: The number of samples in one pass of this sampler.
         position: The position in the sequence at which to start.
-        share: Returns the site's current interval, which must be the same on all of its ranks.
+        share: Returns the site's current share, which must be the same on all of its ranks.
         ranks: This rank, and the number of ranks that divide the site's samples.
         seed: Random seed, or None to keep the order of the dataset.
     """
 
-    def __init__(self, size: int, length: int, position: int, share: Callable[[], tuple[float, float]], ranks: tuple[int, int],
+    def __init__(self, size: int, length: int, position: int, share: Callable[[], Share], ranks: tuple[int, int],
                  seed: int | None) -> None:
         self._size, self._length, self._position, self._share, self._ranks, self._seed = size, length, position, share, ranks, seed
         self._epoch, self._order = -1, torch.empty(0)
@@ -39,7 +47,8 @@ class SiteSampler(torch.utils.data.Sampler[int]):
             yield [self._next() for _ in range(count)][rank]
 
     def _next(self) -> int:
-        low, high = self._share()
+        low, high, start = self._share()
+        self._position = max(self._position, start)
         while not low <= self._position * _GOLDEN % 2**64 / 2**64 < high:
             self._position += 1
         epoch, offset = divmod(self._position, self._size)

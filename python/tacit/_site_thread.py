@@ -10,6 +10,7 @@ import collections
 import ctypes
 import dataclasses
 import json
+import math
 import statistics
 import threading
 import time
@@ -57,6 +58,7 @@ class Settings:
     required: Mapping[str, str]  # settings that must be equal on all sites
     buffer_checksum: str  # of the buffers that are not synchronized
     batch_size: int  # of the whole site
+    target_samples: int | None  # at which this site considers the job finished
     min_sites: int
     timeout_s: float
 
@@ -78,6 +80,7 @@ class SiteThread:
         self._callback = _native.InterruptCallback(lambda _: self._poll())
         self._changed = threading.Condition()  # guards the attributes below
         self.samples = samples  # of all sites, in the shared model
+        self.returned_at = 0  # `samples` when this site last joined, or recovered from a stall
         self.status: dict[str, Any] = {}  # of the job
         self.fingerprints: list[int] = []  # of the first batches
         self.lr = 0.0
@@ -93,12 +96,14 @@ class SiteThread:
         self._steps = 0
         self._overhead_s = self._offered_s = self._waited_s = self._polled_s = 0.0
         self._problem = ""  # why the site is not connected
-        self._warned_of_batches = self._warned_of_buffers = False
+        self._warned_of: set[str] = set()
         self._thread = threading.Thread(target=self._run, name="tacit site", daemon=True)
         self._thread.start()
 
     def count_step(self, seconds: float, lr: float) -> None:
         with self._changed:
+            if self._is_stalled():
+                self.returned_at = self.samples
             self._step_times.append(seconds)
             self._stepped_s, self.lr = time.monotonic(), lr
             self._steps += 1
@@ -113,7 +118,8 @@ class SiteThread:
             return "the sites that it can reach are not a majority; see the output of the others"
         if len(sites) < self._settings.min_sites:
             return f"the job has {len(sites)} of the {self._settings.min_sites} sites that min_sites requires"
-        is_overdue = time.monotonic() > self._active_s + self._settings.backend["timeout_s"]
+        # A site that has finished waits for as long as the others train.
+        is_overdue = not self._is_finishing and time.monotonic() > self._active_s + self._settings.backend["timeout_s"]
         return "a round or a transfer of the model is taking long" if is_overdue else ""
 
     def claim(self, wait_s: float = 0) -> Offer | None:
@@ -181,7 +187,7 @@ class SiteThread:
         """Return this site's interval when [0, 1) is divided among the training sites in proportion to their speeds."""
         own = self.status.get("rank")
         speeds = {site["rank"]: site.get("report", {}).get("samples_per_s") for site in self._members()
-                  if site["rank"] == own or site.get("report", {}).get("state") != "finished"}
+                  if site["rank"] == own or site.get("report", {}).get("state") not in ("finished", "stalled")}
         typical = statistics.median([speed for speed in speeds.values() if speed] or [1])
         total = sum(speed or typical for speed in speeds.values())
         before = sum(speed or typical for rank, speed in speeds.items() if rank < own)
@@ -259,6 +265,7 @@ class SiteThread:
         session._call(library.tacit_start)
         self._problem = ""
         self._observe(force=True)
+        self.returned_at = self.samples
 
     def _close_session(self) -> None:
         if self._session is not None:
@@ -273,6 +280,7 @@ class SiteThread:
         generation = session.generation
         if session.begin_step(self.lr):
             has_round = StepFlag.ROUND in session.step_flags
+            self._defer(Offer(discards=StepFlag.MODEL_REPLACED in session.step_flags))
             self._observe()
             if has_round and session.size == 1:
                 self._sleep(self._overhead_s / _LONE_OVERHEAD)
@@ -283,7 +291,7 @@ class SiteThread:
             session.end_step()
             is_rejected = StepFlag.RESTORED in session.step_flags
             self._defer(Offer(takes=has_round, discards=is_rejected, resets=is_rejected))
-        self._defer(Offer(takes=session.generation != generation))
+        self._defer(Offer(takes=session.generation != generation, discards=StepFlag.MODEL_REPLACED in session.step_flags))
         self._observe(force=session.generation != generation)
 
     def _end(self) -> None:
@@ -384,7 +392,7 @@ class SiteThread:
         report = {"state": state, "steps": self._steps, "step_s": round(step_s, 6), "job_samples": self.samples,
                   "samples_per_s": float(f"{self._settings.batch_size / step_s:.3g}") if step_s else 0,
                   "waited_s": round(self._waited_s, 1), "elapsed_s": round(now - self._started_s, 1), "batches": self.fingerprints,
-                  "buffers": self._settings.buffer_checksum}
+                  "buffers": self._settings.buffer_checksum, "target_samples": self._settings.target_samples}
         text = ctypes.c_char_p()
         if library.tacit_exchange_status(self._active_session._handle, json.dumps(report).encode(), ctypes.byref(text)) < 0:
             return
@@ -395,12 +403,21 @@ class SiteThread:
 
     def _compare_sites(self) -> None:
         for site in self._members():
-            if site.get("report", {}).get("buffers") not in (None, self._settings.buffer_checksum) and not self._warned_of_buffers:
-                self._warned_of_buffers = True
-                warn(f"the model's buffers differ from those of site {site['name']}, and only running statistics are synchronized; "
-                     "if buffers are random, create the model with the same seed on all sites")
-            common = set(site.get("report", {}).get("batches", ())) & set(self.fingerprints)
-            if site["rank"] != self.status["rank"] and len(common) >= 4 and not self._warned_of_batches:
-                self._warned_of_batches = True
-                warn(f"this site and site {site['name']} train on the same batches, which wastes most of their work; call "
-                     "site.shard(loader), or give each site its own data or random seed")
+            name, report = site["name"], site.get("report")
+            if not report or site["rank"] == self.status["rank"]:
+                continue
+            if report.get("buffers") not in (None, self._settings.buffer_checksum):
+                self._warn_once("buffers", f"the model's buffers differ from those of site {name}, and only running statistics are "
+                                "synchronized; if buffers are random, create the model with the same seed on all sites")
+            if len(set(report.get("batches", ())) & set(self.fingerprints)) >= 4:
+                self._warn_once("batches", f"this site and site {name} train on the same batches, which wastes most of their "
+                                "work; call site.shard(loader), or give each site its own data or random seed")
+            own, other = self._settings.target_samples, report.get("target_samples")
+            if own and other and not math.isclose(own, other, rel_tol=0.05):
+                self._warn_once("length", f"this site stops at {own} samples, but site {name} at {other}, so their learning rate "
+                                "schedules differ; make steps * batch size * ranks the same on all sites")
+
+    def _warn_once(self, topic: str, message: str) -> None:
+        if topic not in self._warned_of:
+            self._warned_of.add(topic)
+            warn(message)

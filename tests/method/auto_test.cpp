@@ -103,6 +103,28 @@ TEST(Auto, FillsASlowLinkWithoutWaitingForIt) {
   }
 }
 
+TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
+  const auto plan_for = [](double overhead_s) {
+    const LinkStats link{.elements = 1e6, .s_per_byte = 1e-6, .step_s = 0.1, .overlaps = true};
+    const auto schedule = schedules().make("auto");
+    const auto state = schedule->start({.nodes = 2, .is_time_based = true});
+    state->on_probe(link);
+    for (long round = 0; round < 40; ++round) {
+      const double bytes = state->message_plan().bits / 8 * link.elements,
+                   transfer_s = bytes * link.s_per_byte;
+      AverageStats stats{round, 0, 0, 0};
+      stats.times = {bytes, transfer_s, transfer_s, link.step_s,
+                     1e-4,  true,       false,      round % 3 ? overhead_s : 0};
+      state->on_average(stats);
+    }
+    return std::pair(state->period(), state->message_plan().bits);
+  };
+  const auto [period, bits] = plan_for(0.04);
+  EXPECT_EQ(plan_for(0).first, 1);
+  EXPECT_EQ(period, 4);
+  EXPECT_NEAR(bits / 4, plan_for(0).second, 0.1 * bits / 4);
+}
+
 TEST(Auto, KeepsItsPlanOnAConstantLink) {
   for (const double ratio : {0.1, 0.2, 0.25, 0.4, 1.0, 3.0, 12.0, 100.0, 140.0, 1000.0}) {
     for (const int latency_us : {50, 25000}) {

@@ -61,7 +61,7 @@ def train_with_trainer(directory, trl=False, dies_at=None, **options):
 
 
 def resume_trainer(directory, **options):
-    """Train half of an epoch without tacit, and resume as a site. Then stop a new run early."""
+    """Train half of an epoch without tacit, and resume as a site. Then stop a new run early, and resume one with larger batches."""
     from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
     from tacit.integrations.transformers import SiteCallback
@@ -89,7 +89,35 @@ def resume_trainer(directory, **options):
     result = {"seen": seen[:]}
     train([EarlyStoppingCallback(1, 100), SiteCallback(**options)], num_train_epochs=5, eval_strategy="epoch",
           save_strategy="epoch", load_best_model_at_end=True)
-    return result | {"epochs until the early stop": (len(seen) - len(result["seen"])) // 400}
+    result["epochs until the early stop"] = (len(seen) - len(result["seen"])) // 400
+    train([Interruption(), SiteCallback(**options)])
+    train([SiteCallback(**options)], f"{directory}/checkpoint-50", gradient_accumulation_steps=2)
+    return result
+
+
+def train_with_lightning(directory, **options):
+    """Train on a stream that is the same on all sites, with a minimum number of steps. Return the final weights."""
+    import lightning
+
+    from tacit.integrations.lightning import SiteCallback
+
+    class Regression(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(4, 1)
+
+        def training_step(self, batch):
+            time.sleep(0.03)
+            return (self.layer(batch) - torch.randn(1)).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.01)
+
+    torch.manual_seed(os.getpid())
+    model, batches = Regression(), iter(torch.randn(300, 2, 4, generator=torch.Generator().manual_seed(0)))
+    lightning.Trainer(min_steps=300, max_steps=300, logger=False, enable_checkpointing=False, enable_progress_bar=False,
+                      callbacks=[SiteCallback(batch_size=2, **options)]).fit(model, batches)
+    return model.layer.weight.tolist()
 
 
 def save_with_accelerate(directory, **options):

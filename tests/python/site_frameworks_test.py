@@ -56,6 +56,15 @@ def test_trainers_divide_one_epoch_and_save_the_shared_model(cluster, trl):
 def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):
     result, = results_of(cluster, [cluster.add("a", program="site_frameworks.resume_trainer")])
     assert result == {"seen": list(range(400)), "epochs until the early stop": 2}
+    assert re.findall(r"resumes at step (\d+) of (\d+), but the job is at step (\d+)", cluster.sites["a"].output) == [
+        ("50", "50", "25")]
+
+
+@pytest.mark.full
+def test_lightning_stops_before_min_steps_and_detects_identical_batches(cluster):
+    sites = [cluster.add(name, program="site_frameworks.train_with_lightning", min_sites=2) for name in "ab"]
+    first, second = results_of(cluster, sites)
+    assert first == second and "train on the same batches" in sites[0].output
 
 
 def test_accelerate_saves_the_shared_model_from_the_main_process_alone(cluster):

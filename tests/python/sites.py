@@ -1,6 +1,7 @@
 """Runs jobs of sites on the loopback interface, behind proxies that can refuse, reset, corrupt or hold their connections."""
 
 import asyncio
+import collections
 import contextlib
 import json
 import os
@@ -84,12 +85,29 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
             state = whole_state()
             if rank == 0:
                 log(steps=steps, loss=loss.item(), sites=sorted(site.sites), generation=site._thread.status["generation"],
-                    checksum=checksum(state), **site.state_dict())
+                    checksum=checksum(state), share=site._latest.share, **site.state_dict())
             if rank == 0 and steps % save_every == 0:
                 torch.save({"model": state, "site": site.state_dict()}, directory / "checkpoint.tmp")
                 os.replace(directory / "checkpoint.tmp", directory / "checkpoint.pt")
     site.end()
     return {"steps": steps, "samples": site.samples, "checksum": checksum(whole_state())}
+
+
+def drift(directory, samples, **options):
+    """Join with a model that has seen `samples`. An untrained one changes until it is replaced. Return the final weights."""
+    import torch
+
+    import tacit.torch
+
+    model = torch.nn.ParameterList([torch.full((4,), 5.0 if samples else 0.0)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.001)
+    model[0].grad = torch.ones(4)
+    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=10**5), batch_size=1, state={"samples": samples}, **options):
+        while model[0][0] <= 0:
+            time.sleep(0.02)
+            optimizer.step()
+            pathlib.Path(directory, "has_stepped").touch()
+    return model[0].tolist()
 
 
 def free_port():
@@ -195,16 +213,13 @@ class Site:
 
 
 class Cluster:
-    """Starts sites, of which the first starts the job. Use it as a context manager.
-
-    Attributes:
-        bytes: The bytes that have crossed the proxies.
-    """
+    """Starts sites, of which the first starts the job. Use it as a context manager."""
 
     def __init__(self, directory, **options):
         self.directory, self.options = pathlib.Path(directory), {"heartbeat_timeout_s": 2, "timeout_s": 90, **options}
-        self.sites, self.bytes = {}, 0
+        self.sites = {}
         self._connections, self._corrupts, self._servers = {}, set(), []
+        self._sent, self._starved = collections.Counter(), set()  # by writer
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
@@ -237,6 +252,14 @@ class Cluster:
         """Flip a bit in the next large block that a site sends or receives."""
         self._corrupts.add(site)
         wait_until(lambda: site not in self._corrupts, 30, self.describe)
+
+    def starve_control_connection(self, seconds):
+        """Hold up all but the busiest connection between two sites, as congestion can."""
+        busiest = sorted(self._connections, key=self._sent.__getitem__)[-2:]  # one writer for each direction
+        self._starved = set(self._connections) - set(busiest)
+        assert self._starved
+        time.sleep(seconds)
+        self._starved = set()
 
     def await_training(self, *sites, seconds=60):
         """Wait until the shared model advances on all of these sites, with exactly them as the job's members."""
@@ -297,18 +320,18 @@ class Cluster:
             self._connections.pop(one, None)
             one.close() if len(writers) > 1 else _reset(one)
 
-    async def _pass_partition(self, ends):
-        while any(site.is_cut_off for site in ends):
+    async def _pass_partition(self, ends, writer=None):
+        while writer in self._starved or any(site.is_cut_off for site in ends):
             await asyncio.sleep(0.05)
 
     async def _copy(self, reader, writer, ends):
         with contextlib.suppress(OSError):
             while data := bytearray(await reader.read(1 << 16)):
-                await self._pass_partition(ends)
+                await self._pass_partition(ends, writer)
                 if len(data) > 600 and self._corrupts & ends:
                     self._corrupts -= ends
                     data[len(data) // 2] ^= 4
-                self.bytes += len(data)
+                self._sent[writer] += len(data)
                 writer.write(data)
                 await writer.drain()
         await self._pass_partition(ends)

@@ -114,6 +114,16 @@ def test_resets_and_short_outages_do_not_change_the_members(tmp_path):
         assert results[0]["samples"] == 16 * sum(result["steps"] for result in results)  # including those of repeated rounds
 
 
+def test_data_keeps_sites_alive_while_their_heartbeats_are_delayed(cluster):
+    sites = [cluster.add(name, method='schedule = "every(2)"', min_sites=2) for name in "ab"]
+    cluster.await_training(*sites)
+    since = time.time()
+    cluster.starve_control_connection(2 * cluster.options["heartbeat_timeout_s"])
+    cluster.await_training(*sites)
+    assert len(generations(sites[0], since)) == 1, cluster.describe()
+    cluster.finish(*sites)
+
+
 def test_progress_and_the_scheduler_keep_up_while_a_round_is_delayed(tmp_path):
     with Cluster(tmp_path, heartbeat_timeout_s=10, steps=300, min_sites=2) as cluster:
         first, second = cluster.add("a", step_s=0.01, save_every=10**9), cluster.add("b", step_s=1)
@@ -217,6 +227,35 @@ def test_a_job_restarts_from_any_checkpoint_with_another_number_of_sites(tmp_pat
         assert first.recent("samples")[0]["samples"] >= sites[2].recent("samples")[-2]["samples"]
         assert first.recent("loss")[0]["loss"] < sites[0].recent("loss")[0]["loss"] / 2
         cluster.finish(first, second)
+
+
+def test_unsent_steps_are_discarded_when_a_more_advanced_model_arrives(cluster):
+    first, second = (cluster.add(name, program="sites.drift", start=name == "a", samples=samples)
+                     for name, samples in (("a", 0), ("b", 10**6)))
+    wait_until((first.directory / "has_stepped").exists, 60, cluster.describe)
+    assert second.start().result() == first.result() == [[5.0] * 4], cluster.describe()
+
+
+def test_a_site_with_a_shorter_run_is_reported_and_waits_for_the_others(cluster):
+    first = cluster.add("a", steps=10**5, stall_timeout_s=2)
+    cluster.await_training(first)
+    second = cluster.add("b", steps=10, stall_timeout_s=2, timeout_s=3)
+    wait_until(lambda: "stops at 1600000 samples, but site b at 160," in first.output, 60, cluster.describe)
+    time.sleep(5)
+    cluster.finish(first, second)
+
+
+def test_the_others_take_over_the_data_of_a_stalled_site(cluster):
+    first, second = sites = [cluster.add(name, stall_timeout_s=2) for name in "ab"]
+    cluster.await_training(*sites)
+    wait_until(lambda: last(first, "share")[1] < 1, 30, cluster.describe)
+    (second.directory / "pause").touch()
+    wait_until(lambda: last(first, "share")[:2] == [0, 1], 30, cluster.describe)
+    covered = last(first)
+    wait_until(lambda: last(first) > covered + 16 * 20, 30, cluster.describe)
+    (second.directory / "pause").unlink()
+    wait_until(lambda: last(second, "share")[2] >= covered, 30, cluster.describe)
+    cluster.finish(*sites)
 
 
 def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):

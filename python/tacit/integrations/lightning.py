@@ -9,7 +9,7 @@ from typing import Any
 from lightning.pytorch import Callback, LightningModule, Trainer
 
 from .._errors import ConfigError, warn
-from .._site import shard_or_warn
+from .._site import check_step_counter, shard_or_warn
 from ..torch import Site
 
 
@@ -55,6 +55,7 @@ class SiteCallback(Callback):
             "state": self._resumed,
         }
         self.site = Site(pl_module, trainer.optimizers[0], **options | self._options)
+        check_step_counter(self.site, trainer.global_step)
         self.on_train_epoch_start(trainer, pl_module)  # not called for a resumed epoch
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -64,11 +65,17 @@ class SiteCallback(Callback):
         if self._loader is not previous and shard_or_warn(self.site, self._loader):
             iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched with the old sampler
 
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+        """Record the first batches, because `training_step` need not call the module's `forward`."""
+        assert self.site is not None
+        self.site._fingerprint(pl_module, (batch,), {})
+
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Stop when the job is finished."""
         assert self.site is not None
         if self.site.finished:
             trainer.should_stop = True
+            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None  # each site would continue on its own
             self.site.end()
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

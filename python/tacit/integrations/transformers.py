@@ -9,7 +9,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_callback import ExportableState
 
 from .._errors import ConfigError, warn
-from .._site import shard_or_warn
+from .._site import check_step_counter, shard_or_warn
 from ..torch import Site
 
 
@@ -57,6 +57,7 @@ class SiteCallback(TrainerCallback, ExportableState):
         options: dict[str, Any] = {"batch_size": batch_size, "steps": state.max_steps, "scheduler": scheduler if follows else None,
                                    "state": resumed}
         self.site = Site(objects["model"], objects["optimizer"], **options | self._options)
+        check_step_counter(self.site, state.global_step)
         if shard_or_warn(self.site, objects["train_dataloader"], args.seed if args.data_seed is None else args.data_seed):
             args.ignore_data_skip = True  # the sampler already starts at the job's position
 

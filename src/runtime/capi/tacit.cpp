@@ -358,7 +358,8 @@ int tacit_step_flags(const tacit_session* session) {
          (session->loop->was_restored() ? TACIT_STEP_RESTORED : 0) |
          (session->loop->all_finite() ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
          (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0) |
-         (session->loop->has_round() ? TACIT_STEP_ROUND : 0);
+         (session->loop->has_round() ? TACIT_STEP_ROUND : 0) |
+         (session->loop->was_replaced() ? TACIT_STEP_MODEL_REPLACED : 0);
 }
 
 int tacit_stats(tacit_session* session, const char** json) {

@@ -51,6 +51,7 @@ void AverageScalars::open(const UpdateScale::Update& update) {
     sums_[batch_sizes] = weight_;
     sums_[steps_term] = maximum_term(static_cast<double>(stats.optimizer_steps));
     sums_[batch_size_term] = maximum_term(weight_);
+    if (cost.overhead_s > 0) sums_[overhead_term] = maximum_term(cost.overhead_s);
     unapplied_ = stats;
   }
   sent_ = sums_;
@@ -91,8 +92,10 @@ RoundTimes AverageScalars::shared_times() const {
                        maximum_of(sums_[codec_term], nodes),
                        nodes - sums_[background_nodes]};
   node_.average_over_shards(values);
-  return {values[0],     values[1], values[2], values[3], values[4], node_.engine.overlaps_rounds(),
-          values[5] == 0};
+  return {values[0],      values[1],
+          values[2],      values[3],
+          values[4],      node_.engine.overlaps_rounds(),
+          values[5] == 0, maximum_of(sums_[overhead_term], nodes)};
 }
 
 bool AverageScalars::is_idle() const {

@@ -41,7 +41,7 @@ class AverageScalars {
  public:
   // The cost of a round on this node. The next round shares it.
   struct Cost {
-    double bytes = 0, received_s = 0, confirmed_s = 0, codec_s = 0;
+    double bytes = 0, received_s = 0, confirmed_s = 0, codec_s = 0, overhead_s = 0;
   };
 
   explicit AverageScalars(NodeContext& node);
@@ -100,8 +100,9 @@ class AverageScalars {
     batch_sizes,
     steps_term,
     batch_size_term,
+    overhead_term,
   };
-  using Scalars = std::array<double, batch_size_term + 1>;
+  using Scalars = std::array<double, overhead_term + 1>;
 
   [[nodiscard]] std::span<double> scale_scalars() {
     return std::span(sums_).subspan(first_of_scale, UpdateScale::scalars);

@@ -68,7 +68,7 @@ struct Method {
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
-    if (is_time_based) return 19;
+    if (is_time_based) return 20;
     return schedule->adapts_to_link || rescales ? 15 : schedule->wants_times ? 7 : 5;
   }
   // Returns the number of scalars that are sent with a gradient.

@@ -168,7 +168,7 @@ void Node::add_work(const Work& work) {
   stats.samples += work.samples;
   stats.optimizer_steps += work.steps;
   stats.lr_sum += work.lr_sum;
-  scalars_.cost.codec_s += work.overhead_s;
+  scalars_.cost.overhead_s += work.overhead_s;
 }
 
 void Node::step_optimizer() {

@@ -44,7 +44,7 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   batch_ = {lr, batch.loss, batch.usable};
   fingerprint_batch(batch.loss);
   all_finite_ = true;
-  has_new_gradients_ = was_restored_ = false;
+  has_new_gradients_ = was_restored_ = was_replaced_ = false;
   is_ready_.clear();
   if (stage_ == Stage::ended) return false;
 
@@ -180,6 +180,7 @@ void ExternalLoop::prepare_batch() {
   // The steps of a site are not those of its script, so it has nothing to catch up with.
   if (std::exchange(state_loaded_, false) || method_.is_time_based) script_step_ = step_;
   total_samples_ = trainer_->node().total_samples();
+  if (trainer_->take_model_replacement()) was_replaced_ = true;
   const bool is_first = script_step_ < 0;
   if (is_first) {
     script_step_ = backend_.generation() == 1 ? step_ : std::max(step_ - 1, 0L);

@@ -100,6 +100,8 @@ class ExternalLoop final : private ModelStorage, private Sink {
   [[nodiscard]] bool has_new_gradients() const { return has_new_gradients_; }
   // Returns whether the last step has discarded this rank's update and restored its model.
   [[nodiscard]] bool was_restored() const { return was_restored_; }
+  // Returns whether a joining site's model has replaced this site's in the current step.
+  [[nodiscard]] bool was_replaced() const { return was_replaced_; }
 
   // Collective, between steps: replaces the parameters and running statistics with their averages.
   void average();
@@ -259,7 +261,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   std::size_t all_ready_from_ = 0;  // this tensor and all later ones are ready
   bool step_counted_ = false;       // `average_gradients` has counted it in `collectives_`
   bool has_fetched_gradient_ = false, has_new_gradients_ = false, all_finite_ = true;
-  bool was_restored_ = false, state_was_reset_ = false;
+  bool was_restored_ = false, was_replaced_ = false, state_was_reset_ = false;
 };
 
 }  // namespace tacit

@@ -132,6 +132,7 @@ bool Resync::average(std::size_t index) {
   }
   if (model_buffers_.size > 0) engine_.ops().read(model_buffers_, local_.model_buffers);
   if (!to_average_.empty() || method_.is_time_based) node_.finish_resync(std::lround(newest_->global_rounds));
+  if (newest_->joined != 0 && newest_->samples > own_.samples) local_.state.is_replaced = true;
   return false;
 }
 

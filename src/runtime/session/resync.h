@@ -36,6 +36,7 @@ struct MemberState {
   Interruption previous;         // of the generation that `last` started from
   MembershipLog* log = nullptr;  // null in the first generation
   bool joined = false;           // has joined and has not been resynchronized yet
+  bool is_replaced = false;      // by the model of a joining site; the script's loop resets this
 };
 
 // The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the

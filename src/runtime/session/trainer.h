@@ -41,6 +41,8 @@ class Trainer final : public NodeProgram {
   // Runs phases until it must wait for other nodes (true), or pauses for the script or has finished (false).
   bool advance() override;
   void save_for_resync() override;
+  // Returns whether a joining site's model has replaced this one since the last call.
+  bool take_model_replacement() { return saved_ != nullptr && std::exchange(saved_->is_replaced, false); }
 
   // Return whether the trainer has paused for the script's next batch or for its optimizer step.
   [[nodiscard]] bool needs_batch() const { return phase_ == Phase::script_batch; }

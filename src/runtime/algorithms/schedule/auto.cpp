@@ -101,7 +101,8 @@ struct LinkModel {
     const double steps =
         std::max({1.0, idle_steps() + std::max(round_s(smallest_bits()), 2 * latency_s()) / link_s_per_step(),
                   sent_bytes(smallest_bits()) / (rule.max_bytes_per_s * link.step_s),
-                  (1 + codec_slope * min_sent_bits) / codec_budget()});
+                  (1 + codec_slope * min_sent_bits) / codec_budget(),
+                  link.overhead_s / (rule.wait_per_compute * link.step_s)});
     return static_cast<long>(std::min(std::ceil(steps), static_cast<double>(rule.max_period)));
   }
   // Returns the largest message that fits into a period. Sizes are rounded down to 16 values per octave, so
@@ -205,6 +206,8 @@ class AutoState final : public ScheduleState {
     const double codec_s =
         times.codec_s / (1 + codec_slope * 8 * passes * (nodes_ - 1) * times.bytes / link_.elements);
     codec_s_.min() > 0 ? codec_s_.add(codec_s) : codec_s_.fill(codec_s);
+    if (times.overhead_s > 0) overhead_s_.add(times.overhead_s);
+    link_.overhead_s = overhead_s_.min();
     link_.s_per_byte = estimate_.s_per_byte();
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
@@ -240,6 +243,7 @@ class AutoState final : public ScheduleState {
     estimate_.serialize(archive);
     step_s_.serialize(archive, "step_s");
     codec_s_.serialize(archive, "codec_s");
+    if (is_time_based_) overhead_s_.serialize(archive, "overhead_s");
   }
 
  private:
@@ -261,7 +265,7 @@ class AutoState final : public ScheduleState {
   double excess_wait_ = 0;  // of synchronous steps
   double ratio_ = 0;        // the reason for the plan
   LinkStats link_;
-  History step_s_, codec_s_;
+  History step_s_, codec_s_, overhead_s_;
   LinkEstimate estimate_;
 };
 

@@ -38,6 +38,7 @@ struct LinkStats {
   bool overlaps = false;        // rounds make progress while nodes compute
   bool is_first_step = false;   // `step_s` may include start-up work such as compilation
   bool has_background = false;  // see RoundTimes
+  double overhead_s = 0;        // likewise
 };
 
 // The timing of the previous average.
@@ -49,6 +50,8 @@ struct RoundTimes {
   double step_s = 0, codec_s = 0;  // of the slowest node
   bool overlaps = false;
   bool has_background = false;  // all nodes can encode a message while they compute
+  // The longest pause of a site to exchange its model, whatever the message size; 0 if no site has trained.
+  double overhead_s = 0;
 };
 
 // How compressed messages are averaged. See SparseAllReduce.

@@ -37,7 +37,8 @@ def train_loop(config):
 
 arguments = task.parse_arguments(__doc__)
 # Workers on other nodes do not inherit this process's environment, which has the address and the secret.
-ray.init(runtime_env={"env_vars": {name: value for name, value in os.environ.items() if name.startswith("TACIT_")}})
+variables = {name: value for name, value in os.environ.items() if name.startswith("TACIT_")}
+ray.init(runtime_env={"env_vars": variables}, include_dashboard=False)
 run_config = ray.train.RunConfig(arguments.out.name, str(arguments.out.resolve().parent), failure_config=ray.train.FailureConfig(3),
                                  checkpoint_config=ray.train.CheckpointConfig(num_to_keep=2))
 result = ray.train.torch.TorchTrainer(train_loop, train_loop_config={"steps": arguments.steps, "min_sites": arguments.min_sites},

@@ -20,14 +20,14 @@ def language_model():
 
 
 def train_with_trainer(directory, trl=False, dies_at=None, **options):
-    """Train LoRA adapters. Return the indices of the trained samples, the learning rates, and the number of collectives."""
+    """Train a language model. Return the trained samples, learning rates, number of collectives and evaluation losses."""
     from transformers import ByT5Tokenizer, Trainer, TrainerCallback, TrainingArguments
 
     from tacit.integrations.transformers import SiteCallback
 
     torch.set_num_threads(1)
     pathlib.Path(directory, "0.pid").write_text(str(os.getpid()))
-    seen, lrs, collectives = [], [], collections.Counter()
+    seen, lrs, losses, collectives = [], [], {}, collections.Counter()
     for name in ("all_gather", "all_reduce", "broadcast"):
         setattr(dist, name, lambda *args, name=name, **kwargs: collectives.update([name]))
 
@@ -37,6 +37,9 @@ def train_with_trainer(directory, trl=False, dies_at=None, **options):
             time.sleep(0.02)
             if state.global_step == dies_at:
                 os.kill(os.getpid(), signal.SIGKILL)
+
+        def on_evaluate(self, args, state, control, metrics, **_):
+            losses[callbacks[0].site.state_dict()["samples"]] = metrics["eval_loss"]
 
     data = [{"input_ids": [k // 64 + 3, k % 64 + 3, *range(100, 110)]} for k in range(2400)]
     model = language_model()
@@ -54,10 +57,11 @@ def train_with_trainer(directory, trl=False, dies_at=None, **options):
                              peft_config=LoraConfig(r=4, target_modules=["c_attn"], task_type="CAUSAL_LM"))
     else:
         labeled = [{**sample, "labels": sample["input_ids"]} for sample in data]
-        trainer = Trainer(model, TrainingArguments(directory, **common), train_dataset=labeled, callbacks=callbacks)
+        trainer = Trainer(model, TrainingArguments(directory, eval_strategy="steps", eval_steps=7, **common), train_dataset=labeled,
+                          eval_dataset=labeled[:8], callbacks=callbacks)
     trainer.train()
     trainer.save_model()
-    return {"seen": seen, "lrs": lrs, "collectives": collectives.total()}
+    return {"seen": seen, "lrs": lrs, "collectives": collectives.total(), "losses": losses}
 
 
 def resume_trainer(directory, **options):

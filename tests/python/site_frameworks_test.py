@@ -42,6 +42,8 @@ def test_trainers_divide_one_epoch_and_save_the_shared_model(cluster, trl):
     assert are_equal(*(load_file(site.directory / file) for site in sites))
     assert len(first["seen"] + second["seen"]) < 1.15 * 2400 and len({*first["seen"], *second["seen"]}) > 0.8 * 2400
     assert all(result["lrs"][-1] < 0.001 and len(result["lrs"]) < 220 and result["collectives"] == 0 for result in results)
+    evaluated = first["losses"].keys() & second["losses"].keys()
+    assert (trl or len(evaluated) > 3) and all(first["losses"][samples] == second["losses"][samples] for samples in evaluated)
 
     def by_samples(site):
         states = {path.parent: json.loads(path.read_text()) for path in site.directory.glob("checkpoint-*/trainer_state.json")}
@@ -118,7 +120,7 @@ def test_trainer_example(cluster, tmp_path):
 
 
 @pytest.mark.full
-def test_ray_restarts_a_site_that_has_lost_a_worker(cluster):
+def test_ray_restarts_a_site_that_has_lost_a_worker(cluster, monkeypatch):
     def members():
         done = subprocess.run([os.environ["TACIT_PROGRAM"], "status", f"localhost:{sites[0].port}", "--json"], capture_output=True,
                               env=os.environ | {"TACIT_SECRET": sites[0].secret})
@@ -130,11 +132,12 @@ def test_ray_restarts_a_site_that_has_lost_a_worker(cluster):
         marker = f"TACIT_PORT={site.port}\0".encode()
         return [int(pid) for pid in found if marker in pathlib.Path(f"/proc/{pid}/environ").read_bytes()]
 
-    sites = [cluster.add(name, program=[EXAMPLES / "with_ray.py", "--steps=30000"]) for name in "abc"]
-    wait_until(lambda: members().get("c", 0) > 400 and len(members()) == 3, 400, cluster.describe)
+    monkeypatch.setenv("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "1")  # Ray accepts one report per interval, which paces the epochs
+    sites = [cluster.add(name, program=[EXAMPLES / "with_ray.py", "--steps=15000", "--min-sites=2"]) for name in "abc"]
+    wait_until(lambda: len(steps := members()) == 3 and steps["c"] > 200, 300, cluster.describe, interval_s=1)
     before = members()
     os.kill(max(workers(sites[2])), signal.SIGKILL)
     wait_until(lambda: sites[0].output.count("site c has joined") > 1, 300, cluster.describe)
     assert all(members()[name] > before[name] for name in "ab")
-    paths = [re.search(r"accuracy (?:9\d|100)\.\d%, checkpoint (\S+)", output)[1] for output in results_of(cluster, sites, 900)]
+    paths = [re.search(r"accuracy (?:9\d|100)\.\d%, checkpoint (\S+)", output)[1] for output in results_of(cluster, sites, 500)]
     assert are_equal(*(torch.load(pathlib.Path(path, "checkpoint.pt"))["model"] for path in paths))

@@ -21,7 +21,7 @@ SECRET = "5e" * 32
 
 
 def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, dtype="float32", frozen_seed=0, width=64,
-          data_seed=None, random_buffer=False, **options):
+          data_seed=None, random_buffer=False, batch_norm=False, **options):
     """Train as one site until the job is finished or the file `stop` exists. Resume from the site's checkpoint, if any."""
     import torch
     import torch.distributed as dist
@@ -38,8 +38,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
     def whole_state():
         return {name: value.full_tensor() if hasattr(value, "full_tensor") else value for name, value in model.state_dict().items()}
 
-    def checksum(state):
-        return zlib.crc32(b"".join(value.float().numpy().tobytes() for value in state.values()))
+    def checksum(state, skipped=("tracked", "running_mean", "running_var")):
+        return zlib.crc32(b"".join(value.float().numpy().tobytes() for name, value in state.items() if not name.endswith(skipped)))
 
     (directory / f"{rank}.pid").write_text(str(os.getpid()))
     torch.manual_seed(frozen_seed)
@@ -47,6 +47,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
     torch.manual_seed(os.getpid())
     model = torch.nn.Sequential(frozen, torch.nn.Linear(32, width), torch.nn.ReLU(),
                                 torch.nn.Linear(width, 7)).to(getattr(torch, dtype))
+    if batch_norm:
+        model.insert(2, torch.nn.BatchNorm1d(width))
     if random_buffer:
         model.register_buffer("projection", torch.randn(4))
     saved = torch.load(directory / "checkpoint.pt") if (directory / "checkpoint.pt").exists() else {}
@@ -90,7 +92,7 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
                 torch.save({"model": state, "site": site.state_dict()}, directory / "checkpoint.tmp")
                 os.replace(directory / "checkpoint.tmp", directory / "checkpoint.pt")
     site.end()
-    return {"steps": steps, "samples": site.samples, "checksum": checksum(whole_state())}
+    return {"steps": steps, "samples": site.samples, "checksum": checksum(whole_state(), skipped="tracked")}
 
 
 def drift(directory, samples, **options):
@@ -110,6 +112,29 @@ def drift(directory, samples, **options):
     return model[0].tolist()
 
 
+def try_unsupported_layouts(directory, **options):
+    """Return the errors for two ranks with different layers, with shards on one rank each, and without DDP."""
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.fsdp import fully_shard
+
+    import tacit.torch
+
+    def error_of(model):
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        try:
+            with tacit.torch.Site(model, optimizer, batch_size=1, **options):
+                model(torch.full((4,), float(dist.get_rank()))).sum().backward()
+                optimizer.step()
+        except tacit.ConfigError as error:
+            return str(error)
+
+    dist.init_process_group("gloo")
+    mesh = dist.device_mesh.init_device_mesh("cpu", (2, 1), mesh_dim_names=("stage", "shard"))
+    return [error_of(torch.nn.Linear(4, 4 + dist.get_rank())), error_of(fully_shard(torch.nn.Linear(4, 4), mesh=mesh["shard"])),
+            error_of(torch.nn.Linear(4, 4))]
+
+
 def free_port():
     """Return an unused port below the ephemeral range, so that no outgoing connection takes it while a site restarts."""
     while True:
@@ -119,12 +144,12 @@ def free_port():
             return port
 
 
-def wait_until(condition, seconds, explain=str):
+def wait_until(condition, seconds, explain=str, interval_s=0.05):
     deadline = time.monotonic() + seconds
     while not (result := condition()):
         if time.monotonic() > deadline:
             raise TimeoutError(explain())
-        time.sleep(0.05)
+        time.sleep(interval_s)
     return result
 
 

@@ -5,12 +5,13 @@ import shutil
 import signal
 import subprocess
 import time
+import urllib.request
 
 import pytest
 
 import job
 from site_faults import inject_faults
-from sites import Cluster, wait_until
+from sites import Cluster, free_port, wait_until
 
 DILOCO = '''schedule = "every(8)"
 outer = "nesterov(lr=0.7, momentum=0.5)"'''
@@ -42,6 +43,18 @@ def test_a_job_starts_with_one_site_and_grows(cluster, method):
     results = cluster.finish(*sites)
     assert results[0]["samples"] >= 0.9 * 16 * sum(result["steps"] for result in results)
     assert cluster.check_shared_models() > 0 and "buffers" not in sites[0].output
+
+
+@pytest.mark.parametrize("options", [{"method": "sparseloco", "step_s": 0.002}, {"dtype": "bfloat16"}, {"batch_norm": True},
+                                     {"streams": 3}], ids=lambda options: next(iter(options)))
+def test_sites_learn_one_model_through_a_restart(cluster, options):
+    first, second = sites = [cluster.add(name, **options) for name in "ab"]
+    cluster.await_training(*sites)
+    second.kill()
+    cluster.await_training(first, second.start())
+    wait_until(lambda: last(second, "loss") < 0.3, 60, cluster.describe)
+    cluster.finish(*sites)
+    assert cluster.check_shared_models() > 0 and "buffers" not in first.output
 
 
 def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(cluster):
@@ -195,15 +208,27 @@ def test_two_sites_continue_when_one_rank_of_the_third_is_killed(cluster, parall
 
 def test_status_shows_the_speed_and_traffic_of_each_site(cluster):
     def table():
-        output = subprocess.check_output([job.PROGRAM, "status", f"localhost:{sites[1].port}"], text=True,
-                                         env=os.environ | {"TACIT_SECRET": sites[1].secret})
+        output = subprocess.check_output(command, text=True, env=environment)
         return {cells[0]: cells for cells in map(str.split, output.splitlines()) if "training" in cells and float(cells[5]) > 0}
 
+    def page():
+        with urllib.request.urlopen(url) as response:
+            return response.read().decode()
+
     sites = [cluster.add("fast", step_s=0.02), cluster.add("slow", step_s=0.2)]
+    command, environment = [job.PROGRAM, "status", f"localhost:{sites[1].port}"], os.environ | {"TACIT_SECRET": sites[1].secret}
     cluster.await_training(*sites)
     rows = wait_until(lambda: len(found := table()) == 2 and found, 30, cluster.describe)
     assert float(rows["slow"][4]) <= 16 / 0.2 < float(rows["fast"][4]) <= 16 / 0.02  # samples per second
-    cluster.finish(*sites)
+
+    with subprocess.Popen([*command, f"--serve={free_port()}"], stdout=subprocess.PIPE, text=True, env=environment) as server:
+        try:
+            url = server.stdout.readline().strip()
+            assert all(text in page() for text in (">fast<", ">slow<", "samples/s"))
+            cluster.finish(*sites)
+            wait_until(lambda: "No answer" in page(), 30, page)
+        finally:
+            server.terminate()
 
 
 def test_sites_may_differ_in_ranks_and_sharding(cluster):
@@ -272,6 +297,13 @@ def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):
         assert site.result() is None and "ConfigError" in site.output and message in site.output, site.output
     cluster.await_training(first)
     assert generations(first, 0) == {1}
+
+
+def test_unsupported_layouts_are_refused_on_all_ranks(cluster):
+    results = cluster.add("a", ranks=2, program="sites.try_unsupported_layouts").result()
+    assert results, cluster.describe()
+    for stages, partial, unwrapped in results:
+        assert "pipeline" in stages and "only some ranks" in partial and "DistributedDataParallel" in unwrapped
 
 
 def test_warns_of_sites_with_identical_batches_or_different_buffers(cluster):

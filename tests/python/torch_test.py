@@ -104,8 +104,9 @@ class TestProcessGroups:
         documented = {recipe: int(size) for recipes, size in rows for recipe in recipes.split("`, `")}
         assert {"auto", "local"} <= set(documented)
         documented["gossip-pga"] += 4  # the receive buffer holds one segment, which is all of this model
+        probe = 1 + 5e-7  # the receive buffer of the largest link probe: a quarter of the model, and one more element
         for held in job.run("frameworks.bytes_per_parameter", ranks=2, methods=list(documented)):
-            assert documented["auto"] <= held["auto"] <= documented["auto"] + 1  # with the link probe's receive buffer
+            assert documented["auto"] <= held["auto"] <= documented["auto"] + probe
             assert held == pytest.approx({**documented, "auto": held["auto"]}, abs=0.1)
 
     def test_buffers_are_float32_regardless_of_the_default_dtype(self):

@@ -52,9 +52,9 @@ def test_sites_learn_one_model_through_a_restart(cluster, options):
     cluster.await_training(*sites)
     second.kill()
     cluster.await_training(first, second.start())
-    wait_until(lambda: last(second, "loss") < 0.3, 60, cluster.describe)
+    wait_until(lambda: last(second, "loss") < 0.3 and cluster.check_shared_models() > 0, 60, cluster.describe)
     cluster.finish(*sites)
-    assert cluster.check_shared_models() > 0 and "buffers" not in first.output
+    assert "buffers" not in first.output
 
 
 def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(cluster):

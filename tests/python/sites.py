@@ -112,6 +112,23 @@ def drift(directory, samples, **options):
     return model[0].tolist()
 
 
+def train_master_weights(directory, location, index, **options):
+    """Decrease one of two bfloat16 weights from 1, in steps that are too small for that type. Return the master weights."""
+    import torch
+
+    import tacit.torch
+    from master_weights import MasterSGD
+
+    model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])
+    optimizer = MasterSGD(model, location)
+    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=4), batch_size=1, min_sites=2, **options):
+        for _ in range(100):
+            time.sleep(0.01)
+            model[0].grad = 0.002 * torch.eye(2, dtype=torch.bfloat16)[index]
+            optimizer.step()
+    return (optimizer.state[model[0]]["master"] if location == "state" else optimizer.copies[0]).tolist()
+
+
 def try_unsupported_layouts(directory, **options):
     """Return the errors for two ranks with different layers, with shards on one rank each, and without DDP."""
     import torch

@@ -261,6 +261,14 @@ def test_unsent_steps_are_discarded_when_a_more_advanced_model_arrives(cluster):
     assert second.start().result() == first.result() == [[5.0] * 4], cluster.describe()
 
 
+@pytest.mark.parametrize("location", ["groups", "state", "attributes"])
+def test_master_weights_receive_the_updates_of_all_sites(cluster, location):
+    first, second = (cluster.add(name, program="sites.train_master_weights", location=location, index=index)
+                     for index, name in enumerate("ab"))
+    assert first.result() and first.result() == second.result(), cluster.describe()
+    assert all(0.9 < weight < 0.98 for weight in first.result()[0])  # each site moves its weight by 0.09, before averaging
+
+
 def test_a_site_with_a_shorter_run_is_reported_and_waits_for_the_others(cluster):
     first = cluster.add("a", steps=10**5, stall_timeout_s=2)
     cluster.await_training(first)

@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <array>
 #include <asio/ssl/context.hpp>
+#include <asio/ssl/error.hpp>
 #include <asio/ssl/stream.hpp>
 #include <cassert>
 #include <memory_resource>

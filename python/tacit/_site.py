@@ -108,7 +108,7 @@ class Site:
         self._model = SiteModel(model, optimizer, self._ranks)
         self._latest = _Decision(None, False, int(state["samples"]) if state else 0, (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
-        self._finished = self._job_has_ended = self._has_stepped = False
+        self._finished = self._job_has_ended = self._has_joined = self._has_stepped = False
         self._thread: SiteThread | None = None
         self._hooks: list[Any] = []
         backend = {"join": _setting(join, "TACIT_JOIN"), "name": _setting(name, "TACIT_SITE"), "streams": streams,
@@ -309,10 +309,10 @@ class Site:
         samples = thread.samples
         if offer is None or not offer.discards:  # the sum omits this site's steps in the current round
             samples = max(self.samples, samples + thread.unsent.count * self._batch_size)
-        sites = thread.site_names()
-        if sites and not self.sites:
+        if offer is not None and not self._has_joined:  # the first offer brings the job's model
+            self._has_joined = True
             warn(thread.describe_job())
-        return _Decision(offer, bool(obstacle), samples, sites, Share(*thread.data_share(), thread.returned_at))
+        return _Decision(offer, bool(obstacle), samples, thread.site_names(), Share(*thread.data_share(), thread.returned_at))
 
     def _serve(self, offer: Offer) -> None:
         begin = time.monotonic()

@@ -1,6 +1,7 @@
 """Tests jobs of sites, each with its own processes."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -68,6 +69,7 @@ def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(clus
     samples = last(second)
     cluster.await_training(first.start(), second)
     assert first.recent("samples")[0]["samples"] >= samples  # it has no checkpoint, so it got the waiting site's model
+    assert int(re.search(r"site a has joined b at sample (\d+)", first.output)[1]) >= samples
     cluster.finish(first, second)
 
 

@@ -7,6 +7,7 @@
 #include <cstring>
 #include <utility>
 
+#include "backends/engine.h"
 #include "base/bytes.h"
 #include "base/error.h"
 #include "kernels/crc32c.h"

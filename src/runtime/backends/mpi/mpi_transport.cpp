@@ -6,6 +6,7 @@
 #include <csignal>
 #include <cstring>
 
+#include "backends/engine.h"
 #include "base/error.h"
 #include "base/system.h"
 

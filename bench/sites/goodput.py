@@ -1,6 +1,7 @@
 """Kills one of three sites every minute, inside scripts/hosts. Prints the share of the live sites' capacity that reached the model.
 
-A sleep pads each step. torchft runs Streaming DiLoCo, with the settings that `scripts/bench time-to-loss` selects for this link.
+A sleep pads each step, and a site's capacity is the speed of the same loop without either library. torchft runs Streaming DiLoCo,
+with a period that is long enough to hide its communication.
 """
 
 import datetime
@@ -9,8 +10,10 @@ import multiprocessing
 import os
 import pathlib
 import secrets
+import statistics
 import sys
 import time
+import timeit
 
 import torch
 import torch._dynamo  # otherwise every restarted site would import it
@@ -27,7 +30,7 @@ from common import CONTEXT, Transformer, enter_host
 
 HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29500
 FAILURES, INTERVAL_S, DOWN_S, WARM_UP_S = 4, 60, 5, 20
-PERIOD, FRAGMENTS, DELAY = 32, 4, 7
+PERIOD, FRAGMENTS, DELAY = 128, 4, 31
 
 
 def join_with_tacit(model, optimizer, index):
@@ -53,19 +56,29 @@ def join_with_torchft(model, optimizer, index):
     return lambda: manager.batches_committed() * PERIOD // FRAGMENTS
 
 
+def step(model, optimizer, step_s):
+    deadline = time.monotonic() + step_s
+    sequences = model.tokens.unfold(0, CONTEXT + 1, 1)
+    optimizer.zero_grad()
+    model(sequences[torch.randint(len(sequences), (model.BATCH,))]).backward()
+    time.sleep(max(0, deadline - time.monotonic()))
+    optimizer.step()
+
+
+def time_plain_step(model, step_s, result):
+    """Stores the median time of a step, which includes the optimizer's."""
+    optimizer = torch.optim.AdamW(model.parameters(), 0.002)
+    result.value = statistics.median(timeit.repeat(lambda: step(model, optimizer, step_s), number=1, repeat=50))
+
+
 def train(config, model, index, committed):
     enter_host(index)
     os.dup2(2, 1)
     torch.manual_seed(os.getpid())
     optimizer = torch.optim.AdamW(model.parameters(), 0.002)
     count_steps = {"tacit": join_with_tacit, "torchft": join_with_torchft}[config["library"]](model, optimizer, index)
-    sequences = model.tokens.unfold(0, CONTEXT + 1, 1)
     while True:
-        deadline = time.monotonic() + config["step_s"]
-        optimizer.zero_grad()
-        model(sequences[torch.randint(len(sequences), (model.BATCH,))]).backward()
-        time.sleep(max(0, deadline - time.monotonic()))
-        optimizer.step()
+        step(model, optimizer, config["step_s"])
         if index == 0:
             committed.value = count_steps()
 
@@ -75,7 +88,10 @@ def main():
     torch.set_num_threads(1)
     os.environ.update(TACIT_SECRET=secrets.token_hex(32), GLOO_SOCKET_IFNAME="eth0", RUST_LOG="warn")
     model = Transformer(pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text())
-    committed = context.RawValue("q")
+    committed, plain_step_s = context.RawValue("q"), context.RawValue("d")
+    timing = context.Process(target=time_plain_step, args=(model, config["step_s"], plain_step_s))  # autograd forbids later forks
+    timing.start()
+    timing.join()
 
     def start(index):
         process = context.Process(target=train, args=(config, model, index, committed), daemon=True)
@@ -91,9 +107,9 @@ def main():
         time.sleep(DOWN_S)
         sites[index] = start(index)
         time.sleep(INTERVAL_S - DOWN_S)
-    capacity = FAILURES * (3 * INTERVAL_S - DOWN_S) / config["step_s"]
+    capacity = FAILURES * (3 * INTERVAL_S - DOWN_S) / plain_step_s.value
     assert all(site.is_alive() for site in sites)
-    print(json.dumps({"goodput": round((committed.value - first) / capacity, 3)}))
+    print(json.dumps({"goodput": round((committed.value - first) / capacity, 3), "plain_step_s": round(plain_step_s.value, 4)}))
 
 
 main()

@@ -50,6 +50,7 @@ def train(config, model, index, rank):
     site = tacit.torch.Site(forward, optimizer, config.method, batch_size=model.BATCH, steps=steps, scheduler=scheduler,
                             join=HOSTS[0] if index else "", min_sites=len(config.speeds))
     sequences, generator = sequences_of(config, model, index), torch.Generator().manual_seed(1000 * config.seed + 10 * index + rank)
+    evaluates = index == 0 and not config.captures  # waiting for the shared model would change the traffic per step
     bytes_by_round = {}  # the key is the number of samples in the shared model
     saved, count, start_s, start_bytes = [], 0, time.monotonic(), sent_bytes()
     while not site.finished:
@@ -62,7 +63,7 @@ def train(config, model, index, rank):
         count += 1
         if rank == 0:
             bytes_by_round.setdefault(site._thread.samples, sent_bytes())
-        if index == 0 and not config.parallel and time.monotonic() - start_s > (len(saved) + 1) * config.seconds / EVALUATIONS:
+        if evaluates and time.monotonic() - start_s > (len(saved) + 1) * config.seconds / EVALUATIONS:
             with site.shared_model():
                 saved.append((time.monotonic() - start_s, {name: value.clone() for name, value in model.state_dict().items()}))
     result = {"steps_per_s": count / (time.monotonic() - start_s), "bytes_per_step": (sent_bytes() - start_bytes) / count}

@@ -139,3 +139,14 @@ def test_end_does_not_warn_while_another_rank_trains(backend):
 def test_slow_rank_is_not_judged_by_its_position_in_an_earlier_run(backend):
     first_run = ["start", 20, "end"]
     assert run(backend, [*first_run, "start", 1, "averaged", "end"], [*first_run, "start", [1, 2.5], "averaged", "end"]) == ("", "")
+
+
+def start_with_own_method(methods, backend):
+    return run_script([["start", 1]] * len(methods), backend, methods[int(os.environ["RANK"])])
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_configuration_mismatch_names_the_ranks(backend):
+    methods = [f'schedule = "every({period})"' for period in (4, 4, 8)]
+    for error in job.run("collectives_test.start_with_own_method", ranks=3, methods=methods, backend=backend):
+        assert re.search(r"`schedule` is every\(\S*4\) on ranks 0 and 1 and every\(\S*8\) on rank 2", error)

@@ -153,7 +153,7 @@ std::string CallbackBackend::broadcast(const std::string& text) {
 }
 
 void CallbackBackend::rendezvous(const std::vector<ConfigEntry>& entries) {
-  const std::string own = tcp::pack(tcp::RankInfo{{host_name(), "", "", 0}, 0, entries});
+  const std::string own = tcp::pack(tcp::RankInfo{{host_name(), "", "", 0}, 0, entries, first_rank()});
   std::vector<tcp::RankInfo> ranks = {tcp::unpack<tcp::RankInfo>(own)};
   const auto received = first_rank() == 0 ? exchange_text("", {}, others_) : exchange_text(own, {0}, {});
   for (const std::string& entry : received) ranks.push_back(tcp::unpack<tcp::RankInfo>(entry));

@@ -31,7 +31,7 @@ class MpiBackend final : public ProcessBackend {
 
   void rendezvous(const std::vector<ConfigEntry>& config) override {
     Job& job = configured_job();
-    const tcp::RankInfo local{job.transport().member(rank_), 0, config};
+    const tcp::RankInfo local{job.transport().member(rank_), 0, config, rank_};
     tcp::combine_rank_infos(job.all_gather(tcp::pack(local), "the rendezvous"));  // throws on a mismatch
   }
 

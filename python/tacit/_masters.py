@@ -82,7 +82,7 @@ class MasterWeights:
     def refresh(self) -> None:
         """Find the master weights again if the optimizer may have created or replaced them."""
         pairs = ((copy, self._parameters[name]) for name, copies in self._copies.items() for copy in copies)
-        if self._explicit or len(self._optimizer.state) != self._state_size or (self._copies and not _all_equal(pairs)):
+        if self._explicit or self._count_state() != self._state_counts or (self._copies and not _all_equal(pairs)):
             self._find()
 
     def check_explicit(self) -> None:
@@ -106,8 +106,13 @@ class MasterWeights:
                 for tensor in (self._parameters[name], *duplicates):
                     tensor.copy_(master)
 
+    def _count_state(self) -> tuple[int, int]:
+        """Return the size of the optimizer's state, and how many of the copies it holds. Values may not reveal a replacement."""
+        state = self._optimizer.state
+        return len(state), sum(value is copy for name, copies in self._copies.items() for copy in copies
+                               for value in state.get(self._parameters[name], {}).values())
+
     def _find(self) -> None:
-        self._state_size = len(self._optimizer.state)
         if self._explicit is not None:
             self._copies = {name: [self._explicit[p]] for name, p in self._parameters.items() if p in self._explicit}
         else:
@@ -119,6 +124,7 @@ class MasterWeights:
         masters = {name: copies[0] for name, copies in self._copies.items()}
         self.in_param_groups = not set(map(id, masters.values())).isdisjoint(map(id, optimized_parameters(self._optimizer)))
         self.synchronized = self._parameters | masters
+        self._state_counts = self._count_state()
 
     def _find_in_groups(self) -> Tensors:
         optimized = optimized_parameters(self._optimizer)

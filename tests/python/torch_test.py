@@ -19,7 +19,9 @@ import torch.distributed as dist
 
 import job
 import tacit
+from master_weights import MasterSGD
 from tacit import _binder, _callbacks, _convolutions, _group, _native, _staging
+from tacit._masters import MasterWeights
 from tacit.torch import Sampler
 from training import recorded_warnings
 
@@ -631,3 +633,15 @@ for uneven in (True, True, False):
         messages = job.run("edge_cases.error_message", ranks=ranks, case=case)
         for message in messages if case == "other shapes" else messages[:1]:
             assert re.match(pattern, message, re.DOTALL)
+
+
+def test_a_replaced_state_tensor_is_not_mistaken_for_the_master_weight():
+    model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])
+    optimizer = MasterSGD(model, "attributes")
+    masters = MasterWeights(optimizer, dict(model.named_parameters()), model, None)
+    for _ in range(100):
+        model[0].grad = torch.full_like(model[0], 0.002)  # one step is too small to change a bfloat16 weight
+        optimizer.step()
+        masters.refresh()
+        masters.copy_to_parameters()
+    assert model[0][0] < 0.96

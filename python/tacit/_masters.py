@@ -107,10 +107,10 @@ class MasterWeights:
                     tensor.copy_(master)
 
     def _count_state(self) -> tuple[int, int]:
-        """Return the size of the optimizer's state, and how many of the copies it holds. Values may not reveal a replacement."""
+        """Return the size of the state, and how many of the copies the optimizer holds. Values may not reveal a replacement."""
         state = self._optimizer.state
-        return len(state), sum(value is copy for name, copies in self._copies.items() for copy in copies
-                               for value in state.get(self._parameters[name], {}).values())
+        held = set(map(id, _nested_tensors(vars(self._optimizer) | {"state": state}))) if self._copies else ()
+        return len(state), sum(id(copy) in held for copies in self._copies.values() for copy in copies)
 
     def _find(self) -> None:
         if self._explicit is not None:

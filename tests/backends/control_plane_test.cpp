@@ -282,10 +282,10 @@ class Process {
         return;
       }
       if (round_endpoint_ == nullptr) return;
-      const auto on_new_generation = round_endpoint_->wait_result(0);
-      if (!on_new_generation) return;
+      const auto result = round_endpoint_->wait_result(0);
+      if (!result) return;
       round_endpoint_ = nullptr;
-      if (phase_ == Phase::rendezvous) return on_rendezvous(*on_new_generation);
+      if (phase_ == Phase::rendezvous) return on_rendezvous(*result);
       if (phase_ == Phase::starting) return train();
       control_plane_.set_elastic(false);
       leave("");

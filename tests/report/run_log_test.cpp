@@ -91,11 +91,11 @@ TEST(RunLogReader, TreatsWrongTypesAsMissing) {
 }
 
 TEST(RunLogReader, RejectsOtherFormatVersions) {
-  for (const std::string header : {R"({"type":"run"})", R"({"type":"run","format_version":3})"}) {
+  for (const std::string line : {R"({"type":"run"})", R"({"type":"run","format_version":3})"}) {
     const TempDirectory directory;
-    directory.write("run.jsonl", header + "\n" + metrics_line(10, 0.5));
+    directory.write("run.jsonl", line + "\n" + metrics_line(10, 0.5));
     RunLogReader file(directory.path());
-    EXPECT_THROW(file.read_new_records(), Error) << header;
+    EXPECT_THROW(file.read_new_records(), Error) << line;
     EXPECT_THROW(file.read_new_records(), Error) << "the error must persist";
   }
 }

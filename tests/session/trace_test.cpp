@@ -12,6 +12,7 @@
 #include "base/error.h"
 #include "paths.h"
 #include "program.h"
+#include "runner/run.h"
 
 namespace tacit::track_test {
 namespace {

@@ -114,8 +114,8 @@ void reseed(Workload& workload, long seed) {
   workload.shards = workload.task->shard(workload.nodes, Key(static_cast<std::uint64_t>(seed)));
 }
 
-Run::Run(const Method& run_method, const Task& run_task, const ShardedTask& run_shards, Backend& backend)
-    : RunConfig(run_method, backend,
+Run::Run(const Method& run_method, const Task& run_task, const ShardedTask& run_shards, Backend& run_backend)
+    : RunConfig(run_method, run_backend,
                 {run_task.traits(), run_task.buffers(), run_shards.batch_size(), run_shards.steps_per_epoch(),
                  run_task.has_accuracy()}),
       task(run_task),

@@ -1,16 +1,19 @@
 """Tests jobs of sites, each with its own processes."""
 
 import os
+import pathlib
 import re
 import shutil
 import signal
 import subprocess
+import sys
 import time
 import urllib.request
 
 import pytest
 
 import job
+import tacit
 from site_faults import inject_faults
 from sites import Cluster, free_port, wait_until
 
@@ -305,6 +308,20 @@ def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):
                "sites support auto": cluster.add("gossip", method="gossip")}
     for message, site in refused.items():
         assert site.result() is None and "ConfigError" in site.output and message in site.output, site.output
+    cluster.await_training(first)
+    assert generations(first, 0) == {1}
+
+
+def test_another_release_is_refused(cluster, tmp_path, monkeypatch):
+    first = cluster.add("a")
+    cluster.await_training(first)
+    prefix, rest = tacit.__version__[:4], tacit.__version__[4:]  # a compiler may store a short string in pieces of four bytes
+    library = pathlib.Path(os.environ["TACIT_LIBRARY"]).read_bytes()
+    (tmp_path / "other.so").write_bytes(library.replace(prefix.encode(), b"9.9."))
+    monkeypatch.setenv("TACIT_LIBRARY", str(tmp_path / "other.so"))
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    second = cluster.add("b", program=["-c", "import sites; sites.train('.')"])  # the fork server has loaded the original library
+    assert second.result() is None and f"9.9.{rest} on site b" in second.output and "`version` is" in second.output, second.output
     cluster.await_training(first)
     assert generations(first, 0) == {1}
 

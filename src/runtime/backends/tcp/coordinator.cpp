@@ -271,7 +271,7 @@ void Coordinator::admit(int rank, const RoundMessage& part) {
   for (RankInfo& info : all)
     std::erase_if(info.config, [](const auto& entry) { return entry.name == "resume"; });
   const ErrorKind kind = rejection ? ErrorKind::peer_lost : ErrorKind::invalid_argument;
-  if (!rejection) rejection = config_mismatch(all);
+  if (!rejection) rejection = config_mismatch(all, members_.is_open());
   if (rejection) return send_failure(rank, *rejection, kind);
   members_.set_member(joining_rank);
   state(rank).join_request = {part.round, part.kind, pack(joining_rank)};

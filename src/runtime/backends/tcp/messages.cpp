@@ -29,25 +29,33 @@ std::string format_value(const ConfigValue& value) {
   return value->empty() ? "empty" : *value;
 }
 
+// Returns "rank 0 (host a)", "ranks 1-3" or "sites a and b".
+std::string describe_group(const std::vector<const RankInfo*>& group, bool are_sites) {
+  std::vector<int> ranks;
+  std::vector<std::string> hosts;
+  for (const RankInfo* info : group) {
+    ranks.push_back(info->rank);
+    hosts.push_back(info->member.host);
+  }
+  if (are_sites) return (group.size() == 1 ? "site " : "sites ") + join_list(hosts);
+  return name_of(ranks) + (group.size() == 1 ? fmt::format(" (host {})", hosts.front()) : "");
+}
+
 // Returns "`schedule` is every(6) on rank 0 (host a) and every(8) on ranks 1-3", or "" if all ranks agree.
-std::string describe_mismatch(const std::string& name, const std::vector<RankInfo>& ranks) {
-  using Group = std::pair<ConfigValue, std::vector<int>>;
+std::string describe_mismatch(const std::string& name, const std::vector<RankInfo>& ranks, bool are_sites) {
+  using Group = std::pair<ConfigValue, std::vector<const RankInfo*>>;
   std::vector<Group> groups;
   for (const RankInfo& info : ranks) {
     const auto entry = std::ranges::find(info.config, name, &ConfigEntry::name);
     const ConfigValue value = entry == info.config.end() ? ConfigValue() : entry->value;
     auto same = std::ranges::find(groups, value, &Group::first);
     if (same == groups.end()) same = groups.insert(same, {value, {}});
-    same->second.push_back(info.rank);
+    same->second.push_back(&info);
   }
   if (groups.size() < 2) return "";
   std::vector<std::string> items;
-  for (const auto& [value, holders] : groups) {
-    items.push_back(fmt::format("{} on {}", format_value(value), name_of(holders)));
-    if (holders.size() == 1)
-      items.back() +=
-          fmt::format(" (host {})", std::ranges::find(ranks, holders.front(), &RankInfo::rank)->member.host);
-  }
+  for (const auto& [value, holders] : groups)
+    items.push_back(fmt::format("{} on {}", format_value(value), describe_group(holders, are_sites)));
   return fmt::format("`{}` is {}", name, join_list(items));
 }
 
@@ -110,7 +118,7 @@ std::string_view wire::take(std::string_view& in, std::size_t count) {
   return result;
 }
 
-std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks) {
+std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks, bool are_sites) {
   std::vector<std::string> names;
   for (const RankInfo& rank : ranks) {
     for (const ConfigEntry& entry : rank.config) {
@@ -120,14 +128,14 @@ std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks) {
   std::string text;
   std::size_t differing = 0;
   for (const std::string& name : names) {
-    const std::string item = describe_mismatch(name, ranks);
+    const std::string item = describe_mismatch(name, ranks, are_sites);
     if (item.empty() || ++differing > max_reported_entries) continue;
     text += (text.empty() ? "" : "; ") + item;
   }
   if (differing == 0) return std::nullopt;
   if (differing > max_reported_entries)
     text += fmt::format("; and {} more", differing - max_reported_entries);
-  return "all ranks must have the same configuration, but " + text;
+  return fmt::format("all {} must have the same configuration, but {}", are_sites ? "sites" : "ranks", text);
 }
 
 std::string combine_rank_infos(const std::vector<std::string>& parts) {

@@ -206,8 +206,8 @@ T unpack(std::string_view text) {
   return value;
 }
 
-// Describes which config entries differ between which ranks. Returns nullopt if all match.
-std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks);
+// Describes which config entries differ between which ranks or sites. Returns nullopt if all match.
+std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks, bool are_sites = false);
 // Combines the rendezvous contributions into the member list. Throws Error if the configurations differ.
 std::string combine_rank_infos(const std::vector<std::string>& parts);
 // Returns, for example, "ranks 0, 2-5 and 7".

@@ -132,8 +132,8 @@ def test_ray_restarts_a_site_that_has_lost_a_worker(cluster, monkeypatch):
         marker = f"TACIT_PORT={site.port}\0".encode()
         return [int(pid) for pid in found if marker in pathlib.Path(f"/proc/{pid}/environ").read_bytes()]
 
-    monkeypatch.setenv("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "1")  # Ray accepts one report per interval, which paces the epochs
-    sites = [cluster.add(name, program=[EXAMPLES / "with_ray.py", "--steps=15000", "--min-sites=2"]) for name in "abc"]
+    monkeypatch.setenv("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "2")  # Ray accepts one report per interval, which paces the epochs
+    sites = [cluster.add(name, program=[EXAMPLES / "with_ray.py", "--steps=7500", "--min-sites=2"]) for name in "abc"]
     wait_until(lambda: len(steps := members()) == 3 and steps["c"] > 200, 300, cluster.describe, interval_s=1)
     before = members()
     os.kill(max(workers(sites[2])), signal.SIGKILL)

@@ -7,6 +7,7 @@
 #include "base/error.h"
 #include "data/order.h"
 #include "kernels/losses.h"
+#include "tasks/factories.h"
 #include "tasks/task.h"
 
 namespace tacit::task {

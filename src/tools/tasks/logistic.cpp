@@ -6,6 +6,7 @@
 #include "data/logistic_samples.h"
 #include "kernels/losses.h"
 #include "kernels/rows.h"
+#include "tasks/factories.h"
 #include "tasks/task.h"
 
 namespace tacit::task {

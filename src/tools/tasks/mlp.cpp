@@ -9,6 +9,7 @@
 
 #include "data/clusters.h"
 #include "data/order.h"
+#include "tasks/factories.h"
 #include "tasks/task.h"
 
 namespace tacit::task {

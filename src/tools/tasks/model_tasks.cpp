@@ -8,6 +8,7 @@
 #include "data/order.h"
 #include "data/partition.h"
 #include "data/texts.h"
+#include "tasks/factories.h"
 #include "tasks/task.h"
 
 // Tasks that train libtorch models.

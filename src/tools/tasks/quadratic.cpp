@@ -3,6 +3,7 @@
 #include "base/error.h"
 #include "data/table.h"
 #include "kernels/losses.h"
+#include "tasks/factories.h"
 #include "tasks/task.h"
 
 namespace tacit::task {

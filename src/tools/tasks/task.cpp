@@ -1,18 +1,8 @@
 #include "tasks/task.h"
 
+#include "tasks/factories.h"
+
 namespace tacit {
-namespace task {
-
-std::unique_ptr<Task> make_quadratic(Args& args);
-std::unique_ptr<Task> make_logistic(Args& args);
-std::unique_ptr<Task> make_libsvm(Args& args);
-std::unique_ptr<Task> make_mlp(Args& args);
-std::unique_ptr<Task> make_image_task(Args& args);
-std::unique_ptr<Task> make_lstm(Args& args);
-std::unique_ptr<Task> make_transformer(Args& args);
-std::unique_ptr<Task> make_unequal(Args& args);
-
-}  // namespace task
 
 const Registry<Task>& tasks() {
   using namespace task;

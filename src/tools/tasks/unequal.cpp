@@ -6,6 +6,7 @@
 
 #include "base/error.h"
 #include "kernels/kernels.h"
+#include "tasks/factories.h"
 #include "tasks/task.h"
 
 namespace tacit::task {

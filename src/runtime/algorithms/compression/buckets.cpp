@@ -3,6 +3,7 @@
 #include <cmath>
 
 #include "algorithms/compression/encoding.h"
+#include "algorithms/compression/factories.h"
 #include "kernels/quantize.h"
 
 // Bucketed quantization. Each bucket is a float32 scale followed by low-bit codes, padded to a whole byte.

@@ -2,6 +2,7 @@
 #include <array>
 #include <cmath>
 
+#include "algorithms/compression/factories.h"
 #include "algorithms/compression/sparse.h"
 #include "kernels/quantize.h"
 

@@ -4,24 +4,11 @@
 #include <array>
 
 #include "algorithms/compression/encoding.h"
+#include "algorithms/compression/factories.h"
 #include "kernels/float16.h"
 
 namespace tacit {
 namespace codec {
-
-// Factories defined in other files.
-std::unique_ptr<Codec> make_int8(Args& args);
-std::unique_ptr<Codec> make_qsgd(Args& args);
-std::unique_ptr<Codec> make_sign(Args& args);
-std::unique_ptr<Codec> make_topk(Args& args);
-std::unique_ptr<Codec> make_gaussiank(Args& args);
-std::unique_ptr<Codec> make_randk(Args& args);
-std::unique_ptr<Codec> make_powersgd(Args& args);
-std::unique_ptr<Codec> make_two_means(Args& args);
-std::unique_ptr<Codec> make_chunk_topk(Args& args);
-std::unique_ptr<Codec> make_sparse(Args& args);
-std::unique_ptr<Codec> make_radial(Args& args);
-
 namespace {
 
 class CastCompressor final : public Compressor {

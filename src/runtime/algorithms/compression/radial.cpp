@@ -2,6 +2,7 @@
 #include <cstring>
 
 #include "algorithms/compression/encoding.h"
+#include "algorithms/compression/factories.h"
 
 namespace tacit::codec {
 namespace {

@@ -1,5 +1,6 @@
 #include <algorithm>
 
+#include "algorithms/compression/factories.h"
 #include "algorithms/compression/sparse.h"
 
 namespace tacit::codec {

@@ -2,6 +2,7 @@
 #include <numbers>
 
 #include "algorithms/compression/encoding.h"
+#include "algorithms/compression/factories.h"
 #include "kernels/signs.h"
 #include "kernels/tree_sum.h"
 

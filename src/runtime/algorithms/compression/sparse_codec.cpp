@@ -4,6 +4,7 @@
 #include <array>
 #include <numbers>
 
+#include "algorithms/compression/factories.h"
 #include "algorithms/compression/sparse.h"
 #include "kernels/elias_fano.h"
 #include "kernels/float16.h"

@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "algorithms/compression/factories.h"
 #include "algorithms/compression/sparse.h"
 
 namespace tacit::codec {

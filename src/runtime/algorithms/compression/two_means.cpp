@@ -1,4 +1,5 @@
 #include "algorithms/compression/encoding.h"
+#include "algorithms/compression/factories.h"
 #include "kernels/signs.h"
 
 namespace tacit::codec {

@@ -7,6 +7,7 @@
 #include <numeric>
 #include <utility>
 
+#include "algorithms/topology/factories.h"
 #include "base/key.h"
 
 namespace tacit::topology {

@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <mutex>
 
+#include "algorithms/topology/factories.h"
 #include "algorithms/topology/fixed.h"
 #include "base/key.h"
 

@@ -2,6 +2,7 @@
 
 #include <bit>
 
+#include "algorithms/topology/factories.h"
 #include "algorithms/topology/fixed.h"
 #include "base/key.h"
 
@@ -26,13 +27,6 @@ std::unique_ptr<Graph> Topology::build(int nodes) const {
 }
 
 namespace topology {
-
-// Factories defined in other files.
-std::unique_ptr<Topology> make_random(Args& args);
-std::unique_ptr<Topology> make_push(Args& args);
-std::unique_ptr<Topology> make_matcha(Args& args);
-std::unique_ptr<Topology> make_file(Args& args);
-
 namespace {
 
 using Edges = std::vector<Edge>;

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "algorithms/topology/factories.h"
 #include "base/system.h"
 #include "base/text.h"
 

@@ -11,7 +11,8 @@ namespace tacit {
 Mailboxes::Mailboxes(int nodes, const Ops& ops, bool blocking)
     : ops_(ops), blocking_(blocking), mailboxes_(static_cast<std::size_t>(nodes)), arena_(ops, nodes) {}
 
-bool Mailboxes::has_occurred(int rank, Channel channel, long step, Event event) {
+bool Mailboxes::has_occurred(SlotId id, Event event) {
+  const auto [rank, channel, step] = id;
   const Slot& slot = this->slot(rank, channel, step);
   switch (event) {
     case Event::posted: return slot.step.load(std::memory_order_acquire) == step;
@@ -40,10 +41,10 @@ void Mailboxes::release(int rank, Slot& slot) {
   if (slot.readers.fetch_sub(1, std::memory_order_acq_rel) == 1) wake_waiters(rank);
 }
 
-bool Mailboxes::wait(int rank, Channel channel, long step, Event event, double seconds) {
-  const auto done = [&] { return has_occurred(rank, channel, step, event); };
+bool Mailboxes::wait(SlotId id, Event event, double seconds) {
+  const auto done = [&] { return has_occurred(id, event); };
   if (done()) return true;
-  Mailbox& box = mailboxes_[static_cast<std::size_t>(rank)];
+  Mailbox& box = mailboxes_[static_cast<std::size_t>(id.rank)];
   std::unique_lock lock(box.mutex);
   box.changed.wait_for(lock, to_duration(seconds), [&] { return failed_.load() || done(); });
   lock.unlock();
@@ -88,10 +89,9 @@ void Mailboxes::throw_if_failed() {
 }
 
 int MailboxEngine::open_round(Channel channel, long step) {
-  const auto unused = std::ranges::find(rounds_, false, &Round::used);
-  const auto id = static_cast<int>(unused - rounds_.begin());
-  if (unused == rounds_.end()) fail("node {}: too many open rounds ({}) at step {}", rank_, id, step);
-  Round& round = *unused;
+  const auto id = static_cast<int>(std::ranges::find(rounds_, false, &Round::used) - rounds_.begin());
+  if (id == std::ssize(rounds_)) fail("node {}: too many open rounds ({}) at step {}", rank_, id, step);
+  Round& round = rounds_[static_cast<std::size_t>(id)];
   round.used = true;
   round.channel = channel;
   round.step = step;

@@ -39,6 +39,13 @@ struct Slot {
 
 enum class Event : unsigned char { posted, reduced, released };
 
+// Identifies the slot that a node posts for one round.
+struct SlotId {
+  int rank;
+  Channel channel;
+  long step;
+};
+
 class Mailboxes {
   struct Mailbox {
     std::mutex mutex;
@@ -66,14 +73,14 @@ class Mailboxes {
     next = 1 - next;
     return box.slots[static_cast<std::size_t>(channel)][next];
   }
-  [[nodiscard]] bool has_occurred(int rank, Channel channel, long step, Event event);
+  [[nodiscard]] bool has_occurred(SlotId id, Event event);
 
   // Publishes an event of a slot of `rank` and wakes its waiters.
   void publish(int rank, std::atomic<long>& mark, long step);
   void release(int rank, Slot& slot);
 
-  // Blocks until `event` occurs on a slot of `rank`. Returns false on timeout. Throws if a node has failed.
-  bool wait(int rank, Channel channel, long step, Event event, double seconds);
+  // Blocks until `event` occurs on the slot. Returns false on timeout. Throws if a node has failed.
+  bool wait(SlotId id, Event event, double seconds);
 
   // Averages one of `parts` slices of the members' posted buffers and writes the result into each buffer.
   void average(const AllReduceOp& reduction, int part, int parts, Averager& average);

@@ -84,7 +84,7 @@ class SimNetwork : public Mailboxes {
  private:
   [[nodiscard]] bool all_posted(const AllReduceOp& op) {
     for (int k = 0; k < op.group.count; ++k) {
-      if (!has_occurred(op.group.member(k), op.channel, op.step, Event::posted)) return false;
+      if (!has_occurred({op.group.member(k), op.channel, op.step}, Event::posted)) return false;
     }
     return true;
   }
@@ -183,7 +183,7 @@ class SimEngine final : public MailboxEngine {
   void check_interrupted() override { churn_.check_interrupted(rank_, progress_); }
 
   void await(int peer, const Round& round, Event event) override {
-    if (mailboxes_.has_occurred(peer, round.channel, round.step, event)) return;
+    if (mailboxes_.has_occurred({peer, round.channel, round.step}, event)) return;
     // As on a real network, a sender does not wait for failed nodes to read its messages.
     if (event == Event::released && churn_.is_replay()) return;
     if (churn_.changed()) throw MembershipChanged();

@@ -34,7 +34,7 @@ class ThreadEngine final : public MailboxEngine {
 
   void await(int peer, const Round& round, Event event) override {
     const double before_s = now();
-    if (!mailboxes_.wait(peer, round.channel, round.step, event, timeout_s_)) {
+    if (!mailboxes_.wait({peer, round.channel, round.step}, event, timeout_s_)) {
       fail(
           "node {}: timed out after {:.0f} s at step {} waiting for node {} ({}, {}); the peer is stuck or "
           "very slow (see `timeout_s`)",

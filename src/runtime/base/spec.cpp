@@ -134,7 +134,7 @@ class Parser {
     if (c != '-' && c != '+' && c != '.' && (c < '0' || c > '9')) return std::nullopt;
     std::size_t end = pos_;
     while (end < text_.size() && (is_word_char(text_[end]) || text_[end] == '+')) ++end;
-    const std::optional<Value> value = numeric_value(text_.substr(pos_, end - pos_));
+    std::optional<Value> value = numeric_value(text_.substr(pos_, end - pos_));
     if (!value && c != '.') fail_expected("a finite number");  // '.' may start a relative path
     if (value) pos_ = end;
     return value;

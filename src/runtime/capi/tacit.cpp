@@ -365,7 +365,7 @@ int tacit_step_flags(const tacit_session* session) {
 int tacit_stats(tacit_session* session, const char** json) {
   *json = nullptr;
   return with_loop(session, [&](ExternalLoop& loop) {
-    const tacit::Summary summary = loop.summary();
+    const tacit::Summary& summary = loop.summary();
     auto document = tacit::to_json_value(summary);
     document["warnings"] = summary.info.warnings;
     session->stats = tacit::dump_json(document);

@@ -111,6 +111,11 @@ std::string text_of(const toml::node& node, const RecipeKey& key) {
                               : "a quoted string");
 }
 
+RecipeKey choice_key(std::string_view name, std::string_view help, std::string Recipe::*field,
+                     std::vector<std::string> choices) {
+  return {.name = name, .help = help, .field = field, .choices = std::move(choices)};
+}
+
 }  // namespace
 
 const std::vector<RecipeKey>& recipe_keys() {
@@ -132,16 +137,11 @@ const std::vector<RecipeKey>& recipe_keys() {
       {"outer", "Outer optimizer, applied to each global average", &Recipe::outer},
       {"outer_every", "Apply the outer optimizer at every n-th global average and plain averaging otherwise",
        &Recipe::outer_every, 1},
-      {"outer_on",
-       "Whether the outer optimizer runs after global averages or after gossip rounds",
-       &Recipe::outer_on,
-       0,
-       {"averages", "gossip"}},
-      {"correction",
-       "Correction of gossip's bias on non-IID data: exact diffusion (d2) or gradient tracking",
-       &Recipe::correction,
-       0,
-       {"none", "d2", "tracking"}},
+      choice_key("outer_on", "Whether the outer optimizer runs after global averages or after gossip rounds",
+                 &Recipe::outer_on, {"averages", "gossip"}),
+      choice_key("correction",
+                 "Correction of gossip's bias on non-IID data: exact diffusion (d2) or gradient tracking",
+                 &Recipe::correction, {"none", "d2", "tracking"}),
       {"group_size",
        "Nodes per group; a group averages gradients at every step, and gossip connects the groups",
        &Recipe::group_size, 1},
@@ -150,29 +150,23 @@ const std::vector<RecipeKey>& recipe_keys() {
       {"merge", "Weight of the local model when a global average is applied", &Recipe::merge},
       {"delay", "Local steps that overlap with a parameter exchange; 0 makes rounds blocking",
        &Recipe::delay},
-      {"delay_correction",
-       "What a node adds to the shared model while an average is in flight: its local steps, or an "
-       "extrapolation of its compressed update",
-       &Recipe::delay_correction,
-       0,
-       {"local_steps", "lookahead"}},
-      {"rescale",
-       "With adaptive, updates are lengthened to undo the effect of averaging on optimizers such as Adam, "
-       "and shortened if training becomes unstable",
-       &Recipe::rescale,
-       0,
-       {"none", "adaptive"}},
+      choice_key("delay_correction",
+                 "What a node adds to the shared model while an average is in flight: its local steps, or an "
+                 "extrapolation of its compressed update",
+                 &Recipe::delay_correction, {"local_steps", "lookahead"}),
+      choice_key(
+          "rescale",
+          "With adaptive, updates are lengthened to undo the effect of averaging on optimizers such as Adam, "
+          "and shortened if training becomes unstable",
+          &Recipe::rescale, {"none", "adaptive"}),
       {"inner", "Inner (local) optimizer", &Recipe::inner},
-      {"lr_scale",
-       "Scale the learning rate by the node count (linear) or by its square root (root)",
-       &Recipe::lr_scale,
-       0,
-       {"none", "linear", "root"}},
-      {"optimizer_state",
-       "Whether a global average keeps, resets or averages the inner optimizer's state, such as momentum",
-       &Recipe::optimizer_state,
-       0,
-       {"keep", "reset", "average"}},
+      choice_key("lr_scale",
+                 "Scale the learning rate by the node count (linear) or by its square root (root)",
+                 &Recipe::lr_scale, {"none", "linear", "root"}),
+      choice_key(
+          "optimizer_state",
+          "Whether a global average keeps, resets or averages the inner optimizer's state, such as momentum",
+          &Recipe::optimizer_state, {"keep", "reset", "average"}),
       {"stop_check_every", "Steps between checks for a stop request, in recipes without global rounds",
        &Recipe::stop_check_every, 1},
       {"seed", "Random seed", &Recipe::seed},

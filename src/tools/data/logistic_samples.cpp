@@ -31,15 +31,22 @@ constexpr std::size_t block = 64;
 constexpr int max_steps = 12;
 constexpr double tolerance = 1e-6;
 
+// Every `stride`-th row of a range.
+struct StridedRows {
+  Rows rows;
+  std::size_t stride;
+};
+
 struct MeanGradient {
   Eigen::VectorXd value;
   bool separated = true;  // x classifies every row correctly, so the loss has no minimum
 };
 
-// Returns the mean gradient at x over every `stride`-th row. If `hessian` is not null, it must be zero and
-// receives the mean Hessian.
-MeanGradient mean_gradient(const Table& table, Rows rows, std::size_t stride, const Eigen::VectorXd& x,
+// Returns the mean gradient at x over `subset`. If `hessian` is not null, it must be zero and receives the
+// mean Hessian.
+MeanGradient mean_gradient(const Table& table, StridedRows subset, const Eigen::VectorXd& x,
                            Eigen::MatrixXd* hessian) {
+  const auto [rows, stride] = subset;
   const std::size_t count = (rows.count + stride - 1) / stride;
   const Eigen::VectorXf at = x.cast<float>();
   MeanGradient gradient{Eigen::VectorXd::Zero(x.size())};
@@ -106,14 +113,14 @@ std::optional<std::vector<float>> logistic_minimum(const Table& table, Rows rows
   double gradient_norm = 1;
   for (int step = 0; step < max_steps && gradient_norm > tolerance; ++step) {
     Eigen::MatrixXd hessian = Eigen::MatrixXd::Zero(dim, dim);
-    const Eigen::VectorXd gradient = mean_gradient(table, rows, stride, x, &hessian).value;
+    const Eigen::VectorXd gradient = mean_gradient(table, {rows, stride}, x, &hessian).value;
     x -= solver.compute(hessian).solve(gradient);
     gradient_norm = gradient.norm();
   }
   MeanGradient gradient;
   gradient_norm = 1;
   for (int step = 0; step < max_steps && gradient_norm > tolerance; ++step) {
-    gradient = mean_gradient(table, rows, 1, x, nullptr);
+    gradient = mean_gradient(table, {rows, 1}, x, nullptr);
     x -= solver.solve(gradient.value);
     gradient_norm = gradient.value.norm();
   }

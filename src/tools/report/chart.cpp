@@ -144,12 +144,16 @@ struct Frame {
   }
 };
 
+struct Coordinates {
+  double x, y;
+};
+
 // Returns a text element. `markup` must already be escaped.
-std::string svg_text(const char* style, double x, double y, const std::string& markup,
+std::string svg_text(const char* style, Coordinates at, const std::string& markup,
                      const char* anchor = "middle") {
   if (markup.empty()) return "";
-  return fmt::format("<text class=\"{}\" x=\"{:.1f}\" y=\"{:.1f}\" text-anchor=\"{}\">{}</text>\n", style, x,
-                     y, anchor, markup);
+  return fmt::format("<text class=\"{}\" x=\"{:.1f}\" y=\"{:.1f}\" text-anchor=\"{}\">{}</text>\n", style,
+                     at.x, at.y, anchor, markup);
 }
 
 std::string grid_lines(const Frame& frame, bool labeled) {
@@ -158,12 +162,12 @@ std::string grid_lines(const Frame& frame, bool labeled) {
   for (const double y : frame.y.ticks) {
     const double at = frame.to_y(y);
     out += fmt::format("<path class=\"grid\" d=\"M{:.1f} {:.1f}H{:.1f}\"/>", frame.left, at, right);
-    if (labeled) out += svg_text("tick", frame.left - 7, at + 4, tick_label(y, frame.y.powers), "end");
+    if (labeled) out += svg_text("tick", {frame.left - 7, at + 4}, tick_label(y, frame.y.powers), "end");
   }
   for (const double x : frame.x.ticks) {
     const double at = frame.to_x(x);
     out += fmt::format("<path class=\"mark\" d=\"M{:.1f} {:.1f}v5\"/>", at, baseline);
-    out += svg_text("tick", at, baseline + 19, tick_label(x, frame.x.powers));
+    out += svg_text("tick", {at, baseline + 19}, tick_label(x, frame.x.powers));
   }
   return out +
          fmt::format("<path class=\"frame\" d=\"M{:.1f} {:.1f}H{:.1f}\"/>\n", frame.left, baseline, right);
@@ -237,7 +241,7 @@ Legend make_legend(const Chart& chart, double max_width) {
     const double y = legend.height - legend_row;
     legend.markup +=
         fmt::format("<path class=\"series {}\" d=\"M{:.1f} {:.1f}h34\"/>", series_class(k), x, y - 4);
-    legend.markup += svg_text("tick", x + 41, y, escape_html(all[k].name), "start");
+    legend.markup += svg_text("tick", {x + 41, y}, escape_html(all[k].name), "start");
     x += key_width;
     legend.width = std::max(legend.width, x);
   }
@@ -276,13 +280,13 @@ std::string svg(const Chart& chart) {
   const Axis x = make_axis(chart, false), y = make_axis(chart, true);
   for (std::size_t k = 0; k < chart.panels.size(); ++k) {
     const Frame frame{x, y, left + static_cast<double>(k) * (panel + gap), top, panel, height};
-    out += svg_text("panel", frame.left + panel / 2, top - 9, escape_html(chart.panels[k].title));
+    out += svg_text("panel", {frame.left + panel / 2, top - 9}, escape_html(chart.panels[k].title));
     out += draw(chart.panels[k], frame, k == 0);
   }
-  out += svg_text("title", middle, 28, escape_html(chart.title));
-  out += svg_text("panel", middle, baseline + 42, escape_html(chart.x_label));
+  out += svg_text("title", {middle, 28}, escape_html(chart.title));
+  out += svg_text("panel", {middle, baseline + 42}, escape_html(chart.x_label));
   out += fmt::format("<g transform=\"translate(20 {:.1f}) rotate(-90)\">{}</g>\n", top + height / 2,
-                     svg_text("panel", 0, 0, escape_html(chart.y_label)));
+                     svg_text("panel", {0, 0}, escape_html(chart.y_label)));
   return out + fmt::format("<g transform=\"translate({:.1f} {:.1f})\">{}</g>\n</svg>\n",
                            middle - legend.width / 2, baseline + bottom + 20, legend.markup);
 }
@@ -294,7 +298,8 @@ std::string inline_svg(const Chart& chart) {
   return fmt::format("<svg viewBox=\"0 0 {} {}\" role=\"img\" aria-label=\"{}\">\n", width,
                      top + height + bottom - 4, escape_html(chart.title)) +
          draw(chart.panels.front(), frame, true) +
-         svg_text("tick", left + frame.width / 2, top + height + 38, escape_html(chart.x_label)) + "</svg>\n";
+         svg_text("tick", {left + frame.width / 2, top + height + 38}, escape_html(chart.x_label)) +
+         "</svg>\n";
 }
 
 }  // namespace tacit

@@ -89,7 +89,7 @@ bool is_connected(const Graph& graph, int nodes) {
   return reaches_all(graph, nodes, false) && reaches_all(graph, nodes, true);
 }
 
-Rectangle::Rectangle(int nodes) : rows(1) {
+Rectangle::Rectangle(int nodes) {
   for (int i = 2; i <= nodes / i; ++i) {
     if (nodes % i == 0) rows = i;
   }

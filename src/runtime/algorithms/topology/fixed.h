@@ -38,7 +38,7 @@ bool is_connected(const Graph& graph, int nodes);
 // root. A prime gives one row.
 struct Rectangle {
   explicit Rectangle(int nodes);
-  int rows, columns;
+  int rows = 1, columns = 1;
 };
 
 }  // namespace tacit::topology

@@ -109,7 +109,7 @@ std::vector<std::string> Job::all_gather(MPI_Comm comm, const std::string& text,
     return MPI_Iallgather(MPI_IN_PLACE, 0, MPI_INT, sizes_.data(), 1, MPI_INT, comm, request);
   });
   std::exclusive_scan(sizes_.begin(), sizes_.end(), offsets_.begin(), 0);
-  texts_.resize(static_cast<std::size_t>(offsets_.back() + sizes_.back()));
+  texts_.resize(static_cast<std::size_t>(offsets_.back()) + static_cast<std::size_t>(sizes_.back()));
   texts_.replace(static_cast<std::size_t>(offsets_[self]), text.size(), text);
   run_collective(stage, [&](MPI_Request* request) {
     return MPI_Iallgatherv(MPI_IN_PLACE, 0, MPI_CHAR, texts_.data(), sizes_.data(), offsets_.data(), MPI_CHAR,

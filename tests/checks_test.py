@@ -67,6 +67,11 @@ class Pages(Tree):
         self.assertIn("broken link", self.page("[a](docs/none.md)\n")[1])
 
 
+class Tidy(Tree):
+    def test_selecting_no_file_is_an_error(self):
+        self.assertEqual(self.check("check-tidy", "no-such-file"), (1, "no source file matches 'no-such-file'\n"))
+
+
 class Packages(Tree):
     """Runs install-deps against a fake apt with no installed packages."""
 

@@ -62,18 +62,23 @@ HWY_INLINE void for_each_weight(const ConvPool& layer, Body body) {
   }
 }
 
-// Computes `Vectors` vectors of channels for one image. `filters` is [3][3][in][out]. All pointers are offset
+struct Maxima {
+  float *output, *argmax;
+};
+
+// Computes `count` vectors of channels for one image. `filters` is [3][3][in][out]. All pointers are offset
 // to the first of these channels.
-template <size_t Vectors>
+template <size_t count>
 HWY_NOINLINE void forward_channels(const PaddedImage& image, const float* filters, const float* bias,
-                                   float* output, float* argmax) {
+                                   Maxima maxima) {
+  auto [output, argmax] = maxima;
   const Floats d;
   const size_t in = image.layer.in, out = image.layer.out, stride = image.stride;
   const size_t window[] = {0, in, stride, stride + in};
   for (size_t y = 0; y + 1 < image.layer.height; y += 2) {
     for (size_t x = 0; x + 1 < image.layer.width; x += 2, output += out, argmax += out) {
-      Vector sums[Vectors][4];
-      for (size_t v = 0; v < Vectors; ++v) {
+      Vector sums[count][4];
+      for (size_t v = 0; v < count; ++v) {
         for (size_t p = 0; p < 4; ++p) sums[v][p] = hn::LoadU(d, bias + v * lanes);
       }
       const float* weights = filters;
@@ -82,12 +87,12 @@ HWY_NOINLINE void forward_channels(const PaddedImage& image, const float* filter
         for (size_t k = 0; k < 3 * in; ++k, weights += out) {
           for (size_t p = 0; p < 4; ++p) {
             const Vector input = hn::Set(d, inputs[window[p] + k]);
-            for (size_t v = 0; v < Vectors; ++v)
+            for (size_t v = 0; v < count; ++v)
               sums[v][p] = hn::MulAdd(input, hn::LoadU(d, weights + v * lanes), sums[v][p]);
           }
         }
       }
-      for (size_t v = 0; v < Vectors; ++v) {
+      for (size_t v = 0; v < count; ++v) {
         Vector best = sums[v][0], position = hn::Zero(d);
         for (size_t p = 1; p < 4; ++p) {
           const auto wins = hn::Or(hn::Gt(sums[v][p], best), hn::IsNaN(sums[v][p]));
@@ -101,7 +106,7 @@ HWY_NOINLINE void forward_channels(const PaddedImage& image, const float* filter
   }
 }
 
-void Forward(const ConvPool& layer, const float* bias, float* output, float* argmax) {
+void forward_pass(const ConvPool& layer, const float* bias, float* output, float* argmax) {
   std::vector<float> filters(taps * layer.in * layer.out);
   for_each_weight(layer, [&](size_t index, size_t o, size_t c, size_t tap) {
     filters[(tap * layer.in + c) * layer.out + o] = layer.filters[index];
@@ -112,7 +117,7 @@ void Forward(const ConvPool& layer, const float* bias, float* output, float* arg
     image.load(n);
     for (size_t o = 0; o < layer.out; o += 2 * lanes) {
       const auto kernel = o + lanes < layer.out ? forward_channels<2> : forward_channels<1>;
-      kernel(image, &filters[o], bias + o, output + n * outputs + o, argmax + n * outputs + o);
+      kernel(image, &filters[o], bias + o, {output + n * outputs + o, argmax + n * outputs + o});
     }
   }
 }
@@ -155,8 +160,8 @@ HWY_NOINLINE void add_image_gradient(std::span<const Patch> patches, const float
   }
 }
 
-void Backward(const ConvPool& layer, const float* grad_output, const float* argmax,
-              const ConvPoolGradients& gradients) {
+void backward_pass(const ConvPool& layer, const float* grad_output, const float* argmax,
+                   const ConvPoolGradients& gradients) {
   // Filters are packed as [out][blocks][3][3][lanes], with zeros after the last input channel.
   const size_t blocks = (layer.in + lanes - 1) / lanes;
   const auto packed = [&](size_t o, size_t c, size_t tap) {
@@ -201,16 +206,16 @@ HWY_AFTER_NAMESPACE();
 #if HWY_ONCE
 namespace tacit::torch {
 
-HWY_EXPORT(Forward);
-HWY_EXPORT(Backward);
+HWY_EXPORT(forward_pass);
+HWY_EXPORT(backward_pass);
 
 void conv_pool_forward(const ConvPool& layer, const float* bias, float* output, float* argmax) {
-  HWY_DYNAMIC_DISPATCH(Forward)(layer, bias, output, argmax);
+  HWY_DYNAMIC_DISPATCH(forward_pass)(layer, bias, output, argmax);
 }
 
 void conv_pool_backward(const ConvPool& layer, const float* grad_output, const float* argmax,
                         const ConvPoolGradients& gradients) {
-  HWY_DYNAMIC_DISPATCH(Backward)(layer, grad_output, argmax, gradients);
+  HWY_DYNAMIC_DISPATCH(backward_pass)(layer, grad_output, argmax, gradients);
 }
 
 }  // namespace tacit::torch

@@ -39,6 +39,7 @@ class TestListener final : private AcceptPolicy {
 
   [[nodiscard]] const Secret& secret() const { return secret_; }
   EventLoop& loop() { return loop_; }
+  Listener& listener() { return listener_; }
   void reject_all() { accepting_ = false; }
 
   int port() {

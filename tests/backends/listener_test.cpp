@@ -5,6 +5,7 @@
 #include <cstring>
 #include <future>
 
+#include "backends/tcp/eviction.h"
 #include "base/error.h"
 #include "raw_socket.h"
 #include "test_listener.h"
@@ -123,18 +124,58 @@ TEST(Listener, AcceptsClientsDespiteAThousandIdleConnections) {
   EXPECT_TRUE(server.wait_for_rejection("were evicted by newer connections"));
 }
 
-TEST(Listener, OneAddressCannotCrowdOutAnother) {
-  allow_many_descriptors();
+bool completes_handshake(const TestListener& server, const RawSocket& socket) {
+  ClientHandshake client(server.secret(), make_hello(2));
+  socket.send(client.hello());
+  const auto response = socket.receive(response_bytes);
+  if (response.empty() || client.on_response(response) != Rejection::none) return false;
+  socket.send(client.proof());
+  return client.on_verdict(socket.receive(verdict_bytes)) == Rejection::none;
+}
+
+TEST(Listener, PeerOutlastsAFloodFromFewAddresses) {
+  for (const int addresses : {1, 4}) {
+    TestListener server(some_secret, 64, 60);
+    std::vector<RawSocket> peer, idle;
+    for (int k = 0; k < 4; ++k) peer.emplace_back(server.port());
+    for (int k = 0; k < 500; ++k) idle.emplace_back(server.port(), 2 + k % addresses);
+    EXPECT_TRUE(server.wait_for_rejection("440 were evicted"));
+    for (const RawSocket& socket : peer) EXPECT_TRUE(completes_handshake(server, socket)) << addresses;
+  }
+}
+
+TEST(Listener, PeerConnectsDuringAFloodFromManyAddresses) {
+  TestListener server(some_secret, 64, 60);
+  std::vector<RawSocket> peer, idle;
+  for (int k = 0; k < 100; ++k) idle.emplace_back(server.port(), 2 + k);
+  for (int k = 0; k < 4; ++k) peer.emplace_back(server.port());
+  for (int k = 100; k < 110; ++k) idle.emplace_back(server.port(), 2 + k);
+  EXPECT_TRUE(server.wait_for_rejection("50 were evicted"));
+  for (const RawSocket& socket : peer) EXPECT_TRUE(completes_handshake(server, socket));
+}
+
+TEST(Listener, NeverEvictsACallback) {
   TestListener server(some_secret, 8, 60);
-  ClientHandshake honest(server.secret(), make_hello(2));
-  const RawSocket slow(server.port(), 2);
+  const RawListener peer;
+  server.loop().run([&] {
+    asio::ip::tcp::socket socket(server.loop().context());
+    socket.connect({asio::ip::address_v4::loopback(), static_cast<unsigned short>(peer.port())});
+    server.listener().serve({make_plain_stream(std::move(socket)), make_hello(2), "127.0.0.1"}, 60, [] {});
+  });
+  const RawSocket callback = peer.accept();
   std::vector<RawSocket> idle;
   for (int k = 0; k < 50; ++k) idle.emplace_back(server.port());
-  EXPECT_TRUE(server.wait_for_rejection("43 were evicted"));
-  slow.send(honest.hello());
-  ASSERT_EQ(honest.on_response(slow.receive(response_bytes)), Rejection::none);
-  slow.send(honest.proof());
-  EXPECT_EQ(honest.on_verdict(slow.receive(verdict_bytes)), Rejection::none);
+  EXPECT_TRUE(server.wait_for_rejection("42 were evicted"));
+  EXPECT_TRUE(completes_handshake(server, callback));
+}
+
+// The loopback interface has only one IPv6 address, so this test makes no connections.
+TEST(Listener, GroupsIpv6AddressesByPrefix) {
+  const auto source = [](const char* address) { return source_of(asio::ip::make_address(address)); };
+  EXPECT_EQ(source("2001:db8:0:1::1"), source("2001:db8:0:1:ffff::2"));
+  EXPECT_NE(source("2001:db8:0:1::1"), source("2001:db8:0:2::1"));
+  EXPECT_EQ(source("::ffff:192.0.2.1"), source("192.0.2.1"));
+  EXPECT_NE(source("::ffff:192.0.2.1"), source("::ffff:192.0.2.2"));
 }
 
 // The listener uses a fresh nonce for each connection, so a recorded handshake is useless.

@@ -7,6 +7,7 @@
 #include <asio/ip/v6_only.hpp>
 #include <utility>
 
+#include "backends/tcp/eviction.h"
 #include "backends/tcp/sockets.h"
 #include "base/error.h"
 
@@ -73,7 +74,7 @@ class HandshakeSession {
   bool is_done_ = false;
 };
 
-// An accepted connection that has not been authenticated yet.
+// The server's side of a handshake, on an accepted connection or a callback.
 class Listener::Pending final : public HandshakeSession {
  public:
   Pending(Listener& listener, std::string address)
@@ -103,8 +104,6 @@ class Listener::Pending final : public HandshakeSession {
     });
   }
 
-  [[nodiscard]] const std::string& address() const { return address_; }
-
   // Records at most one reason per connection.
   void record_rejection(const std::string& cause, const std::string& description = "") {
     if (std::exchange(recorded_, true)) return;
@@ -112,6 +111,8 @@ class Listener::Pending final : public HandshakeSession {
     ++stats.count;
     stats.last = description + "from " + address_;
   }
+
+  asio::ip::address source;  // of an accepted connection; see select_for_eviction()
 
  private:
   void on_preamble() {
@@ -169,7 +170,9 @@ class Listener::Pending final : public HandshakeSession {
     is_done_ = true;
     const std::weak_ptr<const bool> alive = listener_.alive_;
     listener_.loop_.post([&listener = listener_, alive] {
-      if (!alive.expired()) listener.pending_.remove_if([](const auto& entry) { return entry->is_done(); });
+      if (alive.expired()) return;
+      listener.pending_.remove_if(std::mem_fn(&Pending::is_done));
+      listener.callbacks_.remove_if(std::mem_fn(&Pending::is_done));
     });
   }
 
@@ -216,8 +219,8 @@ void Listener::open(const std::string& address, int first, int count) {
 }
 
 void Listener::serve(AuthenticatedPeer callback, double idle_s, std::function<void()> on_used) {
-  pending_.push_back(std::make_unique<Pending>(*this, callback.address));
-  pending_.back()->serve(std::move(callback.stream), idle_s, std::move(on_used));
+  callbacks_.push_back(std::make_unique<Pending>(*this, callback.address));
+  callbacks_.back()->serve(std::move(callback.stream), idle_s, std::move(on_used));
 }
 
 void Listener::accept() {
@@ -237,23 +240,18 @@ void Listener::accept() {
 void Listener::on_accept(tcp::socket socket) {
   close_in_children(socket.native_handle());
   std::error_code error;
-  asio::ip::address from = socket.remote_endpoint(error).address();
+  const asio::ip::address from = unmapped(socket.remote_endpoint(error).address());
   if (error) return;
-  if (from.is_v6() && from.to_v6().is_v4_mapped()) from = make_address_v4(asio::ip::v4_mapped, from.to_v6());
   if (pending_.size() >= options_.max_pending) evict_pending();
   pending_.push_back(std::make_unique<Pending>(*this, from.to_string()));
+  pending_.back()->source = source_of(from);
   pending_.back()->start(std::move(socket));
 }
 
-// Evicts the oldest connection of the address that has the most, so that one address cannot crowd out the
-// others.
 void Listener::evict_pending() {
-  std::map<std::string_view, int> counts;
-  for (const auto& entry : pending_) ++counts[entry->address()];
-  const auto oldest =
-      std::ranges::max_element(pending_, {}, [&](const auto& entry) { return counts[entry->address()]; });
-  (*oldest)->record_rejection("were evicted by newer connections");
-  pending_.erase(oldest);
+  const auto evicted = select_for_eviction(pending_);
+  (*evicted)->record_rejection("were evicted by newer connections");
+  pending_.erase(evicted);
 }
 
 std::string Listener::rejection_summary() const {

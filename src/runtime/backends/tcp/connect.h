@@ -73,7 +73,8 @@ class Listener {
   AcceptPolicy& policy_;
   asio::ip::tcp::acceptor acceptor_;
   Timer retry_timer_;
-  std::list<std::unique_ptr<Pending>> pending_;
+  std::list<std::unique_ptr<Pending>> pending_;    // unauthenticated, oldest first
+  std::list<std::unique_ptr<Pending>> callbacks_;  // authenticated, and therefore never evicted
   std::map<std::string, RejectionStats> rejections_;
   std::shared_ptr<const bool> alive_ = std::make_shared<bool>(true);  // lets callbacks detect destruction
 };

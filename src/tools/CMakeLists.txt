@@ -28,7 +28,7 @@ add_custom_command(
 add_library(tacit_tools STATIC ${tool_sources} ${embedded_page})
 configure_tacit_target(tacit_tools)
 embed_toml(tacit_tools experiments experiments/experiment.h tacit::experiments BuiltinExperiment builtin_experiments)
-target_link_libraries(tacit_tools PUBLIC tacit_tasks PRIVATE httplib)
+target_link_libraries(tacit_tools PUBLIC tacit_tasks)
 target_compile_options(tacit_tools PRIVATE ${light_optimization})
 
 # LibTorch models are a module that is loaded on first use, so the program also runs without LibTorch.

@@ -39,6 +39,12 @@ std::string received(const RawSocket& socket, double seconds = 10) {
   return {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
 }
 
+std::string response_to(const LiveReport& live, const std::string& request) {
+  const RawSocket socket(port_of(live));
+  socket.send(request);
+  return received(socket);
+}
+
 // Receives from an event stream until `text` has arrived or the stream stalls.
 std::string received_until(const RawSocket& socket, const std::string& text) {
   std::string events;
@@ -139,6 +145,56 @@ TEST_F(LivePage, SurvivesMalformedRequests) {
     received(socket, 1);
   }
   EXPECT_NE(received(send_request(*live_, "/health")).find("ok"), std::string::npos);
+}
+
+TEST_F(LivePage, AcceptsTokenAsHeaderOrAmongParameters) {
+  const LiveReport open("127.1:0", {directory_.path().string()});
+  const std::string token = open.url().substr(open.url().find('=') + 1);
+  const auto status = [&](const std::string& request) { return response_to(open, request).substr(9, 3); };
+  EXPECT_EQ(status("GET / HTTP/1.1\r\nauthorization:  Bearer " + token + " \r\n\r\n"), "200");
+  EXPECT_EQ(status("GET /?a&token=" + token + "&b=c HTTP/1.1\r\n\r\n"), "200");
+  EXPECT_EQ(status("GET /?token=" + token + "0 HTTP/1.1\r\n\r\n"), "401");
+}
+
+TEST_F(LivePage, AnswersHeadWithoutBody) {
+  for (const std::string path : {"/", "/health", "/events"}) {
+    const std::string response = response_to(*live_, "HEAD " + path + " HTTP/1.1\r\n\r\n");
+    EXPECT_TRUE(response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\n")) << response;
+  }
+}
+
+TEST_F(LivePage, IgnoresRanges) {
+  const std::string whole = response_to(*live_, "GET /health HTTP/1.1\r\n\r\n");
+  ASSERT_TRUE(whole.ends_with("\r\n\r\nok\n"));
+  for (const std::string range : {"0-99", "50-99", "-99", "0-1,0-99"})
+    EXPECT_EQ(response_to(*live_, "GET /health HTTP/1.1\r\nRange: bytes=" + range + "\r\n\r\n"), whole);
+}
+
+TEST_F(LivePage, RejectsOversizedRequestBeforeItEnds) {
+  for (const char* part : {"x", "X: y\r\n"}) {
+    std::string request = "GET /health HTTP/1.1\r\n";
+    while (request.size() < 40000) request += part;
+    EXPECT_TRUE(response_to(*live_, request).starts_with("HTTP/1.1 431")) << part;
+  }
+}
+
+TEST_F(LivePage, DisconnectsClientThatNeverFinishesItsRequest) {
+  const RawSocket slow(port_of(*live_));
+  slow.send("GET / HTTP/1.1\r\n");
+  for (int k = 0; k < 60 && !slow.closes_in(0.5); ++k) slow.send("X: y\r\n");
+  EXPECT_TRUE(slow.closes_in(0));
+}
+
+TEST_F(LivePage, ServesOwnerDuringAFloodOfIdleConnections) {
+  allow_many_descriptors();
+  const RawSocket subscriber = send_request(*live_, "/events");
+  received_until(subscriber, "step 10 of 100");
+  std::vector<RawSocket> idle;
+  for (int k = 0; k < 600; ++k) idle.emplace_back(port_of(*live_));
+  EXPECT_TRUE(received(send_request(*live_, "/")).starts_with("HTTP/1.1 200"));
+  EXPECT_TRUE(idle[400].closes_in(0));
+  append(metrics_line(20));
+  EXPECT_NE(received_until(subscriber, "step 20 of 100").find("step 20 of 100"), std::string::npos);
 }
 
 TEST_F(LivePage, RejectsUnavailableAddress) {

@@ -1,10 +1,7 @@
 #include "report/live.h"
 
 #include <fmt/format.h>
-#include <httplib.h>
 #include <openssl/crypto.h>
-#include <sys/resource.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <asio/ip/address.hpp>
@@ -13,12 +10,13 @@
 #include <map>
 #include <mutex>
 #include <nlohmann/json.hpp>
-#include <thread>
+#include <system_error>
 #include <utility>
 
 #include "base/error.h"
 #include "base/system.h"
 #include "base/text.h"
+#include "report/http.h"
 #include "report/page.h"
 #include "report/prometheus.h"
 #include "report/report.h"
@@ -29,9 +27,8 @@ namespace {
 
 using namespace std::chrono_literals;
 
-constexpr auto poll_interval = 500ms, shutdown_timeout = 2000ms;
-constexpr int render_backoff = 20;            // rendering uses at most a twentieth of a core
-constexpr std::size_t max_connections = 256;  // each occupies a thread
+constexpr auto poll_interval = 500ms;
+constexpr int render_backoff = 20;  // rendering uses at most a twentieth of a core
 
 HostPort parse_listen_address(const std::string& text) {
   const bool port_only = text.find_first_not_of("0123456789") == std::string::npos;
@@ -62,101 +59,68 @@ bool equal_in_constant_time(std::string_view a, std::string_view b) {
   return a.size() == b.size() && CRYPTO_memcmp(a.data(), b.data(), a.size()) == 0;
 }
 
-// Uses a content provider because httplib would compress a plain body, which takes CPU time from training.
-void respond(httplib::Response& response, int status, const std::string& text,
-             const char* type = "text/plain; charset=utf-8") {
-  response.status = status;
-  if (text.empty()) return;
-  response.set_content_provider(text.size(), type,
-                                [text](std::size_t offset, std::size_t size, httplib::DataSink& sink) {
-                                  return sink.write(text.data() + offset, size);
-                                });
-}
-
 }  // namespace
 
 // The routes and the cached report. Handlers run concurrently.
-class LiveReport::Server {
+class LiveReport::Routes final : public HttpHandler {
  public:
-  Server(std::vector<std::string> paths, std::function<Report()> render, std::string access_token)
-      : token(std::move(access_token)), paths_(std::move(paths)), render_(std::move(render)) {
-    http.new_task_queue = [] { return new httplib::ThreadPool(max_connections); };
-    http.set_keep_alive_max_count(1);
-    // The default, SO_REUSEPORT, would share a port that is in use.
-    http.set_socket_options([](int socket) {
-      const int on = 1;
-      setsockopt(socket, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-    });
-    http.set_default_headers({{"Cache-Control", "no-store"},
-                              {"X-Content-Type-Options", "nosniff"},
-                              {"Referrer-Policy", "no-referrer"}});
-    http.set_pre_routing_handler([this](const httplib::Request& request, httplib::Response& response) {
-      handle(request, response);  // before httplib reads a request body
-      return httplib::Server::HandlerResponse::Handled;
-    });
+  Routes(std::vector<std::string> paths, std::function<Report()> render, std::string token)
+      : paths_(std::move(paths)), render_(std::move(render)), token_(std::move(token)) {}
+
+  std::optional<HttpResponse> screen(const HttpRequest& request) const override {
+    if (request.path == "/health") return HttpResponse{"200 OK", "ok\n"};
+    if (is_authorized(request)) return {};
+    if (token_.empty())
+      return HttpResponse{"403 Forbidden", "this page is served only as http://localhost\n"};
+    return HttpResponse{"401 Unauthorized", "use the full URL that tacit printed, with ?token=...\n"};
   }
 
-  // Ends all event streams with the final report and stops accepting connections.
-  void close() {
-    std::unique_lock lock(mutex_);
-    next_render_ = {};
-    closing_ = true;
-    changed_.notify_all();
-    changed_.wait_for(lock, shutdown_timeout / 2, [this] { return streams_ == 0; });
-    http.stop();
-  }
-
-  httplib::Server http;
-  const std::string token;  // empty on loopback
-
- private:
-  // Without a token, checking the Host header prevents DNS rebinding.
-  [[nodiscard]] bool is_authorized(const httplib::Request& request) const {
-    const std::string host = request.get_header_value("Host");
-    if (token.empty()) return host.empty() || is_loopback_host(host_of_header(host));
-    return equal_in_constant_time(request.get_param_value("token"), token) ||
-           equal_in_constant_time(request.get_header_value("Authorization"), "Bearer " + token);
-  }
-
-  void handle(const httplib::Request& request, httplib::Response& response) {
-    if (request.method != "GET" && request.method != "HEAD")
-      return respond(response, 405, "use GET or HEAD\n");
-    if (request.path == "/health") return respond(response, 200, "ok\n");
-    if (!is_authorized(request)) {
-      return token.empty() ? respond(response, 403, "this page is served only as http://localhost\n")
-                           : respond(response, 401, "use the full URL that tacit printed, with ?token=...\n");
-    }
+  HttpResponse respond(const HttpRequest& request) override {
     if (request.path == "/events") {
-      return response.set_content_provider(
-          "text/event-stream", [this](std::size_t, httplib::DataSink& sink) { return stream_events(sink); });
+      return {"200 OK", "", "text/event-stream",
+              [this, subscriber = Subscriber()]() mutable { return next_events(subscriber); }};
     }
     const std::lock_guard lock(mutex_);
     if (request.path == "/metrics")
-      return respond(response, 200, prometheus_text(read_runs()), "text/plain; version=0.0.4; charset=utf-8");
-    if (request.path != "/") return respond(response, 404, "the paths are /, /metrics and /health\n");
+      return {"200 OK", prometheus_text(read_runs()), "text/plain; version=0.0.4; charset=utf-8"};
+    if (request.path != "/") return {"404 Not Found", "the paths are /, /metrics and /health\n"};
     refresh();
-    respond(response, 200, html_page(report_.title, report_.body, PageMode::live),
-            "text/html; charset=utf-8");
+    return {"200 OK", html_page(report_.title, report_.body, PageMode::live), "text/html; charset=utf-8"};
   }
 
-  // Sends a server-sent event whenever the report changes. A slow client skips to the latest report.
-  bool stream_events(httplib::DataSink& sink) {
-    std::unique_lock lock(mutex_);
-    ++streams_;
-    long sent_version = 0;
-    for (bool open = true; open;) {
-      refresh();
-      std::string events = std::exchange(sent_version, version_) != version_ ? event_ : "";
-      if (closing_) events += "event: end\ndata: \n\n";
-      open = !closing_;
-      lock.unlock();
-      open = (events.empty() ? sink.is_writable() : sink.write(events.data(), events.size())) && open;
-      lock.lock();
-      if (open) changed_.wait_for(lock, poll_interval, [this] { return closing_; });
-    }
-    --streams_;
+  // Ends all event streams with the final report.
+  void close() {
+    const std::lock_guard lock(mutex_);
+    // Logs have final records to show, whereas `render_` might wait for an unreachable job.
+    next_render_ = render_ ? std::chrono::steady_clock::time_point::max() : std::chrono::steady_clock::now();
+    closing_ = true;
     changed_.notify_all();
-    return false;  // closes the connection
+  }
+
+ private:
+  // What an event stream has sent.
+  struct Subscriber {
+    long version = 0;
+    bool has_ended = false;
+  };
+
+  // Without a token, checking the Host header prevents DNS rebinding.
+  [[nodiscard]] bool is_authorized(const HttpRequest& request) const {
+    if (token_.empty()) return request.host.empty() || is_loopback_host(host_of_header(request.host));
+    return equal_in_constant_time(request.parameter("token"), token_) ||
+           equal_in_constant_time(request.authorization, "Bearer " + token_);
+  }
+
+  // Returns a server-sent event if the report has changed. A slow client skips to the latest report.
+  std::optional<std::string> next_events(Subscriber& subscriber) {
+    if (subscriber.has_ended) return {};
+    std::unique_lock lock(mutex_);
+    if (subscriber.version == version_) changed_.wait_for(lock, poll_interval, [this] { return closing_; });
+    refresh();
+    std::string events = subscriber.version == version_ ? "" : event_;
+    if (closing_) events += "event: end\ndata: \n\n";
+    subscriber = {version_, closing_};
+    return events;
   }
 
   // Reads new log records and returns the runs that have started.
@@ -196,6 +160,7 @@ class LiveReport::Server {
 
   const std::vector<std::string> paths_;
   const std::function<Report()> render_;  // may be empty
+  const std::string token_;               // empty on loopback
   std::mutex mutex_;                      // guards all members below
   std::condition_variable changed_;
   std::map<std::filesystem::path, RunLogReader> readers_;
@@ -203,7 +168,6 @@ class LiveReport::Server {
                  "<header><h1>No data yet</h1><p class=\"lead\">The run has not started.</p></header>\n"};
   std::string event_;  // report_ as a server-sent event
   long version_ = 0;
-  int streams_ = 0;
   bool stale_ = true, closing_ = false;
   std::chrono::steady_clock::time_point next_render_;
 };
@@ -218,36 +182,21 @@ LiveReport::LiveReport(const std::string& address, std::function<Report()> rende
 
 void LiveReport::listen(const std::string& address, std::vector<std::string> paths,
                         std::function<Report()> render) {
-  const auto [host, requested_port] = parse_listen_address(address);
-  server_ = std::make_shared<Server>(std::move(paths), std::move(render),
-                                     is_loopback_host(host) ? "" : random_hex(16));
-  httplib::Server& http = server_->http;
-  int port = *requested_port;
-  if (port == 0) {
-    port = http.bind_to_any_port(host);
-  } else if (!http.bind_to_port(host, port)) {
-    port = -1;
-  }
-  if (port < 0) {
+  const auto [host, port] = parse_listen_address(address);
+  const std::string token = is_loopback_host(host) ? "" : random_hex(16);
+  routes_ = std::make_unique<Routes>(std::move(paths), std::move(render), token);
+  try {
+    server_ = std::make_unique<HttpServer>(host, *port, *routes_);
+  } catch (const std::system_error&) {
     fail("serve: cannot listen on port {} of {}; use an address of this machine and a free port, or port 0",
-         *requested_port, host);
+         *port, host);
   }
-  const std::string& token = server_->token;
-  url_ = fmt::format("http://{}:{}/{}{}", host_for_url(host), port, token.empty() ? "" : "?token=", token);
-  std::packaged_task<void()> serve([server = server_] {
-    // Yield the CPU to training. The pool's threads inherit the priority.
-    setpriority(PRIO_PROCESS, 0, 10);
-    server->http.listen_after_bind();
-  });
-  stopped_ = serve.get_future();
-  std::thread(std::move(serve)).detach();
-  while (!http.is_running() && stopped_.wait_for(1ms) != std::future_status::ready) {  // or stop() is lost
-  }
+  url_ = fmt::format("http://{}:{}/{}", host_for_url(host), server_->port(),
+                     token.empty() ? "" : "?token=" + token);
 }
 
 LiveReport::~LiveReport() {
-  server_->close();
-  stopped_.wait_for(shutdown_timeout / 2);
+  routes_->close();
 }
 
 }  // namespace tacit

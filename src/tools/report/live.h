@@ -2,7 +2,6 @@
 #pragma once
 
 #include <functional>
-#include <future>
 #include <memory>
 #include <string>
 #include <vector>
@@ -10,6 +9,8 @@
 #include "report/report.h"
 
 namespace tacit {
+
+class HttpServer;
 
 class LiveReport {
  public:
@@ -24,12 +25,12 @@ class LiveReport {
   [[nodiscard]] const std::string& url() const { return url_; }
 
  private:
-  class Server;
+  class Routes;
 
   void listen(const std::string& address, std::vector<std::string> paths, std::function<Report()> render);
 
-  std::shared_ptr<Server> server_;  // shared with the server's threads, which a stalled client may keep alive
-  std::future<void> stopped_;
+  std::unique_ptr<Routes> routes_;
+  std::unique_ptr<HttpServer> server_;
   std::string url_;
 };
 

@@ -99,6 +99,11 @@ if(Python3_FOUND AND NOT TACIT_SANITIZE)
   endforeach()
 endif()
 
+if(Python3_FOUND AND TACIT_SANITIZE MATCHES "address")
+  add_test(NAME Fuzz.HttpServer COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/fuzz/http_server.py $<TARGET_FILE:tacit_cli>)
+  set_tests_properties(Fuzz.HttpServer PROPERTIES LABELS asan COST 100 TIMEOUT 1800)
+endif()
+
 # Tests of the HTML report, TensorBoard and Prometheus output. They use the system Python, which has Debian's selenium package.
 find_program(PAGES_PYTHON python3 PATHS /usr/bin NO_DEFAULT_PATH)
 if(PAGES_PYTHON AND NOT TACIT_SANITIZE)

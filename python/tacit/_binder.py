@@ -66,10 +66,7 @@ class Storage:
     def sum_over_shards(self, address: int, count: int) -> None:
         if self._mesh is not None:
             values = _group.host_bytes(address, 8 * count).view(torch.float64)
-            total = values.to(next(iter(self.bound.values()))[0].device)
-            for k in range(self._mesh.ndim):
-                dist.all_reduce(total, group=self._mesh.get_group(k))
-            values.copy_(total)
+            values.copy_(_shards.sum_over(self._mesh, values))
 
     def _require_memory(self) -> None:
         """Raise before the first chunk of an update is written if a later one might run out of memory.

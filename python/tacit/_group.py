@@ -324,7 +324,7 @@ class Network:
         peer = (self._rank + 1) % len(self._ranks)
         for tag in _UNUSED_TAGS if len(self._ranks) > 1 else ():
             with contextlib.suppress(RuntimeError):
-                self._group.recv([torch.empty(1)], peer, tag).wait(datetime.timedelta(milliseconds=1))
+                self._group.recv([torch.empty(1, device="cpu")], peer, tag).wait(datetime.timedelta(milliseconds=1))
 
     @functools.cached_property
     def _store(self) -> torch._C._distributed_c10d.Store:

@@ -62,7 +62,8 @@ class Sampler(torch.utils.data.Sampler[int]):
             self._epoch, self._offset = self._epoch + 1, 0
         self._started, self._yielded, self._yielded_before = True, 0, 0
         generator = torch.Generator().manual_seed(1_000_003 * self._seed + self._epoch)
-        order = torch.randperm(len(self._dataset), generator=generator) if self._shuffle else torch.arange(len(self._dataset))
+        size = len(self._dataset)
+        order = torch.randperm(size, generator=generator, device="cpu") if self._shuffle else torch.arange(size, device="cpu")
         while True:
             membership = changed_membership() if self._elastic else None
             if membership:

@@ -66,6 +66,19 @@ def shard_index(mesh: DeviceMesh) -> int:
     return mesh.mesh.flatten().tolist().index(dist.get_rank())
 
 
+def sum_over(mesh: DeviceMesh, values: torch.Tensor) -> torch.Tensor:
+    """Return the sums of the values over all shards, on the mesh's device. Collective."""
+    total = values.to(mesh.device_type, copy=True)
+    for k in range(mesh.ndim):
+        dist.all_reduce(total, group=mesh.get_group(k))
+    return total
+
+
+def on_all_shards(is_true: bool, mesh: DeviceMesh) -> bool:
+    """Return whether a condition holds on every shard. Collective."""
+    return int(sum_over(mesh, torch.tensor(int(is_true), device="cpu"))) == mesh.size()
+
+
 def replica_group(mesh: DeviceMesh) -> dist.ProcessGroup:
     """Create the group of ranks that hold the same shard as this one. All ranks of the job must call this."""
     meshes: list[list[int]] = [[]] * dist.get_world_size()

@@ -13,7 +13,7 @@ _IN_FLIGHT = 3  # pieces; the GPU transfers some while the host copies another
 
 def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
     """Return a buffer from PyTorch's cache of pinned memory, which does not reuse it until its transfers have ended."""
-    return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True)
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 
 
 def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:

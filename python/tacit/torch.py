@@ -125,6 +125,7 @@ class Optimizer(torch.optim.Optimizer):
         _check_arguments(optimizer, model)
         self.optimizer = optimizer
         outer_model, model = model, unwrap(model)
+        _shards.reshard(model)
         _end_earlier_runs(optimizer, model)
         mesh = _shards.mesh_of(model)
         if mesh is not None:
@@ -132,7 +133,7 @@ class Optimizer(torch.optim.Optimizer):
                 raise ConfigError("overlap_backward does not support models that are sharded with fully_shard")
             process_group = process_group or _shards.replica_group(mesh)
             output_dir = output_dir and pathlib.Path(output_dir, f"shard-{_shards.shard_index(mesh)}")
-        self._model, self._max_norm = weakref.ref(model), max_norm
+        self._model, self._mesh, self._max_norm = weakref.ref(model), mesh, max_norm
         self._parameters: dict[str, torch.Tensor] = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._masters = MasterWeights(optimizer, self._parameters, model, master_weights)
         if not self._parameters:
@@ -245,8 +246,10 @@ class Optimizer(torch.optim.Optimizer):
             if self.session.active:
                 self._report_replaced_weights()
                 self.session.end()
-                if self.session.generation == 1 and self.session.size > 1 and (model := self._model()) is not None:
-                    self._broadcaster.broadcast_buffers(model)
+                if (model := self._model()) is not None:
+                    _shards.reshard(model)
+                    if self.session.generation == 1 and self.session.size > 1:
+                        self._broadcaster.broadcast_buffers(model)
         finally:
             _release(self.session, self._hooks)
 
@@ -514,6 +517,8 @@ class Optimizer(torch.optim.Optimizer):
             loss = None  # reading it would wait for the GPU
         lr = max(float(group["lr"]) for group in self.param_groups)
         loss_value = math.nan if loss is None else float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
+        if self._mesh is not None:  # a replica steps as a whole; the session also rejects a batch whose loss is infinite
+            valid = _shards.on_all_shards(valid and not math.isinf(loss_value), self._mesh)
         with _profiler_label("tacit: gradients"):
             applies_update = self.session.begin_step(lr, loss_value, valid=valid)
         if self.session.generation > 1 and not Sampler._in_use:

@@ -1,6 +1,7 @@
 """Rank functions that combine the wrapper with DDP, FSDP, torch.compile, checkpoints and GradScaler."""
 
 import copy
+import math
 import os
 
 import torch
@@ -15,6 +16,7 @@ from training import (
     loss_of,
     make_model,
     make_optimizer,
+    on_device,
     rank,
     recorded_warnings,
     train_with_tacit,
@@ -110,6 +112,52 @@ def train_sharded(methods, optimizer="sgd", deterministic=False):
         wrapper.end()
         results[method] = values_of(model)
     return results
+
+
+def overflow_in_shards(method, max_norm, ranks, in_loss=False):
+    """Give these ranks an infinite gradient element or loss in the second step. Return the model after each step and the end."""
+    model, models = shard(make_model()), []
+    with tacit.torch.Optimizer(make_optimizer(model), model, method, max_norm=max_norm) as wrapper:
+        for step in range(3):
+            wrapper.zero_grad()
+            loss = loss_of(model, step)
+            with wrapper.no_sync():  # so that the overflow precedes any averaging
+                loss.backward()
+            if step == 1 and rank() in ranks:
+                (loss if in_loss else model[0].weight.grad.to_local()[0, 0]).detach().fill_(math.inf)
+            wrapper.step(loss=loss)
+            models.append(values_of(model))
+    return [*models, values_of(model)]
+
+
+def evaluate_sharded(before):
+    """Return the final model. A forward pass without gradients, before "wrap" or "end", leaves the root's parameters gathered."""
+    model = shard(make_model(rank() // 2 + 1))
+    optimizer, evaluate = make_optimizer(model), torch.no_grad()(lambda: loss_of(model, 0))
+    if before == "wrap":
+        evaluate()
+    with tacit.torch.Optimizer(optimizer, model, "local") as wrapper:
+        train(model, wrapper, 3)
+        if before == "end":
+            evaluate()
+    return values_of(model)
+
+
+def train_with_default_device(device, method, state_on_device):
+    """Train and resume a model on the CPU while tensors are created on `device` by default. Return the final model."""
+    model, (inputs, _) = make_model(rank() + 1, norm=True), batch(0, rank_of_data=0)
+    model[0].bias.requires_grad_(False)
+    settings = on_device() if state_on_device else {"backend": "tcp"}
+    with torch.device(device), tacit.torch.Optimizer(make_optimizer(model), model, method, **settings) as wrapper:
+        for shuffle in (True, False):
+            wrapper.zero_grad()
+            indices = tacit.torch.Sampler(inputs, shuffle=shuffle)
+            model(torch.stack([inputs[index] for index in indices])).square().mean().backward()
+            wrapper.step()
+            with tacit.torch.averaged(model):
+                state = copy.deepcopy(wrapper.state_tensors())
+            wrapper.load_state_tensors(state)
+    return values_of(model)
 
 
 def load_one_corrupt_shard():

@@ -562,19 +562,21 @@ def test_the_guard_rejects_an_update_that_is_corrupt_in_its_last_chunk(name):
     assert max(on_ranks(corrupt_during_a_delay, 3, name=name)) < 3
 
 
-def close_and_keep_running():
+def close_and_keep_running(default_device):
     default_group()
     model, optimizer = start(METHODS["local"])
     if rank() == 1:
-        optimizer.session.close()
+        with torch.device(default_device):
+            optimizer.session.close()
         return ""
     with pytest.raises(tacit.PeerLostError) as error:
         train(model, optimizer, range(2))
     return str(error.value)
 
 
-def test_a_rank_that_closes_its_session_fails_the_others_on_the_default_group():
-    assert "rank 1 failed" in on_ranks(close_and_keep_running, timeout=60)[0]
+@pytest.mark.parametrize("default_device", ["cpu", "meta"])
+def test_a_rank_that_closes_its_session_fails_the_others_on_the_default_group(default_device):
+    assert "rank 1 failed" in on_ranks(close_and_keep_running, timeout=60, default_device=default_device)[0]
 
 
 def average_a_large_model(method, backend):

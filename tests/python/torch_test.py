@@ -1,6 +1,7 @@
 """tacit.torch compared with PyTorch's own distributed training, and combined with its features and with frameworks."""
 
 import concurrent.futures
+import contextlib
 import functools
 import itertools
 import json
@@ -20,7 +21,7 @@ import torch.distributed as dist
 import job
 import tacit
 from master_weights import MasterSGD
-from tacit import _binder, _callbacks, _convolutions, _group, _native, _staging
+from tacit import _callbacks, _convolutions, _group, _native, _staging
 from tacit._masters import MasterWeights
 from tacit.torch import Sampler
 from training import recorded_warnings
@@ -30,6 +31,13 @@ RECIPES = sorted(file.stem for file in (ROOT / "recipes").glob("*.toml"))
 # Methods whose rounds complete several steps after they start.
 DELAYED = {"delayed-local": {}, "streaming-diloco": {"schedule": "every(20)"}, "osgp": {},
            "local": {"delay": 4, "global_codec": "topk(density=0.1)"}}
+
+
+def auto_with_plan(directory, bits):
+    """Return `auto` with a fixed message size. With 0 bits, it averages gradients."""
+    plans = directory / "run.jsonl"
+    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 1, "bits": bits, "overlaps": True}))
+    return (ROOT / "recipes/auto.toml").read_text().replace('schedule = "auto"', f"""schedule = 'auto(replay="{plans}")'""")
 
 
 def relative_error(expected, actual):
@@ -219,6 +227,25 @@ class TestShardedModels:
         assert all(other == first for other in others)
         assert relative_error(job.run("training.train_with_tacit", ranks=2, method=fixed)[0], first[fixed]) < 0.05
 
+    @pytest.mark.parametrize("method, max_norm, in_loss", [
+        *itertools.product(["local", "parallel", "auto, 0 bits", "auto, 4 bits"], [0, 0.1], [False]),
+        ("d2", 0, False), ("local", 0, True)])
+    def test_an_overflow_in_one_shard_affects_its_whole_replica(self, tmp_path, method, max_norm, in_loss):
+        if method.startswith("auto"):
+            method = auto_with_plan(tmp_path, bits=int(method.split()[1]))
+        settings = {"method": method, "max_norm": max_norm, "in_loss": in_loss}
+        one, both = run_all(*(("frameworks.overflow_in_shards", {**settings, "ranks": ranks}) for ranks in ([1], [0, 1])),
+                            timeout=60)
+        assert one == both
+        assert all(models[-1] == one[0][-1] and math.isfinite(sum(models[-1])) for models in one)
+        if method == "local":
+            assert [models[1] == models[0] for models in one] == [True, True, False, False]
+
+    @pytest.mark.parametrize("before", ["wrap", "end"])
+    def test_an_evaluation_does_not_change_the_result(self, before):
+        expected, actual = run_all(*(("frameworks.evaluate_sharded", {"before": when}) for when in (None, before)))
+        assert actual == expected
+
     def test_no_shard_is_loaded_if_one_is_corrupt(self):
         reasons = ["another shard", "rank 1 could not read", "another shard", "is corrupt"]
         for reason, (error, is_unchanged) in zip(reasons, job.run("frameworks.load_one_corrupt_shard")):
@@ -265,6 +292,14 @@ class TestFrameworks:
         assert sent > 40000 and first == second
         for message in job.run("frameworks.train_adapter", ranks=2, dtype="uint8", differs=1):
             assert "load the same model on all ranks" in message
+
+    @pytest.mark.parametrize("state_on_device", [False, True])
+    def test_the_default_device_has_no_effect(self, tmp_path, state_on_device):
+        results = run_all(*(("frameworks.train_with_default_device",
+                             {"device": device, "method": method, "state_on_device": state_on_device})
+                            for method in ("parallel", "diloco", auto_with_plan(tmp_path, bits=0.3))
+                            for device in ("cpu", "meta")), ranks=2)
+        assert results[::2] == results[1::2]
 
     def test_buffers_come_from_rank_0(self):
         assert job.run("frameworks.with_buffers", ranks=2) == ([0, 0, 0], [0, 0, 0])
@@ -419,29 +454,46 @@ class TestElasticMembership:
         assert re.search(r" left; continuing with 2", first[4][0])
 
 
-def test_library_work_is_ordered_with_the_scripts_cuda_streams():
-    """The streams are fakes that record their waits, so this needs no GPU."""
-    calls, current = [], ["first"]
+def test_library_work_is_ordered_with_the_scripts_cuda_streams(monkeypatch):
+    """The parameter only claims to be on a GPU, and the streams are fakes that record their waits."""
+    events, current, empty, copy = [], ["first"], torch.empty, _staging.copy
+
+    class OnGpu(torch.nn.Parameter):
+        device = torch.device("cuda", 0)
 
     class FakeStream(str):
+        device = OnGpu.device
+
         def wait_stream(self, other):
-            calls.append(f"{self} waits for {other}")
+            events.append(f"{self} waits for {other}")
 
-    with mock.patch.object(torch.cuda, "current_stream", lambda device: FakeStream(current[0])):
-        session = tacit.Session("local")
-        session._call_context = _binder.Stream(torch.device("cuda")).synchronized
-        session.bind(tacit.Role.PARAMETERS, [torch.zeros(2)])
-        session.start()
-        for current[0] in ("first", "second", "third"):
-            session.begin_step(0.1)
-            calls.append("update")
-            session.end_step()
-        session.end()
-    second, third = ([f"first waits for {name}", f"{name} waits for first"] for name in ("second", "third"))
-    assert calls == ["update", *second, "update", *second, *third, "update", *third, *third]
+    @contextlib.contextmanager
+    def use_stream(stream):
+        current.append(stream)
+        yield
+        current.pop()
+
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: FakeStream(current[-1]))
+    monkeypatch.setattr(torch.cuda, "stream", use_stream)
+    monkeypatch.setattr(torch, "empty", lambda *size, **options: empty(*size, **options | {"device": "cpu"}))
+    monkeypatch.setattr(_staging, "copy", lambda *tensors: (events.append(f"copy on {current[-1]}"), copy(*tensors)))
+    model = torch.nn.ParameterList([OnGpu(torch.zeros(2))])
+    model[0].grad = torch.ones(2)
+    with tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, tacit.DiLoCo(period=1)) as optimizer:
+        optimizer.register_step_post_hook(lambda *_: events.append(f"update on {current[-1]}"))
+        for stream in ("second", "third"):
+            events.clear()
+            with use_stream(stream):
+                optimizer.step()
+            calls = f"(first waits for {stream};(copy on first;)*{stream} waits for first;)+"
+            assert re.fullmatch(f"{calls}update on {stream};{calls}", ";".join(events) + ";") and "copy on first" in events
+        events.clear()
+        optimizer.step()
+        assert set(events) == {"update on first", "copy on first"}
 
 
-def test_staged_copies_wait_for_their_transfers(monkeypatch):
+@pytest.mark.parametrize("default_device", ["cpu", "meta"])
+def test_staged_copies_wait_for_their_transfers(monkeypatch, default_device):
     """A fake GPU performs each asynchronous copy as late as it may: when an event that follows it is awaited."""
     queued, done = [], []
 
@@ -462,14 +514,15 @@ def test_staged_copies_wait_for_their_transfers(monkeypatch):
         return mock.Mock(synchronize=functools.partial(run_until, len(queued)))
 
     monkeypatch.setattr(_staging, "_PIECE", 4)
-    monkeypatch.setattr(_staging, "_pinned_like", lambda tensor: torch.zeros_like(tensor).as_subclass(Pinned))
+    monkeypatch.setattr(torch, "empty", lambda size, pin_memory, **options: torch.zeros(size, **options).as_subclass(Pinned))
     monkeypatch.setattr(torch.cuda, "current_stream", lambda device: mock.Mock(record_event=record_event))
     values, sizes = torch.arange(1.0, 41), [17, 1, 22]
     host, gpu = values.clone(), [torch.zeros(size, dtype=torch.bfloat16).as_subclass(OnGpu) for size in sizes]
-    _staging.copy(gpu, host.split(sizes))
-    assert len(done) < len(queued)
-    host.zero_()
-    _staging.copy(host.split(sizes), gpu)
+    with torch.device(default_device):
+        _staging.copy(gpu, host.split(sizes))
+        assert len(done) < len(queued)
+        host.zero_()
+        _staging.copy(host.split(sizes), gpu)
     assert torch.equal(host, values)
 
 

@@ -2,13 +2,14 @@
 
     python -m tacit.selftest [--device cuda] [--parameters 124e6]
 
-Under torchrun, it also communicates between the ranks.
+With two or more ranks, as under torchrun, it also checks their averages.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import os
 import statistics
 import sys
@@ -81,7 +82,7 @@ def train(method: MethodLike, size: int, device: torch.device, locations: list[L
             if state is not None:
                 optimizer.load_state_dict(state)
             for _ in range(5):
-                gradient = torch.randn(size, generator=generator).bfloat16().float()  # with ties
+                gradient = torch.randn(size, generator=generator, device="cpu").bfloat16().float()  # with ties
                 gradient[size - size // 3:] = 0  # as for unused embeddings
                 weights.grad = gradient.to(device)
                 optimizer.step()
@@ -144,12 +145,14 @@ def round_seconds(size: int, device: torch.device, location: Location) -> float:
 def main() -> int:
     """Run the checks, and return the exit code."""
     parser = argparse.ArgumentParser("python -m tacit.selftest", description=__doc__.splitlines()[0])
-    parser.add_argument("--device", default=f"cuda:{os.environ.get('LOCAL_RANK', 0)}" if torch.cuda.is_available() else "cpu",
+    parser.add_argument("--device", default="cuda" if torch.cuda.is_available() else "cpu",
                         help="PyTorch device (default: %(default)s)")
     parser.add_argument("--parameters", type=float, default=2e7, help="model size for the timings (default: %(default)g)")
     arguments = parser.parse_args()
     device, size, failures = torch.device(arguments.device), int(arguments.parameters), 0
     if device.type == "cuda":
+        if device.index is None:
+            device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
         torch.cuda.set_device(device)
     with process_group(device):
         report = print if dist.get_rank() == 0 else lambda *_: None
@@ -160,6 +163,9 @@ def main() -> int:
             failures += not matches
             report(f"{name:<20}{'ok' if matches else 'FAILED: the results differ from those on the host'}")
         for name, average in AVERAGES.items():
+            if dist.get_world_size() == 1:
+                report(f"{name:<20}skipped: needs two ranks; run torchrun --nproc_per_node 2 -m tacit.selftest")
+                continue
             is_correct = on_all_ranks(averages_correctly(average, device), device)
             failures += not is_correct
             report(f"{name:<20}{'ok' if is_correct else 'FAILED: the result is not the mean over the ranks'}")
@@ -174,4 +180,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    gc.freeze()  # shortens each wrapper's search for DDP objects
     sys.exit(main())

@@ -26,6 +26,22 @@ def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
         assert not selftest.matches_host(selftest.sparse("sparse"), 1000, CPU)
 
 
+def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["selftest", "--device", "cpu", "--parameters", "1000"])
+    monkeypatch.setattr(selftest, "METHODS", {})
+    assert selftest.main() == 0
+    output = capsys.readouterr().out
+    assert " ok" not in output and output.count("skipped: needs two ranks") == len(selftest.AVERAGES)
+
+
+def test_the_self_test_selects_the_gpu_of_its_local_rank(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["selftest", "--device", "cuda"])
+    monkeypatch.setenv("LOCAL_RANK", "3")
+    monkeypatch.setattr(torch.cuda, "set_device", sys.exit)
+    with pytest.raises(SystemExit, match="cuda:3"):
+        selftest.main()
+
+
 @pytest.mark.full
 def test_the_self_test_passes_on_two_ranks():
     done = subprocess.run([os.environ["TACIT_PROGRAM"], "launch", "-n", "2", "--", sys.executable, "-m", "tacit.selftest",

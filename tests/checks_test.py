@@ -62,6 +62,14 @@ class Pages(Tree):
         self.assertEqual(self.page("```text my.txt\na ring\n```\n```sh\ntacit my.txt\n```\n")[0], 0)
         self.assertEqual(self.page("```text\na ring\n```\n```sh\ntacit my.txt\n```\n")[0], 1)
 
+    def test_a_check_of_commands_must_run_one(self):
+        self.assertIn("no command was run", self.page("```bash\ntacit fine\n```\n")[1])
+        self.assertEqual(self.check("check-docs", self.root / "README.md")[0], 0)
+
+    def test_a_check_of_links_must_not_omit_commands(self):
+        self.write("README.md", "```sh\ntacit fine\n```\n")
+        self.assertIn("`tacit fine` was not run", self.check("check-docs", self.root / "README.md")[1])
+
     def test_scripts_and_links_must_exist(self):
         self.assertIn("scripts/none does not exist", self.page("```sh\nscripts/none\n```\n")[1])
         self.assertIn("broken link", self.page("[a](docs/none.md)\n")[1])

@@ -282,6 +282,9 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
 int tacit_report_work(tacit_session* session, const tacit_work* work);
 /* Returns the samples of all sites that the shared model has been trained on. */
 long long tacit_total_samples(const tacit_session* session);
+/* Copies the shared model to a flat array with one element for each parameter. Call it between steps. A
+ * session that has failed no longer has the model, so keep a recent copy. Returns a tacit_status. */
+int tacit_copy_shared_model(tacit_session* session, float* to, size_t count);
 /* Publishes `report`, which is JSON of at most 4096 bytes, to the other sites. Stores the job's status in
  * `*json`, as `tacit status --json` prints it, valid until the next call of this function or tacit_close.
  * Does not wait for the network. Returns a tacit_status. */

@@ -68,6 +68,7 @@ class MasterWeights:
         """Also add to `parameters` any that the optimizer trains outside of the model, such as a learned temperature."""
         self._optimizer, self._parameters, self._explicit = optimizer, parameters, explicit
         self.is_explicit = bool(explicit)
+        self._state_is_lazy = not optimizer.state  # created in its first step
         self._copies: dict[str, list[torch.Tensor]] = {}
         self.synchronized: Tensors = {}  # each parameter's master weight, or else the parameter
         self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
@@ -105,6 +106,18 @@ class MasterWeights:
             with torch.no_grad():
                 for tensor in (self._parameters[name], *duplicates):
                     tensor.copy_(master)
+
+    def reset_optimizer(self) -> None:
+        """Clear the optimizer's state, which a rejected update may have corrupted."""
+        if self._state_is_lazy and not self.is_explicit:
+            self._optimizer.state.clear()
+        else:
+            masters = set(map(id, self.synchronized.values()))
+            for state in self._optimizer.state.values():
+                for value in state.values():
+                    if isinstance(value, torch.Tensor) and id(value) not in masters:
+                        value.zero_()
+        self.refresh()
 
     def _count_state(self) -> tuple[int, int]:
         """Return the size of the state, and how many of the copies the optimizer holds. Values may not reveal a replacement."""

@@ -131,7 +131,8 @@ def _load() -> ctypes.CDLL:
         "gradient_ready": (size, pointer), "average_gradients": (integer, pointer), "fingerprint_batch": (real,),
         "average_model": (), "restore_model": (), "replace_model": (integer,), "save": (text,), "load": (text,), "end": (),
         "export_state": (integer, pointer), "import_state": (pointer, size), "free_state": (), "request_leave": (),
-        "exit_barrier": (real,), "close": (), "report_work": (pointer,), "total_samples": (), "exchange_status": (text, pointer)}
+        "exit_barrier": (real,), "close": (), "report_work": (pointer,), "total_samples": (), "exchange_status": (text, pointer),
+        "copy_shared_model": (pointer, size)}
     for name, arguments in arguments_after_session.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments
     return library

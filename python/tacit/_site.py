@@ -8,9 +8,10 @@ import functools
 import os
 import time
 import warnings
+import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 import torch
 from torch.utils._pytree import tree_leaves
@@ -37,6 +38,7 @@ class _Decision(NamedTuple):
     offer: Offer | None
     must_wait: bool
     samples: int
+    job_name: str
     sites: tuple[str, ...]
     share: Share
 
@@ -64,11 +66,14 @@ class Site:
         method: "auto", `tacit.LocalSGD`, `tacit.DiLoCo` or `tacit.SparseLoCo`. Periods count the steps of a typical site.
         batch_size: The samples that one rank processes per optimizer step.
         steps: The steps that this site would take on its own. The job is `finished` once all sites together have processed as
-            many samples.
+            many samples. The last step waits for the final model, and any later step is undone.
         scheduler: A learning rate scheduler that the script steps once per optimizer step. It is advanced for the other
             sites' samples too, so that it follows `step`.
         state: The result of `state_dict` for the weights that the model has loaded. A job continues from the most advanced
             model of any of its sites.
+        job_name: The job that this site belongs to. Sites of other jobs are refused. Default: TACIT_JOB_NAME, or else the job
+            of `state`, or else the job at `join`. A first site with none of these starts a new job, unless its launcher has
+            restarted it.
         join: The address of any other site as "HOST[:PORT]", or several separated by commas. Default: TACIT_JOIN. A site
             without one starts the job.
         name: A name that is unique in the job and stays the same when the site restarts. Default: TACIT_SITE, or the host name.
@@ -76,7 +81,8 @@ class Site:
         advertise: The "HOST[:PORT]" at which other sites reach that port. Default: TACIT_ADVERTISE, or the address from which
             this site connects.
         min_sites: Training pauses while the job has fewer sites.
-        timeout_s: The time for which training may pause, or the site may look for its job, before that is an error.
+        timeout_s: The time for which training may pause, or the site may look for its job, before that is an error. It
+            does not run during a transfer of at least 10 kB/s.
         heartbeat_timeout_s: The time after which an unreachable site is dropped.
         stall_timeout_s: The time after which a site that blocks the others is dropped. A site also pauses once it has trained
             for this long while a round was pending.
@@ -84,42 +90,48 @@ class Site:
 
     Raises:
         tacit.ConfigError: A setting or the sharding is unsupported, or the secret, version, method, shapes or frozen weights
-            differ from the job's.
+            differ from the job's, or the sites at `join` belong to another job.
         tacit.TimeoutError: No site answered within `timeout_s`.
     """
 
+    _hooks_after_close: ClassVar[list[Any]] = []  # until the script creates another site
+
     def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, method: MethodLike = "auto", *, batch_size: int,
                  steps: int | None = None, scheduler: torch.optim.lr_scheduler.LRScheduler | None = None,
-                 state: Mapping[str, int] | None = None, join: str | None = None, name: str | None = None,
-                 port: int | None = None, advertise: str | None = None, min_sites: int = 1, timeout_s: float = 1800,
-                 heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1) -> None:
+                 state: Mapping[str, Any] | None = None, job_name: str | None = None, join: str | None = None,
+                 name: str | None = None, port: int | None = None, advertise: str | None = None, min_sites: int = 1,
+                 timeout_s: float = 1800, heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1) -> None:
         if not isinstance(model, torch.nn.Module) or not hasattr(optimizer, "param_groups"):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
         if hasattr(optimizer, "session"):
             raise ConfigError("a site needs the plain optimizer, not a tacit.torch.Optimizer")
         if batch_size < 1 or (steps is not None and steps < 1):
             raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}")
-        model = _shards.unwrap(model)
+        _remove(Site._hooks_after_close)
+        wrapped, model = model, _shards.unwrap(model)
         while isinstance(getattr(optimizer, "optimizer", None), torch.optim.Optimizer):  # a framework's wrapper
             optimizer = optimizer.optimizer  # type: ignore[attr-defined]
         self._optimizer, self._scheduler, self._steps, self._timeout_s = optimizer, scheduler, steps, timeout_s
         self._ranks = Ranks()
         self._batch_size = batch_size * self._ranks.size
         self._model = SiteModel(model, optimizer, self._ranks)
-        self._latest = _Decision(None, False, int(state["samples"]) if state else 0, (), Share())
+        self._latest = _Decision(None, False, int(state["samples"]) if state else 0, "", (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
-        self._finished = self._job_has_ended = self._has_joined = self._has_stepped = False
+        self._finished = self._has_joined = self._has_stepped = self._trains_alone = False
+        self._late_steps = 0  # after the job has finished
         self._thread: SiteThread | None = None
         self._hooks: list[Any] = []
+        checkpoint_job = state.get("job_name", "") if state else ""
         backend = {"join": _setting(join, "TACIT_JOIN"), "name": _setting(name, "TACIT_SITE"), "streams": streams,
                    "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
+                   "job_name": _setting(job_name, "TACIT_JOB_NAME") or checkpoint_job,
                    "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s}
-        options: dict[str, Any] = {"adaptive_optimizer": is_adaptive(optimizer),
+        options: dict[str, Any] = {"adaptive_optimizer": is_adaptive(optimizer), "steps": steps,
                                    "threads": min(torch.get_num_threads(), _MAX_THREADS)}
         self._initial_buffers = self._model.buffer_checksum()
         settings = Settings(backend, lambda spec: Session(method, backend=spec, **options),
                             {"the checksum of the frozen parameters": self._model.frozen_checksum()}, self._initial_buffers,
-                            self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s)
+                            self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s, checkpoint_job)
         if self._ranks.rank == 0:
             self._thread = SiteThread(self._model.copy, self._latest.samples, settings)
         atexit.register(self._at_exit)
@@ -128,10 +140,10 @@ class Site:
             remedy = "it is set back" if isinstance(scheduler, _REWINDABLE) else "pass `state`, or do not load the scheduler"
             warn(f"the scheduler is at step {scheduler.last_epoch}, but the job is at step {self.step}; {remedy}")
         self._follow_schedule(self.step)
-        self._fingerprint = _Fingerprint(self._thread)
+        self._fingerprint = _Fingerprint(self._thread.fingerprints if self._thread else None)
         self._hooks += [optimizer.register_step_post_hook(lambda *_: self._after_step()),
                         model.register_load_state_dict_pre_hook(_refuse_load),
-                        model.register_forward_pre_hook(self._fingerprint, with_kwargs=True)]
+                        wrapped.register_forward_pre_hook(self._fingerprint, with_kwargs=True)]
         self._resumed_s = time.monotonic()
 
     @property
@@ -141,12 +153,18 @@ class Site:
 
     @property
     def step(self) -> int:
-        """The job's progress: `samples`, counted in steps of this site."""
-        return self.samples // self._batch_size
+        """The job's progress: `samples`, counted in steps of this site. It may skip values, but not `steps`."""
+        step = self.samples // self._batch_size
+        return min(step, self._steps or step) + self._late_steps
+
+    @property
+    def job_name(self) -> str:
+        """The name with which a site that has no checkpoint can rejoin the job."""
+        return self._latest.job_name
 
     @property
     def finished(self) -> bool:
-        """Whether the job has reached `steps`, or has ended. It is the same on all ranks of the site."""
+        """Whether the job has ended, so that its model is final. It is the same on all ranks of the site."""
         return self._finished
 
     @property
@@ -157,7 +175,7 @@ class Site:
     @property
     def holds_shared_model(self) -> bool:
         """Whether the parameters are those of the shared model, as they are within `shared_model` and after `end`."""
-        return self._shared_samples is not None or (self._job_has_ended and not self._hooks)
+        return self._shared_samples is not None or (self._finished and not self._hooks and not self._trains_alone)
 
     def shard(self, loader: torch.utils.data.DataLoader[Any], seed: int = 0) -> None:
         """Replace a loader's sampler with one that divides the dataset among the sites, in proportion to their speeds.
@@ -188,35 +206,30 @@ class Site:
     def shared_model(self, only_rank_0: bool = False) -> Iterator[None]:
         """Replace the parameters with those of the shared model for the duration of the block, to evaluate or save it.
 
-        The other sites keep training. Running statistics, such as those of batch normalization, remain this site's own.
+        The other sites keep training. Running statistics, such as those of batch normalization, remain this site's own. After
+        an error or `close`, the block has the last shared model that this site has received.
 
         Args:
             only_rank_0: Replace only rank 0's parameters, so that the others need not call this. The model must not be sharded.
         """
         if only_rank_0 and self._model.is_sharded:
             raise ConfigError("the model is sharded, so all ranks must call shared_model(), without only_rank_0")
-        if not self._hooks or self._shared_samples is not None or (only_rank_0 and self._thread is None):
+        thread = self._thread
+        if self.holds_shared_model or (only_rank_0 and thread is None):
             yield
             return
-        snapshot = None
-
-        def poll() -> int | None:
-            nonlocal snapshot
-            assert self._thread is not None
-            snapshot = self._thread.snapshot(self._timeout_s if only_rank_0 else _WAIT_S, serves_offers=not only_rank_0)
-            return snapshot[1] if snapshot else None
-
-        while (samples := poll() if only_rank_0 else self._on_rank_0(poll)) is None:
-            self._synchronize()
-        previous = self._model.replace(snapshot[0] if snapshot else {}, only_rank_0)
-        self._shared_samples, snapshot = samples, None
+        if self._hooks:
+            self._await_round(only_rank_0)
+        with thread.shared.read() if thread else contextlib.nullcontext(({}, 0)) as (values, samples):
+            previous = self._model.replace(values, only_rank_0)
+        self._shared_samples = samples if only_rank_0 else self._ranks.broadcast(samples)
         try:
             yield
         finally:
             self._model.restore(previous)
             self._shared_samples, self._resumed_s = None, time.monotonic()
 
-    def state_dict(self) -> dict[str, int]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state to save with the model. Call it within `shared_model`, or after `end`. Any rank may call this alone.
 
         Raises:
@@ -224,7 +237,7 @@ class Site:
         """
         if not self.holds_shared_model:
             raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
-        return {"samples": self.samples if self._shared_samples is None else self._shared_samples}
+        return {"job_name": self.job_name, "samples": self.samples if self._shared_samples is None else self._shared_samples}
 
     def end(self) -> None:
         """Contribute this site's last steps and wait until all sites have finished. They then hold the same model."""
@@ -233,19 +246,20 @@ class Site:
         if self._ranks.rank == 0 and self._model.buffer_checksum() != self._initial_buffers:
             warn("the model's buffers have changed in training. Only running statistics are synchronized, so the other buffers "
                  "differ between sites")
-        if self._job_has_ended:  # the script may have taken further steps
+        if self._finished:  # another optimizer may have stepped since
             self._model.exchange(Offer(discards=True))
         else:
-            if self._thread is not None:
-                self._thread.finish()
-            self._synchronize(until=lambda offer: offer.is_final)
+            self._finish()
+        self._late_steps = 0
         self.close()
 
     def close(self) -> None:
-        """Leave the job at once. The other sites continue if they are a majority. Any rank may call this alone."""
+        """Leave the job at once. The other sites continue without this one. Any rank may call this alone."""
         atexit.unregister(self._at_exit)
-        while self._hooks:
-            self._hooks.pop().remove()
+        if self._hooks:
+            _remove(self._hooks)
+            hook = functools.partial(_after_step_of_closed_site, weakref.ref(self))
+            Site._hooks_after_close.append(self._optimizer.register_step_post_hook(hook))
         if self._thread is not None:
             self._thread.close()
 
@@ -262,8 +276,10 @@ class Site:
         lr = max(float(group["lr"]) for group in self._optimizer.param_groups)
         if self._shared_samples is not None:
             raise Error("the optimizer must not step within `with site.shared_model():`")
-        if self._job_has_ended:
+        if self._finished:
+            self._undo_late_step()
             return
+        self._fingerprint.record()
         if self._thread is not None:
             self._thread.count_step(time.monotonic() - self._resumed_s, lr)
         if not self._has_stepped:
@@ -274,22 +290,52 @@ class Site:
         self._follow_schedule(self.step - 1)  # the script steps the scheduler next
         self._resumed_s = time.monotonic()
 
+    def _undo_late_step(self) -> None:
+        self._model.exchange(Offer(discards=True))
+        self._late_steps += 1
+        if self._ranks.rank == 0 and str(self._late_steps).rstrip("0") == "1":  # 1, 10, 100, ...
+            warn(f"the job has finished, so further optimizer steps are undone ({self._late_steps} so far); stop training once "
+                 "site.finished is true")
+
+    def _finish(self) -> None:
+        """Contribute the last steps and receive the final model."""
+        if self._thread is not None:
+            self._thread.finish()
+        self._serve_offers(until=lambda offer: offer.is_final)
+
+    def _await_round(self, only_rank_0: bool) -> None:
+        """Let the round in flight reach the shared model, unless the site is paused or has failed."""
+        def poll() -> bool:
+            assert self._thread is not None
+            return self._thread.await_step(_WAIT_S, serves_offers=not only_rank_0)
+
+        if self._thread is not None:
+            self._thread.hurry()
+        while not (poll() if only_rank_0 else self._on_rank_0(poll)):
+            if not only_rank_0:
+                self._serve_offers()
+
     def _synchronize(self, until: Callable[[Offer], bool] | None = None) -> None:
+        """Serve offers, and finish if the job has then reached `steps`."""
+        self._serve_offers(until)
+        if not self._finished and self.step == self._steps:
+            self._finish()
+
+    def _serve_offers(self, until: Callable[[Offer], bool] | None = None) -> None:
         """Serve the current offer, if any. Continue while training must pause, and until an offer satisfies `until`."""
-        self._unobstructed_s, reported, wait_s = time.monotonic(), set[str](), 0.0
+        reported, wait_s = set[str](), 0.0
         try:
             while True:
                 decision = self._latest = self._on_rank_0(functools.partial(self._decide, wait_s, reported))
                 if decision.offer is not None:
                     self._serve(decision.offer)
                     until = None if until is None or until(decision.offer) else until
-                if self._job_has_ended or (until is None and not decision.must_wait):
+                if self._finished or (until is None and not decision.must_wait):
                     break
                 wait_s = _WAIT_S
         except BaseException:
             self.close()  # the copy of the model may be partly updated
             raise
-        self._finished = self._finished or self._job_has_ended or (self._steps is not None and self.step >= self._steps)
 
     def _decide(self, wait_s: float, reported: set[str]) -> _Decision:
         thread = self._thread
@@ -298,13 +344,12 @@ class Site:
         offer = thread.claim(wait_s)
         thread.count_wait(time.monotonic() - before if self._hooks else 0)
         obstacle = thread.obstacle()
-        if not obstacle:
-            self._unobstructed_s = time.monotonic()
-        paused_s = time.monotonic() - self._unobstructed_s
-        if obstacle and paused_s > 2 and obstacle not in reported and self.sites:
+        if not obstacle or wait_s == 0:  # a pause begins with the first wait
+            self._unobstructed_s, self._deadline_s = time.monotonic(), thread.clock.now() + self._timeout_s
+        if obstacle and time.monotonic() > self._unobstructed_s + 2 and obstacle not in reported and self.sites:
             reported.add(obstacle)
             warn(f"training is paused, because {obstacle}")
-        if obstacle and self.sites and paused_s > self._timeout_s:
+        if obstacle and self.sites and thread.clock.now() > self._deadline_s:
             raise TimeoutError(f"training was paused for {self._timeout_s:g} s, because {obstacle}")
         samples = thread.samples
         if offer is None or not offer.discards:  # the sum omits this site's steps in the current round
@@ -312,15 +357,14 @@ class Site:
         if offer is not None and not self._has_joined:  # the first offer brings the job's model
             self._has_joined = True
             warn(thread.describe_job())
-        return _Decision(offer, bool(obstacle), samples, thread.site_names(), Share(*thread.data_share(), thread.returned_at))
+        return _Decision(offer, bool(obstacle), samples, thread.status.get("job_name", ""), thread.site_names(),
+                         Share(*thread.data_share(), thread.returned_at))
 
     def _serve(self, offer: Offer) -> None:
         begin = time.monotonic()
         if offer.gives or offer.takes or offer.discards:
             self._model.exchange(offer)
-        if offer.resets:
-            self._optimizer.state.clear()
-        self._job_has_ended = offer.is_final
+        self._finished = offer.is_final
         if self._thread is not None:
             self._thread.release(time.monotonic() - begin)
 
@@ -352,7 +396,7 @@ class Site:
                 scheduler.step()
 
     def _at_exit(self) -> None:
-        if self._ranks.rank == 0 and not self._job_has_ended:
+        if self._ranks.rank == 0 and not self._finished:
             warn("this site is leaving its job without having called end(), so its model is not the final one")
         self.close()
 
@@ -376,20 +420,46 @@ def check_step_counter(site: Site, step: int) -> None:
 
 
 class _Fingerprint:
-    """A forward hook that records the first training batches, so that sites can notice if theirs are the same."""
+    """Records checksums of the first training batches, so that sites can notice if theirs are the same.
 
-    def __init__(self, thread: SiteThread | None) -> None:
-        self._thread = thread
+    As a forward hook, it only keeps the inputs, and it does nothing in compiled code, so that it cannot break a forward pass.
+    """
+
+    def __init__(self, checksums: list[int] | None) -> None:
+        self._checksums = checksums  # None if there is nothing more to record
+        self._inputs: object = None
 
     def __reduce__(self) -> tuple[object, ...]:
         return _Fingerprint, (None,)
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __call__(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        if self._thread is None or len(self._thread.fingerprints) >= _FINGERPRINTED_BATCHES or not torch.is_grad_enabled():
+        if not torch.compiler.is_compiling() and self._checksums is not None and torch.is_grad_enabled():
+            self._inputs = args, kwargs
+
+    def record(self) -> None:
+        """Record the last batch of a step."""
+        if self._checksums is None:
             return
-        if sums := [_frozen.checksum(value) for value in tree_leaves((args, kwargs)) if isinstance(value, torch.Tensor)]:
-            self._thread.fingerprints.append(zlib.crc32(repr(sums).encode()))
+        inputs, self._inputs = self._inputs, None
+        with contextlib.suppress(Exception):  # only dense tensors can be read as bytes, and subclasses raise all kinds of errors
+            if sums := [_frozen.checksum(value) for value in tree_leaves(inputs) if isinstance(value, torch.Tensor)]:
+                self._checksums.append(zlib.crc32(repr(sums).encode()))
+        if len(self._checksums) == _FINGERPRINTED_BATCHES:
+            self._checksums = None
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _after_step_of_closed_site(reference: weakref.ref[Site], *_: object) -> None:
+    site = reference()
+    if site is not None and not site._trains_alone:
+        site._trains_alone = True
+        if site._ranks.rank == 0:
+            warn("this site is no longer part of its job, so further optimizer steps change only its own model")
+
+
+def _remove(hooks: list[Any]) -> None:
+    while hooks:
+        hooks.pop().remove()
 
 
 def _refuse_load(*_: object) -> None:

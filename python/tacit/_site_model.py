@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from . import _frozen, _shards
-from ._errors import ConfigError
+from ._errors import ConfigError, warn
 from ._masters import MasterWeights
 from ._native import Role
 from ._site_thread import Offer
@@ -52,6 +52,7 @@ class SiteModel:
 
     def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, ranks: Ranks) -> None:
         self._model, self._ranks = model, ranks
+        _shards.reshard(model)
         self._parameters: Tensors = {_plain(name): p for name, p in model.named_parameters() if p.requires_grad}
         self._trainable_count = len(self._parameters)
         self._masters = MasterWeights(optimizer, self._parameters, model, None)
@@ -62,13 +63,14 @@ class SiteModel:
         self._norm_layers: dict[str, Any] = {_plain(name): layer for name, layer in model.named_modules()
                                              if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
         self._base: Tensors = {}  # the parameters after the last exchange, in their own precision
-        _shards.reshard(model)
         for name, tensor in self._masters.synchronized.items():
             whole = _gather(tensor)
             if ranks.rank == 0:
                 self._base[name] = _to_host(whole)
         self.copy = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
                      for role, tensors in {Role.PARAMETERS: self._base, **self._statistics()}.items() if ranks.rank == 0}
+        self._finite_statistics: tuple[torch.Tensor, ...] = ()
+        self._repair_statistics()
 
     def frozen_checksum(self) -> str:
         """Return a hash of the frozen parameters that does not depend on how they are sharded."""
@@ -100,17 +102,23 @@ class SiteModel:
             if offer.takes or offer.discards:
                 self._scatter(result, tensor)
         self._masters.copy_to_parameters()
-        for role, tensors in self._statistics().items():
-            for name, tensor in tensors.items():
-                if offer.discards:
-                    self._scatter(self.copy[role][name] if self.copy else None, tensor)
-                elif offer.gives and self.copy:
-                    self.copy[role][name].copy_(tensor)
+        if offer.resets:
+            self._masters.reset_optimizer()
+        statistics = [(tensor, self.copy[role][name] if self.copy else None)
+                      for role, tensors in self._statistics().items() for name, tensor in tensors.items()]
+        if offer.discards:
+            for tensor, copy in statistics:
+                self._scatter(copy, tensor)
+        self._repair_statistics()
+        for tensor, copy in statistics:
+            if offer.gives and copy is not None:
+                copy.copy_(tensor)
 
     @torch.no_grad()
     def replace(self, values: Mapping[str, torch.Tensor], only_rank_0: bool) -> Tensors:
         """Load rank 0's values into the parameters. Return this rank's previous ones, for `restore`."""
         _shards.reshard(self._model)
+        self._repair_statistics()
         previous = {name: _to_host(_shards.local(tensor)) for name, tensor in self._parameters.items()}
         for name, tensor in self._parameters.items():
             if only_rank_0:
@@ -153,6 +161,19 @@ class SiteModel:
         else:
             dist.broadcast(whole, 0)
         local.copy_(whole)
+
+    def _repair_statistics(self) -> None:
+        """Restore this rank's last finite running statistics. A bad batch corrupts them even if its step is skipped."""
+        tensors = [tensor for by_layer in self._statistics().values() for tensor in by_layer.values()]
+        if not tensors:
+            return
+        values = torch.cat([tensor.flatten().to(tensors[0].device) for tensor in tensors])
+        if values.isfinite().all():
+            self._finite_statistics = values.split([tensor.numel() for tensor in tensors])
+        elif self._finite_statistics:
+            warn("the model's running statistics are not finite, so their last finite values were restored; check the data")
+            for tensor, finite in zip(tensors, self._finite_statistics):
+                tensor.copy_(finite.view_as(tensor))
 
     def _statistics(self) -> dict[Role, Tensors]:
         return {role: {name: getattr(layer, attribute) for name, layer in self._norm_layers.items()}

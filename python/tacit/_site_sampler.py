@@ -36,7 +36,7 @@ class SiteSampler(torch.utils.data.Sampler[int]):
     def __init__(self, size: int, length: int, position: int, share: Callable[[], Share], ranks: tuple[int, int],
                  seed: int | None) -> None:
         self._size, self._length, self._position, self._share, self._ranks, self._seed = size, length, position, share, ranks, seed
-        self._epoch, self._order = -1, torch.empty(0)
+        self._epoch, self._order = -1, torch.empty(0, device="cpu")
 
     def __len__(self) -> int:
         return self._length
@@ -57,7 +57,7 @@ class SiteSampler(torch.utils.data.Sampler[int]):
             return offset
         if epoch != self._epoch:
             generator = torch.Generator().manual_seed(1_000_003 * self._seed + epoch)
-            self._epoch, self._order = epoch, torch.randperm(self._size, generator=generator)
+            self._epoch, self._order = epoch, torch.randperm(self._size, generator=generator, device="cpu")
         return int(self._order[offset])
 
 

@@ -7,6 +7,7 @@ its own change and take the other sites'. If the training thread does not arrive
 from __future__ import annotations
 
 import collections
+import contextlib
 import ctypes
 import dataclasses
 import json
@@ -14,7 +15,7 @@ import math
 import statistics
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -28,6 +29,7 @@ _POLL_S = 0.25
 _GRACE = 2  # a step of the session waits for this many steps of a typical site
 _LONE_OVERHEAD = 0.05  # the fraction of its time that a site on its own spends on exchanges
 _FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
+_MIN_BYTES_PER_S = 10_000  # a transfer at this rate never times out
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,6 +63,55 @@ class Settings:
     target_samples: int | None  # at which this site considers the job finished
     min_sites: int
     timeout_s: float
+    checkpoint_job: str  # the name of the job that has saved the model, if any
+
+
+class _SharedModel:
+    """The last shared model. It outlives the session, so that it can be saved after a failure."""
+
+    def __init__(self, parameters: Mapping[str, torch.Tensor]) -> None:
+        sizes = [tensor.numel() for tensor in parameters.values()]
+        self._flat = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
+        self._tensors = {name: part.view(parameters[name].shape) for name, part in zip(parameters, self._flat.split(sizes))}
+        self._generation = self._samples = 0
+        self._lock = threading.Lock()
+
+    def update(self, session: Session, samples: int) -> None:
+        """Copy the session's shared model if it has changed. A reader postpones this, because it must not hold up the rounds."""
+        if (session.generation, samples) == (self._generation, self._samples) or not self._lock.acquire(blocking=False):
+            return
+        try:
+            session._call(library.tacit_copy_shared_model, self._flat.data_ptr(), len(self._flat))
+            self._generation, self._samples = session.generation, samples
+        finally:
+            self._lock.release()
+
+    def set_final(self, parameters: Mapping[str, torch.Tensor], samples: int) -> None:
+        with self._lock:
+            self._flat, self._tensors, self._samples = self._flat.new_empty(0), dict(parameters), samples
+
+    @contextlib.contextmanager
+    def read(self) -> Iterator[tuple[Mapping[str, torch.Tensor], int]]:
+        """Yield the parameters, which are valid within the block, and the samples that they have been trained on."""
+        with self._lock:
+            yield self._tensors, self._samples
+
+
+class _TimeoutClock:
+    """A clock for timeouts that stands still during a transfer, and runs more slowly if that is below the minimum rate."""
+
+    def __init__(self) -> None:
+        self._bytes, self._counted_s, self._stopped_s = 0, time.monotonic(), 0.0
+
+    def now(self) -> float:
+        return time.monotonic() - self._stopped_s
+
+    def count(self, total_bytes: int, is_awaited: bool) -> None:
+        if is_awaited and total_bytes == self._bytes:
+            return
+        if is_awaited and total_bytes > self._bytes:
+            self._stopped_s += min(time.monotonic() - self._counted_s, (total_bytes - self._bytes) / _MIN_BYTES_PER_S)
+        self._bytes, self._counted_s = total_bytes, time.monotonic()
 
 
 class SiteThread:
@@ -78,6 +129,7 @@ class SiteThread:
         self._tensors, self._settings = tensors, settings
         self._session: Session | None = None
         self._callback = _native.InterruptCallback(lambda _: self._poll())
+        self.shared, self.clock = _SharedModel(tensors[Role.PARAMETERS]), _TimeoutClock()
         self._changed = threading.Condition()  # guards the attributes below
         self.samples = samples  # of all sites, in the shared model
         self.returned_at = 0  # `samples` when this site last joined, or recovered from a stall
@@ -88,8 +140,8 @@ class SiteThread:
         self._offer: Offer | None = None
         self._is_claimed = False
         self._pending = Offer()  # becomes part of the next offer
-        self._snapshot: tuple[dict[str, torch.Tensor], int] | None = None
-        self._wants_snapshot = self._is_finishing = self._has_ended = self._is_closing = False
+        self._wants_next_step = self._is_finishing = self._is_closing = False
+        self._has_foreign_model = settings.checkpoint_job not in ("", settings.backend["job_name"])
         self._error: BaseException | None = None
         self._step_times: collections.deque[float] = collections.deque(maxlen=9)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
@@ -115,12 +167,12 @@ class SiteThread:
         if self._problem:
             return self._problem
         if not self.status.get("has_quorum", True):
-            return "the sites that it can reach are not a majority; see the output of the others"
+            return ("the sites that it can reach are not a majority. Check the network, and restart any failed site from its "
+                    f"checkpoint or with TACIT_JOB_NAME={self.status['job_name']}")
         if len(sites) < self._settings.min_sites:
             return f"the job has {len(sites)} of the {self._settings.min_sites} sites that min_sites requires"
         # A site that has finished waits for as long as the others train.
-        is_overdue = not self._is_finishing and time.monotonic() > self._active_s + self._settings.backend["timeout_s"]
-        return "a round or a transfer of the model is taking long" if is_overdue else ""
+        return "a round or a transfer of the model is taking long" if self._is_overdue() and not self._is_finishing else ""
 
     def claim(self, wait_s: float = 0) -> Offer | None:
         """Return the current offer, if any. The copy of the model then belongs to the caller until `release`."""
@@ -144,22 +196,20 @@ class SiteThread:
     def count_wait(self, seconds: float) -> None:
         self._waited_s += seconds
 
-    def snapshot(self, wait_s: float, serves_offers: bool) -> tuple[dict[str, torch.Tensor], int] | None:
-        """Return a copy of the shared model and its samples.
-
-        If none is ready, a caller that serves offers gets None, and must serve any offer and ask again. Others get an error.
-        """
+    def hurry(self) -> None:
+        """End the pause between the rounds of a site on its own, and let `await_step` wait for the current step."""
         with self._changed:
-            self._wants_snapshot = self._snapshot is None
+            self._wants_next_step = True
             self._changed.notify_all()
-            self._changed.wait_for(lambda: self._snapshot or self._has_ended or self._error or (serves_offers and self._offer),
-                                   wait_s)
-            if self._has_ended:
-                return self._tensors[Role.PARAMETERS], self.samples
-            snapshot, self._snapshot = self._snapshot, None
-            if snapshot is None and not serves_offers:
-                raise self._error or TimeoutError(f"the shared model was unavailable for {wait_s:g} s: {self.obstacle()}")
-            return snapshot
+
+    def await_step(self, wait_s: float, serves_offers: bool) -> bool:
+        """Return whether `shared` is as recent as it will get. Otherwise the caller should serve any offer and ask again."""
+        def is_ready() -> bool:
+            return bool(not self._wants_next_step or self._is_finishing or self._error or self.obstacle())
+
+        with self._changed:
+            self._changed.wait_for(lambda: is_ready() or (serves_offers and self._offer), wait_s)
+            return is_ready()
 
     def finish(self) -> None:
         """Report that the script has made its last step. Offers continue until the final one."""
@@ -180,8 +230,9 @@ class SiteThread:
     def describe_job(self) -> str:
         own = next(site for site in self.status["sites"] if site["rank"] == self.status["rank"])
         others = [name for name in self.site_names() if name != own["name"]]
-        action = f"has joined {', '.join(others)}" if others else "has started a job"
-        return f"site {own['name']} {action} at sample {self.samples}, and listens on {self.status['listener']}"
+        action = f"has joined {', '.join(others)} in" if others else "has started"
+        return (f"site {own['name']} {action} job {self.status['job_name']} at sample {self.samples}, and listens on "
+                f"{self.status['listener']}")
 
     def data_share(self) -> tuple[float, float]:
         """Return this site's interval when [0, 1) is divided among the training sites in proportion to their speeds."""
@@ -200,7 +251,7 @@ class SiteThread:
         try:
             while not self._run_session():
                 pass
-            self._has_ended = True
+            self.shared.set_final(self._tensors[Role.PARAMETERS], self.samples)
             self._make_offer(Offer(takes=True, discards=True, is_final=True))
         except BaseException as error:
             with self._changed:
@@ -233,16 +284,17 @@ class SiteThread:
         arguments = dict(self._settings.backend)
         if self.status.get("is_running"):  # it must not start a second job
             known = [site["address"] for site in self.status["sites"] if site["rank"] != self.status["rank"] and site["address"]]
-            arguments.update(rank=self.status["rank"], join=",".join(filter(None, [arguments["join"], *known])))
+            arguments.update(rank=self.status["rank"], job_name=self.status["job_name"],
+                             join=",".join(filter(None, [arguments["join"], *known])))
         spec = "site(" + ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items()) + ")"
-        begin, reported = time.monotonic(), set()
+        begin, reported = self.clock.now(), set()
         while True:
             try:
                 self._start_session(spec)
                 return True
             except (PeerLostError, TimeoutError) as error:
                 self._close_session()
-                waited_s, self._problem = time.monotonic() - begin, str(error)
+                waited_s, self._problem = self.clock.now() - begin, str(error)
                 if self._is_finishing and waited_s > min(_FINAL_REJOIN_S, self._settings.timeout_s):
                     return False
                 if self._is_closing or waited_s > self._settings.timeout_s:
@@ -255,6 +307,10 @@ class SiteThread:
 
     def _start_session(self, spec: str) -> None:
         session = self._session = self._settings.make_session(spec)
+        if self._has_foreign_model and session.is_joining:
+            self.samples = 0  # so that it cannot replace the job's model
+            self._warn_once("checkpoint", f"the checkpoint belongs to job {self._settings.checkpoint_job}, so its weights are "
+                            f"replaced with those of job {self._settings.backend['job_name']}")
         keys = {"total_samples": str(self.samples)} | {f"require.{key}": text for key, text in self._settings.required.items()}
         for key, value in keys.items():
             check(library.tacit_set(session._handle, key.encode(), value.encode()))
@@ -263,8 +319,9 @@ class SiteThread:
         check(library.tacit_set_interrupt_callback(session._handle, self._callback, None))
         self._problem = "it is joining the job"
         session._call(library.tacit_start)
-        self._problem = ""
+        self._problem, self._has_foreign_model = "", False
         self._observe(force=True)
+        self.shared.update(session, self.samples)
         self.returned_at = self.samples
 
     def _close_session(self) -> None:
@@ -274,8 +331,6 @@ class SiteThread:
 
     def _step(self) -> None:
         session = self._active_session
-        if self._wants_snapshot:
-            self._take_snapshot()
         self._report_work(Steps())
         generation = session.generation
         if session.begin_step(self.lr):
@@ -293,6 +348,10 @@ class SiteThread:
             self._defer(Offer(takes=has_round, discards=is_rejected, resets=is_rejected))
         self._defer(Offer(takes=session.generation != generation, discards=StepFlag.MODEL_REPLACED in session.step_flags))
         self._observe(force=session.generation != generation)
+        self.shared.update(session, self.samples)
+        with self._changed:
+            self._wants_next_step = False
+            self._changed.notify_all()
 
     def _end(self) -> None:
         if self._is_finishing:
@@ -307,6 +366,9 @@ class SiteThread:
     def _holds_up_the_end(self) -> bool:
         others = [site for site in self._members() if site["rank"] != self.status["rank"]]
         return self._is_stalled() and bool(others) and all(site.get("report", {}).get("state") == "finished" for site in others)
+
+    def _is_overdue(self) -> bool:
+        return bool(time.monotonic() > self._active_s + self._settings.backend["timeout_s"])
 
     def _is_stalled(self) -> bool:
         return bool(time.monotonic() > self._stepped_s + self._settings.backend["timeout_s"] + self._own_step_s())
@@ -340,16 +402,7 @@ class SiteThread:
 
     def _sleep(self, seconds: float) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self._wants_snapshot or self._is_finishing or self._is_closing, seconds)
-
-    def _take_snapshot(self) -> None:
-        session = self._active_session
-        session.average_model()
-        shared = {name: tensor.clone() for name, tensor in self._tensors[Role.PARAMETERS].items()}
-        session.restore_model()
-        with self._changed:
-            self._snapshot, self._wants_snapshot = (shared, self.samples), False
-            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._wants_next_step or self._is_finishing or self._is_closing, seconds)
 
     def _report_work(self, steps: Steps) -> None:
         overhead_s, self._overhead_s = (self._overhead_s, 0.0) if steps.count else (0.0, self._overhead_s)
@@ -399,9 +452,13 @@ class SiteThread:
         status = json.loads(text.value or b"{}")
         if status.get("is_running"):
             self.status = status
+            self.clock.count(sum(site.get("received_bytes", 0) for site in self._members()),
+                             is_awaited=bool(self._problem) or self._is_overdue())
             self._compare_sites()
 
     def _compare_sites(self) -> None:
+        for mismatch in self.status["other_jobs"].values():
+            self._warn_once(mismatch, mismatch)
         for site in self._members():
             name, report = site["name"], site.get("report")
             if not report or site["rank"] == self.status["rank"]:

@@ -139,7 +139,6 @@ class Optimizer(torch.optim.Optimizer):
         if not self._parameters:
             raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers before wrapping")
         self._state_names = _state_names(optimizer) if _sets_optimizer_state(method) else []
-        self._state_is_lazy = not optimizer.state  # created in its first step
         self._state_was_probed = False
         self._step_wrapped: Callable[..., object] = lambda *closure: optimizer.step(*closure)  # schedulers replace `step`
         self.session = Session(method, steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend,
@@ -547,7 +546,7 @@ class Optimizer(torch.optim.Optimizer):
                 if isinstance(state.get("step"), torch.Tensor):  # Adam's bias correction must restart with its moments
                     state["step"].zero_()
         if StepFlag.RESTORED in flags:
-            self._reset_state()
+            self._masters.reset_optimizer()
 
     def _update(self, *closure: Callable[[], object]) -> None:
         self._monitor.expects_step = True
@@ -555,18 +554,6 @@ class Optimizer(torch.optim.Optimizer):
             self._step_wrapped(*closure)
         finally:
             self._monitor.expects_step = False
-
-    def _reset_state(self) -> None:
-        """Clear the wrapped optimizer's state, which a rejected update may have corrupted."""
-        if self._state_is_lazy and not self._masters.is_explicit:
-            self.optimizer.state.clear()
-        else:
-            masters = set(map(id, self._masters.synchronized.values()))
-            for state in self.optimizer.state.values():
-                for value in state.values():
-                    if isinstance(value, torch.Tensor) and id(value) not in masters:
-                        value.zero_()
-        self._masters.refresh()
 
     def _report_replaced_weights(self) -> None:
         if (changed := self._monitor.weights_replaced()) is not None:

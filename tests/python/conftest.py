@@ -5,6 +5,8 @@ import pathlib
 import signal
 import sys
 
+import pytest
+
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 os.environ.setdefault("TACIT_PROGRAM", str(ROOT / "build/ci/tacit"))
@@ -17,3 +19,11 @@ os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without 
 
 # A background job inherits SIGINT as ignored and passes that on, so its ranks would never raise KeyboardInterrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    from sites import Cluster  # it reads the variables above
+
+    with Cluster(tmp_path) as result:
+        yield result

@@ -67,4 +67,4 @@ def inject_faults(directory, seed, count):
             assert all(site.recent("loss")[-1]["loss"] < 0.4 for site in sites), cluster.describe()
         cluster.finish(*sites)
         return {**counts, "compared models": cluster.check_shared_models(),
-                "jobs started": sites[0].output.count("has started a job")}
+                "jobs started": sites[0].output.count("has started job")}

@@ -12,15 +12,9 @@ import torch
 from safetensors.torch import load_file
 
 from site_frameworks import language_model
-from sites import Cluster, wait_until
+from sites import wait_until
 
 EXAMPLES = pathlib.Path(__file__).resolve().parents[2] / "examples/sites"
-
-
-@pytest.fixture
-def cluster(tmp_path):
-    with Cluster(tmp_path) as result:
-        yield result
 
 
 def are_equal(first, *others):
@@ -99,7 +93,7 @@ def test_example_trains_one_model_and_resumes(cluster, script, load):
 
     first.program = [EXAMPLES / script, "--steps=1500"]
     output = results_of(cluster, [first.start()])[0]
-    assert int(re.findall(r"has started a job at sample (\d+)", output)[-1]) >= 1200 * 32 * first.ranks
+    assert int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) >= 1200 * 32 * first.ranks
 
 
 @pytest.mark.full
@@ -116,7 +110,7 @@ def test_trainer_example(cluster, tmp_path):
     sites[1].program = [*program, "--sequences=2400"]
     cluster.sites = {"b": sites[1], "a": sites[0]}  # the second one starts the job
     output = results_of(cluster, [sites[1].start()])[0]
-    assert int(re.findall(r"has started a job at sample (\d+)", output)[-1]) >= 2000
+    assert int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) >= 2000
 
 
 @pytest.mark.full

@@ -71,6 +71,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
     while not site.finished and not site._ranks.broadcast((directory / "stop").exists()):
         while (directory / "pause").exists():
             time.sleep(0.05)
+        if (directory / "leave").exists():
+            return site.close()
         inputs = torch.randn(16, 32, dtype=frozen.weight.dtype)
         optimizer.zero_grad()
         loss = (trained(inputs) - inputs[:, :7]).square().mean()
@@ -176,6 +178,8 @@ class Site:
     Attributes:
         accepts: Whether other sites can connect to it.
         is_cut_off: Whether all of its traffic is held up.
+        bytes_per_s: The limit for each of its connections and directions, if any.
+        variables: Further environment variables.
     """
 
     def __init__(self, cluster, name, ranks, accepts, program, options):
@@ -185,6 +189,7 @@ class Site:
         self.directory.mkdir()
         self.port, self.proxy_port = free_port(), free_port()
         self.is_cut_off, self.processes, self.secret = False, [], SECRET
+        self.bytes_per_s, self.variables = None, {}
         self.events, self._read_bytes, self.started = [], 0, 0.0
 
     def start(self):
@@ -192,7 +197,7 @@ class Site:
         join = "" if self is first else f"127.0.0.1:{first.proxy_port}"
         environment = os.environ | {"TACIT_SECRET": self.secret, "TACIT_SITE": self.name, "TACIT_PORT": str(self.port),
                                     "TACIT_JOIN": join, "TACIT_ADVERTISE": f"127.0.0.1:{self.proxy_port}",
-                                    "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+                                    "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"} | self.variables
         self.started = time.time()
         for path in self.directory.glob("*.pid"):
             path.write_text("")
@@ -229,6 +234,10 @@ class Site:
     @property
     def output(self):
         return (self.directory / "output").read_text()
+
+    @property
+    def job_name(self):
+        return self.recent("job_name", 0)[-1]["job_name"]
 
     def send_signal(self, number):
         for pid in self.pids if self.is_running() else ():
@@ -376,6 +385,9 @@ class Cluster:
                 self._sent[writer] += len(data)
                 writer.write(data)
                 await writer.drain()
+                for site in ends:
+                    if site.bytes_per_s:
+                        await asyncio.sleep(len(data) / site.bytes_per_s)
         await self._pass_partition(ends)
         writer.close()
 

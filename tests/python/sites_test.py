@@ -21,12 +21,6 @@ DILOCO = '''schedule = "every(8)"
 outer = "nesterov(lr=0.7, momentum=0.5)"'''
 
 
-@pytest.fixture
-def cluster(tmp_path):
-    with Cluster(tmp_path) as result:
-        yield result
-
-
 def generations(site, since):
     return {event["generation"] for event in site.recent("generation", since)}
 
@@ -62,7 +56,7 @@ def test_sites_learn_one_model_through_a_restart(cluster, options):
 
 
 def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(cluster):
-    first, second = cluster.add("a", save_every=10**9), cluster.add("b", accepts=False, save_every=10**9)
+    first, second = cluster.add("a", save_every=10**9, job_name="run-7"), cluster.add("b", accepts=False, save_every=10**9)
     cluster.await_training(first, second)
     second.kill()
     cluster.await_training(first)
@@ -72,7 +66,7 @@ def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(clus
     samples = last(second)
     cluster.await_training(first.start(), second)
     assert first.recent("samples")[0]["samples"] >= samples  # it has no checkpoint, so it got the waiting site's model
-    assert int(re.search(r"site a has joined b at sample (\d+)", first.output)[1]) >= samples
+    assert int(re.search(r"site a has joined b in job run-7 at sample (\d+)", first.output)[1]) >= samples
     cluster.finish(first, second)
 
 
@@ -91,7 +85,7 @@ def test_only_the_first_of_two_sites_trains_during_a_partition(cluster):
 
 
 def test_a_first_site_that_restarts_during_a_partition_merges_with_the_job(cluster):
-    first, *others = sites = [cluster.add(name) for name in "abc"]
+    first, *others = sites = [cluster.add(name, save_every=5) for name in "abc"]
     cluster.await_training(*sites)
     first.kill()
     first.is_cut_off = True
@@ -105,7 +99,7 @@ def test_a_first_site_that_restarts_during_a_partition_merges_with_the_job(clust
 
 
 def test_a_site_joins_although_only_the_coordinator_can_dial(cluster):
-    first, second = cluster.add("a"), cluster.add("b", accepts=False)
+    first, second = cluster.add("a", save_every=5), cluster.add("b", accepts=False)
     cluster.await_training(first, second)
     first.kill()
     cluster.await_training(first.start(), second)  # the second site is now the coordinator
@@ -251,7 +245,7 @@ def test_a_job_restarts_from_any_checkpoint_with_another_number_of_sites(tmp_pat
         cluster.await_training(*sites)
         wait_until(lambda: last(sites[2]) > 16 * 400, 60)
     with Cluster(tmp_path / "after") as cluster:
-        first, second = cluster.add("d", min_sites=2), cluster.add("e", start=False)
+        first, second = cluster.add("d", min_sites=2, job_name=sites[2].job_name), cluster.add("e", start=False)
         shutil.copy(sites[2].directory / "checkpoint.pt", second.directory)
         cluster.await_training(first, second.start())
         assert first.recent("samples")[0]["samples"] >= sites[2].recent("samples")[-2]["samples"]

@@ -33,7 +33,7 @@ class SiteCallback(Callback):
     def __init__(self, **options: Any) -> None:
         self._options = options
         self._shared = contextlib.ExitStack()  # open during validation
-        self._resumed: dict[str, int] | None = None
+        self._resumed: dict[str, Any] | None = None
         self._loader: Any = None
         self.site: Site | None = None
 
@@ -91,8 +91,9 @@ class SiteCallback(Callback):
         """Replace the checkpoint's weights with those of the shared model."""
         if self.site is None:
             return
-        with self.site.shared_model():
-            if not self.site.holds_shared_model:  # training has failed
+        # After an exception, the other ranks may be gone.
+        with self.site.shared_model(only_rank_0=trainer.interrupted and not self.site._model.is_sharded):
+            if not self.site.holds_shared_model:
                 return
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
             checkpoint[key] = {name: value.detach().to("cpu", copy=True) if hasattr(value, "detach") else value

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pathlib
 import tempfile
 from collections.abc import Callable
@@ -44,6 +45,9 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
         for name, value in objects.items():
             value.load_state_dict(saved[name])
     options.setdefault("state", saved.get("site"))
+    starts_job = not options.get("join", os.environ.get("TACIT_JOIN"))
+    if starts_job and not options["state"] and not os.environ.get("TACIT_JOB_NAME"):
+        options.setdefault("job_name", _job_name_of_run())
     site = Site(model, optimizer, **options)
 
     def report(metrics: dict[str, Any]) -> None:
@@ -55,3 +59,12 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
             ray.train.report(metrics, checkpoint=ray.train.Checkpoint.from_directory(directory) if is_first else None)
 
     return site, report
+
+
+def _job_name_of_run() -> str | None:
+    """Return a name that is unique to the trainer and survives restarts of its workers, if this release of Ray provides one."""
+    try:
+        from ray.train.v2._internal.execution.context import get_train_context
+        return f"ray-{get_train_context().train_run_context.run_id[:8]}"
+    except (ImportError, AttributeError, RuntimeError):
+        return None

@@ -45,6 +45,9 @@ class ProcessBackend : public Backend {
     }
   }
 
+  // Returns what messages call one of members(), such as "rank 3".
+  [[nodiscard]] virtual std::string member_name(int member) const { return "rank " + std::to_string(member); }
+
   // Sets a function that is called about every 100 ms on a thread that blocks in this backend. It may be
   // empty. Backends that cannot interrupt a wait ignore it.
   void set_poll_callback(std::function<void()> callback) { poll_callback_ = std::move(callback); }

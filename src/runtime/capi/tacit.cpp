@@ -421,6 +421,11 @@ long long tacit_total_samples(const tacit_session* session) {
   return session->loop ? session->loop->total_samples() : session->settings.total_samples;
 }
 
+// NOLINTNEXTLINE(readability-non-const-parameter): it is written through the Buffer
+int tacit_copy_shared_model(tacit_session* session, float* to, size_t count) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.copy_shared_model({to, count}); });
+}
+
 int tacit_exchange_status(tacit_session* session, const char* report, const char** json) {
   *json = nullptr;
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {

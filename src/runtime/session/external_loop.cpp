@@ -288,8 +288,11 @@ void ExternalLoop::connect(Engine& engine) {
   own_model_.reset();
   joined_model_.reset();
   replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());
-  if (exchanges_models_ && settings_.guard)
-    guard_.emplace(storage_, engine, backend_.members(), summary_.info.warnings);
+  if (exchanges_models_ && settings_.guard) {
+    std::vector<std::string> names;
+    for (const int member : backend_.members()) names.push_back(backend_.member_name(member));
+    guard_.emplace(storage_, engine, std::move(names), summary_.info.warnings);
+  }
   if (!gradient_format_) return;
   const auto weight = static_cast<double>(std::max(1L, settings_.batch_size));
   averager_.emplace(

@@ -94,6 +94,8 @@ class ExternalLoop final : private ModelStorage, private Sink {
   [[nodiscard]] long long total_samples() const {
     return trainer_ ? trainer_->node().total_samples() : total_samples_;
   }
+  // On a site, copies the shared model. Between steps; does not communicate.
+  void copy_shared_model(Buffer to);
   // Returns whether all ranks' gradients were finite, if the current step has exchanged them.
   [[nodiscard]] bool all_finite() const { return all_finite_; }
   // Returns whether the current step has replaced the script's gradients.

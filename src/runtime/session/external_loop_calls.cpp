@@ -68,8 +68,11 @@ std::optional<long> resolve_resume(RunOptions& options, Backend& backend) {
 void resolve_length(RunOptions& options, const RunConfig& run) {
   constexpr long unbounded_steps = 1'000'000'000'000, default_log_every = 100;
   if (options.output_dir.empty() && options.log_every == 0) options.log_every = RunOptions::never;
-  if (options.steps > 0) return;
-  if (run.method.schedule->depends_on_run_length({0, run.model.steps_per_epoch, run.backend.nodes()}))
+  const bool needs_length =
+      run.method.schedule->depends_on_run_length({0, run.model.steps_per_epoch, run.backend.nodes()});
+  // Sites with different batch sizes have different lengths, so they must agree only if that matters.
+  if (options.steps > 0 && (needs_length || !run.method.is_time_based)) return;
+  if (needs_length)
     fail("steps: {} needs the total number of steps; pass steps=...", print(run.method.recipe.schedule));
   options.endless = true;
   options.steps = unbounded_steps;
@@ -162,7 +165,9 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
 ExternalLoop::~ExternalLoop() {
   try {
     if (stage_ == Stage::round_started) run_until_script();  // the other ranks need this step's round
-    if (stage_ != Stage::ended) try_on_engine([this] { throw Error(exited_early()); });
+    if (stage_ == Stage::ended) return;
+    if (method_.is_time_based) backend_.interrupt("it has left the job");  // which is not a failure
+    try_on_engine([this] { throw Error(exited_early()); });
   } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the other ranks have been notified
   }
 }
@@ -447,6 +452,17 @@ void ExternalLoop::average() {
     // Weights that the script has just loaded are newer than the shared model.
     if (node.shared_model().size > 0 && !model_replaced_)
       storage_.put(Role::parameters, 0, node.shared_model());
+  });
+}
+
+void ExternalLoop::copy_shared_model(Buffer to) {
+  if (!method_.is_time_based) fail<ErrorKind::call_order>("only a site can copy the shared model");
+  if (to.size != settings_.layout.size())
+    fail<ErrorKind::invalid_argument>("the model has {} parameters, not {}", settings_.layout.size(),
+                                      to.size);
+  call_between_steps("copy the shared model", [&] {
+    const Buffer shared = trainer_->node().shared_model();
+    shared.size > 0 ? engine_->ops().copy(shared, to) : storage_.fetch(Role::parameters, 0, to);
   });
 }
 

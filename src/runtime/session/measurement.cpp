@@ -140,8 +140,9 @@ void Measurement::open(long step) {
   }
   const Buffer both{average_.data, average_.size + moments_.size};
   const bool sends_model = shared.size == 0 && !node_.is_in_storage();
-  request_ =
-      engine_.all_reduce({Channel::measure, tag_, sends_model ? both : moments_, {}, {0, 1, engine_.size()}});
+  const double weight = sends_model || num_means_ == 0 || ops_.all_finite(moments_) ? 1 : 0;
+  request_ = engine_.all_reduce(
+      {Channel::measure, tag_, sends_model ? both : moments_, {}, {0, 1, engine_.size()}, weight});
 }
 
 void Measurement::fetch_model_buffers() {

@@ -64,14 +64,15 @@ void Replica::average_parameters(Parameters& parameters) {
   }
 }
 
-// Variances are averaged as second moments, which includes the spread of the ranks' means.
+// Variances are averaged as second moments, which includes the spread of the ranks' means. A bad batch
+// leaves a rank's statistics non-finite, although its update is discarded.
 void Replica::average_statistics() {
   if (statistics_.size == 0) return;
   std::vector<float> values(statistics_.size);
   ops_.read(fetch_statistics(), values);
   to_mean_squares(values);
   ops_.write(values, statistics_);
-  all_reduce(statistics_, {});
+  all_reduce(statistics_, {}, ops_.all_finite(statistics_) ? 1 : 0);
   ops_.read(statistics_, values);
   to_variances(values);
   ops_.write(values, statistics_);

@@ -95,6 +95,8 @@ void Resync::read_reports() {
   for (const Report& report : reports_)
     interrupted_generation = std::max(interrupted_generation, report.completed_generation);
   newest_ = &*std::ranges::max_element(reports_, {}, precedence);
+  if (newest_->joined != 0 && newest_->samples == 0)
+    fail<ErrorKind::peer_lost>("all sites that held the job's model left before this site had received it");
   bool models_agree = method_.recipe.group_size == 1;
   const Report* leader = nullptr;
   for (const Report& report : reports_) {

@@ -21,9 +21,9 @@ constexpr int peers_per_side = 4;  // on a ring of the ranks, so that a check co
 
 }  // namespace
 
-UpdateGuard::UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<int> members,
+UpdateGuard::UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<std::string> names,
                          std::vector<std::string>& warnings)
-    : storage_(storage), engine_(engine), members_(std::move(members)), warnings_(warnings) {
+    : storage_(storage), engine_(engine), names_(std::move(names)), warnings_(warnings) {
   for (int rank = 0; rank < engine.size(); ++rank) {
     const int distance = std::abs(rank - engine.rank());
     if (distance > 0 && std::min(distance, engine.size() - distance) <= peers_per_side)
@@ -69,9 +69,9 @@ bool UpdateGuard::accepts(long step, const UpdateNorm& update) {
   }
   if (++rejections_in_a_row_ == max_rejections_in_a_row) {
     fail(
-        "rank {}: its last {} updates were all non-finite or outsized. Check this rank's learning rate, data "
+        "{}: its last {} updates were all non-finite or outsized. Check its learning rate, data "
         "and hardware. If such updates are intended, set guard=False",
-        members_[static_cast<std::size_t>(engine_.rank())], max_rejections_in_a_row);
+        names_[static_cast<std::size_t>(engine_.rank())], max_rejections_in_a_row);
   }
   warnings_.push_back(describe(own));
   return false;
@@ -121,12 +121,12 @@ std::string UpdateGuard::describe(std::size_t index) const {
   const int rank = index < peers_.size() ? peers_[index] : engine_.rank();
   const std::string problem =
       std::isfinite(norm)
-          ? fmt::format("has norm {:.3g}, over {} times that of the other ranks", norm, outlier_ratio)
+          ? fmt::format("has norm {:.3g}, over {} times that of the others", norm, outlier_ratio)
           : "is not finite";
   return fmt::format(
-      "the update of rank {} at step {} {}. It was discarded, and that rank continues from the last "
+      "the update of {0} at step {1} {2}. It was discarded, and {0} continues from the last "
       "synchronized model. Check its learning rate, data and hardware",
-      members_[static_cast<std::size_t>(rank)], step_ + 1, problem);
+      names_[static_cast<std::size_t>(rank)], step_ + 1, problem);
 }
 
 }  // namespace tacit

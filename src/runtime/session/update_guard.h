@@ -16,8 +16,8 @@ namespace tacit {
 // barrier.
 class UpdateGuard {
  public:
-  // The references must outlive the guard. `members` are the rank numbers to use in errors and `warnings`.
-  UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<int> members,
+  // The references must outlive the guard. `names` identify the ranks in errors and `warnings`.
+  UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<std::string> names,
               std::vector<std::string>& warnings);
 
   // Returns whether the update may be sent. All ranks must call this in the same steps. Throws Error if this
@@ -46,7 +46,7 @@ class UpdateGuard {
 
   ModelStorage& storage_;
   Engine& engine_;
-  const std::vector<int> members_;
+  const std::vector<std::string> names_;
   std::vector<std::string>& warnings_;
   std::vector<int> peers_;
   std::vector<Report> reports_;  // of `peers_`, then this rank's

@@ -41,6 +41,8 @@ Variables shared_variables(const Settings& settings, int restart) {
   variables["MASTER_ADDR"] = settings.master_address;
   variables["MASTER_PORT"] = std::to_string(port);
   variables["TACIT_LAUNCH"] = "1";
+  static const std::string launch_id = random_hex(8);
+  variables["TACIT_LAUNCH_ID"] = launch_id;
   variables["TACIT_RESTART"] = std::to_string(restart);
   if (separate_launchers) return variables;
   variables["TACIT_JOB"] = random_hex(8);

@@ -49,7 +49,8 @@ std::string summarize_job(const ordered_json& status) {
     if (state_of(site) == "training") speed += std::fmax(0, number(site, "/report/samples_per_s"));
   }
   return fmt::format(
-      "{} site{}, {:.0f} samples, {} samples/s.{}", members, members == 1 ? "" : "s", samples, amount(speed),
+      "Job {}: {} site{}, {:.0f} samples, {} samples/s.{}", status.at("job_name").get<std::string>(), members,
+      members == 1 ? "" : "s", samples, amount(speed),
       status.at("has_quorum").get<bool>() ? "" : " This site is waiting for a majority of them.");
 }
 
@@ -89,6 +90,8 @@ std::vector<std::string> connection_problems(const ordered_json& status) {
                                      from["cannot_dial"][target].get<std::string>(), fix));
     }
   }
+  for (const ordered_json& mismatch : status.at("other_jobs"))
+    problems.push_back(fmt::format("Refused: {}.", mismatch.get<std::string>()));
   return problems;
 }
 

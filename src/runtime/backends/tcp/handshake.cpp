@@ -18,7 +18,7 @@ using FixedString = std::array<char, 48>;
 
 struct PeerIdentity {
   std::uint64_t pid = 0, incarnation = 0, started_ms = 0;
-  FixedString host{}, coordinator{}, listener{};
+  FixedString host{}, coordinator{}, listener{}, job_name{};
   std::uint16_t coordinator_port = 0, listener_port = 0, coordinator_rank = 0, has_quorum = 0;
 };
 static_assert(sizeof(PeerIdentity) + sizeof(Hash) == proof_bytes);
@@ -45,6 +45,7 @@ PeerIdentity identity_of(const Hello& hello) {
           to_fixed(hello.host),
           to_fixed(hello.coordinator.address),
           to_fixed(hello.listener.address),
+          to_fixed(hello.job_name),
           narrow(hello.coordinator.port),
           narrow(hello.listener.port),
           narrow(hello.coordinator_rank),
@@ -91,6 +92,7 @@ void Handshake::read_identity(ByteSpan received) {
   peer_.coordinator = {sanitized(identity.coordinator), identity.coordinator_port};
   peer_.coordinator_rank = identity.coordinator_rank;
   peer_.listener = {sanitized(identity.listener), identity.listener_port};
+  peer_.job_name = sanitized(identity.job_name);
   peer_.started_ms = identity.started_ms;
   peer_.has_quorum = identity.has_quorum != 0;
 }
@@ -150,7 +152,7 @@ Rejection ServerHandshake::on_hello(ByteSpan received, const Hello& local) {
   std::copy(received.begin(), received.end(), hello_.begin());
   static_cast<HelloHeader&>(peer_) = load_value<HelloHeader>(received, 0);
   if (peer_.job != local.job) return Rejection::job;
-  if (peer_.purpose > ConnectionKind::status) return Rejection::garbage;
+  if (peer_.purpose > ConnectionKind::departure) return Rejection::garbage;
   local_ = local;
   store_with_nonce(local, response_);
   sign("answerer", std::span(response_).subspan(hello_bytes));

@@ -13,12 +13,12 @@
 
 namespace tacit::tcp {
 
-inline constexpr std::uint32_t protocol_version = 11;
+inline constexpr std::uint32_t protocol_version = 12;
 inline constexpr std::size_t preamble_bytes = 16;  // the same in all versions, to detect a mismatch
 inline constexpr std::size_t hello_bytes = 136;
 inline constexpr std::size_t response_bytes = 168;
-inline constexpr std::size_t proof_bytes = 208;
-inline constexpr std::size_t verdict_bytes = 212;
+inline constexpr std::size_t proof_bytes = 256;
+inline constexpr std::size_t verdict_bytes = 260;
 
 using Hash = std::array<std::byte, 32>;
 using ByteSpan = std::span<const std::byte>;
@@ -27,10 +27,11 @@ Hash sha256(std::string_view text);
 enum class ConnectionKind : std::uint16_t {
   control,
   data,
-  join,      // a control connection to a running job
-  probe,     // asks whether the job is running; in a response, the server does not know yet
-  callback,  // stays idle until the server uses it to connect to the client; see Dialer::add_callback
-  status,    // requests the status of a job of sites
+  join,       // a control connection to a running job
+  probe,      // asks whether the job is running; in a response, the server does not know yet
+  callback,   // stays idle until the server uses it to connect to the client; see Dialer::add_callback
+  status,     // requests the status of a job of sites
+  departure,  // announces that the client, a site, has left its job
 };
 
 enum class Rejection : std::uint32_t {
@@ -72,6 +73,7 @@ struct Hello : HelloHeader {
   Endpoint coordinator;           // its port is set if the job is running
   int coordinator_rank = 0;
   // Set only by sites.
+  std::string job_name;          // empty until the site knows its job
   Endpoint listener;             // its address is empty unless one is advertised
   std::uint64_t started_ms = 0;  // the Unix time at which the running job was started
   bool has_quorum = false;

@@ -28,7 +28,10 @@ Membership::Membership(int rank, int size, std::function<void()> poll, bool is_o
 void Membership::set_member(int rank, const Member& member, int port) {
   const std::lock_guard lock(mutex_);
   Entry& entry = entries_[static_cast<std::size_t>(rank)];
-  if (entry.info.load()->member.incarnation != member.incarnation) entry.site_report.clear();
+  if (entry.info.load()->member.incarnation != member.incarnation) {
+    entry.site_report.clear();
+    entry.has_departed = false;
+  }
   entry.info = &known_.emplace_back(RankInfo{member, static_cast<std::uint16_t>(port), {}, rank});
   entry.reported_at_s = monotonic_seconds();
 }
@@ -142,11 +145,18 @@ std::string Membership::site_report(int rank) const {
 bool Membership::is_majority(const std::vector<int>& ranks) const {
   const auto is_present = [&](int rank) { return std::ranges::count(ranks, rank) > 0; };
   const std::lock_guard lock(mutex_);
-  return std::ranges::all_of(electorates_, [&](const std::vector<int>& voters) {
+  return std::ranges::all_of(electorates_, [&](std::vector<int> voters) {
+    std::erase_if(voters, [this](int rank) { return entry(rank).has_departed; });
+    if (voters.empty()) return false;
     const auto votes = 2 * std::ranges::count_if(voters, is_present);
     return votes > std::ssize(voters) ||
            (votes == std::ssize(voters) && is_present(std::ranges::min(voters)));
   });
+}
+
+void Membership::record_departure(int rank) {
+  const std::lock_guard lock(mutex_);
+  entries_[static_cast<std::size_t>(rank)].has_departed = true;
 }
 
 void Membership::fail(const std::string& message, ErrorKind kind) {

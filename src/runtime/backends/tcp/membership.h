@@ -77,8 +77,10 @@ class Membership {
 
   // Returns whether `ranks` may continue an open job: they are a majority of the last started generation, and
   // of each later one, which other ranks may have started. The lowest rank breaks a tie. No two disjoint sets
-  // can qualify.
+  // can qualify. Ranks that have departed are not counted.
   [[nodiscard]] bool is_majority(const std::vector<int>& ranks) const;
+  // Records that a rank's current process has left the job and cannot continue it with other ranks.
+  void record_departure(int rank);
   // False while the coordinator is known to be waiting for a quorum.
   [[nodiscard]] bool has_quorum() const { return has_quorum_; }
   void set_has_quorum(bool has_quorum) { has_quorum_ = has_quorum; }
@@ -115,6 +117,7 @@ class Membership {
     bool reported = false;     // has reported a status
     double reported_at_s = 0;  // local time of the last report
     std::string site_report;
+    bool has_departed = false;
     std::atomic<bool> has_sent_data = false;
   };
   [[nodiscard]] const Entry& entry(int rank) const { return entries_[static_cast<std::size_t>(rank)]; }

@@ -49,16 +49,22 @@ class Rendezvous {
   virtual void check_not_running() {}
   // See Backend::exchange_status.
   [[nodiscard]] virtual std::string exchange_status(const std::string& /*report*/) { return "{}"; }
+  // Tells the other members that they no longer need this process for a quorum. Its Membership must have
+  // failed, so that it cannot continue. Waits for a few seconds if a member is unreachable.
+  virtual void announce_departure() {}
 
   // Call the remaining public functions on the event loop thread.
   [[nodiscard]] virtual Target target(int rank, double deadline_s) const {
     return {members_.member(rank).address, members_.port(rank), rank, deadline_s};
   }
-  void dial(const Target& target, const Hello& local, std::function<void(DialResult)> done) {
+  void dial(const Target& target, Hello local, std::function<void(DialResult)> done) {
+    local.job_name = job_name_;
     dialer_.dial(target, local, std::move(done));
   }
   // Adds what the rendezvous knows to this process's handshake message.
   virtual void complete(Hello& local) const = 0;
+  // Returns false for an authenticated client that belongs to another job.
+  [[nodiscard]] virtual bool admits(const Hello& /*client*/) { return true; }
   // Receives each incoming connection other than a data connection, and may take its stream.
   virtual void on_client(AuthenticatedPeer& peer) = 0;
   // Start and stop keeping the running job discoverable by restarted ranks.
@@ -82,6 +88,7 @@ class Rendezvous {
   Member self_;
   Endpoint endpoint_;
   // Accessed on the event loop thread.
+  std::string job_name_;  // see Hello
   Dialer dialer_;
   std::unique_ptr<Listener> listener_;
 };

@@ -11,6 +11,7 @@
 
 #include "backends/interface.h"
 #include "backends/tcp/control_plane.h"
+#include "backends/tcp/job_name.h"
 #include "base/system.h"
 #include "base/text.h"
 
@@ -19,12 +20,13 @@ namespace {
 
 using nlohmann::ordered_json;
 
-constexpr const char* job_name = "sites";  // the secret tells jobs apart
+constexpr const char* public_job_name = "sites";  // the real one is sent after authentication
+constexpr std::size_t max_name_size = 47;
 constexpr double dial_s = 3;  // for a TCP connection; the handshake takes several more round trips
 constexpr double report_interval_s = 1;
 // A callback is renewed often while the other site may need one, and otherwise rarely.
 constexpr double unsettled_interval_s = 1, settled_interval_s = 10;
-// The first site waits this long for the callbacks of a job that is already running.
+// A first site that may have belonged to a running job waits this long for its callbacks.
 constexpr double discovery_s = 3;
 
 // Returns all numeric addresses of a comma-separated list of HOST[:PORT]. A host's name may exist only while
@@ -58,6 +60,16 @@ void require_secret_if_remote(const Secret& secret, const std::vector<Endpoint>&
     fail("connecting to a site on another host requires the job's secret: {}", secret_hint);
 }
 
+void check_name(const char* label, const std::string& name) {
+  const auto is_valid = [](unsigned char c) {
+    return std::isalnum(c) != 0 ||
+           std::string_view(".-_:").find(static_cast<char>(c)) != std::string_view::npos;
+  };
+  if (name.size() > max_name_size || !std::ranges::all_of(name, is_valid))
+    fail("{} must consist of at most {} letters, digits and the characters .-_: but is '{}'", label,
+         max_name_size, name);
+}
+
 // Returns the rank that a site of this name has had, or else an unused one, or else that of a former site.
 // The search starts at a hash of the name, so that sites that join at the same time rarely choose the same.
 int choose_rank(const ordered_json& status, const std::string& name) {
@@ -76,7 +88,8 @@ int choose_rank(const ordered_json& status, const std::string& name) {
   return static_cast<int>(best);
 }
 
-// Returns whether the job of one site takes precedence over that of another, should both exist.
+// Returns whether one site's part of a job takes precedence over another's, if the job has been started
+// twice.
 bool outranks(const Hello& one, const Hello& other) {
   if (one.started_ms == other.started_ms && !one.has_quorum) return false;  // their coordinators will merge
   return std::tuple(one.has_quorum, other.started_ms, one.epoch, other.coordinator_rank) >
@@ -96,7 +109,9 @@ class SiteRendezvous final : public Rendezvous {
   DialResult connect_to_master() override { fail("a site can only start or join a job"); }
   [[nodiscard]] Target target(int rank, double deadline_s) const override;
   void complete(Hello& local) const override;
+  [[nodiscard]] bool admits(const Hello& client) override;
   void on_client(AuthenticatedPeer& peer) override;
+  void announce_departure() override;
   [[nodiscard]] std::string exchange_status(const std::string& report) override;
 
  private:
@@ -112,6 +127,7 @@ class SiteRendezvous final : public Rendezvous {
   void open_callback(int rank);
   void on_contact(const Hello& other, const Endpoint& dialed);
   void publish_report();
+  std::optional<std::string> record_mismatch(const Hello& other);
   [[nodiscard]] bool is_member(int rank) const {
     return std::ranges::count(members_.generation().members, rank) > 0;
   }
@@ -119,12 +135,14 @@ class SiteRendezvous final : public Rendezvous {
   [[nodiscard]] std::string job_status() const;
 
   const std::vector<Endpoint> seeds_ = resolve_endpoints(settings_.site->join, "join", default_site_port);
+  const std::optional<std::string> restart_prefix_ = restarted_job_prefix(settings_.environment);
   // Guarded by the Membership mutex.
   std::optional<Hello> found_;  // from a site of the running job
   // Accessed on the event loop thread.
   std::map<int, Endpoint> routes_;  // the seeds that have answered; they may differ from the known addresses
   std::array<Callback, max_sites> callbacks_;
   std::list<ControlChannel> status_clients_;
+  std::map<std::string, std::string> mismatches_;  // by the name of the other job's site
   std::uint64_t started_ms_ = 0;
   std::string script_report_ = "{}";
   double reported_s_ = 0;
@@ -146,6 +164,7 @@ SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
   });
   if (!site.advertise.empty())
     endpoint_ = resolve_endpoints(site.advertise, "advertise", endpoint_.port).front();
+  job_name_ = site.job_name;
   self_.host = site.name;
   self_.address = endpoint_.address;
   members_.set_member(identity_.rank, self_, endpoint_.port);
@@ -154,11 +173,13 @@ SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
 // Only the first site starts a job, and only if it has not belonged to one.
 bool SiteRendezvous::find_running_job() {
   if (!seeds_.empty()) return true;
+  if (settings_.site->job_name.empty() && !restart_prefix_) return false;
   return members_.wait([this] { return found_.has_value(); }, discovery_s);
 }
 
 void SiteRendezvous::open() {
   loop_.run([this] {
+    if (job_name_.empty()) job_name_ = generate_job_name(settings_.environment);
     const auto now = std::chrono::system_clock::now().time_since_epoch();
     started_ms_ =
         static_cast<std::uint64_t>(std::chrono::duration_cast<std::chrono::milliseconds>(now).count());
@@ -175,7 +196,7 @@ DialResult SiteRendezvous::connect_to_coordinator() {
       const Endpoint& seed = seeds_[(k + static_cast<std::size_t>(round)) % seeds_.size()];
       DialResult probe =
           dial_once({seed.address, seed.port, -1, dial_s, false, handshake_s()}, ConnectionKind::probe);
-      if (!probe.stream) last_error = probe.error;
+      if (!probe.stream) loop_.run([&] { last_error = record_mismatch(probe.hello).value_or(probe.error); });
       if (probe.stream) loop_.run([&] { probe.stream = nullptr, on_contact(probe.hello, seed); });
     }
     if (!members_.wait([this] { return found_.has_value(); }, backoff_s(round, identity_.rank))) continue;
@@ -206,12 +227,47 @@ Target SiteRendezvous::target(int rank, double deadline_s) const {
 }
 
 void SiteRendezvous::complete(Hello& local) const {
+  local.job_name = job_name_;
   local.listener = endpoint_;
   local.started_ms = local.coordinator.port > 0 ? started_ms_ : 0;
   local.has_quorum = members_.has_quorum();
   // A joining site tells the first site under which address it has found it.
   if (const auto route = routes_.find(0); local.started_ms == 0 && route != routes_.end())
     local.coordinator.address = route->second.address;
+}
+
+bool SiteRendezvous::admits(const Hello& client) {
+  const bool finds_its_job = job_name_.empty() && client.purpose == ConnectionKind::callback &&
+                             restart_prefix_ && client.job_name.starts_with(*restart_prefix_);
+  if (finds_its_job) job_name_ = client.job_name;
+  if (record_mismatch(client)) return false;
+  return client.purpose == ConnectionKind::status || client.job_name == job_name_;
+}
+
+// Returns the explanation if the other site belongs to another job, and keeps it for the status.
+std::optional<std::string> SiteRendezvous::record_mismatch(const Hello& other) {
+  std::optional<std::string> mismatch = job_mismatch(policy_.hello(), other);
+  if (mismatch) mismatches_[other.host] = *mismatch;
+  if (other.job_name == job_name_) mismatches_.erase(other.host);
+  return mismatch;
+}
+
+// Each member is dialed directly, because the coordinator may be leaving at the same time.
+void SiteRendezvous::announce_departure() {
+  std::vector<std::future<void>> deliveries;
+  loop_.run([&] {
+    const Generation generation = members_.generation();
+    Hello local = policy_.hello();
+    local.purpose = ConnectionKind::departure;
+    local.epoch = generation.number;
+    for (const int rank : generation.members) {
+      if (rank == identity_.rank) continue;
+      const auto done = std::make_shared<std::promise<void>>();
+      deliveries.push_back(done->get_future());
+      dialer_.dial(target(rank, dial_s), local, [done](const DialResult&) { done->set_value(); });
+    }
+  });
+  for (const auto& delivery : deliveries) delivery.wait_for(to_duration(dial_s + handshake_s()));
 }
 
 void SiteRendezvous::on_client(AuthenticatedPeer& peer) {
@@ -225,6 +281,13 @@ void SiteRendezvous::on_client(AuthenticatedPeer& peer) {
         .send(MessageType::result, job_status());
   }
   if (rank < 0 || rank >= max_sites) return;
+  if (client.purpose == ConnectionKind::departure) {
+    // The members of a generation that this site has missed could form a second quorum.
+    const bool is_current = client.epoch <= members_.generation().number;
+    if (is_current && members_.member(rank).incarnation == client.incarnation)
+      members_.record_departure(rank);
+    return;
+  }
   const Member& own = members_.member(identity_.rank);
   const bool names_this_site =
       identity_.rank == 0 && client.started_ms == 0 && !client.coordinator.address.empty();
@@ -281,7 +344,7 @@ void SiteRendezvous::open_callback(int rank) {
   direct.may_use_callback = false;
   dialer_.dial(direct, local, [this, rank, &callback](DialResult result) {
     callback.is_dialing = false;
-    callback.error = result.error;
+    callback.error = record_mismatch(result.hello) ? "" : result.error;
     if (!result.stream) return void(callback.uses_route = !callback.uses_route);
     on_contact(result.hello, {});
     // The other site closes a callback when it receives a newer one.
@@ -322,6 +385,7 @@ std::string SiteRendezvous::exchange_status(const std::string& report) {
 std::string SiteRendezvous::job_status() const {
   const Hello own = policy_.hello();
   ordered_json status = {
+      {"job_name", job_name_},
       {"rank", identity_.rank},
       {"listener", fmt::format("port {}{}", listener_->port(),
                                secret_.provided ? "" : " of this host only, because no secret is set")},
@@ -330,6 +394,7 @@ std::string SiteRendezvous::job_status() const {
       {"coordinator", own.coordinator_rank},
       {"has_quorum", own.has_quorum},
       {"rejected", listener_->rejection_summary()},
+      {"other_jobs", mismatches_},
       {"sites", ordered_json::array()}};
   for (int rank = 0; rank < max_sites; ++rank) {
     const Member& member = members_.member(rank);
@@ -349,7 +414,7 @@ std::string SiteRendezvous::job_status() const {
 
 // Returns the text of the first message, or the error.
 std::pair<std::optional<std::string>, DialResult> request_status(const Endpoint& endpoint,
-                                                                 const Secret& secret) {
+                                                                 const Secret& secret, const Hello& local) {
   constexpr double handshake_s = 10, response_s = 2 * handshake_s;
   const std::shared_ptr<Tls> tls = make_tls(secret, true);
   EventLoop loop([](const std::string&) {});
@@ -361,9 +426,6 @@ std::pair<std::optional<std::string>, DialResult> request_status(const Endpoint&
   const auto finish = [&] {
     if (!std::exchange(is_done, true)) done.set_value();
   };
-  Hello local;
-  local.purpose = ConnectionKind::status;
-  local.job = sha256(job_name);
   result.second.error = format_endpoint(endpoint.address, endpoint.port) + ": no response";
   loop.run([&] {
     dialer.dial(
@@ -382,28 +444,36 @@ std::pair<std::optional<std::string>, DialResult> request_status(const Endpoint&
 }  // namespace
 
 // A corrupted handshake can look like a different secret, so that is believed only if it repeats.
-std::string request_job_status(const std::string& addresses, const Environment& environment) {
+std::string request_job_status(const std::string& addresses, const Environment& environment,
+                               const SiteSettings& client) {
   constexpr int confirmations = 3;
   const std::vector<Endpoint> endpoints = resolve_endpoints(addresses, "join", default_site_port);
   const Secret secret = secret_or_local(environment);
   require_secret_if_remote(secret, endpoints, false);
+  Hello local;
+  local.purpose = ConnectionKind::status;
+  local.job = sha256(public_job_name);
+  local.host = client.name;
+  local.job_name = client.job_name;
   std::vector<std::string> errors;
+  bool may_answer = false;
   for (const Endpoint& endpoint : endpoints) {
     for (int attempt = 1;; ++attempt) {
-      const auto [status, failure] = request_status(endpoint, secret);
+      const auto [status, failure] = request_status(endpoint, secret, local);
       if (status) return *status;
-      if (failure.permanent && attempt == confirmations)
-        fail<ErrorKind::invalid_argument>("cannot connect to {}", failure.error);
-      if (failure.permanent) continue;
-      errors.push_back(failure.error);
+      if (failure.permanent && attempt < confirmations) continue;
+      const std::optional<std::string> mismatch = job_mismatch(local, failure.hello);
+      errors.push_back(mismatch.value_or("cannot connect to " + failure.error));
+      may_answer = may_answer || !(failure.permanent || mismatch);
       break;
     }
   }
-  fail<ErrorKind::timeout>("cannot connect to {}", fmt::join(errors, "; "));
+  errors.erase(std::unique(errors.begin(), errors.end()), errors.end());  // a host may have several addresses
+  throw Error(fmt::to_string(fmt::join(errors, "; ")),
+              may_answer ? ErrorKind::timeout : ErrorKind::invalid_argument);
 }
 
 JobSettings parse_site_settings(Args& args) {
-  constexpr std::size_t max_name_size = 47;
   JobSettings settings;
   SiteSettings& site = settings.site.emplace();
   site.join =
@@ -411,6 +481,7 @@ JobSettings parse_site_settings(Args& args) {
   site.port = static_cast<int>(args.integer("port", 0, "Listening port; 0 means 29600", between(0, 65535)));
   site.advertise = args.text("advertise", "", "HOST[:PORT] at which other sites reach this one");
   site.name = args.text("name", "", "Unique name that is kept across restarts; empty uses the host name");
+  site.job_name = args.text("job_name", "", "Name of the job; empty means the job at `join`, or a new one");
   const auto rank =
       static_cast<int>(args.integer("rank", -1, "Rank that this site has had", between(-1, max_sites - 1)));
   settings.interface = args.text("interface", "", "Network interface to listen on; empty means all");
@@ -426,22 +497,19 @@ JobSettings parse_site_settings(Args& args) {
   if (site.name.empty())
     site.name =
         host_name().substr(0, max_name_size - 6) + (site.port > 0 ? fmt::format(":{}", site.port) : "");
-  const auto is_valid = [](unsigned char c) {
-    return std::isalnum(c) != 0 ||
-           std::string_view(".-_:").find(static_cast<char>(c)) != std::string_view::npos;
-  };
-  if (site.name.size() > max_name_size || !std::ranges::all_of(site.name, is_valid))
-    fail("name must consist of at most {} letters, digits and the characters .-_: but is '{}'", max_name_size,
-         site.name);
+  check_name("name", site.name);
+  check_name("job_name", site.job_name);
+  if (rank >= 0 && site.job_name.empty()) fail("a site that has had a rank must also pass its job_name");
   settings.encryption = Encryption::always;
   settings.min_ranks = 1;
-  settings.identity.job = job_name;
+  settings.identity.job = public_job_name;
   settings.identity.size = max_sites;
   settings.identity.rank = std::max(rank, 0);
   if (rank >= 0 || site.join.empty()) return settings;
-  const auto status = ordered_json::parse(request_job_status(site.join, settings.environment));
+  const auto status = ordered_json::parse(request_job_status(site.join, settings.environment, site));
   if (!status.at("is_running").get<bool>())
     fail<ErrorKind::timeout>("the site at {} is not part of a job yet", site.join);
+  site.job_name = status.at("job_name").get<std::string>();
   for (const ordered_json& other : status.at("sites")) {
     if (other.at("name") == site.name && other.at("rank") == status.at("rank"))
       fail(

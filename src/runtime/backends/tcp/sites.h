@@ -21,7 +21,10 @@ JobSettings parse_site_settings(Args& args);
 std::unique_ptr<Rendezvous> make_site_rendezvous(const Rendezvous::Context& context);
 
 // Returns the status of a running job as JSON, from the first of the comma-separated addresses that answers.
-// See docs/reference/file-formats.md. Throws Error of kind `timeout` if none does.
-std::string request_job_status(const std::string& addresses, const Environment& environment);
+// See docs/reference/file-formats.md. If `client` has a job name, only sites of that job answer. Throws Error
+// of kind `invalid_argument` if all addresses refuse the request, and of kind `timeout` if one may still
+// answer.
+std::string request_job_status(const std::string& addresses, const Environment& environment,
+                               const SiteSettings& client = {});
 
 }  // namespace tacit::tcp

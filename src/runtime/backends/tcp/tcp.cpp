@@ -41,6 +41,9 @@ class TcpBackend final : public ProcessBackend,
   }
   bool writes_host_files() const override;
   std::string process_table() const override;
+  std::string member_name(int member) const override {
+    return connects_sites() ? members_.describe_rank(member) : ProcessBackend::member_name(member);
+  }
   void rendezvous(const std::vector<ConfigEntry>& entries) override;
   std::string broadcast(const std::string& text) override;
   Engine& open_engine() override;
@@ -52,7 +55,7 @@ class TcpBackend final : public ProcessBackend,
   void leave() override { leaving_ = true; }
   // A site may be waiting for a quorum, without a coordinator that could act on its report.
   void interrupt(const std::string& reason) override {
-    connects_sites() ? members_.fail(reason) : fail(rank_, reason);
+    connects_sites() ? depart(reason) : fail(rank_, reason);
   }
   void publish_position(const Position& position) override {
     active_s_ = monotonic_seconds();
@@ -90,6 +93,7 @@ class TcpBackend final : public ProcessBackend,
     poll();
   }
   void check_links();
+  void depart(const std::string& reason);
   void destroy_transport();
 
   // ConnectionProvider and AcceptPolicy. All but fail() run on the event loop thread.
@@ -330,8 +334,14 @@ void TcpBackend::fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std
   if (rendezvous_done_ && !members_.failure()) {
     control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
     members_.fails_within(report_timeout_s);  // wait briefly for the coordinator to broadcast it
+    if (connects_sites()) depart(error.what());
   }
   destroy_transport();
+}
+
+void TcpBackend::depart(const std::string& reason) {
+  members_.fail(reason);
+  rendezvous_->announce_departure();
 }
 
 std::string TcpBackend::change_membership(std::unique_ptr<NodeProgram> program) {
@@ -383,6 +393,7 @@ void TcpBackend::fail(int failed_rank, const std::string& message) {
 }
 
 bool TcpBackend::accepts(const Hello& client) {
+  if (!rendezvous_->admits(client)) return false;
   if (client.purpose > ConnectionKind::probe) return connects_sites();
   if (client.purpose == ConnectionKind::probe && connects_sites()) return true;
   if (client.purpose != ConnectionKind::data) return control_plane_.expects(client);

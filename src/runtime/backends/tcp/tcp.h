@@ -16,7 +16,7 @@ enum class Encryption : unsigned char { between_hosts, always, never };
 
 // See parse_site_settings().
 struct SiteSettings {
-  std::string name, join, advertise;
+  std::string name, job_name, join, advertise;
   int port = 0;
 };
 

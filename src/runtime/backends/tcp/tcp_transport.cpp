@@ -186,7 +186,6 @@ std::optional<Destination> TcpTransport::Connection::match(const Frame& frame) {
 void TcpTransport::Connection::complete(const Frame& frame) {
   const Lock lock(transport_.mutex_);
   receive_queue_.complete(frame);
-  transport_.members_.count_traffic(0, header_bytes + frame.length);
   transport_.completions_.add(
       {true, peer_, frame.tag(), frame.offset, frame.offset + frame.length, frame.total});
 }
@@ -207,6 +206,7 @@ void TcpTransport::Connection::start_read() {
 void TcpTransport::Connection::on_read(std::size_t bytes) {
   if (transport_.members_.is_open()) transport_.members_.note_data(transport_.global_rank(peer_));
   for (std::size_t total = bytes; bytes > 0; total += bytes) {
+    transport_.members_.count_traffic(0, bytes);
     reader_.filled(bytes);
     {
       Lock lock(transport_.mutex_);

@@ -1,0 +1,249 @@
+"""Tests which job a site belongs to, and how sites join it, leave it and finish it."""
+
+import os
+import pathlib
+import re
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+import job
+import tacit.torch
+from sites import SECRET, Cluster, free_port, wait_until
+
+NEVER = 10**9
+
+
+def first_samples(site):
+    return site.recent("samples")[0]["samples"]
+
+
+def regression(sharded=False):
+    """Return a model, its optimizer and a function that trains for one step."""
+    def step():
+        inputs = torch.randn(8, 16)
+        optimizer.zero_grad()
+        (model(inputs) - inputs).square().mean().backward()
+        time.sleep(0.01)
+        optimizer.step()
+
+    torch.manual_seed(os.getpid())
+    model = torch.nn.Linear(16, 16, bias=False)
+    if sharded:
+        dist.init_process_group("gloo")
+        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
+    optimizer = torch.optim.Adam(model.parameters(), 0.02)
+    return model, optimizer, step
+
+
+def save(site, model):
+    with site.shared_model():
+        weight = model.weight.full_tensor() if hasattr(model.weight, "full_tensor") else model.weight
+        return {"weight": weight.tolist(), "site": site.state_dict()}
+
+
+def error_of(saved):
+    return float((torch.tensor(saved["weight"]) - torch.eye(16)).square().sum(1).mean())
+
+
+def test_an_accidental_restart_starts_a_new_job_and_the_survivor_keeps_its_model(cluster):
+    first, second = cluster.add("a", save_every=NEVER), cluster.add("b", step_s=0.1)
+    cluster.await_training(first, second)
+    first.kill()
+    wait_until(lambda: "training is paused" in second.output, 30, cluster.describe)
+    first.options |= {"save_every": 5, "step_s": 0.002}
+    first.start()
+    wait_until(lambda: first.recent("samples"), 30, cluster.describe)
+    assert first_samples(first) <= 5 * 16 and first.recent("loss")[0]["loss"] > 0.6 and first.job_name != second.job_name
+    remedy = f"restart site a with TACIT_JOB_NAME={second.job_name}"
+    wait_until(lambda: remedy in first.output and remedy in second.output, 30, cluster.describe)
+    assert remedy in subprocess.check_output([job.PROGRAM, "status", f"localhost:{first.port}"], text=True,
+                                             env=os.environ | {"TACIT_SECRET": SECRET})
+
+    samples = second.recent("samples")[-1]["samples"]
+    wait_until(lambda: first.recent("samples")[-1]["samples"] > samples + 16 * 300, 60, cluster.describe)
+    first.kill()
+    first.variables = {"TACIT_JOB_NAME": second.job_name}
+    cluster.await_training(first.start(), second)
+    assert samples <= first_samples(first) < samples + 16 * 200  # the other job's checkpoint has seen more, but is ignored
+    assert "its weights are replaced" in first.output
+    cluster.finish(first, second)
+
+
+def test_a_site_with_the_checkpoint_of_another_job_is_refused(cluster):
+    first, second = cluster.add("a", save_every=NEVER), cluster.add("b", save_every=5)
+    cluster.await_training(first, second)
+    for site in (first, second):
+        site.kill()
+    cluster.await_training(first.start())
+    assert second.start().result(20) is None
+    remedy = f"restart site b with TACIT_JOB_NAME={first.job_name}"
+    assert "ConfigError" in second.output and remedy in second.output
+    wait_until(lambda: remedy in first.output, 30, cluster.describe)
+    assert all(event["sites"] == ["a"] for event in first.recent("sites"))
+
+
+def test_only_a_requeue_of_the_same_slurm_job_rejoins(cluster):
+    def restart(slurm_job, restarts):
+        first.kill()
+        first.variables = {"SLURM_JOB_ID": slurm_job, "SLURM_RESTART_COUNT": restarts,
+                           "TORCHELASTIC_ERROR_FILE": f"/tmp/{time.time()}/attempt_0/0/error.json"}
+        return first.start()
+
+    first, second = cluster.add("a", start=False, save_every=NEVER), cluster.add("b")
+    cluster.await_training(restart("7", "0"), second)
+    cluster.await_training(restart("7", "0"))  # another experiment in the same allocation
+    cluster.await_training(restart("8", "1"))
+    cluster.await_training(restart("7", "1"), second)
+    cluster.finish(first, second)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("launcher", [
+    [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local_addr=127.0.0.1", "--max-restarts=1", "--no-python"],
+    [job.PROGRAM, "launch", "-n", "1", "--max-restarts=1", "--"]], ids=["torchrun", "tacit"])
+def test_a_launcher_restarts_the_first_site_into_its_job(cluster, launcher):
+    command = [*launcher, sys.executable, "-c", f"import sites; sites.train('.', save_every={NEVER})"]
+    first = cluster.add("a", start=False, program=["-c", f"import os; os.execvp({command[0]!r}, {command})"])
+    first.variables = {"PYTHONPATH": os.pathsep.join(sys.path)}
+    sites = [first.start(), cluster.add("b")]
+    cluster.await_training(*sites)
+    first.send_signal(signal.SIGKILL)
+    wait_until(lambda: "site a has joined b" in first.output, 60, cluster.describe)
+    cluster.await_training(*sites)
+
+
+def test_a_site_joins_although_other_addresses_refuse_it(cluster):
+    first, stranger, other = cluster.add("a"), cluster.add("stranger", start=False, join=""), cluster.add("other", join="")
+    stranger.secret = "77" * 32
+    for site in (stranger.start(), other, first):
+        cluster.await_training(site)
+    second = cluster.add("b", start=False, join=",".join(f"127.0.0.1:{site.proxy_port}" for site in (stranger, other, first)))
+    second.variables = {"TACIT_JOB_NAME": first.job_name}
+    cluster.await_training(first, second.start())
+
+
+def join_slowly(directory, **options):
+    """Train a model of 2 MB until two sites have taken some steps together."""
+    pathlib.Path(directory, "0.pid").write_text(str(os.getpid()))
+    model = torch.nn.Linear(1000, 500)
+    optimizer, joint_steps = torch.optim.SGD(model.parameters()), 0
+    with tacit.torch.Site(model, optimizer, batch_size=1, **options) as site:
+        while joint_steps < 100:
+            time.sleep(0.04)
+            optimizer.step()
+            joint_steps += len(site.sites) == 2
+    return model.weight.sum().item()
+
+
+def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path):
+    with Cluster(tmp_path, stall_timeout_s=2, timeout_s=3, heartbeat_timeout_s=5) as cluster:
+        first = cluster.add("a", program="site_lifecycle_test.join_slowly")
+        first.bytes_per_s = 200_000
+        wait_until(lambda: "has started" in first.output, 60, cluster.describe)
+        second = cluster.add("b", program="site_lifecycle_test.join_slowly")
+        wait_until(lambda: "has joined a" in second.output or not first.is_running(), 60, cluster.describe)
+        first.bytes_per_s = None
+        assert first.result() and first.result() == second.result(), cluster.describe()
+        assert "is taking long" in first.output
+
+
+def test_a_site_does_not_continue_a_job_whose_model_it_has_not_received(cluster):
+    first = cluster.add("a", program="site_lifecycle_test.join_slowly", stall_timeout_s=2)
+    first.bytes_per_s = 100_000
+    wait_until(lambda: "has started" in first.output, 60, cluster.describe)
+    second = cluster.add("b", program="site_lifecycle_test.join_slowly")
+    wait_until(lambda: "is taking long" in first.output, 60, cluster.describe)
+    first.send_signal(signal.SIGINT)
+    wait_until(lambda: "before this site had received it" in second.output, 30, cluster.describe)
+    assert first.result() is None and "has started" not in second.output
+
+
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_the_last_site_continues_after_all_others_have_left(cluster, names):
+    *others, last = sites = [cluster.add(name, accepts=name != names[-1], save_every=5) for name in names]
+    cluster.await_training(*sites)
+    for _ in range(2):  # the second time, the last site is the coordinator
+        for site in others:
+            (site.directory / "leave").touch()
+        cluster.await_training(last, seconds=30)
+        for site in others:
+            assert site.result() == [None]
+            (site.directory / "leave").unlink()
+        cluster.await_training(*(site.start() for site in others), last)
+    assert "has left" in last.output and not re.search(r"rank \d", last.output)
+    cluster.finish(*sites)
+
+
+def save_after_error(directory, sharded, **options):
+    """Train until an error. Return its type, the shared model after it, and the last one that was saved before it."""
+    pathlib.Path(directory, f"{os.environ.get('RANK', 0)}.pid").write_text(str(os.getpid()))
+    model, optimizer, step = regression(sharded)
+    try:
+        with tacit.torch.Site(model, optimizer, batch_size=8, **options) as site:
+            while True:
+                step()
+                if error_of(before := save(site, model)) < 0.1 and len(site.sites) == 2:
+                    pathlib.Path(directory, "trained").touch()
+    except tacit.Error as error:
+        torch.nn.init.zeros_(model.weight)
+        return type(error).__name__, before, save(site, model)
+
+
+@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("local", 1), ("auto", 2)])
+def test_the_shared_model_can_be_saved_after_an_error(cluster, method, ranks):
+    options = {"program": "site_lifecycle_test.save_after_error", "method": method}
+    first = cluster.add("a", sharded=False, **options)
+    wait_until(lambda: "has started" in first.output, 60, cluster.describe)
+    second = cluster.add("b", ranks, sharded=ranks > 1, timeout_s=3, **options)
+    wait_until((second.directory / "trained").exists, 60, cluster.describe)
+    first.kill()
+    assert second.result(), cluster.describe()
+    for error, before, after in second.result():
+        assert error == "TimeoutError" and after == before and error_of(after) < 0.1
+
+
+def train_past_the_end(directory, late_steps, resumed=None, **options):
+    """Train until step `steps`, and then with a harmful learning rate. Return the final model."""
+    model, optimizer, step = regression()
+    if resumed:
+        model.load_state_dict({"weight": torch.tensor(resumed["weight"])})
+    with tacit.torch.Site(model, optimizer, batch_size=8, state=resumed and resumed["site"], min_sites=2, **options) as site:
+        while not site.finished:
+            step()
+        last_step = site.step
+        optimizer.param_groups[0]["lr"] = -1
+        for _ in range(late_steps):
+            step()
+    final = save(site, model)
+    for _ in range(late_steps):
+        step()
+    return {**final, "last step": last_step, "is kept": save(site, model) == final}
+
+
+def test_a_finished_job_is_final_and_resumes_with_more_steps(cluster):
+    first, second = sites = [cluster.add(name, program="site_lifecycle_test.train_past_the_end", steps=151, late_steps=late_steps)
+                             for name, late_steps in (("a", 0), ("b", 100))]
+    assert first.result() and second.result(), cluster.describe()
+    final, = first.result()
+    assert error_of(final) < 0.3 and final["last step"] == 151 and second.result() == [final] and final["is kept"]
+    for report in ("are undone (1 so far)", "are undone (100 so far)", "change only its own model"):
+        assert report in second.output and report not in first.output
+
+    for site in sites:
+        site.options |= {"resumed": final, "steps": 400, "late_steps": 0}
+        site.start()
+    resumed, = first.result()
+    assert second.result() == [resumed] and resumed["site"]["samples"] >= 400 * 8 and error_of(resumed) < error_of(final)
+
+
+def test_an_invalid_job_name_is_an_error():
+    model, optimizer, _ = regression()
+    with pytest.raises(tacit.ConfigError, match="job_name must consist of"):
+        tacit.torch.Site(model, optimizer, batch_size=8, port=free_port(), job_name="my run")

@@ -1,0 +1,153 @@
+"""Tests sites with unusual models, inputs and optimizers."""
+
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+import job
+import tacit.torch
+from sites import free_port
+
+
+def lone_site(model, optimizer, *method, **options):
+    return tacit.torch.Site(model, optimizer, *method, batch_size=1, port=free_port(), **options)
+
+
+def values_of(model):
+    return torch.cat([value.flatten() for value in model.state_dict().values() if value.is_floating_point()]).tolist()
+
+
+def normalized_model():
+    return torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+
+
+def train_on_bad_batches(directory, bad_steps, skips, **options):
+    """Return the shared model right after each bad batch, and the final one. The script may skip such steps, like GradScaler."""
+    model, saved = normalized_model(), []
+    optimizer = torch.optim.AdamW(model.parameters())
+    with tacit.torch.Site(model, optimizer, batch_size=4, min_sites=2, **options) as site:
+        for step in range(40):
+            optimizer.zero_grad()
+            model(torch.randn(4, 8) * (torch.nan if step in bad_steps else 1)).square().mean().backward()
+            time.sleep(0.01)
+            if not (skips and step in bad_steps):
+                optimizer.step()
+            if step in bad_steps[:1]:
+                with site.shared_model():
+                    saved.append(values_of(model))
+    return [*saved, values_of(model)]
+
+
+@pytest.mark.parametrize(("method", "skips"), [("auto", False), ("auto", True), ("local", False)])
+def test_bad_batches_spoil_no_running_statistics(cluster, method, skips):
+    first, second = (cluster.add(name, program="site_scripts_test.train_on_bad_batches", method=method, skips=skips, bad_steps=bad)
+                     for name, bad in (("a", []), ("b", [10, 20, 39])))
+    assert first.result() and second.result(), cluster.describe()
+    assert torch.tensor(second.result()).isfinite().all() and first.result()[0][-1] == second.result()[0][-1]
+    assert ("running statistics are not finite" if skips else "the update of site b") in second.output
+
+
+def train_ranks_on_a_bad_batch():
+    model = normalized_model()
+    optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model.parameters()), model, tacit.LocalSGD(period=4))
+    for step in range(12):
+        optimizer.zero_grad()
+        model(torch.randn(4, 8) * (torch.nan if (optimizer.session.rank, step) == (1, 5) else 1)).square().mean().backward()
+        optimizer.step()
+    optimizer.end()
+    return values_of(model)
+
+
+def test_a_bad_batch_spoils_no_running_statistics_of_ranks_either():
+    first, second = job.run("site_scripts_test.train_ranks_on_a_bad_batch", ranks=2)
+    assert torch.tensor(first).isfinite().all() and first == second
+
+
+def evaluate_shards_first(directory, **options):
+    """Return the loss before and after training."""
+    dist.init_process_group("gloo")
+    mesh = dist.device_mesh.init_device_mesh("cpu", (2,))
+    model = fully_shard(torch.nn.Sequential(fully_shard(torch.nn.Linear(8, 8), mesh=mesh), torch.nn.Linear(8, 8)), mesh=mesh)
+    optimizer, inputs = torch.optim.SGD(model.parameters(), 0.1), torch.ones(2, 8)
+    with torch.no_grad():
+        before = model(inputs).square().mean().item()
+    with tacit.torch.Site(model, optimizer, batch_size=2, **options):
+        for _ in range(20):
+            optimizer.zero_grad()
+            model(inputs).square().mean().backward()
+            optimizer.step()
+    return before, model(inputs).square().mean().item()
+
+
+def test_a_sharded_model_may_be_evaluated_before_the_site_is_created(cluster):
+    results = cluster.add("a", ranks=2, program="site_scripts_test.evaluate_shards_first").result()
+    assert results and all(after < before / 2 for before, after in results), cluster.describe()
+
+
+class Projection(torch.nn.Linear):
+    def forward(self, inputs):
+        return inputs @ self.weight
+
+
+LOSSES = {
+    "fullgraph": lambda model: torch.compile(lambda x: model(x).sum(), fullgraph=True, backend="eager")(torch.ones(2, 4)),
+    "sparse": lambda model: model(torch.ones(2, 4).to_sparse()).sum(),
+    "jagged": lambda model: model(torch.nested.nested_tensor([torch.ones(1, 4)] * 2, layout=torch.jagged)).values().sum(),
+    "vmap": lambda model: torch.vmap(model)(torch.ones(2, 4)).sum(),
+}
+
+
+@pytest.mark.parametrize("kind", LOSSES)
+def test_a_site_does_not_restrict_the_forward_pass(kind):
+    model = Projection(4, 4, bias=False)
+    optimizer, expected = torch.optim.SGD(model.parameters(), 0.01), model.weight.detach() - 10 * 0.02
+    with lone_site(model, optimizer):
+        for _ in range(10):
+            optimizer.zero_grad()
+            LOSSES[kind](model).backward()
+            optimizer.step()
+    torch.testing.assert_close(model.weight.detach(), expected)
+
+
+def test_a_schedule_receives_the_length_of_the_run(cluster):
+    sites = [cluster.add(name, method="lupa-growing", steps=400, step_s=0.005, min_sites=2) for name in "ab"]
+    assert all(site.result() for site in sites), cluster.describe()
+    assert cluster.finish(*sites)[0]["samples"] >= 400 * 16
+
+
+def test_a_site_keeps_its_own_tensors_off_the_default_device():
+    model, loader = torch.nn.Linear(2, 2), torch.utils.data.DataLoader(range(10), 5, shuffle=True)
+    expected = values_of(model)
+    with torch.device("meta"), lone_site(model, torch.optim.SGD(model.parameters())) as site:
+        site.shard(loader)
+        assert sorted(index for batch in loader.batch_sampler for index in batch) == list(range(10))
+        with site.shared_model():
+            assert values_of(model) == expected
+
+
+class EagerMomentum(torch.optim.Optimizer):
+    """An optimizer that creates its state only in its constructor."""
+
+    def __init__(self, parameter):
+        super().__init__([parameter], {"lr": 0.01})
+        self.parameter, self.state[parameter]["momentum"] = parameter, torch.zeros_like(parameter)
+
+    @torch.no_grad()
+    def step(self):
+        self.parameter -= 0.01 * self.state[self.parameter]["momentum"].lerp_(self.parameter.grad, 0.5)
+
+
+def test_state_from_the_constructor_of_an_optimizer_survives_a_rejected_update(caplog):
+    model = torch.nn.ParameterList([torch.ones(4)])
+    optimizer = EagerMomentum(model[0])
+    with lone_site(model, optimizer):
+        for step in range(2000):
+            model[0].grad = torch.full((4,), torch.nan if step == 3 else 1.0)
+            time.sleep(0.005)
+            optimizer.step()
+            if model[0][0] < 0.8:
+                break
+    assert "It was discarded" in caplog.text and (model[0] < 0.81).all()

@@ -185,3 +185,11 @@ class TestSitesGuide:
             pathlib.Path("stop").touch()
             assert not any(site.wait(100) for site in sites)
         assert len({path.read_text() for path in tmp_path.glob("*.model")}) == 1
+
+    @runs(SITES, code="except tacit.Error")
+    def test_saving_after_an_error(self, code):
+        job.run("guides.execute", ranks=1, code="\n".join([
+            "import pytest", "site = tacit.torch.Site(model, optimizer, batch_size=8)",
+            "def train(): raise tacit.TimeoutError('paused')",
+            "with pytest.raises(tacit.TimeoutError):", textwrap.indent(code, "    "),
+            "site.close()", "model.load_state_dict(torch.load('checkpoint.pt')['model'])"]))

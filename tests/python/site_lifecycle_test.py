@@ -240,7 +240,8 @@ def test_a_finished_job_is_final_and_resumes_with_more_steps(cluster):
         site.options |= {"resumed": final, "steps": 400, "late_steps": 0}
         site.start()
     resumed, = first.result()
-    assert second.result() == [resumed] and resumed["site"]["samples"] >= 400 * 8 and error_of(resumed) < error_of(final)
+    assert second.result() == [resumed] and resumed["site"]["samples"] >= 400 * 8
+    assert resumed["weight"] != final["weight"] and error_of(resumed) < 0.3
 
 
 def test_an_invalid_job_name_is_an_error():

@@ -220,8 +220,11 @@ class Site:
             return
         if self._hooks:
             self._await_round(only_rank_0)
-        with thread.shared.read() if thread else contextlib.nullcontext(({}, 0)) as (values, samples):
-            previous = self._model.replace(values, only_rank_0)
+        if thread is None:
+            previous, samples = self._model.replace({}, only_rank_0), 0
+        else:
+            with thread.shared.read() as (values, samples):
+                previous = self._model.replace(values, only_rank_0)
         self._shared_samples = samples if only_rank_0 else self._ranks.broadcast(samples)
         try:
             yield

@@ -24,6 +24,15 @@ def is_adaptive(optimizer: torch.optim.Optimizer) -> bool:
     return any(key in group for group in optimizer.param_groups for key in ("betas", "eps", "ns_steps"))
 
 
+def _starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether a new optimizer of this type is known to create its state in its first step."""
+    try:
+        parameter = torch.zeros(2, 2, device="cpu", requires_grad=True)
+        return not type(optimizer)([parameter], lr=1e-3).state  # type: ignore[call-arg]
+    except Exception:  # it needs other arguments
+        return False
+
+
 @torch.no_grad()
 def _all_equal(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> bool:
     """Return whether each master rounds to its parameter, counting NaNs as equal. Normally waits for the device once."""
@@ -68,7 +77,7 @@ class MasterWeights:
         """Also add to `parameters` any that the optimizer trains outside of the model, such as a learned temperature."""
         self._optimizer, self._parameters, self._explicit = optimizer, parameters, explicit
         self.is_explicit = bool(explicit)
-        self._state_is_lazy = not optimizer.state  # created in its first step
+        self._had_state = bool(optimizer.state)  # from its constructor or a checkpoint
         self._copies: dict[str, list[torch.Tensor]] = {}
         self.synchronized: Tensors = {}  # each parameter's master weight, or else the parameter
         self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
@@ -109,7 +118,7 @@ class MasterWeights:
 
     def reset_optimizer(self) -> None:
         """Clear the optimizer's state, which a rejected update may have corrupted."""
-        if self._state_is_lazy and not self.is_explicit:
+        if not self.is_explicit and (not self._had_state or _starts_without_state(self._optimizer)):
             self._optimizer.state.clear()
         else:
             masters = set(map(id, self.synchronized.values()))

@@ -218,7 +218,8 @@ class Site:
         if self.holds_shared_model or (only_rank_0 and thread is None):
             yield
             return
-        if self._hooks:
+        is_open = bool(self._hooks) if only_rank_0 else self._ranks.broadcast(bool(self._hooks))  # a rank may close alone
+        if is_open:
             self._await_round(only_rank_0)
         if thread is None:
             previous, samples = self._model.replace({}, only_rank_0), 0

@@ -263,7 +263,10 @@ class SiteThread:
     def _run_session(self) -> bool:
         """Join the job and take part in it. Return False if the site has been dropped."""
         if not self._connect():
-            warn("this site lost its connection while the job was ending, so its model may differ from the other sites'")
+            warn("this site lost its connection while the job was ending, so its model may be older than the other sites'")
+            with self.shared.read() as (values, self.samples):
+                for name, tensor in self._tensors[Role.PARAMETERS].items():
+                    tensor.copy_(values[name])
             return True
         try:
             self._make_offer(Offer(takes=True, discards=True), wait_s=0)

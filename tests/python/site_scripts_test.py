@@ -140,9 +140,17 @@ class EagerMomentum(torch.optim.Optimizer):
         self.parameter -= 0.01 * self.state[self.parameter]["momentum"].lerp_(self.parameter.grad, 0.5)
 
 
-def test_state_from_the_constructor_of_an_optimizer_survives_a_rejected_update(caplog):
+def resumed_nadam(parameter):
+    """Return an optimizer with existing state, part of which does not start at zero."""
+    optimizer, parameter.grad = torch.optim.NAdam([parameter], 0.01), torch.ones(4)
+    optimizer.step()
+    return optimizer
+
+
+@pytest.mark.parametrize("make_optimizer", [EagerMomentum, resumed_nadam])
+def test_an_optimizer_with_state_recovers_from_a_rejected_update(caplog, make_optimizer):
     model = torch.nn.ParameterList([torch.ones(4)])
-    optimizer = EagerMomentum(model[0])
+    optimizer = make_optimizer(model[0])
     with lone_site(model, optimizer):
         for step in range(2000):
             model[0].grad = torch.full((4,), torch.nan if step == 3 else 1.0)
@@ -151,3 +159,4 @@ def test_state_from_the_constructor_of_an_optimizer_survives_a_rejected_update(c
             if model[0][0] < 0.8:
                 break
     assert "It was discarded" in caplog.text and (model[0] < 0.81).all()
+    assert all(value.all() for value in optimizer.state[model[0]].values())

@@ -237,8 +237,8 @@ void SiteRendezvous::complete(Hello& local) const {
 }
 
 bool SiteRendezvous::admits(const Hello& client) {
-  const bool finds_its_job = job_name_.empty() && client.purpose == ConnectionKind::callback &&
-                             restart_prefix_ && client.job_name.starts_with(*restart_prefix_);
+  const bool finds_its_job =
+      job_name_.empty() && restart_prefix_ && client.job_name.starts_with(*restart_prefix_);
   if (finds_its_job) job_name_ = client.job_name;
   if (record_mismatch(client)) return false;
   return client.purpose == ConnectionKind::status || client.job_name == job_name_;

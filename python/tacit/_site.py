@@ -5,7 +5,9 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import itertools
 import os
+import sys
 import time
 import warnings
 import weakref
@@ -87,6 +89,7 @@ class Site:
         stall_timeout_s: The time after which a site that blocks the others is dropped. A site also pauses once it has trained
             for this long while a round was pending.
         streams: The number of TCP connections to each site.
+        guard: Whether to discard non-finite and outsized updates.
 
     Raises:
         tacit.ConfigError: A setting or the sharding is unsupported, or the secret, version, method, shapes or frozen weights
@@ -95,12 +98,14 @@ class Site:
     """
 
     _hooks_after_close: ClassVar[list[Any]] = []  # until the script creates another site
+    _ordinals: ClassVar[Iterator[int]] = itertools.count()
 
     def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, method: MethodLike = "auto", *, batch_size: int,
                  steps: int | None = None, scheduler: torch.optim.lr_scheduler.LRScheduler | None = None,
                  state: Mapping[str, Any] | None = None, job_name: str | None = None, join: str | None = None,
                  name: str | None = None, port: int | None = None, advertise: str | None = None, min_sites: int = 1,
-                 timeout_s: float = 1800, heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1) -> None:
+                 timeout_s: float = 1800, heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1,
+                 guard: bool = True) -> None:
         if not isinstance(model, torch.nn.Module) or not hasattr(optimizer, "param_groups"):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
         if hasattr(optimizer, "session"):
@@ -115,23 +120,22 @@ class Site:
         self._ranks = Ranks()
         self._batch_size = batch_size * self._ranks.size
         self._model = SiteModel(model, optimizer, self._ranks)
-        self._latest = _Decision(None, False, int(state["samples"]) if state else 0, "", (), Share())
+        job, samples = self._identify_job(_setting(job_name, "TACIT_JOB_NAME"), state or {"samples": 0})
+        self._latest = _Decision(None, False, samples, "", (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
         self._finished = self._has_joined = self._has_stepped = self._trains_alone = False
         self._late_steps = 0  # after the job has finished
         self._thread: SiteThread | None = None
         self._hooks: list[Any] = []
-        checkpoint_job = state.get("job_name", "") if state else ""
         backend = {"join": _setting(join, "TACIT_JOIN"), "name": _setting(name, "TACIT_SITE"), "streams": streams,
                    "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
-                   "job_name": _setting(job_name, "TACIT_JOB_NAME") or checkpoint_job,
-                   "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s}
-        options: dict[str, Any] = {"adaptive_optimizer": is_adaptive(optimizer), "steps": steps,
+                   "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s, **job}
+        options: dict[str, Any] = {"adaptive_optimizer": is_adaptive(optimizer), "steps": steps, "guard": guard,
                                    "threads": min(torch.get_num_threads(), _MAX_THREADS)}
         self._initial_buffers = self._model.buffer_checksum()
         settings = Settings(backend, lambda spec: Session(method, backend=spec, **options),
                             {"the checksum of the frozen parameters": self._model.frozen_checksum()}, self._initial_buffers,
-                            self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s, checkpoint_job)
+                            self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s)
         if self._ranks.rank == 0:
             self._thread = SiteThread(self._model.copy, self._latest.samples, settings)
         atexit.register(self._at_exit)
@@ -274,6 +278,17 @@ class Site:
     def __exit__(self, exception_type: type[BaseException] | None, *_: object) -> None:
         """Call `end`, or `close` if the block raised an exception."""
         self.close() if exception_type else self.end()
+
+    def _identify_job(self, name: str, state: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
+        """Return the backend's arguments that select the job, and the samples that the model has been trained on in that job."""
+        experiment = f"{zlib.crc32(repr(sys.argv).encode())}.{next(Site._ordinals)}"
+        saved_name = state.get("job_name", "")
+        if not name or saved_name in ("", name):
+            return {"job_name": name or saved_name, "experiment": experiment}, int(state["samples"])
+        if self._ranks.rank == 0:
+            warn(f"the checkpoint belongs to job {saved_name}, so this site waits for a running site of job {name}, and its weights "
+                 f"are replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}")
+        return {"job_name": name, "may_start": False}, 0
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self) -> None:

@@ -63,7 +63,6 @@ class Settings:
     target_samples: int | None  # at which this site considers the job finished
     min_sites: int
     timeout_s: float
-    checkpoint_job: str  # the name of the job that has saved the model, if any
 
 
 class _SharedModel:
@@ -141,7 +140,6 @@ class SiteThread:
         self._is_claimed = False
         self._pending = Offer()  # becomes part of the next offer
         self._wants_next_step = self._is_finishing = self._is_closing = False
-        self._has_foreign_model = settings.checkpoint_job not in ("", settings.backend["job_name"])
         self._error: BaseException | None = None
         self._step_times: collections.deque[float] = collections.deque(maxlen=9)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
@@ -290,7 +288,7 @@ class SiteThread:
             arguments.update(rank=self.status["rank"], job_name=self.status["job_name"],
                              join=",".join(filter(None, [arguments["join"], *known])))
         spec = "site(" + ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items()) + ")"
-        begin, reported = self.clock.now(), set()
+        begin, quiet_until_s, reported = self.clock.now(), time.monotonic() + 2, set()
         while True:
             try:
                 self._start_session(spec)
@@ -303,17 +301,14 @@ class SiteThread:
                 if self._is_closing or waited_s > self._settings.timeout_s:
                     raise TimeoutError(f"could not join the job within {waited_s:.0f} s: {error}. Check that another site is "
                                        "running, and test the connection with `tacit doctor --sites N`") from None
-                if self._problem not in reported and waited_s > 2:
+                if self._problem not in reported and time.monotonic() > quiet_until_s:
                     reported.add(self._problem)
                     warn(f"trying to join the job: {error}")
                 time.sleep(_POLL_S)
 
     def _start_session(self, spec: str) -> None:
         session = self._session = self._settings.make_session(spec)
-        if self._has_foreign_model and session.is_joining:
-            self.samples = 0  # so that it cannot replace the job's model
-            self._warn_once("checkpoint", f"the checkpoint belongs to job {self._settings.checkpoint_job}, so its weights are "
-                            f"replaced with those of job {self._settings.backend['job_name']}")
+        own_samples = self.samples
         keys = {"total_samples": str(self.samples)} | {f"require.{key}": text for key, text in self._settings.required.items()}
         for key, value in keys.items():
             check(library.tacit_set(session._handle, key.encode(), value.encode()))
@@ -322,10 +317,19 @@ class SiteThread:
         check(library.tacit_set_interrupt_callback(session._handle, self._callback, None))
         self._problem = "it is joining the job"
         session._call(library.tacit_start)
-        self._problem, self._has_foreign_model = "", False
+        self._problem = ""
         self._observe(force=True)
         self.shared.update(session, self.samples)
         self.returned_at = self.samples
+        if self.samples == own_samples:
+            self._report_missed_model()
+
+    def _report_missed_model(self) -> None:
+        for site in self.status["sites"]:
+            samples = site.get("report", {}).get("job_samples", 0)
+            if not site["is_member"] and samples > self.samples:
+                warn(f"site {site['name']} was at sample {samples}, but left before it had sent its model, so the job continues "
+                     f"from sample {self.samples}; restart that site from its checkpoint to recover its work")
 
     def _close_session(self) -> None:
         if self._session is not None:

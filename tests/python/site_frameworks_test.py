@@ -113,6 +113,21 @@ def test_trainer_example(cluster, tmp_path):
     assert int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) >= 2000
 
 
+def ray_workers(site):
+    found = subprocess.run(["pgrep", "-f", "^ray::RayTrainWorker"], capture_output=True, text=True).stdout.split()
+    marker = f"TACIT_PORT={site.port}\0".encode()
+    return [int(pid) for pid in found if marker in pathlib.Path(f"/proc/{pid}/environ").read_bytes()]
+
+
+@pytest.mark.full
+def test_ray_restarts_a_first_site_without_a_checkpoint_into_its_job(cluster):
+    first = cluster.add("a", program=[EXAMPLES / "with_ray.py", "--min-sites=2"])  # pauses before its first checkpoint
+    wait_until(lambda: "training is paused" in first.output, 300, cluster.describe)
+    os.kill(max(ray_workers(first)), signal.SIGKILL)
+    wait_until(lambda: first.output.count("has started job") == 2, 300, cluster.describe)
+    assert len(set(re.findall(r"has started job (\S+) at sample 0", first.output))) == 1
+
+
 @pytest.mark.full
 def test_ray_restarts_a_site_that_has_lost_a_worker(cluster, monkeypatch):
     def members():
@@ -121,16 +136,11 @@ def test_ray_restarts_a_site_that_has_lost_a_worker(cluster, monkeypatch):
         known = json.loads(done.stdout or "{}").get("sites", [])
         return {site["name"]: site.get("report", {}).get("steps", 0) for site in known if site["is_member"]}
 
-    def workers(site):
-        found = subprocess.run(["pgrep", "-f", "^ray::RayTrainWorker"], capture_output=True, text=True).stdout.split()
-        marker = f"TACIT_PORT={site.port}\0".encode()
-        return [int(pid) for pid in found if marker in pathlib.Path(f"/proc/{pid}/environ").read_bytes()]
-
     monkeypatch.setenv("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "2")  # Ray accepts one report per interval, which paces the epochs
     sites = [cluster.add(name, program=[EXAMPLES / "with_ray.py", "--steps=7500", "--min-sites=2"]) for name in "abc"]
     wait_until(lambda: len(steps := members()) == 3 and steps["c"] > 200, 300, cluster.describe, interval_s=1)
     before = members()
-    os.kill(max(workers(sites[2])), signal.SIGKILL)
+    os.kill(max(ray_workers(sites[2])), signal.SIGKILL)
     wait_until(lambda: sites[0].output.count("site c has joined") > 1, 300, cluster.describe)
     assert all(members()[name] > before[name] for name in "ab")
     paths = [re.search(r"accuracy (?:9\d|100)\.\d%, checkpoint (\S+)", output)[1] for output in results_of(cluster, sites, 500)]

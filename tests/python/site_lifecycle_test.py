@@ -1,5 +1,6 @@
 """Tests which job a site belongs to, and how sites join it, leave it and finish it."""
 
+import contextlib
 import os
 import pathlib
 import re
@@ -15,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 import job
 import tacit.torch
-from sites import SECRET, Cluster, free_port, wait_until
+from sites import SECRET, Cluster, free_port, train, wait_until
 
 NEVER = 10**9
 
@@ -70,7 +71,12 @@ def test_an_accidental_restart_starts_a_new_job_and_the_survivor_keeps_its_model
     wait_until(lambda: first.recent("samples")[-1]["samples"] > samples + 16 * 300, 60, cluster.describe)
     first.kill()
     first.variables = {"TACIT_JOB_NAME": second.job_name}
-    cluster.await_training(first.start(), second)
+    second.is_cut_off = True
+    first.start()
+    time.sleep(5)  # longer than a first site looks for its job
+    assert not first.recent("samples")
+    second.is_cut_off = False
+    cluster.await_training(first, second)
     assert samples <= first_samples(first) < samples + 16 * 200  # the other job's checkpoint has seen more, but is ignored
     assert "its weights are replaced" in first.output
     cluster.finish(first, second)
@@ -89,18 +95,49 @@ def test_a_site_with_the_checkpoint_of_another_job_is_refused(cluster):
     assert all(event["sites"] == ["a"] for event in first.recent("sites"))
 
 
-def test_only_a_requeue_of_the_same_slurm_job_rejoins(cluster):
-    def restart(slurm_job, restarts):
-        first.kill()
-        first.variables = {"SLURM_JOB_ID": slurm_job, "SLURM_RESTART_COUNT": restarts,
-                           "TORCHELASTIC_ERROR_FILE": f"/tmp/{time.time()}/attempt_0/0/error.json"}
-        return first.start()
+def train_with_arguments(directory, arguments=(), earlier_sites=0, **options):
+    sys.argv[1:] = arguments
+    for _ in range(earlier_sites):
+        tacit.torch.Site(*regression()[:2], batch_size=8, port=free_port()).end()
+    return train(directory, **options)
 
-    first, second = cluster.add("a", start=False, save_every=NEVER), cluster.add("b")
-    cluster.await_training(restart("7", "0"), second)
-    cluster.await_training(restart("7", "0"))  # another experiment in the same allocation
-    cluster.await_training(restart("8", "1"))
-    cluster.await_training(restart("7", "1"), second)
+
+def start_under_slurm(site, slurm_job, restarts, **options):
+    site.kill()
+    site.program, site.options = "site_lifecycle_test.train_with_arguments", site.cluster.options | {"save_every": NEVER, **options}
+    site.variables = {"SLURM_JOB_ID": str(slurm_job), "SLURM_RESTART_COUNT": str(restarts),
+                      "TORCHELASTIC_ERROR_FILE": f"/tmp/{time.time()}/attempt_0/0/error.json"}
+    return site.start()
+
+
+def test_only_a_requeue_of_the_same_experiment_rejoins(cluster):
+    first, second = cluster.add("a", start=False), cluster.add("b")
+    cluster.await_training(start_under_slurm(first, 7, 0), second)
+    cluster.await_training(start_under_slurm(first, 7, 0))
+    cluster.await_training(start_under_slurm(first, 8, 1))
+    cluster.await_training(start_under_slurm(first, 7, 1, arguments=["--lr=0.1"]))
+    cluster.await_training(start_under_slurm(first, 7, 1, earlier_sites=1))
+    cluster.await_training(start_under_slurm(first, 7, 1), second)
+    cluster.finish(first, second)
+
+
+@pytest.mark.parametrize("is_dropped", [False, True], ids=["member", "dropped"])
+def test_a_requeue_during_a_partition_merges_with_its_job(cluster, is_dropped):
+    first, second = cluster.add("a", start=False), cluster.add("b", step_s=0.002)
+    cluster.await_training(start_under_slurm(first, 7, 0), second)
+    wait_until(lambda: second.recent("samples")[-1]["samples"] > 16 * 300, 60, cluster.describe)
+    name = second.job_name
+    if is_dropped:  # it then only probes, and opens no callbacks
+        second.send_signal(signal.SIGSTOP)
+        cluster.await_training(first)
+        first.kill()
+        second.send_signal(signal.SIGCONT)
+    second.is_cut_off = True
+    cluster.await_training(start_under_slurm(first, 7, 1, step_s=0.1))
+    second.is_cut_off = False
+    cluster.await_training(first, second)
+    assert first.job_name == name and "its model" not in second.output
+    assert min(event["samples"] for event in second.recent("samples", first.started)) > 16 * 300
     cluster.finish(first, second)
 
 
@@ -119,12 +156,18 @@ def test_a_launcher_restarts_the_first_site_into_its_job(cluster, launcher):
     cluster.await_training(*sites)
 
 
-def test_a_site_joins_although_other_addresses_refuse_it(cluster):
-    first, stranger, other = cluster.add("a"), cluster.add("stranger", start=False, join=""), cluster.add("other", join="")
+def test_a_site_joins_although_its_first_address_has_another_secret(cluster):
+    first, stranger = cluster.add("a"), cluster.add("stranger", start=False, join="")
     stranger.secret = "77" * 32
-    for site in (stranger.start(), other, first):
+    cluster.await_training(stranger.start())
+    cluster.await_training(first, cluster.add("b", join=f"127.0.0.1:{stranger.proxy_port},127.0.0.1:{first.proxy_port}"))
+
+
+def test_a_site_joins_although_its_first_address_has_another_job(cluster):
+    first, other = cluster.add("a"), cluster.add("other", join="")
+    for site in (other, first):
         cluster.await_training(site)
-    second = cluster.add("b", start=False, join=",".join(f"127.0.0.1:{site.proxy_port}" for site in (stranger, other, first)))
+    second = cluster.add("b", start=False, join=f"127.0.0.1:{other.proxy_port},127.0.0.1:{first.proxy_port}")
     second.variables = {"TACIT_JOB_NAME": first.job_name}
     cluster.await_training(first, second.start())
 
@@ -154,15 +197,36 @@ def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path):
         assert "is taking long" in first.output
 
 
-def test_a_site_does_not_continue_a_job_whose_model_it_has_not_received(cluster):
-    first = cluster.add("a", program="site_lifecycle_test.join_slowly", stall_timeout_s=2)
+def join_with_checkpoint(directory, samples, **options):
+    """Join `join_slowly`. Return the job's samples, and whether the model is unchanged."""
+    model = torch.nn.Linear(1000, 500)
+    weight = model.weight.detach().clone()
+    with tacit.torch.Site(model, torch.optim.SGD(model.parameters()), batch_size=1, state={"samples": samples}, **options) as site:
+        return site.samples, torch.equal(model.weight, weight)
+
+
+def interrupt_join(cluster, samples):
+    """Return a site from which the job's only other site has departed during the transfer of the model."""
+    first = cluster.add("a", program="site_lifecycle_test.join_slowly", stall_timeout_s=2, state={"samples": 1000})
     first.bytes_per_s = 100_000
     wait_until(lambda: "has started" in first.output, 60, cluster.describe)
-    second = cluster.add("b", program="site_lifecycle_test.join_slowly")
+    second = cluster.add("b", program="site_lifecycle_test.join_with_checkpoint", samples=samples)
     wait_until(lambda: "is taking long" in first.output, 60, cluster.describe)
     first.send_signal(signal.SIGINT)
-    wait_until(lambda: "before this site had received it" in second.output, 30, cluster.describe)
-    assert first.result() is None and "has started" not in second.output
+    assert first.result() is None
+    return second
+
+
+def test_a_site_does_not_continue_a_job_whose_model_it_has_not_received(cluster):
+    site = interrupt_join(cluster, samples=0)
+    wait_until(lambda: "before this site had received it" in site.output, 30, cluster.describe)
+    assert "has started" not in site.output
+
+
+def test_a_site_reports_that_it_falls_back_to_its_checkpoint(cluster):
+    site = interrupt_join(cluster, samples=7)
+    assert site.result() == [[7, True]], cluster.describe()
+    assert "left before it had sent its model, so the job continues from sample 7" in site.output
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
@@ -209,6 +273,37 @@ def test_the_shared_model_can_be_saved_after_an_error(cluster, method, ranks):
         assert error == "TimeoutError" and after == before and error_of(after) < 0.1
 
 
+def close_one_rank(directory, **options):
+    model, optimizer, step = regression(sharded=True)
+    site = tacit.torch.Site(model, optimizer, batch_size=8, **options)
+    while error_of(save(site, model)) > 0.1:
+        step()
+    if dist.get_rank() == 0:
+        site.close()
+    return save(site, model)
+
+
+def test_the_shared_model_can_be_saved_after_one_rank_has_closed(cluster):
+    one, other = cluster.add("a", 2, program="site_lifecycle_test.close_one_rank").result()
+    assert one == other and error_of(one) < 0.2
+
+
+@pytest.mark.full
+def test_a_site_that_is_dropped_while_finishing_ends_with_a_warning(cluster):
+    first, second = cluster.add("a"), cluster.add("b")
+    cluster.await_training(first, second)
+    (first.directory / "pause").touch()
+    (second.directory / "stop").touch()
+    time.sleep(1)
+    second.send_signal(signal.SIGSTOP)
+    (first.directory / "pause").unlink()
+    cluster.await_training(first)
+    cluster.finish(first)
+    second.send_signal(signal.SIGCONT)
+    assert second.result(), cluster.describe()
+    assert "lost its connection while the job was ending" in second.output
+
+
 def train_past_the_end(directory, late_steps, resumed=None, **options):
     """Train until step `steps`, and then with a harmful learning rate. Return the final model."""
     model, optimizer, step = regression()
@@ -242,6 +337,18 @@ def test_a_finished_job_is_final_and_resumes_with_more_steps(cluster):
     resumed, = first.result()
     assert second.result() == [resumed] and resumed["site"]["samples"] >= 400 * 8
     assert resumed["weight"] != final["weight"] and error_of(resumed) < 0.3
+
+
+@pytest.mark.parametrize("guard", [True, False])
+def test_a_non_finite_update_is_an_error_only_without_the_guard(guard):
+    model, optimizer, step = regression()
+    outcome = contextlib.nullcontext() if guard else pytest.raises(tacit.Error, match="not finite")
+    with outcome, tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=1), batch_size=8, port=free_port(), guard=guard) as site:
+        for _ in range(30):
+            step()
+        optimizer.param_groups[0]["lr"] = torch.nan
+        step()
+    assert error_of(save(site, model)) < 2
 
 
 def test_an_invalid_job_name_is_an_error():

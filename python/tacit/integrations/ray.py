@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import pathlib
 import tempfile
@@ -15,6 +16,7 @@ from .._shards import unwrap
 from ..torch import Site
 
 _FILE = "checkpoint.pt"
+_ordinals = itertools.count()
 
 
 def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> tuple[Site, Callable[..., None]]:
@@ -45,9 +47,10 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
         for name, value in objects.items():
             value.load_state_dict(saved[name])
     options.setdefault("state", saved.get("site"))
+    default_name = _next_job_name()
     starts_job = not options.get("join", os.environ.get("TACIT_JOIN"))
     if starts_job and not options["state"] and not os.environ.get("TACIT_JOB_NAME"):
-        options.setdefault("job_name", _job_name_of_run())
+        options.setdefault("job_name", default_name)
     site = Site(model, optimizer, **options)
 
     def report(metrics: dict[str, Any]) -> None:
@@ -61,10 +64,10 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
     return site, report
 
 
-def _job_name_of_run() -> str | None:
-    """Return a name that is unique to the trainer and survives restarts of its workers, if this release of Ray provides one."""
+def _next_job_name() -> str | None:
+    """Return a name that is unique but repeats when Ray restarts the workers, if this release of Ray identifies its runs."""
     try:
         from ray.train.v2._internal.execution.context import get_train_context
-        return f"ray-{get_train_context().train_run_context.run_id[:8]}"
+        return f"ray-{get_train_context().train_run_context.run_id[:8]}-{next(_ordinals)}"
     except (ImportError, AttributeError, RuntimeError):
         return None

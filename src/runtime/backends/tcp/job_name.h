@@ -4,17 +4,24 @@
 
 #include <optional>
 #include <string>
+#include <string_view>
 
 #include "backends/identity.h"
 #include "backends/tcp/handshake.h"
 
 namespace tacit::tcp {
 
-// Returns a unique name for a job that this process starts.
-std::string generate_job_name(const Environment& environment);
+// Returns a unique name for a job that this process starts. `experiment` distinguishes the jobs of one
+// launch.
+std::string generate_job_name(const Environment& environment, const std::string& experiment);
 
-// If a launcher has restarted this process, returns the prefix of the names that its predecessors generated.
-std::optional<std::string> restarted_job_prefix(const Environment& environment);
+// If a launcher has restarted this process, returns a placeholder for the name that its predecessor
+// generated.
+std::optional<std::string> placeholder_job_name(const Environment& environment,
+                                                const std::string& experiment);
+
+// Returns whether `placeholder` is a result of placeholder_job_name that matches `name`.
+bool is_placeholder_for(std::string_view placeholder, std::string_view name);
 
 // If two sites belong to different jobs, returns a message that explains how to connect them on purpose.
 std::optional<std::string> job_mismatch(const Hello& own, const Hello& other);

@@ -127,7 +127,7 @@ class SiteRendezvous final : public Rendezvous {
   void open_callback(int rank);
   void on_contact(const Hello& other, const Endpoint& dialed);
   void publish_report();
-  std::optional<std::string> record_mismatch(const Hello& other);
+  std::optional<std::string> compare_job_names(const Hello& other);
   [[nodiscard]] bool is_member(int rank) const {
     return std::ranges::count(members_.generation().members, rank) > 0;
   }
@@ -135,7 +135,6 @@ class SiteRendezvous final : public Rendezvous {
   [[nodiscard]] std::string job_status() const;
 
   const std::vector<Endpoint> seeds_ = resolve_endpoints(settings_.site->join, "join", default_site_port);
-  const std::optional<std::string> restart_prefix_ = restarted_job_prefix(settings_.environment);
   // Guarded by the Membership mutex.
   std::optional<Hello> found_;  // from a site of the running job
   // Accessed on the event loop thread.
@@ -165,6 +164,8 @@ SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
   if (!site.advertise.empty())
     endpoint_ = resolve_endpoints(site.advertise, "advertise", endpoint_.port).front();
   job_name_ = site.job_name;
+  if (job_name_.empty())
+    job_name_ = placeholder_job_name(settings_.environment, site.experiment).value_or("");
   self_.host = site.name;
   self_.address = endpoint_.address;
   members_.set_member(identity_.rank, self_, endpoint_.port);
@@ -172,14 +173,15 @@ SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
 
 // Only the first site starts a job, and only if it has not belonged to one.
 bool SiteRendezvous::find_running_job() {
-  if (!seeds_.empty()) return true;
-  if (settings_.site->job_name.empty() && !restart_prefix_) return false;
-  return members_.wait([this] { return found_.has_value(); }, discovery_s);
+  if (!seeds_.empty() || !settings_.site->may_start) return true;
+  bool has_name = false;
+  loop_.run([&] { has_name = !job_name_.empty(); });
+  return has_name && members_.wait([this] { return found_.has_value(); }, discovery_s);
 }
 
 void SiteRendezvous::open() {
   loop_.run([this] {
-    if (job_name_.empty()) job_name_ = generate_job_name(settings_.environment);
+    if (job_name_.empty()) job_name_ = generate_job_name(settings_.environment, settings_.site->experiment);
     const auto now = std::chrono::system_clock::now().time_since_epoch();
     started_ms_ =
         static_cast<std::uint64_t>(std::chrono::duration_cast<std::chrono::milliseconds>(now).count());
@@ -196,7 +198,8 @@ DialResult SiteRendezvous::connect_to_coordinator() {
       const Endpoint& seed = seeds_[(k + static_cast<std::size_t>(round)) % seeds_.size()];
       DialResult probe =
           dial_once({seed.address, seed.port, -1, dial_s, false, handshake_s()}, ConnectionKind::probe);
-      if (!probe.stream) loop_.run([&] { last_error = record_mismatch(probe.hello).value_or(probe.error); });
+      if (!probe.stream)
+        loop_.run([&] { last_error = compare_job_names(probe.hello).value_or(probe.error); });
       if (probe.stream) loop_.run([&] { probe.stream = nullptr, on_contact(probe.hello, seed); });
     }
     if (!members_.wait([this] { return found_.has_value(); }, backoff_s(round, identity_.rank))) continue;
@@ -229,7 +232,8 @@ Target SiteRendezvous::target(int rank, double deadline_s) const {
 void SiteRendezvous::complete(Hello& local) const {
   local.job_name = job_name_;
   local.listener = endpoint_;
-  local.started_ms = local.coordinator.port > 0 ? started_ms_ : 0;
+  // A site that is leaving must not make the remaining ones give up their part of the job.
+  local.started_ms = local.coordinator.port > 0 && !members_.failure() ? started_ms_ : 0;
   local.has_quorum = members_.has_quorum();
   // A joining site tells the first site under which address it has found it.
   if (const auto route = routes_.find(0); local.started_ms == 0 && route != routes_.end())
@@ -237,15 +241,14 @@ void SiteRendezvous::complete(Hello& local) const {
 }
 
 bool SiteRendezvous::admits(const Hello& client) {
-  const bool finds_its_job =
-      job_name_.empty() && restart_prefix_ && client.job_name.starts_with(*restart_prefix_);
-  if (finds_its_job) job_name_ = client.job_name;
-  if (record_mismatch(client)) return false;
-  return client.purpose == ConnectionKind::status || client.job_name == job_name_;
+  if (compare_job_names(client)) return false;
+  return client.purpose == ConnectionKind::status || !(job_name_.empty() || client.job_name.empty());
 }
 
-// Returns the explanation if the other site belongs to another job, and keeps it for the status.
-std::optional<std::string> SiteRendezvous::record_mismatch(const Hello& other) {
+// Returns the explanation if the other site belongs to another job, and keeps it for the status. Replaces a
+// placeholder with the job's name.
+std::optional<std::string> SiteRendezvous::compare_job_names(const Hello& other) {
+  if (is_placeholder_for(job_name_, other.job_name)) job_name_ = other.job_name;
   std::optional<std::string> mismatch = job_mismatch(policy_.hello(), other);
   if (mismatch) mismatches_[other.host] = *mismatch;
   if (other.job_name == job_name_) mismatches_.erase(other.host);
@@ -344,7 +347,7 @@ void SiteRendezvous::open_callback(int rank) {
   direct.may_use_callback = false;
   dialer_.dial(direct, local, [this, rank, &callback](DialResult result) {
     callback.is_dialing = false;
-    callback.error = record_mismatch(result.hello) ? "" : result.error;
+    callback.error = compare_job_names(result.hello) ? "" : result.error;
     if (!result.stream) return void(callback.uses_route = !callback.uses_route);
     on_contact(result.hello, {});
     // The other site closes a callback when it receives a newer one.
@@ -482,6 +485,10 @@ JobSettings parse_site_settings(Args& args) {
   site.advertise = args.text("advertise", "", "HOST[:PORT] at which other sites reach this one");
   site.name = args.text("name", "", "Unique name that is kept across restarts; empty uses the host name");
   site.job_name = args.text("job_name", "", "Name of the job; empty means the job at `join`, or a new one");
+  site.experiment = args.text("experiment", "",
+                              "Text that differs between the jobs of one launch, but not between restarts");
+  site.may_start =
+      args.flag("may_start", true, "Whether a site without `join` starts its job if that is not running");
   const auto rank =
       static_cast<int>(args.integer("rank", -1, "Rank that this site has had", between(-1, max_sites - 1)));
   settings.interface = args.text("interface", "", "Network interface to listen on; empty means all");

@@ -16,7 +16,8 @@ enum class Encryption : unsigned char { between_hosts, always, never };
 
 // See parse_site_settings().
 struct SiteSettings {
-  std::string name, job_name, join, advertise;
+  std::string name, job_name, experiment, join, advertise;
+  bool may_start = true;
   int port = 0;
 };
 

@@ -8,7 +8,9 @@
 #include "base/text.h"
 #include "harness.h"
 #include "method/round.h"
+#include "optimizers/optimizers.h"
 #include "session/external_loop.h"
+#include "simulator/backends.h"
 
 namespace tacit::test {
 namespace {

@@ -7,6 +7,7 @@
 
 #include "base/text.h"
 #include "harness.h"
+#include "simulator/backends.h"
 
 namespace tacit::test {
 namespace {

@@ -6,6 +6,8 @@
 
 #include "kernels/kernels.h"
 #include "method/recipe.h"
+#include "optimizers/optimizers.h"
+#include "simulator/backends.h"
 
 namespace tacit::test {
 namespace {

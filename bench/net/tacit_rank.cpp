@@ -14,8 +14,10 @@
 #include "base/error.h"
 #include "base/system.h"
 #include "bench/net/commands.h"
+#include "optimizers/optimizers.h"
 #include "planner/network_benchmark.h"
 #include "runner/run.h"
+#include "simulator/backends.h"
 
 namespace tacit::bench {
 namespace {

@@ -1,13 +1,13 @@
 // Checks simulated time against closed-form expressions.
-#include "backends/clock.h"
+#include "simulator/clock.h"
 
 #include <gtest/gtest.h>
 
 #include <algorithm>
 #include <cmath>
 
-#include "backends/sim.h"
 #include "harness.h"
+#include "simulator/sim.h"
 
 namespace tacit::test::clock_test {
 namespace {

@@ -3,7 +3,7 @@
 #include <string>
 
 #include "fuzz.h"
-#include "method/method.h"
+#include "optimizers/optimizers.h"
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   return fuzz(data, size, [](std::string_view text) {

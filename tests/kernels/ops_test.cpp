@@ -3,10 +3,10 @@
 #include <cmath>
 #include <vector>
 
-#include "algorithms/optimizer/inner_optimizer.h"
 #include "algorithms/optimizer/outer_optimizer.h"
 #include "all_registered.h"
 #include "base/key.h"
+#include "optimizers/optimizers.h"
 #include "protected_ops.h"
 
 namespace tacit::ops_test {

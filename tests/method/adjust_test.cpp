@@ -1,4 +1,4 @@
-#include "method/adjust.h"
+#include "runner/adjust.h"
 
 #include <gtest/gtest.h>
 

@@ -8,6 +8,7 @@
 #include "harness.h"
 #include "method/extremes.h"
 #include "method/update_scale.h"
+#include "optimizers/optimizers.h"
 #include "planner/timing.h"
 #include "program.h"
 #include "session/checkpoint.h"

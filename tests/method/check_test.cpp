@@ -3,9 +3,10 @@
 
 #include "base/error.h"
 #include "error_of.h"
-#include "method/method.h"
 #include "method/recipe.h"
+#include "optimizers/optimizers.h"
 #include "runner/run.h"
+#include "simulator/backends.h"
 #include "temp_directory.h"
 
 namespace tacit::check_test {

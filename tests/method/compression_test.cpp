@@ -6,6 +6,8 @@
 #include <numeric>
 
 #include "harness.h"
+#include "optimizers/optimizers.h"
+#include "simulator/backends.h"
 
 namespace tacit::test::coded_test {
 namespace {

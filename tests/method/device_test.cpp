@@ -1,9 +1,10 @@
 // Runs nodes on buffers that the host cannot access, as on a device.
 #include <gtest/gtest.h>
 
-#include "backends/sim.h"
 #include "harness.h"
+#include "optimizers/optimizers.h"
 #include "protected_ops.h"
+#include "simulator/sim.h"
 
 namespace tacit::test::device_test {
 namespace {

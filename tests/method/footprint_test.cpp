@@ -1,7 +1,8 @@
 #include <gtest/gtest.h>
 
 #include "harness.h"
-#include "method/communication_plan.h"
+#include "optimizers/optimizers.h"
+#include "simulator/communication_plan.h"
 
 namespace tacit::test::footprint_test {
 namespace {

@@ -5,8 +5,8 @@
 #include <array>
 #include <random>
 
-#include "method/method.h"
 #include "method/round_schedule.h"
+#include "optimizers/optimizers.h"
 
 namespace tacit::test {
 

@@ -7,6 +7,7 @@
 
 #include "backends/backend.h"
 #include "base/error.h"
+#include "simulator/backends.h"
 
 namespace tacit::test {
 namespace {

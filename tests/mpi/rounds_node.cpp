@@ -11,6 +11,7 @@
 #include "base/error.h"
 #include "base/key.h"
 #include "kernels/ops.h"
+#include "simulator/backends.h"
 
 namespace tacit::test {
 namespace {

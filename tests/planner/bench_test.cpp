@@ -9,6 +9,7 @@
 #include "planner/mix_cost.h"
 #include "planner/network_profile.h"
 #include "program.h"
+#include "simulator/backends.h"
 
 namespace tacit::bench_test {
 namespace {

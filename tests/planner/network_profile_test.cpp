@@ -8,6 +8,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
+#include "simulator/backends.h"
 #include "temp_directory.h"
 
 namespace tacit::test::survey_file_test {

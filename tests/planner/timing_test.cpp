@@ -7,6 +7,7 @@
 #include <cmath>
 
 #include "harness.h"
+#include "optimizers/optimizers.h"
 
 namespace tacit::test::timing_test {
 namespace {

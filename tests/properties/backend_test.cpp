@@ -7,6 +7,8 @@
 #include "base/error.h"
 #include "expect_same.h"
 #include "harness.h"
+#include "optimizers/optimizers.h"
+#include "simulator/backends.h"
 
 namespace tacit::test::backend_laws {
 namespace {

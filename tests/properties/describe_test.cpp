@@ -3,12 +3,13 @@
 #include <set>
 
 #include "algorithms/compression/codec.h"
-#include "algorithms/optimizer/inner_optimizer.h"
-#include "algorithms/optimizer/lr_schedule.h"
 #include "algorithms/optimizer/outer_optimizer.h"
 #include "algorithms/schedule/schedule.h"
 #include "algorithms/topology/topology.h"
 #include "backends/backend.h"
+#include "optimizers/lr_schedule.h"
+#include "optimizers/optimizers.h"
+#include "simulator/backends.h"
 #include "tasks/task.h"
 
 namespace tacit::describe_laws {

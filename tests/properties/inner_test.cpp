@@ -5,8 +5,8 @@
 #include <nlohmann/json.hpp>
 #include <vector>
 
-#include "algorithms/optimizer/inner_optimizer.h"
 #include "all_registered.h"
+#include "optimizers/optimizers.h"
 #include "paths.h"
 
 namespace tacit::inner_laws {

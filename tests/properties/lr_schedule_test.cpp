@@ -1,4 +1,4 @@
-#include "algorithms/optimizer/lr_schedule.h"
+#include "optimizers/lr_schedule.h"
 
 #include <gtest/gtest.h>
 

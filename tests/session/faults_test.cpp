@@ -10,7 +10,9 @@
 
 #include "base/error.h"
 #include "harness.h"
+#include "optimizers/optimizers.h"
 #include "session/trainer.h"
+#include "simulator/backends.h"
 
 namespace tacit::test::faults_test {
 namespace {

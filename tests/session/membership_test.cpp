@@ -10,9 +10,9 @@
 #include <nlohmann/json.hpp>
 #include <thread>
 
-#include "backends/churn.h"
 #include "harness.h"
 #include "job.h"
+#include "optimizers/optimizers.h"
 #include "paths.h"
 #include "program.h"
 #include "report/prometheus.h"
@@ -20,6 +20,8 @@
 #include "session/checkpoint.h"
 #include "session/json.h"
 #include "session/run_directory.h"
+#include "simulator/backends.h"
+#include "simulator/churn.h"
 
 namespace tacit::test::members_test {
 namespace {

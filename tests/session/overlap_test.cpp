@@ -4,7 +4,9 @@
 
 #include <limits>
 
+#include "optimizers/optimizers.h"
 #include "runner/run.h"
+#include "simulator/backends.h"
 #include "tcp_ranks.h"
 
 namespace tacit::early_test {

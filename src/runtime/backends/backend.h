@@ -97,7 +97,8 @@ class Backend {
   virtual void interrupt(const std::string& /*reason*/) {}
 };
 
-const Registry<Backend>& backends();
+// Returns the backends that run one node per process.
+const Registry<Backend>& process_backends();
 
 // Returns whether tacit was built with MPI.
 bool has_mpi();

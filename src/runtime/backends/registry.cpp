@@ -3,17 +3,13 @@
 namespace tacit {
 namespace backend {
 
-std::unique_ptr<Backend> make_sim(Args& args);
-std::unique_ptr<Backend> make_threads(Args& args);
 std::unique_ptr<Backend> make_tcp(Args& args);
 std::unique_ptr<Backend> make_mpi(Args& args);
 
 }  // namespace backend
 
-const Registry<Backend>& backends() {
+const Registry<Backend>& process_backends() {
   static constexpr RegistryEntry<Backend> items[] = {
-      {"sim", "All nodes in one process, with a simulated network and clock", backend::make_sim},
-      {"threads", "One thread per node, with shared memory and real time", backend::make_threads},
       {"tcp", "One process per node over TCP, on one or more hosts", backend::make_tcp},
       {"mpi", "One process per node, started by mpirun or srun, with shared memory within a host",
        backend::make_mpi},

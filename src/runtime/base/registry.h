@@ -63,10 +63,38 @@ class Registry {
     (void)item.make(args);
     return args.parameters();
   }
+  // The same for the component that `spec` names, if there is one.
+  [[nodiscard]] std::vector<Parameter> parameters(const Spec& spec) const {
+    for (const RegistryEntry<T>& item : items_) {
+      if (item.name == spec.name) return parameters(item);
+    }
+    return {};
+  }
+
+  // Returns whether `spec` has an argument for a parameter, by name or by position.
+  [[nodiscard]] bool has_argument(const Spec& spec, const std::string& name) const {
+    return argument_index(spec, name) < spec.args.size();
+  }
+  // Replaces that argument, or adds it.
+  void set_argument(Spec& spec, const std::string& name, Value value) const {
+    const std::size_t index = argument_index(spec, name);
+    if (index == spec.args.size()) spec.args.push_back({name, {}});
+    spec.args[index].value = std::move(value);
+  }
 
   [[nodiscard]] std::span<const RegistryEntry<T>> items() const { return items_; }
 
  private:
+  // Returns the number of arguments if this one is absent.
+  [[nodiscard]] std::size_t argument_index(const Spec& spec, const std::string& name) const {
+    const std::vector<Parameter> known = parameters(spec);
+    for (std::size_t index = 0; index < spec.args.size(); ++index) {
+      const bool is_positional = spec.args[index].name.empty() && index < known.size();
+      if ((is_positional ? known[index].name : spec.args[index].name) == name) return index;
+    }
+    return spec.args.size();
+  }
+
   std::string_view kind_;  // for error messages: "codec"
   std::span<const RegistryEntry<T>> items_;
 };

@@ -19,7 +19,6 @@
 #include "capi/bound_tensors.h"
 #include "capi/callback_backend.h"
 #include "kernels/norm.h"
-#include "method/adjust.h"
 #include "session/external_loop.h"
 #include "session/host.h"
 #include "session/json.h"
@@ -228,15 +227,18 @@ void create_backend(tacit_session& session) {
     tacit::Args args(spec);
     return void(session.backend = tacit::tcp::make_backend(tacit::tcp::parse_site_settings(args)));
   }
+  if (const std::string name = tacit::parse_spec(text).name; name == "sim" || name == "threads")
+    fail("backend: {} runs all nodes in one process, but a training script is one rank; use tcp or mpi",
+         text);
   const auto set_parameter = [&](const char* name, tacit::Value value) {
     tacit::Spec spec = tacit::parse_spec(text);
-    tacit::set_backend_argument(spec, name, std::move(value));
+    tacit::process_backends().set_argument(spec, name, std::move(value));
     text = print(spec);
   };
   if (session.min_ranks > 0) set_parameter("min_ranks", tacit::Value(session.min_ranks));
   if (session.timeout_s) set_parameter("timeout_s", tacit::Value(*session.timeout_s));
   const auto previous = std::exchange(idle().backend, nullptr);
-  session.backend = previous && idle().spec == text ? previous : tacit::backends().make(text);
+  session.backend = previous && idle().spec == text ? previous : tacit::process_backends().make(text);
 }
 
 void start(tacit_session& session) {

@@ -6,6 +6,12 @@
 
 namespace tacit {
 
+Method Method::with(const Recipe& other) const {
+  Method method = make_method(other, make_inner);
+  method.is_time_based = is_time_based;
+  return method;
+}
+
 double Method::lr(long step, const Horizon& horizon) const {
   const double base_lr = inner->lr(step, horizon.steps);
   if (lr_scale == LrScale::none) return base_lr;
@@ -22,7 +28,7 @@ GossipMode Method::gossip_mode() const {
   return *dtype == DType::float32 ? GossipMode::exact : GossipMode::quantized;
 }
 
-Method make_method(const Recipe& recipe) {
+Method make_method(const Recipe& recipe, InnerFactory make_inner) {
   Method method;
   method.recipe = recipe;
   method.global_codec = codecs().make(recipe.global_codec);
@@ -36,7 +42,8 @@ Method make_method(const Recipe& recipe) {
   method.codec = codecs().make(recipe.codec);
   method.exact = codecs().make("dense(bucket=0)");
   method.outer = outer_optimizers().make(recipe.outer);
-  method.inner = inner_optimizers().make(recipe.inner);
+  method.inner = make_inner(recipe);
+  method.make_inner = std::move(make_inner);
   if (recipe.correction != "none")
     method.correction = recipe.correction == "d2" ? Correction::d2 : Correction::tracking;
   if (recipe.optimizer_state != "keep") {
@@ -59,8 +66,9 @@ std::string ReusableState::describe() const {
   return names.empty() ? "" : fmt::format("the state of {}", fmt::join(names, " and "));
 }
 
-ReusableState reusable_state(const Recipe& old_recipe, const Recipe& new_recipe) {
-  const Method before = make_method(old_recipe), after = make_method(new_recipe);
+ReusableState reusable_state(const Recipe& old_recipe, const Method& after) {
+  const Method before = after.with(old_recipe);
+  const Recipe& new_recipe = after.recipe;
   const bool same_inner = old_recipe.inner.name == new_recipe.inner.name && after.inner->num_buffers() > 0 &&
                           before.inner->num_buffers() == after.inner->num_buffers();
   // Inner states that differ between nodes would make identical models diverge.

@@ -1,6 +1,7 @@
 // A recipe with its policies constructed. It is immutable and shared by all nodes.
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <string>
 #include <vector>
@@ -27,6 +28,8 @@ enum class OptimizerStatePolicy : unsigned char { keep, average, reset };
 enum class LrScale : unsigned char { none, linear, root };
 enum class OuterOn : unsigned char { averages, gossip };
 
+using InnerFactory = std::function<std::unique_ptr<InnerOptimizer>(const Recipe&)>;
+
 struct Method {
   Recipe recipe;
   std::unique_ptr<Codec>
@@ -37,6 +40,7 @@ struct Method {
   std::unique_ptr<Codec> exact;  // dense fp32, used within groups and for exact averages
   std::unique_ptr<OuterOptimizer> outer;
   std::unique_ptr<InnerOptimizer> inner;
+  InnerFactory make_inner;
   Correction correction = Correction::none;
   OptimizerStatePolicy optimizer_state = OptimizerStatePolicy::keep;
   LrScale lr_scale = LrScale::none;
@@ -45,6 +49,8 @@ struct Method {
   // A step is a span of time, in which each node does as much work as it can; see Node::add_work.
   bool is_time_based = false;
 
+  // Returns the method of another recipe for the same training loop.
+  [[nodiscard]] Method with(const Recipe& other) const;
   // Returns the inner learning rate, scaled for the number of nodes.
   [[nodiscard]] double lr(long step, const Horizon& horizon) const;
   // Returns whether nodes mix parameters with neighbors between global averages.
@@ -89,7 +95,7 @@ struct TaskTraits {
 };
 
 // Throws Error for an unknown policy or argument.
-Method make_method(const Recipe& recipe);
+Method make_method(const Recipe& recipe, InnerFactory make_inner);
 // Validates a method. Throws Error, with a suggested fix, for combinations that cannot work, and returns
 // warnings for those that rarely work well.
 std::vector<std::string> check(const Method& method, const TaskTraits& task, int nodes);
@@ -102,7 +108,7 @@ struct ReusableState {
   [[nodiscard]] std::string describe() const;
 };
 
-ReusableState reusable_state(const Recipe& old_recipe, const Recipe& new_recipe);
+ReusableState reusable_state(const Recipe& old_recipe, const Method& after);
 
 // Returns the keys in which two recipes differ, ignoring `description`.
 std::vector<std::string> differing_keys(const Recipe& old_recipe, const Recipe& new_recipe);

@@ -55,8 +55,6 @@ class ModelStorage {
   virtual ~ModelStorage() = default;
   // Receives each new engine before any transfer through its buffers.
   virtual void connect(Engine& engine) = 0;
-  // Replaces the parts of a newly constructed method that the training script provides.
-  virtual void adapt(Method& /*method*/) {}
   // Copy the elements from `first` on to and from a buffer of the engine.
   virtual void fetch(TensorList tensors, std::size_t first, Buffer to) = 0;
   virtual void put(TensorList tensors, std::size_t first, Buffer from) = 0;

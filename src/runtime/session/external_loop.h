@@ -167,7 +167,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
 
   // The script's storage as the Node sees it.
   void connect(Engine& engine) override;
-  void adapt(Method& method) override;
   void fetch(TensorList tensors, std::size_t first, Buffer to) override;
   void put(TensorList tensors, std::size_t first, Buffer from) override;
   Buffer view(std::size_t first, std::size_t count) override;

@@ -13,14 +13,6 @@
 namespace tacit {
 namespace {
 
-ProcessBackend& as_process_backend(Backend& backend, const std::string& spec) {
-  auto* const result = dynamic_cast<ProcessBackend*>(&backend);
-  if (result == nullptr)
-    fail("backend: {} runs all nodes in one process, but a training script is one rank; use tcp or mpi",
-         spec);
-  return *result;
-}
-
 // Returns the settings that must be equal on all processes before the model is broadcast.
 std::vector<ConfigEntry> config_entries(const LoopSettings& settings) {
   std::vector<ConfigEntry> entries = settings.config_entries;
@@ -101,11 +93,10 @@ void check_method_for_sites(const Method& method) {
 // Gives the method the learning rate and the state size of the script's optimizer.
 class ExternalLoop::ScriptOptimizer final : public InnerOptimizer {
  public:
-  explicit ScriptOptimizer(const ExternalLoop& loop) : loop_(loop) {}
+  ScriptOptimizer(const ExternalLoop& loop, const Recipe& recipe)
+      : loop_(loop), num_buffers_(recipe.optimizer_state == "keep" ? 0 : loop.settings_.optimizer_states) {}
 
-  int num_buffers() const override {
-    return loop_.method_.optimizer_state == OptimizerStatePolicy::keep ? 0 : loop_.settings_.optimizer_states;
-  }
+  int num_buffers() const override { return num_buffers_; }
   bool normalizes_updates() const override { return loop_.settings_.adaptive_optimizer; }
   double lr(long step, long /*steps*/) const override {
     return step < loop_.step_ ? loop_.previous_lr_ : loop_.batch_.lr;
@@ -115,12 +106,8 @@ class ExternalLoop::ScriptOptimizer final : public InnerOptimizer {
 
  private:
   const ExternalLoop& loop_;
+  const int num_buffers_;
 };
-
-void ExternalLoop::adapt(Method& method) {
-  method.inner = std::make_unique<ScriptOptimizer>(*this);
-  method.is_time_based = backend_.connects_sites();
-}
 
 void ExternalLoop::on_start(const RunInfo& info) {
   summary_.info = info;
@@ -141,15 +128,17 @@ void ExternalLoop::on_finish(const Summary& summary) {
 
 ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, ModelStorage& storage)
     : settings_(settings),
-      backend_(as_process_backend(backend, settings.backend)),
+      backend_(dynamic_cast<ProcessBackend&>(backend)),
       storage_(storage),
-      method_(make_method(settings.recipe)),
+      method_(make_method(
+          settings.recipe,
+          [this](const Recipe& recipe) { return std::make_unique<ScriptOptimizer>(*this, recipe); })),
       rank_(backend.first_rank()),
       size_(backend.nodes()),
       member_(backend.first_rank()) {
   if (method_.lr_scale != LrScale::none)
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
-  adapt(method_);
+  method_.is_time_based = backend_.connects_sites();
   if (method_.is_time_based) check_method_for_sites(method_);
   exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters;
   wants_gradients_ = exchanges_gradients(method_) || method_.correction == Correction::tracking;

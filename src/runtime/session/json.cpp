@@ -61,7 +61,7 @@ ordered_json to_json_value(const RunInfo& info) {
                          {"warnings", info.warnings},
                          {"recipe", recipe},
                          {"recipe_toml", print(info.recipe)}};
-  set_if_finite(result, "step_ms", step_ms_of(info));
+  set_if_finite(result, "step_ms", info.step_ms);
   return result;
 }
 
@@ -144,7 +144,7 @@ ordered_json to_json_value(const Summary& summary) {
   set_if_finite(result, "mb_sent", last.bytes / 1e6);
   set_if_finite(result, "time_s", last.time_s);
   result["simulated_time"] = summary.info.simulated_time;
-  set_if_finite(result, "step_ms", step_ms_of(summary.info));
+  set_if_finite(result, "step_ms", summary.info.step_ms);
   set_if_finite(result, "wall_s", summary.wall_s);
   if (summary.reached_step >= 0) result["reached_step"] = summary.reached_step;
   set_if_finite(result, "reached_s", summary.reached_s);

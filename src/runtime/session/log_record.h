@@ -122,6 +122,7 @@ struct RunInfo {
   std::size_t parameters = 0;
   bool has_perplexity = false;  // perplexity is exp(loss)
   bool simulated_time = false;
+  double step_ms = unknown;  // the simulated time of a local step, unless that is measured
   std::vector<std::string> warnings;
 };
 

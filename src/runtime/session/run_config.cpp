@@ -5,7 +5,6 @@
 #include <cmath>
 #include <utility>
 
-#include "backends/sim.h"
 #include "base/error.h"
 #include "session/checkpoint.h"
 
@@ -25,7 +24,7 @@ std::string resume_warning(const RunConfig& run, const Checkpoint& checkpoint) {
   }
   const auto saved = saved_recipe_if_different(checkpoint, run.method.recipe);
   if (!saved) return "";
-  const std::string kept = reusable_state(*saved, run.method.recipe).describe();
+  const std::string kept = reusable_state(*saved, run.method).describe();
   return fmt::format(
       "the checkpoint was saved with a different recipe (changed: {}); resuming from the averaged model at "
       "step {}{}{}; all other state is reset",
@@ -108,14 +107,6 @@ void RunConfig::rendezvous() const {
   }
   entries.insert(entries.end(), config_entries.begin(), config_entries.end());
   backend.rendezvous(entries);
-}
-
-double step_ms_of(const RunInfo& info) {
-  if (!info.simulated_time || info.backend.empty()) return unknown;
-  const Spec backend = parse_spec(info.backend);
-  Args args(backend);
-  const ComputeModel compute = parse_sim_settings(args).compute;
-  return compute.measured ? unknown : std::round(1e9 * compute.step_s) / 1e6;  // undo the unit conversion
 }
 
 }  // namespace tacit

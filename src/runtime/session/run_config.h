@@ -95,7 +95,4 @@ struct RunConfig {
   std::vector<ConfigEntry> config_entries;  // further settings that must be equal on all processes
 };
 
-// Returns the simulated time of a local step, or `unknown` if time is real or is measured in every step.
-double step_ms_of(const RunInfo& info);
-
 }  // namespace tacit

@@ -78,10 +78,8 @@ void RunState::reconfigure() {
   const Recipe recipe = fit_recipe(initial_.method, backend_.nodes());
   current_.reset();
   fallback_method_.reset();
-  if (!differing_keys(recipe, initial_.method.recipe).empty()) {
-    fallback_method_ = make_method(recipe);
-    if (initial_.storage != nullptr) initial_.storage->adapt(*fallback_method_);
-  }
+  if (!differing_keys(recipe, initial_.method.recipe).empty())
+    fallback_method_ = initial_.method.with(recipe);
   current_.emplace(fallback_method_ ? *fallback_method_ : initial_.method, backend_, initial_.model);
   current_->info = initial_.info;
   current_->options = initial_.options;

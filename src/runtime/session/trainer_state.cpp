@@ -49,7 +49,7 @@ void Trainer::resume(const Checkpoint& checkpoint) {
     check_task(archive);
     measurement_.serialize(archive);
     if (!old_recipe) return node_.load_shared_state(archive);
-    ReusableState kept = reusable_state(*old_recipe, run_.method.recipe);
+    ReusableState kept = reusable_state(*old_recipe, run_.method);
     kept.residual = kept.residual && same_nodes;
     node_.load_reusable_state(archive, kept);
     if (kept.inner) node_.optimizers_diverged();
@@ -94,7 +94,7 @@ void Trainer::serialize(Archive& archive) {
 // nodes have succeeded, which commits the checkpoint.
 void Trainer::save() {
   checkpoint_ = checkpoint_at(run_.options.output_dir, step_, engine_.size());
-  checkpoint_->step_ms = step_ms_of(run_.info);
+  checkpoint_->step_ms = run_.info.step_ms;
   const std::vector<int> members = run_.backend.members();
   checkpoint_->ranks_renumbered = !std::ranges::is_sorted(members) || members.back() >= engine_.size();
   try_write([this] {

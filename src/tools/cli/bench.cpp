@@ -12,6 +12,7 @@
 #include "planner/mix_cost.h"
 #include "planner/network_profile.h"
 #include "runner/table.h"
+#include "simulator/backends.h"
 
 namespace tacit::cli {
 namespace {

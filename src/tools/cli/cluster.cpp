@@ -6,10 +6,10 @@
 #include <cmath>
 
 #include "base/error.h"
-#include "method/adjust.h"
-#include "method/method.h"
 #include "method/recipe.h"
+#include "optimizers/optimizers.h"
 #include "planner/network_profile.h"
+#include "simulator/backends.h"
 
 namespace tacit::cli {
 namespace {
@@ -35,7 +35,7 @@ SimSettings resolve_sim_settings(const ClusterFlags& flags, const Spec& backend)
   if (!flags.network.empty()) {
     const NetworkProfile profile = read_network_profile(flags.network);
     settings.network = to_network_model(profile);
-    if (!has_backend_argument(backend, "nodes")) settings.nodes = static_cast<int>(profile.hosts.size());
+    if (!backends().has_argument(backend, "nodes")) settings.nodes = static_cast<int>(profile.hosts.size());
   }
   if (flags.nodes) settings.nodes = *flags.nodes;
   NetworkModel& network = settings.network;
@@ -106,7 +106,7 @@ ClusterSetup resolve_cluster_flags(const ClusterFlags& flags) {
   setup.cluster.backend = resolve_sim_settings(flags, backend);
   setup.task = tasks().make(flags.parameters ? synthetic_task_spec(*flags.parameters) : flags.task);
   setup.cluster.overlap_gradients = flags.parameters || setup.task->reports_gradient_progress();
-  setup.has_step_time = flags.step_ms || has_backend_argument(backend, "step_ms");
+  setup.has_step_time = flags.step_ms || backends().has_argument(backend, "step_ms");
   if (flags.parameters && !setup.has_step_time)
     fail("--parameters requires --step-ms, the compute time of one step");
   add_methods(flags, setup);

@@ -15,6 +15,7 @@
 #include "models/model.h"
 #include "session/host.h"
 #include "session/json.h"
+#include "simulator/backends.h"
 
 namespace tacit::cli {
 namespace {

@@ -5,8 +5,9 @@
 
 #include "base/error.h"
 #include "base/text.h"
-#include "method/adjust.h"
+#include "runner/adjust.h"
 #include "session/host.h"
+#include "simulator/backends.h"
 
 namespace tacit::cli {
 namespace {
@@ -47,7 +48,7 @@ std::optional<SimSettings> known_cluster(const Run& run) {
   Args args(backend);
   const SimSettings cluster = parse_sim_settings(args);
   const bool is_calibrated =
-      run.task.reports_gradient_progress() && !has_backend_argument(backend, "step_ms");
+      run.task.reports_gradient_progress() && !backends().has_argument(backend, "step_ms");
   return cluster.compute.measured || is_calibrated ? std::nullopt : std::optional(cluster);
 }
 
@@ -163,14 +164,14 @@ std::string resolve_backend(const RunFlags& flags) {
         backend.name, identity.launcher, identity.size, default_backend_for(identity));
   }
   const auto set_integer = [&](const char* name, std::optional<std::int64_t> value) {
-    if (value) set_backend_argument(backend, name, Value(*value));
+    if (value) backends().set_argument(backend, name, Value(*value));
   };
   set_integer("nodes", flags.nodes);
   set_integer("rank", flags.rank);
   set_integer("min_ranks", flags.min_ranks);
   if (!flags.master.empty()) {
     const HostPort master = parse_host_port("master", flags.master);
-    set_backend_argument(backend, "master", Value(master.host));
+    backends().set_argument(backend, "master", Value(master.host));
     set_integer("port", master.port);
   }
   return print(backend);

@@ -7,8 +7,8 @@
 #include <string>
 
 #include "cli/output.h"
-#include "method/communication_plan.h"
 #include "runner/run.h"
+#include "simulator/communication_plan.h"
 
 namespace tacit::cli {
 

@@ -1,14 +1,15 @@
 #include <fmt/core.h>
 
-#include "algorithms/optimizer/lr_schedule.h"
 #include "backends/backend.h"
 #include "cli/command.h"
 #include "cli/output.h"
 #include "data/images.h"
 #include "data/partition.h"
 #include "data/texts.h"
-#include "method/method.h"
 #include "method/recipe.h"
+#include "optimizers/lr_schedule.h"
+#include "optimizers/optimizers.h"
+#include "simulator/backends.h"
 #include "tasks/task.h"
 
 namespace tacit::cli {

@@ -13,7 +13,6 @@
 #include "cli/command.h"
 #include "cli/flags.h"
 #include "cli/signals.h"
-#include "method/adjust.h"
 #include "planner/timing.h"
 #include "report/live.h"
 #include "report/report.h"
@@ -23,6 +22,7 @@
 #include "session/checkpoint.h"
 #include "session/json.h"
 #include "session/run_directory.h"
+#include "simulator/backends.h"
 
 namespace tacit::cli {
 namespace {
@@ -161,9 +161,9 @@ Outcome train_with_logging(const Run& run, const std::optional<Cluster>& cluster
 // whole job on a failure.
 std::string fault_tolerant_backend(const TrainFlags& flags) {
   Spec backend = parse_spec(resolve_backend(flags));
-  if (backend.name == "tcp" && has_backend_argument(backend, "rank") &&
-      !has_backend_argument(backend, "min_ranks") && !process_environment()("TACIT_MIN_RANKS"))
-    set_backend_argument(backend, "min_ranks", Value(std::int64_t{-1}));
+  if (backend.name == "tcp" && backends().has_argument(backend, "rank") &&
+      !backends().has_argument(backend, "min_ranks") && !process_environment()("TACIT_MIN_RANKS"))
+    backends().set_argument(backend, "min_ranks", Value(std::int64_t{-1}));
   return print(backend);
 }
 

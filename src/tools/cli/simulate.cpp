@@ -3,9 +3,10 @@
 #include "cli/cluster.h"
 #include "cli/command.h"
 #include "cli/signals.h"
-#include "method/communication_plan.h"
+#include "optimizers/optimizers.h"
 #include "runner/run.h"
 #include "runner/table.h"
+#include "simulator/communication_plan.h"
 
 namespace tacit::cli {
 namespace {

@@ -5,9 +5,10 @@
 
 #include "base/system.h"
 #include "experiments/experiment.h"
-#include "method/communication_plan.h"
+#include "optimizers/optimizers.h"
 #include "runner/table.h"
 #include "session/log_record.h"
+#include "simulator/communication_plan.h"
 
 namespace tacit::experiments {
 namespace {

@@ -3,8 +3,8 @@
 #include <optional>
 
 #include "experiments/experiment.h"
-#include "method/adjust.h"
-#include "method/method.h"
+#include "optimizers/optimizers.h"
+#include "runner/adjust.h"
 #include "runner/tuning.h"
 #include "session/json.h"
 
@@ -211,7 +211,7 @@ class RowRunner {
     tacit::Run run(method, *loaded.task, *loaded.shards, *loaded.backend);
     run.info.name = job.name;
     run.info.task = print(loaded.task_spec);
-    run.info.backend = print(loaded.backend_spec);
+    run.describe_backend(loaded.backend_spec);
     run.info.steps = job.options.steps;
     run.options = job.options;
     MemorySink curve;

@@ -5,8 +5,8 @@
 #include <filesystem>
 #include <nlohmann/json_fwd.hpp>
 
-#include "backends/clock.h"
 #include "planner/network_benchmark.h"
+#include "simulator/clock.h"
 
 namespace tacit {
 

@@ -6,6 +6,7 @@
 
 #include "base/error.h"
 #include "kernels/kernels.h"
+#include "optimizers/optimizers.h"
 #include "runner/one_worker.h"
 #include "session/log_record.h"
 #include "session/trainer.h"

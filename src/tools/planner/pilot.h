@@ -6,9 +6,9 @@
 #include <string>
 #include <vector>
 
-#include "backends/sim.h"
 #include "planner/theory.h"
 #include "runner/run.h"
+#include "simulator/sim.h"
 
 namespace tacit {
 

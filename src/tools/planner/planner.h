@@ -8,9 +8,9 @@
 #include <string>
 #include <vector>
 
-#include "method/communication_plan.h"
 #include "planner/pilot.h"
 #include "planner/timing.h"
+#include "simulator/communication_plan.h"
 
 namespace tacit {
 

@@ -6,8 +6,8 @@
 #include <cmath>
 #include <utility>
 
-#include "method/communication_plan.h"
 #include "planner/network_profile.h"
+#include "simulator/communication_plan.h"
 
 namespace tacit {
 namespace {

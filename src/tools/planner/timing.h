@@ -2,9 +2,9 @@
 // without any tensors. The times equal those of a `sim` run, but this scales to thousands of nodes.
 #pragma once
 
-#include "backends/sim.h"
 #include "method/method.h"
 #include "runner/run.h"
+#include "simulator/sim.h"
 
 namespace tacit {
 

@@ -1,7 +1,7 @@
 #include "runner/one_worker.h"
 
 #include "base/error.h"
-#include "method/adjust.h"
+#include "simulator/backends.h"
 
 namespace tacit {
 namespace {
@@ -35,7 +35,7 @@ class InterleavedShards final : public ShardedTask {
 
 Workload redistribute(const Workload& cluster, int nodes, long seed) {
   const Spec& backend = cluster.backend_spec;
-  if (backend.name != "threads" && (backend.name != "sim" || has_backend_argument(backend, "replay")))
+  if (backend.name != "threads" && (backend.name != "sim" || backends().has_argument(backend, "replay")))
     fail("{} needs the backend threads, or sim without replay; got {}", one_worker, print(backend));
   Workload workload = make_workload(print(cluster.task_spec), print(backend), nodes, seed);
   // A recurrent model must read consecutive batches, and its own shards already hold the whole text.

@@ -3,13 +3,14 @@
 #include <algorithm>
 #include <cmath>
 
-#include "backends/sim.h"
 #include "base/error.h"
 #include "base/median.h"
 #include "base/text.h"
-#include "method/adjust.h"
 #include "method/node_buffers.h"
+#include "optimizers/optimizers.h"
 #include "runner/trace.h"
+#include "simulator/backends.h"
+#include "simulator/sim.h"
 
 namespace tacit {
 namespace {
@@ -68,7 +69,7 @@ class TaskShard final : public LocalTask {
 bool needs_step_time(const Workload& workload) {
   if (!workload.backend->simulated() || !workload.task->reports_gradient_progress()) return false;
   Args args(workload.backend_spec);
-  return !has_backend_argument(workload.backend_spec, "step_ms") &&
+  return !backends().has_argument(workload.backend_spec, "step_ms") &&
          !parse_sim_settings(args).compute.measured;
 }
 
@@ -102,7 +103,8 @@ Workload make_workload(const std::string& task, const std::string& backend, std:
   Workload workload;
   workload.task_spec = parse_spec(task);
   workload.backend_spec = parse_spec(backend);
-  if (nodes) set_backend_argument(workload.backend_spec, "nodes", Value(static_cast<std::int64_t>(*nodes)));
+  if (nodes)
+    backends().set_argument(workload.backend_spec, "nodes", Value(static_cast<std::int64_t>(*nodes)));
   workload.task = tasks().make(workload.task_spec);
   workload.backend = backends().make(workload.backend_spec);
   workload.nodes = workload.backend->nodes();
@@ -133,8 +135,16 @@ Run::Run(const Workload& workload, const std::string& name, const Recipe& recipe
     : Run(std::make_shared<const Method>(make_method(recipe)), workload) {
   info.name = name;
   info.task = print(workload.task_spec);
-  info.backend = print(workload.backend_spec);
+  describe_backend(workload.backend_spec);
   set_options(requested);
+}
+
+void Run::describe_backend(const Spec& spec) {
+  info.backend = print(spec);
+  if (!info.simulated_time) return;
+  Args args(spec);
+  const ComputeModel compute = parse_sim_settings(args).compute;
+  if (!compute.measured) info.step_ms = std::round(1e9 * compute.step_s) / 1e6;  // undo the unit conversion
 }
 
 Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop) const {
@@ -201,7 +211,7 @@ std::string calibrate_step_time(Workload& workload, double earlier_ms) {
       known ? fmt::format("{}", earlier_ms)
             : fmt::format("{:.3g}", 1e3 * measure_step_time(*workload.task, *workload.shards,
                                                             workload.nodes));  // easy to retype
-  set_backend_argument(workload.backend_spec, "step_ms", Value(std::stod(text)));
+  backends().set_argument(workload.backend_spec, "step_ms", Value(std::stod(text)));
   workload.backend = backends().make(workload.backend_spec);
   return fmt::format("step {} ms, {}; to reproduce: --backend '{}'\n", text, known ? "as before" : "measured",
                      print(workload.backend_spec));

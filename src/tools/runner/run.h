@@ -40,6 +40,8 @@ struct Run : RunConfig {
   // The arguments must outlive the run. The caller sets the options and the names in `info`.
   Run(const Method& run_method, const Task& run_task, const ShardedTask& run_shards, Backend& backend);
 
+  // Records the spec of the backend in `info`.
+  void describe_backend(const Spec& spec);
   // Trains the nodes of this process. Every process gets the summary; only the primary one writes to sinks.
   Summary train(const RunState::SinkFactory& make_sinks, const StopFlag& stop) const;
   Summary train(std::span<Sink* const> sinks, const StopFlag& stop) const {

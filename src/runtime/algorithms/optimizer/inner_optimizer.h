@@ -1,9 +1,8 @@
-// The inner (local) optimizer of a command-line run: a stateless update of buffers that the node owns.
+// The inner (local) optimizer: a stateless update of buffers that the node owns.
 #pragma once
 
 #include <span>
 
-#include "base/registry.h"
 #include "kernels/ops.h"
 
 namespace tacit {
@@ -31,7 +30,5 @@ class InnerOptimizer {
   // Applies one update. Weight decay affects only the tensors that enable it.
   virtual void step(const Ops& ops, const Layout& layout, const InnerStep& context) const = 0;
 };
-
-const Registry<InnerOptimizer>& inner_optimizers();
 
 }  // namespace tacit

@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "backends/arena.h"
-#include "backends/churn.h"
 #include "backends/engine.h"
+#include "simulator/churn.h"
 
 namespace tacit {
 

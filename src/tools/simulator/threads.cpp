@@ -4,10 +4,10 @@
 #include <system_error>
 #include <thread>
 
-#include "backends/churn.h"
-#include "backends/mailboxes.h"
 #include "base/error.h"
 #include "base/system.h"
+#include "simulator/churn.h"
+#include "simulator/mailboxes.h"
 
 namespace tacit::backend {
 namespace {

@@ -1,10 +1,10 @@
-#include "algorithms/optimizer/inner_optimizer.h"
+#include "optimizers/optimizers.h"
 
 #include <array>
 #include <cmath>
 
-#include "algorithms/optimizer/lr_schedule.h"
 #include "kernels/matmul.h"
+#include "optimizers/lr_schedule.h"
 
 namespace tacit {
 namespace {
@@ -244,6 +244,10 @@ const Registry<InnerOptimizer>& inner_optimizers() {
   };
   static constexpr Registry<InnerOptimizer> registry("inner optimizer", items);
   return registry;
+}
+
+Method make_method(const Recipe& recipe) {
+  return make_method(recipe, [](const Recipe& of) { return inner_optimizers().make(of.inner); });
 }
 
 }  // namespace tacit

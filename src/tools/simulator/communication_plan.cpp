@@ -1,4 +1,4 @@
-#include "method/communication_plan.h"
+#include "simulator/communication_plan.h"
 
 #include <algorithm>
 #include <cmath>

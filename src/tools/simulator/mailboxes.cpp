@@ -1,4 +1,4 @@
-#include "backends/mailboxes.h"
+#include "simulator/mailboxes.h"
 
 #include <algorithm>
 #include <cassert>

@@ -1,4 +1,4 @@
-#include "backends/churn.h"
+#include "simulator/churn.h"
 
 #include <algorithm>
 #include <fstream>

@@ -1,4 +1,4 @@
-#include "backends/clock.h"
+#include "simulator/clock.h"
 
 #include <algorithm>
 #include <bit>

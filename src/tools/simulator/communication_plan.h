@@ -8,8 +8,8 @@
 #include <utility>
 #include <vector>
 
-#include "backends/sim.h"
 #include "method/round_schedule.h"
+#include "simulator/sim.h"
 
 namespace tacit {
 

@@ -4,10 +4,10 @@
 #include <memory>
 
 #include "backends/backend.h"
-#include "backends/churn.h"
-#include "backends/clock.h"
 #include "base/args.h"
 #include "base/key.h"
+#include "simulator/churn.h"
+#include "simulator/clock.h"
 
 namespace tacit {
 

@@ -1,4 +1,4 @@
-#include "backends/sim.h"
+#include "simulator/sim.h"
 
 #include <algorithm>
 #include <atomic>
@@ -7,8 +7,8 @@
 #include <mutex>
 #include <thread>
 
-#include "backends/mailboxes.h"
 #include "base/error.h"
+#include "simulator/mailboxes.h"
 
 namespace tacit {
 namespace {

@@ -1,0 +1,13 @@
+// The inner optimizers of built-in tasks. A training script has its own.
+#pragma once
+
+#include "method/method.h"
+
+namespace tacit {
+
+const Registry<InnerOptimizer>& inner_optimizers();
+
+// Constructs a method with the recipe's `inner` optimizer. Throws Error for an unknown policy or argument.
+Method make_method(const Recipe& recipe);
+
+}  // namespace tacit

@@ -1,0 +1,14 @@
+// Changes individual values of a recipe, for tuning and sweeps.
+#pragma once
+
+#include <string>
+
+#include "method/recipe.h"
+
+namespace tacit {
+
+// Sets a numeric recipe value: an integer key ("delay"), a policy argument ("outer.momentum") or, without a
+// dot, an argument of the inner optimizer ("lr"). Integers are rounded. Throws Error for an unknown name.
+void adjust(Recipe& recipe, const std::string& name, double value);
+
+}  // namespace tacit

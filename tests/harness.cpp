@@ -20,13 +20,13 @@ class Recorder final : public NodeProgram {
 
   bool advance() override {
     const bool more = trainer_->advance();
-    if (observer_) observer_(engine_.rank(), *trainer_);
+    if (observer_) observer_(engine_.rank(), trainer_->synchronizer());
     if (more) return true;
     const auto rank = static_cast<std::size_t>(engine_.rank());
-    const Buffer x = trainer_->node().parameters();
+    const Buffer x = trainer_->synchronizer().node().parameters();
     result_.parameters[rank].resize(x.size);
     engine_.ops().read(x, result_.parameters[rank]);
-    result_.mass[rank] = trainer_->node().mass();
+    result_.mass[rank] = trainer_->synchronizer().node().mass();
     result_.traffic[rank] = engine_.traffic();
     return false;
   }
@@ -119,7 +119,7 @@ RunResult run_case_on(Backend& backend, const RunCase& config, const Observer& o
   const StopFlag never;
   backend.run([&](Engine& engine) -> std::unique_ptr<NodeProgram> {
     auto trainer = make_trainer(run, engine, stop != nullptr ? *stop : never);
-    if (engine.rank() == 0) trainer->set_outputs(sinks, &result.summary);
+    if (engine.rank() == 0) trainer->synchronizer().set_outputs(sinks, &result.summary);
     return std::make_unique<Recorder>(std::move(trainer), engine, result, observer);
   });
   result.records = sink.records();

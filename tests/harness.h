@@ -34,7 +34,7 @@ struct RunResult {
 };
 
 // `observer` is called after each phase of every trainer. Raising `stop` ends the run.
-using Observer = std::function<void(int rank, Trainer& trainer)>;
+using Observer = std::function<void(int rank, Synchronizer& synchronizer)>;
 RunResult run_case(const RunCase& config, const Observer& observer = {}, StopFlag* stop = nullptr);
 
 // Like run_case, but on the given backend instead of the one in the case. Records only this process's nodes.

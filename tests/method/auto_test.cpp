@@ -58,8 +58,8 @@ struct LoggedRun {
 
 LoggedRun run_logged(const RunCase& test_case) {
   LoggedRun run;
-  run.result = run_case(test_case, [&](int rank, Trainer& trainer) {
-    const PeriodStep& change = trainer.node().period_change();
+  run.result = run_case(test_case, [&](int rank, Synchronizer& synchronizer) {
+    const PeriodStep& change = synchronizer.node().period_change();
     if (rank != 0 || change.step < 0 || (!run.plans.empty() && run.plans.back().step == change.step)) return;
     const auto [bits, overlaps, scatters, background] = change.message;
     run.plans.push_back({change.step, change.from, change.to, "", 0, bits, overlaps, scatters, background});

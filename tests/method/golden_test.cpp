@@ -34,12 +34,12 @@ Models trajectory(const Json& golden) {
   Models models;
   const auto nodes = golden.at("nodes").get<std::size_t>();
   const auto steps = golden.at("steps").get<long>();
-  const auto watch = [&](int rank, Trainer& trainer) {
-    auto& at_step = models[trainer.step()];
+  const auto watch = [&](int rank, Synchronizer& synchronizer) {
+    auto& at_step = models[synchronizer.step()];
     at_step.resize(nodes);
     auto& x = at_step[static_cast<std::size_t>(rank)];
-    if (!x.empty() && trainer.step() < steps) return;
-    const Buffer model = trainer.node().model();
+    if (!x.empty() && synchronizer.step() < steps) return;
+    const Buffer model = synchronizer.node().model();
     x.resize(model.size);
     host_ops().read(model, x);
   };

@@ -169,7 +169,7 @@ TEST(Stop, EndsAllNodesAfterTheSameStep) {
           "topology = \"ring\"\ndelay = 2\nstop_check_every = 8"}) {
       StopFlag stop;
       std::atomic<long> turns{0};
-      const auto watch = [&](int rank, Trainer&) {
+      const auto watch = [&](int rank, Synchronizer&) {
         if (rank == 3 && ++turns == 40) stop.raise();
       };
       const RunResult result = run_case({recipe, small, backend, 100000, 50000}, watch, &stop);
@@ -183,8 +183,8 @@ TEST(Stop, EndsAllNodesAfterTheSameStep) {
 TEST(Stop, AtALogRecordKeepsItsTrainLoss) {
   const RunCase whole{"schedule = \"every(8)\"", small, "sim(nodes=4)", 40, 10};
   StopFlag stop;
-  const auto watch = [&](int, Trainer& trainer) {
-    if (trainer.step() == 20) stop.raise();
+  const auto watch = [&](int, Synchronizer& synchronizer) {
+    if (synchronizer.step() == 20) stop.raise();
   };
   const RunResult stopped = run_case(whole, watch, &stop);
   ASSERT_EQ(stopped.records.back().step, 20);

@@ -25,8 +25,8 @@ void expect_identical_after_resume(const std::string& recipe, const std::string&
   const std::string at = directory.path() / "run";
   const RunResult uninterrupted = run_case({recipe, task, backend, 90, 20});
   StopFlag stop;
-  const auto observer = [&](int rank, Trainer& trainer) {
-    if (rank == 2 && trainer.step() >= 20) stop.raise();
+  const auto observer = [&](int rank, Synchronizer& synchronizer) {
+    if (rank == 2 && synchronizer.step() >= 20) stop.raise();
   };
   const RunResult first = run_case({recipe, task, backend, 90, 20, at}, observer, &stop);
   ASSERT_EQ(first.summary.stop_reason, StopReason::stopped) << recipe;
@@ -127,8 +127,8 @@ TEST(Checkpoint, StaysCommittedWhileRunStops) {
   const fs::path marker = checkpoint_at(directory.path(), 10, 2).directory / "committed";
   bool was_committed = false, lost = false;
   StopFlag stop;
-  const auto observer = [&](int /*rank*/, Trainer& trainer) {
-    if (trainer.step() >= 9) stop.raise();
+  const auto observer = [&](int /*rank*/, Synchronizer& synchronizer) {
+    if (synchronizer.step() >= 9) stop.raise();
     lost = lost || (was_committed && !fs::exists(marker));
     was_committed = was_committed || fs::exists(marker);
   };
@@ -240,7 +240,7 @@ TEST_F(StoppedRun, RejectsTotalStepsBelowCheckpointStep) {
   StopFlag stop;
   run_case(
       {recipe_, task, backend_, 50, 0, run_path_},
-      [&](int, Trainer& t) {
+      [&](int, Synchronizer& t) {
         if (t.step() >= 20) stop.raise();
       },
       &stop);

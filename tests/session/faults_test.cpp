@@ -11,7 +11,7 @@
 #include "base/error.h"
 #include "harness.h"
 #include "optimizers/optimizers.h"
-#include "session/trainer.h"
+#include "runner/trainer.h"
 #include "simulator/backends.h"
 
 namespace tacit::test::faults_test {
@@ -144,9 +144,9 @@ TEST(Faults, OverflowErrorMentionsOuterOptimizer) {
 // Returns the warnings of a run in which one bit of rank `flipped`'s model is flipped (none if negative).
 std::vector<std::string> warnings_of(const std::string& recipe, int nodes, int flipped) {
   bool done = flipped < 0;
-  const auto flip = [&](int rank, Trainer& trainer) {
-    if (done || rank != flipped || trainer.step() != 12) return;
-    const Vec x = host_ops().host(trainer.node().parameters());
+  const auto flip = [&](int rank, Synchronizer& synchronizer) {
+    if (done || rank != flipped || synchronizer.step() != 12) return;
+    const Vec x = host_ops().host(synchronizer.node().parameters());
     x[3] = std::bit_cast<float>(std::bit_cast<std::uint32_t>(x[3]) ^ (1U << 20U));
     done = true;
   };

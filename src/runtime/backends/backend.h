@@ -14,15 +14,20 @@
 
 namespace tacit {
 
-// The work of one node, in phases. A phase waits only for messages that other nodes sent in an earlier phase.
-class NodeProgram {
+// The owner of a node's buffers, which must outlive the transfers that use them.
+class NodeState {
  public:
-  virtual ~NodeProgram() = default;
-  // Runs until the node needs messages that others send in this phase. Returns false once it has finished.
-  virtual bool advance() = 0;
+  virtual ~NodeState() = default;
   // Saves the state for the next generation. Called after MembershipChanged, once no transfer uses the node's
   // buffers.
   virtual void save_for_resync() {}
+};
+
+// The work of one node, in phases. A phase waits only for messages that other nodes sent in an earlier phase.
+class NodeProgram : public NodeState {
+ public:
+  // Runs until the node needs messages that others send in this phase. Returns false once it has finished.
+  virtual bool advance() = 0;
 };
 
 // Thrown when ranks have left or joined. Open rounds are abandoned and the current members start a new

@@ -34,7 +34,7 @@ class ProcessBackend : public Backend {
   // Destroys the engine and `program`, which may be null, after an exception. Must be called in the catch
   // handler. Throws MembershipChanged once the backend has adopted the new membership. Reports any other
   // exception to the other ranks and rethrows it.
-  [[noreturn]] void abandon_engine(std::unique_ptr<NodeProgram> program) {
+  [[noreturn]] void abandon_engine(std::unique_ptr<NodeState> program) {
     try {
       throw;
     } catch (const MembershipChanged&) {
@@ -59,9 +59,9 @@ class ProcessBackend : public Backend {
 
  private:
   // Fails the job. Pending transfers may use `program` and the engine, so they are freed only when safe.
-  virtual void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) = 0;
+  virtual void fail_engine(std::unique_ptr<NodeState> program, const std::exception& error) = 0;
   // Cancels all transfers, calls save_for_resync() and adopts the new membership. Returns why it changed.
-  virtual std::string change_membership(std::unique_ptr<NodeProgram> /*program*/) { return ""; }
+  virtual std::string change_membership(std::unique_ptr<NodeState> /*program*/) { return ""; }
 
   std::function<void()> poll_callback_;
 };

@@ -35,7 +35,7 @@ class SingleNodeBackend final : public ProcessBackend {
   void close_engine() override { engine_.reset(); }
 
  private:
-  void fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::exception& /*error*/) override {
+  void fail_engine(std::unique_ptr<NodeState> /*program*/, const std::exception& /*error*/) override {
     engine_.reset();
   }
 

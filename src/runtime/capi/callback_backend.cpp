@@ -186,7 +186,7 @@ Engine& CallbackBackend::open_engine() {
   return *engine_;
 }
 
-void CallbackBackend::fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& /*error*/) {
+void CallbackBackend::fail_engine(std::unique_ptr<NodeState> program, const std::exception& /*error*/) {
   failed_.emplace_back(std::move(engine_), std::move(program));
 }
 

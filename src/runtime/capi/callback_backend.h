@@ -31,7 +31,7 @@ class CallbackBackend final : public ProcessBackend, public PositionStore {
   Position position_of(int rank) override;
 
  private:
-  void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) override;
+  void fail_engine(std::unique_ptr<NodeState> program, const std::exception& error) override;
   // Sends `text` to each rank in `to` and returns one text from each rank in `from`.
   std::vector<std::string> exchange_text(const std::string& text, const std::vector<int>& to,
                                          const std::vector<int>& from);
@@ -44,7 +44,7 @@ class CallbackBackend final : public ProcessBackend, public PositionStore {
   std::optional<CallbackDevice> device_;
   std::unique_ptr<Engine> engine_;
   // Kept after a failure, because the network may still use their memory.
-  std::vector<std::pair<std::unique_ptr<Engine>, std::unique_ptr<NodeProgram>>> failed_;
+  std::vector<std::pair<std::unique_ptr<Engine>, std::unique_ptr<NodeState>>> failed_;
 };
 
 }  // namespace tacit

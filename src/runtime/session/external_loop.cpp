@@ -68,7 +68,10 @@ void ExternalLoop::end_step_async() {
   if (stage_ != Stage::updating)
     fail<ErrorKind::call_order>("no step has begun, or its round has been started already");
   stage_ = Stage::round_started;
-  try_on_engine([this] { trainer_->submit_update(); });
+  try_on_engine([this] {
+    synchronizer_->submit_update();
+    synchronizer_->start_round();
+  });
 }
 
 bool ExternalLoop::end_step() {
@@ -86,7 +89,7 @@ void ExternalLoop::report_work(const Work& work, double step_s) {
   if (work.steps < 0 || work.samples < work.steps || !(work.overhead_s >= 0) || !(step_s > 0))
     fail<ErrorKind::invalid_argument>("work needs a positive step time, and at least one sample per step");
   step_s_ = step_s;
-  trainer_->node().add_work(work);
+  synchronizer_->node().add_work(work);
 }
 
 const Summary& ExternalLoop::end() {
@@ -96,7 +99,7 @@ const Summary& ExternalLoop::end() {
   out_of_data_ = true;
   if (stage_ != Stage::ended) {
     collectives_.end();
-    try_on_engine([this] { trainer_->submit_batch({.out_of_data = true, .step_s = step_s_}); });
+    try_on_engine([this] { synchronizer_->submit_batch({.out_of_data = true, .step_s = step_s_}); });
     run_until_script();
   }
   if (failure_) std::rethrow_exception(failure_);
@@ -108,8 +111,8 @@ bool ExternalLoop::request_leave() {
   return stage_ == Stage::ended;
 }
 
-// Runs `action` and returns true. On a membership change, drops the engine and the trainer and returns false.
-// Any other exception ends the run on all ranks and is rethrown.
+// Runs `action` and returns true. On a membership change, drops the engine and the synchronizer and returns
+// false. Any other exception ends the run on all ranks and is rethrown.
 bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
   // The interrupt callback and the collective monitor are active only while the script is blocked here.
   backend_.set_poll_callback([this] { poll_interrupt(); });
@@ -126,7 +129,7 @@ bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
       if (!std::exchange(has_engine_, false)) throw;
       keep_average();
       try {
-        backend_.abandon_engine(std::move(trainer_));
+        backend_.abandon_engine(std::move(synchronizer_));
       } catch (const MembershipChanged& change) {
         run_->change_membership(change.reason());
       }
@@ -142,32 +145,34 @@ bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
 
 // Continues the run, through any membership changes, until it needs the script or has ended.
 void ExternalLoop::run_until_script() {
-  while (!try_on_engine([this] { run_trainer(); })) {
+  while (!try_on_engine([this] { run_synchronizer(); })) {
   }
 }
 
-void ExternalLoop::run_trainer() {
+void ExternalLoop::run_synchronizer() {
   if (!std::exchange(has_engine_, true)) {
     connect(backend_.open_engine());
-    trainer_ = run_->make_trainer(*engine_, nullptr);
+    synchronizer_ = run_->make_synchronizer(*engine_, nullptr);
   }
   for (;;) {
-    while (trainer_->advance()) {
-    }
-    if (trainer_->needs_batch()) {
-      prepare_batch();
-      stage_ = Stage::between_steps;
-      if (!out_of_data_) return;
-      poll_interrupt();
-      trainer_->submit_batch({.out_of_data = true, .step_s = step_s_});
-    } else if (trainer_->needs_update()) {
-      has_new_gradients_ = has_fetched_gradient_ && !out_of_data_;
-      if (has_new_gradients_) storage_.put(Role::gradient, 0, trainer_->node().gradient());
-      stage_ = Stage::updating;
-      if (!out_of_data_) return;
-      trainer_->submit_update();
-    } else {
-      return finish_run();
+    synchronizer_->begin_phase();
+    switch (synchronizer_->poll()) {
+      case Synchronizer::Need::batch:
+        prepare_batch();
+        stage_ = Stage::between_steps;
+        if (!out_of_data_) return;
+        poll_interrupt();
+        synchronizer_->submit_batch({.out_of_data = true, .step_s = step_s_});
+        break;
+      case Synchronizer::Need::update:
+        has_new_gradients_ = has_fetched_gradient_ && !out_of_data_;
+        if (has_new_gradients_) storage_.put(Role::gradient, 0, synchronizer_->node().gradient());
+        stage_ = Stage::updating;
+        if (!out_of_data_) return;
+        synchronizer_->submit_update();
+        break;
+      case Synchronizer::Need::messages: break;
+      case Synchronizer::Need::nothing: return finish_run();
     }
   }
 }
@@ -175,12 +180,14 @@ void ExternalLoop::run_trainer() {
 // A joining rank starts one step behind the others, so that its script's calls between steps line up with
 // theirs.
 void ExternalLoop::prepare_batch() {
-  if (std::exchange(step_, trainer_->step()) != trainer_->step() && !state_loaded_) averages_ = 0;
-  if (!std::exchange(agrees_on_averages_, true) && !method_.is_time_based) agree_on_averages();
+  if (step_ != synchronizer_->step() && !state_loaded_) averages_ = 0;
+  step_ = synchronizer_->step();
+  if (!agrees_on_averages_) agree_on_averages();
   // The steps of a site are not those of its script, so it has nothing to catch up with.
-  if (std::exchange(state_loaded_, false) || method_.is_time_based) script_step_ = step_;
-  total_samples_ = trainer_->node().total_samples();
-  if (trainer_->take_model_replacement()) was_replaced_ = true;
+  if (state_loaded_ || method_.is_time_based) script_step_ = step_;
+  state_loaded_ = false;
+  total_samples_ = synchronizer_->node().total_samples();
+  if (synchronizer_->take_model_replacement()) was_replaced_ = true;
   const bool is_first = script_step_ < 0;
   if (is_first) {
     script_step_ = backend_.generation() == 1 ? step_ : std::max(step_ - 1, 0L);
@@ -199,6 +206,7 @@ void ExternalLoop::prepare_batch() {
 void ExternalLoop::agree_on_averages() {
   for (const auto& [count] : replica_->all_gather(std::array{static_cast<double>(averages_)}))
     averages_ = std::max(averages_, std::lround(count));
+  agrees_on_averages_ = true;
 }
 
 // The gradient stays in the script's tensors until the Node fetches it.
@@ -208,12 +216,15 @@ void ExternalLoop::submit_batch() {
   keep_average();
   if (!std::exchange(step_counted_, false)) collectives_.count_step();
   const bool has_loss = !std::isnan(batch_.loss);
-  trainer_->submit_batch({!batch_.usable ? unknown : has_loss ? batch_.loss : 0, has_loss, false, step_s_});
+  synchronizer_->submit_batch({!batch_.usable ? unknown
+                               : has_loss     ? batch_.loss
+                                              : 0,
+                               has_loss, false, step_s_});
 }
 
 // Continues from the averaged model if the script has not restored its own.
 void ExternalLoop::keep_average() {
-  if (own_model_ && trainer_ != nullptr) trainer_->node().drop_lookahead();
+  if (own_model_ && synchronizer_ != nullptr) synchronizer_->node().drop_lookahead();
   own_model_.reset();
 }
 
@@ -255,7 +266,7 @@ void ExternalLoop::compare_batches() {
 }
 
 void ExternalLoop::gradient_ready(std::size_t tensor) {
-  if (stage_ != Stage::between_steps || !trainer_->node().overlaps_gradients() || is_first_step_ ||
+  if (stage_ != Stage::between_steps || !synchronizer_->node().overlaps_gradients() || is_first_step_ ||
       model_loaded_)
     return;
   const std::vector<TensorInfo>& tensors = settings_.layout.tensors;
@@ -275,7 +286,7 @@ void ExternalLoop::gradient_ready(std::size_t tensor) {
   const std::size_t previous = all_ready_from_;
   while (all_ready_from_ > 0 && is_ready_[all_ready_from_ - 1]) --all_ready_from_;
   if (all_ready_from_ < previous)
-    trainer_->node().gradients_ready(trainer_->step(), tensors[all_ready_from_].offset);
+    synchronizer_->node().gradients_ready(synchronizer_->step(), tensors[all_ready_from_].offset);
 }
 
 void ExternalLoop::connect(Engine& engine) {
@@ -284,7 +295,7 @@ void ExternalLoop::connect(Engine& engine) {
   engine_ = &engine;
   storage_.connect(engine);
   needs_repair_ = step_counted_ = false;
-  agrees_on_averages_ = backend_.generation() == 1;
+  agrees_on_averages_ = backend_.generation() == 1 || method_.is_time_based;
   own_model_.reset();
   joined_model_.reset();
   replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());

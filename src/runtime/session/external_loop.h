@@ -41,8 +41,8 @@ struct LoopBatch {
   bool usable = true;     // false if the gradient must be discarded, e.g. because it is not finite
 };
 
-// Drives a Trainer on the caller's thread, which also runs all storage callbacks. Not thread-safe. A failure
-// in a step ends the run on all ranks; later steps throw the same exception.
+// Drives a Synchronizer on the caller's thread, which also runs all storage callbacks. Not thread-safe. A
+// failure in a step ends the run on all ranks; later steps throw the same exception.
 class ExternalLoop final : private ModelStorage, private Sink {
  public:
   // Collective: connects the processes and broadcasts the model of rank 0. `backend` must run one rank per
@@ -88,11 +88,11 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void report_work(const Work& work, double step_s);
   // Returns whether the current step has a round. A site must then add its work before `end_step`.
   [[nodiscard]] bool has_round() const {
-    return stage_ == Stage::updating && trainer_->node().touches_model();
+    return stage_ == Stage::updating && synchronizer_->node().touches_model();
   }
   // Returns the samples of all sites that the shared model has been trained on.
   [[nodiscard]] long long total_samples() const {
-    return trainer_ ? trainer_->node().total_samples() : total_samples_;
+    return synchronizer_ ? synchronizer_->node().total_samples() : total_samples_;
   }
   // On a site, copies the shared model. Between steps; does not communicate.
   void copy_shared_model(Buffer to);
@@ -147,7 +147,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // Steps (external_loop.cpp).
   bool try_on_engine(const std::function<void()>& action);
   void run_until_script();
-  void run_trainer();
+  void run_synchronizer();
   void prepare_batch();
   void agree_on_averages();
   void submit_batch();
@@ -223,7 +223,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // Rebuilt in each generation.
   bool has_engine_ = false;  // from the attempt to open it until it is closed or abandoned
   Engine* engine_ = nullptr;
-  std::unique_ptr<Trainer> trainer_;
+  std::unique_ptr<Synchronizer> synchronizer_;
   std::optional<Replica> replica_;
   std::optional<Replica::Snapshot> own_model_;     // while the script holds the average
   std::optional<Replica::Snapshot> joined_model_;  // while the script of a joining rank catches up
@@ -238,7 +238,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   long step_ = 0;                   // steps that the run has completed
   long script_step_ = -1;           // steps that the script has begun; -1 before the start
   long batches_ = 0;                // batches submitted in this session
-  long batch_requests_ = 0;         // batches that the trainer has asked for in the first generation
+  long batch_requests_ = 0;         // batches that the synchronizer has asked for in the first generation
   std::uint64_t batch_hash_ = 0;    // hash of the first batches
   long averages_ = 0;               // calls of `average` that the run has completed after `step_`
   long script_averages_ = 0;        // calls that the script has completed after `script_step_`
@@ -253,7 +253,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool warned_of_no_updates_ = false;
   double final_weight_ = 0;
   double step_s_ = 0;                                  // see `report_work`
-  long long total_samples_ = settings_.total_samples;  // while there is no trainer
+  long long total_samples_ = settings_.total_samples;  // while there is no synchronizer
 
   // The current step.
   LoopBatch batch_;

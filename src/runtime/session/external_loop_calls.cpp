@@ -101,7 +101,7 @@ class ExternalLoop::ScriptOptimizer final : public InnerOptimizer {
   double lr(long step, long /*steps*/) const override {
     return step < loop_.step_ ? loop_.previous_lr_ : loop_.batch_.lr;
   }
-  // Never called: the Trainer pauses for the script instead.
+  // Never called: the script steps its own optimizer.
   void step(const Ops& /*ops*/, const Layout& /*layout*/, const InnerStep& /*now*/) const override {}
 
  private:
@@ -198,8 +198,8 @@ void ExternalLoop::start_run() {
 void ExternalLoop::finish_run() {
   backend_.close_engine();
   has_engine_ = false;
-  total_samples_ = trainer_->node().total_samples();
-  trainer_ = nullptr;
+  total_samples_ = synchronizer_->node().total_samples();
+  synchronizer_ = nullptr;
   stage_ = Stage::ended;
   const Summary summary = run_->finish();
   files_.reset();
@@ -285,7 +285,7 @@ void ExternalLoop::sync_loaded_model() {
     const auto source = std::ranges::find(ranks, std::array{1.0});
     if (source == ranks.end()) return;
     replica_->broadcast(static_cast<int>(source - ranks.begin()));
-    trainer_->node().rebase();
+    synchronizer_->node().rebase();
   });
 }
 
@@ -297,7 +297,7 @@ void ExternalLoop::save_state(Archive& archive, Buffer own_model) {
   archive.scalar("ranks", size);
   std::int64_t shapes = hash_of_shapes(settings_);
   archive.scalar("shapes", shapes);
-  trainer_->serialize(archive);
+  synchronizer_->serialize(archive);
 }
 
 void ExternalLoop::save(const std::filesystem::path& file) {
@@ -311,7 +311,7 @@ void ExternalLoop::save(const std::filesystem::path& file) {
 ExportedState ExternalLoop::export_state(bool copies) {
   ExportedState state;
   call_between_steps("save the state", [&] {
-    Node& node = trainer_->node();
+    Node& node = synchronizer_->node();
     const std::vector<std::shared_ptr<std::byte>> memory = node.memory();
     copies = copies || memory.empty() || is_behind();  // which ignores a state that is loaded in place
     std::optional<Replica::Snapshot> own = own_model_;
@@ -378,7 +378,7 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
     archive.scalar("step", step);
     archive.scalar("shapes", shapes);
     if (is_behind()) return;  // the other ranks' state is newer
-    trainer_->check_recipe(archive);
+    synchronizer_->check_recipe(archive);
     if (shapes != hash_of_shapes(settings_)) fail("the state was saved for a model with different shapes");
     has_voted = true;
     const bool is_foreign = vote_to_load({true, rank != engine_->rank() || size != engine_->size(), step});
@@ -386,8 +386,8 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
     engine_->rewind();
     // The rank-specific parts of another rank's state are reset.
     ForeignRankArchive others(archive);
-    trainer_->serialize(is_foreign ? others : archive);
-    if (Node& node = trainer_->node(); is_foreign && node.shared_model().size > 0) {
+    synchronizer_->serialize(is_foreign ? others : archive);
+    if (Node& node = synchronizer_->node(); is_foreign && node.shared_model().size > 0) {
       // The saved parameters contain a share of the residual, which has just been reset.
       storage_.put(Role::parameters, 0, node.shared_model());
       node.drop_lookahead();
@@ -425,7 +425,7 @@ void ExternalLoop::average() {
     const bool communicates =
         !is_skipped && !method_.is_time_based && (!method_.looks_ahead || settings_.statistics.size() > 0);
     if (communicates) expect_all_ranks("averaged()");
-    Node& node = trainer_->node();
+    Node& node = synchronizer_->node();
     const Replica::Snapshot own = own_model_ ? *own_model_ : replica_->snapshot(node.spare_buffer());
     try {
       if (communicates && !method_.looks_ahead) replica_->average_parameters(node.chunks());
@@ -450,7 +450,7 @@ void ExternalLoop::copy_shared_model(Buffer to) {
     fail<ErrorKind::invalid_argument>("the model has {} parameters, not {}", settings_.layout.size(),
                                       to.size);
   call_between_steps("copy the shared model", [&] {
-    const Buffer shared = trainer_->node().shared_model();
+    const Buffer shared = synchronizer_->node().shared_model();
     shared.size > 0 ? engine_->ops().copy(shared, to) : storage_.fetch(Role::parameters, 0, to);
   });
 }

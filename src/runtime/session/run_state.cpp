@@ -47,12 +47,12 @@ void RunState::open_sinks_if_primary() {
   for (Sink* sink : *sinks_) sink->on_start(summary_.info);
 }
 
-std::unique_ptr<Trainer> RunState::make_trainer(Engine& engine, std::unique_ptr<LocalTask> task) {
+std::unique_ptr<Synchronizer> RunState::make_synchronizer(Engine& engine, const LocalTask* task) {
   MemberState& saved = saved_.at(members_[static_cast<std::size_t>(engine.rank())]);
-  auto trainer = std::make_unique<Trainer>(*current_, engine, std::move(task), stop_, &saved);
+  auto synchronizer = std::make_unique<Synchronizer>(*current_, engine, task, stop_, &saved);
   if (engine.rank() == backend_.first_rank())
-    trainer->set_outputs(sinks_.value_or(std::span<Sink* const>()), &summary_);
-  return trainer;
+    synchronizer->set_outputs(sinks_.value_or(std::span<Sink* const>()), &summary_);
+  return synchronizer;
 }
 
 void RunState::change_membership(const std::string& reason) {

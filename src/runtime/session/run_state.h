@@ -9,12 +9,12 @@
 #include <string>
 #include <vector>
 
-#include "session/trainer.h"
+#include "session/synchronizer.h"
 
 namespace tacit {
 
-// A run is a sequence of generations. Each has its own engines and Trainers, which start from the state that
-// the previous ones have left here.
+// A run is a sequence of generations. Each has its own engines and Synchronizers, which start from the state
+// that the previous ones have left here.
 class RunState {
  public:
   // Returns the sinks. Called at most once, when this process becomes the primary one.
@@ -25,12 +25,12 @@ class RunState {
 
   // Returns the configuration of the current generation.
   [[nodiscard]] RunConfig& config() { return *current_; }
-  // Creates the trainer of one local node. `task` is null for a training script. May be called concurrently
-  // for different nodes.
-  std::unique_ptr<Trainer> make_trainer(Engine& engine, std::unique_ptr<LocalTask> task);
+  // Creates the synchronizer of one local node. `task` is null for a training script. May be called
+  // concurrently for different nodes.
+  std::unique_ptr<Synchronizer> make_synchronizer(Engine& engine, const LocalTask* task);
   // Starts the next generation after the backend has thrown MembershipChanged.
   void change_membership(const std::string& reason);
-  // Ends the run once all local trainers have finished.
+  // Ends the run once all local synchronizers have finished.
   Summary finish();
 
  private:

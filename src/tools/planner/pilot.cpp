@@ -8,8 +8,8 @@
 #include "kernels/kernels.h"
 #include "optimizers/optimizers.h"
 #include "runner/one_worker.h"
+#include "runner/trainer.h"
 #include "session/log_record.h"
-#include "session/trainer.h"
 
 namespace tacit {
 namespace {
@@ -37,7 +37,7 @@ class ModelSaver final : public NodeProgram {
 
   bool advance() override {
     if (trainer_->advance()) return true;
-    const Buffer x = trainer_->node().parameters();
+    const Buffer x = trainer_->synchronizer().node().parameters();
     model_.resize(x.size);
     engine_.ops().read(x, model_);
     return false;
@@ -119,7 +119,7 @@ Pilot::Pilot(const PilotSettings& settings, const StopFlag& stop)
   workload_.backend->run([&](Engine& engine) -> std::unique_ptr<NodeProgram> {
     auto trainer = make_trainer(run, engine, stop_);
     if (engine.rank() > 0) return trainer;
-    trainer->set_outputs(sinks, &summary);
+    trainer->synchronizer().set_outputs(sinks, &summary);
     return std::make_unique<ModelSaver>(std::move(trainer), engine, model_);
   });
   losses_ = running_min_loss(curve.records());

@@ -6,7 +6,6 @@
 #include "base/error.h"
 #include "base/median.h"
 #include "base/text.h"
-#include "method/node_buffers.h"
 #include "optimizers/optimizers.h"
 #include "runner/trace.h"
 #include "simulator/backends.h"
@@ -18,52 +17,6 @@ namespace {
 Key seed_key(const RunConfig& run) {
   return Key(static_cast<std::uint64_t>(run.method.recipe.seed));
 }
-
-class TaskShard final : public LocalTask {
- public:
-  TaskShard(const Run& run, const ShardedTask& shards, Engine& engine)
-      : task_(run.task),
-        shards_(shards),
-        engine_(engine),
-        key_(seed_key(run)),
-        scratch_(engine.workspace(task_.scratch_bytes())) {}
-
-  void initialize(Vec parameters) const override { task_.initialize(key_.at(Purpose::start), parameters); }
-
-  BatchResult compute_gradient(Node& node, long step, Vec buffers) override {
-    const int rank = engine_.rank();
-    if (!shards_.has_data(rank, step)) return {.out_of_data = true};
-    const Ops& ops = engine_.ops();
-    const Key key = key_.at(static_cast<std::uint64_t>(rank)).at(static_cast<std::uint64_t>(step));
-    const Vec parameters = on_host(ops, node.model(), staged_parameters_);
-    const Vec gradient = on_host(ops, node.gradient(), staged_gradient_);
-    const GradientReadyCallback send_early = [&node, step](std::size_t first) {
-      node.gradients_ready(step, first);
-    };
-    const bool is_staged = !staged_gradient_.empty();
-    const Workspace workspace{scratch_, buffers,
-                              node.overlaps_gradients() && !is_staged ? &send_early : nullptr};
-    const double loss = shards_.gradient({rank, engine_.size(), step, key}, parameters, gradient, workspace);
-    if (is_staged) ops.write(gradient, node.gradient());
-    return {loss};
-  }
-
-  Totals evaluate(ConstVec parameters, Vec buffers) const override {
-    const Score score = shards_.evaluate(parameters, engine_.rank(), engine_.size(), {scratch_, buffers});
-    return {score.loss, score.correct, score.count};
-  }
-
-  ConstVec optimum() const override { return shards_.optimum(); }
-  int batches_per_step() const override { return shards_.batches_per_step(engine_.rank()); }
-
- private:
-  const Task& task_;
-  const ShardedTask& shards_;
-  Engine& engine_;
-  const Key key_;
-  const std::span<std::byte> scratch_;
-  std::vector<float> staged_parameters_, staged_gradient_;  // host copies of device buffers
-};
 
 // Only neural models report partial gradients, and only their steps are slow enough to need timing.
 bool needs_step_time(const Workload& workload) {
@@ -151,8 +104,9 @@ Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop
   RunState state(*this, make_sinks, stop);
   std::unique_ptr<const ShardedTask> resharded;  // after a membership change
   const auto make_node = [&](Engine& engine) -> std::unique_ptr<NodeProgram> {
-    auto trainer = state.make_trainer(
-        engine, std::make_unique<TaskShard>(*this, resharded ? *resharded : shards, engine));
+    auto trainer = std::make_unique<Trainer>(
+        Trainer::Data{task, resharded ? *resharded : shards, seed_key(*this)}, engine,
+        [&](const LocalTask& local) { return state.make_synchronizer(engine, &local); });
     if (options.trace.empty()) return trainer;
     return with_tracing(std::move(trainer), *this, engine);
   };
@@ -170,7 +124,9 @@ Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop
 }
 
 std::unique_ptr<Trainer> make_trainer(const Run& run, Engine& engine, const StopFlag& stop) {
-  return std::make_unique<Trainer>(run, engine, std::make_unique<TaskShard>(run, run.shards, engine), stop);
+  return std::make_unique<Trainer>(
+      Trainer::Data{run.task, run.shards, seed_key(run)}, engine,
+      [&](const LocalTask& local) { return std::make_unique<Synchronizer>(run, engine, &local, stop); });
 }
 
 std::string divergence_warning(const Summary& summary) {

@@ -6,8 +6,7 @@
 #include <span>
 #include <string>
 
-#include "session/run_state.h"
-#include "tasks/task.h"
+#include "runner/trainer.h"
 
 namespace tacit {
 

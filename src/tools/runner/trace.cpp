@@ -48,16 +48,17 @@ class TracedTrainer final : public NodeProgram {
         engine_(engine),
         trainer_(std::move(trainer)),
         timeline_(run.options.trace, engine.size()) {
-    trainer_->set_tracer([this](long step, Activity activity, double start_s, double wait_s, double end_s) {
-      timeline_.add(step, activity, {start_s, wait_s, end_s});
-    });
+    trainer_->synchronizer().set_tracer(
+        [this](long step, Activity activity, double start_s, double wait_s, double end_s) {
+          timeline_.add(step, activity, {start_s, wait_s, end_s});
+        });
   }
 
   bool advance() override {
     if (training_) {
       if (trainer_->advance()) return true;
       training_ = false;
-      if (run_.options.output_dir.empty() || trainer_->has_left()) return false;
+      if (run_.options.output_dir.empty() || trainer_->synchronizer().has_left()) return false;
       min_latency_s_.assign(static_cast<std::size_t>(engine_.size()),
                             std::numeric_limits<double>::infinity());
     }
@@ -167,7 +168,7 @@ class TracedTrainer final : public NodeProgram {
     try {
       write_file(run_.options.output_dir / "trace.json", chrome_trace(ranks), AtomicFile::Mode::durable);
     } catch (const WriteError& error) {
-      trainer_->warn(error.what());
+      trainer_->synchronizer().warn(error.what());
     }
   }
 

@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "session/trainer.h"
+#include "runner/trainer.h"
 
 namespace tacit {
 

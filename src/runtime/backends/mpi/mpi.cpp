@@ -49,7 +49,7 @@ class MpiBackend final : public ProcessBackend {
   }
 
  private:
-  void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) override {
+  void fail_engine(std::unique_ptr<NodeState> program, const std::exception& error) override {
     if (engine_ == nullptr) return;
     // Leaked on purpose: MPI may write into their buffers until the process ends.
     static_cast<void>(program.release());

@@ -82,8 +82,8 @@ class TcpBackend final : public ProcessBackend,
     return static_cast<int>(std::ranges::find(active_ranks_, rank_) - active_ranks_.begin());
   }
   [[nodiscard]] bool is_elastic() const { return elastic_ && settings_.min_ranks > 0; }
-  void fail_engine(std::unique_ptr<NodeProgram> program, const std::exception& error) override;
-  std::string change_membership(std::unique_ptr<NodeProgram> program) override;
+  void fail_engine(std::unique_ptr<NodeState> program, const std::exception& error) override;
+  std::string change_membership(std::unique_ptr<NodeState> program) override;
   void dial_member(int global_rank, ConnectionKind purpose, std::function<void(DialResult)> done);
   void advertise() {
     if (is_elastic()) rendezvous_->start_advertising();
@@ -329,7 +329,7 @@ void TcpBackend::close_engine() {
   destroy_transport();
 }
 
-void TcpBackend::fail_engine(std::unique_ptr<NodeProgram> /*program*/, const std::exception& error) {
+void TcpBackend::fail_engine(std::unique_ptr<NodeState> /*program*/, const std::exception& error) {
   engine_.reset();
   if (rendezvous_done_ && !members_.failure()) {
     control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
@@ -344,7 +344,7 @@ void TcpBackend::depart(const std::string& reason) {
   rendezvous_->announce_departure();
 }
 
-std::string TcpBackend::change_membership(std::unique_ptr<NodeProgram> program) {
+std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {
   try {
     if (program) {
       transport_->attach(nullptr);

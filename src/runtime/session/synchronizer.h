@@ -1,4 +1,4 @@
-// The training loop of one node, as a state machine.
+// One node's side of a run, as a passive state machine.
 #pragma once
 
 #include <functional>
@@ -22,43 +22,60 @@ enum class Activity : std::uint8_t { gradient, update, mixing, averaging, measur
 // the ranks that differ, or an empty string.
 std::string replica_mismatch_warning(std::span<const double> distances);
 
+struct BatchResult {
+  double loss = 0;       // not finite: the gradient is unusable
+  bool has_loss = true;  // if false, `loss` is left out of log records
+  bool out_of_data = false;
+  double step_s = 0;  // replaces the measured time if steps are time-based
+};
+
 // Runs a Node through the phases of each step, and logs, saves checkpoints and resynchronizes between steps.
-// With a LocalTask it runs to the end on its own. Without one it pauses whenever it needs a batch or an
-// optimizer step from the training script.
-class Trainer final : public NodeProgram {
+// The caller owns the training loop: it calls poll(), supplies what that asks for, and polls again. Not
+// thread-safe.
+class Synchronizer final : public NodeState {
  public:
+  enum class Need : unsigned char {
+    batch,     // compute a gradient, and call submit_batch()
+    update,    // step the optimizer, and call submit_update()
+    messages,  // let any other nodes on this thread run, and call begin_phase()
+    nothing,   // the run has ended
+  };
   using Tracer = std::function<void(long step, Activity, double start_s, double waited_s, double end_s)>;
 
   // `task` is null if and only if `run.storage` is set. `saved` takes the node's state across membership
-  // changes and may be null. All references must outlive the trainer.
-  Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask> task, const StopFlag& stop,
-          MemberState* saved = nullptr);
-  // Makes this trainer fill `summary` and write to `sinks`. Call it on one trainer per process.
+  // changes and may be null. All references must outlive the synchronizer.
+  Synchronizer(const RunConfig& run, Engine& engine, const LocalTask* task, const StopFlag& stop,
+               MemberState* saved = nullptr);
+  // Makes this synchronizer fill `summary` and write to `sinks`. Call it on one synchronizer per process.
   void set_outputs(std::span<Sink* const> sinks, Summary* summary);
   // Sets a function that is called after each phase.
   void set_tracer(Tracer tracer) { tracer_ = std::move(tracer); }
 
-  // Runs phases until it must wait for other nodes (true), or pauses for the script or has finished (false).
-  bool advance() override;
+  // Continues until it needs the caller. It waits only for messages that were sent before begin_phase().
+  [[nodiscard]] Need poll();
+  // Reports that all other nodes on this thread have run since this one needed messages.
+  void begin_phase();
+  // Takes the result of a batch and starts the gradient exchange, if the step has one.
+  void submit_batch(const BatchResult& result);
+  // Takes the parameters after an optimizer step.
+  void submit_update();
+  // Optional, after submit_update(), if no other node runs on this thread: starts the step's round without
+  // waiting for it.
+  void start_round();
+
   void save_for_resync() override;
   // Returns whether a joining site's model has replaced this one since the last call.
   bool take_model_replacement() { return saved_ != nullptr && std::exchange(saved_->is_replaced, false); }
 
-  // Return whether the trainer has paused for the script's next batch or for its optimizer step.
-  [[nodiscard]] bool needs_batch() const { return phase_ == Phase::script_batch; }
-  [[nodiscard]] bool needs_update() const { return phase_ == Phase::script_update; }
-  // Resumes after the batch and starts the gradient exchange, if the step has one.
-  void submit_batch(const BatchResult& result);
-  // Resumes after the optimizer step and starts the step's round without waiting for it.
-  void submit_update();
-
-  // Adds a warning to the summary and the sinks, if this trainer has them.
+  // Adds a warning to the summary and the sinks, if this synchronizer has them.
   void warn(const std::string& text);
   // Saves or loads the node's complete state. Must be called between steps.
   void serialize(Archive& archive);
   // Throws Error if the state in `archive` is for another task or recipe. serialize() does this first.
   void check_recipe(Archive& archive) const;
   [[nodiscard]] Node& node() { return node_; }
+  // Returns the buffers that a built-in task updates; see ModelBuffers.
+  [[nodiscard]] Vec model_buffers() { return model_buffers_; }
   // Returns whether this node has left a run that continues without it.
   [[nodiscard]] bool has_left() const { return stop_reason_ == StopReason::left; }
   // Returns the number of completed steps.
@@ -68,9 +85,9 @@ class Trainer final : public NodeProgram {
   enum class Phase : unsigned char {
     // A step.
     batch,
-    script_batch,  // paused
+    caller_batch,  // paused
     update,
-    script_update,  // paused
+    caller_update,  // paused
     open_round,
     close_round,
     // Between steps and at the end of the run.
@@ -91,20 +108,19 @@ class Trainer final : public NodeProgram {
     double time_s = 0, waited_s = 0;
   };
 
-  // Steps (trainer.cpp).
+  // Steps (synchronizer.cpp).
   [[nodiscard]] bool must_wait() const;
   void run_phase();
   void dispatch();
   void record_phase_time();
   void begin_batch();
-  void end_batch(const BatchResult& result);
   void update();
   void end_step();
   [[nodiscard]] bool must_stop(double stop_votes) const;
   bool try_to_leave();
   [[nodiscard]] Phase final_phase() const;
 
-  // Logging (trainer_logging.cpp).
+  // Logging (synchronizer_logging.cpp).
   [[nodiscard]] bool is_log_step() const;
   void evaluate();
   void log();
@@ -125,7 +141,7 @@ class Trainer final : public NodeProgram {
     }
   }
 
-  // Initialization, checkpoints and membership changes (trainer_state.cpp).
+  // Initialization, checkpoints and membership changes (synchronizer_state.cpp).
   void initialize();
   void resume(const Checkpoint& checkpoint);
   void check_hash(Archive& archive, const char* key, const std::string& text, const char* what) const;
@@ -144,7 +160,7 @@ class Trainer final : public NodeProgram {
 
   const RunConfig& run_;
   Engine& engine_;
-  const std::unique_ptr<LocalTask> task_;
+  const LocalTask* const task_;
   const StopFlag& stop_;
   MemberState* const saved_;
   Node node_;
@@ -156,7 +172,7 @@ class Trainer final : public NodeProgram {
 
   Phase phase_ = Phase::measure;  // the next one to run
   PhaseStart phase_start_;
-  bool has_posted_ = false;  // this call of advance() has started a measurement or resync round
+  bool has_posted_ = false;  // a measurement or resync round has started since begin_phase()
   long step_ = 0;
   double step_start_s_ = 0;
   double batch_start_s_ = 0, waited_before_batch_s_ = 0;

@@ -1,4 +1,4 @@
-// The Trainer's log records and warnings.
+// The Synchronizer's log records and warnings.
 #include <fmt/ranges.h>
 
 #include <algorithm>
@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "base/median.h"
-#include "session/trainer.h"
+#include "session/synchronizer.h"
 
 namespace tacit {
 namespace {
@@ -59,18 +59,18 @@ std::string replica_mismatch_warning(std::span<const double> distances) {
   return fmt::format("the models of ranks {} differ from the others, {}", fmt::join(outliers, ", "), advice);
 }
 
-void Trainer::warn(const std::string& text) {
+void Synchronizer::warn(const std::string& text) {
   if (summary_ == nullptr) return;
   summary_->info.warnings.push_back(text);
   emit(&Sink::on_warning, {step_, text});
 }
 
-bool Trainer::is_log_step() const {
+bool Synchronizer::is_log_step() const {
   const long every = run_.options.effective_log_every();
   return is_ending_ || (every != RunOptions::never && step_ % every == 0);
 }
 
-void Trainer::evaluate() {
+void Synchronizer::evaluate() {
   receive_averaged_model();
   const bool logs = is_log_step();
   const long every = run_.options.eval_every;
@@ -85,7 +85,7 @@ void Trainer::evaluate() {
   phase_ = Phase::log;
 }
 
-void Trainer::log() {
+void Synchronizer::log() {
   const LogRecord record = measurement_.close();
   if (summary_ != nullptr) pending_stats_.add(measurement_.rank_stats());
   check_replicas();
@@ -103,14 +103,14 @@ void Trainer::log() {
   const RankStats stats = std::exchange(pending_stats_, {});
   emit(&Sink::on_metrics, record);
   if (stats.num_steps() > 0) emit(&Sink::on_rank_stats, stats);
-  if (task_) check_stragglers(stats);
+  if (task_ != nullptr) check_stragglers(stats);
   summary_->last = record;
   summary_->stop_reason = stop_reason_;
   if (final_model_) final_model_->commit(measurement_.averaged_buffers());
 }
 
 // Chooses the next phase. All nodes have the same record, so they all make the same choice.
-void Trainer::check_stop_conditions(const LogRecord& record) {
+void Synchronizer::check_stop_conditions(const LogRecord& record) {
   const auto& target = run_.options.until;
   const bool reached =
       target && (target->metric == "loss" ? record.loss <= target->value : record.accuracy >= target->value);
@@ -134,15 +134,15 @@ void Trainer::check_stop_conditions(const LogRecord& record) {
 }
 
 // A script that is out of data no longer updates its model, so a difference is expected then.
-void Trainer::check_replicas() {
-  if (warned_of_replicas_ || (!task_ && node_.vote_totals().out_of_data > 0)) return;
+void Synchronizer::check_replicas() {
+  if (warned_of_replicas_ || (task_ == nullptr && node_.vote_totals().out_of_data > 0)) return;
   const std::string text = replica_mismatch_warning(measurement_.distances());
   warned_of_replicas_ = !text.empty();
   if (warned_of_replicas_) warn(text);
 }
 
 // Reports the 1st, 4th, 16th, ... back-off.
-void Trainer::check_stability() {
+void Synchronizer::check_stability() {
   if (node_.back_offs() < next_reported_back_off_) return;
   next_reported_back_off_ *= 4;
   warn(fmt::format(
@@ -151,7 +151,7 @@ void Trainer::check_stability() {
       node_.back_offs() == 1 ? "once" : fmt::format("{} times", node_.back_offs())));
 }
 
-void Trainer::check_stragglers(const RankStats& stats) {
+void Synchronizer::check_stragglers(const RankStats& stats) {
   if (warned_of_straggler_ || run_.info.simulated_time) return;
   total_stats_.add(stats);
   const std::string text = straggler_warning(total_stats_, run_);
@@ -161,7 +161,7 @@ void Trainer::check_stragglers(const RankStats& stats) {
 
 // A script may never log, and may pause to evaluate or save. Its ranks therefore exchange their median batch
 // times in a small round of their own, at steps 32, 64, ... 1024 and then every 1024 steps.
-void Trainer::compare_batch_times() {
+void Synchronizer::compare_batch_times() {
   constexpr long first = 32, every = 1024;
   if (batch_times_s_.empty()) batch_times_start_s_ = engine_.now();
   const bool due =

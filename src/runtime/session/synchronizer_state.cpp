@@ -1,17 +1,17 @@
-// The Trainer's initialization, checkpoints and membership changes.
+// The Synchronizer's initialization, checkpoints and membership changes.
 #include <algorithm>
 #include <utility>
 
 #include "base/error.h"
 #include "base/text.h"
-#include "session/trainer.h"
+#include "session/synchronizer.h"
 
 namespace tacit {
 
-void Trainer::initialize() {
+void Synchronizer::initialize() {
   if (!run_.options.resume.empty()) return resume(find_checkpoint(run_.options.resume));
   if (!is_log_step()) phase_ = Phase::batch;
-  if (task_) {
+  if (task_ != nullptr) {
     std::vector<float> parameters(node_.parameters().size);
     task_->initialize(parameters);
     if (!run_.options.init.empty()) read_model(run_.options.init, schema(), parameters, model_buffers_);
@@ -24,7 +24,7 @@ void Trainer::initialize() {
 
 // With a different recipe or membership, starts from the averaged model and keeps the state that still
 // applies.
-void Trainer::resume(const Checkpoint& checkpoint) {
+void Synchronizer::resume(const Checkpoint& checkpoint) {
   const std::optional<Recipe> old_recipe = saved_recipe_if_different(checkpoint, run_.method.recipe);
   const bool same_nodes = checkpoint.matches_job(engine_.size()) && !follows_membership_change();
   if (same_nodes && !old_recipe) {
@@ -57,7 +57,8 @@ void Trainer::resume(const Checkpoint& checkpoint) {
 }
 
 // Saves the hash of `text`, or throws Error if the loaded hash differs. `what` completes the message.
-void Trainer::check_hash(Archive& archive, const char* key, const std::string& text, const char* what) const {
+void Synchronizer::check_hash(Archive& archive, const char* key, const std::string& text,
+                              const char* what) const {
   const auto expected = static_cast<std::int64_t>(fnv1a(text));
   std::int64_t stored = expected;
   archive.scalar(key, stored);
@@ -66,19 +67,19 @@ void Trainer::check_hash(Archive& archive, const char* key, const std::string& t
   fail("{} was saved with a different {}", run_.options.resume.string(), what);
 }
 
-void Trainer::check_task(Archive& archive) const {
+void Synchronizer::check_task(Archive& archive) const {
   check_hash(archive, "task", run_.info.task,
              "task; resume with the task in its run.jsonl, or start from its model with --init");
 }
 
-void Trainer::check_recipe(Archive& archive) const {
+void Synchronizer::check_recipe(Archive& archive) const {
   check_task(archive);
   Recipe recipe = run_.method.recipe;
   recipe.description.clear();  // does not affect the results
   check_hash(archive, "run", print(recipe) + run_.info.task, "recipe than the one in its recipe.toml");
 }
 
-void Trainer::serialize(Archive& archive) {
+void Synchronizer::serialize(Archive& archive) {
   check_recipe(archive);
   archive.scalar("step", step_);
   archive.scalar("log_records", log_records_);
@@ -92,7 +93,7 @@ void Trainer::serialize(Archive& archive) {
 
 // Writes this node's state. The measurement that follows provides the averaged model and reports whether all
 // nodes have succeeded, which commits the checkpoint.
-void Trainer::save() {
+void Synchronizer::save() {
   checkpoint_ = checkpoint_at(run_.options.output_dir, step_, engine_.size());
   checkpoint_->step_ms = run_.info.step_ms;
   const std::vector<int> members = run_.backend.members();
@@ -105,7 +106,7 @@ void Trainer::save() {
 }
 
 // A full disk must not end the run.
-void Trainer::try_write(const std::function<void()>& write) {
+void Synchronizer::try_write(const std::function<void()>& write) {
   if (!write_error_.empty()) return;
   try {
     write();
@@ -114,12 +115,12 @@ void Trainer::try_write(const std::function<void()>& write) {
   }
 }
 
-bool Trainer::writes_host_files() const {
+bool Synchronizer::writes_host_files() const {
   return engine_.rank() == run_.backend.first_rank() && run_.backend.writes_host_files();
 }
 
 // Also writes the final model, and the files of a checkpoint that each host needs once.
-void Trainer::receive_averaged_model() {
+void Synchronizer::receive_averaged_model() {
   std::optional<ModelWriter> saved_model;
   if (checkpoint_ && writes_host_files() && write_error_.empty())
     saved_model.emplace(checkpoint_->model_path(), schema());
@@ -139,7 +140,7 @@ void Trainer::receive_averaged_model() {
 }
 
 // Commits the checkpoint if all nodes have written their parts, and otherwise deletes it.
-void Trainer::finish_checkpoint() {
+void Synchronizer::finish_checkpoint() {
   if (!checkpoint_) return;
   const Measurement::Totals all = measurement_.totals();
   // A crash may leave the newest checkpoint on only some hosts' disks, so all hosts keep the previous one.
@@ -163,7 +164,7 @@ void Trainer::finish_checkpoint() {
 }
 
 // An interrupted resynchronization saves nothing, so the next one starts from the same state.
-void Trainer::save_for_resync() {
+void Synchronizer::save_for_resync() {
   if (saved_ == nullptr) return;
   if (phase_ != Phase::resync || resync_->have_reported()) {
     const long progress = engine_.progress() + (phase_ == Phase::done ? 1 : 0);
@@ -178,7 +179,7 @@ void Trainer::save_for_resync() {
 }
 
 // A joining rank has no saved state. It initializes as usual and then receives the others' state.
-void Trainer::begin_resync() {
+void Synchronizer::begin_resync() {
   if (saved_->archive.empty()) {
     initialize();
   } else {
@@ -194,13 +195,13 @@ void Trainer::begin_resync() {
   phase_ = Phase::resync;
 }
 
-void Trainer::resync() {
+void Synchronizer::resync() {
   has_posted_ = resync_->next(step_);
   if (has_posted_) return;
   resync_.reset();
   if (engine_.rank() == run_.backend.first_rank()) saved_->log->complete();
   measurement_.put_model_buffers();
-  if (!task_) node_.optimizers_diverged();  // a script's optimizer state is not shared
+  if (task_ == nullptr) node_.optimizers_diverged();  // a script's optimizer state is not shared
   node_.store_model();
   saved_->archive = {};
   saved_->buffers.clear();
@@ -210,7 +211,7 @@ void Trainer::resync() {
   phase_ = is_ending_ ? final_phase() : logs ? Phase::measure : Phase::batch;
 }
 
-void Trainer::serialize_for_resync(Archive& archive) {
+void Synchronizer::serialize_for_resync(Archive& archive) {
   serialize_common(archive);
   PrefixedArchive own(archive, "own.");
   if (!archive.loading()) measurement_.fetch_model_buffers();
@@ -220,7 +221,7 @@ void Trainer::serialize_for_resync(Archive& archive) {
 }
 
 // Serializes the state that must be equal on all nodes.
-void Trainer::serialize_common(Archive& archive) {
+void Synchronizer::serialize_common(Archive& archive) {
   archive.scalar("step", step_);
   archive.scalar("log_records", log_records_);
   archive.scalar("logged_step", logged_step_);

@@ -1,4 +1,4 @@
-#include "session/trainer.h"
+#include "session/synchronizer.h"
 
 #include <algorithm>
 #include <cmath>
@@ -9,19 +9,19 @@
 namespace tacit {
 
 // NOLINTNEXTLINE(readability-function-size): the five parameters are unrelated and of distinct types
-Trainer::Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask> task, const StopFlag& stop,
-                 MemberState* saved)
+Synchronizer::Synchronizer(const RunConfig& run, Engine& engine, const LocalTask* task, const StopFlag& stop,
+                           MemberState* saved)
     : run_(run),
       engine_(engine),
-      task_(std::move(task)),
+      task_(task),
       stop_(stop),
       saved_(saved),
       node_({run.method, *run.graph, run.model.traits.layout, run.horizon(), run.storage,
-             std::max(1L, run.model.batch_size) * (task_ ? task_->batches_per_step() : 1),
+             std::max(1L, run.model.batch_size) * (task_ != nullptr ? task_->batches_per_step() : 1),
              run.model.total_samples},
             engine),
       model_buffers_(run.model.buffers.initial_values()),
-      measurement_(run, node_, task_.get(), model_buffers_) {
+      measurement_(run, node_, task_, model_buffers_) {
   if (follows_membership_change()) {
     begin_resync();
     return;
@@ -33,35 +33,38 @@ Trainer::Trainer(const RunConfig& run, Engine& engine, std::unique_ptr<LocalTask
   }
 }
 
-void Trainer::set_outputs(std::span<Sink* const> sinks, Summary* summary) {
+void Synchronizer::set_outputs(std::span<Sink* const> sinks, Summary* summary) {
   sinks_ = sinks;
   summary_ = summary;
 }
 
-bool Trainer::advance() {
-  node_.begin_phase();
-  has_posted_ = false;
-  while (!needs_batch() && !needs_update() && phase_ != Phase::done) {
-    if (must_wait()) return true;
+Synchronizer::Need Synchronizer::poll() {
+  for (;;) {
+    if (phase_ == Phase::caller_batch) return Need::batch;
+    if (phase_ == Phase::caller_update) return Need::update;
+    if (phase_ == Phase::done) return Need::nothing;
+    if (must_wait()) return Need::messages;
     run_phase();
   }
-  return false;
 }
 
-void Trainer::submit_batch(const BatchResult& result) {
-  end_batch(result);
-  record_phase_time();
+void Synchronizer::begin_phase() {
+  node_.begin_phase();
+  has_posted_ = false;
 }
 
-void Trainer::submit_update() {
+void Synchronizer::submit_update() {
   node_.end_update();
   phase_ = Phase::open_round;
   record_phase_time();
-  run_phase();
 }
 
-// Returns whether the next phase needs messages that other nodes send in this call of advance().
-bool Trainer::must_wait() const {
+void Synchronizer::start_round() {
+  if (phase_ == Phase::open_round) run_phase();
+}
+
+// Returns whether the next phase needs messages that other nodes may not have sent yet.
+bool Synchronizer::must_wait() const {
   switch (phase_) {
     case Phase::update: return node_.gradients_must_wait();
     case Phase::open_round: return node_.open_must_wait();
@@ -76,15 +79,15 @@ bool Trainer::must_wait() const {
   }
 }
 
-// A phase that pauses for the script is timed until the script resumes it.
-void Trainer::run_phase() {
+// A phase that pauses for the caller is timed until the caller resumes it.
+void Synchronizer::run_phase() {
   phase_start_ = {phase_, step_, node_.average_count(), engine_.now(), engine_.traffic().waited_s};
   dispatch();
-  if (!needs_batch() && !needs_update()) record_phase_time();
+  if (phase_ != Phase::caller_batch && phase_ != Phase::caller_update) record_phase_time();
 }
 
 // A phase that does not set `phase_` runs again.
-void Trainer::dispatch() {
+void Synchronizer::dispatch() {
   switch (phase_) {
     case Phase::batch: return begin_batch();
     case Phase::update: return update();
@@ -111,14 +114,14 @@ void Trainer::dispatch() {
     case Phase::evaluate: return evaluate();
     case Phase::log: return log();
     case Phase::resync: return resync();
-    case Phase::script_batch:
-    case Phase::script_update:
+    case Phase::caller_batch:
+    case Phase::caller_update:
     case Phase::done: return;
   }
 }
 
 // Records the phase's duration, excluding waits, as compute time or mixing time, and traces it.
-void Trainer::record_phase_time() {
+void Synchronizer::record_phase_time() {
   constexpr double resolution_s = 1e-9;  // anything shorter is rounding error
   const PhaseStart& start = phase_start_;
   const double now_s = engine_.now(), waited_s = engine_.traffic().waited_s - start.waited_s;
@@ -136,23 +139,22 @@ void Trainer::record_phase_time() {
   if (tracer_) tracer_(start.step, activity, start.time_s, waited_s, now_s);
 }
 
-void Trainer::begin_batch() {
+void Synchronizer::begin_batch() {
   step_start_s_ = phase_start_.time_s;
-  if (!task_ && !run_.method.is_time_based) compare_batch_times();
+  if (task_ == nullptr && !run_.method.is_time_based) compare_batch_times();
   batch_start_s_ = engine_.now();
   waited_before_batch_s_ = engine_.traffic().waited_s;
   engine_.begin_compute();
-  if (task_) return end_batch(task_->compute_gradient(node_, step_, model_buffers_));
-  phase_ = Phase::script_batch;
+  phase_ = Phase::caller_batch;
 }
 
-void Trainer::end_batch(const BatchResult& result) {
+void Synchronizer::submit_batch(const BatchResult& result) {
   if (!result.out_of_data && result.has_loss) measurement_.add_loss(result.loss);
   engine_.end_compute(step_);
   Batch batch{step_, result.loss, result.out_of_data, engine_.now() - batch_start_s_};
   if (run_.method.is_time_based) {
     batch.computed_s = result.step_s;
-  } else if (!task_) {
+  } else if (task_ == nullptr) {
     batch.computed_s -= engine_.traffic().waited_s - waited_before_batch_s_;  // the script's collective calls
     batch_times_s_.push_back(result.out_of_data ? unknown : batch.computed_s);
   }
@@ -162,22 +164,20 @@ void Trainer::end_batch(const BatchResult& result) {
   }
   node_.open_gradients(batch);
   phase_ = Phase::update;
+  record_phase_time();
 }
 
-void Trainer::update() {
+void Synchronizer::update() {
   if (!node_.close_gradients()) return;
   if (node_.begin_update()) {
-    if (!task_) {
-      phase_ = Phase::script_update;
-      return;
-    }
-    node_.step_optimizer();
+    phase_ = Phase::caller_update;
+    return;
   }
   node_.end_update();
   phase_ = Phase::open_round;
 }
 
-void Trainer::end_step() {
+void Synchronizer::end_step() {
   const RunOptions& options = run_.options;
   ++step_;
   measurement_.add_step_time(engine_.now() - step_start_s_);
@@ -205,13 +205,13 @@ void Trainer::end_step() {
 }
 
 // Returns whether the run cannot continue without the nodes that have voted to stop.
-bool Trainer::must_stop(double stop_votes) const {
+bool Synchronizer::must_stop(double stop_votes) const {
   return stop_votes > 0 && !run_.backend.tolerates_loss_of(static_cast<int>(stop_votes));
 }
 
 // A node that was asked to stop leaves once a round has delivered its vote, and with it its updates. The
 // grace period lets all nodes stop together if they receive a signal at slightly different times.
-bool Trainer::try_to_leave() {
+bool Synchronizer::try_to_leave() {
   constexpr double grace_s = 1;
   const bool grace_is_over = engine_.now() >= stop_voted_s_ + grace_s;  // false without a vote
   if (node_.vote_totals().stop == 0 || !grace_is_over) return false;
@@ -223,7 +223,7 @@ bool Trainer::try_to_leave() {
 }
 
 // Returns the first phase of the shutdown. A stopped run saves a checkpoint unless it has just done so.
-Trainer::Phase Trainer::final_phase() const {
+Synchronizer::Phase Synchronizer::final_phase() const {
   const bool saves =
       stop_reason_ == StopReason::stopped && !run_.options.output_dir.empty() && committed_step_ != step_;
   return saves ? Phase::save : Phase::open_final_round;

@@ -1,0 +1,43 @@
+#pragma once
+
+#include "session/run_state.h"
+#include "tasks/task.h"
+
+namespace tacit {
+
+// The training loop of one node of a built-in task. It drives a Synchronizer, as a training script does.
+class Trainer final : public NodeProgram, private LocalTask {
+ public:
+  using SynchronizerFactory = std::function<std::unique_ptr<Synchronizer>(const LocalTask&)>;
+
+  // The referenced objects must outlive the trainer.
+  struct Data {
+    const Task& task;
+    const ShardedTask& shards;
+    Key key;  // of the run's seed
+  };
+
+  Trainer(const Data& data, Engine& engine, const SynchronizerFactory& make_synchronizer);
+
+  bool advance() override;
+  void save_for_resync() override { synchronizer_->save_for_resync(); }
+  [[nodiscard]] Synchronizer& synchronizer() { return *synchronizer_; }
+
+ private:
+  BatchResult compute_gradient();
+
+  void initialize(Vec parameters) const override { task_.initialize(key_.at(Purpose::start), parameters); }
+  Totals evaluate(ConstVec parameters, Vec buffers) const override;
+  ConstVec optimum() const override { return shards_.optimum(); }
+  int batches_per_step() const override { return shards_.batches_per_step(engine_.rank()); }
+
+  const Task& task_;
+  const ShardedTask& shards_;
+  const Key key_;
+  Engine& engine_;
+  const std::span<std::byte> scratch_;
+  std::vector<float> staged_parameters_, staged_gradient_;  // host copies of device buffers
+  const std::unique_ptr<Synchronizer> synchronizer_;        // last, because its constructor uses the task
+};
+
+}  // namespace tacit

@@ -18,7 +18,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
 
 import tacit.torch
-from tacit import _group
+from tacit.torch._device import _group
 
 SHAPES = {124: (768, 12), 350: (1024, 24), 1000: (1536, 33)}  # width and layers, by millions of parameters
 WARM_UP_STEPS = 30

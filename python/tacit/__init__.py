@@ -4,8 +4,9 @@
 Both take a method, such as `Auto()` or `DiLoCo(period=100)`. Warnings go to `logging.getLogger("tacit")`.
 """
 
-from . import _native
 from ._errors import ConfigError, Error, PeerLostError, TimeoutError
+from ._ffi import _native
+from ._ffi._native import GradientMode, GradientStatus, Role, StepFlag
 from ._methods import (
     A2SGD,
     ADPSGD,
@@ -22,7 +23,6 @@ from ._methods import (
     StreamingDiLoCo,
     Synchronous,
 )
-from ._native import GradientMode, GradientStatus, Role, StepFlag
 from ._session import Session
 
 __all__ = ["A2SGD", "ADPSGD", "LUPA", "Auto", "ConfigError", "DiLoCo", "Error", "GossipAGA", "GossipPGA", "GradientMode",

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from ._native import PROGRAM
+from ._ffi._native import PROGRAM
 
 
 def main() -> None:

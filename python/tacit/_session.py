@@ -14,10 +14,11 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
-from . import _arrays, _callbacks, _methods, _native
+from . import _methods
 from ._errors import Error, warn
+from ._ffi import _arrays, _callbacks, _native
+from ._ffi._native import GradientMode, GradientStatus, Role, Status, StepFlag, check, library
 from ._methods import MethodLike
-from ._native import GradientMode, GradientStatus, Role, Status, StepFlag, check, library
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from tacit import _callbacks, _native
+from tacit._ffi import _callbacks, _native
 
 INCLUDE = pathlib.Path(__file__).parents[2] / "include" / "tacit"
 HEADERS = re.sub(r"/\*.*?\*/", "", (INCLUDE / "tacit.h").read_text() + (INCLUDE / "device.h").read_text(), flags=re.DOTALL)

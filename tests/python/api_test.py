@@ -19,7 +19,9 @@ import torch.distributed as dist
 
 import job
 import tacit.torch
-from tacit import _arrays, _binder, _callbacks, _methods, _native
+from tacit import _methods
+from tacit._ffi import _arrays, _callbacks, _native
+from tacit.torch._device import _binder
 from training import default_group, loss_of, make_model, make_optimizer, recorded_warnings, values_of
 
 # Each class with its recipe and another value for each of its fields.

@@ -1,5 +1,6 @@
 """Sets up the environment of the tests and of the processes that they start."""
 
+import importlib.util
 import os
 import pathlib
 import signal
@@ -16,6 +17,8 @@ if "PYTHONPATH" not in os.environ:
     sys.path.insert(0, os.environ["PYTHONPATH"])
 
 os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
+if (torch := importlib.util.find_spec("torch")) and torch.origin.startswith("/usr/lib/"):
+    os.environ.setdefault("ONEDNN_MAX_CPU_ISA", "AVX")  # and its oneDNN computes wrong convolution gradients on some CPUs
 
 # A background job inherits SIGINT as ignored and passes that on, so its ranks would never raise KeyboardInterrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)

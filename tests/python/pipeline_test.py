@@ -19,7 +19,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import job
 import tacit.torch
-from tacit import _binder, _frozen, _gradients, _group, _state, selftest
+from tacit import selftest
+from tacit._ffi._callbacks import BackgroundCall
+from tacit.torch import _frozen, _state
+from tacit.torch._device import _binder, _group
+from tacit.torch._replica import _gradients
 from training import default_group, on_device, rank, recorded_warnings
 
 SIZE = 200_003
@@ -252,7 +256,7 @@ def test_steps_can_be_retried_from_a_saved_state():
 
 
 def test_a_background_call_frees_its_tensors_before_it_is_done():
-    call = tacit._callbacks.BackgroundCall(function := lambda: None)
+    call = BackgroundCall(function := lambda: None)
     was_done = []
     weakref.finalize(function, lambda: was_done.append(call.done.is_set()))
     del function
@@ -310,7 +314,7 @@ def lose_a_peer_in_a_round():
     model, optimizer = start(METHODS["local"], process_group=default_group(), deterministic=True, guard=False)
     train(model, optimizer, range(3))
     expected = flat(model) - 0.125 * model[0].grad
-    with mock.patch.object(tacit._callbacks.BackgroundCall, "result", autospec=True) as result, pytest.raises(tacit.PeerLostError):
+    with mock.patch.object(BackgroundCall, "result", autospec=True) as result, pytest.raises(tacit.PeerLostError):
         def fail_after_the_all_gather(call):
             call.done.wait()
             if result.call_count == 2:
@@ -381,7 +385,7 @@ def fail_to_allocate_in_a_round():
     train(model, optimizer, range(3))
     before = digest(model)
     model[0].grad = torch.zeros_like(model[0])
-    with mock.patch("tacit._sparse.encode", side_effect=MemoryError), pytest.raises((MemoryError, tacit.Error)):
+    with mock.patch("tacit.torch._device._sparse.encode", side_effect=MemoryError), pytest.raises((MemoryError, tacit.Error)):
         optimizer.step()
     with pytest.raises(tacit.Error):
         optimizer.state_tensors()
@@ -472,7 +476,7 @@ def test_all_ranks_reject_a_state_of_another_step_model_or_optimizer():
 def fail_after_loading_has_begun():
     model, optimizer = start(METHODS["lookahead"], **on_device())
     state = optimizer.state_dict()
-    with mock.patch("tacit._staging.copy", side_effect=MemoryError), pytest.raises((MemoryError, tacit.Error)):
+    with mock.patch("tacit.torch._device._staging.copy", side_effect=MemoryError), pytest.raises((MemoryError, tacit.Error)):
         optimizer.load_state_dict(state)
     with pytest.raises(tacit.Error) as error:
         train(model, optimizer, range(1))

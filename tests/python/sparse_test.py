@@ -21,7 +21,7 @@ def test_device_rounds_equal_host_rounds(density, bits):
 
 
 def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
-    monkeypatch.setattr("tacit._sparse.decode", lambda *_: None)
+    monkeypatch.setattr("tacit.torch._device._sparse.decode", lambda *_: None)
     with selftest.process_group(CPU):
         assert not selftest.matches_host(selftest.sparse("sparse"), 1000, CPU)
 

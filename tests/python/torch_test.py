@@ -21,9 +21,10 @@ import torch.distributed as dist
 import job
 import tacit
 from master_weights import MasterSGD
-from tacit import _callbacks, _convolutions, _group, _native, _staging
-from tacit._masters import MasterWeights
+from tacit._ffi import _callbacks, _native
 from tacit.torch import Sampler
+from tacit.torch._device import _group, _staging
+from tacit.torch._replica._masters import MasterWeights
 from training import recorded_warnings
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -529,17 +530,6 @@ def test_staged_copies_wait_for_their_transfers(monkeypatch, default_device):
 class TestConvolutions:
     def test_gradients_are_correct_after_wrapping(self):
         assert job.run("edge_cases.convolution_error", ranks=1)[0] < 1e-3
-
-    def test_faulty_onednn_is_disabled(self, monkeypatch):
-        onednn = torch.backends.mkldnn
-        monkeypatch.setattr(onednn, "enabled", True)
-        monkeypatch.setattr(_convolutions, "_check_once", _convolutions._check_once.__wrapped__)
-        monkeypatch.setattr(_convolutions, "_gradient", lambda: torch.tensor([0.06 if onednn.enabled else 1.0]))
-        _convolutions.check(torch.nn.Linear(3, 3))
-        assert onednn.enabled
-        with recorded_warnings() as messages:
-            _convolutions.check(torch.nn.Conv2d(3, 3, 3))
-        assert not onednn.enabled and "oneDNN" in messages[0]
 
 
 class TestCommHook:

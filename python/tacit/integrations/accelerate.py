@@ -13,8 +13,8 @@ from accelerate import Accelerator
 from accelerate.scheduler import AcceleratedScheduler
 
 from .._errors import ConfigError
-from .._site import shard_or_warn
 from ..torch import Site
+from ..torch._sites._site import shard_or_warn
 
 _STATE_FILE = "tacit.json"
 

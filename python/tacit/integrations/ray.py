@@ -12,8 +12,8 @@ from typing import Any
 import ray.train
 import torch
 
-from .._shards import unwrap
 from ..torch import Site
+from ..torch._replica._shards import unwrap
 
 _FILE = "checkpoint.pt"
 _ordinals = itertools.count()

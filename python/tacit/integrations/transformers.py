@@ -9,8 +9,8 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_callback import ExportableState
 
 from .._errors import ConfigError, warn
-from .._site import check_step_counter, shard_or_warn
 from ..torch import Site
+from ..torch._sites._site import check_step_counter, shard_or_warn
 
 
 class SiteCallback(TrainerCallback, ExportableState):

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ._errors import ConfigError
+from ..._errors import ConfigError
 
 # Several optimizers may control one wrapper.
 _controls: weakref.WeakSet[DdpControl] = weakref.WeakSet()

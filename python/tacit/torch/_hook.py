@@ -7,12 +7,13 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import GradBucket
 
-from . import _convolutions, _group, _state
-from ._binder import Binder
-from ._errors import ConfigError
-from ._methods import MethodLike
-from ._native import GradientMode, Role, StepFlag
-from ._session import Session
+from .._errors import ConfigError
+from .._ffi._native import GradientMode, Role, StepFlag
+from .._methods import MethodLike
+from .._session import Session
+from . import _state
+from ._device import _group
+from ._device._binder import Binder
 
 
 class HookState:
@@ -42,7 +43,6 @@ class HookState:
     def __init__(self, model: torch.nn.Module, method: MethodLike | Session = "bf16", *,
                  process_group: dist.ProcessGroup | None = None, deterministic: bool = False) -> None:
         model = getattr(model, "module", model)
-        _convolutions.check(model)
         self.session = method if isinstance(method, Session) else Session(method)
         self.lr = 1.0
         self._parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}

@@ -10,11 +10,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import _frozen, _shards
-from ._errors import ConfigError, warn
-from ._masters import MasterWeights
-from ._native import Role
-from ._site_thread import Offer
+from ..._errors import ConfigError, warn
+from ..._ffi._native import Role
+from .. import _frozen
+from .._replica import _shards
+from .._replica._masters import MasterWeights
+from ._thread import Offer
 
 Tensors = dict[str, torch.Tensor]
 

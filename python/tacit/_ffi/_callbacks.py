@@ -14,8 +14,8 @@ from contextlib import AbstractContextManager
 from types import FrameType
 from typing import TypeAlias
 
+from .._errors import PeerLostError, TimeoutError
 from . import _native
-from ._errors import PeerLostError, TimeoutError
 from ._native import Status
 
 ContextFactory: TypeAlias = Callable[[], AbstractContextManager[object]]

@@ -10,10 +10,12 @@ from typing import Any
 
 import torch
 
-from . import _group, _native, _shards
-from ._callbacks import Buffer
-from ._errors import Error
-from ._session import Session
+from .._errors import Error
+from .._ffi import _native
+from .._ffi._callbacks import Buffer
+from .._session import Session
+from ._device import _group
+from ._replica import _shards
 
 METADATA = "metadata"  # the only tensor whose size varies
 _PIECE = 1 << 23  # elements

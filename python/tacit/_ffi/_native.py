@@ -7,7 +7,7 @@ import enum
 import os
 import pathlib
 
-from ._errors import ConfigError, Error, PeerLostError, TimeoutError
+from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
 ABI = 3
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
@@ -103,7 +103,7 @@ def view_of(tensor: StateTensor, owner: object) -> ctypes.Array[ctypes.c_ubyte]:
 InterruptCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
 
 
-_PACKAGE = pathlib.Path(__file__).parent
+_PACKAGE = pathlib.Path(__file__).parents[1]
 PROGRAM = _PACKAGE / "bin" / "tacit"
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 
 import torch
 
+from ..._ffi._native import GradientStatus, library
 from . import _shards
-from ._native import GradientStatus, library
 
 
 @torch.no_grad()

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
-from . import _frozen, _shards
-from ._errors import ConfigError, Error, warn
+from ..._errors import ConfigError, Error, warn
+from .. import _frozen
+from . import _shards
 
 
 @dataclasses.dataclass

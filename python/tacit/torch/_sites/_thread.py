@@ -20,10 +20,10 @@ from typing import Any
 
 import torch
 
-from . import _native
-from ._errors import Error, PeerLostError, TimeoutError, warn
-from ._native import Role, StepFlag, check, library
-from ._session import Session
+from ..._errors import Error, PeerLostError, TimeoutError, warn
+from ..._ffi import _native
+from ..._ffi._native import Role, StepFlag, check, library
+from ..._session import Session
 
 _POLL_S = 0.25
 _GRACE = 2  # a step of the session waits for this many steps of a typical site

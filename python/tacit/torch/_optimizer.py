@@ -1,11 +1,4 @@
-"""PyTorch integration.
-
-```python
-optimizer = tacit.torch.Optimizer(optimizer, model)
-...  # the training loop, unchanged
-optimizer.end()
-```
-"""
+"""The optimizer wrapper, which synchronizes a model between the ranks of one job."""
 
 from __future__ import annotations
 
@@ -26,26 +19,22 @@ from typing import Any, Literal, ParamSpec, Protocol, SupportsFloat, TypeVar, ov
 import torch
 import torch.distributed as dist
 
-if torch.__version__ < "2.3":  # compares as a version
-    raise ImportError(f"tacit.torch requires PyTorch 2.3 or newer, found {torch.__version__}")
-
-from . import _convolutions, _frozen, _gradients, _group, _lightning, _methods, _shards, _state
-from ._binder import Binder
-from ._errors import ConfigError, Error, warn
-from ._masters import MasterWeights, is_adaptive, optimized_parameters
-from ._methods import MethodLike
-from ._monitor import Monitor, unsynchronized
-from ._native import GradientMode, GradientStatus, Role, StepFlag
+from .. import _methods
+from .._errors import ConfigError, Error, warn
+from .._ffi._native import GradientMode, GradientStatus, Role, StepFlag
+from .._methods import MethodLike
+from .._session import Session
+from . import _frozen, _lightning, _state
+from ._device import _group
+from ._device._binder import Binder
+from ._replica import _gradients, _shards
+from ._replica._masters import MasterWeights, is_adaptive, optimized_parameters
+from ._replica._monitor import Monitor, unsynchronized
+from ._replica._shards import unwrap
 from ._sampler import Sampler
-from ._session import Session
-from ._shards import unwrap
-from ._site import Site
 
 if dist.is_available():
-    from ._ddp import DdpControl
-    from ._hook import HookState, comm_hook
-
-__all__ = ["HookState", "Optimizer", "Sampler", "Site", "averaged", "comm_hook", "end"]
+    from ._replica._ddp import DdpControl
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -149,7 +138,6 @@ class Optimizer(torch.optim.Optimizer):
         owns_group = (process_group, backend, min_ranks, timeout_s) == (None, None, None, None)
         if owns_group:
             process_group = _group.default_group(self.session)
-        _convolutions.check(model)
         self._broadcaster = _frozen.Broadcaster(process_group, backend, min_ranks, timeout_s)
         self._broadcaster.broadcast_frozen(model)
         self._binder = Binder(self.session, self._parameters.values(), process_group, mesh, deterministic=deterministic,

@@ -18,10 +18,11 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
-from . import _native, _sparse, _staging
-from ._callbacks import BackgroundCall, Buffer, HelperThreads, Message, SparseChunks, Term
-from ._errors import Error, PeerLostError, TimeoutError
-from ._session import Session
+from ..._errors import Error, PeerLostError, TimeoutError
+from ..._ffi import _native
+from ..._ffi._callbacks import BackgroundCall, Buffer, HelperThreads, Message, SparseChunks, Term
+from ..._session import Session
+from . import _sparse, _staging
 
 if TYPE_CHECKING:
     from ctypes import _Pointer as Pointer

@@ -7,11 +7,11 @@ import dataclasses
 import torch
 import torch.distributed as dist
 
-from . import _shards
-from ._binder import Binder
-from ._errors import ConfigError
-from ._native import Role
-from ._session import Session
+from .._errors import ConfigError
+from .._ffi._native import Role
+from .._session import Session
+from ._device._binder import Binder
+from ._replica import _shards
 
 _CHUNK_BYTES = 1 << 25
 

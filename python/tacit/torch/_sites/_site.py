@@ -18,14 +18,15 @@ from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 import torch
 from torch.utils._pytree import tree_leaves
 
-from . import _frozen, _shards
-from ._errors import ConfigError, Error, TimeoutError, warn
-from ._masters import is_adaptive
-from ._methods import MethodLike
-from ._session import Session
-from ._site_model import Ranks, SiteModel
-from ._site_sampler import Share, SiteSampler, find_batch_sampler
-from ._site_thread import Offer, Settings, SiteThread
+from ..._errors import ConfigError, Error, TimeoutError, warn
+from ..._methods import MethodLike
+from ..._session import Session
+from .. import _frozen
+from .._replica import _shards
+from .._replica._masters import is_adaptive
+from ._model import Ranks, SiteModel
+from ._sampler import Share, SiteSampler, find_batch_sampler
+from ._thread import Offer, Settings, SiteThread
 
 _Result = TypeVar("_Result")
 _WAIT_S = 0.5  # between messages to the other ranks of the site, while rank 0 waits

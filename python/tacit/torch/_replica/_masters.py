@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import torch
 
-from ._errors import ConfigError
+from ..._errors import ConfigError
 
 Tensors: TypeAlias = Mapping[str, torch.Tensor]
 

@@ -7,8 +7,8 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+from .._errors import ConfigError
 from . import _native
-from ._errors import ConfigError
 
 _DTYPES = {"float32": _native.FLOAT32, "float64": _native.FLOAT64, "float16": _native.FLOAT16, "bfloat16": _native.BFLOAT16,
            "f4": _native.FLOAT32, "f8": _native.FLOAT64, "f2": _native.FLOAT16,

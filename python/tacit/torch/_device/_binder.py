@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Literal
 import torch
 import torch.distributed as dist
 
-from . import _arrays, _callbacks, _group, _shards, _staging
-from ._callbacks import Buffer, Range
-from ._errors import ConfigError
-from ._native import Role
-from ._session import Session
+from ..._errors import ConfigError
+from ..._ffi import _arrays, _callbacks
+from ..._ffi._callbacks import Buffer, Range
+from ..._ffi._native import Role
+from ..._session import Session
+from .._replica import _shards
+from . import _group, _staging
 
 if TYPE_CHECKING:
     from ctypes import _Pointer as Pointer

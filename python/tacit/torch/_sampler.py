@@ -8,7 +8,7 @@ from typing import ClassVar
 import torch
 import torch.distributed as dist
 
-from ._session import Session, changed_membership
+from .._session import Session, changed_membership
 
 
 def _rank_and_size() -> tuple[int, int]:

@@ -521,7 +521,7 @@ def test_a_state_above_4_gib_round_trips():
 
 GPT2_SCRIPT = """
 import os, sys, torch, transformers, tacit.torch
-from tacit.torch._frozen import checksum
+from tacit.torch._replica._checksums import checksum
 torch.set_num_threads(1)
 rank, resumes = int(os.environ["RANK"]), sys.argv[1] == "resume"
 torch.manual_seed(resumes)

@@ -682,7 +682,7 @@ for uneven in (True, True, False):
 def test_a_replaced_tensor_is_not_mistaken_for_the_master_weight(replaces_masters):
     model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])
     optimizer = MasterSGD(model, "attributes")
-    masters = MasterWeights(optimizer, dict(model.named_parameters()), model, None)
+    masters = MasterWeights(optimizer, dict(model.named_parameters()), None)
     for _ in range(100):
         model[0].grad = torch.full_like(model[0], 0.002)  # one step is too small to change a bfloat16 weight
         optimizer.step()
@@ -690,6 +690,6 @@ def test_a_replaced_tensor_is_not_mistaken_for_the_master_weight(replaces_master
             optimizer.copies = [optimizer.copies[0].clone()]
             del optimizer.state[model[0]]["mean"]
         masters.refresh()
-        assert not replaces_masters or masters.synchronized["0"] is optimizer.copies[0]
+        assert not replaces_masters or masters.tensors["0"] is optimizer.copies[0]
         masters.copy_to_parameters()
     assert model[0][0] < 0.96

@@ -43,15 +43,14 @@ class SiteCallback(Callback):
         if len(trainer.optimizers) != 1 or not (getattr(loader, "batch_size", None) or "batch_size" in self._options):
             raise ConfigError("SiteCallback needs exactly one optimizer, and a DataLoader with a batch size or else `batch_size`")
         configs = trainer.lr_scheduler_configs
-        per_step = (c.scheduler for c in configs if c.interval == "step" and c.frequency == 1 and not c.reduce_on_plateau)
-        scheduler = next(per_step, None)
-        if len(configs) > (scheduler is not None):
-            warn("only one scheduler with the interval 'step' follows the progress of all sites; others count this site's steps")
+        per_step = [c.scheduler for c in configs if c.interval == "step" and c.frequency == 1 and not c.reduce_on_plateau]
+        if len(configs) > len(per_step):
+            warn("only schedulers with the interval 'step' follow the progress of all sites; others count this site's steps")
         steps = trainer.estimated_stepping_batches
         options: dict[str, Any] = {
             "batch_size": (getattr(loader, "batch_size", None) or 0) * trainer.accumulate_grad_batches,
             "steps": int(steps) if 0 < steps < math.inf else None,
-            "scheduler": scheduler,
+            "scheduler": per_step,
             "state": self._resumed,
         }
         self.site = Site(pl_module, trainer.optimizers[0], **options | self._options)

@@ -28,8 +28,9 @@ from . import _frozen, _lightning, _state
 from ._device import _group
 from ._device._binder import Binder
 from ._replica import _gradients, _shards
-from ._replica._masters import MasterWeights, is_adaptive, optimized_parameters
+from ._replica._masters import optimized_parameters
 from ._replica._monitor import Monitor, unsynchronized
+from ._replica._replica import Replica
 from ._replica._shards import unwrap
 from ._sampler import Sampler
 
@@ -122,18 +123,15 @@ class Optimizer(torch.optim.Optimizer):
                 raise ConfigError("overlap_backward does not support models that are sharded with fully_shard")
             process_group = process_group or _shards.replica_group(mesh)
             output_dir = output_dir and pathlib.Path(output_dir, f"shard-{_shards.shard_index(mesh)}")
-        self._model, self._mesh, self._max_norm = weakref.ref(model), mesh, max_norm
-        self._parameters: dict[str, torch.Tensor] = {name: p for name, p in model.named_parameters() if p.requires_grad}
-        self._masters = MasterWeights(optimizer, self._parameters, model, master_weights)
-        if not self._parameters:
-            raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers before wrapping")
+        self._replica = replica = Replica(model, [optimizer], master_weights)
+        self._parameters, self._mesh, self._max_norm = replica.parameters, mesh, max_norm
         self._state_names = _state_names(optimizer) if _sets_optimizer_state(method) else []
         self._state_was_probed = False
         self._step_wrapped: Callable[..., object] = lambda *closure: optimizer.step(*closure)  # schedulers replace `step`
         self.session = Session(method, steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend,
                                min_ranks=min_ranks, timeout_s=timeout_s, guard=guard, output_dir=output_dir, log_every=log_every,
                                save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume,
-                               state_count=len(self._state_names), adaptive_optimizer=is_adaptive(optimizer),
+                               state_count=len(self._state_names), adaptive_optimizer=replica.is_adaptive,
                                average_in_backward=not overlap_backward, threads=min(torch.get_num_threads(), _MAX_THREADS))
         owns_group = (process_group, backend, min_ranks, timeout_s) == (None, None, None, None)
         if owns_group:
@@ -142,13 +140,11 @@ class Optimizer(torch.optim.Optimizer):
         self._broadcaster.broadcast_frozen(model)
         self._binder = Binder(self.session, self._parameters.values(), process_group, mesh, deterministic=deterministic,
                               owns_group=owns_group, state_location=state_location)
-        self._norm_layers: dict[str, Any] = {name: layer for name, layer in model.named_modules()
-                                             if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
-        self.session._call_context = functools.partial(_call_context, _weakly(self._bind_model), self._masters)
+        self.session._call_context = functools.partial(_call_context, _weakly(self._bind_model), replica)
         self.session.start()
         self._initial_size, self._uses_loss = self.session.size, self.session.uses_loss
         self._gradient_mode, self._sends_state = self.session.gradient_mode, self.session.optimizer_state_count > 0
-        if self._gradient_mode != GradientMode.UNUSED and self._masters.in_param_groups:
+        if self._gradient_mode != GradientMode.UNUSED and replica.masters[0].in_param_groups:
             self.session.end()  # every rank raises; close() would give the others a misleading error first
             raise ConfigError(f"{type(optimizer).__name__} uses the gradients of its master weights, but the method averages "
                               "those of the model; use a method that only averages models, such as tacit.LocalSGD()")
@@ -233,7 +229,7 @@ class Optimizer(torch.optim.Optimizer):
             if self.session.active:
                 self._report_replaced_weights()
                 self.session.end()
-                if (model := self._model()) is not None:
+                if (model := self._replica.module()) is not None:
                     _shards.reshard(model)
                     if self.session.generation == 1 and self.session.size > 1:
                         self._broadcaster.broadcast_buffers(model)
@@ -342,7 +338,7 @@ class Optimizer(torch.optim.Optimizer):
                 saved[_state.METADATA] = saved[_state.METADATA][0]
             self.optimizer.load_state_dict({**{key: value for key, value in state_dict.items() if key != "tacit"},
                                             "state": {index: state for index, state in states.items() if state}})
-        self._masters.refresh()
+        self._replica.refresh()
         if saved is None:
             # torch.distributed.checkpoint identifies parameters by name instead of by index.
             if any(isinstance(key, str) for group in state_dict["param_groups"] for key in group["params"]):
@@ -353,7 +349,7 @@ class Optimizer(torch.optim.Optimizer):
             _state.import_tensors(self.session, self._binder.device, saved if isinstance(saved, Mapping) else {})
         except Error:
             self.optimizer.state, self.optimizer.param_groups = previous
-            self._masters.refresh()
+            self._replica.refresh()
             raise
         self._monitor.mark_weights()
 
@@ -502,12 +498,11 @@ class Optimizer(torch.optim.Optimizer):
                 self._fingerprint_batch()
         elif not self._uses_loss:
             loss = None  # reading it would wait for the GPU
-        lr = max(float(group["lr"]) for group in self.param_groups)
         loss_value = math.nan if loss is None else float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
         if self._mesh is not None:  # a replica steps as a whole; the session also rejects a batch whose loss is infinite
             valid = _shards.on_all_shards(valid and not math.isinf(loss_value), self._mesh)
         with _profiler_label("tacit: gradients"):
-            applies_update = self.session.begin_step(lr, loss_value, valid=valid)
+            applies_update = self.session.begin_step(self._replica.lr, loss_value, valid=valid)
         if self.session.generation > 1 and not Sampler._in_use:
             Sampler._in_use = True  # warn once
             if self.session.rank == 0:
@@ -522,8 +517,8 @@ class Optimizer(torch.optim.Optimizer):
                 if self._max_norm > 0:
                     torch.nn.utils.clip_grad_norm_(self._parameters.values(), self._max_norm)
                 update()
-            self._masters.refresh()
-            self._masters.check_explicit()
+            self._replica.refresh()
+            self._replica.masters[0].check_explicit()
             if self._sends_state:
                 self._bind_state()
             with _profiler_label("tacit: models"):
@@ -534,7 +529,7 @@ class Optimizer(torch.optim.Optimizer):
                 if isinstance(state.get("step"), torch.Tensor):  # Adam's bias correction must restart with its moments
                     state["step"].zero_()
         if StepFlag.RESTORED in flags:
-            self._masters.reset_optimizer()
+            self._replica.reset_optimizers()
 
     def _update(self, *closure: Callable[[], object]) -> None:
         self._monitor.expects_step = True
@@ -634,10 +629,9 @@ class Optimizer(torch.optim.Optimizer):
             self.session.fingerprint_batch(norm)
 
     def _bind_model(self) -> None:
-        self._binder.bind(Role.PARAMETERS, self._masters.synchronized)
-        if self._norm_layers:
-            self._binder.bind(Role.RUNNING_MEANS, {name: layer.running_mean for name, layer in self._norm_layers.items()})
-            self._binder.bind(Role.RUNNING_VARIANCES, {name: layer.running_var for name, layer in self._norm_layers.items()})
+        self._binder.bind(Role.PARAMETERS, self._replica.weights())
+        for role, tensors in self._replica.statistics().items():
+            self._binder.bind(role, tensors)
 
     def _bind_gradients(self) -> list[torch.Tensor]:
         """Bind the gradients. Return the parameters that had none and got zeros, since other ranks may have one."""
@@ -773,11 +767,11 @@ def _state_names(optimizer: torch.optim.Optimizer) -> list[str]:
 
 
 @contextlib.contextmanager
-def _call_context(bind_model: Callable[[], None], masters: MasterWeights) -> Iterator[None]:
+def _call_context(bind_model: Callable[[], None], replica: Replica) -> Iterator[None]:
     """Surround a call of the library: bind tensors that the script has moved, and afterwards apply the master weights."""
     bind_model()
     yield
-    masters.copy_to_parameters()
+    replica.publish_weights()
 
 
 def _profiler_label(name: str) -> contextlib.AbstractContextManager[object]:

@@ -19,11 +19,6 @@ def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def is_adaptive(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether the optimizer normalizes gradients. Its options reveal that even through a framework's wrapper."""
-    return any(key in group for group in optimizer.param_groups for key in ("betas", "eps", "ns_steps"))
-
-
 def _starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether a new optimizer of this type is known to create its state in its first step."""
     try:
@@ -72,22 +67,15 @@ class MasterWeights:
     as soon as it differs from the parameters.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, parameters: dict[str, torch.Tensor], model: torch.nn.Module,
+    def __init__(self, optimizer: torch.optim.Optimizer, parameters: Tensors,
                  explicit: Mapping[torch.Tensor, torch.Tensor] | None) -> None:
-        """Also add to `parameters` any that the optimizer trains outside of the model, such as a learned temperature."""
         self._optimizer, self._parameters, self._explicit = optimizer, parameters, explicit
         self.is_explicit = bool(explicit)
         self._had_state = bool(optimizer.state)  # from its constructor or a checkpoint
         self._copies: dict[str, list[torch.Tensor]] = {}
-        self.synchronized: Tensors = {}  # each parameter's master weight, or else the parameter
+        self.tensors: Tensors = {}  # by the names of their parameters
         self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
         self._find()
-        known = {*map(id, model.parameters()), *map(id, self.synchronized.values())}
-        outside = [p for p in optimized_parameters(optimizer) if p.requires_grad and id(p) not in known]
-        if outside:
-            parameters.update({f"optimizer.{k}": p for k, p in enumerate(outside)})
-            self._find()
-        self.check_explicit()
 
     def refresh(self) -> None:
         """Find the master weights again if the optimizer may have created or replaced them."""
@@ -121,7 +109,7 @@ class MasterWeights:
         if not self.is_explicit and (not self._had_state or _starts_without_state(self._optimizer)):
             self._optimizer.state.clear()
         else:
-            masters = set(map(id, self.synchronized.values()))
+            masters = set(map(id, (*self._parameters.values(), *self.tensors.values())))
             for state in self._optimizer.state.values():
                 for value in state.values():
                     if isinstance(value, torch.Tensor) and id(value) not in masters:
@@ -143,9 +131,8 @@ class MasterWeights:
             for matches in (*self._find_in_state(narrow), *self._find_in_attributes(narrow)) if narrow else ():
                 for name, master in matches.items():
                     self._copies.setdefault(name, []).append(master)
-        masters = {name: copies[0] for name, copies in self._copies.items()}
-        self.in_param_groups = not set(map(id, masters.values())).isdisjoint(map(id, optimized_parameters(self._optimizer)))
-        self.synchronized = self._parameters | masters
+        self.tensors = {name: copies[0] for name, copies in self._copies.items()}
+        self.in_param_groups = not set(map(id, self.tensors.values())).isdisjoint(map(id, optimized_parameters(self._optimizer)))
         self._state_counts = self._count_state()
 
     def _find_in_groups(self) -> Tensors:

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 
 from ..._errors import ConfigError, Error, warn
-from .. import _frozen
 from . import _shards
+from ._checksums import checksum, saved_buffers
 
 
 @dataclasses.dataclass
@@ -86,7 +86,7 @@ class Monitor:
                 raise unsynchronized(name)
 
     def _checksum(self) -> list[list[int]]:
-        return [_frozen.checksum(_shards.local(parameter)) for parameter in self._parameters]
+        return [checksum(_shards.local(parameter)) for parameter in self._parameters]
 
     def _before_load(self, module: int) -> None:
         loads = self._loads
@@ -99,7 +99,7 @@ class Monitor:
 
     def _check_buffers(self, model: torch.nn.Module) -> None:
         before = self._buffers
-        now = {name: (buffer, buffer._version) for name, buffer in _frozen.saved_buffers(model).items()
+        now = {name: (buffer, buffer._version) for name, buffer in saved_buffers(model).items()
                if not name.endswith("num_batches_tracked") and not buffer.is_inference()}
         self._buffers = now if self._steps == 1 else {}
         for name, (buffer, version) in before.items():

@@ -47,8 +47,6 @@ def reshard(model: torch.nn.Module) -> None:
 
 def mesh_of(model: torch.nn.Module) -> DeviceMesh | None:
     """Return the mesh over which the model is sharded, if any."""
-    if type(model).__name__ == "FullyShardedDataParallel":
-        raise ConfigError("FullyShardedDataParallel does not expose its shards; use torch.distributed.fsdp.fully_shard instead")
     sharded = [cast("DTensor", p) for p in model.parameters() if hasattr(p, "device_mesh")]
     if not sharded:
         return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,12 +11,10 @@ import torch.distributed as dist
 
 from ..._errors import ConfigError, warn
 from ..._ffi._native import Role
-from .. import _frozen
 from .._replica import _shards
-from .._replica._masters import MasterWeights
+from .._replica._checksums import checksum, saved_buffers
+from .._replica._replica import Replica, Tensors, plain_name
 from ._thread import Offer
-
-Tensors = dict[str, torch.Tensor]
 
 
 class Ranks:
@@ -51,41 +48,34 @@ class SiteModel:
         is_sharded: Whether any trainable parameter is a DTensor.
     """
 
-    def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, ranks: Ranks) -> None:
-        self._model, self._ranks = model, ranks
-        _shards.reshard(model)
-        self._parameters: Tensors = {_plain(name): p for name, p in model.named_parameters() if p.requires_grad}
-        self._trainable_count = len(self._parameters)
-        self._masters = MasterWeights(optimizer, self._parameters, model, None)
-        if not self._parameters:
-            raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers before creating the site")
+    def __init__(self, model: torch.nn.Module, replica: Replica, ranks: Ranks) -> None:
+        self._model, self._replica, self._parameters, self._ranks = model, replica, replica.parameters, ranks
+        self._trainable_count = sum(p.requires_grad for p in model.parameters())
         _check_layout(model, ranks)
         self.is_sharded = any(hasattr(p, "device_mesh") for p in self._parameters.values())
-        self._norm_layers: dict[str, Any] = {_plain(name): layer for name, layer in model.named_modules()
-                                             if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
         self._base: Tensors = {}  # the parameters after the last exchange, in their own precision
-        for name, tensor in self._masters.synchronized.items():
+        for name, tensor in self._replica.weights().items():
             whole = _gather(tensor)
             if ranks.rank == 0:
                 self._base[name] = _to_host(whole)
         self.copy = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
-                     for role, tensors in {Role.PARAMETERS: self._base, **self._statistics()}.items() if ranks.rank == 0}
+                     for role, tensors in {Role.PARAMETERS: self._base, **replica.statistics()}.items() if ranks.rank == 0}
         self._finite_statistics: tuple[torch.Tensor, ...] = ()
         self._repair_statistics()
 
     def frozen_checksum(self) -> str:
         """Return a hash of the frozen parameters that does not depend on how they are sharded."""
-        sums = [(_plain(name), _frozen.checksum(_gather(p))) for name, p in self._model.named_parameters() if not p.requires_grad]
+        sums = [(plain_name(name), checksum(_gather(p))) for name, p in self._model.named_parameters() if not p.requires_grad]
         return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
 
     def buffer_checksum(self) -> str:
         """Return a hash of the floating-point buffers other than running statistics. It does not communicate."""
-        sums = [_frozen.checksum(_shards.local(b)) for b in _frozen.saved_buffers(self._model).values() if b.is_floating_point()]
+        sums = [checksum(_shards.local(b)) for b in saved_buffers(self._model).values() if b.is_floating_point()]
         return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
 
     def check_replicas(self) -> None:
         """Raise ConfigError if the ranks' replicated parameters differ."""
-        sums = [_frozen.checksum(p) for p in self._parameters.values() if not hasattr(p, "device_mesh")]
+        sums = [checksum(p) for p in self._parameters.values() if not hasattr(p, "device_mesh")]
         if self._ranks.size > 1 and not self._ranks.agree(sums):
             raise ConfigError("the ranks of this site have different weights after a step. tacit only connects sites; wrap the "
                               "model in DistributedDataParallel, or shard it with fully_shard")
@@ -95,18 +85,18 @@ class SiteModel:
         """Serve an offer. Changes are relative to the stored values, so rounding to 16 bits is never sent as an update."""
         if sum(p.requires_grad for p in self._model.parameters()) > self._trainable_count:
             raise ConfigError("a parameter was added or unfrozen after the site was created, so it would not be synchronized")
-        self._masters.refresh()
+        self._replica.refresh()
         _shards.reshard(self._model)
-        for name, tensor in self._masters.synchronized.items():
+        for name, tensor in self._replica.weights().items():
             whole = None if offer.discards else _gather(tensor)
             result = self._merge(name, whole, tensor.dtype, offer) if self._ranks.rank == 0 else None
             if offer.takes or offer.discards:
                 self._scatter(result, tensor)
-        self._masters.copy_to_parameters()
+        self._replica.publish_weights()
         if offer.resets:
-            self._masters.reset_optimizer()
+            self._replica.reset_optimizers()
         statistics = [(tensor, self.copy[role][name] if self.copy else None)
-                      for role, tensors in self._statistics().items() for name, tensor in tensors.items()]
+                      for role, tensors in self._replica.statistics().items() for name, tensor in tensors.items()]
         if offer.discards:
             for tensor, copy in statistics:
                 self._scatter(copy, tensor)
@@ -145,7 +135,9 @@ class SiteModel:
         if offer.gives:
             copy.add_(change)
         base.copy_(copy if offer.takes else own)
-        return None if not offer.takes else base if offer.gives else change.add_(base)
+        if not offer.takes:
+            return None
+        return base if offer.gives else change.add_(base)  # a change that was not given remains for a later round
 
     def _scatter(self, value: torch.Tensor | None, tensor: torch.Tensor) -> None:
         """Copy rank 0's value to all ranks' parts of a tensor."""
@@ -165,7 +157,7 @@ class SiteModel:
 
     def _repair_statistics(self) -> None:
         """Restore this rank's last finite running statistics. A bad batch corrupts them even if its step is skipped."""
-        tensors = [tensor for by_layer in self._statistics().values() for tensor in by_layer.values()]
+        tensors = [tensor for by_layer in self._replica.statistics().values() for tensor in by_layer.values()]
         if not tensors:
             return
         values = torch.cat([tensor.flatten().to(tensors[0].device) for tensor in tensors])
@@ -175,16 +167,6 @@ class SiteModel:
             warn("the model's running statistics are not finite, so their last finite values were restored; check the data")
             for tensor, finite in zip(tensors, self._finite_statistics):
                 tensor.copy_(finite.view_as(tensor))
-
-    def _statistics(self) -> dict[Role, Tensors]:
-        return {role: {name: getattr(layer, attribute) for name, layer in self._norm_layers.items()}
-                for role, attribute in ((Role.RUNNING_MEANS, "running_mean"), (Role.RUNNING_VARIANCES, "running_var"))
-                if self._norm_layers}
-
-
-def _plain(name: str) -> str:
-    """Return a parameter's name without the wrappers that sites may use differently."""
-    return re.sub(r"\b(_orig_mod|_checkpoint_wrapped_module)\.", "", name)
 
 
 def _gather(tensor: torch.Tensor) -> torch.Tensor:
@@ -197,14 +179,10 @@ def _to_host(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _check_layout(model: torch.nn.Module, ranks: Ranks) -> None:
-    if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
-        raise ConfigError("FullyShardedDataParallel does not expose its shards; use torch.distributed.fsdp.fully_shard instead")
     parameters: dict[str, Any] = dict(model.named_parameters())
     if not ranks.agree([(name, p.shape, p.requires_grad) for name, p in parameters.items()]):
         raise ConfigError("the ranks of this site hold different parameters; pipeline and expert parallelism are not supported")
     for name, p in parameters.items():
-        if hasattr(p, "ds_id"):
-            raise ConfigError("DeepSpeed ZeRO-3 is not supported; use torch.distributed.fsdp.fully_shard")
         if not hasattr(p, "device_mesh"):
             continue
         if p.device_mesh.mesh.flatten().tolist() != list(range(ranks.size)):

@@ -12,18 +12,20 @@ import time
 import warnings
 import weakref
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
 from ..._errors import ConfigError, Error, TimeoutError, warn
 from ..._methods import MethodLike
 from ..._session import Session
-from .. import _frozen
 from .._replica import _shards
-from .._replica._masters import is_adaptive
+from .._replica._checksums import checksum
+from .._replica._replica import Replica
 from ._model import Ranks, SiteModel
 from ._sampler import Share, SiteSampler, find_batch_sampler
 from ._thread import Offer, Settings, SiteThread
@@ -65,13 +67,14 @@ class Site:
     Args:
         model: The model, on its final device and with any adapters added. Its trainable parameters are synchronized, and its
             frozen parameters must be the same on all sites.
-        optimizer: Its optimizer. It is not wrapped; the site acts after each of its steps.
+        optimizer: Its optimizer, or a list of several in the order in which the script steps them. They are not wrapped; the
+            site acts after each step of the last one.
         method: "auto", `tacit.LocalSGD`, `tacit.DiLoCo` or `tacit.SparseLoCo`. Periods count the steps of a typical site.
         batch_size: The samples that one rank processes per optimizer step.
         steps: The steps that this site would take on its own. The job is `finished` once all sites together have processed as
             many samples. The last step waits for the final model, and any later step is undone.
-        scheduler: A learning rate scheduler that the script steps once per optimizer step. It is advanced for the other
-            sites' samples too, so that it follows `step`.
+        scheduler: A learning rate scheduler that the script steps after each step, or a list of several. It is advanced for
+            the other sites' samples too, so that it follows `step`.
         state: The result of `state_dict` for the weights that the model has loaded. A job continues from the most advanced
             model of any of its sites.
         job_name: The job that this site belongs to. Sites of other jobs are refused. Default: TACIT_JOB_NAME, or else the job
@@ -101,26 +104,25 @@ class Site:
     _hooks_after_close: ClassVar[list[Any]] = []  # until the script creates another site
     _ordinals: ClassVar[Iterator[int]] = itertools.count()
 
-    def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, method: MethodLike = "auto", *, batch_size: int,
-                 steps: int | None = None, scheduler: torch.optim.lr_scheduler.LRScheduler | None = None,
+    def __init__(self, model: torch.nn.Module, optimizer: Optimizer | Sequence[Optimizer], method: MethodLike = "auto", *,
+                 batch_size: int, steps: int | None = None, scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
                  state: Mapping[str, Any] | None = None, job_name: str | None = None, join: str | None = None,
                  name: str | None = None, port: int | None = None, advertise: str | None = None, min_sites: int = 1,
                  timeout_s: float = 1800, heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1,
                  guard: bool = True) -> None:
-        if not isinstance(model, torch.nn.Module) or not hasattr(optimizer, "param_groups"):
+        optimizers = _as_list(optimizer)
+        if not (isinstance(model, torch.nn.Module) and optimizers and all(hasattr(one, "param_groups") for one in optimizers)):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
-        if hasattr(optimizer, "session"):
-            raise ConfigError("a site needs the plain optimizer, not a tacit.torch.Optimizer")
         if batch_size < 1 or (steps is not None and steps < 1):
             raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}")
         _remove(Site._hooks_after_close)
         wrapped, model = model, _shards.unwrap(model)
-        while isinstance(getattr(optimizer, "optimizer", None), torch.optim.Optimizer):  # a framework's wrapper
-            optimizer = optimizer.optimizer  # type: ignore[attr-defined]
-        self._optimizer, self._scheduler, self._steps, self._timeout_s = optimizer, scheduler, steps, timeout_s
+        self._replica = Replica(model, list(map(_plain_optimizer, optimizers)))
+        self._optimizer, self._schedulers = self._replica.optimizers[-1], _as_list(scheduler)
+        self._steps, self._timeout_s = steps, timeout_s
         self._ranks = Ranks()
         self._batch_size = batch_size * self._ranks.size
-        self._model = SiteModel(model, optimizer, self._ranks)
+        self._model = SiteModel(model, self._replica, self._ranks)
         job, samples = self._identify_job(_setting(job_name, "TACIT_JOB_NAME"), state or {"samples": 0})
         self._latest = _Decision(None, False, samples, "", (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
@@ -131,7 +133,7 @@ class Site:
         backend = {"join": _setting(join, "TACIT_JOIN"), "name": _setting(name, "TACIT_SITE"), "streams": streams,
                    "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
                    "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s, **job}
-        options: dict[str, Any] = {"adaptive_optimizer": is_adaptive(optimizer), "steps": steps, "guard": guard,
+        options: dict[str, Any] = {"adaptive_optimizer": self._replica.is_adaptive, "steps": steps, "guard": guard,
                                    "threads": min(torch.get_num_threads(), _MAX_THREADS)}
         self._initial_buffers = self._model.buffer_checksum()
         settings = Settings(backend, lambda spec: Session(method, backend=spec, **options),
@@ -141,12 +143,13 @@ class Site:
             self._thread = SiteThread(self._model.copy, self._latest.samples, settings)
         atexit.register(self._at_exit)
         self._synchronize(until=lambda offer: offer.discards)
-        if scheduler is not None and steps is not None and scheduler.last_epoch > self.step + 0.1 * steps:
-            remedy = "it is set back" if isinstance(scheduler, _REWINDABLE) else "pass `state`, or do not load the scheduler"
-            warn(f"the scheduler is at step {scheduler.last_epoch}, but the job is at step {self.step}; {remedy}")
+        for one in self._schedulers:
+            if steps is not None and one.last_epoch > self.step + 0.1 * steps:
+                remedy = "it is set back" if isinstance(one, _REWINDABLE) else "pass `state`, or do not load the scheduler"
+                warn(f"the scheduler is at step {one.last_epoch}, but the job is at step {self.step}; {remedy}")
         self._follow_schedule(self.step)
         self._fingerprint = _Fingerprint(self._thread.fingerprints if self._thread else None)
-        self._hooks += [optimizer.register_step_post_hook(lambda *_: self._after_step()),
+        self._hooks += [self._optimizer.register_step_post_hook(lambda *_: self._after_step()),
                         model.register_load_state_dict_pre_hook(_refuse_load),
                         wrapped.register_forward_pre_hook(self._fingerprint, with_kwargs=True)]
         self._resumed_s = time.monotonic()
@@ -293,7 +296,6 @@ class Site:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self) -> None:
-        lr = max(float(group["lr"]) for group in self._optimizer.param_groups)
         if self._shared_samples is not None:
             raise Error("the optimizer must not step within `with site.shared_model():`")
         if self._finished:
@@ -301,7 +303,7 @@ class Site:
             return
         self._fingerprint.record()
         if self._thread is not None:
-            self._thread.count_step(time.monotonic() - self._resumed_s, lr)
+            self._thread.count_step(time.monotonic() - self._resumed_s, self._replica.lr)
         if not self._has_stepped:
             self._has_stepped = True
             self._model.check_replicas()
@@ -402,18 +404,8 @@ class Site:
         return cast(_Result, result)
 
     def _follow_schedule(self, step: int) -> None:
-        scheduler = self._scheduler
-        if scheduler is None:
-            return
-        step = min(step, (self._steps or step + 1) - 1)
-        if scheduler.last_epoch > step and isinstance(scheduler, _REWINDABLE):  # steps were lost, or are another site's
-            scheduler.last_epoch = step - 1
-        if scheduler.last_epoch >= step:
-            return
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about stepping before the optimizer
-            for _ in range(step - scheduler.last_epoch):
-                scheduler.step()
+        for scheduler in self._schedulers:
+            _move_scheduler(scheduler, min(step, (self._steps or step + 1) - 1))
 
     def _at_exit(self) -> None:
         if self._ranks.rank == 0 and not self._finished:
@@ -462,7 +454,7 @@ class _Fingerprint:
             return
         inputs, self._inputs = self._inputs, None
         with contextlib.suppress(Exception):  # only dense tensors can be read as bytes, and subclasses raise all kinds of errors
-            if sums := [_frozen.checksum(value) for value in tree_leaves(inputs) if isinstance(value, torch.Tensor)]:
+            if sums := [checksum(value) for value in tree_leaves(inputs) if isinstance(value, torch.Tensor)]:
                 self._checksums.append(zlib.crc32(repr(sums).encode()))
         if len(self._checksums) == _FINGERPRINTED_BATCHES:
             self._checksums = None
@@ -475,6 +467,31 @@ def _after_step_of_closed_site(reference: weakref.ref[Site], *_: object) -> None
         site._trains_alone = True
         if site._ranks.rank == 0:
             warn("this site is no longer part of its job, so further optimizer steps change only its own model")
+
+
+def _as_list(value: object) -> list[Any]:
+    if value is None:
+        return []
+    return list(value) if isinstance(value, Sequence) else [value]
+
+
+def _plain_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer within a framework's wrappers."""
+    if hasattr(optimizer, "session"):
+        raise ConfigError("a site needs the plain optimizer, not a tacit.torch.Optimizer")
+    inner = getattr(optimizer, "optimizer", None)
+    return _plain_optimizer(inner) if isinstance(inner, Optimizer) else optimizer
+
+
+def _move_scheduler(scheduler: LRScheduler, step: int) -> None:
+    if scheduler.last_epoch > step and isinstance(scheduler, _REWINDABLE):  # steps were lost, or are another site's
+        scheduler.last_epoch = step - 1
+    if scheduler.last_epoch >= step:
+        return
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # about stepping before the optimizer
+        for _ in range(step - scheduler.last_epoch):
+            scheduler.step()
 
 
 def _remove(hooks: list[Any]) -> None:

@@ -1,0 +1,108 @@
+"""The tensors of a model and its optimizers that tacit synchronizes."""
+
+from __future__ import annotations
+
+import re
+import weakref
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from ..._errors import ConfigError
+from ..._ffi._native import Role
+from . import _shards
+from ._masters import MasterWeights, optimized_parameters
+
+Tensors = dict[str, torch.Tensor]
+
+
+class Replica:
+    """This rank's view of a model and its optimizers. It does not communicate, and does not keep the model alive.
+
+    Args:
+        model: The model, with or without the wrappers of DistributedDataParallel and torch.compile.
+        optimizers: The optimizers that train it.
+        master_weights: See `tacit.torch.Optimizer`.
+
+    Attributes:
+        module: A weak reference to the model without its wrappers.
+        parameters: Its trainable parameters, and any others that the optimizers train, such as a learned temperature.
+        masters: The master weights of each optimizer.
+    """
+
+    def __init__(self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer],
+                 master_weights: Mapping[torch.Tensor, torch.Tensor] | None = None) -> None:
+        model = _shards.unwrap(model)
+        _check_sharding(model)
+        _shards.reshard(model)
+        self.module, self.optimizers = weakref.ref(model), optimizers
+        self.parameters: Tensors = {plain_name(name): p for name, p in model.named_parameters() if p.requires_grad}
+        self.masters = [self._add_optimizer(optimizer, model, master_weights) for optimizer in optimizers]
+        if not self.parameters:
+            raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers first")
+        self._norm_layers = {plain_name(name): layer for name, layer in model.named_modules()
+                             if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
+
+    @property
+    def lr(self) -> float:
+        return max(float(group["lr"]) for optimizer in self.optimizers for group in optimizer.param_groups)
+
+    @property
+    def is_adaptive(self) -> bool:
+        """Whether an optimizer normalizes gradients. Its options reveal that even through a framework's wrapper."""
+        return any(key in group for optimizer in self.optimizers for group in optimizer.param_groups
+                   for key in ("betas", "eps", "ns_steps"))
+
+    def weights(self) -> Tensors:
+        """Return each parameter's master weight, or else the parameter. Call `publish_weights` after changing them."""
+        weights = dict(self.parameters)
+        for masters in self.masters:
+            weights.update(masters.tensors)
+        return weights
+
+    def publish_weights(self) -> None:
+        for masters in self.masters:
+            masters.copy_to_parameters()
+
+    def statistics(self) -> dict[Role, Tensors]:
+        """Return the running statistics of the normalization layers, if there are any."""
+        roles = {Role.RUNNING_MEANS: "running_mean", Role.RUNNING_VARIANCES: "running_var"} if self._norm_layers else {}
+        return {role: {name: getattr(layer, attribute) for name, layer in self._norm_layers.items()}
+                for role, attribute in roles.items()}
+
+    def refresh(self) -> None:
+        """Find the master weights again, after the optimizers have stepped or loaded a state."""
+        for masters in self.masters:
+            masters.refresh()
+
+    def reset_optimizers(self) -> None:
+        for masters in self.masters:
+            masters.reset_optimizer()
+
+    def _add_optimizer(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module,
+                       explicit: Mapping[torch.Tensor, torch.Tensor] | None) -> MasterWeights:
+        """Return an optimizer's master weights, and add the parameters that it trains outside of the model."""
+        foreign = {id(p) for other in self.optimizers if other is not optimizer for p in optimized_parameters(other)}
+        own = {name: p for name, p in self.parameters.items() if id(p) not in foreign}
+        masters = MasterWeights(optimizer, own, explicit)
+        known = set(map(id, (*model.parameters(), *self.parameters.values(), *masters.tensors.values())))
+        outside = [p for p in optimized_parameters(optimizer) if p.requires_grad and id(p) not in known]
+        if outside:
+            first = sum(name.startswith("optimizer.") for name in self.parameters)
+            added = {f"optimizer.{k}": p for k, p in enumerate(outside, first)}
+            self.parameters.update(added)
+            masters = MasterWeights(optimizer, own | added, explicit)
+        masters.check_explicit()
+        return masters
+
+
+def plain_name(name: str) -> str:
+    """Return a parameter's or layer's name without the wrappers that replicas may use differently."""
+    return re.sub(r"\b(_orig_mod|_checkpoint_wrapped_module)\.", "", name)
+
+
+def _check_sharding(model: torch.nn.Module) -> None:
+    if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
+        raise ConfigError("FullyShardedDataParallel does not expose its shards; use torch.distributed.fsdp.fully_shard instead")
+    if any(hasattr(p, "ds_id") for p in model.parameters()):
+        raise ConfigError("DeepSpeed ZeRO-3 is not supported; use torch.distributed.fsdp.fully_shard")

@@ -190,6 +190,7 @@ class TestSitesGuide:
     def test_saving_after_an_error(self, code):
         job.run("guides.execute", ranks=1, code="\n".join([
             "import pytest", "site = tacit.torch.Site(model, optimizer, batch_size=8)",
-            "def train(): raise tacit.TimeoutError('paused')",
+            "expected = next(model.parameters()).detach().clone()",
+            "def train(): site.close(); next(model.parameters()).data.zero_(); raise tacit.TimeoutError('paused')",
             "with pytest.raises(tacit.TimeoutError):", textwrap.indent(code, "    "),
-            "site.close()", "model.load_state_dict(torch.load('checkpoint.pt')['model'])"]))
+            "model.load_state_dict(torch.load('checkpoint.pt')['model'])", "assert next(model.parameters()).equal(expected)"]))

@@ -112,13 +112,21 @@ def start_under_slurm(site, slurm_job, restarts, **options):
 
 def test_only_a_requeue_of_the_same_experiment_rejoins(cluster):
     first, second = cluster.add("a", start=False), cluster.add("b")
-    cluster.await_training(start_under_slurm(first, 7, 0), second)
-    cluster.await_training(start_under_slurm(first, 7, 0))
-    cluster.await_training(start_under_slurm(first, 8, 1))
-    cluster.await_training(start_under_slurm(first, 7, 1, arguments=["--lr=0.1"]))
-    cluster.await_training(start_under_slurm(first, 7, 1, earlier_sites=1))
     cluster.await_training(start_under_slurm(first, 7, 1), second)
+    cluster.await_training(start_under_slurm(first, 7, 1))
+    cluster.await_training(start_under_slurm(first, 8, 2))
+    cluster.await_training(start_under_slurm(first, 7, 2, arguments=["--lr=0.1"]))
+    cluster.await_training(start_under_slurm(first, 7, 2, earlier_sites=1))
+    cluster.await_training(start_under_slurm(first, 7, 2), second)
     cluster.finish(first, second)
+
+
+def test_a_restart_that_torchrun_does_not_count_rejoins(cluster):
+    first, second = cluster.add("a", start=False, save_every=NEVER), cluster.add("b", step_s=0.002)
+    first.variables = {"TORCHELASTIC_ERROR_FILE": "/tmp/run_x7/attempt_0/0/error.json", "TORCHELASTIC_RESTART_COUNT": "0"}
+    cluster.await_training(first.start(), second)
+    first.kill()
+    cluster.await_training(first.start(), second)
 
 
 @pytest.mark.parametrize("is_dropped", [False, True], ids=["member", "dropped"])
@@ -205,8 +213,16 @@ def join_with_checkpoint(directory, samples, **options):
         return site.samples, torch.equal(model.weight, weight)
 
 
+def test_a_checkpoint_without_a_job_name_does_not_replace_the_model_of_a_job(cluster):
+    cluster.add("a", program="site_lifecycle_test.join_slowly")
+    site = cluster.add("b", program="site_lifecycle_test.join_with_checkpoint", samples=NEVER)
+    (samples, is_unchanged), = site.result()
+    assert samples < NEVER and not is_unchanged and "was not saved by a site" in site.output
+
+
 def interrupt_join(cluster, samples):
     """Return a site from which the job's only other site has departed during the transfer of the model."""
+    cluster.options["job_name"] = "run"
     first = cluster.add("a", program="site_lifecycle_test.join_slowly", stall_timeout_s=2, state={"samples": 1000})
     first.bytes_per_s = 100_000
     wait_until(lambda: "has started" in first.output, 60, cluster.describe)

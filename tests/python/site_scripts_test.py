@@ -9,6 +9,7 @@ from torch.distributed.fsdp import fully_shard
 
 import job
 import tacit.torch
+from master_weights import MasterSGD
 from sites import free_port
 
 
@@ -55,7 +56,7 @@ def train_ranks_on_a_bad_batch():
     optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model.parameters()), model, tacit.LocalSGD(period=4))
     for step in range(12):
         optimizer.zero_grad()
-        model(torch.randn(4, 8) * (torch.nan if (optimizer.session.rank, step) == (1, 5) else 1)).square().mean().backward()
+        model(torch.randn(4, 8) * (torch.nan if step == 2 + 3 * optimizer.session.rank else 1)).square().mean().backward()
         optimizer.step()
     optimizer.end()
     return values_of(model)
@@ -160,3 +161,56 @@ def test_an_optimizer_with_state_recovers_from_a_rejected_update(caplog, make_op
                 break
     assert "It was discarded" in caplog.text and (model[0] < 0.81).all()
     assert all(value.all() for value in optimizer.state[model[0]].values())
+
+
+def test_a_rejected_last_update_is_reported_and_resets_the_optimizer(caplog):
+    model = torch.nn.ParameterList([torch.ones(4)])
+    optimizer = torch.optim.Adam(model.parameters())
+    with lone_site(model, optimizer, tacit.DiLoCo(), steps=10):
+        for step in range(10):
+            model[0].grad = torch.full((4,), torch.nan if step == 9 else 1.0)
+            optimizer.step()
+    assert "contains only 0 of 10 steps" in caplog.text and not optimizer.state and model[0].isfinite().all()
+
+
+def test_the_final_model_keeps_its_running_statistics(caplog):
+    def step():
+        model(torch.randn(4, 8)).sum().backward()
+        optimizer.step()
+
+    model = normalized_model()
+    optimizer = torch.optim.SGD(model.parameters())
+    with lone_site(model, optimizer, steps=1) as site:
+        step()
+        final = values_of(model)
+        model(torch.randn(4, 8))
+    assert values_of(model) == final and "has been undone" in caplog.text
+    step()
+    own = values_of(model)
+    with site.shared_model():
+        assert values_of(model) == final != own
+    assert values_of(model) == own
+
+
+def train_with_two_optimizers(directory, index, **options):
+    """Decrease one element of two bfloat16 parameters. Return their master weights and their schedulers' steps."""
+    model = torch.nn.ModuleList(torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)]) for _ in range(2))
+    optimizers = [MasterSGD(model[0], "groups"), MasterSGD(model[1], "attributes")]
+    schedulers = [torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1) for optimizer in optimizers]
+    with tacit.torch.Site(model, optimizers, tacit.LocalSGD(period=4), batch_size=1, steps=200, scheduler=schedulers, min_sites=2,
+                          **options) as site:
+        while not site.finished:
+            time.sleep(0.01)
+            for parameter in model.parameters():
+                parameter.grad = 0.002 * torch.eye(2, dtype=torch.bfloat16)[index]
+            for stepper in (*optimizers, *schedulers):
+                stepper.step()
+    return [optimizer.copies[0].tolist() for optimizer in optimizers], [scheduler.last_epoch for scheduler in schedulers]
+
+
+def test_a_site_synchronizes_several_optimizers_and_schedulers(cluster):
+    first, second = (cluster.add(name, program="site_scripts_test.train_with_two_optimizers", index=index)
+                     for index, name in enumerate("ab"))
+    assert first.result() and first.result() == second.result(), cluster.describe()
+    (weights, steps), = first.result()
+    assert (torch.tensor(weights) < 0.99).all() and steps == [200, 200] and "undone" not in first.output

@@ -105,8 +105,8 @@ def drift(directory, samples, **options):
 
     model = torch.nn.ParameterList([torch.full((4,), 5.0 if samples else 0.0)])
     optimizer = torch.optim.SGD(model.parameters(), 0.001)
-    model[0].grad = torch.ones(4)
-    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=10**5), batch_size=1, state={"samples": samples}, **options):
+    model[0].grad, state = torch.ones(4), {"job_name": "drift", "samples": samples}
+    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=10**5), batch_size=1, state=state, **options):
         while model[0][0] <= 0:
             time.sleep(0.02)
             optimizer.step()

@@ -108,15 +108,8 @@ TEST(Checkpoint, RejectsOlderFormatVersion) {
   const fs::path fixture = source_path("/tests/golden/checkpoint");
   const auto names_both_versions =
       testing::AllOf(testing::HasSubstr("format version 4"), testing::HasSubstr("reads version 8"));
-  const RunCase resuming{"schedule = \"every(4)\"", task, "sim(nodes=2)", 60, 0, "", fixture};
-  EXPECT_THAT(test::error_of([&] { return run_case(resuming); }), names_both_versions);
   EXPECT_THAT(test::error_of([&] { read_state(fixture / "node-0.tacit", [](Archive&) {}); }),
               names_both_versions);
-
-  const TempDirectory output;
-  fs::create_directory(output.path() / "checkpoints");
-  fs::copy(fixture, output.path() / "checkpoints/step-34");
-  EXPECT_THAT(test::error_of([&] { return newest_checkpoint(output.path()); }), names_both_versions);
 }
 
 // If a stopping run is then killed, its last checkpoint must still be valid.

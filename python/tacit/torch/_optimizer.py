@@ -7,6 +7,7 @@ import contextlib
 import copy
 import functools
 import gc
+import itertools
 import math
 import os
 import pathlib
@@ -45,6 +46,7 @@ _optimizers: weakref.WeakKeyDictionary[torch.nn.Module, Optimizer] = weakref.Wea
 _MAX_SKIPPED_STEPS = 100  # in a row, under synchronous training
 _MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
 _FINGERPRINTED_STEPS = 8  # the ranks compare their first batches
+_STEPS_PER_STATISTICS_CHECK = 16  # a check waits for the device
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -151,6 +153,7 @@ class Optimizer(torch.optim.Optimizer):
         self._nests_state = mesh is not None if distributed_checkpoint is None else distributed_checkpoint
         self._state_key = f"tacit.{self.session.rank if mesh is None else dist.get_rank()}."  # unique across shards
         self._fingerprints_left = _FINGERPRINTED_STEPS
+        self._steps = itertools.count()
         self._skipped = self._skipped_in_a_row = 0
         self._at_fault = False  # this rank's own gradient was unusable in the current step
         self._sync_enabled = True  # outside of no_sync()
@@ -228,6 +231,7 @@ class Optimizer(torch.optim.Optimizer):
         try:
             if self.session.active:
                 self._report_replaced_weights()
+                self._replica.repair_statistics()
                 self.session.end()
                 if (model := self._replica.module()) is not None:
                     _shards.reshard(model)
@@ -501,6 +505,8 @@ class Optimizer(torch.optim.Optimizer):
         loss_value = math.nan if loss is None else float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
         if self._mesh is not None:  # a replica steps as a whole; the session also rejects a batch whose loss is infinite
             valid = _shards.on_all_shards(valid and not math.isinf(loss_value), self._mesh)
+        if next(self._steps) % _STEPS_PER_STATISTICS_CHECK == 0 or not valid:
+            self._replica.repair_statistics()
         with _profiler_label("tacit: gradients"):
             applies_update = self.session.begin_step(self._replica.lr, loss_value, valid=valid)
         if self.session.generation > 1 and not Sampler._in_use:

@@ -52,26 +52,10 @@ std::vector<Checkpoint> list_committed(const fs::path& parent) {
   return found;
 }
 
-// Before format version 5, the commit marker was named "sealed". Reading a state file reports its version.
-void reject_old_format(const fs::path& directory) {
-  std::error_code ignored;
-  if (!fs::exists(directory / "sealed", ignored)) return;
-  for (const auto& entry : fs::directory_iterator(directory, ignored)) {
-    if (entry.path().extension() == ".tacit") read_state(entry.path(), [](Archive&) {});
-  }
-}
-
 // Like list_committed for the run at `path`, which may also be a single checkpoint.
 std::vector<Checkpoint> committed_checkpoints(const fs::path& path) {
   if (const auto here = read_commit_marker(path)) return {*here};
-  std::vector<Checkpoint> found = list_committed(path / "checkpoints");
-  if (found.empty()) {
-    reject_old_format(path);
-    std::error_code ignored;
-    for (const auto& entry : fs::directory_iterator(path / "checkpoints", ignored))
-      reject_old_format(entry.path());
-  }
-  return found;
+  return list_committed(path / "checkpoints");
 }
 
 // Removes the selected checkpoints, whether committed or not.

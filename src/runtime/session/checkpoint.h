@@ -53,7 +53,6 @@ void abort_checkpoint(const Checkpoint& checkpoint);
 void remove_later_checkpoints(const Checkpoint& checkpoint);
 
 // Returns the newest committed checkpoint of the run at `path`, or `path` itself if it is a checkpoint.
-// Throws Error if there are only checkpoints in an older format.
 std::optional<Checkpoint> newest_checkpoint(const std::filesystem::path& path);
 // Like newest_checkpoint, but throws Error if there is none.
 Checkpoint find_checkpoint(const std::filesystem::path& path);

@@ -359,7 +359,8 @@ bool ExternalLoop::accepts_update(const UpdateNorm& norm) {
     return false;
   }
   constexpr long patience = 32;  // steps
-  const bool trains = !out_of_data_ && batch_.usable && batch_.lr > 0 && backend_.generation() == 1;
+  const bool trains =
+      !method_.is_time_based && !out_of_data_ && batch_.usable && batch_.lr > 0 && backend_.generation() == 1;
   if (trains && batches_ >= patience && !guard_->has_seen_update() &&
       !std::exchange(warned_of_no_updates_, true)) {
     warn(fmt::format(

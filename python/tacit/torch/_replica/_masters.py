@@ -21,11 +21,7 @@ def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]
 
 def _starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether a new optimizer of this type is known to create its state in its first step."""
-    try:
-        parameter = torch.zeros(2, 2, device="cpu", requires_grad=True)
-        return not type(optimizer)([parameter], lr=1e-3).state  # type: ignore[call-arg]
-    except Exception:  # it needs other arguments
-        return False
+    return type(optimizer).__module__.startswith("torch.optim") and not isinstance(optimizer, torch.optim.Adagrad)
 
 
 @torch.no_grad()

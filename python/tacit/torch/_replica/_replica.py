@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from ..._errors import ConfigError
+from ..._errors import ConfigError, warn
 from ..._ffi._native import Role
 from . import _shards
 from ._masters import MasterWeights, optimized_parameters
@@ -42,6 +42,8 @@ class Replica:
             raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers first")
         self._norm_layers = {plain_name(name): layer for name, layer in model.named_modules()
                              if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
+        self._finite_statistics: tuple[torch.Tensor, ...] = ()
+        self.repair_statistics()
 
     @property
     def lr(self) -> float:
@@ -69,6 +71,19 @@ class Replica:
         roles = {Role.RUNNING_MEANS: "running_mean", Role.RUNNING_VARIANCES: "running_var"} if self._norm_layers else {}
         return {role: {name: getattr(layer, attribute) for name, layer in self._norm_layers.items()}
                 for role, attribute in roles.items()}
+
+    def repair_statistics(self) -> None:
+        """Restore this rank's last finite running statistics. A bad batch corrupts them even if its step is skipped."""
+        tensors = [tensor for by_layer in self.statistics().values() for tensor in by_layer.values()]
+        if not tensors:
+            return
+        values = torch.cat([tensor.flatten().to(tensors[0].device) for tensor in tensors])
+        if values.isfinite().all():
+            self._finite_statistics = values.split([tensor.numel() for tensor in tensors])
+        elif self._finite_statistics:
+            warn("the model's running statistics are not finite, so their last finite values were restored; check the data")
+            for tensor, finite in zip(tensors, self._finite_statistics):
+                tensor.copy_(finite.view_as(tensor))
 
     def refresh(self) -> None:
         """Find the master weights again, after the optimizers have stepped or loaded a state."""

@@ -9,12 +9,14 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..._errors import ConfigError, warn
+from ..._errors import ConfigError
 from ..._ffi._native import Role
 from .._replica import _shards
 from .._replica._checksums import checksum, saved_buffers
 from .._replica._replica import Replica, Tensors, plain_name
 from ._thread import Offer
+
+Saved = list[tuple[torch.Tensor, torch.Tensor]]  # tensors and their values
 
 
 class Ranks:
@@ -60,8 +62,6 @@ class SiteModel:
                 self._base[name] = _to_host(whole)
         self.copy = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
                      for role, tensors in {Role.PARAMETERS: self._base, **replica.statistics()}.items() if ranks.rank == 0}
-        self._finite_statistics: tuple[torch.Tensor, ...] = ()
-        self._repair_statistics()
 
     def frozen_checksum(self) -> str:
         """Return a hash of the frozen parameters that does not depend on how they are sharded."""
@@ -95,34 +95,45 @@ class SiteModel:
         self._replica.publish_weights()
         if offer.resets:
             self._replica.reset_optimizers()
-        statistics = [(tensor, self.copy[role][name] if self.copy else None)
-                      for role, tensors in self._replica.statistics().items() for name, tensor in tensors.items()]
+        statistics = self._statistics_with_copies()
         if offer.discards:
             for tensor, copy in statistics:
                 self._scatter(copy, tensor)
-        self._repair_statistics()
+        self._replica.repair_statistics()
         for tensor, copy in statistics:
             if offer.gives and copy is not None:
                 copy.copy_(tensor)
 
     @torch.no_grad()
-    def replace(self, values: Mapping[str, torch.Tensor], only_rank_0: bool) -> Tensors:
-        """Load rank 0's values into the parameters. Return this rank's previous ones, for `restore`."""
+    def replace(self, values: Mapping[str, torch.Tensor], only_rank_0: bool, with_statistics: bool) -> Saved:
+        """Load rank 0's values, and optionally the copy's running statistics. Return this rank's previous ones, for `restore`."""
         _shards.reshard(self._model)
-        self._repair_statistics()
-        previous = {name: _to_host(_shards.local(tensor)) for name, tensor in self._parameters.items()}
-        for name, tensor in self._parameters.items():
-            if only_rank_0:
-                tensor.copy_(values[name])
+        self._replica.repair_statistics()
+        pairs = [(tensor, values.get(name)) for name, tensor in self._parameters.items()]
+        if with_statistics:
+            pairs += self._statistics_with_copies()
+        previous = [(tensor, _to_host(_shards.local(tensor))) for tensor, _ in pairs]
+        for tensor, value in pairs:
+            if only_rank_0 and value is not None:
+                tensor.copy_(value)
             else:
-                self._scatter(values.get(name), tensor)
+                self._scatter(value, tensor)
         return previous
 
     @torch.no_grad()
-    def restore(self, previous: Tensors) -> None:
+    def restore(self, previous: Saved) -> None:
         _shards.reshard(self._model)
-        for name, tensor in self._parameters.items():
-            _shards.local(tensor).copy_(previous[name])
+        for tensor, value in previous:
+            _shards.local(tensor).copy_(value)
+
+    def local_checksums(self) -> list[list[int]]:
+        """Return hashes of this rank's parameters and running statistics. It does not communicate."""
+        statistics = (tensor for tensor, _ in self._statistics_with_copies())
+        return [checksum(_shards.local(tensor)) for tensor in (*self._parameters.values(), *statistics)]
+
+    def _statistics_with_copies(self) -> list[tuple[torch.Tensor, torch.Tensor | None]]:
+        return [(tensor, self.copy[role][name] if self.copy else None)
+                for role, tensors in self._replica.statistics().items() for name, tensor in tensors.items()]
 
     def _merge(self, name: str, whole: torch.Tensor | None, dtype: torch.dtype, offer: Offer) -> torch.Tensor | None:
         """Update the copy and the base of one parameter. Return its new value, unless that stays the same."""
@@ -154,19 +165,6 @@ class SiteModel:
         else:
             dist.broadcast(whole, 0)
         local.copy_(whole)
-
-    def _repair_statistics(self) -> None:
-        """Restore this rank's last finite running statistics. A bad batch corrupts them even if its step is skipped."""
-        tensors = [tensor for by_layer in self._replica.statistics().values() for tensor in by_layer.values()]
-        if not tensors:
-            return
-        values = torch.cat([tensor.flatten().to(tensors[0].device) for tensor in tensors])
-        if values.isfinite().all():
-            self._finite_statistics = values.split([tensor.numel() for tensor in tensors])
-        elif self._finite_statistics:
-            warn("the model's running statistics are not finite, so their last finite values were restored; check the data")
-            for tensor, finite in zip(tensors, self._finite_statistics):
-                tensor.copy_(finite.view_as(tensor))
 
 
 def _gather(tensor: torch.Tensor) -> torch.Tensor:

@@ -123,14 +123,15 @@ class Site:
         self._ranks = Ranks()
         self._batch_size = batch_size * self._ranks.size
         self._model = SiteModel(model, self._replica, self._ranks)
-        job, samples = self._identify_job(_setting(job_name, "TACIT_JOB_NAME"), state or {"samples": 0})
+        job, samples = self._identify_job(_setting(job_name, "TACIT_JOB_NAME"), _setting(join, "TACIT_JOIN"),
+                                          state or {"samples": 0})
         self._latest = _Decision(None, False, samples, "", (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
         self._finished = self._has_joined = self._has_stepped = self._trains_alone = False
         self._late_steps = 0  # after the job has finished
         self._thread: SiteThread | None = None
         self._hooks: list[Any] = []
-        backend = {"join": _setting(join, "TACIT_JOIN"), "name": _setting(name, "TACIT_SITE"), "streams": streams,
+        backend = {"name": _setting(name, "TACIT_SITE"), "streams": streams,
                    "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
                    "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s, **job}
         options: dict[str, Any] = {"adaptive_optimizer": self._replica.is_adaptive, "steps": steps, "guard": guard,
@@ -230,10 +231,10 @@ class Site:
         if is_open:
             self._await_round(only_rank_0)
         if thread is None:
-            previous, samples = self._model.replace({}, only_rank_0), 0
+            previous, samples = self._model.replace({}, only_rank_0, self._finished), 0
         else:
             with thread.shared.read() as (values, samples):
-                previous = self._model.replace(values, only_rank_0)
+                previous = self._model.replace(values, only_rank_0, self._finished)
         self._shared_samples = samples if only_rank_0 else self._ranks.broadcast(samples)
         try:
             yield
@@ -259,7 +260,11 @@ class Site:
             warn("the model's buffers have changed in training. Only running statistics are synchronized, so the other buffers "
                  "differ between sites")
         if self._finished:  # another optimizer may have stepped since
+            before = self._model.local_checksums()
             self._model.exchange(Offer(discards=True))
+            if self._ranks.rank == 0 and self._model.local_checksums() != before:
+                warn("the model was changed after the job had finished, which has been undone. Call end() before changing the "
+                     "final model, and pass all of the script's optimizers to the site")
         else:
             self._finish()
         self._late_steps = 0
@@ -283,16 +288,21 @@ class Site:
         """Call `end`, or `close` if the block raised an exception."""
         self.close() if exception_type else self.end()
 
-    def _identify_job(self, name: str, state: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
+    def _identify_job(self, name: str, join: str, state: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
         """Return the backend's arguments that select the job, and the samples that the model has been trained on in that job."""
-        experiment = f"{zlib.crc32(repr(sys.argv).encode())}.{next(Site._ordinals)}"
-        saved_name = state.get("job_name", "")
-        if not name or saved_name in ("", name):
-            return {"job_name": name or saved_name, "experiment": experiment}, int(state["samples"])
+        saved_name, samples = state.get("job_name", ""), int(state["samples"])
+        arguments = {"job_name": name or saved_name, "join": join,
+                     "experiment": f"{zlib.crc32(repr(sys.argv).encode())}.{next(Site._ordinals)}"}
+        if name and saved_name not in ("", name):
+            problem = (f"belongs to job {saved_name}, so this site waits for a running site of job {name}, and its weights are "
+                       f"replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}")
+        elif samples and join and not arguments["job_name"]:
+            problem = f"was not saved by a site, so its weights are replaced with those of the job at {join}"
+        else:
+            return arguments, samples
         if self._ranks.rank == 0:
-            warn(f"the checkpoint belongs to job {saved_name}, so this site waits for a running site of job {name}, and its weights "
-                 f"are replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}")
-        return {"job_name": name, "may_start": False}, 0
+            warn(f"the checkpoint {problem}")
+        return arguments | {"may_start": False}, 0
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self) -> None:
@@ -342,6 +352,9 @@ class Site:
         self._serve_offers(until)
         if not self._finished and self.step == self._steps:
             self._finish()
+            if self._ranks.rank == 0 and self.step < 0.95 * self._steps:
+                warn(f"the final model contains only {self.step} of {self._steps} steps, because updates were lost or discarded; "
+                     "resume it to complete the training")
 
     def _serve_offers(self, until: Callable[[Offer], bool] | None = None) -> None:
         """Serve the current offer, if any. Continue while training must pause, and until an offer satisfies `until`."""

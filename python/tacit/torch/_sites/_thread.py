@@ -262,7 +262,8 @@ class SiteThread:
         """Join the job and take part in it. Return False if the site has been dropped."""
         if not self._connect():
             warn("this site lost its connection while the job was ending, so its model may be older than the other sites'")
-            with self.shared.read() as (values, self.samples):
+            with self.shared.read() as (values, samples):
+                self.samples = samples
                 for name, tensor in self._tensors[Role.PARAMETERS].items():
                     tensor.copy_(values[name])
             return True
@@ -368,6 +369,7 @@ class SiteThread:
         self._is_finishing = True
         self._observe(force=True)
         self._active_session.end()
+        self._defer(Offer(resets=StepFlag.RESTORED in self._active_session.step_flags))
         self._observe(force=True)
 
     def _holds_up_the_end(self) -> bool:

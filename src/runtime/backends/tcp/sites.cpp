@@ -127,7 +127,10 @@ class SiteRendezvous final : public Rendezvous {
   void open_callback(int rank);
   void on_contact(const Hello& other, const Endpoint& dialed);
   void publish_report();
-  std::optional<std::string> compare_job_names(const Hello& other);
+  void record_job_of(const Hello& other);
+  [[nodiscard]] std::optional<std::string> mismatch_with(const Hello& other) const {
+    return job_mismatch(policy_.hello(), other);
+  }
   [[nodiscard]] bool is_member(int rank) const {
     return std::ranges::count(members_.generation().members, rank) > 0;
   }
@@ -163,9 +166,8 @@ SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
   });
   if (!site.advertise.empty())
     endpoint_ = resolve_endpoints(site.advertise, "advertise", endpoint_.port).front();
-  job_name_ = site.job_name;
-  if (job_name_.empty())
-    job_name_ = placeholder_job_name(settings_.environment, site.experiment).value_or("");
+  job_name_ =
+      site.job_name.empty() ? generate_job_name(settings_.environment, site.experiment) : site.job_name;
   self_.host = site.name;
   self_.address = endpoint_.address;
   members_.set_member(identity_.rank, self_, endpoint_.port);
@@ -174,14 +176,12 @@ SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
 // Only the first site starts a job, and only if it has not belonged to one.
 bool SiteRendezvous::find_running_job() {
   if (!seeds_.empty() || !settings_.site->may_start) return true;
-  bool has_name = false;
-  loop_.run([&] { has_name = !job_name_.empty(); });
-  return has_name && members_.wait([this] { return found_.has_value(); }, discovery_s);
+  if (settings_.site->job_name.empty() && !is_restarted(settings_.environment)) return false;
+  return members_.wait([this] { return found_.has_value(); }, discovery_s);
 }
 
 void SiteRendezvous::open() {
   loop_.run([this] {
-    if (job_name_.empty()) job_name_ = generate_job_name(settings_.environment, settings_.site->experiment);
     const auto now = std::chrono::system_clock::now().time_since_epoch();
     started_ms_ =
         static_cast<std::uint64_t>(std::chrono::duration_cast<std::chrono::milliseconds>(now).count());
@@ -198,8 +198,7 @@ DialResult SiteRendezvous::connect_to_coordinator() {
       const Endpoint& seed = seeds_[(k + static_cast<std::size_t>(round)) % seeds_.size()];
       DialResult probe =
           dial_once({seed.address, seed.port, -1, dial_s, false, handshake_s()}, ConnectionKind::probe);
-      if (!probe.stream)
-        loop_.run([&] { last_error = compare_job_names(probe.hello).value_or(probe.error); });
+      if (!probe.stream) loop_.run([&] { last_error = mismatch_with(probe.hello).value_or(probe.error); });
       if (probe.stream) loop_.run([&] { probe.stream = nullptr, on_contact(probe.hello, seed); });
     }
     if (!members_.wait([this] { return found_.has_value(); }, backoff_s(round, identity_.rank))) continue;
@@ -241,18 +240,15 @@ void SiteRendezvous::complete(Hello& local) const {
 }
 
 bool SiteRendezvous::admits(const Hello& client) {
-  if (compare_job_names(client)) return false;
-  return client.purpose == ConnectionKind::status || !(job_name_.empty() || client.job_name.empty());
+  record_job_of(client);
+  return client.job_name.empty() ? client.purpose == ConnectionKind::status : !mismatch_with(client);
 }
 
-// Returns the explanation if the other site belongs to another job, and keeps it for the status. Replaces a
-// placeholder with the job's name.
-std::optional<std::string> SiteRendezvous::compare_job_names(const Hello& other) {
-  if (is_placeholder_for(job_name_, other.job_name)) job_name_ = other.job_name;
-  std::optional<std::string> mismatch = job_mismatch(policy_.hello(), other);
-  if (mismatch) mismatches_[other.host] = *mismatch;
+// Lists a site of another job in the status. A restarted site takes over its job's original name.
+void SiteRendezvous::record_job_of(const Hello& other) {
+  if (is_restart_of(job_name_, other.job_name)) job_name_ = other.job_name;
+  if (const std::optional<std::string> mismatch = mismatch_with(other)) mismatches_[other.host] = *mismatch;
   if (other.job_name == job_name_) mismatches_.erase(other.host);
-  return mismatch;
 }
 
 // Each member is dialed directly, because the coordinator may be leaving at the same time.
@@ -347,7 +343,8 @@ void SiteRendezvous::open_callback(int rank) {
   direct.may_use_callback = false;
   dialer_.dial(direct, local, [this, rank, &callback](DialResult result) {
     callback.is_dialing = false;
-    callback.error = compare_job_names(result.hello) ? "" : result.error;
+    record_job_of(result.hello);
+    callback.error = mismatch_with(result.hello) ? "" : result.error;
     if (!result.stream) return void(callback.uses_route = !callback.uses_route);
     on_contact(result.hello, {});
     // The other site closes a callback when it receives a newer one.

@@ -25,6 +25,11 @@ def first_samples(site):
     return site.recent("samples")[0]["samples"]
 
 
+def status_at(site):
+    environment = os.environ | {"TACIT_SECRET": SECRET}
+    return subprocess.check_output([job.PROGRAM, "status", f"localhost:{site.port}"], text=True, env=environment)
+
+
 def regression(sharded=False):
     """Return a model, its optimizer and a function that trains for one step."""
     def step():
@@ -58,14 +63,14 @@ def test_an_accidental_restart_starts_a_new_job_and_the_survivor_keeps_its_model
     cluster.await_training(first, second)
     first.kill()
     wait_until(lambda: "training is paused" in second.output, 30, cluster.describe)
+    wait_until(lambda: "If a has failed, restart it" in status_at(second), 30, cluster.describe, interval_s=0.5)
     first.options |= {"save_every": 5, "step_s": 0.002}
     first.start()
     wait_until(lambda: first.recent("samples"), 30, cluster.describe)
     assert first_samples(first) <= 5 * 16 and first.recent("loss")[0]["loss"] > 0.6 and first.job_name != second.job_name
     remedy = f"restart site a with TACIT_JOB_NAME={second.job_name}"
     wait_until(lambda: remedy in first.output and remedy in second.output, 30, cluster.describe)
-    assert remedy in subprocess.check_output([job.PROGRAM, "status", f"localhost:{first.port}"], text=True,
-                                             env=os.environ | {"TACIT_SECRET": SECRET})
+    assert remedy in status_at(first)
 
     samples = second.recent("samples")[-1]["samples"]
     wait_until(lambda: first.recent("samples")[-1]["samples"] > samples + 16 * 300, 60, cluster.describe)
@@ -144,7 +149,7 @@ def test_a_requeue_during_a_partition_merges_with_its_job(cluster, is_dropped):
     cluster.await_training(start_under_slurm(first, 7, 1, step_s=0.1))
     second.is_cut_off = False
     cluster.await_training(first, second)
-    assert first.job_name == name and "its model" not in second.output
+    assert first.job_name == name and "has a more advanced model" in first.output
     assert min(event["samples"] for event in second.recent("samples", first.started)) > 16 * 300
     cluster.finish(first, second)
 
@@ -346,6 +351,9 @@ def test_a_finished_job_is_final_and_resumes_with_more_steps(cluster):
     assert error_of(final) < 0.3 and final["last step"] == 151 and second.result() == [final] and final["is kept"]
     for report in ("are undone (1 so far)", "are undone (100 so far)", "change only its own model"):
         assert report in second.output and report not in first.output
+
+    second.options |= {"resumed": final, "late_steps": 0}
+    assert second.start().result() == [final] and "has already finished" in second.output
 
     for site in sites:
         site.options |= {"resumed": final, "steps": 400, "late_steps": 0}

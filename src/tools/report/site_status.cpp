@@ -18,8 +18,9 @@ double number(const ordered_json& site, const char* path) {
   return site.contains(pointer) && site[pointer].is_number() ? site[pointer].get<double>() : std::nan("");
 }
 
+constexpr double max_silence_s = 3;
+
 std::string state_of(const ordered_json& site) {
-  constexpr double max_silence_s = 3;
   if (!site.at("is_member").get<bool>()) return "gone";
   if (const double silent_s = number(site, "/silent_s"); silent_s > max_silence_s)
     return fmt::format("silent for {:.0f} s", silent_s);
@@ -34,6 +35,17 @@ std::string whole_number(double value) {
 // Formats with at least three significant digits, and large values without an exponent.
 std::string amount(double value) {
   return value >= 100 ? whole_number(value) : format_cell(value, 3);
+}
+
+std::string diagnose_failed_dial(const ordered_json& from, const ordered_json& to) {
+  const auto source = from.at("name").get<std::string>(), target = to.at("name").get<std::string>();
+  if (number(to, "/silent_s") > max_silence_s)
+    return fmt::format("If {} has failed, restart it; otherwise check the network.", target);
+  if (!cannot_dial(to, from)) return fmt::format("This is harmless, because {} dials {}.", target, source);
+  return fmt::format(
+      "Neither can dial the other, so they cannot train together. Allow inbound TCP to that port on {}, "
+      "set TACIT_ADVERTISE there if its public address or port differs, or connect the hosts with WireGuard.",
+      target);
 }
 
 }  // namespace
@@ -78,16 +90,9 @@ std::vector<std::string> connection_problems(const ordered_json& status) {
       if (!from.at("is_member").get<bool>() || !to.at("is_member").get<bool>() || !cannot_dial(from, to))
         continue;
       const auto source = from.at("name").get<std::string>(), target = to.at("name").get<std::string>();
-      const std::string fix = cannot_dial(to, from)
-                                  ? fmt::format(
-                                        "Neither can dial the other, so they cannot train together. Allow "
-                                        "inbound TCP to that port on {0}, "
-                                        "set TACIT_ADVERTISE there if its public address or port differs, or "
-                                        "connect the hosts with WireGuard.",
-                                        target)
-                                  : fmt::format("This is harmless, because {} dials {}.", target, source);
       problems.push_back(fmt::format("{} cannot reach {} at {}. {}", source, target,
-                                     from["cannot_dial"][target].get<std::string>(), fix));
+                                     from["cannot_dial"][target].get<std::string>(),
+                                     diagnose_failed_dial(from, to)));
     }
   }
   for (const ordered_json& mismatch : status.at("other_jobs"))

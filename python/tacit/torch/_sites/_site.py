@@ -82,7 +82,8 @@ class Site:
             restarted it.
         join: The address of any other site as "HOST[:PORT]", or several separated by commas. Default: TACIT_JOIN. A site
             without one starts the job.
-        name: A name that is unique in the job and stays the same when the site restarts. Default: TACIT_SITE, or the host name.
+        name: A name that is unique in the job and stays the same when the site restarts. Default: TACIT_SITE, or the host name
+            followed by any explicit port.
         port: The port on which rank 0 listens. Default: TACIT_PORT, or 29600.
         advertise: The "HOST[:PORT]" at which other sites reach that port. Default: TACIT_ADVERTISE, or the address from which
             this site connects.
@@ -114,7 +115,7 @@ class Site:
         if not (isinstance(model, torch.nn.Module) and optimizers and all(hasattr(one, "param_groups") for one in optimizers)):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
         if batch_size < 1 or (steps is not None and steps < 1):
-            raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}")
+            raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}; steps may also be None")
         _remove(Site._hooks_after_close)
         wrapped, model = model, _shards.unwrap(model)
         self._replica = Replica(model, list(map(_plain_optimizer, optimizers)))
@@ -139,7 +140,8 @@ class Site:
         self._initial_buffers = self._model.buffer_checksum()
         settings = Settings(backend, lambda spec: Session(method, backend=spec, **options),
                             {"the checksum of the frozen parameters": self._model.frozen_checksum()}, self._initial_buffers,
-                            self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s)
+                            self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s,
+                            is_complete=bool(state and state.get("is_final")) and self.step == steps)
         if self._ranks.rank == 0:
             self._thread = SiteThread(self._model.copy, self._latest.samples, settings)
         atexit.register(self._at_exit)
@@ -250,7 +252,8 @@ class Site:
         """
         if not self.holds_shared_model:
             raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
-        return {"job_name": self.job_name, "samples": self.samples if self._shared_samples is None else self._shared_samples}
+        samples = self.samples if self._shared_samples is None else self._shared_samples
+        return {"job_name": self.job_name, "samples": samples, "is_final": self._finished}
 
     def end(self) -> None:
         """Contribute this site's last steps and wait until all sites have finished. They then hold the same model."""
@@ -295,7 +298,8 @@ class Site:
                      "experiment": f"{zlib.crc32(repr(sys.argv).encode())}.{next(Site._ordinals)}"}
         if name and saved_name not in ("", name):
             problem = (f"belongs to job {saved_name}, so this site waits for a running site of job {name}, and its weights are "
-                       f"replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}")
+                       f"replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}; to start a "
+                       "new job from its weights, load only those")
         elif samples and join and not arguments["job_name"]:
             problem = f"was not saved by a site, so its weights are replaced with those of the job at {join}"
         else:
@@ -392,7 +396,7 @@ class Site:
         if offer is not None and not self._has_joined:  # the first offer brings the job's model
             self._has_joined = True
             warn(thread.describe_job())
-        return _Decision(offer, bool(obstacle), samples, thread.status.get("job_name", ""), thread.site_names(),
+        return _Decision(offer, bool(obstacle), samples, thread.status["job_name"], thread.site_names(),
                          Share(*thread.data_share(), thread.returned_at))
 
     def _serve(self, offer: Offer) -> None:

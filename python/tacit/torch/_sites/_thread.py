@@ -63,6 +63,7 @@ class Settings:
     target_samples: int | None  # at which this site considers the job finished
     min_sites: int
     timeout_s: float
+    is_complete: bool  # the model is the final one of a job of at least `target_samples`, so there is nothing to join
 
 
 class _SharedModel:
@@ -132,7 +133,7 @@ class SiteThread:
         self._changed = threading.Condition()  # guards the attributes below
         self.samples = samples  # of all sites, in the shared model
         self.returned_at = 0  # `samples` when this site last joined, or recovered from a stall
-        self.status: dict[str, Any] = {}  # of the job
+        self.status: dict[str, Any] = {"job_name": settings.backend["job_name"]}  # of the job
         self.fingerprints: list[int] = []  # of the first batches
         self.lr = 0.0
         self.unsent = self._given = Steps()
@@ -226,6 +227,8 @@ class SiteThread:
         return tuple(site["name"] for site in self._members())
 
     def describe_job(self) -> str:
+        if self._settings.is_complete:
+            return f"job {self.status['job_name']} has already finished at sample {self.samples}; to continue it, increase `steps`"
         own = next(site for site in self.status["sites"] if site["rank"] == self.status["rank"])
         others = [name for name in self.site_names() if name != own["name"]]
         action = f"has joined {', '.join(others)} in" if others else "has started"
@@ -247,7 +250,7 @@ class SiteThread:
 
     def _run(self) -> None:
         try:
-            while not self._run_session():
+            while not (self._settings.is_complete or self._run_session()):
                 pass
             self.shared.set_final(self._tensors[Role.PARAMETERS], self.samples)
             self._make_offer(Offer(takes=True, discards=True, is_final=True))
@@ -356,6 +359,8 @@ class SiteThread:
             self._defer(Offer(takes=has_round, discards=is_rejected, resets=is_rejected))
         self._defer(Offer(takes=session.generation != generation, discards=StepFlag.MODEL_REPLACED in session.step_flags))
         self._observe(force=session.generation != generation)
+        if StepFlag.MODEL_REPLACED in session.step_flags:
+            warn(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")
         self.shared.update(session, self.samples)
         with self._changed:
             self._wants_next_step = False

@@ -80,9 +80,9 @@ std::optional<std::string> job_mismatch(const Hello& own, const Hello& other) {
       is_restart_of(own.job_name, other.job_name) || is_restart_of(other.job_name, own.job_name))
     return std::nullopt;
   return fmt::format(
-      "site {0} belongs to job {1} and site {2} to job {3}, so they do not train together. To continue job "
-      "{1} on both, restart site {2} with TACIT_JOB_NAME={1}; to continue job {3}, restart site {0} with "
-      "TACIT_JOB_NAME={3}",
+      "site {0} belongs to job {1} and site {2} to job {3}, so they do not train together. If one of them is "
+      "left from an earlier run, stop it. To continue job {1} on both, restart site {2} with "
+      "TACIT_JOB_NAME={1}; to continue job {3}, restart site {0} with TACIT_JOB_NAME={3}",
       own.host, own.job_name, other.host, other.job_name);
 }
 

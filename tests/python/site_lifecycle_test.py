@@ -210,17 +210,17 @@ def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path):
         assert "is taking long" in first.output
 
 
-def join_with_checkpoint(directory, samples, **options):
+def join_with_checkpoint(directory, state, **options):
     """Join `join_slowly`. Return the job's samples, and whether the model is unchanged."""
     model = torch.nn.Linear(1000, 500)
-    weight = model.weight.detach().clone()
-    with tacit.torch.Site(model, torch.optim.SGD(model.parameters()), batch_size=1, state={"samples": samples}, **options) as site:
+    weight = torch.nn.init.ones_(model.weight).detach().clone()
+    with tacit.torch.Site(model, torch.optim.SGD(model.parameters()), batch_size=1, state=state, **options) as site:
         return site.samples, torch.equal(model.weight, weight)
 
 
 def test_a_checkpoint_without_a_job_name_does_not_replace_the_model_of_a_job(cluster):
     cluster.add("a", program="site_lifecycle_test.join_slowly")
-    site = cluster.add("b", program="site_lifecycle_test.join_with_checkpoint", samples=NEVER)
+    site = cluster.add("b", program="site_lifecycle_test.join_with_checkpoint", state={"samples": NEVER})
     (samples, is_unchanged), = site.result()
     assert samples < NEVER and not is_unchanged and "was not saved by a site" in site.output
 
@@ -231,7 +231,7 @@ def interrupt_join(cluster, samples):
     first = cluster.add("a", program="site_lifecycle_test.join_slowly", stall_timeout_s=2, state={"samples": 1000})
     first.bytes_per_s = 100_000
     wait_until(lambda: "has started" in first.output, 60, cluster.describe)
-    second = cluster.add("b", program="site_lifecycle_test.join_with_checkpoint", samples=samples)
+    second = cluster.add("b", program="site_lifecycle_test.join_with_checkpoint", state={"job_name": "run", "samples": samples})
     wait_until(lambda: "is taking long" in first.output, 60, cluster.describe)
     first.send_signal(signal.SIGINT)
     assert first.result() is None

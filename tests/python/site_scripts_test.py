@@ -130,25 +130,35 @@ def test_a_site_keeps_its_own_tensors_off_the_default_device():
 
 
 class EagerMomentum(torch.optim.Optimizer):
-    """An optimizer that creates its state only in its constructor."""
+    """An optimizer that creates its state only in its constructor, and not with its default options."""
 
-    def __init__(self, parameter):
-        super().__init__([parameter], {"lr": 0.01})
-        self.parameter, self.state[parameter]["momentum"] = parameter, torch.zeros_like(parameter)
+    def __init__(self, params, lr=0.01, momentum=False):
+        super().__init__(params, {"lr": lr, "momentum": momentum})
+        self.parameter, = params
+        if momentum:
+            self.state[self.parameter]["momentum"] = torch.zeros_like(self.parameter)
 
     @torch.no_grad()
     def step(self):
         self.parameter -= 0.01 * self.state[self.parameter]["momentum"].lerp_(self.parameter.grad, 0.5)
 
 
+def eager_momentum(parameter):
+    return EagerMomentum([parameter], momentum=True)
+
+
+class CustomNAdam(torch.optim.NAdam):
+    pass
+
+
 def resumed_nadam(parameter):
     """Return an optimizer with existing state, part of which does not start at zero."""
-    optimizer, parameter.grad = torch.optim.NAdam([parameter], 0.01), torch.ones(4)
+    optimizer, parameter.grad = CustomNAdam([parameter], 0.01), torch.ones(4)
     optimizer.step()
     return optimizer
 
 
-@pytest.mark.parametrize("make_optimizer", [EagerMomentum, resumed_nadam])
+@pytest.mark.parametrize("make_optimizer", [eager_momentum, resumed_nadam])
 def test_an_optimizer_with_state_recovers_from_a_rejected_update(caplog, make_optimizer):
     model = torch.nn.ParameterList([torch.ones(4)])
     optimizer = make_optimizer(model[0])
@@ -195,7 +205,7 @@ def test_the_final_model_keeps_its_running_statistics(caplog):
 def train_with_two_optimizers(directory, index, **options):
     """Decrease one element of two bfloat16 parameters. Return their master weights and their schedulers' steps."""
     model = torch.nn.ModuleList(torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)]) for _ in range(2))
-    optimizers = [MasterSGD(model[0], "groups"), MasterSGD(model[1], "attributes")]
+    optimizers = [MasterSGD(part, "attributes") for part in model]
     schedulers = [torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1) for optimizer in optimizers]
     with tacit.torch.Site(model, optimizers, tacit.LocalSGD(period=4), batch_size=1, steps=200, scheduler=schedulers, min_sites=2,
                           **options) as site:
@@ -206,6 +216,12 @@ def train_with_two_optimizers(directory, index, **options):
             for stepper in (*optimizers, *schedulers):
                 stepper.step()
     return [optimizer.copies[0].tolist() for optimizer in optimizers], [scheduler.last_epoch for scheduler in schedulers]
+
+
+def test_several_optimizers_with_ambiguous_master_weights_are_refused():
+    model = normalized_model().bfloat16()
+    with pytest.raises(tacit.ConfigError, match="ambiguous"):
+        lone_site(model, [MasterSGD(layer, "groups") for layer in model])
 
 
 def test_a_site_synchronizes_several_optimizers_and_schedulers(cluster):

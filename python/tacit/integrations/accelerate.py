@@ -53,8 +53,9 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
         except AttributeError:  # as for an IterableDataset
             raise ConfigError("pass batch_size, the samples that one process trains on per optimizer step") from None
         options["batch_size"] = size // accelerator.num_processes * accelerator.gradient_accumulation_steps
-    follower = _Scheduler(scheduler, accelerator) if isinstance(scheduler, AcceleratedScheduler) else scheduler
-    options = {"scheduler": follower, "state": state} | options
+    schedulers = scheduler if isinstance(scheduler, (list, tuple)) else [scheduler]
+    followers = [_Scheduler(one, accelerator) if isinstance(one, AcceleratedScheduler) else one for one in schedulers if one]
+    options = {"scheduler": followers, "state": state} | options
     site = Site(model, optimizer, **options)
     shard_or_warn(site, loader)
     save_state = accelerator.save_state

@@ -40,6 +40,8 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
     """
     objects: dict[str, Any] = {"model": unwrap(model), "optimizer": optimizer, "scheduler": options.get("scheduler")}
     objects = {name: value for name, value in objects.items() if value is not None}
+    if not all(hasattr(value, "state_dict") for value in objects.values()):
+        raise TypeError("prepare_site saves one optimizer and one scheduler; for several, create a tacit.torch.Site")
     saved = {}
     if checkpoint := ray.train.get_checkpoint():
         with checkpoint.as_directory() as directory:

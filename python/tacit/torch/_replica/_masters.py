@@ -5,8 +5,9 @@ The master weights must be synchronized in place of the parameters, which the op
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 
@@ -20,8 +21,15 @@ def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]
 
 
 def _starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether a new optimizer of this type is known to create its state in its first step."""
-    return type(optimizer).__module__.startswith("torch.optim") and not isinstance(optimizer, torch.optim.Adagrad)
+    """Return whether a new optimizer of this type, with the same options, is known to create its state in its first step."""
+    def has_state(group: dict[str, Any], dtype: torch.dtype) -> bool:
+        options = {key: group[key] for key in inspect.signature(type(optimizer)).parameters if key in group and key != "params"}
+        return bool(type(optimizer)([torch.zeros(2, 2, dtype=dtype, device="cpu", requires_grad=True)], **options).state)
+
+    try:
+        return not any(has_state(group, dtype) for group in optimizer.param_groups for dtype in {p.dtype for p in group["params"]})
+    except Exception:  # it needs other arguments
+        return False
 
 
 @torch.no_grad()

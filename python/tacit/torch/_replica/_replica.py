@@ -38,6 +38,9 @@ class Replica:
         self.module, self.optimizers = weakref.ref(model), optimizers
         self.parameters: Tensors = {plain_name(name): p for name, p in model.named_parameters() if p.requires_grad}
         self.masters = [self._add_optimizer(optimizer, model, master_weights) for optimizer in optimizers]
+        if len(optimizers) > 1 and any(masters.in_param_groups for masters in self.masters):
+            raise ConfigError("an optimizer has master weights in its param_groups, and with several optimizers it is ambiguous "
+                              "which parameters they belong to; use one optimizer, or float32 parameters with autocast")
         if not self.parameters:
             raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers first")
         self._norm_layers = {plain_name(name): layer for name, layer in model.named_modules()
@@ -83,7 +86,7 @@ class Replica:
         elif self._finite_statistics:
             warn("the model's running statistics are not finite, so their last finite values were restored; check the data")
             for tensor, finite in zip(tensors, self._finite_statistics):
-                tensor.copy_(finite.view_as(tensor))
+                tensor.copy_(tensor.where(tensor.isfinite(), finite.view_as(tensor).to(tensor)))
 
     def refresh(self) -> None:
         """Find the master weights again, after the optimizers have stepped or loaded a state."""

@@ -300,7 +300,7 @@ class Site:
             problem = (f"belongs to job {saved_name}, so this site waits for a running site of job {name}, and its weights are "
                        f"replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}; to start a "
                        "new job from its weights, load only those")
-        elif samples and join and not arguments["job_name"]:
+        elif samples and join and not saved_name:
             problem = f"was not saved by a site, so its weights are replaced with those of the job at {join}"
         else:
             return arguments, samples

@@ -218,6 +218,16 @@ def train_with_two_optimizers(directory, index, **options):
     return [optimizer.copies[0].tolist() for optimizer in optimizers], [scheduler.last_epoch for scheduler in schedulers]
 
 
+def test_a_master_weight_is_synchronized_if_two_optimizers_share_its_parameter():
+    model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])
+    optimizer = MasterSGD(model, "attributes")
+    with lone_site(model, [torch.optim.SGD(model.parameters()), optimizer], steps=1):
+        for _ in range(2):  # the second step is undone
+            model[0].grad = torch.ones_like(model[0])
+            optimizer.step()
+    assert optimizer.copies[0].tolist() == pytest.approx([0.95, 0.95])
+
+
 def test_several_optimizers_with_ambiguous_master_weights_are_refused():
     model = normalized_model().bfloat16()
     with pytest.raises(tacit.ConfigError, match="ambiguous"):

@@ -49,7 +49,7 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
         for name, value in objects.items():
             value.load_state_dict(saved[name])
     options.setdefault("state", saved.get("site"))
-    default_name = _next_job_name()
+    default_name = _next_job_name()  # even if it is unused, so that later sites keep their names after a restart
     starts_job = not options.get("join", os.environ.get("TACIT_JOIN"))
     if starts_job and not options["state"] and not os.environ.get("TACIT_JOB_NAME"):
         options.setdefault("job_name", default_name)

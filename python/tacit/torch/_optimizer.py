@@ -777,7 +777,7 @@ def _call_context(bind_model: Callable[[], None], replica: Replica) -> Iterator[
     """Surround a call of the library: bind tensors that the script has moved, and afterwards apply the master weights."""
     bind_model()
     yield
-    replica.publish_weights()
+    replica.update_parameters()
 
 
 def _profiler_label(name: str) -> contextlib.AbstractContextManager[object]:

@@ -221,17 +221,17 @@ void create_backend(tacit_session& session) {
   }
   if (session.backend) return;  // created by tacit_is_joining
   if (text.empty()) text = tacit::default_backend();
-  if (const tacit::Spec spec = tacit::parse_spec(text); spec.name == "site") {
+  tacit::Spec spec = tacit::parse_spec(text);
+  if (spec.name == "site") {
     if (session.min_ranks > 0 || session.timeout_s)
       fail("a site takes neither min_ranks nor timeout_s outside of its spec");
     tacit::Args args(spec);
     return void(session.backend = tacit::tcp::make_backend(tacit::tcp::parse_site_settings(args)));
   }
-  if (const std::string name = tacit::parse_spec(text).name; name == "sim" || name == "threads")
+  if (spec.name == "sim" || spec.name == "threads")
     fail("backend: {} runs all nodes in one process, but a training script is one rank; use tcp or mpi",
          text);
   const auto set_parameter = [&](const char* name, tacit::Value value) {
-    tacit::Spec spec = tacit::parse_spec(text);
     tacit::process_backends().set_argument(spec, name, std::move(value));
     text = print(spec);
   };

@@ -216,10 +216,8 @@ void ExternalLoop::submit_batch() {
   keep_average();
   if (!std::exchange(step_counted_, false)) collectives_.count_step();
   const bool has_loss = !std::isnan(batch_.loss);
-  synchronizer_->submit_batch({!batch_.usable ? unknown
-                               : has_loss     ? batch_.loss
-                                              : 0,
-                               has_loss, false, step_s_});
+  const double loss = has_loss ? batch_.loss : 0;
+  synchronizer_->submit_batch({batch_.usable ? loss : unknown, has_loss, false, step_s_});
 }
 
 // Continues from the averaged model if the script has not restored its own.

@@ -59,13 +59,13 @@ class Replica:
                    for key in ("betas", "eps", "ns_steps"))
 
     def weights(self) -> Tensors:
-        """Return each parameter's master weight, or else the parameter. Call `publish_weights` after changing them."""
+        """Return each parameter's master weight, or else the parameter. Call `update_parameters` after changing them."""
         weights = dict(self.parameters)
         for masters in self.masters:
             weights.update(masters.tensors)
         return weights
 
-    def publish_weights(self) -> None:
+    def update_parameters(self) -> None:
         for masters in self.masters:
             masters.copy_to_parameters()
 
@@ -100,7 +100,8 @@ class Replica:
     def _add_optimizer(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module,
                        explicit: Mapping[torch.Tensor, torch.Tensor] | None) -> MasterWeights:
         """Return an optimizer's master weights, and add the parameters that it trains outside of the model."""
-        foreign = {id(p) for other in self.optimizers if other is not optimizer for p in optimized_parameters(other)}
+        foreign = {id(p) for other in self.optimizers for p in optimized_parameters(other)}
+        foreign -= set(map(id, optimized_parameters(optimizer)))
         own = {name: p for name, p in self.parameters.items() if id(p) not in foreign}
         masters = MasterWeights(optimizer, own, explicit)
         known = set(map(id, (*model.parameters(), *self.parameters.values(), *masters.tensors.values())))

@@ -92,7 +92,7 @@ class SiteModel:
             result = self._merge(name, whole, tensor.dtype, offer) if self._ranks.rank == 0 else None
             if offer.takes or offer.discards:
                 self._scatter(result, tensor)
-        self._replica.publish_weights()
+        self._replica.update_parameters()
         if offer.resets:
             self._replica.reset_optimizers()
         statistics = self._statistics_with_copies()

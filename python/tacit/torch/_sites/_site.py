@@ -263,9 +263,9 @@ class Site:
             warn("the model's buffers have changed in training. Only running statistics are synchronized, so the other buffers "
                  "differ between sites")
         if self._finished:  # another optimizer may have stepped since
-            before = self._model.local_checksums()
+            before = self._model.local_checksums() if self._ranks.rank == 0 else None
             self._model.exchange(Offer(discards=True))
-            if self._ranks.rank == 0 and self._model.local_checksums() != before:
+            if before is not None and self._model.local_checksums() != before:
                 warn("the model was changed after the job had finished, which has been undone. Call end() before changing the "
                      "final model, and pass all of the script's optimizers to the site")
         else:

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 3
+#define TACIT_ABI 4
 
 typedef struct tacit_session tacit_session;
 
@@ -115,8 +115,19 @@ typedef enum tacit_step_flag {
   /* tacit_end_step will read and write the parameters. Set only between tacit_begin_step and that call. */
   TACIT_STEP_ROUND = 16,
   /* A joining site has brought a more advanced model. The caller should discard its unsent changes. */
-  TACIT_STEP_MODEL_REPLACED = 32
+  TACIT_STEP_MODEL_REPLACED = 32,
+  /* The step has changed the result of tacit_copy_shared_model. */
+  TACIT_STEP_NEW_SHARED_MODEL = 64
 } tacit_step_flag;
+
+/* The bits of tacit_method_flags. */
+typedef enum tacit_method_flag {
+  TACIT_METHOD_LOOKAHEAD = 1,       /* it adds sparse updates to a shared model, as `auto` does */
+  TACIT_METHOD_LOCKSTEP = 2,        /* sites must take their steps together */
+  TACIT_METHOD_GRADIENTS = 4,       /* it reads gradients; sites do so only in lockstep */
+  TACIT_METHOD_LOSS = 8,            /* its schedule adapts to the loss */
+  TACIT_METHOD_OPTIMIZER_STATE = 16 /* it averages or resets the optimizer's state */
+} tacit_method_flag;
 
 /* The argument of tacit_report_work. */
 typedef struct tacit_work {
@@ -213,6 +224,9 @@ int tacit_size(const tacit_session* session);
  * change with it, so the caller should shard its data again. */
 int tacit_generation(const tacit_session* session);
 
+/* Returns the tacit_method_flag bits of the method, also before tacit_start, or an error. */
+int tacit_method_flags(const tacit_session* session);
+
 /* The next three functions describe what the method requires. They return 0 before tacit_start. */
 
 /* Returns a tacit_gradient_mode. */
@@ -275,15 +289,22 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
  * docs/guides/sites.md. A step of the session is then a span of time, about one optimizer step of a typical
  * site, and the caller trains a copy of the bound parameters on another thread. In a step with
  * TACIT_STEP_ROUND, it adds the copy's change to the parameters and reports that work. tacit_average_model
- * does not communicate. */
+ * does not communicate.
+ *
+ * With TACIT_METHOD_LOCKSTEP, each step of the session is one optimizer step of `batch_size` samples instead,
+ * and no work is reported. */
 
+/* Admits and drops sites while the caller is between two steps, which may change the parameters and
+ * tacit_step_flags. A site that neither calls this nor takes steps is dropped. Returns a tacit_status. */
+int tacit_poll(tacit_session* session);
 /* Reports work that the caller has added to the parameters. A site without new work has no weight in a round.
  * Call it once before the first step, to set `step_s`. Returns a tacit_status. */
 int tacit_report_work(tacit_session* session, const tacit_work* work);
 /* Returns the samples of all sites that the shared model has been trained on. */
 long long tacit_total_samples(const tacit_session* session);
-/* Copies the shared model to a flat array with one element for each parameter. Call it between steps. A
- * session that has failed no longer has the model, so keep a recent copy. Returns a tacit_status. */
+/* Copies the shared model to a flat array with one element for each parameter. Call it at the start
+ * or after TACIT_STEP_NEW_SHARED_MODEL. A session that has failed no longer has the model, so keep a recent
+ * copy. Returns a tacit_status. */
 int tacit_copy_shared_model(tacit_session* session, float* to, size_t count);
 /* Publishes `report`, which is JSON of at most 4096 bytes, to the other sites. Stores the job's status in
  * `*json`, as `tacit status --json` prints it, valid until the next call of this function or tacit_close.

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 from . import _methods
 from ._errors import Error, warn
 from ._ffi import _arrays, _callbacks, _native
-from ._ffi._native import GradientMode, GradientStatus, Role, Status, StepFlag, check, library
+from ._ffi._native import GradientMode, GradientStatus, MethodFlag, Role, Status, StepFlag, check, library
 from ._methods import MethodLike
 
 if TYPE_CHECKING:
@@ -417,6 +417,11 @@ class Session:
         """Note that the script has dropped the session. It is ended if the script starts another one."""
         if self.active:
             Session._abandoned.append(self)
+
+
+def method_flags(method: MethodLike) -> MethodFlag:
+    with contextlib.closing(Session(method)) as session:
+        return MethodFlag(check(library.tacit_method_flags(session._handle)))
 
 
 def changed_membership() -> tuple[int, int, int] | None:

@@ -23,7 +23,7 @@ else()
   add_library(tacit_mpi OBJECT backends/no_mpi.cpp)
 endif()
 configure_tacit_target(tacit_mpi)
-target_include_directories(tacit_mpi PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
+target_include_directories(tacit_mpi PRIVATE ${CMAKE_CURRENT_SOURCE_DIR} ${PROJECT_SOURCE_DIR}/include)
 target_sources(tacit_runtime PRIVATE $<TARGET_OBJECTS:tacit_mpi>)
 
 # The C API: the only installed library. --no-undefined makes a reference to a tool a link error.
@@ -37,7 +37,7 @@ target_link_options(tacit_c PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOUR
 if(NOT TACIT_SANITIZE)  # the executable provides the sanitizer's runtime
   target_link_options(tacit_c PRIVATE LINKER:--no-undefined)
 endif()
-set_target_properties(tacit_c PROPERTIES SOVERSION 3 LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
+set_target_properties(tacit_c PROPERTIES SOVERSION 4 LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
   LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/src)
 
 include(CMakePackageConfigHelpers)

@@ -30,7 +30,8 @@ def test_python_declares_the_arguments_of_all_functions():
 
 @pytest.mark.parametrize("name, mirror", [
     ("tacit_status", _native.Status), ("tacit_role", _native.Role), ("tacit_gradient_mode", _native.GradientMode),
-    ("tacit_gradient_status", _native.GradientStatus), ("tacit_step_flag", _native.StepFlag)])
+    ("tacit_gradient_status", _native.GradientStatus), ("tacit_step_flag", _native.StepFlag),
+    ("tacit_method_flag", _native.MethodFlag), ("tacit_pass_kind", _callbacks.PassKind)])
 def test_enums_match(name, mirror):
     for (constant, value), member in zip(re.findall(r"(\w+) = (-?\d+)", body_of(name)), mirror, strict=True):
         assert constant.endswith(member.name) and int(value) == member

@@ -188,6 +188,7 @@ def test_a_site_joins_although_its_first_address_has_another_job(cluster):
 def join_slowly(directory, **options):
     """Train a model of 2 MB until two sites have taken some steps together."""
     pathlib.Path(directory, "0.pid").write_text(str(os.getpid()))
+    torch.manual_seed(os.getpid())
     model = torch.nn.Linear(1000, 500)
     optimizer, joint_steps = torch.optim.SGD(model.parameters()), 0
     with tacit.torch.Site(model, optimizer, batch_size=1, **options) as site:

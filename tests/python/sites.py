@@ -18,10 +18,11 @@ import zlib
 import job
 
 SECRET = "5e" * 32
+_reservations = collections.deque(maxlen=200)
 
 
 def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, dtype="float32", frozen_seed=0, width=64,
-          data_seed=None, random_buffer=False, batch_norm=False, **options):
+          data_seed=None, random_buffer=False, batch_norm=False, one_cycle=True, **options):
     """Train as one site until the job is finished or the file `stop` exists. Resume from the site's checkpoint, if any."""
     import torch
     import torch.distributed as dist
@@ -63,7 +64,7 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         from torch.distributed.fsdp import fully_shard
         fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.003)
-    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, options["steps"]) if "steps" in options else None
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, options["steps"]) if one_cycle and "steps" in options else None
     site = tacit.torch.Site(trained, optimizer, method, batch_size=16, scheduler=scheduler, state=saved.get("site"), **options)
     if data_seed is not None:
         torch.manual_seed(data_seed)
@@ -77,6 +78,7 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         optimizer.zero_grad()
         loss = (trained(inputs) - inputs[:, :7]).square().mean()
         loss.backward()
+        site.report_loss(loss)
         time.sleep(step_s)
         optimizer.step()
         if scheduler:
@@ -160,6 +162,8 @@ def free_port():
         port = 10000 + int.from_bytes(os.urandom(2), "little") % 19000
         with contextlib.suppress(OSError), socket.socket() as probe:
             probe.bind(("", port))
+            _reservations.append(socket.socket(socket.AF_UNIX))  # other tests must not choose it before it is in use
+            _reservations[-1].bind(f"\0tacit-test-port-{port}")
             return port
 
 

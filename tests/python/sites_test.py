@@ -299,7 +299,7 @@ def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):
                "`the checksum of the frozen parameters` is": cluster.add("frozen", frozen_seed=1),
                "`shape of 1.weight` is 64x32": cluster.add("wide", width=128),
                "`schedule` is": cluster.add("local", method="local"),
-               "sites support auto": cluster.add("gossip", method="gossip")}
+               "a site is a group of ranks already": cluster.add("groups", method="hierarchical")}
     for message, site in refused.items():
         assert site.result() is None and "ConfigError" in site.output and message in site.output, site.output
     cluster.await_training(first)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import enum
 import queue
 import signal
 import threading
@@ -38,6 +39,22 @@ class Range(ctypes.Structure):
 class SparseChunks(ctypes.Structure):
     _fields_ = [("count", _size), ("size", _size), ("entries", _size), ("fallback_entries", _size), ("levels", _size),
                 ("bits", _int), ("chunk_bytes", _size), ("data", _pointer)]
+
+
+class SparseTerm(ctypes.Structure):
+    _fields_ = [("first", _size), ("weight", ctypes.c_float), ("chunks", SparseChunks)]
+
+
+class PassKind(enum.IntEnum):
+    SEND, APPLY, ROLL_BACK, COMMIT, REPLACE, MEASURE = range(6)
+
+
+class Pass(ctypes.Structure):
+    _fields_ = [("kind", _int), ("own", ctypes.POINTER(SparseTerm)), ("mean", ctypes.POINTER(SparseTerm)), ("own_count", _size),
+                ("mean_count", _size), ("total_samples", ctypes.c_longlong), ("factor", ctypes.c_float), ("decay", ctypes.c_float),
+                ("share", ctypes.c_float), ("has_unsent_work", _int), ("sample_indices", ctypes.POINTER(_size)),
+                ("sample_count", _size), ("samples", _pointer), ("squared_norm", ctypes.c_double), ("codec_s", ctypes.c_double),
+                ("work", _native.Work)]
 
 
 class Message(ctypes.Structure):
@@ -78,7 +95,7 @@ def _guarded(function: Callable[..., object], returns_status: bool, context: Con
 class Storage(_Callbacks):
     _fields_ = [("struct_size", _size), ("user", _pointer), ("read", _callback(_range, _buffer)),
                 ("write", _callback(_range, _buffer)), ("sum_over_shards", _callback(_pointer, _size)),
-                ("synchronize", _callback())]
+                ("synchronize", _callback()), ("run_pass", _callback(ctypes.POINTER(Pass)))]
 
 
 class Device(_Callbacks):

@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 3
+ABI = 4
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -73,6 +73,16 @@ class StepFlag(enum.IntFlag):
     """`end_step` will read and write the parameters."""
     MODEL_REPLACED = 32
     """A joining site has brought a more advanced model. The caller should discard its unsent changes."""
+    NEW_SHARED_MODEL = 64
+    """The step has changed the shared model of a job of sites."""
+
+
+class MethodFlag(enum.IntFlag):
+    LOOKAHEAD = 1
+    LOCKSTEP = 2
+    GRADIENTS = 4
+    LOSS = 8
+    OPTIMIZER_STATE = 16
 
 
 class Work(ctypes.Structure):
@@ -132,7 +142,8 @@ def _load() -> ctypes.CDLL:
         "average_model": (), "restore_model": (), "replace_model": (integer,), "save": (text,), "load": (text,), "end": (),
         "export_state": (integer, pointer), "import_state": (pointer, size), "free_state": (), "request_leave": (),
         "exit_barrier": (real,), "close": (), "report_work": (pointer,), "total_samples": (), "exchange_status": (text, pointer),
-        "copy_shared_model": (pointer, size)}
+        "copy_shared_model": (pointer, size), "method_flags": (), "poll": (), "encode_sparse": (pointer,),
+        "decode_sparse": (ctypes.c_float, pointer)}
     for name, arguments in arguments_after_session.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments
     return library

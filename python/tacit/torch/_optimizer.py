@@ -20,11 +20,10 @@ from typing import Any, Literal, ParamSpec, Protocol, SupportsFloat, TypeVar, ov
 import torch
 import torch.distributed as dist
 
-from .. import _methods
 from .._errors import ConfigError, Error, warn
-from .._ffi._native import GradientMode, GradientStatus, Role, StepFlag
+from .._ffi._native import GradientMode, GradientStatus, MethodFlag, Role, StepFlag
 from .._methods import MethodLike
-from .._session import Session
+from .._session import Session, method_flags
 from . import _frozen, _lightning, _state
 from ._device import _group
 from ._device._binder import Binder
@@ -127,7 +126,7 @@ class Optimizer(torch.optim.Optimizer):
             output_dir = output_dir and pathlib.Path(output_dir, f"shard-{_shards.shard_index(mesh)}")
         self._replica = replica = Replica(model, [optimizer], master_weights)
         self._parameters, self._mesh, self._max_norm = replica.parameters, mesh, max_norm
-        self._state_names = _state_names(optimizer) if _sets_optimizer_state(method) else []
+        self._state_names = _state_names(optimizer) if MethodFlag.OPTIMIZER_STATE in method_flags(method) else []
         self._state_was_probed = False
         self._step_wrapped: Callable[..., object] = lambda *closure: optimizer.step(*closure)  # schedulers replace `step`
         self.session = Session(method, steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend,
@@ -745,13 +744,6 @@ def _optimizer_of(model: torch.nn.Module, caller: str) -> Optimizer:
     if optimizer is None:
         raise ConfigError(f"{caller}() needs the model whose optimizer was wrapped: tacit.torch.Optimizer(optimizer, model, ...)")
     return optimizer
-
-
-def _sets_optimizer_state(method: MethodLike) -> bool:
-    """Return whether the method has the key `optimizer_state`. No built-in recipe has it."""
-    base, keys = _methods.resolve(method)
-    text = pathlib.Path(base).read_text() if os.path.isfile(base) else base
-    return "optimizer_state" in keys or re.search(r"""^\s*["']?optimizer_state\b""", text, re.MULTILINE) is not None
 
 
 def _state_names(optimizer: torch.optim.Optimizer) -> list[str]:

@@ -179,6 +179,11 @@ Buffer BoundStorage::view(std::size_t first, std::size_t count) {
              : Buffer{};
 }
 
+void BoundStorage::run_pass(tacit_pass& pass) {
+  if (callbacks_->run_pass(callbacks_->user, &pass) != 0)
+    fail<ErrorKind::callback>("tacit_storage.run_pass failed");
+}
+
 void BoundStorage::synchronize() {
   if (callbacks_ && callbacks_->synchronize != nullptr && callbacks_->synchronize(callbacks_->user) != 0)
     fail<ErrorKind::callback>("tacit_storage.synchronize failed");

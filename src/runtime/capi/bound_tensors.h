@@ -38,6 +38,8 @@ class BoundStorage final : public ModelStorage {
   void put(TensorList tensors, std::size_t first, Buffer from) override;
   Buffer view(std::size_t first, std::size_t count) override;
   bool is_direct() const override { return !callbacks_ && ops_ == &host_ops(); }
+  bool runs_passes() const override { return callbacks_ && callbacks_->run_pass != nullptr; }
+  void run_pass(tacit_pass& pass) override;
   void synchronize() override;
   void sum_over_shards(std::span<double> values) override;
   DType format(std::size_t tensor) const override;

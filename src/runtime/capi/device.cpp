@@ -13,11 +13,6 @@ void require(int result, const char* callback) {
   if (result != 0) fail<ErrorKind::callback>("tacit_device.{} returned error {}", callback, result);
 }
 
-tacit_sparse_chunks to_c_chunks(const SparseChunks& chunks) {
-  const auto [count, size, entries, fallback_entries, levels, bits, chunk_bytes, data] = chunks;
-  return {count, size, entries, fallback_entries, levels, bits, chunk_bytes, data};
-}
-
 // Temporary host copies of device buffers.
 class HostCopies {
  public:
@@ -164,17 +159,15 @@ void CallbackDevice::adam_direction(Buffer out, Buffer m, Buffer v, AdamScale sc
 
 bool CallbackDevice::encode_sparse(const SparseChunks& chunks, Buffer values) const {
   if (device_.encode_sparse == nullptr) return false;
-  const tacit_sparse_chunks out = to_c_chunks(chunks);
   const tacit_buffer buffer = to_c_buffer(values);
-  require(device_.encode_sparse(device_.user, &out, &buffer), "encode_sparse");
+  require(device_.encode_sparse(device_.user, &chunks, &buffer), "encode_sparse");
   return true;
 }
 
 bool CallbackDevice::decode_sparse(const SparseChunks& chunks, float weight, Buffer sum) const {
   if (device_.decode_sparse == nullptr) return false;
-  const tacit_sparse_chunks message = to_c_chunks(chunks);
   const tacit_buffer buffer = to_c_buffer(sum);
-  require(device_.decode_sparse(device_.user, &message, weight, &buffer), "decode_sparse");
+  require(device_.decode_sparse(device_.user, &chunks, weight, &buffer), "decode_sparse");
   return true;
 }
 

@@ -273,6 +273,17 @@ double tacit_squared_norm(const float* values, size_t count) {
   return tacit::kernels::approximate_squared_norm({values, count});
 }
 
+int tacit_encode_sparse(const tacit_sparse_chunks* chunks, float* values) {
+  thread_local tacit::kernels::Selection scratch;
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT,
+                 [&] { tacit::codec::sparse::encode_chunks(*chunks, values, scratch); });
+}
+
+int tacit_decode_sparse(const tacit_sparse_chunks* chunks, float weight, float* sum) {
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT,
+                 [&] { tacit::codec::sparse::decode_chunks(*chunks, weight, sum); });
+}
+
 int tacit_open(const char* method, tacit_session** session) {
   *session = nullptr;
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
@@ -340,6 +351,20 @@ int tacit_generation(const tacit_session* session) {
   return session->loop ? static_cast<int>(session->loop->generation()) : 1;
 }
 
+int tacit_method_flags(const tacit_session* session) {
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    const tacit::Method method =
+        tacit::make_method(session->settings.recipe, [](const auto&) { return nullptr; });
+    const bool reads_gradients =
+        exchanges_gradients(method) || method.correction == tacit::Correction::tracking;
+    return (method.looks_ahead ? TACIT_METHOD_LOOKAHEAD : 0) |
+           (method.needs_lockstep() ? TACIT_METHOD_LOCKSTEP : 0) |
+           (reads_gradients ? TACIT_METHOD_GRADIENTS : 0) |
+           (method.schedule->wants_loss ? TACIT_METHOD_LOSS : 0) |
+           (method.optimizer_state != tacit::OptimizerStatePolicy::keep ? TACIT_METHOD_OPTIMIZER_STATE : 0);
+  });
+}
+
 int tacit_get_gradient_mode(const tacit_session* session) {
   if (!session->loop || !session->loop->wants_gradients()) return TACIT_GRADIENT_MODE_UNUSED;
   if (session->loop->averages_gradients()) return TACIT_GRADIENT_MODE_EXPLICIT;
@@ -361,7 +386,8 @@ int tacit_step_flags(const tacit_session* session) {
          (session->loop->all_finite() ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
          (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0) |
          (session->loop->has_round() ? TACIT_STEP_ROUND : 0) |
-         (session->loop->was_replaced() ? TACIT_STEP_MODEL_REPLACED : 0);
+         (session->loop->was_replaced() ? TACIT_STEP_MODEL_REPLACED : 0) |
+         (session->loop->has_new_shared_model() ? TACIT_STEP_NEW_SHARED_MODEL : 0);
 }
 
 int tacit_stats(tacit_session* session, const char** json) {
@@ -411,6 +437,10 @@ int tacit_average_gradients(tacit_session* session, int status, unsigned char* p
 
 int tacit_fingerprint_batch(tacit_session* session, double fingerprint) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.fingerprint_batch(fingerprint); });
+}
+
+int tacit_poll(tacit_session* session) {
+  return with_loop(session, [](ExternalLoop& loop) { loop.poll(); });
 }
 
 int tacit_report_work(tacit_session* session, const tacit_work* work) {

@@ -9,6 +9,7 @@
 
 #include "kernels/buffer.h"
 #include "kernels/dtype.h"
+#include "tacit/device.h"
 
 namespace tacit {
 
@@ -24,13 +25,7 @@ struct AdamScale {
   float epsilon;
 };
 
-// Equally long chunks of a message of the `sparse` codec; see tacit_sparse_chunks.
-struct SparseChunks {
-  std::size_t count, size, entries, fallback_entries, levels;
-  int bits;
-  std::size_t chunk_bytes;
-  std::byte* data;  // in host memory
-};
+using SparseChunks = tacit_sparse_chunks;
 
 // The change of a model: after - before - share * residual.
 struct Change {

@@ -16,10 +16,10 @@ AverageScalars::AverageScalars(NodeContext& node)
 double AverageScalars::next_weight() const {
   const Method& method = node_.method;
   const PeriodStats& stats = node_.stats;
-  if (method.is_time_based && method.looks_ahead)
+  if (method.is_time_based() && method.looks_ahead)
     return static_cast<double>(stats.samples) / static_cast<double>(std::max(1L, stats.optimizer_steps));
   const bool may_abstain =
-      (node_.batch.out_of_data || node_.update_rejected || method.is_time_based) && !node_.config.push_sum;
+      (node_.batch.out_of_data || node_.update_rejected || method.is_time_based()) && !node_.config.push_sum;
   const long long count = std::max(stats.samples, may_abstain ? 0LL : 1LL);
   const bool uniform =
       method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance;
@@ -43,7 +43,7 @@ void AverageScalars::open(const UpdateScale::Update& update) {
   if (node_.method.schedule->adapts_to_link) share_times(stats);
   if (node_.method.rescales && node_.rounds.due != SyncAction::exact && weight_ > 0)
     UpdateScale::write_scalars(update, stats.lr_sum, scale_scalars());
-  if (node_.method.is_time_based && weight_ > 0) {
+  if (node_.method.is_time_based() && weight_ > 0) {
     // The energy falls with 1 / steps if gradients are noisy, and not at all if they agree. With this
     // compromise, a round that is much longer or shorter than usual does not look like an instability.
     scale_scalars()[0] *= std::sqrt(static_cast<double>(stats.optimizer_steps));
@@ -51,11 +51,20 @@ void AverageScalars::open(const UpdateScale::Update& update) {
     sums_[batch_sizes] = weight_;
     sums_[steps_term] = maximum_term(static_cast<double>(stats.optimizer_steps));
     sums_[batch_size_term] = maximum_term(weight_);
-    if (cost.overhead_s > 0) sums_[overhead_term] = maximum_term(cost.overhead_s);
+    if (stats.overhead_s > 0) sums_[overhead_term] = maximum_term(stats.overhead_s);
     unapplied_ = stats;
+  }
+  if (weight_ > 0) {
+    sums_[lrs] = node_.clamped_lr(node_.batch.step);
+    sums_[previous_lrs] = node_.clamped_lr(node_.batch.step - 1);
   }
   sent_ = sums_;
   cost = {};
+}
+
+std::optional<double> AverageScalars::shared_lr() const {
+  if (node_.method.average_scalars() <= lrs) return std::nullopt;
+  return sums_[lrs] / std::max(1.0, node_.engine.size() - vote_totals().abstained);
 }
 
 double AverageScalars::mean_factor() const {
@@ -76,7 +85,7 @@ void AverageScalars::roll_back() {
 void AverageScalars::share_times(const PeriodStats& stats) {
   shared_bytes_ = cost.bytes;
   sums_[background_nodes] =
-      node_.storage != nullptr && node_.parameters.is_in_place() && !node_.method.is_time_based ? 1 : 0;
+      node_.storage != nullptr && node_.parameters.is_in_place() && !node_.method.is_time_based() ? 1 : 0;
   sums_[step_term] = maximum_term(stats.computed_s / std::max(1.0, stats.timed_steps));
   sums_[codec_term] = maximum_term(cost.codec_s);
   sums_[received_term] = minimum_term(cost.received_s);
@@ -102,13 +111,13 @@ bool AverageScalars::is_idle() const {
   const Votes totals = vote_totals();
   const int nodes = node_.engine.size();
   return totals.abstained == nodes &&
-         (node_.method.is_time_based || (node_.storage != nullptr && totals.out_of_data == nodes));
+         (node_.method.is_time_based() || (node_.storage != nullptr && totals.out_of_data == nodes));
 }
 
 void AverageScalars::close(double squared_norm) {
   ++node_.global_rounds;
   unapplied_ = {};
-  node_.total_samples += std::llround(sums_[samples]);
+  node_.total_samples += sample_count();
   node_.vote_totals = vote_totals();
   const AverageStats stats = statistics(squared_norm);
   node_.schedule.on_anchor_updated();
@@ -136,6 +145,10 @@ AverageStats AverageScalars::statistics(double squared_norm) const {
   const auto [loss_sum, loss_count, consensus_distance, computed_s, waited_s] = values;
   const double previous_lr = step > 0 ? node_.method.lr(step - 1, node_.horizon) : 0;
   AverageStats stats{step, loss_sum / loss_count, consensus_distance, node_.lr(), previous_lr};
+  if (const std::optional<double> lr = shared_lr()) {
+    stats.lr = *lr;
+    stats.previous_lr = sums_[previous_lrs] / std::max(1.0, contributors);
+  }
   if (schedule.wants_times) {
     stats.compute_s = computed_s;
     stats.wait_s = waited_s;
@@ -165,7 +178,7 @@ void AverageScalars::serialize(Archive& archive) {
 
 void AverageScalars::serialize_common(Archive& archive) {
   if (node_.method.rescales) scale_.serialize(archive);
-  if (node_.method.is_time_based) archive.scalar("total_samples", node_.total_samples);
+  if (node_.method.connects_sites()) archive.scalar("total_samples", node_.total_samples);
 }
 
 void AverageScalars::serialize_round(Archive& archive, bool received) {

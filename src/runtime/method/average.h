@@ -41,7 +41,7 @@ class AverageScalars {
  public:
   // The cost of a round on this node. The next round shares it.
   struct Cost {
-    double bytes = 0, received_s = 0, confirmed_s = 0, codec_s = 0, overhead_s = 0;
+    double bytes = 0, received_s = 0, confirmed_s = 0, codec_s = 0;
   };
 
   explicit AverageScalars(NodeContext& node);
@@ -64,6 +64,9 @@ class AverageScalars {
   // numbers of steps, and then gives the mean the length of the longest update, unless that would apply some
   // node's update more than once.
   [[nodiscard]] double mean_factor() const;
+  // Returns the mean learning rate of sites. Their own ones may differ, but their decisions must not.
+  [[nodiscard]] std::optional<double> shared_lr() const;
+  [[nodiscard]] long long sample_count() const { return std::llround(sums_[samples]); }
   // Passes the sums to the node and the schedule. `squared_norm` is that of the averaged update.
   void close(double squared_norm);
   // Returns the work in an aborted round to the node, so that the next round counts it.
@@ -101,8 +104,11 @@ class AverageScalars {
     steps_term,
     batch_size_term,
     overhead_term,
+    // Between sites, unless the schedule adapts to the link.
+    lrs,
+    previous_lrs,
   };
-  using Scalars = std::array<double, overhead_term + 1>;
+  using Scalars = std::array<double, previous_lrs + 1>;
 
   [[nodiscard]] std::span<double> scale_scalars() {
     return std::span(sums_).subspan(first_of_scale, UpdateScale::scalars);

@@ -120,7 +120,7 @@ void AveragingRound::apply_outer(Chunk chunk, Buffer average) {
   if (restarts || !node_.method.outer->needs_anchor) {
     if (average.data != anchor.data) ops.copy(average, anchor);
   } else if (node_.average_count % node_.method.recipe.outer_every == 0) {
-    node_.step_outer(chunk, average);
+    node_.step_outer(chunk, average, {}, scalars_.shared_lr());
   }
   if (delta.size > 0) ops.combine(delta, std::array{Term{1, anchor}, Term{-1, delta}});
 }

@@ -19,8 +19,12 @@ std::size_t base_size(const NodeContext& node, Buffer scratch) {
 
 }  // namespace
 
-void LinkProbe::open(Buffer scratch) {
-  scratch_ = scratch;
+void LinkProbe::open() {
+  scratch_ = node_.buffers.model_residual;  // it holds only zeros until the first compressed round
+  if (scratch_.size == 0) {
+    own_scratch_ = allocate_detached(node_.ops, node_.layout.size());
+    scratch_ = own_scratch_.buffer;
+  }
   size_ = 0;
   repeats_ = 0;
   latency_s_ = probe_s_ = std::numeric_limits<double>::infinity();
@@ -52,6 +56,7 @@ bool LinkProbe::close() {
   }
   status_.open = false;
   report();
+  own_scratch_ = {};
   return true;
 }
 

@@ -15,8 +15,8 @@ class LinkProbe {
  public:
   explicit LinkProbe(NodeContext& node) : node_(node) {}
 
-  // Starts measuring, after the batch of the current step. The probes overwrite `scratch`.
-  void open(Buffer scratch);
+  // Starts measuring, after the batch of the current step.
+  void open();
   // Completes one all-reduce and starts the next. Returns true once the schedule has received the result.
   bool close();
 
@@ -37,8 +37,9 @@ class LinkProbe {
   long count_ = 0;  // all-reduces so far
   double posted_s_ = 0;
   Buffer scratch_;
-  std::size_t size_ = 0;     // of the last probe
-  bool is_sharing_ = false;  // the open all-reduce carries `scalars_`
+  DetachedBuffer own_scratch_;  // if the node has no residual; only the pages of the probes are touched
+  std::size_t size_ = 0;        // of the last probe
+  bool is_sharing_ = false;     // the open all-reduce carries `scalars_`
   int repeats_ = 0;
   std::array<double, 3> scalars_{};
   double own_latency_s_ = 0;

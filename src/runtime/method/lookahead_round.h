@@ -15,6 +15,8 @@ namespace tacit {
 //
 // If the plan says so, that pass only adds the update to the residual. The message is then encoded during the
 // next step, after which advance() sends it and adds it to the model.
+//
+// A site's storage may hold the anchor and the residual. It then runs the passes; see tacit_pass.
 class LookaheadRound final : public Average {
  public:
   LookaheadRound(NodeContext& node, AverageScalars& scalars);
@@ -33,6 +35,8 @@ class LookaheadRound final : public Average {
   void roll_back() override;
   // Reports that the model has been replaced with the anchor, and so no longer contains the sent message.
   void drop_lookahead() { lookahead_ = missing_lookahead_ = 0; }
+  // Completes a resynchronization of the state in the storage.
+  void replace_model() { run_in_storage(make_pass(TACIT_PASS_REPLACE)); }
 
   void serialize(Archive& archive) override;
   // Serializes the state that outlasts a membership change.
@@ -40,18 +44,36 @@ class LookaheadRound final : public Average {
   void serialize_round(Archive& archive, const InFlight& round) override;
 
  private:
+  // The weights of a pass that takes the update; see TACIT_PASS_SEND. With a `lookahead` of 0, it does not
+  // encode.
+  struct Weights {
+    float factor, decay, share, lookahead;
+  };
+
   void begin_message();
+  [[nodiscard]] float planned_lookahead() const;
+  void commit_update();
+  [[nodiscard]] UpdateScale::Update take_update(const Weights& weights);
+  [[nodiscard]] bool accepts(const UpdateScale::Update& update);
+  [[nodiscard]] double anchor_squared_norm();
+  [[nodiscard]] tacit_pass make_pass(tacit_pass_kind kind) const;
+  tacit_pass run_in_storage(tacit_pass pass, const SparseAllReduce::Terms& own = {},
+                            const SparseAllReduce::Terms& mean = {});
   [[nodiscard]] Change change_of(const Parameters::Visit& visit);
   void keep_only_change(const Parameters::Visit& visit);
-  [[nodiscard]] UpdateScale::Update encode_update(float lookahead, bool encodes);
+  [[nodiscard]] double encode_update(const Weights& weights, UpdateScale::Sampler& sampler);
   void measure_decay_speed(double squared_update);
   void apply_mean();
   // Returns the time that this node has spent on anything but waiting.
-  [[nodiscard]] double busy_s() const { return node_.engine.now() - node_.engine.traffic().waited_s; }
+  [[nodiscard]] double busy_s() const {
+    return node_.engine.now() - node_.engine.traffic().waited_s - storage_s_;
+  }
 
   NodeContext& node_;
   AverageScalars& scalars_;
   SparseAllReduce all_reduce_;
+  double storage_s_ = 0;   // spent in its passes, other than in the codec
+  bool is_local_ = false;  // the open round is that of a site on its own
   bool is_delayed_ = false;
   double lookahead_ = 0;          // the multiple of the sent message that the model contains
   double missing_lookahead_ = 0;  // the multiple that advance() adds

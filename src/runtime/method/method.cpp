@@ -4,12 +4,31 @@
 
 #include <cmath>
 
+#include "base/error.h"
+#include "method/round_schedule.h"
+
 namespace tacit {
 
 Method Method::with(const Recipe& other) const {
   Method method = make_method(other, make_inner);
-  method.is_time_based = is_time_based;
+  method.pacing = pacing;
   return method;
+}
+
+bool Method::needs_lockstep() const {
+  if (looks_ahead) return false;
+  const bool averages_only = schedule->averages_parameters && !schedule->averages_gradients &&
+                             !all_reduces_gradients() && !gossips() && correction == Correction::none;
+  return !averages_only || schedule->is_adaptive || recipe.delay > 0 || is_streaming(recipe);
+}
+
+void Method::connect_sites() {
+  if (recipe.group_size > 1) fail("group_size: a site is a group of ranks already; use group_size = 1");
+  if (optimizer_state != OptimizerStatePolicy::keep)
+    fail("optimizer_state: sites do not share it; use optimizer_state = \"keep\"");
+  if (looks_ahead && !schedule->adapts_to_link && (schedule->is_adaptive || schedule->averages_gradients))
+    fail("schedule: between sites, lookahead requires \"auto\" or a fixed period");
+  pacing = needs_lockstep() ? Pacing::lockstep : Pacing::time;
 }
 
 double Method::lr(long step, const Horizon& horizon) const {

@@ -28,6 +28,13 @@ enum class OptimizerStatePolicy : unsigned char { keep, average, reset };
 enum class LrScale : unsigned char { none, linear, root };
 enum class OuterOn : unsigned char { averages, gossip };
 
+// What a step is, and so how nodes keep pace with each other.
+enum class Pacing : unsigned char {
+  ranks,     // an optimizer step, which the scripts of all nodes count alike
+  lockstep,  // an optimizer step of sites, whose scripts are otherwise independent
+  time,      // a span of time, in which each site does as much work as it can; see Node::add_work
+};
+
 using InnerFactory = std::function<std::unique_ptr<InnerOptimizer>(const Recipe&)>;
 
 struct Method {
@@ -46,9 +53,14 @@ struct Method {
   LrScale lr_scale = LrScale::none;
   OuterOn outer_on = OuterOn::averages;
   bool looks_ahead = false, rescales = false;
-  // A step is a span of time, in which each node does as much work as it can; see Node::add_work.
-  bool is_time_based = false;
+  Pacing pacing = Pacing::ranks;
 
+  [[nodiscard]] bool connects_sites() const { return pacing != Pacing::ranks; }
+  [[nodiscard]] bool is_time_based() const { return pacing == Pacing::time; }
+  // Returns whether the method is defined only if all nodes take the same steps.
+  [[nodiscard]] bool needs_lockstep() const;
+  // Sets the pacing between sites. Throws Error if the method does not support them.
+  void connect_sites();
   // Returns the method of another recipe for the same training loop.
   [[nodiscard]] Method with(const Recipe& other) const;
   // Returns the inner learning rate, scaled for the number of nodes.
@@ -74,7 +86,7 @@ struct Method {
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
-    if (is_time_based) return 20;
+    if (connects_sites()) return schedule->adapts_to_link ? 20 : 22;
     return schedule->adapts_to_link || rescales ? 15 : schedule->wants_times ? 7 : 5;
   }
   // Returns the number of scalars that are sent with a gradient.

@@ -24,6 +24,21 @@ Buffer Node::model() {
   return buffers.debiased;
 }
 
+Buffer Node::delayed_model() const {
+  const Recipe& recipe = context_.method.recipe;
+  return lookahead_ || recipe.delay > 0 || is_streaming(recipe) ? context_.buffers.anchor : Buffer{};
+}
+
+bool Node::has_new_shared_model() const {
+  if (context_.average_count > averages_before_ || context_.rounds.due == SyncAction::gradients) return true;
+  return !context_.method.schedule->averages_parameters && reads_update();
+}
+
+// The exact round of a site on its own is a LookaheadRound that sends nothing.
+bool Node::averages_exactly() const {
+  return context_.rounds.due == SyncAction::exact && !context_.method.connects_sites();
+}
+
 Average& Node::delayed_average() {
   return lookahead_ ? static_cast<Average&>(*lookahead_) : averaging_;
 }
@@ -111,8 +126,8 @@ void Node::open_gradients(const Batch& batch) {
   context_.batch = batch;
   if (!context_.schedule.state().wants_probe()) return begin_step();
   context_.rounds = {};
-  in_step_ = context_.storage != nullptr;        // a training script cannot compute the batch again
-  probe_.open(context_.buffers.model_residual);  // it holds only zeros until the first compressed round
+  in_step_ = context_.storage != nullptr;  // a training script cannot compute the batch again
+  probe_.open();
 }
 
 bool Node::close_gradients() {
@@ -124,7 +139,15 @@ bool Node::close_gradients() {
   return gradients_.close();
 }
 
+void Node::count_lockstep_samples() {
+  if (context_.method.pacing != Pacing::lockstep || context_.batch.out_of_data) return;
+  ended_nodes_ = std::max(ended_nodes_, context_.vote_totals.out_of_data);
+  context_.total_samples += std::llround(job_batch_size_ * (1 - ended_nodes_ / context_.engine.size()));
+}
+
 void Node::begin_step() {
+  count_lockstep_samples();
+  averages_before_ = context_.average_count;
   const Batch& batch = context_.batch;
   context_.peak_lr = std::max(context_.peak_lr, context_.lr());
   context_.rounds = context_.schedule.at(batch.step);
@@ -134,9 +157,9 @@ void Node::begin_step() {
   PeriodStats& stats = context_.stats;
   stats.computed_s += batch.computed_s;
   ++stats.timed_steps;
-  if (!context_.method.is_time_based) stats.lr_sum += context_.lr();
+  if (!context_.method.is_time_based()) stats.lr_sum += context_.lr();
   // A site keeps training during this wait, and the next round includes that work.
-  if (context_.method.is_time_based && context_.rounds.applies_delayed) delayed_.receive();
+  if (context_.method.is_time_based() && context_.rounds.applies_delayed) delayed_.receive();
   gradients_.check();
   if (gradients_.usable()) {
     const bool last_only = context_.method.schedule->wants_last_loss;
@@ -158,17 +181,9 @@ bool Node::begin_update() {
   }
   // Bias corrections treat a missing gradient as zero; skipping the step would leave a permanent error.
   const bool steps = gradients_.usable() || correction != Correction::none;
-  if (steps && !context_.batch.out_of_data && !context_.method.is_time_based)
+  if (steps && !context_.batch.out_of_data && !context_.method.is_time_based())
     context_.stats.samples += std::llround(context_.batch_size);
   return steps;
-}
-
-void Node::add_work(const Work& work) {
-  PeriodStats& stats = context_.stats;
-  stats.samples += work.samples;
-  stats.optimizer_steps += work.steps;
-  stats.lr_sum += work.lr_sum;
-  scalars_.cost.overhead_s += work.overhead_s;
 }
 
 void Node::step_optimizer() {
@@ -205,7 +220,7 @@ void Node::end_update() {
     if (!is_fetched) context_.parameters.fetch(0, fetch_buffer());
     check_fetched_update();
     if (!is_fetched) adopt_fetched();
-  } else if (!lookahead_ || context_.rounds.due == SyncAction::exact) {  // LookaheadRound checks its update
+  } else if (!lookahead_ || averages_exactly()) {  // LookaheadRound checks its update
     check_stored_update();
   }
 }
@@ -257,6 +272,11 @@ bool Node::touches_model() const {
   return rounds.applies_delayed || rounds.starts != RoundType::none || context_.method.schedule->wants_drift;
 }
 
+bool Node::reads_update() const {
+  return touches_model() || gradients_.is_global() || context_.config.push_sum ||
+         context_.method.correction != Correction::none;
+}
+
 void Node::open_round() {
   const Method& method = context_.method;
   const StepRounds& rounds = context_.rounds;
@@ -282,9 +302,7 @@ void Node::open_round() {
 
 void Node::open_blocking_round() {
   if (context_.rounds.starts == RoundType::none) return;
-  // A site on its own sends no compressed rounds, so its residual would be stale by the next one.
-  if (context_.method.is_time_based && context_.rounds.due == SyncAction::exact) context_.clear_residuals();
-  blocking_average_ = context_.rounds.due == SyncAction::exact ? &averaging_ : &delayed_average();
+  blocking_average_ = averages_exactly() ? &averaging_ : &delayed_average();
   context_.rounds.starts == RoundType::average ? blocking_average_->send({}) : gossip_.open();
   blocking_.mark_sent(context_.phase);
 }
@@ -315,7 +333,7 @@ void Node::finish() {
   drift_.close();
   const double weight = scalars_.next_weight();
   // The run ends with the shared model, so the steps since the last round must reach it.
-  if (shared_model().size > 0 && context_.stats.timed_steps > 0)
+  if (lookahead_ && !context_.schedule.anchor_is_stale() && context_.stats.timed_steps > 0)
     context_.schedule.delay_timing().average_pending = true;
   context_.rounds = context_.schedule.end();
   must_store_model_ = touches_model();

@@ -25,6 +25,8 @@ class Node {
   // Returns whether the parameters are only in a training script's tensors. If so, parameters() and model()
   // are empty, and chunks() gives access to them.
   [[nodiscard]] bool is_in_storage() const { return context_.config.in_storage; }
+  // Returns whether the storage also holds the method's state. chunks() then refers to the shared model.
+  [[nodiscard]] bool has_external_state() const { return context_.config.is_external; }
   [[nodiscard]] Parameters& chunks() { return context_.parameters; }
   [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   // Returns the model to train and evaluate: the parameters, divided by the mass under push-sum.
@@ -36,6 +38,12 @@ class Node {
     return context_.method.looks_ahead && !context_.schedule.anchor_is_stale() ? context_.buffers.anchor
                                                                                : Buffer{};
   }
+  // Returns the result of the last global average if the node holds it apart from the parameters, which a
+  // delay lets run ahead of it. Otherwise returns an empty buffer.
+  [[nodiscard]] Buffer delayed_model() const;
+  // Returns whether the last step has ended with the model that stands for a job of sites: a global average
+  // or, for a method that has none, the result of any round.
+  [[nodiscard]] bool has_new_shared_model() const;
   // Copy parameters() from and to the ModelStorage, if the node has both.
   void fetch_model();
   void store_model();
@@ -64,10 +72,15 @@ class Node {
   // Runs the method's inner optimizer. A training script runs its own optimizer instead.
   void step_optimizer();
   // With time-based steps, adds work that the parameters already contain. The next round sends it.
-  void add_work(const Work& work);
+  void add_work(const Work& work) { context_.add_work(work); }
+  [[nodiscard]] double batch_size() const { return context_.batch_size; }
+  // Sets the samples that a step in lockstep adds to total_samples().
+  void set_job_batch_size(double samples) { job_batch_size_ = samples; }
   [[nodiscard]] long long total_samples() const { return context_.total_samples; }
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
+  // Returns whether the node needs the result of this step's update.
+  [[nodiscard]] bool reads_update() const;
   // Follows every begin_update(). Throws Error if the parameters are no longer finite.
   void end_update();
   // Applies a delayed round that is due, then opens the parameter rounds of this step.
@@ -136,6 +149,8 @@ class Node {
 
  private:
   void begin_step();
+  void count_lockstep_samples();
+  [[nodiscard]] bool averages_exactly() const;
   [[nodiscard]] Average& delayed_average();
   [[nodiscard]] Buffer fetch_buffer() const;
   void adopt_fetched();
@@ -162,6 +177,9 @@ class Node {
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
   Average* blocking_average_ = nullptr;
   DetachedBuffer resync_model_;  // the copy of the parameters that is being averaged
+  double job_batch_size_ = context_.batch_size;
+  double ended_nodes_ = 0;    // as of the last votes
+  long averages_before_ = 0;  // when this step began
   bool in_step_ = false;
   bool must_store_model_ = false;  // the model was fetched from its storage for this step's rounds
   double waited_before_s_ = 0;     // the engine's total wait time when this step began

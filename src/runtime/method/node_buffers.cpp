@@ -53,6 +53,7 @@ std::size_t buffer_size(const Method& method, BufferKind kind, const Layout& lay
 
 void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit) {
+  if (config.is_external) return;
   const Recipe& recipe = method.recipe;
   using enum BufferKind;
   const auto visit_each = [&](const char* name, BufferKind kind, std::vector<Buffer>& list, int count) {
@@ -108,6 +109,7 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
   BufferConfig config{settings.graph.stochasticity() == Stochasticity::columns,
                       storage != nullptr && engine.sends_copies(), engine.is_elastic()};
   if (storage == nullptr) return config;
+  config.is_external = storage->runs_passes();
   config.owns_memory = engine.sends_copies();
   config.in_storage = can_work_in_storage(method, config);
   const bool measures_from_anchor = config.in_storage && has_anchor(method);
@@ -118,7 +120,7 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
 }
 
 bool exchanges_gradients(const Method& method) {
-  if (method.is_time_based) return false;
+  if (method.is_time_based()) return false;
   return method.all_reduces_gradients() || method.schedule->averages_gradients ||
          method.recipe.group_size > 1;
 }
@@ -143,6 +145,11 @@ StateVector state_vector(const Archive& archive, const Ops& ops, Buffer buffer) 
 
 void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, Buffer buffer) {
   archive.vector(name, state_vector(archive, ops, buffer));
+}
+
+DetachedBuffer allocate_detached(const Ops& ops, std::size_t size) {
+  const std::shared_ptr<std::byte> memory = ops.allocate(size * sizeof(float));
+  return {{reinterpret_cast<float*>(memory.get()), size}, memory};
 }
 
 Buffer NodeBuffers::allocate_owned(const Ops& ops, std::size_t size) {

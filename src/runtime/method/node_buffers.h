@@ -19,6 +19,7 @@ struct BufferConfig {
   bool in_storage = false;  // the parameters are only in a training script's tensors; see Parameters
   bool keeps_reference = false;  // see NodeBuffers::reference
   bool owns_memory = false;      // the buffers need not come from the engine, so they can outlive it
+  bool is_external = false;      // the storage holds the anchor and the residual
 };
 
 struct NodeBuffers {
@@ -58,6 +59,7 @@ struct DetachedBuffer {
   Buffer buffer;
   std::shared_ptr<std::byte> memory;
 };
+DetachedBuffer allocate_detached(const Ops& ops, std::size_t size);
 using DetachedBuffers = std::map<std::string, DetachedBuffer>;
 
 // Determines how checkpoints and membership changes treat a buffer.

@@ -32,14 +32,24 @@ StepKeys NodeContext::keys(Channel channel, long step) const {
   return {step, key(static_cast<std::uint64_t>(engine.rank())), key(shared)};
 }
 
-void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent) const {
+double NodeContext::clamped_lr(long step) const {
+  const double rate = step < 0 ? 0 : method.lr(step, horizon);
+  return rate > 0 ? std::max(rate, 1e-3 * peak_lr) : 0;
+}
+
+void NodeContext::add_work(const Work& work) {
+  stats.samples += work.samples;
+  stats.optimizer_steps += work.steps;
+  stats.lr_sum += work.lr_sum;
+  stats.overhead_s += work.overhead_s;
+}
+
+void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent, std::optional<double> inner_lr) const {
   const Buffer anchor = chunk.of(buffers.anchor);
   thread_local std::vector<Buffer> state;
   state.clear();
   for (const Buffer& buffer : buffers.outer) state.push_back(chunk.of(buffer));
-  // The outer optimizer may divide by the inner learning rate, so a vanishing one is clamped.
-  const double inner_lr = lr() > 0 ? std::max(lr(), 1e-3 * peak_lr) : 0;
-  method.outer->step(ops, {anchor, average, state, inner_lr, sent});
+  method.outer->step(ops, {anchor, average, state, inner_lr.value_or(clamped_lr(batch.step)), sent});
   if (!ops.all_finite(anchor)) {
     fail("node {}: the parameters are not finite after `outer` at step {}; lower its learning rate",
          engine.rank(), batch.step);
@@ -48,11 +58,16 @@ void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent) const {
 }
 
 bool NodeContext::accepts_update(double squared_norm, Buffer before) {
+  const auto model_squared = [&] { return ops.dot(before, before); };
+  return accepts_update({squared_norm, std::cref(model_squared)});
+}
+
+bool NodeContext::accepts_update(const UpdateNorm& norm) {
   if (storage == nullptr || !storage->checks_updates()) {
-    if (!std::isfinite(squared_norm)) fail_not_finite("the parameters are");
+    if (!std::isfinite(norm.squared)) fail_not_finite("the parameters are");
     return true;
   }
-  update_rejected = !storage->accepts_update({squared_norm, [&] { return ops.dot(before, before); }});
+  update_rejected = !storage->accepts_update(norm);
   if (update_rejected) stats.samples = 0;
   return !update_rejected;
 }

@@ -1,6 +1,8 @@
 // The configuration and state that the rounds of one node share.
 #pragma once
 
+#include <optional>
+
 #include "method/parameters.h"
 #include "method/round.h"
 #include "method/round_schedule.h"
@@ -14,21 +16,26 @@ struct PeriodStats {
   double computed_s = 0, timed_steps = 0, waited_s = 0;
   double lr_sum = 0;
   long optimizer_steps = 0;  // if steps are time-based
+  double overhead_s = 0;     // likewise
 };
 
 struct NodeContext {
   NodeContext(const NodeSettings& settings, Engine& node_engine);
 
   [[nodiscard]] double lr() const { return method.lr(batch.step, horizon); }
+  // The outer optimizer may divide by the inner learning rate, so a vanishing one is clamped.
+  [[nodiscard]] double clamped_lr(long step) const;
+  void add_work(const Work& work);
   [[nodiscard]] Group all_nodes() const { return {0, 1, engine.size()}; }
   // Returns the random keys of a compressor, which differ for every step, channel and node.
   [[nodiscard]] StepKeys keys(Channel channel, long step) const;
   void for_each_buffer(const BufferVisitor& visit) { visit_buffers(method, config, buffers, visit); }
   // Steps the outer optimizer on one chunk. The new model replaces both the anchor and `average`.
-  void step_outer(Chunk chunk, Buffer average, Buffer sent = {}) const;
+  void step_outer(Chunk chunk, Buffer average, Buffer sent = {}, std::optional<double> inner_lr = {}) const;
   // Returns whether an update that started from `before` may be sent, and sets `update_rejected`. Unless the
   // storage checks updates, throws Error if the norm is not finite.
   bool accepts_update(double squared_norm, Buffer before);
+  bool accepts_update(const UpdateNorm& norm);
   void reset_inner_state();
   void clear_residuals() const;
   // Resets the public copies of CHOCO-SGD to a model that all nodes hold.
@@ -71,7 +78,7 @@ struct NodeContext {
   long dropped_steps = 0;     // steps skipped because a gradient was not finite
   long inner_start_step = 0;  // the step at which the inner optimizer's state was last reset
   long global_rounds = 0;     // completed rounds that involved all nodes
-  long long total_samples;    // of all nodes in the applied rounds, if steps are time-based
+  long long total_samples;    // of all nodes in the applied rounds or, in lockstep, steps of sites
   long back_offs = 0;         // of UpdateScale, since this node started
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far

@@ -66,6 +66,9 @@ class ModelStorage {
   [[nodiscard]] virtual int threads() const { return 1; }
   // Waits for the work that the script has queued on a device.
   virtual void synchronize() {}
+  // Returns whether the storage holds the state of lookahead rounds; see tacit_storage.run_pass.
+  [[nodiscard]] virtual bool runs_passes() const { return false; }
+  virtual void run_pass(tacit_pass& /*pass*/) {}
   // Sums values over all shards of a sharded model, so that the shards' nodes make the same decisions.
   virtual void sum_over_shards(std::span<double> /*numbers*/) {}
   // Reports whether the gradients of all nodes were finite, after a gradient all-reduce over all nodes.

@@ -3,14 +3,6 @@
 #include "method/node.h"
 
 namespace tacit {
-namespace {
-
-DetachedBuffer allocate(const Ops& ops, std::size_t size) {
-  const std::shared_ptr<std::byte> memory = ops.allocate(size * sizeof(float));
-  return {{reinterpret_cast<float*>(memory.get()), size}, memory};
-}
-
-}  // namespace
 
 void Node::serialize(Archive& archive) {
   if (lookahead_) lookahead_->wait_for_encoder();
@@ -111,7 +103,7 @@ DetachedBuffers Node::detach_buffers() {
     const auto owner = std::ranges::find(owned, reinterpret_cast<std::byte*>(buffer.data),
                                          [](const auto& memory) { return memory.get(); });
     detached[name] =
-        owner != owned.end() ? DetachedBuffer{buffer, *owner} : allocate(context_.ops, buffer.size);
+        owner != owned.end() ? DetachedBuffer{buffer, *owner} : allocate_detached(context_.ops, buffer.size);
     if (owner == owned.end()) context_.ops.copy(buffer, detached[name].buffer);
   });
   return detached;
@@ -132,7 +124,7 @@ void Node::serialize_local(Archive& archive) {
   archive.scalar("dropped_steps", context_.dropped_steps);
   archive.scalar("global_rounds", context_.global_rounds);
   if (lookahead_) lookahead_->serialize_local(archive);
-  if (!context_.method.is_time_based) return;
+  if (!context_.method.is_time_based()) return;
   archive.scalar("samples", context_.stats.samples);
   archive.scalar("optimizer_steps", context_.stats.optimizer_steps);
   archive.scalar("lr_sum", context_.stats.lr_sum);
@@ -148,9 +140,14 @@ std::uint32_t Node::shared_checksum() {
     if (is_resynchronized(kind)) add(buffer);
   });
   if (context_.buffers.anchor.size > 0 || !is_in_storage()) return sum;
-  const DetachedBuffer copy = allocate(context_.ops, context_.layout.size());
-  read_stored_model(copy.buffer);
-  add(copy.buffer);
+  const std::size_t size = context_.layout.size();
+  const DetachedBuffer copy =
+      allocate_detached(context_.ops, std::min(size, context_.parameters.max_chunk_size()));
+  for (std::size_t first = 0; first < size; first += copy.buffer.size) {
+    const Buffer piece = copy.buffer.slice(0, std::min(copy.buffer.size, size - first));
+    context_.storage->fetch(Role::parameters, first, piece);
+    add(piece);
+  }
   return sum;
 }
 
@@ -159,10 +156,11 @@ std::uint32_t Node::shared_checksum() {
 std::vector<Buffer> Node::resync_buffers() {
   const NodeBuffers& own = context_.buffers;
   std::vector<Buffer> buffers;
+  if (has_external_state()) return buffers;
   if (lookahead_ || is_in_storage()) {
     const Buffer idle = lookahead_ ? own.anchor : own.received;
     const std::size_t size = context_.layout.size();
-    resync_model_ = idle.size == size ? DetachedBuffer{idle, nullptr} : allocate(context_.ops, size);
+    resync_model_ = idle.size == size ? DetachedBuffer{idle, nullptr} : allocate_detached(context_.ops, size);
     buffers.push_back(resync_model_.buffer);
     is_in_storage() ? read_stored_model(buffers.back()) : context_.ops.copy(own.x, buffers.back());
   }
@@ -177,9 +175,10 @@ std::vector<Buffer> Node::resync_buffers() {
 void Node::finish_resync(long rounds) {
   if (const DetachedBuffer mean = std::exchange(resync_model_, {}); mean.buffer.size > 0)
     context_.parameters.assign(mean.buffer);
+  if (has_external_state()) lookahead_->replace_model();
   if (context_.global_rounds != rounds) {
     context_.clear_residuals();
-    if (context_.method.is_time_based) context_.stats = {};
+    if (context_.method.is_time_based()) context_.stats = {};
   }
   context_.global_rounds = rounds + 1;
 }

@@ -309,6 +309,22 @@ void SparseAllReduce::add_mean(std::size_t chunk, Buffer sum) const {
   }
 }
 
+SparseAllReduce::Terms SparseAllReduce::own_terms(const OwnMessage& message, float weight) {
+  Terms terms;
+  for (std::size_t k = 0; k < message.slices.size(); ++k)
+    message.slices[k].reader().append_terms(message.partition->slices[k].offset, weight, terms);
+  return terms;
+}
+
+SparseAllReduce::Terms SparseAllReduce::mean_terms() const {
+  Terms terms;
+  for (std::size_t k = 0; k < summands_.size(); ++k) {
+    const std::size_t first = sent_.slicing == Slicing::none ? 0 : sent_.partition->slices[k].offset;
+    if (summands_[k].weight > 0) summands_[k].message.append_terms(first, summands_[k].weight, terms);
+  }
+  return terms;
+}
+
 void SparseAllReduce::release() {
   summands_.clear();
   loaded_.clear();

@@ -60,6 +60,12 @@ class SparseAllReduce {
   void add_mean(std::size_t chunk, Buffer sum) const;
   void release();
 
+  // Describe what add_next(), add_sent() and add_mean() add, for a pass that runs elsewhere.
+  using Terms = std::vector<tacit_sparse_term>;
+  [[nodiscard]] Terms next_terms(float weight) const { return own_terms(next_, weight); }
+  [[nodiscard]] Terms sent_terms(float weight) const { return own_terms(sent_, weight); }
+  [[nodiscard]] Terms mean_terms() const;
+
   // Drops the updates that this node holds for its slice.
   void clear_residual();
   void serialize(Archive& archive);
@@ -99,6 +105,7 @@ class SparseAllReduce {
   [[nodiscard]] std::size_t rank() const { return static_cast<std::size_t>(node_.engine.rank()); }
   [[nodiscard]] codec::sparse::Setting setting(std::size_t elements, double bits) const;
   void add_own(const OwnMessage& message, std::size_t chunk, float weight, Buffer sum) const;
+  [[nodiscard]] static Terms own_terms(const OwnMessage& message, float weight);
   void begin_slices(Bytes& out);
   void encode_mean(const codec::sparse::MessageWriter& out);
   void commit(long step, std::span<double> scalars, double weight);

@@ -20,9 +20,15 @@ void UpdateScale::Sampler::read(const Ops& ops, std::size_t first, Buffer change
     const std::size_t begin = std::max(first, starts_[k]);
     const std::size_t end = std::min(first + change.size, starts_[k] + length_);
     if (begin >= end) continue;
-    const Vec values = std::span(values_[k]).subspan(begin - starts_[k], end - begin);
+    const Vec values = std::span(values_).subspan(k * length_ + begin - starts_[k], end - begin);
     ops.read(change.slice(begin - first, values.size()), values);
   }
+}
+
+std::vector<std::size_t> UpdateScale::Sampler::indices() const {
+  std::vector<std::size_t> all(projections * length_);
+  for (std::size_t i = 0; i < all.size(); ++i) all[i] = starts_[i / length_] + i % length_;
+  return all;
 }
 
 std::array<double, UpdateScale::projections> UpdateScale::Sampler::project() const {
@@ -30,7 +36,7 @@ std::array<double, UpdateScale::projections> UpdateScale::Sampler::project() con
   for (std::size_t k = 0; k < projections; ++k) {
     const std::uint64_t signs = key_.bits(2 * k + 1);
     for (std::size_t i = 0; i < length_; ++i)
-      sums[k] += (signs >> i & 1) != 0 ? values_[k][i] : -values_[k][i];
+      sums[k] += (signs >> i & 1) != 0 ? values_[k * length_ + i] : -values_[k * length_ + i];
   }
   return sums;
 }

@@ -2,6 +2,7 @@
 
 #include <array>
 #include <span>
+#include <vector>
 
 #include "base/archive.h"
 #include "base/key.h"
@@ -37,6 +38,9 @@ class UpdateScale {
     // Reads the change of the chunk that starts at element `first`. Different chunks may be read
     // concurrently.
     void read(const Ops& ops, std::size_t first, Buffer change);
+    // For a caller that reads the change itself: the elements to read, and the place for their values.
+    [[nodiscard]] std::vector<std::size_t> indices() const;
+    [[nodiscard]] float* values() { return values_.data(); }
     [[nodiscard]] std::array<double, projections> project() const;
 
    private:
@@ -45,7 +49,7 @@ class UpdateScale {
     const Key key_;
     const std::size_t length_;
     std::array<std::size_t, projections> starts_{};
-    std::array<std::array<float, max_length>, projections> values_{};
+    std::array<float, max_length * projections> values_{};
   };
   // Writes this node's scalars. `lr_sum` is the sum of the learning rates of the update's steps.
   static void write_scalars(const Update& update, double lr_sum, std::span<double> out);

@@ -107,6 +107,11 @@ void CollectiveMonitor::set_blocked(bool blocked) {
   is_blocked_ = blocked;
 }
 
+void CollectiveMonitor::keep_alive() {
+  const std::lock_guard lock(mutex_);
+  publish();
+}
+
 void CollectiveMonitor::watch(const std::stop_token& stop) {
   std::condition_variable_any timer;
   std::unique_lock lock(mutex_);

@@ -48,6 +48,8 @@ class CollectiveMonitor {
   // Records whether the script is blocked in the library. Only then does a watchdog thread check on the other
   // ranks; clearing the flag waits for a running check.
   void set_blocked(bool blocked);
+  // Publishes the unchanged position, which shows that this rank is not stuck.
+  void keep_alive();
 
  private:
   enum class Kind : unsigned char { start, call, end };

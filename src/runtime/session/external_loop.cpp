@@ -84,12 +84,24 @@ bool ExternalLoop::end_step() {
 
 void ExternalLoop::report_work(const Work& work, double step_s) {
   if (failure_) std::rethrow_exception(failure_);
-  if (!method_.is_time_based || stage_ == Stage::ended)
-    fail<ErrorKind::call_order>("work can be reported only by a site whose run has not ended");
+  if (!method_.is_time_based() || stage_ == Stage::ended)
+    fail<ErrorKind::call_order>("work can be reported only by a running site that is not in lockstep");
   if (work.steps < 0 || work.samples < work.steps || !(work.overhead_s >= 0) || !(step_s > 0))
     fail<ErrorKind::invalid_argument>("work needs a positive step time, and at least one sample per step");
   step_s_ = step_s;
   synchronizer_->node().add_work(work);
+}
+
+void ExternalLoop::poll() {
+  if (failure_) std::rethrow_exception(failure_);
+  if (!method_.connects_sites() || stage_ != Stage::between_steps)
+    fail<ErrorKind::call_order>("only a site can poll, between steps");
+  was_restored_ = was_replaced_ = false;
+  const auto check_membership = [this] {
+    collectives_.keep_alive();
+    engine_->begin_compute();
+  };
+  if (!try_on_engine(check_membership)) run_until_script();
 }
 
 const Summary& ExternalLoop::end() {
@@ -184,7 +196,7 @@ void ExternalLoop::prepare_batch() {
   step_ = synchronizer_->step();
   if (!agrees_on_averages_) agree_on_averages();
   // The steps of a site are not those of its script, so it has nothing to catch up with.
-  if (state_loaded_ || method_.is_time_based) script_step_ = step_;
+  if (state_loaded_ || method_.connects_sites()) script_step_ = step_;
   state_loaded_ = false;
   total_samples_ = synchronizer_->node().total_samples();
   if (synchronizer_->take_model_replacement()) was_replaced_ = true;
@@ -293,7 +305,7 @@ void ExternalLoop::connect(Engine& engine) {
   engine_ = &engine;
   storage_.connect(engine);
   needs_repair_ = step_counted_ = false;
-  agrees_on_averages_ = backend_.generation() == 1 || method_.is_time_based;
+  agrees_on_averages_ = backend_.generation() == 1 || method_.connects_sites();
   own_model_.reset();
   joined_model_.reset();
   replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());
@@ -357,8 +369,8 @@ bool ExternalLoop::accepts_update(const UpdateNorm& norm) {
     return false;
   }
   constexpr long patience = 32;  // steps
-  const bool trains =
-      !method_.is_time_based && !out_of_data_ && batch_.usable && batch_.lr > 0 && backend_.generation() == 1;
+  const bool trains = !method_.connects_sites() && !out_of_data_ && batch_.usable && batch_.lr > 0 &&
+                      backend_.generation() == 1;
   if (trains && batches_ >= patience && !guard_->has_seen_update() &&
       !std::exchange(warned_of_no_updates_, true)) {
     warn(fmt::format(

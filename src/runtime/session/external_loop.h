@@ -86,9 +86,14 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // On a site, reports work that has been added to the parameters, and how long the following steps will
   // take.
   void report_work(const Work& work, double step_s);
+  // On a site, between steps: handles any membership change.
+  void poll();
+  [[nodiscard]] bool has_new_shared_model() const {
+    return stage_ == Stage::between_steps && synchronizer_ && synchronizer_->node().has_new_shared_model();
+  }
   // Returns whether the current step has a round. A site must then add its work before `end_step`.
   [[nodiscard]] bool has_round() const {
-    return stage_ == Stage::updating && synchronizer_->node().touches_model();
+    return stage_ == Stage::updating && synchronizer_->node().reads_update();
   }
   // Returns the samples of all sites that the shared model has been trained on.
   [[nodiscard]] long long total_samples() const {
@@ -171,6 +176,10 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void put(TensorList tensors, std::size_t first, Buffer from) override;
   Buffer view(std::size_t first, std::size_t count) override;
   bool is_direct() const override { return storage_.is_direct(); }
+  bool runs_passes() const override {
+    return method_.is_time_based() && method_.looks_ahead && storage_.runs_passes();
+  }
+  void run_pass(tacit_pass& pass) override { storage_.run_pass(pass); }
   void synchronize() override { storage_.synchronize(); }
   int threads() const override { return settings_.threads; }
   DType format(std::size_t tensor) const override { return storage_.format(tensor); }

@@ -63,29 +63,12 @@ void resolve_length(RunOptions& options, const RunConfig& run) {
   const bool needs_length =
       run.method.schedule->depends_on_run_length({0, run.model.steps_per_epoch, run.backend.nodes()});
   // Sites with different batch sizes have different lengths, so they must agree only if that matters.
-  if (options.steps > 0 && (needs_length || !run.method.is_time_based)) return;
+  if (options.steps > 0 && (needs_length || !run.method.connects_sites())) return;
   if (needs_length)
     fail("steps: {} needs the total number of steps; pass steps=...", print(run.method.recipe.schedule));
   options.endless = true;
   options.steps = unbounded_steps;
   if (options.log_every == 0) options.log_every = default_log_every;
-}
-
-// Sites save and evaluate at different times, so every round must leave the shared model on all of them.
-void check_method_for_sites(const Method& method) {
-  const Recipe& recipe = method.recipe;
-  const Schedule& schedule = *method.schedule;
-  const bool blocks =
-      recipe.delay == 0 && !is_streaming(recipe) && !schedule.is_adaptive && !schedule.averages_gradients;
-  const bool averages_only = schedule.averages_parameters && !method.all_reduces_gradients() &&
-                             !method.gossips() && recipe.group_size == 1 &&
-                             method.correction == Correction::none &&
-                             method.optimizer_state == OptimizerStatePolicy::keep;
-  if (!averages_only || !(blocks || schedule.adapts_to_link))
-    fail(
-        "sites support auto, and methods that only average whole models with a fixed period and no delay, "
-        "such as "
-        "local, diloco and sparseloco");
 }
 
 }  // namespace
@@ -115,7 +98,7 @@ void ExternalLoop::on_start(const RunInfo& info) {
 }
 
 void ExternalLoop::on_membership_change(const MembershipChange& change) {
-  if (!method_.is_time_based) return warn(describe(change));
+  if (!method_.connects_sites()) return warn(describe(change));
   const std::size_t sites = change.members.size();
   warn(fmt::format("{}; continuing with {} site{}", change.reason, sites, sites == 1 ? "" : "s"));
 }
@@ -138,8 +121,7 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
       member_(backend.first_rank()) {
   if (method_.lr_scale != LrScale::none)
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
-  method_.is_time_based = backend_.connects_sites();
-  if (method_.is_time_based) check_method_for_sites(method_);
+  if (backend_.connects_sites()) method_.connect_sites();
   exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters;
   wants_gradients_ = exchanges_gradients(method_) || method_.correction == Correction::tracking;
   shares_gradients_only_ = exchanges_gradients(method_) && !exchanges_models_;
@@ -155,7 +137,7 @@ ExternalLoop::~ExternalLoop() {
   try {
     if (stage_ == Stage::round_started) run_until_script();  // the other ranks need this step's round
     if (stage_ == Stage::ended) return;
-    if (method_.is_time_based) backend_.interrupt("it has left the job");  // which is not a failure
+    if (method_.connects_sites()) backend_.interrupt("it has left the job");  // which is not a failure
     try_on_engine([this] { throw Error(exited_early()); });
   } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the other ranks have been notified
   }
@@ -165,7 +147,7 @@ void ExternalLoop::start_run() {
   if (!backend_.is_joining()) {
     collectives_.rendezvous(config_entries(settings_));
     with_replica([this] { replica_->broadcast(0); });
-    is_first_step_ = !method_.is_time_based;
+    is_first_step_ = !method_.connects_sites();
   }
   const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
@@ -204,8 +186,14 @@ void ExternalLoop::finish_run() {
   const Summary summary = run_->finish();
   files_.reset();
   if (backend_.first_rank() > 0 || summary.stop_reason == StopReason::left) on_finish(summary);
-  if (summary.stop_reason == (config_->options.endless ? StopReason::finished : StopReason::out_of_data))
-    with_replica([this] { replica_->reconcile(final_weight_); });
+  if (summary.stop_reason != (config_->options.endless ? StopReason::finished : StopReason::out_of_data))
+    return;
+  with_replica([this] {
+    replica_->reconcile(final_weight_);
+    if (method_.pacing != Pacing::lockstep) return;
+    for (const auto& [samples] : replica_->all_gather(std::array{static_cast<double>(total_samples_)}))
+      total_samples_ = std::max(total_samples_, std::llround(samples));  // a site stops counting when it ends
+  });
 }
 
 // Runs `body` before or after the run, with `replica_` on a separate engine.
@@ -423,7 +411,7 @@ void ExternalLoop::average() {
     const bool is_skipped = is_behind() || script_averages_ < averages_;
     // With a shared model, only running statistics differ between ranks.
     const bool communicates =
-        !is_skipped && !method_.is_time_based && (!method_.looks_ahead || settings_.statistics.size() > 0);
+        !is_skipped && !method_.connects_sites() && (!method_.looks_ahead || settings_.statistics.size() > 0);
     if (communicates) expect_all_ranks("averaged()");
     Node& node = synchronizer_->node();
     const Replica::Snapshot own = own_model_ ? *own_model_ : replica_->snapshot(node.spare_buffer());
@@ -445,12 +433,12 @@ void ExternalLoop::average() {
 }
 
 void ExternalLoop::copy_shared_model(Buffer to) {
-  if (!method_.is_time_based) fail<ErrorKind::call_order>("only a site can copy the shared model");
+  if (!method_.connects_sites()) fail<ErrorKind::call_order>("only a site can copy the shared model");
   if (to.size != settings_.layout.size())
     fail<ErrorKind::invalid_argument>("the model has {} parameters, not {}", settings_.layout.size(),
                                       to.size);
   call_between_steps("copy the shared model", [&] {
-    const Buffer shared = synchronizer_->node().shared_model();
+    const Buffer shared = synchronizer_->node().delayed_model();
     shared.size > 0 ? engine_->ops().copy(shared, to) : storage_.fetch(Role::parameters, 0, to);
   });
 }

@@ -162,7 +162,7 @@ void Measurement::receive(const Consumer& consume) {
   time_s_ = request_.last_arrival_s();
   request_.wait_sent();
   if (node_.is_in_storage()) {
-    squared_distance_ = average_in_pieces(consume);
+    squared_distance_ = node_.has_external_state() ? 0 : average_in_pieces(consume);
   } else {
     squared_distance_ = ops_.squared_distance(node_.model(), average_);
     if (consume) consume(on_host(ops_, average_, staged_));

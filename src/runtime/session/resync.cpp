@@ -37,6 +37,7 @@ class ScalarArchive final : public Archive {
 
 constexpr std::size_t max_common_scalars = 64;                  // schedules need about a dozen
 constexpr std::size_t max_segment_size = std::size_t{1} << 23;  // bounds the engine's scratch memory
+constexpr std::size_t max_streamed_size = std::size_t{1} << 22;
 
 }  // namespace
 
@@ -65,10 +66,11 @@ bool Resync::next(long step) {
         .completed_generation = static_cast<double>(state.log->completed),
         .last = state.last,
         .previous = state.previous};
-    if (method_.is_time_based) {
+    if (method_.connects_sites()) {
       own_.has_model = 1;
       own_.samples = static_cast<double>(node_.total_samples());
       own_.joined = state.joined ? 1 : 0;
+      own_.batch_size = node_.batch_size();
       own_.checksum = node_.shared_checksum();
     }
     report_scalars_.resize(std::span(reports_).size_bytes() / sizeof(double));
@@ -99,11 +101,14 @@ void Resync::read_reports() {
     fail<ErrorKind::peer_lost>("all sites that held the job's model left before this site had received it");
   bool models_agree = method_.recipe.group_size == 1;
   const Report* leader = nullptr;
+  double job_batch_size = 0;
   for (const Report& report : reports_) {
-    const bool is_same = report.checksum == newest_->checksum && report.samples == newest_->samples;
-    models_agree = models_agree && (method_.is_time_based ? is_same : is_up_to_date(report));
+    job_batch_size += report.batch_size;
+    const bool is_same = report.checksum == newest_->checksum;
+    models_agree = models_agree && (method_.connects_sites() ? is_same : is_up_to_date(report));
     if (is_up_to_date(report) && (leader == nullptr || report.step > leader->step)) leader = &report;
   }
+  node_.set_job_batch_size(job_batch_size);
   if (local_.state.last.generation == interrupted_generation) local_.state.previous = local_.state.last;
   if (local_.on_reported) local_.on_reported(make_record(interrupted_generation, leader->step));
   if (leader == &own_) {
@@ -111,6 +116,8 @@ void Resync::read_reports() {
     local_.common(all);
   }
   if (models_agree) return;
+  if (node_.has_external_state())
+    segment_ = allocate_detached(engine_.ops(), std::min(max_streamed_size, node_.chunks().all().size));
   for (const Buffer& buffer : node_.resync_buffers()) {
     for (std::size_t first = 0; first < buffer.size; first += max_segment_size)
       to_average_.push_back(buffer.slice(first, std::min(max_segment_size, buffer.size - first)));
@@ -132,10 +139,28 @@ bool Resync::average(std::size_t index) {
     post(to_average_[index], {}, is_up_to_date(own_) ? 1.0 : 0.0);
     return true;
   }
+  if (segment_.memory && stream_model(index - to_average_.size())) return true;
   if (model_buffers_.size > 0) engine_.ops().read(model_buffers_, local_.model_buffers);
-  if (!to_average_.empty() || method_.is_time_based) node_.finish_resync(std::lround(newest_->global_rounds));
+  if (!to_average_.empty() || method_.connects_sites())
+    node_.finish_resync(std::lround(newest_->global_rounds));
   if (newest_->joined != 0 && newest_->samples > own_.samples) local_.state.is_replaced = true;
   return false;
+}
+
+// Stores the previous segment of the newest shared model and starts the next. Returns false once all are
+// done.
+bool Resync::stream_model(std::size_t index) {
+  Parameters& parameters = node_.chunks();
+  const std::size_t size = parameters.all().size, step = segment_.buffer.size, first = index * step;
+  const auto segment_at = [&](std::size_t offset) {
+    return segment_.buffer.slice(0, std::min(step, size - offset));
+  };
+  if (index > 0 && own_.checksum != newest_->checksum)
+    parameters.store(first - step, segment_at(first - step));
+  if (first >= size) return false;
+  if (&own_ == newest_) parameters.fetch(first, segment_at(first));
+  post(segment_at(first), {}, &own_ == newest_ ? 1 : 0);
+  return true;
 }
 
 // The record includes the changes of generations that no rank has completed.

@@ -64,7 +64,7 @@ class Resync {
   // What each rank sends in the first round.
   struct Report {
     double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
-    double samples = 0, joined = 0, checksum = 0;  // with time-based steps
+    double samples = 0, joined = 0, checksum = 0, batch_size = 0;  // of sites
     MemberState::Interruption last, previous;
   };
 
@@ -79,6 +79,7 @@ class Resync {
   void read_reports();
   [[nodiscard]] MembershipChange make_record(double interrupted_generation, double step) const;
   bool average(std::size_t index);
+  bool stream_model(std::size_t index);
 
   const Method& method_;
   Node& node_;
@@ -89,6 +90,7 @@ class Resync {
   std::vector<double> report_scalars_, common_scalars_;  // all-reduce buffers
   const Report* newest_ = nullptr;                       // of the highest precedence
   std::vector<Buffer> to_average_;                       // averaged one at a time
+  DetachedBuffer segment_;                               // of a shared model that is streamed
   Buffer model_buffers_;
   std::size_t round_ = 0;
   Request request_;

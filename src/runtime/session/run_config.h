@@ -82,7 +82,7 @@ struct RunConfig {
   // Collective: connects the processes. Throws Error if their configurations differ.
   void rendezvous() const;
   [[nodiscard]] Horizon horizon() const {
-    return {options.steps, model.steps_per_epoch, backend.nodes(), 0, method.is_time_based};
+    return {options.steps, model.steps_per_epoch, backend.nodes(), 0, method.is_time_based()};
   }
 
   const Method& method;

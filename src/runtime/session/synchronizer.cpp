@@ -141,7 +141,7 @@ void Synchronizer::record_phase_time() {
 
 void Synchronizer::begin_batch() {
   step_start_s_ = phase_start_.time_s;
-  if (task_ == nullptr && !run_.method.is_time_based) compare_batch_times();
+  if (task_ == nullptr && !run_.method.connects_sites()) compare_batch_times();
   batch_start_s_ = engine_.now();
   waited_before_batch_s_ = engine_.traffic().waited_s;
   engine_.begin_compute();
@@ -152,11 +152,12 @@ void Synchronizer::submit_batch(const BatchResult& result) {
   if (!result.out_of_data && result.has_loss) measurement_.add_loss(result.loss);
   engine_.end_compute(step_);
   Batch batch{step_, result.loss, result.out_of_data, engine_.now() - batch_start_s_};
-  if (run_.method.is_time_based) {
+  if (run_.method.is_time_based()) {
     batch.computed_s = result.step_s;
   } else if (task_ == nullptr) {
     batch.computed_s -= engine_.traffic().waited_s - waited_before_batch_s_;  // the script's collective calls
-    batch_times_s_.push_back(result.out_of_data ? unknown : batch.computed_s);
+    if (!run_.method.connects_sites())
+      batch_times_s_.push_back(result.out_of_data ? unknown : batch.computed_s);
   }
   if (stop_.raised()) {  // checked as late as possible, since other ranks may get the same signal
     node_.vote_stop();

@@ -36,6 +36,8 @@ class Storage:
         on_device: Whether the session computes on the tensors' device.
     """
 
+    run_pass: Callable[..., None] | None = None
+
     def __init__(self, tensor_of: Callable[[Buffer], torch.Tensor], mesh: DeviceMesh | None = None, *,
                  on_device: bool = False) -> None:
         self._tensor_of, self._mesh, self._on_device = tensor_of, mesh, on_device
@@ -109,7 +111,7 @@ class Stream:
             current.wait_stream(self.stream)
 
 
-def _callback_context(stream: Stream | None) -> contextlib.AbstractContextManager[object]:
+def callback_context(stream: Stream | None) -> contextlib.AbstractContextManager[object]:
     """Return the context of a callback. A buffer allocated in inference mode could not be updated in later steps."""
     stack = contextlib.ExitStack()
     if torch.is_inference_mode_enabled():
@@ -153,7 +155,7 @@ class Binder:
             session._stream_context = stream.synchronized
 
         def context() -> contextlib.AbstractContextManager[object]:
-            return _callback_context(stream)
+            return callback_context(stream)
 
         memory = self.device or _group.Host(device)
         if group is not None:

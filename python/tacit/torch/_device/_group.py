@@ -131,11 +131,11 @@ class Device:
         result[0] = float(functools.reduce(torch.add, (a.double().mul_(b).sum() for a, b in chunks)))
 
     def encode_sparse(self, chunks: Pointer[SparseChunks], values: Pointer[Buffer]) -> None:
-        layout, message = _sparse_message(chunks[0])
+        layout, message = sparse_message(chunks[0])
         _staging.copy([message.view(-1)], [_sparse.encode(self.tensor(values[0]).view(len(message), -1), layout).view(-1)])
 
     def decode_sparse(self, chunks: Pointer[SparseChunks], weight: float, total: Pointer[Buffer]) -> None:
-        layout, message = _sparse_message(chunks[0])
+        layout, message = sparse_message(chunks[0])
         uploaded = torch.empty_like(message, device=self.device)
         _staging.copy([uploaded.view(-1)], [message.view(-1)])
         _sparse.decode(uploaded, layout, weight, self.tensor(total[0]).view(len(message), -1))
@@ -160,7 +160,7 @@ def _combine(target: torch.Tensor, terms: list[tuple[float, torch.Tensor]]) -> N
         target.copy_(total)
 
 
-def _sparse_message(chunks: SparseChunks) -> tuple[_sparse.Format, torch.Tensor]:
+def sparse_message(chunks: SparseChunks) -> tuple[_sparse.Format, torch.Tensor]:
     """Return the layout of the chunks, and their bytes in host memory with one row each."""
     layout = _sparse.Format(chunks.size, chunks.entries, chunks.fallback_entries, chunks.levels, chunks.bits, chunks.chunk_bytes)
     return layout, host_bytes(chunks.data, chunks.count * chunks.chunk_bytes).view(chunks.count, -1)
@@ -193,6 +193,14 @@ def _transfer_device(group: dist.ProcessGroup, preferred: torch.device) -> torch
     if preferred.type in types or "cuda" not in types:
         return preferred
     return torch.device("cuda", torch.cuda.current_device())
+
+
+def close_gloo_connections(group: dist.ProcessGroup) -> None:
+    """Gloo ignores abort(), but closes all connections when a receive times out. The tag selects the network interface."""
+    for peer in set(range(group.size())) - {group.rank()}:
+        for tag in _UNUSED_TAGS:
+            with contextlib.suppress(RuntimeError):
+                group.recv([torch.empty(1, device="cpu")], peer, tag).wait(datetime.timedelta(milliseconds=1))
 
 
 _session_counts: weakref.WeakKeyDictionary[dist.ProcessGroup, int] = weakref.WeakKeyDictionary()
@@ -263,7 +271,7 @@ class Network:
     def abort(self) -> None:
         """Fail all pending messages of the group, which cannot be used afterwards."""
         with contextlib.suppress(RuntimeError):  # the group may have been destroyed
-            self._close_connections()
+            close_gloo_connections(self._group) if self._staging.type == "cpu" else self._group.abort()
 
     def on_end(self) -> None:
         """Let a later session use a group from `default_group`."""
@@ -316,16 +324,6 @@ class Network:
                 stream.synchronize()
 
         self._transfers[tag] = self._threads.submit(complete)
-
-    def _close_connections(self) -> None:
-        if self._staging.type != "cpu":
-            self._group.abort()
-            return
-        # Gloo ignores abort(), but closes all connections when a receive times out. The tag selects the network interface.
-        peer = (self._rank + 1) % len(self._ranks)
-        for tag in _UNUSED_TAGS if len(self._ranks) > 1 else ():
-            with contextlib.suppress(RuntimeError):
-                self._group.recv([torch.empty(1, device="cpu")], peer, tag).wait(datetime.timedelta(milliseconds=1))
 
     @functools.cached_property
     def _store(self) -> torch._C._distributed_c10d.Store:

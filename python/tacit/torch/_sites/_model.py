@@ -1,67 +1,84 @@
-"""A model as the ranks of one site hold it together, replicated or sharded, and rank 0's copy of it in host memory."""
+"""A model as the ranks of one site hold it together, replicated or sharded."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from ..._errors import ConfigError
-from ..._ffi._native import Role
+from ..._errors import ConfigError, warn
+from ..._ffi._native import MethodFlag
 from .._replica import _shards
 from .._replica._checksums import checksum, saved_buffers
-from .._replica._replica import Replica, Tensors, plain_name
-from ._thread import Offer
+from .._replica._flat import PIECE, FlatView
+from .._replica._ranks import Ranks
+from .._replica._replica import Replica, plain_name
+from ._sharded import ShardedState
+from ._state import HostState, Offer, gather, scatter
 
-Saved = list[tuple[torch.Tensor, torch.Tensor]]  # tensors and their values
 
+class Snapshot:
+    """The values of tensors in host memory. Ranks divide those that they all hold, unless `ranks` is None."""
 
-class Ranks:
-    """The ranks of a site: those of the default process group, or a single process."""
+    def __init__(self, tensors: list[torch.Tensor], ranks: Ranks | None) -> None:
+        self._saved: list[tuple[torch.Tensor, int | None, torch.Tensor | None]] = []  # part, its only holder, value
+        loads = [0] * (ranks.size if ranks else 1)
+        for tensor in tensors:
+            local = _shards.local(tensor).detach()
+            if ranks is None or ranks.size == 1 or hasattr(tensor, "device_mesh") or local.numel() < PIECE // 16:
+                self._saved.append((local, None, _to_host(local)))
+                continue
+            for rows in local.chunk(-(-local.numel() // PIECE)):
+                holder = loads.index(min(loads))
+                loads[holder] += rows.nbytes
+                self._saved.append((rows, holder, _to_host(rows) if holder == ranks.rank else None))
+        self.is_collective = any(loads)
 
-    def __init__(self) -> None:
-        is_distributed = dist.is_available() and dist.is_initialized()
-        self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
-        self._group = dist.new_group(backend="gloo") if self.size > 1 else None  # it does not wait for a GPU
-
-    def broadcast(self, value: Any) -> Any:
-        """Return rank 0's value."""
-        values = [value]
-        if self.size > 1:
-            dist.broadcast_object_list(values, 0, self._group, device=torch.device("cpu"))
-        return values[0]
-
-    def agree(self, value: object) -> bool:
-        """Return whether all ranks have passed the same value."""
-        values = [value] * self.size
-        if self.size > 1:
-            dist.all_gather_object(values, value, self._group)
-        return values.count(values[0]) == self.size
+    def restore(self) -> None:
+        for target, holder, value in self._saved:
+            if value is not None:
+                target.copy_(value)
+            if holder is not None:
+                dist.broadcast(staged := target.contiguous(), holder)
+                target.copy_(staged)
 
 
 class SiteModel:
-    """Moves the trainable parameters between a site's ranks and its copy. All methods are collective.
+    """Moves the trainable parameters between a site's ranks and its state. All methods are collective.
 
     Attributes:
-        copy: By role, the tensors that the site's session synchronizes. Empty on all ranks but 0.
+        state: The site's state on this rank.
+        shapes: The shapes of the trainable parameters.
+        statistics: By role, the running statistics that the session synchronizes, in host memory.
         is_sharded: Whether any trainable parameter is a DTensor.
     """
 
-    def __init__(self, model: torch.nn.Module, replica: Replica, ranks: Ranks) -> None:
+    def __init__(self, model: torch.nn.Module, replica: Replica, ranks: Ranks, method: MethodFlag, samples: int,
+                 state_location: str | None) -> None:
         self._model, self._replica, self._parameters, self._ranks = model, replica, replica.parameters, ranks
         self._trainable_count = sum(p.requires_grad for p in model.parameters())
         _check_layout(model, ranks)
         self.is_sharded = any(hasattr(p, "device_mesh") for p in self._parameters.values())
-        self._base: Tensors = {}  # the parameters after the last exchange, in their own precision
-        for name, tensor in self._replica.weights().items():
-            whole = _gather(tensor)
-            if ranks.rank == 0:
-                self._base[name] = _to_host(whole)
-        self.copy = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
-                     for role, tensors in {Role.PARAMETERS: self._base, **replica.statistics()}.items() if ranks.rank == 0}
+        self.shapes = {name: p.shape for name, p in self._parameters.items()}
+        self.statistics = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
+                           for role, tensors in replica.statistics().items()}
+        weights = FlatView(replica.weights().values(), ranks)
+        self._device = weights.device
+        self.state: ShardedState | HostState
+        if MethodFlag.LOOKAHEAD in method and state_location in (None, "host", "device"):
+            on_device = state_location == "device" if state_location else weights.device.type != "cpu"
+            self.state = ShardedState(weights, ranks, samples, on_device)
+        elif state_location in (None, "host"):
+            self.state = HostState(weights, ranks, samples, MethodFlag.GRADIENTS in method)
+        else:
+            raise ConfigError(f"state_location must be 'host', or 'device' with tacit.Auto, got {state_location!r}")
+
+    def synchronize(self) -> None:
+        """Wait for the work that is queued on the device, so that it does not count as overhead."""
+        if self._device.type == "cuda":
+            torch.cuda.current_stream(self._device).synchronize()
 
     def frozen_checksum(self) -> str:
         """Return a hash of the frozen parameters that does not depend on how they are sharded."""
@@ -82,89 +99,78 @@ class SiteModel:
 
     @torch.no_grad()
     def exchange(self, offer: Offer) -> None:
-        """Serve an offer. Changes are relative to the stored values, so rounding to 16 bits is never sent as an update."""
+        """Serve an offer."""
         if sum(p.requires_grad for p in self._model.parameters()) > self._trainable_count:
             raise ConfigError("a parameter was added or unfrozen after the site was created, so it would not be synchronized")
         self._replica.refresh()
         _shards.reshard(self._model)
-        for name, tensor in self._replica.weights().items():
-            whole = None if offer.discards else _gather(tensor)
-            result = self._merge(name, whole, tensor.dtype, offer) if self._ranks.rank == 0 else None
-            if offer.takes or offer.discards:
-                self._scatter(result, tensor)
+        self.state.exchange(FlatView(self._replica.weights().values(), self._ranks), offer)
         self._replica.update_parameters()
         if offer.resets:
             self._replica.reset_optimizers()
-        statistics = self._statistics_with_copies()
         if offer.discards:
-            for tensor, copy in statistics:
-                self._scatter(copy, tensor)
+            self._load_statistics(self._ranks)
         self._replica.repair_statistics()
-        for tensor, copy in statistics:
-            if offer.gives and copy is not None:
-                copy.copy_(tensor)
+        for tensor, copy in self._statistics_with_copies() if offer.gives or offer.takes else ():
+            copy.copy_(tensor)
 
     @torch.no_grad()
-    def replace(self, values: Mapping[str, torch.Tensor], only_rank_0: bool, with_statistics: bool) -> Saved:
-        """Load rank 0's values, and optionally the copy's running statistics. Return this rank's previous ones, for `restore`."""
+    def give_gradients(self, scale: float) -> None:
+        """Copy the gradients, divided by GradScaler's `scale`, to the session's."""
+        for name, parameter in self._parameters.items():
+            if parameter.grad is None:  # another site may have one
+                parameter.grad = torch.zeros_like(parameter)
+            if parameter.grad.is_sparse:
+                raise ConfigError(f"{name} has a sparse gradient, which cannot be averaged; create its layer with sparse=False")
+        gather(FlatView((p.grad for p in self._parameters.values()), self._ranks), self._gradient)
+        self._gradient.div_(scale)
+
+    @torch.no_grad()
+    def take_gradients(self, scale: float) -> None:
+        scatter(self._gradient.mul_(scale), FlatView((p.grad for p in self._parameters.values()), self._ranks))
+
+    @torch.no_grad()
+    def load_shared(self, only_rank_0: bool, with_statistics: bool) -> tuple[Snapshot, int]:
+        """Load the shared model, and optionally the job's running statistics. Return the previous values, and rank 0's samples."""
         _shards.reshard(self._model)
         self._replica.repair_statistics()
-        pairs = [(tensor, values.get(name)) for name, tensor in self._parameters.items()]
+        ranks, tensors = None if only_rank_0 else self._ranks, list(self._parameters.values())
+        previous = Snapshot(tensors + [tensor for tensor, _ in self._statistics_with_copies() if with_statistics], ranks)
         if with_statistics:
-            pairs += self._statistics_with_copies()
-        previous = [(tensor, _to_host(_shards.local(tensor))) for tensor, _ in pairs]
-        for tensor, value in pairs:
-            if only_rank_0 and value is not None:
-                tensor.copy_(value)
-            else:
-                self._scatter(value, tensor)
-        return previous
+            self._load_statistics(ranks)
+        try:
+            return previous, self.state.load_shared(FlatView(tensors, ranks), only_rank_0)
+        except (RuntimeError, ValueError) as error:
+            if not only_rank_0 or self._ranks.size == 1:
+                raise
+            previous.restore()
+            warn(f"the ranks that hold the rest of the shared model are gone, so this site's own weights take its place: {error}")
+            return previous, self.state.samples
 
     @torch.no_grad()
-    def restore(self, previous: Saved) -> None:
+    def restore(self, previous: Snapshot) -> None:
         _shards.reshard(self._model)
-        for tensor, value in previous:
-            _shards.local(tensor).copy_(value)
+        previous.restore()
 
     def local_checksums(self) -> list[list[int]]:
         """Return hashes of this rank's parameters and running statistics. It does not communicate."""
         statistics = (tensor for tensor, _ in self._statistics_with_copies())
         return [checksum(_shards.local(tensor)) for tensor in (*self._parameters.values(), *statistics)]
 
-    def _statistics_with_copies(self) -> list[tuple[torch.Tensor, torch.Tensor | None]]:
-        return [(tensor, self.copy[role][name] if self.copy else None)
+    @property
+    def _gradient(self) -> torch.Tensor:
+        assert isinstance(self.state, HostState) and self.state.gradient is not None
+        return self.state.gradient
+
+    def _statistics_with_copies(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        return [(tensor, self.statistics[role][name])
                 for role, tensors in self._replica.statistics().items() for name, tensor in tensors.items()]
 
-    def _merge(self, name: str, whole: torch.Tensor | None, dtype: torch.dtype, offer: Offer) -> torch.Tensor | None:
-        """Update the copy and the base of one parameter. Return its new value, unless that stays the same."""
-        copy, base = self.copy[Role.PARAMETERS][name], self._base[name].to(dtype)  # master weights may appear late
-        self._base[name] = base
-        if whole is None:
-            return base.copy_(copy)
-        own = whole.cpu()
-        change = own.float() - base
-        if offer.gives:
-            copy.add_(change)
-        base.copy_(copy if offer.takes else own)
-        if not offer.takes:
-            return None
-        return base if offer.gives else change.add_(base)  # a change that was not given remains for a later round
-
-    def _scatter(self, value: torch.Tensor | None, tensor: torch.Tensor) -> None:
-        """Copy rank 0's value to all ranks' parts of a tensor."""
-        local = _shards.local(tensor)
-        if self._ranks.size == 1 and value is not None:
-            local.copy_(value)
-            return
-        whole = torch.empty(tensor.shape, dtype=tensor.dtype, device=local.device)
-        if value is not None:
-            whole.copy_(value)
-        if hasattr(tensor, "device_mesh"):
-            from torch.distributed.tensor import distribute_tensor
-            whole = distribute_tensor(whole, tensor.device_mesh, tensor.placements).to_local()  # type: ignore[attr-defined]
-        else:
-            dist.broadcast(whole, 0)
-        local.copy_(whole)
+    def _load_statistics(self, ranks: Ranks | None) -> None:
+        if pairs := self._statistics_with_copies():
+            tensors, copies = zip(*pairs)
+            view = FlatView(tensors, ranks)
+            view.write(view.span, 0, torch.cat([copy.flatten() for copy in copies]))
 
 
 def _gather(tensor: torch.Tensor) -> torch.Tensor:

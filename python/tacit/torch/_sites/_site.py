@@ -6,6 +6,7 @@ import atexit
 import contextlib
 import functools
 import itertools
+import math
 import os
 import sys
 import time
@@ -13,7 +14,7 @@ import warnings
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, Literal, NamedTuple, SupportsFloat, cast
 
 import torch
 from torch.optim import Optimizer
@@ -21,17 +22,23 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
 from ..._errors import ConfigError, Error, TimeoutError, warn
+from ..._ffi._callbacks import deferring_signals
+from ..._ffi._native import MethodFlag
 from ..._methods import MethodLike
-from ..._session import Session
+from ..._session import Session, method_flags
 from .._replica import _shards
 from .._replica._checksums import checksum
+from .._replica._ranks import Ranks
 from .._replica._replica import Replica
-from ._model import Ranks, SiteModel
+from ._lockstep import Arrival, LockstepThread
+from ._model import SiteModel, Snapshot
 from ._sampler import Share, SiteSampler, find_batch_sampler
-from ._thread import Offer, Settings, SiteThread
+from ._sharded import ShardedState
+from ._state import Offer
+from ._thread import Settings, SiteThread
 
-_Result = TypeVar("_Result")
 _WAIT_S = 0.5  # between messages to the other ranks of the site, while rank 0 waits
+_UNWIND_S = 10  # for which a rank with an exception waits for the others to leave `shared_model`
 _FINGERPRINTED_BATCHES = 8
 _MAX_THREADS = 8
 _REWINDABLE = (torch.optim.lr_scheduler.LambdaLR, torch.optim.lr_scheduler.OneCycleLR)  # functions of the step alone
@@ -69,7 +76,8 @@ class Site:
             frozen parameters must be the same on all sites.
         optimizer: Its optimizer, or a list of several in the order in which the script steps them. They are not wrapped; the
             site acts after each step of the last one.
-        method: "auto", `tacit.LocalSGD`, `tacit.DiLoCo` or `tacit.SparseLoCo`. Periods count the steps of a typical site.
+        method: A `tacit.Method`, or a recipe as for `Optimizer`. With "auto", `tacit.LocalSGD`, `tacit.DiLoCo` and
+            `tacit.SparseLoCo`, periods count the steps of a typical site. Most other methods run in lockstep.
         batch_size: The samples that one rank processes per optimizer step.
         steps: The steps that this site would take on its own. The job is `finished` once all sites together have processed as
             many samples. The last step waits for the final model, and any later step is undone.
@@ -95,6 +103,9 @@ class Site:
             for this long while a round was pending.
         streams: The number of TCP connections to each site.
         guard: Whether to discard non-finite and outsized updates.
+        lockstep: Whether all sites take the same steps and wait for each round, even if the method does not require it.
+        state_location: Where "auto" keeps its state and compresses updates: on the model's "device", which is the default for
+            an accelerator, or on the "host". Other methods keep their state on the host.
 
     Raises:
         tacit.ConfigError: A setting or the sharding is unsupported, or the secret, version, method, shapes or frozen weights
@@ -110,7 +121,7 @@ class Site:
                  state: Mapping[str, Any] | None = None, job_name: str | None = None, join: str | None = None,
                  name: str | None = None, port: int | None = None, advertise: str | None = None, min_sites: int = 1,
                  timeout_s: float = 1800, heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1,
-                 guard: bool = True) -> None:
+                 guard: bool = True, lockstep: bool = False, state_location: Literal["host", "device"] | None = None) -> None:
         optimizers = _as_list(optimizer)
         if not (isinstance(model, torch.nn.Module) and optimizers and all(hasattr(one, "param_groups") for one in optimizers)):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
@@ -123,27 +134,38 @@ class Site:
         self._steps, self._timeout_s = steps, timeout_s
         self._ranks = Ranks()
         self._batch_size = batch_size * self._ranks.size
-        self._model = SiteModel(model, self._replica, self._ranks)
         job, samples = self._identify_job(_setting(job_name, "TACIT_JOB_NAME"), _setting(join, "TACIT_JOIN"),
                                           state or {"samples": 0})
+        self._method = method_flags(method)
+        self._in_lockstep = lockstep or MethodFlag.LOCKSTEP in self._method
+        if MethodFlag.LOCKSTEP not in self._method:
+            self._method &= ~MethodFlag.GRADIENTS
+        if MethodFlag.GRADIENTS in self._method and any(masters.in_param_groups for masters in self._replica.masters):
+            raise ConfigError("the optimizer uses the gradients of its master weights, but the method averages those of the "
+                              "model; use a method that only averages models")
+        self._model = SiteModel(model, self._replica, self._ranks, self._method, samples, state_location)
+        self._losses: list[SupportsFloat] = []  # of this step
+        self._loss: float | None = math.nan  # their mean over all ranks, or None if GradScaler skips the step
         self._latest = _Decision(None, False, samples, "", (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
-        self._finished = self._has_joined = self._has_stepped = self._trains_alone = False
+        self._finished = self._has_joined = self._has_stepped = self._trains_alone = self._is_held = False
         self._late_steps = 0  # after the job has finished
         self._thread: SiteThread | None = None
         self._hooks: list[Any] = []
         backend = {"name": _setting(name, "TACIT_SITE"), "streams": streams,
                    "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
                    "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s, **job}
-        options: dict[str, Any] = {"adaptive_optimizer": self._replica.is_adaptive, "steps": steps, "guard": guard,
+        options: dict[str, Any] = {"adaptive_optimizer": self._replica.is_adaptive, "guard": guard, "batch_size": self._batch_size,
+                                   "steps": steps and max(1, steps // min_sites),  # the sites divide them
                                    "threads": min(torch.get_num_threads(), _MAX_THREADS)}
         self._initial_buffers = self._model.buffer_checksum()
-        settings = Settings(backend, lambda spec: Session(method, backend=spec, **options),
-                            {"the checksum of the frozen parameters": self._model.frozen_checksum()}, self._initial_buffers,
+        required = {"the checksum of the frozen parameters": self._model.frozen_checksum(), "lockstep": str(self._in_lockstep)}
+        settings = Settings(backend, lambda spec: Session(method, backend=spec, **options), self._method,
+                            required, self._initial_buffers,
                             self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s,
                             is_complete=bool(state and state.get("is_final")) and self.step == steps)
         if self._ranks.rank == 0:
-            self._thread = SiteThread(self._model.copy, self._latest.samples, settings)
+            self._thread = (LockstepThread if self._in_lockstep else SiteThread)(self._model, settings)
         atexit.register(self._at_exit)
         self._synchronize(until=lambda offer: offer.discards)
         for one in self._schedulers:
@@ -155,6 +177,8 @@ class Site:
         self._hooks += [self._optimizer.register_step_post_hook(lambda *_: self._after_step()),
                         model.register_load_state_dict_pre_hook(_refuse_load),
                         wrapped.register_forward_pre_hook(self._fingerprint, with_kwargs=True)]
+        if self._in_lockstep:
+            self._hooks.append(self._replica.optimizers[0].register_step_pre_hook(self._before_step))
         self._resumed_s = time.monotonic()
 
     @property
@@ -187,6 +211,15 @@ class Site:
     def holds_shared_model(self) -> bool:
         """Whether the parameters are those of the shared model, as they are within `shared_model` and after `end`."""
         return self._shared_samples is not None or (self._finished and not self._hooks and not self._trains_alone)
+
+    def report_loss(self, loss: SupportsFloat) -> None:
+        """Pass the loss of a batch before the optimizer's step. Methods that adapt to the loss need it, or a closure.
+
+        Args:
+            loss: This rank's loss. With gradient accumulation, the step's loss is the mean of all calls.
+        """
+        if MethodFlag.LOSS in self._method and self._hooks:
+            self._losses.append(loss.detach() if isinstance(loss, torch.Tensor) else loss)
 
     def shard(self, loader: torch.utils.data.DataLoader[Any], seed: int = 0) -> None:
         """Replace a loader's sampler with one that divides the dataset among the sites, in proportion to their speeds.
@@ -232,17 +265,15 @@ class Site:
         is_open = bool(self._hooks) if only_rank_0 else self._ranks.broadcast(bool(self._hooks))  # a rank may close alone
         if is_open:
             self._await_round(only_rank_0)
-        if thread is None:
-            previous, samples = self._model.replace({}, only_rank_0, self._finished), 0
-        else:
-            with thread.shared.read() as (values, samples):
-                previous = self._model.replace(values, only_rank_0, self._finished)
+        previous, samples = self._model.load_shared(only_rank_0, self._finished)
         self._shared_samples = samples if only_rank_0 else self._ranks.broadcast(samples)
         try:
             yield
-        finally:
-            self._model.restore(previous)
-            self._shared_samples, self._resumed_s = None, time.monotonic()
+        except BaseException:
+            with contextlib.suppress(RuntimeError):
+                self._restore(previous, _UNWIND_S)
+            raise
+        self._restore(previous)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state to save with the model. Call it within `shared_model`, or after `end`. Any rank may call this alone.
@@ -272,6 +303,8 @@ class Site:
             self._finish()
         self._late_steps = 0
         self.close()
+        if isinstance(self._model.state, ShardedState):
+            self._model.state.followers.stop()
 
     def close(self) -> None:
         """Leave the job at once. The other sites continue without this one. Any rank may call this alone."""
@@ -308,12 +341,70 @@ class Site:
             warn(f"the checkpoint {problem}")
         return arguments | {"may_start": False}, 0
 
+    def _restore(self, previous: Snapshot, timeout_s: float = 0) -> None:
+        """Return to this site's own model. If a rank that holds a part of it does not arrive, leave the job."""
+        self._shared_samples = None
+        try:
+            if previous.is_collective:
+                self._ranks.barrier(timeout_s)
+            self._model.restore(previous)
+        except BaseException:
+            self.close()
+            raise
+        self._resumed_s = time.monotonic()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]] | None:
+        """In lockstep, collect the loss, and replace the gradients if the method requires it."""
+        if self._finished or self._shared_samples is not None:
+            return None
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is not None:
+            with torch.enable_grad():
+                results = [closure()]
+            if results[0] is not None and not self._losses:
+                self.report_loss(results[0])
+            args, kwargs = args[:1], kwargs | {"closure": lambda: results.pop() if results else closure()}
+        losses, self._losses = self._losses, []
+        # GradScaler sets these attributes of a fused optimizer. It does not step any other after an overflow.
+        self._loss = None if getattr(optimizer, "found_inf", None) else self._mean_loss(losses)
+        if self._loss is not None and MethodFlag.GRADIENTS in self._method:
+            self._exchange_gradients(float(getattr(optimizer, "grad_scale", None) or 1))
+        return args, kwargs
+
+    def _mean_loss(self, losses: list[SupportsFloat]) -> float:
+        """Return NaN if the method needs no loss, and infinity if it is not finite."""
+        if MethodFlag.LOSS not in self._method:
+            return math.nan
+        total, count = self._ranks.sum(torch.tensor([sum(map(float, losses)), len(losses)], dtype=torch.float64, device="cpu"))
+        if not count:
+            raise ConfigError("the method adapts to the loss; call site.report_loss(loss) before optimizer.step()")
+        return float(total / count) if total.isfinite() else math.inf
+
+    def _exchange_gradients(self, scale: float) -> None:
+        begin = time.monotonic()
+        self._model.give_gradients(scale)
+        self._arrive(has_updated=False)
+        self._serve_offers()
+        if self._ranks.on_rank_0(lambda: cast(LockstepThread, self._thread).applies_gradient):
+            self._model.take_gradients(scale)
+        else:
+            for parameter in self._replica.parameters.values():
+                parameter.grad = None
+        self._resumed_s += time.monotonic() - begin
+
+    def _arrive(self, has_updated: bool) -> None:
+        if isinstance(self._thread, LockstepThread) and self._loss is not None:
+            self._thread.arrive(Arrival(has_updated, self._loss, self._replica.lr))
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self) -> None:
         if self._shared_samples is not None:
             raise Error("the optimizer must not step within `with site.shared_model():`")
         if self._finished:
             self._undo_late_step()
+            return
+        if self._loss is None:
             return
         self._fingerprint.record()
         if self._thread is not None:
@@ -322,6 +413,7 @@ class Site:
             self._has_stepped = True
             self._model.check_replicas()
         self._latest = self._latest._replace(samples=self.samples + self._batch_size)
+        self._arrive(has_updated=True)
         self._synchronize()
         self._follow_schedule(self.step - 1)  # the script steps the scheduler next
         self._resumed_s = time.monotonic()
@@ -347,7 +439,7 @@ class Site:
 
         if self._thread is not None:
             self._thread.hurry()
-        while not (poll() if only_rank_0 else self._on_rank_0(poll)):
+        while not (poll() if only_rank_0 else self._ranks.on_rank_0(poll)):
             if not only_rank_0:
                 self._serve_offers()
 
@@ -365,7 +457,7 @@ class Site:
         reported, wait_s = set[str](), 0.0
         try:
             while True:
-                decision = self._latest = self._on_rank_0(functools.partial(self._decide, wait_s, reported))
+                decision = self._latest = self._ranks.on_rank_0(functools.partial(self._decide, wait_s, reported))
                 if decision.offer is not None:
                     self._serve(decision.offer)
                     until = None if until is None or until(decision.offer) else until
@@ -373,14 +465,15 @@ class Site:
                     break
                 wait_s = _WAIT_S
         except BaseException:
-            self.close()  # the copy of the model may be partly updated
+            self.close()  # the state may be partly updated
             raise
 
     def _decide(self, wait_s: float, reported: set[str]) -> _Decision:
         thread = self._thread
         assert thread is not None
         before = time.monotonic()
-        offer = thread.claim(wait_s)
+        offer = thread.claim(wait_s, self._is_held)
+        self._is_held = thread.holds_script()
         thread.count_wait(time.monotonic() - before if self._hooks else 0)
         obstacle = thread.obstacle()
         if not obstacle or wait_s == 0:  # a pause begins with the first wait
@@ -391,34 +484,25 @@ class Site:
         if obstacle and self.sites and thread.clock.now() > self._deadline_s:
             raise TimeoutError(f"training was paused for {self._timeout_s:g} s, because {obstacle}")
         samples = thread.samples
-        if offer is None or not offer.discards:  # the sum omits this site's steps in the current round
+        if MethodFlag.LOCKSTEP not in self._method and (offer is None or not offer.discards):
+            # the sum omits this site's steps in the current round
             samples = max(self.samples, samples + thread.unsent.count * self._batch_size)
         if offer is not None and not self._has_joined:  # the first offer brings the job's model
             self._has_joined = True
             warn(thread.describe_job())
-        return _Decision(offer, bool(obstacle), samples, thread.status["job_name"], thread.site_names(),
+        return _Decision(offer, bool(obstacle) or self._is_held, samples, thread.status["job_name"], thread.site_names(),
                          Share(*thread.data_share(), thread.returned_at))
 
     def _serve(self, offer: Offer) -> None:
         begin = time.monotonic()
         if offer.gives or offer.takes or offer.discards:
-            self._model.exchange(offer)
+            self._model.synchronize()
+            begin = time.monotonic()
+            with deferring_signals():  # which would leave the shared model partly updated
+                self._model.exchange(offer)
         self._finished = offer.is_final
         if self._thread is not None:
             self._thread.release(time.monotonic() - begin)
-
-    def _on_rank_0(self, function: Callable[[], _Result]) -> _Result:
-        """Return the result of rank 0's call on all ranks, or raise its error."""
-        result: Any = None
-        error = None
-        try:
-            result = function() if self._ranks.rank == 0 else None
-        except Error as caught:
-            error = caught
-        result, error = self._ranks.broadcast((result, error))
-        if error is not None:
-            raise error
-        return cast(_Result, result)
 
     def _follow_schedule(self, step: int) -> None:
         for scheduler in self._schedulers:

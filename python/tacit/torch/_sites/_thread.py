@@ -1,13 +1,12 @@
 """The thread that takes part in a job's rounds on behalf of a site, so that the site's training never waits for the network.
 
-The thread owns a copy of the model. In each step of its session it *offers* that copy to the training thread, which may add
-its own change and take the other sites'. If the training thread does not arrive in time, the site sits out the round.
+In each step of its session, the thread *offers* the site's state to the training thread, which may add its own change and take
+the other sites'. If the training thread does not arrive in time, the site sits out the round.
 """
 
 from __future__ import annotations
 
 import collections
-import contextlib
 import ctypes
 import dataclasses
 import json
@@ -15,32 +14,23 @@ import math
 import statistics
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
-
-import torch
 
 from ..._errors import Error, PeerLostError, TimeoutError, warn
 from ..._ffi import _native
-from ..._ffi._native import Role, StepFlag, check, library
+from ..._ffi._callbacks import Pass, PassKind
+from ..._ffi._native import MethodFlag, StepFlag, check, library
 from ..._session import Session
+from ._model import SiteModel
+from ._sharded import ShardedState
+from ._state import Offer
 
-_POLL_S = 0.25
+POLL_S = 0.25
 _GRACE = 2  # a step of the session waits for this many steps of a typical site
 _LONE_OVERHEAD = 0.05  # the fraction of its time that a site on its own spends on exchanges
 _FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
 _MIN_BYTES_PER_S = 10_000  # a transfer at this rate never times out
-
-
-@dataclasses.dataclass(frozen=True)
-class Offer:
-    """What the training thread should do with the site's copy of the model."""
-
-    gives: bool = False  # add its change to the copy
-    takes: bool = False  # continue from the copy, plus any change that it has not given
-    discards: bool = False  # continue from the copy alone
-    resets: bool = False  # clear the optimizer's state, because an update was rejected
-    is_final: bool = False  # the job has ended
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,6 +47,7 @@ class Settings:
 
     backend: dict[str, Any]  # the arguments of `site(...)`
     make_session: Callable[[str], Session]  # takes the backend's spec
+    method: MethodFlag
     required: Mapping[str, str]  # settings that must be equal on all sites
     buffer_checksum: str  # of the buffers that are not synchronized
     batch_size: int  # of the whole site
@@ -64,37 +55,6 @@ class Settings:
     min_sites: int
     timeout_s: float
     is_complete: bool  # the model is the final one of a job of at least `target_samples`, so there is nothing to join
-
-
-class _SharedModel:
-    """The last shared model. It outlives the session, so that it can be saved after a failure."""
-
-    def __init__(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        sizes = [tensor.numel() for tensor in parameters.values()]
-        self._flat = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
-        self._tensors = {name: part.view(parameters[name].shape) for name, part in zip(parameters, self._flat.split(sizes))}
-        self._generation = self._samples = 0
-        self._lock = threading.Lock()
-
-    def update(self, session: Session, samples: int) -> None:
-        """Copy the session's shared model if it has changed. A reader postpones this, because it must not hold up the rounds."""
-        if (session.generation, samples) == (self._generation, self._samples) or not self._lock.acquire(blocking=False):
-            return
-        try:
-            session._call(library.tacit_copy_shared_model, self._flat.data_ptr(), len(self._flat))
-            self._generation, self._samples = session.generation, samples
-        finally:
-            self._lock.release()
-
-    def set_final(self, parameters: Mapping[str, torch.Tensor], samples: int) -> None:
-        with self._lock:
-            self._flat, self._tensors, self._samples = self._flat.new_empty(0), dict(parameters), samples
-
-    @contextlib.contextmanager
-    def read(self) -> Iterator[tuple[Mapping[str, torch.Tensor], int]]:
-        """Yield the parameters, which are valid within the block, and the samples that they have been trained on."""
-        with self._lock:
-            yield self._tensors, self._samples
 
 
 class _TimeoutClock:
@@ -120,32 +80,32 @@ class SiteThread:
     All methods without an underscore are for the training thread.
 
     Args:
-        tensors: The site's copy of the model, by role.
-        samples: The samples that this model has been trained on.
+        model: The site's model, of which this thread uses only the state and the copy of the statistics.
         settings: The site's settings.
     """
 
-    def __init__(self, tensors: Mapping[Role, dict[str, torch.Tensor]], samples: int, settings: Settings) -> None:
-        self._tensors, self._settings = tensors, settings
+    def __init__(self, model: SiteModel, settings: Settings) -> None:
+        self._model, self._state, self._settings = model, model.state, settings
         self._session: Session | None = None
         self._callback = _native.InterruptCallback(lambda _: self._poll())
-        self.shared, self.clock = _SharedModel(tensors[Role.PARAMETERS]), _TimeoutClock()
+        self.clock = _TimeoutClock()
         self._changed = threading.Condition()  # guards the attributes below
-        self.samples = samples  # of all sites, in the shared model
+        self.samples = model.state.samples  # of all sites, in the shared model
         self.returned_at = 0  # `samples` when this site last joined, or recovered from a stall
         self.status: dict[str, Any] = {"job_name": settings.backend["job_name"]}  # of the job
         self.fingerprints: list[int] = []  # of the first batches
         self.lr = 0.0
         self.unsent = self._given = Steps()
         self._offer: Offer | None = None
-        self._is_claimed = False
+        self._is_claimed = self._is_waiting = False  # by the training thread
+        self._needs_steps = False  # the offer has no `gives` without them
         self._pending = Offer()  # becomes part of the next offer
-        self._wants_next_step = self._is_finishing = self._is_closing = False
+        self._wants_next_step = self._is_finishing = self._has_ended = self._is_closing = False
         self._error: BaseException | None = None
         self._step_times: collections.deque[float] = collections.deque(maxlen=9)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
         self._steps = 0
-        self._overhead_s = self._offered_s = self._waited_s = self._polled_s = 0.0
+        self._overhead_s = self._exchange_s = self._offered_s = self._waited_s = self._polled_s = 0.0
         self._problem = ""  # why the site is not connected
         self._warned_of: set[str] = set()
         self._thread = threading.Thread(target=self._run, name="tacit site", daemon=True)
@@ -173,13 +133,22 @@ class SiteThread:
         # A site that has finished waits for as long as the others train.
         return "a round or a transfer of the model is taking long" if self._is_overdue() and not self._is_finishing else ""
 
-    def claim(self, wait_s: float = 0) -> Offer | None:
-        """Return the current offer, if any. The copy of the model then belongs to the caller until `release`."""
+    def holds_script(self) -> bool:
+        """Return whether the script must wait for the session's step."""
+        return False
+
+    def claim(self, wait_s: float = 0, is_held: bool = False) -> Offer | None:
+        """Return the current offer, if any. The state then belongs to the caller until `release`."""
         with self._changed:
-            self._changed.wait_for(lambda: self._offer or self._error, wait_s)
+            self._is_waiting = wait_s > 0
+            if self._is_waiting:
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: self._offer or self._error or (is_held and not self.holds_script()), wait_s)
+            self._is_waiting, self._is_claimed = False, self._offer is not None
             if self._error is not None:
                 raise self._error
-            self._is_claimed = self._offer is not None
+            if self._offer is not None and self._needs_steps and not self.unsent.count:
+                self._offer = dataclasses.replace(self._offer, gives=False)
             return self._offer
 
     def release(self, overhead_s: float) -> None:
@@ -189,7 +158,7 @@ class SiteThread:
             if self._offer.gives or self._offer.discards:
                 self.unsent = Steps()
             self._offer, self._is_claimed = None, False
-            self._overhead_s += overhead_s
+            self._overhead_s, self._exchange_s = self._overhead_s + overhead_s, overhead_s
             self._changed.notify_all()
 
     def count_wait(self, seconds: float) -> None:
@@ -202,9 +171,9 @@ class SiteThread:
             self._changed.notify_all()
 
     def await_step(self, wait_s: float, serves_offers: bool) -> bool:
-        """Return whether `shared` is as recent as it will get. Otherwise the caller should serve any offer and ask again."""
+        """Return whether the shared model is as recent as it will get. Otherwise serve any offer and ask again."""
         def is_ready() -> bool:
-            return bool(not self._wants_next_step or self._is_finishing or self._error or self.obstacle())
+            return bool(not self._wants_next_step or self._is_finishing or self._has_ended or self._error or self.obstacle())
 
         with self._changed:
             self._changed.wait_for(lambda: is_ready() or (serves_offers and self._offer), wait_s)
@@ -252,7 +221,6 @@ class SiteThread:
         try:
             while not (self._settings.is_complete or self._run_session()):
                 pass
-            self.shared.set_final(self._tensors[Role.PARAMETERS], self.samples)
             self._make_offer(Offer(takes=True, discards=True, is_final=True))
         except BaseException as error:
             with self._changed:
@@ -265,10 +233,8 @@ class SiteThread:
         """Join the job and take part in it. Return False if the site has been dropped."""
         if not self._connect():
             warn("this site lost its connection while the job was ending, so its model may be older than the other sites'")
-            with self.shared.read() as (values, samples):
-                self.samples = samples
-                for name, tensor in self._tensors[Role.PARAMETERS].items():
-                    tensor.copy_(values[name])
+            self._state.revert()
+            self.samples = self._state.samples
             return True
         try:
             self._make_offer(Offer(takes=True, discards=True), wait_s=0)
@@ -300,7 +266,7 @@ class SiteThread:
             except (PeerLostError, TimeoutError) as error:
                 self._close_session()
                 waited_s, self._problem = self.clock.now() - begin, str(error)
-                if self._is_finishing and waited_s > min(_FINAL_REJOIN_S, self._settings.timeout_s):
+                if (self._is_finishing or self._has_ended) and waited_s > min(_FINAL_REJOIN_S, self._settings.timeout_s):
                     return False
                 if self._is_closing or waited_s > self._settings.timeout_s:
                     raise TimeoutError(f"could not join the job within {waited_s:.0f} s: {error}. Check that another site is "
@@ -308,7 +274,7 @@ class SiteThread:
                 if self._problem not in reported and time.monotonic() > quiet_until_s:
                     reported.add(self._problem)
                     warn(f"trying to join the job: {error}")
-                time.sleep(_POLL_S)
+                time.sleep(POLL_S)
 
     def _start_session(self, spec: str) -> None:
         session = self._session = self._settings.make_session(spec)
@@ -316,14 +282,16 @@ class SiteThread:
         keys = {"total_samples": str(self.samples)} | {f"require.{key}": text for key, text in self._settings.required.items()}
         for key, value in keys.items():
             check(library.tacit_set(session._handle, key.encode(), value.encode()))
-        for role, tensors in self._tensors.items():
-            session.bind(role, tensors)
+        if isinstance(self._state, ShardedState):
+            self._state.bind(session, self._model.shapes, self._model.statistics, self._run_pass)
+        else:
+            self._state.bind(session, self._model.shapes, self._model.statistics)
         check(library.tacit_set_interrupt_callback(session._handle, self._callback, None))
         self._problem = "it is joining the job"
         session._call(library.tacit_start)
         self._problem = ""
         self._observe(force=True)
-        self.shared.update(session, self.samples)
+        self._state.publish(session, self.samples)
         self.returned_at = self.samples
         if self.samples == own_samples:
             self._report_missed_model()
@@ -343,56 +311,97 @@ class SiteThread:
     def _step(self) -> None:
         session = self._active_session
         self._report_work(Steps())
-        generation = session.generation
+        generation, offered_s = session.generation, self._offered_s
         if session.begin_step(self.lr):
             has_round = StepFlag.ROUND in session.step_flags
-            self._defer(Offer(discards=StepFlag.MODEL_REPLACED in session.step_flags))
             self._observe()
-            if has_round and session.size == 1:
-                self._sleep(self._overhead_s / _LONE_OVERHEAD)
-            has_stepped = self._stepped_s > self._offered_s
-            steps = self._make_offer(Offer(gives=has_round), self._typical_step_s() * (_GRACE if has_stepped else 1))
-            if has_round:
-                self._report_work(steps)
+            if has_round and session.size == 1 and not self.holds_script():
+                self._sleep(self._exchange_s / _LONE_OVERHEAD)
+            if has_round and not isinstance(self._state, ShardedState):
+                self._report_work(self._make_offer(Offer(gives=True), self._patience_s()))
+                self._defer(Offer(takes=True))
             session.end_step()
-            is_rejected = StepFlag.RESTORED in session.step_flags
-            self._defer(Offer(takes=has_round, discards=is_rejected, resets=is_rejected))
-        self._defer(Offer(takes=session.generation != generation, discards=StepFlag.MODEL_REPLACED in session.step_flags))
-        self._observe(force=session.generation != generation)
-        if StepFlag.MODEL_REPLACED in session.step_flags:
+        self._after_step(generation)
+        self._check_open()
+        if self._offered_s == offered_s:  # only to keep the pace
+            self._make_offer(Offer(), self._patience_s())
+
+    def _run_pass(self, source: Pass) -> None:
+        """Run a pass of the session: on the training threads if it sends and they arrive with work, and otherwise here."""
+        assert isinstance(self._state, ShardedState)
+        self._state.next_send = source
+        if source.kind == PassKind.SEND and (not self._is_finishing or self.unsent.count or source.has_unsent_work):
+            self._needs_steps = not source.has_unsent_work
+            source.work = self._work(self._offer_state(Offer(gives=True), self._patience_s()))
+            source.work.overhead_s = max(0, source.work.overhead_s - source.codec_s)
+        if self._state.next_send is not None:
+            self._state.run(source)
+            self._defer(Offer(takes=source.mean_count > 0))
+
+    def _after_step(self, generation: int) -> None:
+        session = self._active_session
+        flags, has_changed = session.step_flags, session.generation != generation
+        is_rejected, is_replaced = StepFlag.RESTORED in flags, StepFlag.MODEL_REPLACED in flags
+        self._defer(Offer(takes=has_changed, discards=is_rejected or is_replaced, resets=is_rejected))
+        self._observe(force=has_changed)
+        if is_replaced:
             warn(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")
-        self.shared.update(session, self.samples)
+        if has_changed or StepFlag.NEW_SHARED_MODEL in flags:
+            self._state.publish(session, self.samples)
         with self._changed:
             self._wants_next_step = False
             self._changed.notify_all()
 
-    def _end(self) -> None:
+    def _patience_s(self) -> float | None:
+        """Return how long an offer waits for the training thread."""
         if self._is_finishing:
-            self._report_work(self._make_offer(Offer(gives=True)))
-        else:
+            return None
+        return self._typical_step_s() * (_GRACE if self._stepped_s > self._offered_s else 1)
+
+    def _end(self) -> None:
+        if not self._is_finishing:
             warn("this site has stalled and all others have finished, so the job ends without its latest steps")
-        self._is_finishing = True
+        elif isinstance(self._state, ShardedState):  # the next pass takes the last steps
+            self._make_offer(Offer(takes=True))
+        else:
+            self._report_work(self._make_offer(Offer(gives=True)))
+        self._has_ended = True
         self._observe(force=True)
         self._active_session.end()
         self._defer(Offer(resets=StepFlag.RESTORED in self._active_session.step_flags))
         self._observe(force=True)
+        self._state.publish(self._active_session, self.samples)
 
     def _holds_up_the_end(self) -> bool:
-        others = [site for site in self._members() if site["rank"] != self.status["rank"]]
-        return self._is_stalled() and bool(others) and all(site.get("report", {}).get("state") == "finished" for site in others)
+        return self._is_stalled() and self._states_of_others() == {"finished"}
+
+    def _states_of_others(self) -> set[str]:
+        return {site.get("report", {}).get("state") for site in self._members() if site["rank"] != self.status["rank"]}
 
     def _is_overdue(self) -> bool:
         return bool(time.monotonic() > self._active_s + self._settings.backend["timeout_s"])
 
     def _is_stalled(self) -> bool:
-        return bool(time.monotonic() > self._stepped_s + self._settings.backend["timeout_s"] + self._own_step_s())
+        return time.monotonic() > self._stepped_s + self._stall_timeout_s()
+
+    def _stall_timeout_s(self) -> float:
+        return float(self._settings.backend["timeout_s"] + self._own_step_s())
 
     def _defer(self, offer: Offer) -> None:
-        self._pending = Offer(*map(any, zip(dataclasses.astuple(self._pending), dataclasses.astuple(offer))))
+        self._pending = Offer(*map(any, zip(vars(self._pending).values(), vars(offer).values())))
 
     def _make_offer(self, offer: Offer, wait_s: float | None = None) -> Steps:
         """Wait until the training thread has served an offer, or for `wait_s`. Return the steps that it has given."""
-        self._defer(dataclasses.replace(offer, gives=False))
+        steps = self._offer_state(offer, wait_s)
+        self._check_open()
+        return steps
+
+    def _check_open(self) -> None:
+        if self._is_closing:
+            raise Error("the site has been closed")
+
+    def _offer_state(self, offer: Offer, wait_s: float | None) -> Steps:
+        self._defer(dataclasses.replace(offer, gives=False, discards=offer.discards or self._state.must_discard))
         self._offered_s = time.monotonic()
 
         def is_over() -> bool:
@@ -403,12 +412,10 @@ class SiteThread:
             self._offer = dataclasses.replace(self._pending, gives=offer.gives and not self._pending.discards)
             self._changed.notify_all()
             while not is_over():
-                self._changed.wait(_POLL_S if wait_s is None or self._is_claimed
-                                   else min(_POLL_S, self._offered_s + wait_s - time.monotonic()))
+                self._changed.wait(POLL_S if wait_s is None or self._is_claimed
+                                   else min(POLL_S, self._offered_s + wait_s - time.monotonic()))
                 self._observe()
             was_served, self._offer = self._offer is None, None
-            if self._is_closing:
-                raise Error("the site has been closed")
             if not was_served:
                 return Steps()
             self._pending = Offer()
@@ -418,10 +425,13 @@ class SiteThread:
         with self._changed:
             self._changed.wait_for(lambda: self._wants_next_step or self._is_finishing or self._is_closing, seconds)
 
-    def _report_work(self, steps: Steps) -> None:
+    def _work(self, steps: Steps) -> _native.Work:
         overhead_s, self._overhead_s = (self._overhead_s, 0.0) if steps.count else (0.0, self._overhead_s)
-        work = _native.Work(steps.count, steps.count * self._settings.batch_size, steps.lr_sum, self._typical_step_s(), overhead_s)
-        self._active_session._call(library.tacit_report_work, ctypes.byref(work))
+        return _native.Work(steps.count, steps.count * self._settings.batch_size, steps.lr_sum, self._typical_step_s(), overhead_s)
+
+    def _report_work(self, steps: Steps) -> None:
+        if MethodFlag.LOCKSTEP not in self._settings.method:
+            self._active_session._call(library.tacit_report_work, ctypes.byref(self._work(steps)))
 
     def _own_step_s(self) -> float:
         return statistics.median(self._step_times) if self._step_times else 0.0
@@ -451,10 +461,11 @@ class SiteThread:
 
     def _exchange_status(self, force: bool = False) -> None:
         now = time.monotonic()
-        if not force and now < self._polled_s + _POLL_S:
+        if not force and now < self._polled_s + POLL_S:
             return
         self._polled_s, step_s = now, self._own_step_s()
-        states = {"finished": self._is_finishing, "waiting": self.obstacle(), "stalled": self._is_stalled(), "training": True}
+        states = {"finished": self._is_finishing or self._has_ended, "waiting": self.obstacle(), "stalled": self._is_stalled(),
+                  "training": True}
         state = next(name for name, holds in states.items() if holds)
         report = {"state": state, "steps": self._steps, "step_s": round(step_s, 6), "job_samples": self.samples,
                   "samples_per_s": float(f"{self._settings.batch_size / step_s:.3g}") if step_s else 0,

@@ -285,6 +285,16 @@ SparseChunks describe(const MessageFormat& format, ChunkRange range, ByteView me
           const_cast<std::byte*>(message.data()) + format.first_byte(range.first)};
 }
 
+ChunkFormat chunk_format(const SparseChunks& chunks) {
+  return {chunks.size, chunks.levels,
+          chunks.entries == chunks.size ? Payload::dense(chunks.size, chunks.bits)
+                                        : Payload::indexed(chunks.size, chunks.entries, chunks.bits)};
+}
+
+std::span<std::byte> chunk_bytes(const SparseChunks& chunks, std::size_t index) {
+  return {static_cast<std::byte*>(chunks.data) + index * chunks.chunk_bytes, chunks.chunk_bytes};
+}
+
 class SparseCompressor final : public Compressor {
  public:
   explicit SparseCompressor(Setting setting) : setting_(setting) {}
@@ -340,6 +350,19 @@ Setting setting_within(std::size_t elements, double budget) {
   return entries > 0 ? Setting{entries, bits} : Setting{1, 1};
 }
 
+void encode_chunks(const SparseChunks& chunks, float* values, Selection& scratch) {
+  for (std::size_t c = 0; c < chunks.count; ++c) {
+    const Vec part(values + c * chunks.size, chunks.size);
+    encode_chunk(chunk_format(chunks), {part, part, 0}, chunk_bytes(chunks, c), scratch);
+  }
+}
+
+void decode_chunks(const SparseChunks& chunks, float weight, float* sum) {
+  for (std::size_t c = 0; c < chunks.count; ++c)
+    ChunkReader(chunk_format(chunks), chunk_bytes(chunks, c))
+        .add_to(Vec(sum + c * chunks.size, chunks.size), weight);
+}
+
 MessageReader::MessageReader(ByteView bytes, std::size_t elements)
     : format_(parse_header(bytes, elements)), bytes_(bytes) {}
 
@@ -359,6 +382,15 @@ void MessageReader::add_to(const Ops& ops, ChunkRange range, float weight, Buffe
     ChunkReader(chunk, format_.bytes_of(c, bytes_)).add_to(values.subspan(done, chunk.size), weight);
   }
   write_back(ops, values, sum);
+}
+
+void MessageReader::append_terms(std::size_t first, float weight,
+                                 std::vector<tacit_sparse_term>& terms) const {
+  const std::size_t longer = format_.long_chunks();
+  for (const ChunkRange range : {ChunkRange{0, longer}, ChunkRange{longer, format_.chunks() - longer}}) {
+    if (range.count > 0)
+      terms.push_back({first + format_.first_element(range.first), weight, describe(format_, range, bytes_)});
+  }
 }
 
 void MessageWriter::clear() const {

@@ -20,6 +20,10 @@ struct ChunkRange {
   std::size_t first, count;
 };
 
+// Run the codec in host memory; see tacit_encode_sparse.
+void encode_chunks(const SparseChunks& chunks, float* values, kernels::Selection& scratch);
+void decode_chunks(const SparseChunks& chunks, float weight, float* sum);
+
 // A view of an encoded message.
 class MessageReader {
  public:
@@ -33,6 +37,8 @@ class MessageReader {
   void validate() const;
   // Computes sum += weight * decoded for the elements of `range`. The message must be valid.
   void add_to(const Ops& ops, ChunkRange range, float weight, Buffer sum) const;
+  // Appends a multiple of the message, whose first element is element `first` of a longer vector.
+  void append_terms(std::size_t first, float weight, std::vector<tacit_sparse_term>& terms) const;
 
  private:
   MessageFormat format_;

@@ -90,6 +90,7 @@ class MessageFormat {
   [[nodiscard]] std::size_t elements() const { return elements_; }
   [[nodiscard]] Setting setting() const { return setting_; }
   [[nodiscard]] std::size_t chunks() const { return chunks_; }
+  [[nodiscard]] std::size_t long_chunks() const { return long_chunks_; }
   [[nodiscard]] const ChunkFormat& chunk(std::size_t c) const { return c < long_chunks_ ? long_ : short_; }
   [[nodiscard]] std::size_t first_element(std::size_t c) const {
     return c * short_.size + std::min(c, long_chunks_);

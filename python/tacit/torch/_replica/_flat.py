@@ -1,0 +1,119 @@
+"""Presents the tensors of a replica as one float32 vector, however they are sharded among its ranks."""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from . import _shards
+from ._ranks import Ranks
+
+PIECE = 1 << 21  # elements per temporary
+
+
+def overlap(a: range, b: range) -> range:
+    start = max(a.start, b.start)
+    return range(start, max(start, min(a.stop, b.stop)))
+
+
+def part(values: torch.Tensor, held: range, wanted: range) -> torch.Tensor:
+    """Return a view of the `wanted` elements of a tensor that contains the `held` ones."""
+    return values[wanted.start - held.start:wanted.stop - held.start]
+
+
+def pieces(span: range, size: int = PIECE) -> list[range]:
+    return [span[first:first + size] for first in range(0, len(span), size)]
+
+
+class _Shard:
+    """This rank's block of a tensor whose elements are `span` of the vector."""
+
+    def __init__(self, tensor: Any, span: range) -> None:
+        self.local, self.span, self.shape = _shards.local(tensor).detach(), span, tensor.shape
+        self.is_distributed = hasattr(tensor, "device_mesh")
+        self.is_first_copy = True  # among the ranks that hold the same block
+        self._block = [range(size) for size in tensor.shape]
+        for k, placement in enumerate(tensor.placements if self.is_distributed else ()):
+            index = tensor.device_mesh.get_coordinate()[k]
+            if placement.is_shard():
+                size = -(-len(self._block[placement.dim]) // tensor.device_mesh.size(k))
+                self._block[placement.dim] = self._block[placement.dim][index * size:(index + 1) * size]
+            elif index > 0:
+                self.is_first_copy = False
+
+    def copy(self, span: range, values: torch.Tensor, *, stores: bool) -> None:
+        """Copy the elements of `span` that this rank holds to `values`, or from them."""
+        row_size, first_row = self.shape[1:].numel(), self._block[0].start if self._block else 0
+        held = self.span[first_row * row_size:][:self.local.shape[:1].numel() * row_size]
+        if not (common := overlap(span, held)):
+            return
+        if self.local.is_contiguous() and self.local.numel() == len(held):
+            own, given = part(self.local.view(-1), held, common), part(values, span, common)
+            own.copy_(given) if stores else given.copy_(own)
+            return
+        low, high = (common.start - held.start) // row_size, -((held.start - common.stop) // row_size)
+        rows = self.local.new_zeros(high - low, *self.shape[1:])
+        block = rows[(slice(None), *(slice(indices.start, indices.stop) for indices in self._block[1:]))]
+        block.copy_(self.local[low:high])
+        own, given = part(rows.view(-1), held[low * row_size:], common), part(values, span, common)
+        own.copy_(given) if stores else given.copy_(own)
+        if stores:
+            self.local[low:high] = block
+
+
+class FlatView:
+    """The concatenation of tensors that all ranks hold, or hold a shard of. `read` and `write` are collective.
+
+    Args:
+        tensors: The tensors, which must not move while the view is in use.
+        ranks: Their ranks, or None to access only this rank's copy.
+    """
+
+    def __init__(self, tensors: Iterable[Any], ranks: Ranks | None) -> None:
+        tensors = list(tensors)
+        self._offsets = [0, *itertools.accumulate(tensor.numel() for tensor in tensors)]
+        self._shards = [_Shard(tensor, range(*ends)) for tensor, ends in zip(tensors, itertools.pairwise(self._offsets))]
+        self._rank, self._size = (ranks.rank, ranks.size) if ranks else (0, 1)
+        self._is_sharded = self._size > 1 and any(shard.is_distributed for shard in self._shards)
+        self.span, self.device = range(self._offsets[-1]), self._shards[0].local.device
+        # Shards that are offloaded to the host communicate through the device of their mesh.
+        self._staging = tensors[0].device_mesh.device_type if self._shards[0].is_distributed else self.device
+
+    def read(self, span: range, owner: int) -> torch.Tensor | None:
+        """Return a copy of some elements on the rank `owner`, and None on the others."""
+        is_owner = self._rank == owner
+        if not (is_owner or self._is_sharded):
+            return None
+        values = (torch.zeros if self._is_sharded else torch.empty)(len(span), dtype=torch.float32, device=self._staging)
+        for shard in self._overlapping(span):
+            if shard.is_first_copy if shard.is_distributed else is_owner:
+                shard.copy(span, values, stores=False)
+        if self._is_sharded:
+            dist.reduce(values, owner)
+        return values if is_owner else None
+
+    def write(self, span: range, owner: int, values: torch.Tensor | None) -> None:
+        """Store the values of the rank `owner`. The others pass None."""
+        if values is None:
+            values = torch.empty(len(span), dtype=torch.float32, device=self._staging)
+        if self._size > 1:
+            values = values.to(self._staging)
+            dist.broadcast(values, owner)
+        for shard in self._overlapping(span):
+            shard.copy(span, values, stores=True)
+
+    def round(self, span: range, values: torch.Tensor) -> torch.Tensor:
+        """Round values in place, as storing them would."""
+        for shard in self._overlapping(span):
+            if shard.local.element_size() < 4:
+                narrow = part(values, span, overlap(span, shard.span))
+                narrow.copy_(narrow.to(shard.local.dtype))
+        return values
+
+    def _overlapping(self, span: range) -> Iterator[_Shard]:
+        yield from self._shards[bisect.bisect_right(self._offsets, span.start) - 1:bisect.bisect_left(self._offsets, span.stop)]

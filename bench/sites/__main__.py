@@ -5,6 +5,7 @@ speeds      throughput and time to a loss if a third site has a third of the spe
 traffic     bytes between sites with one and with two ranks each, and a packet capture
 goodput     the work that reaches the model with one failure a minute, against torchft
 throughput  the rate of uncompressed rounds on a long link, against iperf3
+memory      the extra memory of a site at 124M parameters, and the bytes that a round moves within it
 faults      random faults in jobs of two to four sites
 """
 
@@ -103,6 +104,17 @@ def throughput(cache):
         print(f"{mbit_per_s} Mbit/s: iperf3 {run['iperf3']}, tacit {run['tacit']} ({run['tacit'] / run['iperf3']:.0%})")
 
 
+def memory(cache):
+    os.environ["MALLOC_MMAP_THRESHOLD_"] = str(1 << 20)  # freed tensors then leave the resident set
+    print("| Ranks | Training, MB | Saving, MB | Messages, MB | To and from the host, MB | Collectives, MB |")
+    print("| --- | --: | --: | --: | --: | --: |")
+    for ranks in (1, 2):
+        for name, parallel in (("DDP", "ddp"), ("FSDP2", "fsdp")):
+            run = measure(cache, "memory", 2, ["--rate=1gbit"], ranks=ranks, parallel=parallel)
+            cells = (f"{run[key] / 1e6:.0f}" for key in ("training", "saving", "messages", "host", "collectives"))
+            print(f"| {ranks}, {name} | {' | '.join(cells)} |")
+
+
 def faults(cache):
     from site_faults import inject_faults
     totals = collections.Counter()
@@ -115,7 +127,7 @@ def faults(cache):
 
 
 def main():
-    parts = {function.__name__: function for function in (lora, speeds, traffic, goodput, throughput, faults)}
+    parts = {function.__name__: function for function in (lora, speeds, traffic, goodput, throughput, memory, faults)}
     parser = argparse.ArgumentParser("scripts/bench sites", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run (default: all)")
@@ -124,7 +136,7 @@ def main():
     arguments = parser.parse_args()
     if unknown := set(arguments.parts) - set(parts):
         parser.error(f"unknown part {unknown.pop()}; choose from {', '.join(parts)}")
-    if "TACIT_DATA" not in os.environ and arguments.parts != ["faults"]:
+    if "TACIT_DATA" not in os.environ and set(arguments.parts or parts) - {"memory", "faults"}:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/ and wikitext-2/.")
     cache = Cache(arguments.results)
     if arguments.rerun:

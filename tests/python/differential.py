@@ -20,6 +20,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
+from sites import free_port
 from training import recorded_warnings
 
 WIDTH = 64  # Makes every hidden layer (16 KiB) much larger than message headers.
@@ -106,6 +107,24 @@ class Tacit(Side):
             self.optimizer.end()
 
 
+class Sites(Side):
+    """Each rank is a site of local SGD, or all ranks are one site of `auto`, which must then leave DDP's result as it is."""
+
+    def wrap(self, model, optimizer):
+        self.model, self.optimizer = model, optimizer
+        if self.s.ddp == "before":
+            model = self.make_ddp(model)
+        options = {"method": tacit.LocalSGD(period=self.s.period), "per": "process"} if self.s.method == "local" else {}
+        self.site = tacit.torch.Site(model, optimizer, batch_size=8, port=free_port(), lockstep=True, **options)
+        return self.make_ddp(model) if self.s.ddp == "after" else model
+
+    @contextlib.contextmanager
+    def running(self):
+        with self.site:
+            yield
+        Reference.broadcast(buffer for buffer in self.model.buffers() if not buffer.is_floating_point())
+
+
 class Reference(Side):
     """Starts from rank 0's model. Buffers then stay local until the end."""
 
@@ -148,8 +167,11 @@ class ReferenceLocal(Reference):
 
     def wrap(self, model, optimizer):
         self.parameters = [p for p in model.parameters() if p.requires_grad]
-        optimizer.register_step_post_hook(lambda *_: setattr(self, "updates", self.updates + 1))
+        optimizer.register_step_post_hook(self.count_update)
         return super().wrap(model, optimizer)
+
+    def count_update(self, optimizer, *_):
+        self.updates += not getattr(optimizer, "found_inf", False)
 
     @torch.no_grad()
     def average(self, weight):
@@ -161,6 +183,8 @@ class ReferenceLocal(Reference):
         self.updates = 0
 
     def after_step(self, active=True):
+        if self.s.sites and active and self.updates == self.steps % self.s.period:
+            return  # A site does not count a step that GradScaler has skipped.
         self.steps += 1
         if self.steps % self.s.period == 0:
             self.average(max(self.updates, int(active)))
@@ -187,7 +211,7 @@ def make_optimizer(s, model):
         parameters = [{"params": [p for p in parameters if p.dim() > 1]},
                       {"params": [p for p in parameters if p.dim() == 1], "lr": 0.02, "weight_decay": 0}]
     if s.optimizer == "adamw":  # The default eps would amplify the rounding errors of gradients near zero.
-        return torch.optim.AdamW(parameters, lr=0.005, eps=1e-2, weight_decay=0.1)
+        return torch.optim.AdamW(parameters, lr=0.005, eps=1e-2, weight_decay=0.1, fused=s.fused)
     return torch.optim.SGD(parameters, lr=0.05, **({"momentum": 0.9, "weight_decay": 0.01} if s.optimizer == "momentum" else {}))
 
 
@@ -241,7 +265,8 @@ def train(s, side, log, start=0, checkpoint=None):
             use_branch = {None: True, "everywhere": False, "on_some_ranks": rank == 1,
                           "sometimes": (batch + rank) % 4 == 0}[s.unused_parameters]
             with side.accumulating(not last):
-                loss = nn.functional.mse_loss(forward(x, use_branch), x[:, :4].sin() + 0.2 * rank) / s.accumulation
+                with torch.autocast("cpu", torch.bfloat16, enabled=s.autocast):
+                    loss = nn.functional.mse_loss(forward(x, use_branch), x[:, :4].sin() + 0.2 * rank) / s.accumulation
                 scaler.scale(loss * torch.inf if (rank, batch) in s.overflows else loss).backward()
             if not last:
                 continue
@@ -318,7 +343,7 @@ def run(s, side, gloo_sockets):
 def compare(s, gloo_sockets):
     """Run both sides and return this rank's observations."""
     expected = run(s, ReferenceLocal if s.method == "local" else ReferenceParallel, gloo_sockets)
-    actual = run(s, Tacit, gloo_sockets)
+    actual = run(s, Sites if s.sites else Tacit, gloo_sockets)
     return {"errors": {name: float((actual.tensors[name] - tensor).abs().max()) for name, tensor in expected.tensors.items()},
             "hashes": actual.hashes, "warnings": actual.warnings, "reference_warnings": expected.warnings,
             "traffic": actual.traffic, "reference_traffic": expected.traffic}
@@ -329,7 +354,7 @@ def serve(address):
     torch.set_num_threads(1)
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
-    gc.freeze()  # Shortens garbage collections, and the wrapper's search for DDP objects.
+    gc.freeze()  # Shortens garbage collections.
     with Client(address) as connection:
         dist.init_process_group("gloo")
         gloo_sockets = list(tcp_counters())

@@ -9,6 +9,7 @@ import concurrent.futures
 import dataclasses
 import itertools
 import os
+import re
 import socket
 import sys
 import tempfile
@@ -21,6 +22,7 @@ from hypothesis import strategies as st
 import job
 
 TOLERANCE = 2e-6  # Absolute. Parameters are about 0.1, and a step changes them by about 1e-3.
+AUTOCAST_TOLERANCE = 1e-4  # A smaller difference can change how a weight rounds to bfloat16.
 HEARTBEATS = 1500  # Bytes per second. Compiling a model can take many seconds.
 OVERHEAD = 1024  # Bytes per batch for headers and scalars. The trainable parameters take at least 32 KiB.
 HANDSHAKES = 2048  # Bytes for connections that are still being set up during the first batch.
@@ -34,7 +36,10 @@ class Scenario:
     period: int = 1  # Steps between the averages of `local`.
     ranks: int = 2
     steps: int = 2
+    sites: bool = False  # Use tacit.torch.Site instead of tacit.torch.Optimizer.
     optimizer: str = "sgd"
+    fused: bool = False
+    autocast: bool = False
     ddp: str | None = None  # Built "before" or "after" wrapping.
     process_group: bool = False  # Communicate over torch.distributed instead of the TCP backend.
     with_block: bool = False  # Leave `with optimizer:` instead of calling end().
@@ -83,7 +88,10 @@ class Scenario:
 FEATURES = {"ddp": 2, "process_group": 2, "accumulation": 2, "clipping": 3, "grad_scaler": 3, "scheduler": 3, "parameter_groups": 4,
             "add_param_group": 4, "freeze_before_wrapping": 5, "freeze_after_wrapping": 4, "keep_zero_gradients": 5,
             "tied_weights": 4, "batch_norm": 4, "custom_buffers": 4, "unused_parameters": 3, "compile": 16, "save_and_load": 4,
-            "uneven_data": 4, "early_exit": 4}
+            "uneven_data": 4, "early_exit": 4, "fused": 2, "autocast": 4}
+# Sites do not share frozen weights and other buffers, or resume bitwise. Within one site, the rules of DDP apply.
+NOT_FOR_SITES = {"process_group", "freeze_before_wrapping", "custom_buffers", "save_and_load"}
+NOT_FOR_ONE_SITE = {"uneven_data", "early_exit", "batch_norm", "ddp"}
 ENABLED = set(filter(None, os.environ.get("TACIT_TEST_FEATURES", ",".join(FEATURES)).split(",")))
 assert ENABLED <= set(FEATURES), f"TACIT_TEST_FEATURES must be a subset of {list(FEATURES)}"
 
@@ -95,11 +103,11 @@ VARIANTS = {"method": ["parallel", "local"], "ranks": [2, 3], "optimizer": ["sgd
 
 
 @st.composite
-def scenarios(draw):
-    s = {}
+def scenarios(draw, sites):
+    s, enabled = {"sites": sites}, ENABLED - (NOT_FOR_SITES if sites else {"autocast"})
 
     def has(feature):
-        return feature in ENABLED and draw(st.sampled_from(range(FEATURES[feature]))) == 1
+        return feature in enabled and draw(st.sampled_from(range(FEATURES[feature]))) == 1
 
     def pick(field, values=None):
         s[field] = draw(st.sampled_from(values or VARIANTS[field]))
@@ -107,11 +115,13 @@ def scenarios(draw):
 
     if pick("method") == "local":
         pick("period", range(1, 5))
+    elif sites:
+        s["ddp"], enabled = "before", enabled - NOT_FOR_ONE_SITE
     ranks, steps = pick("ranks"), pick("steps", [2, 3, 4, 5, 6, 7, 10])
-    pick("optimizer")
+    s["fused"] = pick("optimizer") == "adamw" and has("fused")
     pick("with_block", [False, True])
     for feature in ("process_group", "parameter_groups", "freeze_before_wrapping", "keep_zero_gradients", "tied_weights",
-                    "batch_norm", "custom_buffers", "grad_scaler"):
+                    "batch_norm", "custom_buffers", "grad_scaler", "autocast"):
         s[feature] = has(feature)
     for feature in ("ddp", "clipping", "unused_parameters"):
         if has(feature):
@@ -178,26 +188,29 @@ def check():
         if scenario.ranks not in workers or workers[scenario.ranks].job.done():
             workers[scenario.ranks] = Workers(scenario.ranks)
         results = workers[scenario.ranks].run(scenario)
-        check_models(results)
+        check_models(results, AUTOCAST_TOLERANCE if scenario.autocast else TOLERANCE)
         check_warnings(scenario, results)
-        check_traffic(scenario, results)
+        if not scenario.sites:
+            check_traffic(scenario, results)
 
     yield run
     for pool in workers.values():
         pool.close()
 
 
-def check_models(results):
+def check_models(results, tolerance):
     for rank, result in enumerate(results):
         for name, error in result["errors"].items():
-            assert error <= TOLERANCE, f"rank {rank}: {name} differs from the reference"
+            assert error <= tolerance, f"rank {rank}: {name} differs from the reference"
         assert result["hashes"] == results[0]["hashes"], f"ranks 0 and {rank} differ after end()"
 
 
 def check_warnings(s, results):
     """Allow only the reference's own warnings, and one per optimizer on rank 0 about accumulating without no_sync."""
     new = [[text for text in result["warnings"] if text not in result["reference_warnings"]] for result in results]
-    if s.method == "parallel" and s.accumulation > 1 and s.sync == "always":
+    if s.sites:
+        new = [[text for text in texts if not re.search(r"has (started|joined)|form \d sites|is joining", text)] for texts in new]
+    elif s.method == "parallel" and s.accumulation > 1 and s.sync == "always":
         advice = [text for text in new[0] if "no_sync" in text]
         assert (s.batches[0] > 1) <= len(advice) <= 1 + bool(s.save_and_load)
         new[0] = [text for text in new[0] if text not in advice]
@@ -222,12 +235,12 @@ def check_traffic(s, results):
     assert sent >= 0.5 * reference - OVERHEAD * common * s.ranks, "the counters missed tacit's connections"
 
 
-def explore(check, passed, examples, **settings):
+def explore(check, passed, examples, sites=False, **settings):
     """Check generated scenarios and add them to the set `passed`. Some of the examples are duplicates."""
     @hypothesis.settings(max_examples=examples, deadline=None, database=None, report_multiple_bugs=False,
                          suppress_health_check=[hypothesis.HealthCheck.too_slow], **settings,
                          phases=[hypothesis.Phase.generate, hypothesis.Phase.shrink])
-    @hypothesis.given(scenarios())
+    @hypothesis.given(scenarios(sites))
     def matches_reference(scenario):
         if scenario not in passed:
             check(scenario)
@@ -249,12 +262,24 @@ def test_fixed_scenarios_match_pytorch(check):
     explore(check, set(), 60, derandomize=True)
 
 
+@pytest.mark.parametrize("method", VARIANTS["method"])
+@pytest.mark.parametrize("fused", [False, True])
+def test_sites_match_pytorch_in_mixed_precision(check, method, fused):
+    check(Scenario(sites=True, method=method, period=3, steps=8, optimizer="adamw", fused=fused, ddp="before", autocast=True,
+                   grad_scaler=True, overflows=((1, 2),), clipping="norm", compile="aot_eager"))
+
+
+@pytest.mark.parametrize("examples", [10, pytest.param(150, marks=pytest.mark.full)])
+def test_scenarios_of_sites_match_pytorch(check, examples):
+    explore(check, set(), examples, sites=True, derandomize=True)
+
+
 @pytest.mark.full
 def test_1000_random_scenarios_match_pytorch(check, capsys):
     passed = set()
     while len(passed) < 1000:
         explore(check, passed, 1020 - len(passed))
-    counts = {name: sum(name in s.choices() for s in passed) for name in [*FEATURES, "overflows"]}
+    counts = {name: sum(name in s.choices() for s in passed) for name in {*FEATURES, "overflows"} - {"autocast"}}
     counts.update({f"{name}={value}": sum(getattr(s, name) == value for s in passed)
                    for name in VARIANTS for value in VARIANTS[name]})
     table = "\n".join(f"{count:6} {name}" for name, count in sorted(counts.items()))

@@ -9,6 +9,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_callback import ExportableState
 
 from .._errors import ConfigError, warn
+from .._ffi._native import MethodFlag
 from ..torch import Site
 from ..torch._sites._site import check_step_counter, shard_or_warn
 
@@ -57,6 +58,8 @@ class SiteCallback(TrainerCallback, ExportableState):
         options: dict[str, Any] = {"batch_size": batch_size, "steps": state.max_steps, "scheduler": scheduler if follows else None,
                                    "state": resumed}
         self.site = Site(objects["model"], objects["optimizer"], **options | self._options)
+        if MethodFlag.LOSS in self.site._method:
+            self.site._hooks.append(objects["model"].register_forward_hook(self._report_loss))
         check_step_counter(self.site, state.global_step)
         if shard_or_warn(self.site, objects["train_dataloader"], args.seed if args.data_seed is None else args.data_seed):
             args.ignore_data_skip = True  # the sampler already starts at the job's position
@@ -89,3 +92,7 @@ class SiteCallback(TrainerCallback, ExportableState):
         assert self.site is not None
         self._shared.close()
         self.site.end()
+
+    def _report_loss(self, model: Any, _inputs: object, outputs: Any) -> None:
+        if self.site is not None and model.training and isinstance(outputs, dict) and outputs.get("loss") is not None:
+            self.site.report_loss(outputs["loss"])

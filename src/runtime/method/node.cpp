@@ -186,7 +186,7 @@ bool Node::begin_update() {
   return steps;
 }
 
-void Node::step_optimizer() {
+void Node::step_optimizer(std::optional<long> earlier_steps) {
   const Ops& ops = context_.ops;
   const InnerOptimizer& inner = *context_.method.inner;
   if (const double max_norm = inner.max_grad_norm(); max_norm > 0) {
@@ -194,7 +194,7 @@ void Node::step_optimizer() {
     if (!(norm <= max_norm))
       ops.combine(gradient(), std::array{Term{static_cast<float>(max_norm / norm), gradient()}});
   }
-  const long step = context_.batch.step - context_.inner_start_step;
+  const long step = earlier_steps.value_or(context_.batch.step - context_.inner_start_step);
   inner.step(ops, context_.layout, {parameters(), gradient(), context_.buffers.inner, step, context_.lr()});
 }
 

@@ -21,6 +21,7 @@ class Node {
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
 
+  [[nodiscard]] const Method& method() const { return context_.method; }
   [[nodiscard]] Engine& engine() const { return context_.engine; }
   // Returns whether the parameters are only in a training script's tensors. If so, parameters() and model()
   // are empty, and chunks() gives access to them.
@@ -70,7 +71,8 @@ class Node {
   // Prepares gradient() for the optimizer. Returns false if the optimizer must skip this step.
   bool begin_update();
   // Runs the method's inner optimizer. A training script runs its own optimizer instead.
-  void step_optimizer();
+  // `earlier_steps` is the number of the optimizer's steps so far, if that differs from the node's.
+  void step_optimizer(std::optional<long> earlier_steps = {});
   // With time-based steps, adds work that the parameters already contain. The next round sends it.
   void add_work(const Work& work) { context_.add_work(work); }
   [[nodiscard]] double batch_size() const { return context_.batch_size; }
@@ -91,6 +93,9 @@ class Node {
   void finish();
 
   void begin_phase() { ++context_.phase; }
+  [[nodiscard]] bool begin_must_wait() const {
+    return context_.method.is_time_based() && delayed_.must_wait();
+  }
   [[nodiscard]] bool gradients_must_wait() const { return probe_.must_wait() || gradients_.must_wait(); }
   [[nodiscard]] bool open_must_wait() const {
     return (delayed_.must_wait() && context_.rounds.applies_delayed) || drift_.must_wait();

@@ -137,7 +137,8 @@ std::uint32_t Node::shared_checksum() {
     sum = crc32c(std::as_bytes(on_host(context_.ops, buffer, staged)), sum);
   };
   context_.for_each_buffer([&](const std::string&, BufferKind kind, Buffer& buffer) {
-    if (is_resynchronized(kind)) add(buffer);
+    const bool is_own = kind == BufferKind::inner_state || (lookahead_ && &buffer == &context_.buffers.x);
+    if (is_resynchronized(kind) && !is_own) add(buffer);
   });
   if (context_.buffers.anchor.size > 0 || !is_in_storage()) return sum;
   const std::size_t size = context_.layout.size();

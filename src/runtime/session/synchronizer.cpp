@@ -66,6 +66,7 @@ void Synchronizer::start_round() {
 // Returns whether the next phase needs messages that other nodes may not have sent yet.
 bool Synchronizer::must_wait() const {
   switch (phase_) {
+    case Phase::batch: return node_.begin_must_wait();
     case Phase::update: return node_.gradients_must_wait();
     case Phase::open_round: return node_.open_must_wait();
     case Phase::close_round:

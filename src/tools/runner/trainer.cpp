@@ -1,5 +1,6 @@
 #include "runner/trainer.h"
 
+#include "base/error.h"
 #include "method/node_buffers.h"
 
 namespace tacit {
@@ -10,15 +11,21 @@ Trainer::Trainer(const Data& data, Engine& engine, const SynchronizerFactory& ma
       key_(data.key),
       engine_(engine),
       scratch_(engine.workspace(task_.scratch_bytes())),
-      synchronizer_(make_synchronizer(*this)) {}
+      synchronizer_(make_synchronizer(*this)) {
+  if (!synchronizer_->node().method().is_time_based()) return;
+  auto& clock = dynamic_cast<SiteClock&>(engine);
+  site_.emplace(Site{clock, clock.pace_by_time()});
+}
 
 bool Trainer::advance() {
   synchronizer_->begin_phase();
   for (;;) {
     switch (synchronizer_->poll()) {
-      case Synchronizer::Need::batch: synchronizer_->submit_batch(compute_gradient()); break;
+      case Synchronizer::Need::batch:
+        synchronizer_->submit_batch(site_ ? begin_span() : compute_gradient(synchronizer_->step()));
+        break;
       case Synchronizer::Need::update:
-        synchronizer_->node().step_optimizer();
+        site_ ? train_until_now() : synchronizer_->node().step_optimizer();
         synchronizer_->submit_update();
         break;
       case Synchronizer::Need::messages: return true;
@@ -27,9 +34,36 @@ bool Trainer::advance() {
   }
 }
 
-BatchResult Trainer::compute_gradient() {
+// Reports the last batch of the previous span.
+BatchResult Trainer::begin_span() {
+  if (site_->steps < 0) {
+    site_->steps =
+        std::lround(static_cast<double>(synchronizer_->step()) * site_->span_s / site_->clock.step_s(0));
+    site_->busy_until_s = site_->clock.training_s();
+  }
+  engine_.ops().fill(synchronizer_->node().gradient(), 0);
+  site_->last.step_s = site_->span_s;
+  return site_->last;
+}
+
+// A site keeps training while its node waits for the network, but not while it compresses.
+void Trainer::train_until_now() {
   Node& node = synchronizer_->node();
-  const long step = synchronizer_->step();
+  const double now_s = site_->clock.training_s() + 1e-6 * site_->span_s;  // allows for rounding
+  for (; site_->busy_until_s + site_->clock.step_s(site_->steps) <= now_s; ++site_->steps) {
+    site_->busy_until_s += site_->clock.step_s(site_->steps);
+    const BatchResult batch = compute_gradient(site_->steps);
+    if (!std::isfinite(batch.loss))
+      fail("site {}: the loss is not finite; lower the learning rate of `inner`", engine_.rank());
+    site_->last = batch;
+    if (batch.out_of_data) return;
+    node.step_optimizer(site_->steps);
+    node.add_work({1, std::llround(node.batch_size()), node.lr()});
+  }
+}
+
+BatchResult Trainer::compute_gradient(long step) {
+  Node& node = synchronizer_->node();
   const int rank = engine_.rank();
   if (!shards_.has_data(rank, step)) return {.out_of_data = true};
   const Ops& ops = engine_.ops();

@@ -1,6 +1,7 @@
 #pragma once
 
 #include "session/run_state.h"
+#include "simulator/sim.h"
 #include "tasks/task.h"
 
 namespace tacit {
@@ -24,7 +25,9 @@ class Trainer final : public NodeProgram, private LocalTask {
   [[nodiscard]] Synchronizer& synchronizer() { return *synchronizer_; }
 
  private:
-  BatchResult compute_gradient();
+  BatchResult compute_gradient(long step);
+  BatchResult begin_span();
+  void train_until_now();
 
   void initialize(Vec parameters) const override { task_.initialize(key_.at(Purpose::start), parameters); }
   Totals evaluate(ConstVec parameters, Vec buffers) const override;
@@ -37,7 +40,18 @@ class Trainer final : public NodeProgram, private LocalTask {
   Engine& engine_;
   const std::span<std::byte> scratch_;
   std::vector<float> staged_parameters_, staged_gradient_;  // host copies of device buffers
-  const std::unique_ptr<Synchronizer> synchronizer_;        // last, because its constructor uses the task
+
+  // A simulated site whose steps are spans of time.
+  struct Site {
+    SiteClock& clock;
+    double span_s;
+    long steps = -1;  // of its optimizer; unknown before the first span
+    double busy_until_s = 0;
+    BatchResult last = {.has_loss = false};
+  };
+  std::optional<Site> site_;
+
+  const std::unique_ptr<Synchronizer> synchronizer_;  // last, because its constructor uses the task
 };
 
 }  // namespace tacit

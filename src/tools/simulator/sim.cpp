@@ -120,7 +120,7 @@ class SimNetwork : public Mailboxes {
   std::vector<double> sums_;
 };
 
-class SimEngine final : public MailboxEngine {
+class SimEngine final : public MailboxEngine, public SiteClock {
  public:
   SimEngine(SimNetwork& network, ChurnSimulator& churn, int rank, const SimSettings& settings, Worker& worker)
       : MailboxEngine(network, churn, rank),
@@ -151,11 +151,25 @@ class SimEngine final : public MailboxEngine {
       clock_.now_s += now_s - cpu_begin_s_;
       cpu_begin_s_ = now_s;
     } else {
-      clock_.now_s += settings_.compute.seconds(rank_, step);
+      clock_.now_s += span_s_ > 0 ? span_s_ : step_s(step);
     }
   }
 
-  void charge_copy(double bytes) override { clock_.now_s += bytes * settings_.compute.copy_s_per_byte; }
+  double step_s(long step) const override {
+    return settings_.compute.seconds(rank_, step) /
+           (settings_.speeds.empty() ? 1 : settings_.speeds[static_cast<std::size_t>(rank_)]);
+  }
+  double pace_by_time() override {
+    std::vector<double> speeds = settings_.speeds;
+    std::ranges::sort(speeds);
+    return span_s_ = settings_.compute.step_s / speeds[speeds.size() / 2];
+  }
+
+  void charge_copy(double bytes) override {
+    clock_.now_s += bytes * settings_.compute.copy_s_per_byte;
+    copied_s_ += bytes * settings_.compute.copy_s_per_byte;
+  }
+  double training_s() const override { return clock_.now_s - copied_s_; }
 
  private:
   // Each node sends to its successor first, so that no node receives from all peers at once.
@@ -225,7 +239,7 @@ class SimEngine final : public MailboxEngine {
   Worker& worker_;
   NodeClock& clock_;
   std::size_t scratch_blocks_ = 0, workspace_blocks_ = 0;  // requested so far
-  double cpu_begin_s_ = 0;
+  double cpu_begin_s_ = 0, span_s_ = 0, copied_s_ = 0;
   std::vector<Arrival> arrivals_;
 };
 
@@ -312,10 +326,15 @@ class SimBackend final : public LocalBackend {
       : LocalBackend(settings.nodes, settings.churn), settings_(settings), ops_(ops) {}
 
   bool simulated() const override { return true; }
+  bool connects_sites() const override { return !settings_.speeds.empty(); }
 
  private:
   void run_generation(const NodeFactory& make, ChurnSimulator& churn) override {
-    Simulation(settings_, nodes(), ops_, churn).run(make);
+    SimSettings current = settings_;  // with the speeds by rank
+    current.speeds.clear();
+    for (const int member : connects_sites() ? members() : std::vector<int>())
+      current.speeds.push_back(settings_.speeds[static_cast<std::size_t>(member) % settings_.speeds.size()]);
+    Simulation(current, nodes(), ops_, churn).run(make);
   }
 
   const SimSettings settings_;
@@ -389,6 +408,11 @@ SimSettings parse_sim_settings(Args& args) {
   sim.churn = parse_churn_config(args, sim.nodes);
   sim.churn.replay = std::move(recorded.generations);
   sim.churn.key = sim.compute.key;
+  sim.speeds = args.number_list("sites", std::vector<double>(),
+                                "Makes the nodes sites with these relative speeds, repeated as necessary",
+                                greater_than(0));
+  if (!sim.speeds.empty() && (sim.compute.measured || sim.compute.step_s == 0))
+    fail("sim: sites require a positive step_ms, and measured=false");
   sim.threads = std::min(sim.threads, sim.nodes);
   return sim;
 }

@@ -78,8 +78,8 @@ class FlatView:
         tensors = list(tensors)
         self._offsets = [0, *itertools.accumulate(tensor.numel() for tensor in tensors)]
         self._shards = [_Shard(tensor, range(*ends)) for tensor, ends in zip(tensors, itertools.pairwise(self._offsets))]
-        self._rank, self._size = (ranks.rank, ranks.size) if ranks else (0, 1)
-        self._is_sharded = self._size > 1 and any(shard.is_distributed for shard in self._shards)
+        self._rank, self._members, self._group = (ranks.rank, ranks.members, ranks.device_group) if ranks else (0, [0], None)
+        self._is_sharded = len(self._members) > 1 and any(shard.is_distributed for shard in self._shards)
         self.span, self.device = range(self._offsets[-1]), self._shards[0].local.device
         # Shards that are offloaded to the host communicate through the device of their mesh.
         self._staging = tensors[0].device_mesh.device_type if self._shards[0].is_distributed else self.device
@@ -94,16 +94,16 @@ class FlatView:
             if shard.is_first_copy if shard.is_distributed else is_owner:
                 shard.copy(span, values, stores=False)
         if self._is_sharded:
-            dist.reduce(values, owner)
+            dist.reduce(values, self._members[owner], group=self._group)
         return values if is_owner else None
 
     def write(self, span: range, owner: int, values: torch.Tensor | None) -> None:
         """Store the values of the rank `owner`. The others pass None."""
         if values is None:
             values = torch.empty(len(span), dtype=torch.float32, device=self._staging)
-        if self._size > 1:
+        if len(self._members) > 1:
             values = values.to(self._staging)
-            dist.broadcast(values, owner)
+            dist.broadcast(values, self._members[owner], self._group)
         for shard in self._overlapping(span):
             shard.copy(span, values, stores=True)
 

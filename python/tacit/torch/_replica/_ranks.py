@@ -22,18 +22,31 @@ _LINGER_S = 3  # for which a rank that exits after an error still serves rank 0,
 
 
 class Ranks:
-    """The ranks of the default process group, or a single process. Methods are collective, and never wait for a GPU."""
+    """Ranks of the default process group, or a single process. Methods are collective, and never wait for a GPU.
 
-    def __init__(self, timeout: datetime.timedelta | None = None) -> None:
+    Args:
+        partition: Divides the default group, whose ranks must all call the constructor. Default: one part.
+        timeout: The timeout of the methods.
+
+    Attributes:
+        members: The global ranks of this rank's part.
+        device_group: Their process group with the script's backend, unless there is a timeout. None means the default group.
+    """
+
+    def __init__(self, partition: list[list[int]] | None = None, timeout: datetime.timedelta | None = None) -> None:
         is_distributed = dist.is_available() and dist.is_initialized()
-        self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
-        self.group: Any = dist.new_group(backend="gloo", timeout=timeout) if self.size > 1 else None
+        rank, size = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
+        self.partition = partition or [list(range(size))]
+        self.members = next(members for members in self.partition if rank in members)
+        self.rank, self.size = self.members.index(rank), len(self.members)
+        self.group: Any = dist.new_subgroups_by_enumeration(self.partition, timeout, "gloo")[0] if size > 1 else None
+        self.device_group: Any = dist.new_subgroups_by_enumeration(partition)[0] if self.size < size and not timeout else None
 
     def broadcast(self, value: Any) -> Any:
         """Return rank 0's value."""
         values = [value]
         if self.size > 1:
-            dist.broadcast_object_list(values, 0, self.group, device=torch.device("cpu"))
+            dist.broadcast_object_list(values, self.members[0], self.group, device=torch.device("cpu"))
         return value if self.rank == 0 else values[0]
 
     def on_rank_0(self, function: Callable[[], _Result]) -> _Result:
@@ -48,12 +61,16 @@ class Ranks:
             raise error
         return cast(_Result, result)
 
-    def agree(self, value: object) -> bool:
-        """Return whether all ranks have passed the same value."""
+    def gather(self, value: Any) -> list[Any]:
+        """Return the values of all ranks."""
         values = [value] * self.size
         if self.size > 1:
             dist.all_gather_object(values, value, self.group)
-        return values.count(values[0]) == self.size
+        return values
+
+    def agree(self, value: object) -> bool:
+        """Return whether all ranks have passed the same value."""
+        return self.gather(value).count(value) == self.size
 
     def sum(self, values: torch.Tensor) -> torch.Tensor:
         """Replace a tensor in host memory with its sum over the ranks, and return it."""
@@ -70,9 +87,9 @@ class Ranks:
         """Copy a tensor in host memory from one rank to another. Only these two take part."""
         if source != target and tensor.numel() > 0:
             if self.rank == source:
-                dist.send(tensor, target, self.group)
+                dist.send(tensor, self.members[target], self.group)
             elif self.rank == target:
-                dist.recv(tensor, source, self.group)
+                dist.recv(tensor, self.members[source], self.group)
 
 
 class Followers:
@@ -81,8 +98,8 @@ class Followers:
     Each of the other ranks runs the calls on a thread. They receive a `Ranks` of their own as their first argument.
     """
 
-    def __init__(self, target: object) -> None:
-        self._ranks, self._target = Ranks(_IDLE_TIMEOUT), weakref.proxy(target)
+    def __init__(self, target: object, ranks: Ranks) -> None:
+        self._ranks, self._target = Ranks(ranks.partition, _IDLE_TIMEOUT), weakref.proxy(target)
         self._called_s = 0.0
         self._thread = threading.Thread(target=self._serve, name="tacit follower", daemon=True)
         self.stop = weakref.finalize(target, self._stop)  # also runs at exit

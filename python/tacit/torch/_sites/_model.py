@@ -33,15 +33,15 @@ class Snapshot:
             for rows in local.chunk(-(-local.numel() // PIECE)):
                 holder = loads.index(min(loads))
                 loads[holder] += rows.nbytes
-                self._saved.append((rows, holder, _to_host(rows) if holder == ranks.rank else None))
-        self.is_collective = any(loads)
+                self._saved.append((rows, ranks.members[holder], _to_host(rows) if holder == ranks.rank else None))
+        self.is_collective, self._group = any(loads), ranks.device_group if ranks else None
 
     def restore(self) -> None:
         for target, holder, value in self._saved:
             if value is not None:
                 target.copy_(value)
             if holder is not None:
-                dist.broadcast(staged := target.contiguous(), holder)
+                dist.broadcast(staged := target.contiguous(), holder, self._group)
                 target.copy_(staged)
 
 
@@ -95,7 +95,7 @@ class SiteModel:
         sums = [checksum(p) for p in self._parameters.values() if not hasattr(p, "device_mesh")]
         if self._ranks.size > 1 and not self._ranks.agree(sums):
             raise ConfigError("the ranks of this site have different weights after a step. tacit only connects sites; wrap the "
-                              "model in DistributedDataParallel, or shard it with fully_shard")
+                              "model in DistributedDataParallel, shard it with fully_shard, or set TACIT_SITE_PER=process")
 
     @torch.no_grad()
     def exchange(self, offer: Offer) -> None:
@@ -189,7 +189,7 @@ def _check_layout(model: torch.nn.Module, ranks: Ranks) -> None:
     for name, p in parameters.items():
         if not hasattr(p, "device_mesh"):
             continue
-        if p.device_mesh.mesh.flatten().tolist() != list(range(ranks.size)):
+        if p.device_mesh.mesh.flatten().tolist() != ranks.members:
             raise ConfigError(f"{name} is sharded over only some ranks of this site, or not in rank order, which is not supported")
         if any(type(placement).__name__ not in ("Shard", "Replicate") for placement in p.placements):
             raise ConfigError(f"{name} has the placements {p.placements}; only Shard and Replicate are supported")

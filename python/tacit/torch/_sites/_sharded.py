@@ -85,7 +85,7 @@ class ShardedState(State):
         self._describe_model(model, 0, [])
         self.next_send: Pass | None = None
         self._visit(model, self._even_pieces(), lambda span, own: self._part(self._shared, span).copy_(own), writes=False)
-        self.followers = Followers(self)
+        self.followers = Followers(self, ranks)
 
     def bind(self, session: Session, shapes: Mapping[str, torch.Size], statistics: Mapping[Role, Tensors],
              run_pass: Callable[[Pass], None]) -> None:

@@ -28,8 +28,9 @@ from ..._methods import MethodLike
 from ..._session import Session, method_flags
 from .._replica import _shards
 from .._replica._checksums import checksum
-from .._replica._ranks import Ranks
+from .._replica._ddp import DdpLimit
 from .._replica._replica import Replica
+from ._launch import Launch
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
 from ._sampler import Share, SiteSampler, find_batch_sampler
@@ -71,6 +72,9 @@ class Site:
     constructor and each method together. Create the site after loading any checkpoint. The constructor returns once the site
     has the job's model.
 
+    Under one launcher across hosts, each host is a site. DistributedDataParallel then communicates only within it, and the script
+    keeps its own steps and sampler.
+
     Args:
         model: The model, on its final device and with any adapters added. Its trainable parameters are synchronized, and its
             frozen parameters must be the same on all sites.
@@ -95,6 +99,8 @@ class Site:
         port: The port on which rank 0 listens. Default: TACIT_PORT, or 29600.
         advertise: The "HOST[:PORT]" at which other sites reach that port. Default: TACIT_ADVERTISE, or the address from which
             this site connects.
+        per: What forms a site: each "host", each "process", or the whole "launch". Default: TACIT_SITE_PER, or else the
+            launch if it has `name` or `join`, or else each host, or each mesh of a sharded model.
         min_sites: Training pauses while the job has fewer sites.
         timeout_s: The time for which training may pause, or the site may look for its job, before that is an error. It
             does not run during a transfer of at least 10 kB/s.
@@ -121,7 +127,8 @@ class Site:
                  state: Mapping[str, Any] | None = None, job_name: str | None = None, join: str | None = None,
                  name: str | None = None, port: int | None = None, advertise: str | None = None, min_sites: int = 1,
                  timeout_s: float = 1800, heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1,
-                 guard: bool = True, lockstep: bool = False, state_location: Literal["host", "device"] | None = None) -> None:
+                 guard: bool = True, lockstep: bool = False, state_location: Literal["host", "device"] | None = None,
+                 per: Literal["host", "process", "launch"] | None = None) -> None:
         optimizers = _as_list(optimizer)
         if not (isinstance(model, torch.nn.Module) and optimizers and all(hasattr(one, "param_groups") for one in optimizers)):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
@@ -132,10 +139,11 @@ class Site:
         self._replica = Replica(model, list(map(_plain_optimizer, optimizers)))
         self._optimizer, self._schedulers = self._replica.optimizers[-1], _as_list(scheduler)
         self._steps, self._timeout_s = steps, timeout_s
-        self._ranks = Ranks()
-        self._batch_size = batch_size * self._ranks.size
-        job, samples = self._identify_job(_setting(job_name, "TACIT_JOB_NAME"), _setting(join, "TACIT_JOIN"),
-                                          state or {"samples": 0})
+        name, join = _setting(name, "TACIT_SITE"), _setting(join, "TACIT_JOIN")
+        launch = Launch(model, _setting(per, "TACIT_SITE_PER"), is_independent=bool(name or join))
+        self._world, self._ranks, self._shares_launcher = launch.world, launch.ranks, launch.count > 1
+        self._batch_size = batch_size * self._world.size  # of a step of the script
+        job, samples = self._identify_job(_setting(job_name, "TACIT_JOB_NAME"), join, state or {"samples": 0})
         self._method = method_flags(method)
         self._in_lockstep = lockstep or MethodFlag.LOCKSTEP in self._method
         if MethodFlag.LOCKSTEP not in self._method:
@@ -146,28 +154,35 @@ class Site:
         self._model = SiteModel(model, self._replica, self._ranks, self._method, samples, state_location)
         self._losses: list[SupportsFloat] = []  # of this step
         self._loss: float | None = math.nan  # their mean over all ranks, or None if GradScaler skips the step
-        self._latest = _Decision(None, False, samples, "", (), Share())
+        self._latest = _Decision(None, False, max(self._world.gather(samples)), "", (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
         self._finished = self._has_joined = self._has_stepped = self._trains_alone = self._is_held = False
         self._late_steps = 0  # after the job has finished
         self._thread: SiteThread | None = None
         self._hooks: list[Any] = []
-        backend = {"name": _setting(name, "TACIT_SITE"), "streams": streams,
+        backend: dict[str, Any] = {"name": name, "streams": streams,
                    "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
                    "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s, **job}
-        options: dict[str, Any] = {"adaptive_optimizer": self._replica.is_adaptive, "guard": guard, "batch_size": self._batch_size,
-                                   "steps": steps and max(1, steps // min_sites),  # the sites divide them
+        if self._shares_launcher:
+            backend |= launch.connect(backend["port"])
+        site_batch_size = batch_size * self._ranks.size
+        options: dict[str, Any] = {"adaptive_optimizer": self._replica.is_adaptive, "guard": guard, "batch_size": site_batch_size,
+                                   "steps": steps if self._shares_launcher or not steps else max(1, steps // min_sites),
                                    "threads": min(torch.get_num_threads(), _MAX_THREADS)}
         self._initial_buffers = self._model.buffer_checksum()
-        required = {"the checksum of the frozen parameters": self._model.frozen_checksum(), "lockstep": str(self._in_lockstep)}
+        required = {"the checksum of the frozen parameters": self._model.frozen_checksum(), "lockstep": str(self._in_lockstep),
+                    "the sites per launch": str(launch.count)}
         settings = Settings(backend, lambda spec: Session(method, backend=spec, **options), self._method,
                             required, self._initial_buffers,
-                            self._batch_size, steps and steps * self._batch_size, min_sites, timeout_s,
-                            is_complete=bool(state and state.get("is_final")) and self.step == steps)
+                            site_batch_size, steps and steps * self._batch_size, min_sites, timeout_s, self._shares_launcher,
+                            is_complete=all(self._world.gather(bool(state and state.get("is_final")))) and self.step == steps)
         if self._ranks.rank == 0:
             self._thread = (LockstepThread if self._in_lockstep else SiteThread)(self._model, settings)
         atexit.register(self._at_exit)
         self._synchronize(until=lambda offer: offer.discards)
+        if self._shares_launcher:
+            self._world.barrier()  # all sites have joined
+            self._hooks.append(DdpLimit(self._replica.parameters.values(), self._ranks.device_group))
         for one in self._schedulers:
             if steps is not None and one.last_epoch > self.step + 0.1 * steps:
                 remedy = "it is set back" if isinstance(one, _REWINDABLE) else "pass `state`, or do not load the scheduler"
@@ -234,15 +249,18 @@ class Site:
             tacit.ConfigError: The loader has another kind of sampler or dataset.
         """
         batch_sampler, is_divided = find_batch_sampler(loader)
+        replicas = getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None)
+        if self._shares_launcher and (is_divided or replicas == self._world.size):
+            return
         if batch_sampler is None:
             raise ConfigError("only a DataLoader with a RandomSampler, SequentialSampler or DistributedSampler can be sharded; "
                               "give each site its own data or random seed instead")
         old = batch_sampler.sampler
-        if not is_divided and getattr(old, "num_replicas", self._ranks.size) != self._ranks.size:
-            raise ConfigError(f"the DistributedSampler has {old.num_replicas} replicas, but this site has {self._ranks.size} "
+        if not is_divided and replicas not in (None, self._world.size):
+            raise ConfigError(f"the DistributedSampler has {replicas} replicas, but this launch has {self._world.size} "
                               "ranks; give each site its own data or random seed instead")
         shuffles = getattr(old, "shuffle", not isinstance(old, torch.utils.data.SequentialSampler))
-        ranks = (0, 1) if is_divided else (self._ranks.rank, self._ranks.size)
+        ranks = (0, 1) if is_divided else (self._world.rank, self._world.size)
         batch_sampler.sampler = SiteSampler(len(loader.dataset), len(old), self.samples,  # type: ignore[arg-type]
                                             lambda: self._latest.share, ranks, seed if shuffles else None)
 
@@ -283,7 +301,7 @@ class Site:
         """
         if not self.holds_shared_model:
             raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
-        samples = self.samples if self._shared_samples is None else self._shared_samples
+        samples = self.samples if self._shared_samples is None or self._shares_launcher else self._shared_samples
         return {"job_name": self.job_name, "samples": samples, "is_final": self._finished}
 
     def end(self) -> None:
@@ -483,15 +501,15 @@ class Site:
             warn(f"training is paused, because {obstacle}")
         if obstacle and self.sites and thread.clock.now() > self._deadline_s:
             raise TimeoutError(f"training was paused for {self._timeout_s:g} s, because {obstacle}")
-        samples = thread.samples
-        if MethodFlag.LOCKSTEP not in self._method and (offer is None or not offer.discards):
-            # the sum omits this site's steps in the current round
-            samples = max(self.samples, samples + thread.unsent.count * self._batch_size)
+        samples, share = thread.samples, Share(*thread.data_share(), thread.returned_at)
+        if self._shares_launcher:
+            samples, share = self.samples, Share()
+        elif MethodFlag.LOCKSTEP not in self._method and (offer is None or not offer.discards):
+            samples = max(self.samples, samples + thread.unsent.count * self._batch_size)  # the sum omits the current round
         if offer is not None and not self._has_joined:  # the first offer brings the job's model
             self._has_joined = True
             warn(thread.describe_job())
-        return _Decision(offer, bool(obstacle) or self._is_held, samples, thread.status["job_name"], thread.site_names(),
-                         Share(*thread.data_share(), thread.returned_at))
+        return _Decision(offer, bool(obstacle) or self._is_held, samples, thread.status["job_name"], thread.site_names(), share)
 
     def _serve(self, offer: Offer) -> None:
         begin = time.monotonic()
@@ -516,6 +534,8 @@ class Site:
 
 def shard_or_warn(site: Site, loader: Any, seed: int = 0) -> bool:
     """Shard a framework's loader if that is possible, and return whether it is."""
+    if site._shares_launcher:  # the framework has divided it among all ranks
+        return False
     try:
         site.shard(loader, seed)
         return True

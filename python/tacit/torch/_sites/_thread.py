@@ -28,6 +28,7 @@ from ._state import Offer
 
 POLL_S = 0.25
 _GRACE = 2  # a step of the session waits for this many steps of a typical site
+_MAX_LEAD = 16  # in steps, among the sites of one launch
 _LONE_OVERHEAD = 0.05  # the fraction of its time that a site on its own spends on exchanges
 _FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
 _MIN_BYTES_PER_S = 10_000  # a transfer at this rate never times out
@@ -54,6 +55,7 @@ class Settings:
     target_samples: int | None  # at which this site considers the job finished
     min_sites: int
     timeout_s: float
+    shares_launcher: bool  # the sites are one launch, whose scripts take the same steps
     is_complete: bool  # the model is the final one of a job of at least `target_samples`, so there is nothing to join
 
 
@@ -134,8 +136,12 @@ class SiteThread:
         return "a round or a transfer of the model is taking long" if self._is_overdue() and not self._is_finishing else ""
 
     def holds_script(self) -> bool:
-        """Return whether the script must wait for the session's step."""
-        return False
+        """Return whether the script must wait for the others. Sites of one launch stay near the same learning rate."""
+        if not self._settings.shares_launcher or self._is_finishing:
+            return False
+        reports = (site.get("report", {}) for site in self._members() if site["rank"] != self.status["rank"])
+        lead = max((self._steps - report.get("steps", 0) for report in reports if report.get("state") != "finished"), default=0)
+        return lead > _MAX_LEAD and (lead - _MAX_LEAD) * self._own_step_s() > 3 * POLL_S  # the age of a report
 
     def claim(self, wait_s: float = 0, is_held: bool = False) -> Offer | None:
         """Return the current offer, if any. The state then belongs to the caller until `release`."""

@@ -1,0 +1,57 @@
+"""A plain training loop that runs alone, under one launcher across hosts, or as independent sites. Run it again to resume.
+
+Usage:
+    python with_ddp.py
+
+    torchrun --nnodes 2 --node_rank 0 --master_addr first --nproc_per_node 2 with_ddp.py
+    torchrun --nnodes 2 --node_rank 1 --master_addr first --nproc_per_node 2 with_ddp.py
+
+    torchrun --standalone --nproc_per_node 2 with_ddp.py --out a
+    TACIT_JOIN=localhost TACIT_SITE=b python with_ddp.py --out b
+"""
+import os
+
+import task
+import torch
+import torch.distributed as dist
+
+import tacit.torch
+
+arguments = task.parse_arguments(__doc__)
+local_rank = int(os.environ.get("LOCAL_RANK", 0))
+device = torch.device(f"cuda:{local_rank}" if torch.cuda.is_available() else "cpu")
+train, test = task.make_datasets()
+loader = torch.utils.data.DataLoader(train, task.BATCH_SIZE, shuffle=True)
+
+path = arguments.out / "checkpoint.pt"
+saved = torch.load(path, device) if path.exists() else {}
+model = module = task.make_model().to(device)
+if saved:
+    module.load_state_dict(saved["model"])
+if "RANK" in os.environ:
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo", device_id=device if device.type == "cuda" else None)
+    model = torch.nn.parallel.DistributedDataParallel(module)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)
+site = tacit.torch.Site(model, optimizer, batch_size=task.BATCH_SIZE, steps=arguments.steps, scheduler=scheduler,
+                        state=saved.get("site"), min_sites=arguments.min_sites)
+site.shard(loader)
+
+while not site.finished:
+    for inputs, labels in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs.to(device)), labels.to(device)).backward()
+        optimizer.step()
+        scheduler.step()
+        if site.finished:
+            break
+    with site.shared_model():
+        if local_rank == 0:
+            print(f"step {site.step}, sites {', '.join(site.sites)}: accuracy {task.accuracy(module, test):.1%}", flush=True)
+            arguments.out.mkdir(parents=True, exist_ok=True)
+            temporary = path.with_suffix(f".{os.environ.get('RANK', 0)}.tmp")  # hosts may share the directory
+            torch.save({"model": module.state_dict(), "site": site.state_dict()}, temporary)
+            temporary.replace(path)
+site.end()
+if dist.is_initialized():
+    dist.destroy_process_group()

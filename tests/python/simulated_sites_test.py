@@ -1,0 +1,55 @@
+"""Tests the simulator's sites."""
+
+import json
+import math
+import subprocess
+
+import pytest
+from safetensors.torch import load_file
+
+import job
+
+LR, STEPS = 1e-4, 120
+
+
+def simulate(directory, method, backend, task="mlp", *flags):
+    """Return the log and the model."""
+    subprocess.check_output([job.PROGRAM, "run", f"--method={method}", f"--task={task}", f"--steps={STEPS}",
+                             f"--backend=sim(nodes=3, step_ms=100, gbit_per_s=0.001, {backend})", f"--out={directory}",
+                             "--force", *flags], stderr=subprocess.DEVNULL)
+    records = [json.loads(line) for line in (directory / "run.jsonl").read_text().splitlines()]
+    return records, [value for tensor in load_file(directory / "model.safetensors").values() for value in tensor.flatten().tolist()]
+
+
+def last(records, key):
+    return [record[key] for record in records if record["type"] == "metrics"][-1]
+
+
+def test_a_slow_site_holds_up_only_methods_in_lockstep(tmp_path):
+    for method, slowdown in (("auto", 1), ("local", 1), ("gossip-pga", 4)):
+        times = [last(simulate(tmp_path, method, f"sites={speeds}", "quadratic(dim=10)")[0], "time_s") for speeds in
+                 ([1], [1, 1, 0.25])]
+        assert times[1] / times[0] == pytest.approx(slowdown, rel=0.03), method
+
+
+@pytest.mark.parametrize("method", ["gossip-pga", "gossip-aga", "lupa", "adpsgd", "a2sgd"])
+def test_sites_in_lockstep_reach_the_model_of_ranks(tmp_path, method):
+    assert simulate(tmp_path, method, "sites=[1, 2, 3]")[1] == simulate(tmp_path, method, "sites=[]")[1]
+
+
+def test_auto_weights_each_sample_equally(tmp_path):
+    """With small steps, the model moves toward each site's optimum in proportion to the site's speed."""
+    def moved(speeds):
+        return simulate(tmp_path, "auto", f"sites={speeds}", "quadratic(dim=1)", f"--inner=sgd(lr={LR}, momentum=0)")[1][0]
+
+    equal, without_third, half = moved([1]), moved([1, 1, 1e-6]), moved([1, 1, 0.5])
+    assert not math.isclose(equal, without_third, rel_tol=0.2)
+    assert half == pytest.approx((equal + without_third) / 2, abs=0.15 * abs(equal - without_third))
+
+
+@pytest.mark.parametrize("method", ["auto", "local", "gossip-pga"])
+def test_sites_learn_through_failures_which_can_be_replayed(tmp_path, method):
+    records, model = simulate(tmp_path / "a", method, "sites=[1, 1, 0.4], failure_prob=0.02, rejoin_prob=0.2, min_ranks=1")
+    assert sum("members" in record for record in records) > 3
+    assert last(records, "val/loss") < 1.5 * last(simulate(tmp_path / "b", method, "sites=[1, 1, 0.4]")[0], "val/loss")
+    assert simulate(tmp_path / "c", method, f'sites=[1, 1, 0.4], replay="{tmp_path}/a/run.jsonl"')[1] == model

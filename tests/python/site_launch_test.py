@@ -1,0 +1,86 @@
+"""Tests that one script runs alone, under one launcher across hosts, and as independent sites."""
+
+import os
+import re
+import sys
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+import job
+import tacit.torch
+from site_frameworks_test import EXAMPLES, are_equal, results_of
+from sites import free_port
+from training import loss_of, make_model, make_optimizer, rank, values_of
+
+
+def train_on_two_hosts(method, parallel):
+    """Return the gradient of the first step, the step counts and the final model. Ranks 0 and 1 share a host."""
+    os.environ["GROUP_RANK"] = str(rank() // 2)
+    if parallel:
+        dist.init_process_group("gloo")
+    model = module = make_model(seed=1 if parallel else rank())
+    if parallel == "ddp":
+        model = torch.nn.parallel.DistributedDataParallel(module)
+    elif parallel == "fsdp":
+        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("host", "gpu"))["gpu"])
+    optimizer, gradients, steps = make_optimizer(model, "adam"), [], []
+    with tacit.torch.Site(module, optimizer, method, batch_size=8, steps=60) as site:  # frameworks hide the wrapper
+        while not site.finished:
+            optimizer.zero_grad()
+            loss_of(model, site.step).backward()
+            gradient = module[0].bias.grad
+            gradients.append((gradient.full_tensor() if parallel == "fsdp" else gradient).tolist())
+            time.sleep(0.01)
+            optimizer.step()
+            steps.append(site.step)
+            dist.barrier()  # as for logging
+    with torch.no_grad():
+        return gradients[0], steps, values_of(model), float(loss_of(module, 0, size=256))
+
+
+@pytest.mark.parametrize(("method", "parallel"), [("auto", "ddp"), ("auto", "fsdp"), ("auto", None), ("gossip-pga", "ddp")])
+def test_pytorch_communicates_within_a_host_and_tacit_between_hosts(method, parallel):
+    gradients, steps, models, losses = zip(*job.run("site_launch_test.train_on_two_hosts", method=method, parallel=parallel))
+    assert gradients[0] != gradients[2] and (gradients[0] == gradients[1] and gradients[2] == gradients[3]) == bool(parallel)
+    assert all(counts == list(range(1, 61)) for counts in steps) and models.count(models[0]) == 4 and max(losses) < 0.5
+
+
+def pause_one_host():
+    """Return the number of steps that this rank has taken when rank 0 returns from a pause."""
+    model = make_model()
+    optimizer, steps = make_optimizer(model), 0
+    with tacit.torch.Site(model, optimizer, batch_size=8, steps=400) as site:
+        if rank() == 0:
+            time.sleep(4)
+            os.mkdir("resumed")
+        while not site.finished:
+            time.sleep(0.01)
+            optimizer.step()
+            steps += not os.path.exists("resumed")
+    return steps
+
+
+def test_a_host_does_not_run_far_ahead_of_the_others():
+    assert 16 <= job.run("site_launch_test.pause_one_host", 2)[1] <= 100
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("way", ["alone", "launcher", "sites"])
+def test_the_example_runs_unchanged_in_all_three_ways(cluster, way):
+    script = [str(EXAMPLES / "with_ddp.py"), "--steps=400"]
+    if way == "launcher":
+        torchrun = ["-m", "torch.distributed.run", "--nnodes=2", "--nproc_per_node=2", f"--master_port={free_port()}"]
+        unset = [f"-uTACIT_{name}" for name in ("SECRET", "SITE", "PORT", "JOIN", "ADVERTISE")]
+        commands = (["env", *unset, sys.executable, "-B", *torchrun, f"--node_rank={node}", *script] for node in range(2))
+        sites = [cluster.add(name, program=["-c", f"import os; os.execvp('env', {next(commands)})"]) for name in "ab"]
+    else:
+        names = "ab" if way == "sites" else "a"
+        sites = [cluster.add(name, len(names), program=[*script, f"--min-sites={len(names)}"]) for name in names]
+    for output in results_of(cluster, sites):
+        members, accuracy = re.findall(r"step 400, sites (.*): accuracy (.*)%", output)[-1]
+        assert len(members.split()) == len(sites) and float(accuracy) > 95 and "Traceback" not in output
+    assert are_equal(*(torch.load(site.directory / "trained/checkpoint.pt")["model"] for site in sites))

@@ -24,7 +24,7 @@ from tacit.torch._device import _staging
 from tacit.torch._sites._sharded import ShardedState
 
 CONFIG, HOSTS = json.loads(sys.argv[1]), os.environ["TACIT_HOSTS"].split()
-WIDTH, LAYERS, TOKENS, ROUNDS = 768, 12, 50257, 5
+WIDTH, LAYERS, TOKENS, ROUNDS = 768, 12, 50257, 4
 METHOD = tacit.Recipe("auto", schedule="auto(max_period=3)")  # tensor operations are slow on a CPU
 OPTIONS = {"batch_size": 1, "min_sites": 2, "stall_timeout_s": 600, "heartbeat_timeout_s": 60}
 

@@ -175,7 +175,7 @@ TEST(StorageCallbacks, FailureIsReportedAsACallbackError) {
   MessageQueues queues;
   ThreadNetwork network(queues, host_ops(), 0, 1);
   const auto failing = [](void*, const tacit_range*, const tacit_buffer*) { return 1; };
-  const tacit_storage storage{sizeof(tacit_storage), nullptr, failing, failing, nullptr, nullptr};
+  const tacit_storage storage{sizeof(tacit_storage), nullptr, failing, failing, nullptr, nullptr, nullptr};
   CapiRank run("parallel");
   ASSERT_EQ(network.attach(run.session), TACIT_OK);
   ASSERT_EQ(tacit_set_storage(run.session, &storage), TACIT_OK);

@@ -183,8 +183,8 @@ class ReferenceLocal(Reference):
         self.updates = 0
 
     def after_step(self, active=True):
-        if self.s.sites and active and self.updates == self.steps % self.s.period:
-            return  # A site does not count a step that GradScaler has skipped.
+        if self.s.sites and active:  # They count a step that GradScaler has skipped.
+            self.updates = self.steps % self.s.period + 1
         self.steps += 1
         if self.steps % self.s.period == 0:
             self.average(max(self.updates, int(active)))

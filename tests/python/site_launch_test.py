@@ -25,6 +25,7 @@ def train_on_two_hosts(method, parallel):
     model = module = make_model(seed=1 if parallel else rank())
     if parallel == "ddp":
         model = torch.nn.parallel.DistributedDataParallel(module)
+        model.forward = torch.autocast("cpu", enabled=False)(model.forward)
     elif parallel == "fsdp":
         fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("host", "gpu"))["gpu"])
     optimizer, gradients, steps = make_optimizer(model, "adam"), [], []
@@ -47,6 +48,49 @@ def test_pytorch_communicates_within_a_host_and_tacit_between_hosts(method, para
     gradients, steps, models, losses = zip(*job.run("site_launch_test.train_on_two_hosts", method=method, parallel=parallel))
     assert gradients[0] != gradients[2] and (gradients[0] == gradients[1] and gradients[2] == gradients[3]) == bool(parallel)
     assert all(counts == list(range(1, 61)) for counts in steps) and models.count(models[0]) == 4 and max(losses) < 0.5
+
+
+def overflow_on_one_host(method, fused):
+    """Return the iterations of a loop in which one host has an overflow and a long pause, and the final model."""
+    model, scaler, iterations = make_model(), torch.amp.GradScaler("cpu"), 0
+    optimizer = torch.optim.Adam(model.parameters(), fused=fused)
+    with tacit.torch.Site(model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1) as site:
+        while not site.finished:
+            is_bad = (rank(), iterations) == (1, 5)
+            time.sleep(2.5 * (is_bad and fused))
+            optimizer.zero_grad()
+            scaler.scale(loss_of(model, iterations) * (torch.inf if is_bad else 1)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            dist.barrier()
+            iterations += 1
+    return iterations, values_of(model)
+
+
+@pytest.mark.parametrize(("method", "fused"), [("auto", False), ("a2sgd", False), ("a2sgd", True)])
+def test_the_hosts_count_the_same_steps_after_an_overflow(method, fused):
+    first, second = job.run("site_launch_test.overflow_on_one_host", 2, 60, method=method, fused=fused)
+    assert first == second and first[0] == 20 and torch.tensor(first[1]).isfinite().all()
+
+
+def resume_from_the_second_host(samples):
+    """Return the first step, the samples of a checkpoint before the first round, and the final model."""
+    model = make_model(seed=rank())
+    optimizer, state = make_optimizer(model), {"job_name": "run", "samples": samples} if rank() == 1 else None
+    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=1000), batch_size=8, steps=10, state=state) as site:
+        first_step = site.step
+        for _ in range(0 if site.finished else 3):
+            time.sleep(0.1)
+            optimizer.step()
+        with site.shared_model():
+            saved = site.state_dict()["samples"]
+    return first_step, saved, values_of(model)
+
+
+@pytest.mark.parametrize("step", [4, 10])
+def test_a_launch_resumes_from_the_checkpoint_of_any_host(step):
+    for result in job.run("site_launch_test.resume_from_the_second_host", 2, 60, samples=16 * step):
+        assert result == [step, 16 * step, pytest.approx(values_of(make_model(seed=1)))]
 
 
 def pause_one_host():

@@ -64,7 +64,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         from torch.distributed.fsdp import fully_shard
         fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.003)
-    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, options["steps"]) if one_cycle and "steps" in options else None
+    cycle = one_cycle and options.get("steps")
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, cycle) if cycle else None
     site = tacit.torch.Site(trained, optimizer, method, batch_size=16, scheduler=scheduler, state=saved.get("site"), **options)
     if data_seed is not None:
         torch.manual_seed(data_seed)

@@ -65,7 +65,8 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     def save_shared_state(*args: Any, **kwargs: Any) -> Any:
         with site.shared_model(only_rank_0=not (site._model.is_sharded or accelerator.project_configuration.save_on_each_node)):
             directory = save_state(*args, **kwargs)
-            if accelerator.is_main_process and site.holds_shared_model:
+            on_each_node = accelerator.project_configuration.save_on_each_node
+            if (accelerator.is_local_main_process if on_each_node else accelerator.is_main_process) and site.holds_shared_model:
                 pathlib.Path(directory, _STATE_FILE).write_text(json.dumps(site.state_dict()))
         return directory
 

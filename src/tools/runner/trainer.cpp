@@ -37,8 +37,10 @@ bool Trainer::advance() {
 // Reports the last batch of the previous span.
 BatchResult Trainer::begin_span() {
   if (site_->steps < 0) {
-    site_->steps =
-        std::lround(static_cast<double>(synchronizer_->step()) * site_->span_s / site_->clock.step_s(0));
+    constexpr long sampled_steps = 64;  // some of which may be stragglers
+    double mean_s = 0;
+    for (long step = 0; step < sampled_steps; ++step) mean_s += site_->clock.step_s(step) / sampled_steps;
+    site_->steps = std::lround(static_cast<double>(synchronizer_->step()) * site_->span_s / mean_s);
     site_->busy_until_s = site_->clock.training_s();
   }
   engine_.ops().fill(synchronizer_->node().gradient(), 0);

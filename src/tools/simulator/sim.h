@@ -32,7 +32,7 @@ struct SimSettings {
   NetworkModel network;
   ComputeModel compute;
   ChurnConfig churn;
-  std::vector<double> speeds;  // by member, if the nodes are sites
+  std::vector<double> speeds = {};  // by member, if the nodes are sites
 };
 
 // The clock of a simulated site, which its engine implements.

@@ -111,7 +111,7 @@ class Stream:
             current.wait_stream(self.stream)
 
 
-def callback_context(stream: Stream | None) -> contextlib.AbstractContextManager[object]:
+def _callback_context(stream: Stream | None) -> contextlib.AbstractContextManager[object]:
     """Return the context of a callback. A buffer allocated in inference mode could not be updated in later steps."""
     stack = contextlib.ExitStack()
     if torch.is_inference_mode_enabled():
@@ -155,7 +155,7 @@ class Binder:
             session._stream_context = stream.synchronized
 
         def context() -> contextlib.AbstractContextManager[object]:
-            return callback_context(stream)
+            return _callback_context(stream)
 
         memory = self.device or _group.Host(device)
         if group is not None:

@@ -10,7 +10,7 @@ import torch
 from ..._ffi._callbacks import SparseChunks, SparseTerm
 from ..._ffi._native import check, library
 from .._replica._flat import overlap, part
-from . import _group, _sparse
+from . import _group, _sparse, _staging
 
 
 @dataclasses.dataclass(frozen=True)
@@ -21,6 +21,7 @@ class Term:
     weight: float
     layout: _sparse.Format
     rows: torch.Tensor  # the bytes of each chunk
+    is_uploaded: bool = False  # otherwise they are in host memory, and move to a device piece by piece
 
     @staticmethod
     def view_of(term: SparseTerm) -> Term:
@@ -31,16 +32,26 @@ class Term:
         return Term, (self.span, self.weight, self.layout, self.rows.to("meta"))
 
     def scaled(self, factor: float) -> Term:
-        return Term(self.span, factor * self.weight, self.layout, self.rows)
+        return Term(self.span, factor * self.weight, self.layout, self.rows, self.is_uploaded)
 
     def with_rows(self, rows: torch.Tensor) -> Term:
         return Term(self.span, self.weight, self.layout, rows)
+
+    def zeros(self, span: range, device: torch.device) -> Term:
+        """Return empty chunks like those that overlap a range."""
+        term = self.covering(span)
+        return Term(term.span, self.weight, self.layout, torch.zeros(term.rows.shape, dtype=torch.uint8, device=device), True)
+
+    def uploaded(self, device: torch.device) -> Term:
+        copy = self.zeros(self.span, device)
+        _staging.copy([copy.rows.view(-1)], [self.rows.view(-1)])
+        return copy
 
     def covering(self, span: range) -> Term:
         """Return the chunks that overlap a range."""
         common, size = overlap(span, self.span), self.layout.size
         low, high = ((common.start - self.span.start) // size, -((self.span.start - common.stop) // size)) if common else (0, 0)
-        return Term(self.span[low * size:high * size], self.weight, self.layout, self.rows[low:high])
+        return Term(self.span[low * size:high * size], self.weight, self.layout, self.rows[low:high], self.is_uploaded)
 
     def add_to(self, span: range, total: torch.Tensor, on_device: bool) -> None:
         """Add this term to the elements `span` of a vector."""
@@ -50,7 +61,8 @@ class Term:
         padding = common.start - term.span.start, term.span.stop - common.stop
         padded = torch.nn.functional.pad(target, padding) if any(padding) else target
         if on_device:
-            _sparse.decode(term.rows, self.layout, self.weight, padded.view(-1, self.layout.size))
+            rows = term.rows if self.is_uploaded else term.uploaded(total.device).rows
+            _sparse.decode(rows, self.layout, self.weight, padded.view(-1, self.layout.size))
         else:
             check(library.tacit_decode_sparse(term._chunks(), self.weight, padded.data_ptr()))
         if padded is not target:

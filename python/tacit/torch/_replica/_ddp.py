@@ -1,7 +1,7 @@
 """Limits or turns off the communication of DistributedDataParallel (DDP) wrappers, whenever and wherever the script builds them.
 
 A module does not know its wrappers, and frameworks often hand out only the module, or call `forward` without its hooks. So while
-there is an observer, a wrapper of `DistributedDataParallel.forward` shows it each forward pass.
+there is an observer, the methods that begin and end a forward pass of any DDP wrapper call it first.
 """
 
 from __future__ import annotations
@@ -19,16 +19,18 @@ from torch.nn.parallel import DistributedDataParallel
 from ..._errors import ConfigError
 
 _observers: list[_Observer] = []
-_forward = DistributedDataParallel.forward
+_originals: dict[str, Callable[..., Any]] = {}
 
 
-@functools.wraps(_forward)
-def _observed_forward(wrapper: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
-    requested = _notify(wrapper)
-    try:
-        return _forward(wrapper, *args, **kwargs)
-    finally:
-        wrapper.require_backward_grad_sync = requested
+def _observed(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def call(wrapper: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
+        requested = _notify(wrapper)
+        try:
+            return method(wrapper, *args, **kwargs)
+        finally:
+            wrapper.require_backward_grad_sync = requested
+    return call
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -39,7 +41,7 @@ def _notify(wrapper: DistributedDataParallel) -> bool:
         if wrapper not in observer.is_relevant:
             observer.is_relevant[wrapper] = not observer.parameters.isdisjoint(map(id, wrapper.parameters()))
         if observer.is_relevant[wrapper]:
-            observer.before_forward(wrapper, requested)
+            observer.observe(wrapper, requested)
     return requested
 
 
@@ -50,16 +52,18 @@ class _Observer(abc.ABC):
         self.parameters = set(map(id, parameters))
         self.is_relevant: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
         _observers.append(self)
-        DistributedDataParallel.forward = _observed_forward  # type: ignore[method-assign, assignment]
+        for name in {"_pre_forward", "_post_forward"} - set(_originals):
+            _originals[name] = getattr(DistributedDataParallel, name)
+            setattr(DistributedDataParallel, name, _observed(_originals[name]))
 
     @abc.abstractmethod
-    def before_forward(self, wrapper: DistributedDataParallel, requested: bool) -> None: ...
+    def observe(self, wrapper: DistributedDataParallel, requested: bool) -> None: ...
 
     def release(self) -> None:
         if self in _observers:
             _observers.remove(self)
-        if not _observers:
-            DistributedDataParallel.forward = _forward  # type: ignore[method-assign]
+        while _originals and not _observers:
+            setattr(DistributedDataParallel, *_originals.popitem())
 
 
 class DdpLimit(_Observer):
@@ -70,7 +74,7 @@ class DdpLimit(_Observer):
         self._group = group
         self._original: weakref.WeakKeyDictionary[DistributedDataParallel, dist.ProcessGroup] = weakref.WeakKeyDictionary()
 
-    def before_forward(self, wrapper: DistributedDataParallel, requested: bool) -> None:
+    def observe(self, wrapper: DistributedDataParallel, requested: bool) -> None:
         if wrapper.process_group.size() == dist.get_world_size():
             if wrapper._comm_hooks:
                 raise ConfigError("DDP's communication hook would still send gradients between the sites; remove it")
@@ -106,7 +110,7 @@ class DdpControl(_Observer):
         for wrapper in self._static:
             wrapper.static_graph = True
 
-    def before_forward(self, wrapper: DistributedDataParallel, requested: bool) -> None:
+    def observe(self, wrapper: DistributedDataParallel, requested: bool) -> None:
         if torch.is_grad_enabled():
             self.sync_requested = requested
         if wrapper not in self._is_disabled:

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from . import _shards
 from ._ranks import Ranks
 
-PIECE = 1 << 21  # elements per temporary
+PIECE = 1 << 20  # elements per temporary
 
 
 def overlap(a: range, b: range) -> range:
@@ -78,7 +78,8 @@ class FlatView:
         tensors = list(tensors)
         self._offsets = [0, *itertools.accumulate(tensor.numel() for tensor in tensors)]
         self._shards = [_Shard(tensor, range(*ends)) for tensor, ends in zip(tensors, itertools.pairwise(self._offsets))]
-        self._rank, self._members, self._group = (ranks.rank, ranks.members, ranks.device_group) if ranks else (0, [0], None)
+        self._rank, self._members = (ranks.rank, ranks.members) if ranks else (0, [0])
+        self._group = ranks.device_group if ranks else None
         self._is_sharded = len(self._members) > 1 and any(shard.is_distributed for shard in self._shards)
         self.span, self.device = range(self._offsets[-1]), self._shards[0].local.device
         # Shards that are offloaded to the host communicate through the device of their mesh.

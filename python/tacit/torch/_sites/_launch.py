@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import secrets
 import socket
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from ..._errors import ConfigError, warn
+from .._replica._masters import optimized_parameters
 from .._replica._ranks import Ranks
 
 _UNITS = ("host", "process", "launch")
@@ -55,11 +57,12 @@ class Launch:
     def connect(self, port: int) -> dict[str, Any]:
         """Return the backend's arguments with which the sites find each other. Share a new secret unless they have one."""
         is_first = self.ranks.members[0] == 0
-        if not (port and is_first):
+        is_first_on_host = self.world.gather(socket.gethostname()).index(socket.gethostname()) == self.world.rank
+        if not (port and is_first_on_host):
             with socket.socket() as probe:
                 probe.bind(("", 0))
                 port = probe.getsockname()[1]
-        has_secret = "TACIT_SECRET" in os.environ or "TACIT_SECRET_FILE" in os.environ
+        has_secret = os.environ.get("TACIT_SECRET") or os.environ.get("TACIT_SECRET_FILE")
         host = os.environ.get("MASTER_ADDR") or socket.gethostname()
         host, first_port, secret = self.world.broadcast((host, port, None if has_secret else secrets.token_hex(32)))
         if secret:
@@ -68,3 +71,38 @@ class Launch:
             warn(f"the {self.world.size} ranks of this launch form {self.count} sites; to make them one, set TACIT_SITE")
         return {"name": f"{socket.gethostname()[:40]}-rank{self.ranks.members[0]}", "port": port,
                 "join": "" if is_first else f"{f'[{host}]' if ':' in host else host}:{first_port}"}
+
+
+class EmptySteps:
+    """Turns a step that GradScaler would skip into a step without gradients, until `remove`.
+
+    An overflow affects only one site, but the scripts of a launch must count the same steps, or their collectives mismatch.
+    """
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer], in_lockstep: bool) -> None:
+        def step_always(scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
+            if optimizer not in optimizers or not any(state["found_inf_per_device"].values()):
+                return original(scaler, optimizer, state, *args, **kwargs)
+            _drop_gradients(optimizer)
+            return optimizer.step(*args, **kwargs)
+
+        original = self._original = torch.amp.GradScaler._maybe_opt_step
+        torch.amp.GradScaler._maybe_opt_step = step_always  # type: ignore[method-assign, assignment]
+        # A fused optimizer is always stepped, but it would ignore the other sites' gradients too.
+        self._hooks = [optimizer.register_step_pre_hook(_clear_overflow) for optimizer in optimizers if in_lockstep]
+
+    def remove(self) -> None:
+        torch.amp.GradScaler._maybe_opt_step = self._original  # type: ignore[method-assign]
+        for hook in self._hooks:
+            hook.remove()
+
+
+def _clear_overflow(optimizer: Any, *_: object) -> None:
+    if getattr(optimizer, "found_inf", None):
+        optimizer.found_inf = torch.zeros_like(optimizer.found_inf)
+        _drop_gradients(optimizer)
+
+
+def _drop_gradients(optimizer: torch.optim.Optimizer) -> None:
+    for parameter in optimized_parameters(optimizer):
+        parameter.grad = None

@@ -19,6 +19,7 @@ class Arrival:
     has_updated: bool  # otherwise it has only computed the gradient
     loss: float
     lr: float
+    samples: int  # as the script has counted them before this step
 
 
 class LockstepThread(SiteThread):
@@ -53,6 +54,8 @@ class LockstepThread(SiteThread):
             return
         if MethodFlag.LOCKSTEP not in self._settings.method:
             super()._step()
+        elif self._settings.shares_launcher and arrival.samples < self.samples:
+            self._defer(Offer(discards=True))  # the others have passed this step during a reconnection
         elif arrival.has_updated and MethodFlag.GRADIENTS in self._settings.method:
             self._defer(Offer(discards=True))  # the first half of this step belonged to an earlier session
         else:
@@ -96,12 +99,14 @@ class LockstepThread(SiteThread):
             elif has_arrived:
                 return self._arrival
             self._observe()
-            if self.obstacle():
+            if self.obstacle() or self._settings.shares_launcher:
                 since_s = time.monotonic()
             elif time.monotonic() > since_s + self._stall_timeout_s() and {"waiting", "finished"} & self._states_of_others():
                 raise PeerLostError("its script has stalled, and the other sites were waiting for it")
 
     def _connect(self) -> bool:
+        if self.status.get("is_running") and self._settings.shares_launcher:
+            raise PeerLostError("a site in lockstep cannot rejoin the other sites of its launch; restart the launch")
         if self.status.get("is_running"):  # a site that rejoined while its script is stalled would hold up the others again
             with self._changed:
                 self._changed.wait_for(lambda: self._arrival or self._is_waiting or self._is_finishing or self._is_closing)

@@ -12,7 +12,7 @@ from ..._errors import ConfigError, warn
 from ..._ffi._native import MethodFlag
 from .._replica import _shards
 from .._replica._checksums import checksum, saved_buffers
-from .._replica._flat import PIECE, FlatView
+from .._replica._flat import PIECE, FlatView, pieces
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica, plain_name
 from ._sharded import ShardedState
@@ -23,21 +23,23 @@ class Snapshot:
     """The values of tensors in host memory. Ranks divide those that they all hold, unless `ranks` is None."""
 
     def __init__(self, tensors: list[torch.Tensor], ranks: Ranks | None) -> None:
-        self._saved: list[tuple[torch.Tensor, int | None, torch.Tensor | None]] = []  # part, its only holder, value
+        self._saved: list[tuple[torch.Tensor, Any, int | None, torch.Tensor | None]] = []  # tensor, index, only holder, value
         loads = [0] * (ranks.size if ranks else 1)
         for tensor in tensors:
             local = _shards.local(tensor).detach()
             if ranks is None or ranks.size == 1 or hasattr(tensor, "device_mesh") or local.numel() < PIECE // 16:
-                self._saved.append((local, None, _to_host(local)))
+                self._saved.append((tensor, ..., None, _to_host(local)))
                 continue
-            for rows in local.chunk(-(-local.numel() // PIECE)):
+            for span in pieces(range(len(local)), max(1, PIECE // local[0].numel())):
+                rows = local[index := slice(span.start, span.stop)]
                 holder = loads.index(min(loads))
                 loads[holder] += rows.nbytes
-                self._saved.append((rows, ranks.members[holder], _to_host(rows) if holder == ranks.rank else None))
+                self._saved.append((tensor, index, ranks.members[holder], _to_host(rows) if holder == ranks.rank else None))
         self.is_collective, self._group = any(loads), ranks.device_group if ranks else None
 
     def restore(self) -> None:
-        for target, holder, value in self._saved:
+        for tensor, index, holder, value in self._saved:
+            target = _shards.local(tensor).detach()[index]  # the script may have moved the model meanwhile
             if value is not None:
                 target.copy_(value)
             if holder is not None:
@@ -141,7 +143,7 @@ class SiteModel:
         try:
             return previous, self.state.load_shared(FlatView(tensors, ranks), only_rank_0)
         except (RuntimeError, ValueError) as error:
-            if not only_rank_0 or self._ranks.size == 1:
+            if not only_rank_0 or self._ranks.size == 1 or isinstance(error, torch.OutOfMemoryError):
                 raise
             previous.restore()
             warn(f"the ranks that hold the rest of the shared model are gone, so this site's own weights take its place: {error}")

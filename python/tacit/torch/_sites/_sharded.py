@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from ..._errors import warn
 from ..._ffi import _arrays, _callbacks
 from ..._ffi._callbacks import Buffer, Pass, PassKind, Range
 from ..._ffi._native import Role
@@ -29,8 +30,8 @@ if TYPE_CHECKING:
 
 _MAX_CHUNK = 1 << 16  # of the codec
 _HOST_PIECE = 1 << 18  # fits into the cache
-# A script that misses more rounds than the upper limit, or the lower one and this many bytes, loses its unsent steps.
-_MISSED_ROUNDS, _MISSED_BYTES = (8, 1000), 1 << 25
+# The offsets are folded into the residual beyond either limit. The second applies from the third round on.
+_MAX_MISSED_ROUNDS, _MAX_MISSED_BYTES = 200, 1 << 25
 
 
 @dataclasses.dataclass(frozen=True)
@@ -71,7 +72,8 @@ class ShardedState(State):
     def __init__(self, model: FlatView, ranks: Ranks, samples: int, on_device: bool) -> None:
         super().__init__(ranks, samples)
         self._on_device, self._device = on_device, model.device if on_device else torch.device("cpu")
-        self._stream = _binder.Stream(self._device) if self._device.type == "cuda" else None
+        # The script's stream may be waiting for a collective, which must not hold up the background.
+        self._stream = torch.cuda.Stream(self._device) if self._device.type == "cuda" else None
         self._piece = PIECE if on_device or ranks.size > 1 else _HOST_PIECE
         self._bounds = [len(model.span) * k // ranks.size for k in range(ranks.size + 1)]
         self._owned = list(itertools.starmap(range, itertools.pairwise(self._bounds)))  # by rank
@@ -84,7 +86,9 @@ class ShardedState(State):
         self._codec_s = 0.0
         self._describe_model(model, 0, [])
         self.next_send: Pass | None = None
-        self._visit(model, self._even_pieces(), lambda span, own: self._part(self._shared, span).copy_(own), writes=False)
+        self._is_intact = True
+        with self._passing():
+            self._visit(model, self._even_pieces(), lambda span, own: self._part(self._shared, span).copy_(own), writes=False)
         self.followers = Followers(self, ranks)
 
     def bind(self, session: Session, shapes: Mapping[str, torch.Size], statistics: Mapping[Role, Tensors],
@@ -97,10 +101,11 @@ class ShardedState(State):
             storage.bind((role, 0), list(tensors.values()))
 
     def exchange(self, model: FlatView, offer: Offer) -> None:
-        with self._ordered():
+        with self._passing():
             if offer.discards:
                 self._write_shared(model)
                 self._residual.zero_()
+                self.must_discard = False
                 self._describe_model(model, 0, [])
             elif offer.gives:
                 self._send(model)
@@ -108,9 +113,12 @@ class ShardedState(State):
                 self._visit(model, self._even_pieces(), lambda span, own: self._change(span, own).add_(
                     model.round(span, self._part(self._shared, span).clone())))
                 self._describe_model(model, 0, [])
+        self._ranks.barrier()  # rank 0 may start a pass in the background next
 
     def load_shared(self, model: FlatView, only_rank_0: bool) -> int:
-        with self._lock, self._ordered():
+        with self._lock:
+            if not self._is_intact:
+                warn("an error has interrupted a round, so the shared model may contain only a part of that round's update")
             if only_rank_0 and self._ranks.size > 1:
                 for span in pieces(model.span):
                     values = torch.empty(len(span), dtype=torch.float32, device="cpu")
@@ -118,7 +126,8 @@ class ShardedState(State):
                     model.write(span, 0, values)
             else:
                 self._ranks.barrier()  # the lock of rank 0 protects all parts
-                self._write_shared(model)
+                with self._passing():
+                    self._write_shared(model)
                 self._ranks.barrier()
             return self.samples
 
@@ -146,7 +155,7 @@ class ShardedState(State):
         update: _Update = self._ranks.broadcast(source and _Update.view_of(source))
         spans = self._align(update.own) if update.own else self._even_pieces()
         mean, held = self._distribute(self._ranks, update.mean), self._held[self._ranks.rank]
-        own = [term.with_rows(torch.zeros_like(term.rows, device=self._device)) for term in (t.covering(held) for t in update.own)]
+        own = [term.zeros(held, self._device) for term in update.own]
         results = torch.zeros(1 + len(update.sample_indices), dtype=torch.float32, device=self._device)
         windows = _runs(update.sample_indices)
 
@@ -180,7 +189,6 @@ class ShardedState(State):
     def _describe_model(self, model: FlatView, share: float, offsets: list[Term]) -> None:
         self._written, self._share, self._offsets = model, share, offsets  # the view knows the precision of that write
         self._missed_rounds = self._missed_bytes = 0
-        self.must_discard = False
 
     def _write_shared(self, model: FlatView) -> None:
         for owner, spans in enumerate(self._even_pieces()):
@@ -232,7 +240,7 @@ class ShardedState(State):
     # Passes over the state alone, on the session's thread and its followers.
 
     def _in_background(self, ranks: Ranks, name: str, *arguments: object, **local: object) -> None:
-        with self._ordered():
+        with torch.cuda.stream(self._stream) if self._stream else contextlib.nullcontext(), self._passing():
             getattr(self, name)(ranks, *arguments, **local)
 
     def _run(self, ranks: Ranks, kind: int, update: _Update, results: Pass | None = None) -> None:
@@ -247,20 +255,28 @@ class ShardedState(State):
             self._shared, self._residual = self._residual, self._shared.sub_(self._residual)
             self._share, self._received = 1, 0
         elif kind == PassKind.MEASURE:
-            shared = self._part(self._shared, self._owned[ranks.rank])
-            total = ranks.sum(_to_host(shared.dot(shared)))
+            parts = self._part(self._shared, self._owned[ranks.rank]).split(PIECE)
+            total = ranks.sum(_to_host(torch.stack([piece.dot(piece) for piece in parts]).sum()))
             if results is not None:
                 results.squared_norm = float(total)
 
     def _add_terms(self, ranks: Ranks, terms: list[Term], vector: torch.Tensor, share: float) -> None:
         """Add to a vector of which the model contains a `share`, without changing the model."""
-        local = self._distribute(ranks, terms, keeps=True)
-        for span in self._even_pieces()[ranks.rank]:
-            self._run_codec(Term.add_to, local, span, self._part(vector, span))
+        local, spans = self._distribute(ranks, terms), self._even_pieces()[ranks.rank]
         self._missed_rounds += 1
         self._missed_bytes += sum(term.rows.nbytes for term in terms) // ranks.size
-        self.must_discard |= self._missed_rounds > _MISSED_ROUNDS[self._missed_bytes <= _MISSED_BYTES]
-        self._offsets = [] if self.must_discard else self._offsets + [term.scaled(-share) for term in local]
+        is_large = self._missed_rounds > 2 and self._missed_bytes > max(_MAX_MISSED_BYTES, self._bounds[1] // 4)
+        folds = is_large or self._missed_rounds > _MAX_MISSED_ROUNDS
+        if not folds:  # the bytes must outlive the pass
+            local = [term.uploaded(self._device) for term in local]
+        self._offsets = self._offsets + [term.scaled(-share) for term in local]
+        for span in spans:
+            self._run_codec(Term.add_to, local, span, self._part(vector, span))
+        if folds:  # this keeps the model's change, but drops the compression error, which is stale by now
+            for span in spans:
+                self._run_codec(Term.add_to, self._offsets, span, self._part(self._residual, span).mul_(self._share))
+            self._describe_model(self._written, 1, [])
+            self._has_residual = False
 
     def _read(self, ranks: Ranks, span: range, values: torch.Tensor | None = None) -> None:
         for owner, common, staged in self._staged_parts(span, values):
@@ -286,17 +302,14 @@ class ShardedState(State):
 
     # Helpers of both.
 
-    def _distribute(self, ranks: Ranks, terms: list[Term], keeps: bool = False) -> list[Term]:
-        """Return this rank's chunks of rank 0's terms, on the device. If it `keeps` them, they outlive the pass."""
+    def _distribute(self, ranks: Ranks, terms: list[Term]) -> list[Term]:
+        """Return this rank's chunks of rank 0's terms, in host memory."""
         local = []
         for whole in terms:
             term = whole.covering(self._held[ranks.rank])
             rows = term.rows if ranks.rank == 0 else torch.empty_like(term.rows, device="cpu")
             for owner, held in enumerate(self._held):
                 ranks.move(whole.covering(held).rows if ranks.rank == 0 else rows, 0, owner)
-            if self._on_device or (keeps and ranks.rank == 0):
-                staged, rows = rows, torch.empty_like(rows, device=self._device)
-                _staging.copy([rows.view(-1)], [staged.view(-1)])
             local.append(term.with_rows(rows))
         return local
 
@@ -312,11 +325,14 @@ class ShardedState(State):
         return part(vector, self._held[self._ranks.rank], span)
 
     @contextlib.contextmanager
-    def _ordered(self) -> Iterator[None]:
-        """Run a block on the stream of the state, in order with the caller's, and in float32."""
-        with self._stream.synchronized() if self._stream else contextlib.nullcontext(), _binder.callback_context(self._stream), \
-                torch.no_grad(), torch.autocast(self._device.type, enabled=False):
+    def _passing(self) -> Iterator[None]:
+        """Run a pass in float32, and wait for it, because the next one may use another stream."""
+        was_intact, self._is_intact = self._is_intact, False
+        with torch.inference_mode(False), torch.no_grad(), torch.autocast(self._device.type, enabled=False):
             yield
+        if self._stream is not None:
+            torch.cuda.current_stream(self._device).synchronize()
+        self._is_intact = was_intact
 
 
 class _Storage(_binder.Storage):

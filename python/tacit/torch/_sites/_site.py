@@ -30,7 +30,7 @@ from .._replica import _shards
 from .._replica._checksums import checksum
 from .._replica._ddp import DdpLimit
 from .._replica._replica import Replica
-from ._launch import Launch
+from ._launch import EmptySteps, Launch
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
 from ._sampler import Share, SiteSampler, find_batch_sampler
@@ -164,7 +164,9 @@ class Site:
                    "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
                    "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s, **job}
         if self._shares_launcher:
-            backend |= launch.connect(backend["port"])
+            backend |= launch.connect(backend["port"]) | {"job_name": max(self._world.gather((samples, job["job_name"])))[1]}
+            if self._in_lockstep:  # the scripts wait for each other in their own collectives too, so none can be dropped
+                backend["timeout_s"] = timeout_s
         site_batch_size = batch_size * self._ranks.size
         options: dict[str, Any] = {"adaptive_optimizer": self._replica.is_adaptive, "guard": guard, "batch_size": site_batch_size,
                                    "steps": steps if self._shares_launcher or not steps else max(1, steps // min_sites),
@@ -179,10 +181,12 @@ class Site:
         if self._ranks.rank == 0:
             self._thread = (LockstepThread if self._in_lockstep else SiteThread)(self._model, settings)
         atexit.register(self._at_exit)
-        self._synchronize(until=lambda offer: offer.discards)
+        self._serve_offers(until=lambda offer: offer.discards)
         if self._shares_launcher:
             self._world.barrier()  # all sites have joined
-            self._hooks.append(DdpLimit(self._replica.parameters.values(), self._ranks.device_group))
+            self._hooks += [DdpLimit(self._replica.parameters.values(), self._ranks.device_group),
+                            EmptySteps(self._replica.optimizers, self._in_lockstep)]
+        self._finish_if_due()
         for one in self._schedulers:
             if steps is not None and one.last_epoch > self.step + 0.1 * steps:
                 remedy = "it is set back" if isinstance(one, _REWINDABLE) else "pass `state`, or do not load the scheduler"
@@ -301,7 +305,7 @@ class Site:
         """
         if not self.holds_shared_model:
             raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
-        samples = self.samples if self._shared_samples is None or self._shares_launcher else self._shared_samples
+        samples = self.samples if self._shared_samples is None else self._shared_samples
         return {"job_name": self.job_name, "samples": samples, "is_final": self._finished}
 
     def end(self) -> None:
@@ -413,7 +417,7 @@ class Site:
 
     def _arrive(self, has_updated: bool) -> None:
         if isinstance(self._thread, LockstepThread) and self._loss is not None:
-            self._thread.arrive(Arrival(has_updated, self._loss, self._replica.lr))
+            self._thread.arrive(Arrival(has_updated, self._loss, self._replica.lr, self.samples))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self) -> None:
@@ -430,9 +434,10 @@ class Site:
         if not self._has_stepped:
             self._has_stepped = True
             self._model.check_replicas()
-        self._latest = self._latest._replace(samples=self.samples + self._batch_size)
         self._arrive(has_updated=True)
-        self._synchronize()
+        self._latest = self._latest._replace(samples=self.samples + self._batch_size)
+        self._serve_offers()
+        self._finish_if_due()
         self._follow_schedule(self.step - 1)  # the script steps the scheduler next
         self._resumed_s = time.monotonic()
 
@@ -461,13 +466,11 @@ class Site:
             if not only_rank_0:
                 self._serve_offers()
 
-    def _synchronize(self, until: Callable[[Offer], bool] | None = None) -> None:
-        """Serve offers, and finish if the job has then reached `steps`."""
-        self._serve_offers(until)
+    def _finish_if_due(self) -> None:
         if not self._finished and self.step == self._steps:
             self._finish()
-            if self._ranks.rank == 0 and self.step < 0.95 * self._steps:
-                warn(f"the final model contains only {self.step} of {self._steps} steps, because updates were lost or discarded; "
+            if self._thread is not None and (steps := self._thread.samples // self._batch_size) < 0.95 * self._steps:
+                warn(f"the final model contains only {steps} of {self._steps} steps, because updates were lost or discarded; "
                      "resume it to complete the training")
 
     def _serve_offers(self, until: Callable[[Offer], bool] | None = None) -> None:
@@ -512,15 +515,16 @@ class Site:
         return _Decision(offer, bool(obstacle) or self._is_held, samples, thread.status["job_name"], thread.site_names(), share)
 
     def _serve(self, offer: Offer) -> None:
-        begin = time.monotonic()
-        if offer.gives or offer.takes or offer.discards:
+        exchanges = offer.gives or offer.takes or offer.discards
+        if exchanges:
             self._model.synchronize()
-            begin = time.monotonic()
-            with deferring_signals():  # which would leave the shared model partly updated
+        begin = time.monotonic()
+        with deferring_signals() if exchanges else contextlib.nullcontext():  # a handler may save the shared model
+            if exchanges:
                 self._model.exchange(offer)
-        self._finished = offer.is_final
-        if self._thread is not None:
-            self._thread.release(time.monotonic() - begin)
+            self._finished = offer.is_final
+            if self._thread is not None:
+                self._thread.release(time.monotonic() - begin)
 
     def _follow_schedule(self, step: int) -> None:
         for scheduler in self._schedulers:

@@ -1,0 +1,94 @@
+"""Tests that the divided state of `auto` keeps each update, whatever the scripts do between rounds."""
+
+import os
+import pathlib
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import tacit.torch
+from sites import wait_until
+from tacit.torch._sites import _sharded
+
+SIZE, CHANGED = 200_000, slice(None, None, 997)
+# A message can carry all changed elements exactly, because they have one magnitude.
+EXACT = tacit.Recipe("auto", schedule="every(2)", rescale="none", global_codec="sparse(density=0.05, error_decay=1)")
+
+
+def make_model(dtype="float32"):
+    torch.set_num_threads(1)
+    if "RANK" in os.environ:
+        dist.init_process_group("gloo")
+    model = torch.nn.ParameterList([torch.ones(SIZE, dtype=getattr(torch, dtype))])
+    return model, torch.optim.SGD(model.parameters(), 1 / 64)
+
+
+def take_turns(directory, index, dtype, max_missed_rounds, **options):
+    """Decrease this site's elements in two bursts, while the other site's script is busy. Return the final values."""
+    model, optimizer = make_model(dtype)
+    _sharded._MAX_MISSED_ROUNDS = max_missed_rounds
+    model[0].grad, root = torch.zeros_like(model[0]), pathlib.Path(directory).parent
+    model[0].grad[index:][CHANGED] = 1
+    with tacit.torch.Site(model, optimizer, EXACT, batch_size=1, min_sites=2, **options) as site:
+        for turn in (index, index + 2):
+            wait_until(lambda turn=turn: turn == 0 or (root / f"turn-{turn - 1}").exists(), 60)
+            for _ in range(7):
+                time.sleep(0.02)
+                optimizer.step()
+            if turn >= 2:  # the last steps of both sites must not share a round, which would average them
+                model[0].grad.zero_()
+                for _ in range(20):
+                    time.sleep(0.02)
+                    optimizer.step()
+            for _ in range(6):  # lets the last round of this turn complete
+                offered_s = site._thread._offered_s
+                wait_until(lambda offered_s=offered_s: site._thread._offered_s > offered_s, 60)
+            (root / f"turn-{turn}").touch()
+        wait_until((root / "turn-3").exists, 60)
+    return [[float(bound) for bound in model[0].detach()[offset:][CHANGED].aminmax()] for offset in range(3)]
+
+
+@pytest.mark.parametrize(("dtype", "tolerance", "limit"), [("float32", 1e-3, 200), ("float32", 1e-3, 1), ("bfloat16", 2e-2, 200)])
+def test_a_busy_script_neither_loses_its_change_nor_undoes_the_rounds_that_it_missed(cluster, dtype, tolerance, limit):
+    sites = [cluster.add(name, ranks=index + 1, program="site_state_test.take_turns", index=index, dtype=dtype,
+                         max_missed_rounds=limit)
+             for index, name in enumerate("ab")]
+    assert all(site.result() for site in sites), cluster.describe()
+    first, second, untouched = sites[0].result()[0]
+    assert first + second == pytest.approx([1 - 14 / 64] * 4, abs=tolerance) and untouched == [1, 1]
+
+
+def visit_shared_model(directory, **options):
+    """Return whether each way of visiting the shared model shows it, and then restores the site's own."""
+    def visit(fails=False, **kwargs):
+        try:
+            with site.shared_model(**kwargs):
+                results.append(bool((model[0] == 1).all()))
+                model.double().float()
+                if fails:
+                    raise OSError
+        except OSError:
+            pass
+        results.append(torch.equal(model[0], own))
+
+    model, optimizer = make_model()
+    model[0].grad, results = torch.arange(float(SIZE)) / SIZE, []
+    with tacit.torch.Site(model, optimizer, tacit.Recipe("auto", schedule="every(1000)"), batch_size=1, **options) as site:
+        optimizer.step()
+        own = model[0].detach().clone()
+        visit()
+        visit(fails=dist.get_rank() == 1)
+        if dist.get_rank() == 0:
+            visit(only_rank_0=True)
+        site.close()
+        if dist.get_rank() == 0:
+            visit(only_rank_0=True)
+        dist.barrier()
+    return results
+
+
+def test_ranks_divide_their_own_model_while_they_hold_the_shared_one(cluster):
+    site = cluster.add("a", 2, program="site_state_test.visit_shared_model")
+    assert site.result() == [[True] * 8, [True] * 4], cluster.describe()

@@ -42,6 +42,8 @@ def take_turns(directory, index, dtype, max_missed_rounds, **options):
                 for _ in range(20):
                     time.sleep(0.02)
                     optimizer.step()
+            if site._thread is None:
+                continue
             for _ in range(6):  # lets the last round of this turn complete
                 offered_s = site._thread._offered_s
                 wait_until(lambda offered_s=offered_s: site._thread._offered_s > offered_s, 60)

@@ -7,7 +7,7 @@ import math
 import time
 
 from ..._errors import PeerLostError
-from ..._ffi._native import GradientMode, MethodFlag, StepFlag, library
+from ..._ffi._native import GradientMode, MethodFlag, StepFlag
 from ._state import Offer
 from ._thread import POLL_S, SiteThread, Steps
 
@@ -83,22 +83,17 @@ class LockstepThread(SiteThread):
 
     def _await_script(self, is_between_steps: bool) -> Arrival | None:
         """Return the script's next arrival, or None if it has finished. Leave the job if other sites have waited too long."""
-        session, since_s = self._active_session, time.monotonic()
+        since_s = time.monotonic()
         while True:
-            if is_between_steps and self._pending != Offer():
-                self._make_offer(Offer(), POLL_S)
-            with self._changed:
-                has_arrived = self._changed.wait_for(lambda: self._arrival or self._is_finishing or self._is_closing,
-                                                     0 if is_between_steps and self._pending != Offer() else POLL_S)
-            self._check_open()
-            generation = session.generation
             if is_between_steps:
-                session._call(library.tacit_poll)
-            if session.generation != generation:
-                self._after_step(generation)
-            elif has_arrived:
+                self._idle(self.holds_script)
+            else:
+                with self._changed:
+                    self._changed.wait_for(lambda: self._arrival or self._is_finishing or self._is_closing, POLL_S)
+                self._check_open()
+                self._observe()
+            if (self._arrival or self._is_finishing) and not (is_between_steps and self._pending != Offer()):
                 return self._arrival
-            self._observe()
             if self.obstacle() or self._settings.shares_launcher:
                 since_s = time.monotonic()
             elif time.monotonic() > since_s + self._stall_timeout_s() and {"waiting", "finished"} & self._states_of_others():

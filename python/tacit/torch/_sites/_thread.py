@@ -121,6 +121,8 @@ class SiteThread:
             self._stepped_s, self.lr = time.monotonic(), lr
             self._steps += 1
             self.unsent = Steps(self.unsent.count + 1, self.unsent.lr_sum + lr)
+            if self._steps == 1:
+                self._changed.notify_all()
 
     def obstacle(self) -> str:
         """Return why training must pause, or an empty string."""
@@ -315,6 +317,10 @@ class SiteThread:
         self._session = None
 
     def _step(self) -> None:
+        # Rounds that were planned for a guessed step time could span many steps, which does lasting harm in a warm-up.
+        if not self._known_step_times() and "finished" not in self._states_of_others():
+            self._idle(lambda: self._step_times or self._wants_next_step)
+            return
         session = self._active_session
         self._report_work(Steps())
         generation, offered_s = session.generation, self._offered_s
@@ -332,6 +338,17 @@ class SiteThread:
         if self._offered_s == offered_s:  # only to keep the pace
             self._make_offer(Offer(), self._patience_s())
 
+    def _idle(self, is_over: Callable[[], object]) -> None:
+        """Wait briefly between two steps of the session, and admit or drop sites."""
+        if self._pending != Offer():
+            self._make_offer(Offer(), POLL_S)
+        with self._changed:
+            self._changed.wait_for(lambda: is_over() or self._pending != Offer() or self._is_finishing or self._is_closing, POLL_S)
+        self._check_open()
+        generation = self._active_session.generation
+        self._active_session._call(library.tacit_poll)
+        self._after_step(generation, has_stepped=False)
+
     def _run_pass(self, source: Pass) -> None:
         """Run a pass of the session: on the training threads if it sends and they arrive with work, and otherwise here."""
         assert isinstance(self._state, ShardedState)
@@ -344,7 +361,7 @@ class SiteThread:
             self._state.run(source)
             self._defer(Offer(takes=source.mean_count > 0))
 
-    def _after_step(self, generation: int) -> None:
+    def _after_step(self, generation: int, has_stepped: bool = True) -> None:
         session = self._active_session
         flags, has_changed = session.step_flags, session.generation != generation
         is_rejected, is_replaced = StepFlag.RESTORED in flags, StepFlag.MODEL_REPLACED in flags
@@ -352,7 +369,7 @@ class SiteThread:
         self._observe(force=has_changed)
         if is_replaced:
             warn(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")
-        if has_changed or StepFlag.NEW_SHARED_MODEL in flags:
+        if has_changed or (has_stepped and StepFlag.NEW_SHARED_MODEL in flags):
             self._state.publish(session, self.samples)
         with self._changed:
             self._wants_next_step = False
@@ -442,11 +459,14 @@ class SiteThread:
     def _own_step_s(self) -> float:
         return statistics.median(self._step_times) if self._step_times else 0.0
 
+    def _known_step_times(self) -> list[float]:
+        times = [site.get("report", {}).get("step_s") for site in self._members() if site["rank"] != self.status["rank"]]
+        return [seconds for seconds in (*times, self._own_step_s()) if seconds]
+
     def _typical_step_s(self) -> float:
         """Return the step time that half of the sites achieve, which sets the pace of the rounds."""
-        times = [site.get("report", {}).get("step_s") for site in self._members() if site["rank"] != self.status["rank"]]
-        known = [seconds for seconds in (*times, self._own_step_s()) if seconds]
-        return float(min(statistics.median_low(known or [1]), self._settings.backend["timeout_s"] / (2 * _GRACE)))
+        typical_s = statistics.median_low(self._known_step_times() or [1])
+        return float(min(typical_s, self._settings.backend["timeout_s"] / (2 * _GRACE)))
 
     @property
     def _active_session(self) -> Session:

@@ -106,13 +106,12 @@ def throughput(cache):
 
 def memory(cache):
     os.environ["MALLOC_MMAP_THRESHOLD_"] = str(1 << 20)  # freed tensors then leave the resident set
-    print("| Ranks | Training, MB | Saving, MB | Messages, MB | To and from the host, MB | Collectives, MB |")
-    print("| --- | --: | --: | --: | --: | --: |")
-    for ranks in (1, 2):
-        for name, parallel in (("DDP", "ddp"), ("FSDP2", "fsdp")):
-            run = measure(cache, "memory", 2, ["--rate=1gbit"], ranks=ranks, parallel=parallel)
-            cells = (f"{run[key] / 1e6:.0f}" for key in ("training", "saving", "messages", "host", "collectives"))
-            print(f"| {ranks}, {name} | {' | '.join(cells)} |")
+    print("| Ranks | Bits per parameter | Training | Saving | Messages | To and from the host | Collectives |")
+    print("| --- | --: | --: | --: | --: | --: | --: |")
+    for ranks, name, bits in ((2, "DDP", 1), (2, "FSDP2", 1), (2, "DDP", 4), (1, "DDP", 1), (1, "FSDP2", 1)):
+        run = measure(cache, "memory", 2, ["--rate=1gbit"], ranks=ranks, parallel=name.lower().rstrip("2"), bits=bits)
+        cells = (f"{run[key] / 1e6:,.0f}" for key in ("training", "saving", "messages", "host", "collectives"))
+        print(f"| {ranks}, {name} | {bits} | {' | '.join(cells)} |")
 
 
 def faults(cache):

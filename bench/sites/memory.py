@@ -1,7 +1,8 @@
 """Measures the memory and the transfers of a site that trains 124M parameters with `auto`. Prints the result as JSON.
 
 The site joins a job whose other site only simulates its steps. Memory is the peak resident set of the site's largest rank, minus
-that of the same script without tacit. The state is on the "device", so the code path is that of a GPU.
+that of the same script without tacit. The state is on the "device", so the code path is that of a GPU. That path is
+slow on a CPU, so the plan is fixed and the sites run in lockstep.
 """
 
 import collections
@@ -13,7 +14,6 @@ import resource
 import secrets
 import sys
 import tempfile
-import time
 
 import torch
 import torch.distributed as dist
@@ -24,9 +24,11 @@ from tacit.torch._device import _staging
 from tacit.torch._sites._sharded import ShardedState
 
 CONFIG, HOSTS = json.loads(sys.argv[1]), os.environ["TACIT_HOSTS"].split()
-WIDTH, LAYERS, TOKENS, ROUNDS = 768, 12, 50257, 4
-METHOD = tacit.Recipe("auto", schedule="auto(max_period=3)")  # tensor operations are slow on a CPU
-OPTIONS = {"batch_size": 1, "min_sites": 2, "stall_timeout_s": 600, "heartbeat_timeout_s": 60}
+WIDTH, LAYERS, TOKENS, ROUNDS = 768, 12, 50257, 3
+PLAN = tempfile.NamedTemporaryFile("w", buffering=1)  # noqa: SIM115
+print(json.dumps({"type": "period", "to": 1, "bits": CONFIG["bits"], "overlaps": True}), file=PLAN)
+METHOD = tacit.Recipe("auto", schedule=f'auto(replay="{PLAN.name}")')
+OPTIONS = {"batch_size": 1, "min_sites": 2, "lockstep": True, "stall_timeout_s": 600, "heartbeat_timeout_s": 60}
 
 sys.path.append(os.path.join(os.path.dirname(__file__), "../torch"))
 from common import enter_host
@@ -97,7 +99,6 @@ def simulate_steps():
     model[1](torch.randn(8, WIDTH)).sum().backward()
     with tacit.torch.Site(model, optimizer, METHOD, **OPTIONS):
         while True:
-            time.sleep(3)
             optimizer.step()
 
 

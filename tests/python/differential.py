@@ -115,7 +115,7 @@ class Sites(Side):
         if self.s.ddp == "before":
             model = self.make_ddp(model)
         options = {"method": tacit.LocalSGD(period=self.s.period), "per": "process"} if self.s.method == "local" else {}
-        self.site = tacit.torch.Site(model, optimizer, batch_size=8, port=free_port(), lockstep=True, **options)
+        self.site = tacit.torch.Site(model, optimizer, batch_size=8, port=free_port(), lockstep=True, scaler=self.scaler, **options)
         return self.make_ddp(model) if self.s.ddp == "after" else model
 
     @contextlib.contextmanager
@@ -231,13 +231,13 @@ def train(s, side, log, start=0, checkpoint=None):
     scheduler = make_scheduler(s, inner) if s.scheduler_on == "inner_before_wrapping" else None
     if s.compile and s.compile_first:
         forward = torch.compile(forward, backend=s.compile)
+    scaler = side.scaler = torch.amp.GradScaler("cpu", init_scale=256, growth_interval=2, enabled=s.grad_scaler)
     forward = side.wrap(forward, inner)
     if s.compile and not s.compile_first:
         forward = torch.compile(forward, backend=s.compile)
     optimizer = side.optimizer
     scheduled = optimizer if s.scheduler_on == "wrapper" else inner
     scheduler = scheduler or make_scheduler(s, scheduled)
-    scaler = torch.amp.GradScaler("cpu", init_scale=256, growth_interval=2, enabled=s.grad_scaler)
 
     def add_head():
         optimizer.add_param_group({"params": model.head.parameters(), "lr": 0.01})
@@ -354,7 +354,7 @@ def serve(address):
     torch.set_num_threads(1)
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
-    gc.freeze()  # Shortens garbage collections.
+    gc.freeze()  # Shortens garbage collections, and the wrapper's search for DDP objects.
     with Client(address) as connection:
         dist.init_process_group("gloo")
         gloo_sockets = list(tcp_counters())

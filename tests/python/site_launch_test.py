@@ -54,7 +54,7 @@ def overflow_on_one_host(method, fused):
     """Return the iterations of a loop in which one host has an overflow and a long pause, and the final model."""
     model, scaler, iterations = make_model(), torch.amp.GradScaler("cpu"), 0
     optimizer = torch.optim.Adam(model.parameters(), fused=fused)
-    with tacit.torch.Site(model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1) as site:
+    with tacit.torch.Site(model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1, scaler=scaler) as site:
         while not site.finished:
             is_bad = (rank(), iterations) == (1, 5)
             time.sleep(2.5 * (is_bad and fused))

@@ -198,7 +198,7 @@ def moments(optimizer, policy, steps=11):
         loss_of(model, step).backward()
         wrapper.step()
         state = wrapper.state[model[0].weight]
-        history.append([float(state.get("step", -1)), *(float(state[name].sum()) for name in wrapper._state_names)])
+        history.append([float(state.get("step", -1)), *(float(state[name].sum()) for name in state if name != "step")])
     wrapper.end()
     return history
 

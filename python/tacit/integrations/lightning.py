@@ -52,6 +52,7 @@ class SiteCallback(Callback):
             "steps": int(steps) if 0 < steps < math.inf else None,
             "scheduler": per_step,
             "state": self._resumed,
+            "scaler": getattr(trainer.precision_plugin, "scaler", None),
         }
         self.site = Site(pl_module, trainer.optimizers[0], **options | self._options)
         check_step_counter(self.site, trainer.global_step)

@@ -28,12 +28,14 @@ from . import _frozen, _lightning, _state
 from ._device import _group
 from ._device._binder import Binder
 from ._replica import _gradients, _shards
-from ._replica._ddp import DdpControl
 from ._replica._masters import optimized_parameters
 from ._replica._monitor import Monitor, unsynchronized
 from ._replica._replica import Replica
 from ._replica._shards import unwrap
 from ._sampler import Sampler
+
+if dist.is_available():
+    from ._replica._ddp import DdpControl
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -113,7 +115,7 @@ class Optimizer(torch.optim.Optimizer):
                  distributed_checkpoint: bool | None = None) -> None:
         _check_arguments(optimizer, model)
         self.optimizer = optimizer
-        model = unwrap(model)
+        outer_model, model = model, unwrap(model)
         _shards.reshard(model)
         _end_earlier_runs(optimizer, model)
         mesh = _shards.mesh_of(model)
@@ -154,7 +156,7 @@ class Optimizer(torch.optim.Optimizer):
         self._skipped = self._skipped_in_a_row = 0
         self._at_fault = False  # this rank's own gradient was unusable in the current step
         self._sync_enabled = True  # outside of no_sync()
-        self._install_hooks(model, overlap_backward)
+        self._install_hooks(outer_model, overlap_backward)
         self._precision_plugin: Callable[[], object] = lambda: None
         if (plugin := getattr(getattr(model, "_trainer", None), "precision_plugin", None)) is not None:  # a LightningModule
             self.use_precision_plugin(plugin)
@@ -450,9 +452,12 @@ class Optimizer(torch.optim.Optimizer):
         self._average_valid: bool | None = None  # whether the averaged gradients are usable; None: not averaged yet
         self._averages_in_step, self._advised_no_sync = 0, False
         self._early_versions: dict[int, int] = {}  # version counters of the gradients reported as ready, by position
-        self._monitor = Monitor(model, parameters, self.optimizer)
-        self._ddp = DdpControl(parameters, _weakly(self._spans_job))
-        self._hooks: list[_Releasable] = [self._monitor, self._ddp]
+        self._monitor = Monitor(unwrap(model), parameters, self.optimizer)
+        self._hooks: list[_Releasable] = [self._monitor]
+        self._ddp = None
+        if dist.is_available():
+            self._ddp = DdpControl(model, parameters, _weakly(self._spans_job))
+            self._hooks.append(self._ddp)
         if self._averages_in_backward:
             self._hooks.append(_gradients.AfterBackward(parameters, _weakly(self._after_backward)))
         elif overlap_backward and self._gradient_mode != GradientMode.UNUSED:
@@ -487,6 +492,8 @@ class Optimizer(torch.optim.Optimizer):
     def _run_step(self, update: Callable[[], None], loss: SupportsFloat | None, valid: bool) -> None:
         """Run a step of the session around `update`. Communication is labeled for PyTorch's profiler."""
         self._report_replaced_weights()
+        if self._ddp is not None and not self._averages_in_backward:  # which follows the script's no_sync()
+            self._ddp.disable_all_sync()
         zero_filled = self._bind_gradients() if self._gradient_mode in (GradientMode.MIXED, GradientMode.ONLY) else []
         if self._fingerprints_left:
             self._fingerprints_left -= 1
@@ -542,7 +549,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _after_backward(self) -> None:
         self._average_valid = None
-        requested = self._sync_enabled and self._ddp.sync_requested
+        requested = self._sync_enabled and (self._ddp is None or not self._ddp.in_use or self._ddp.sync_requested)
         if not requested or not self.session.active:
             return
         self._average_gradients()

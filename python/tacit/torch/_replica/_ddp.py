@@ -1,16 +1,12 @@
-"""Limits or turns off the communication of DistributedDataParallel (DDP) wrappers, whenever and wherever the script builds them.
-
-A module does not know its wrappers, and frameworks often hand out only the module, or call `forward` without its hooks. So while
-there is an observer, the methods that begin and end a forward pass of any DDP wrapper call it first.
-"""
+"""Limits or turns off the communication of DistributedDataParallel (DDP) wrappers."""
 
 from __future__ import annotations
 
 import abc
-import functools
+import gc
+import itertools
 import weakref
 from collections.abc import Callable, Iterable
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -18,107 +14,123 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ..._errors import ConfigError
 
-_observers: list[_Observer] = []
-_originals: dict[str, Callable[..., Any]] = {}
+# Several optimizers may control one wrapper.
+_controls: weakref.WeakSet[DdpControl] = weakref.WeakSet()
+# Each wrapper's own `require_backward_grad_sync`, which is restored after the forward pass.
+_saved_grad_sync: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
 
 
-def _observed(method: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(method)
-    def call(wrapper: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
-        requested = _notify(wrapper)
-        try:
-            return method(wrapper, *args, **kwargs)
-        finally:
-            wrapper.require_backward_grad_sync = requested
-    return call
+class _Finder(abc.ABC):
+    """Finds the DDP wrappers around `parameters`, whether they are built before or after this object."""
 
-
-@torch.compiler.disable  # type: ignore[untyped-decorator]
-def _notify(wrapper: DistributedDataParallel) -> bool:
-    """Call the observers, and return whether the script wants this pass's gradients to be averaged."""
-    requested = wrapper.require_backward_grad_sync
-    for observer in list(_observers):
-        if wrapper not in observer.is_relevant:
-            observer.is_relevant[wrapper] = not observer.parameters.isdisjoint(map(id, wrapper.parameters()))
-        if observer.is_relevant[wrapper]:
-            observer.observe(wrapper, requested)
-    return requested
-
-
-class _Observer(abc.ABC):
-    """Observes the wrappers around any of `parameters`, until `release`."""
-
-    def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
-        self.parameters = set(map(id, parameters))
-        self.is_relevant: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
-        _observers.append(self)
-        for name in {"_pre_forward", "_post_forward"} - set(_originals):
-            _originals[name] = getattr(DistributedDataParallel, name)
-            setattr(DistributedDataParallel, name, _observed(_originals[name]))
+    def __init__(self, model: torch.nn.Module, parameters: Iterable[torch.Tensor]) -> None:
+        self._parameters = {id(parameter) for parameter in parameters}
+        self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+        # A module does not know its wrappers, and frameworks often hand out only the module. The garbage collector
+        # lists all of them, unless the script has called gc.freeze().
+        existing = [module for module in itertools.chain(model.modules(), gc.get_objects())
+                    if issubclass(type(module), DistributedDataParallel)]
+        self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._on_new_child)]
+        for wrapper in existing:
+            self._on_new_child(wrapper, "module", getattr(wrapper, "module", None))
 
     @abc.abstractmethod
-    def observe(self, wrapper: DistributedDataParallel, requested: bool) -> None: ...
+    def _on_wrapper(self, wrapper: DistributedDataParallel) -> None:
+        """Take a wrapper, whose constructor may still be running."""
 
-    def release(self) -> None:
-        if self in _observers:
-            _observers.remove(self)
-        while _originals and not _observers:
-            setattr(DistributedDataParallel, *_originals.popitem())
+    def _on_new_child(self, parent: torch.nn.Module, name: str, child: torch.nn.Module | None) -> None:
+        if not isinstance(parent, DistributedDataParallel) or name != "module" or child is None or parent in self._wrappers:
+            return
+        if any(id(parameter) in self._parameters for parameter in child.parameters()):
+            self._wrappers.add(parent)
+            self._on_wrapper(parent)
 
 
-class DdpLimit(_Observer):
-    """Moves wrappers that span all ranks to the process group of this rank's replica."""
+class DdpLimit(_Finder):
+    """Moves wrappers that span all ranks to the process group of this rank's replica, until `remove`."""
 
-    def __init__(self, parameters: Iterable[torch.Tensor], group: dist.ProcessGroup) -> None:
-        super().__init__(parameters)
+    def __init__(self, model: torch.nn.Module, parameters: Iterable[torch.Tensor], group: dist.ProcessGroup) -> None:
         self._group = group
         self._original: weakref.WeakKeyDictionary[DistributedDataParallel, dist.ProcessGroup] = weakref.WeakKeyDictionary()
-
-    def observe(self, wrapper: DistributedDataParallel, requested: bool) -> None:
-        if wrapper.process_group.size() == dist.get_world_size():
-            if wrapper._comm_hooks:
-                raise ConfigError("DDP's communication hook would still send gradients between the sites; remove it")
-            self._original[wrapper] = wrapper.process_group
-            wrapper._update_process_group(self._group)
+        super().__init__(model, parameters)
+        for wrapper in self._wrappers:  # the script may call `forward`, which bypasses hooks
+            self._move(wrapper)
 
     def remove(self) -> None:
-        """Return the wrappers to their own groups."""
-        self.release()
+        for hook in self._hooks:
+            hook.remove()
         for wrapper, group in self._original.items():
             wrapper._update_process_group(group)
 
+    def _on_wrapper(self, wrapper: DistributedDataParallel) -> None:
+        self._hooks.append(wrapper.register_forward_pre_hook(_Hook(self._move)))
 
-class DdpControl(_Observer):
-    """Turns off the wrappers whose process group consists of exactly tacit's ranks.
+    def _move(self, wrapper: DistributedDataParallel) -> None:
+        if wrapper.process_group.size() == dist.get_world_size():
+            self._original[wrapper] = wrapper.process_group
+            wrapper._update_process_group(self._group)
+        if wrapper in self._original and wrapper._comm_hooks:
+            raise ConfigError("DDP's communication hook would still send gradients between the sites; remove it")
+
+
+class DdpControl(_Finder):
+    """Turns off the communication of DDP wrappers around `parameters`.
+
+    A wrapper whose process group spans different ranks is not affected.
 
     Args:
+        model: The model as the script has passed it, with or without its wrappers.
         parameters: The tensors that tacit synchronizes.
-        spans_job: Returns whether a process group is such a group. Called on all of its ranks.
-
-    Attributes:
-        sync_requested: Whether the last forward pass in training was outside of the wrapper's `no_sync`.
+        spans_job: Returns whether a process group consists of exactly tacit's ranks. Called on all of its ranks.
     """
 
-    def __init__(self, parameters: Iterable[torch.Tensor], spans_job: Callable[[dist.ProcessGroup], bool]) -> None:
-        super().__init__(parameters)
-        self._spans_job, self.sync_requested = spans_job, True
-        self._is_disabled: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
+    def __init__(self, model: torch.nn.Module, parameters: Iterable[torch.Tensor],
+                 spans_job: Callable[[dist.ProcessGroup], bool]) -> None:
+        self._spans_job = spans_job
+        self._sync_disabled: weakref.WeakKeyDictionary[DistributedDataParallel, bool] = weakref.WeakKeyDictionary()
         self._static: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()  # built with static_graph=True
+        _controls.add(self)
+        self.sync_requested = False  # by the last forward pass in training
+        super().__init__(model, parameters)
+
+    @property
+    def in_use(self) -> bool:
+        """Whether the script runs its model through DDP."""
+        return bool(self._sync_disabled)
 
     def release(self) -> None:
-        super().release()
-        for wrapper in self._static:
-            wrapper.static_graph = True
+        """Remove all hooks, so that the wrappers average gradients again."""
+        for hook in self._hooks:
+            hook.remove()
+        for wrapper, disabled in self._sync_disabled.items():
+            if disabled:
+                wrapper.require_backward_grad_sync, wrapper.static_graph = True, wrapper in self._static
+        self._hooks.clear()
+        self._sync_disabled.clear()
+        _controls.discard(self)
 
-    def observe(self, wrapper: DistributedDataParallel, requested: bool) -> None:
+    def disable_all_sync(self) -> None:
+        """Turn off wrappers that the script calls as `wrapper.forward(...)`, which bypasses hooks."""
+        for wrapper in self._wrappers:
+            self._disable_sync(wrapper)
+
+    def _on_wrapper(self, wrapper: DistributedDataParallel) -> None:
+        self._hooks += [wrapper.register_forward_pre_hook(_Hook(self._before_forward)),
+                        wrapper.register_forward_hook(_Hook(self._after_forward), always_call=True)]
+
+    def _before_forward(self, wrapper: DistributedDataParallel) -> None:
+        requested = _saved_grad_sync.setdefault(wrapper, wrapper.require_backward_grad_sync)
         if torch.is_grad_enabled():
             self.sync_requested = requested
-        if wrapper not in self._is_disabled:
+        self._disable_sync(wrapper)
+
+    def _disable_sync(self, wrapper: DistributedDataParallel) -> None:
+        if wrapper not in self._sync_disabled:
             spans_job = self._spans_job(wrapper.process_group)
             if spans_job:
                 _require_all_synchronized(wrapper)
-            self._is_disabled[wrapper] = spans_job
-        if not self._is_disabled[wrapper]:
+            self._sync_disabled[wrapper] = spans_job
+        if not self._sync_disabled[wrapper]:
             return
         if wrapper._join_config.enable:
             raise ConfigError("DDP's join() cannot be combined with tacit. Remove it, and call optimizer.end() on each rank "
@@ -129,10 +141,28 @@ class DdpControl(_Observer):
             self._static.add(wrapper)
             wrapper.static_graph = False
 
+    def _after_forward(self, wrapper: DistributedDataParallel) -> None:
+        if wrapper in _saved_grad_sync:
+            wrapper.require_backward_grad_sync = _saved_grad_sync.pop(wrapper)
+
 
 def _require_all_synchronized(wrapper: DistributedDataParallel) -> None:
     for name, parameter in wrapper.module.named_parameters():
-        if parameter.requires_grad and not any(id(parameter) in observer.parameters for observer in _observers):
+        if parameter.requires_grad and not any(id(parameter) in control._parameters for control in _controls):
             raise ConfigError(f"tacit replaces DDP's communication, but {name} is trainable and belongs to no model that was "
                               "passed to tacit.torch.Optimizer. Pass the whole model, after adding any adapters, or wrap "
                               "that parameter's optimizer too")
+
+
+class _Hook:
+    """A hook that receives only the module. torch.compile runs it eagerly, and copies of the module get a no-op."""
+
+    def __init__(self, function: Callable[[DistributedDataParallel], None]) -> None:
+        self._function = function
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def __call__(self, module: DistributedDataParallel, *_: object) -> None:
+        self._function(module)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _Hook, (id,)

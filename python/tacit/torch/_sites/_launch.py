@@ -79,22 +79,30 @@ class EmptySteps:
     An overflow affects only one site, but the scripts of a launch must count the same steps, or their collectives mismatch.
     """
 
-    def __init__(self, optimizers: Sequence[torch.optim.Optimizer], in_lockstep: bool) -> None:
-        def step_always(scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer], scaler: Any, in_lockstep: bool) -> None:
+        def step_always(optimizer: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
             if optimizer not in optimizers or not any(state["found_inf_per_device"].values()):
-                return original(scaler, optimizer, state, *args, **kwargs)
+                return type(scaler)._maybe_opt_step(scaler, optimizer, state, *args, **kwargs)
             _drop_gradients(optimizer)
             return optimizer.step(*args, **kwargs)
 
-        original = self._original = torch.amp.GradScaler._maybe_opt_step
-        torch.amp.GradScaler._maybe_opt_step = step_always  # type: ignore[method-assign, assignment]
+        self._attributes = {} if scaler is None else vars(scaler)
+        self._attributes["_maybe_opt_step"] = step_always
         # A fused optimizer is always stepped, but it would ignore the other sites' gradients too.
         self._hooks = [optimizer.register_step_pre_hook(_clear_overflow) for optimizer in optimizers if in_lockstep]
 
     def remove(self) -> None:
-        torch.amp.GradScaler._maybe_opt_step = self._original  # type: ignore[method-assign]
+        del self._attributes["_maybe_opt_step"]
         for hook in self._hooks:
             hook.remove()
+
+
+def require_scaler(*_: object) -> None:
+    """A forward hook for a script that has not passed its GradScaler."""
+    if not torch.compiler.is_compiling() and torch.is_grad_enabled() and any(
+            torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16 for device in ("cuda", "cpu")):
+        raise ConfigError("with float16, pass the script's GradScaler to the site as `scaler`; otherwise an overflow would make "
+                          "the hosts of this launch take different numbers of steps")
 
 
 def _clear_overflow(optimizer: Any, *_: object) -> None:

@@ -30,7 +30,7 @@ from .._replica import _shards
 from .._replica._checksums import checksum
 from .._replica._ddp import DdpLimit
 from .._replica._replica import Replica
-from ._launch import EmptySteps, Launch
+from ._launch import EmptySteps, Launch, require_scaler
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
 from ._sampler import Share, SiteSampler, find_batch_sampler
@@ -101,6 +101,7 @@ class Site:
             this site connects.
         per: What forms a site: each "host", each "process", or the whole "launch". Default: TACIT_SITE_PER, or else the
             launch if it has `name` or `join`, or else each host, or each mesh of a sharded model.
+        scaler: The script's GradScaler. Under one launcher, a step that it would skip is taken without gradients instead.
         min_sites: Training pauses while the job has fewer sites.
         timeout_s: The time for which training may pause, or the site may look for its job, before that is an error. It
             does not run during a transfer of at least 10 kB/s.
@@ -128,7 +129,7 @@ class Site:
                  name: str | None = None, port: int | None = None, advertise: str | None = None, min_sites: int = 1,
                  timeout_s: float = 1800, heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1,
                  guard: bool = True, lockstep: bool = False, state_location: Literal["host", "device"] | None = None,
-                 per: Literal["host", "process", "launch"] | None = None) -> None:
+                 per: Literal["host", "process", "launch"] | None = None, scaler: torch.amp.GradScaler | None = None) -> None:
         optimizers = _as_list(optimizer)
         if not (isinstance(model, torch.nn.Module) and optimizers and all(hasattr(one, "param_groups") for one in optimizers)):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
@@ -184,8 +185,11 @@ class Site:
         self._serve_offers(until=lambda offer: offer.discards)
         if self._shares_launcher:
             self._world.barrier()  # all sites have joined
-            self._hooks += [DdpLimit(self._replica.parameters.values(), self._ranks.device_group),
-                            EmptySteps(self._replica.optimizers, self._in_lockstep)]
+            scaler = scaler or getattr(optimizers[-1], "scaler", None)  # of Accelerate's wrapper
+            if scaler is None:
+                self._hooks.append(wrapped.register_forward_pre_hook(require_scaler))
+            self._hooks += [DdpLimit(wrapped, self._replica.parameters.values(), self._ranks.device_group),
+                            EmptySteps(self._replica.optimizers, scaler, self._in_lockstep)]
         self._finish_if_due()
         for one in self._schedulers:
             if steps is not None and one.last_epoch > self.step + 0.1 * steps:

@@ -44,11 +44,9 @@ nav:
   - Overview: index.md
   - Getting started: getting-started.md
   - Guides:
-      - PyTorch scripts: guides/pytorch.md
-      - Trainer, Accelerate and Lightning: guides/frameworks.md
+      - Training with PyTorch: guides/pytorch.md
       - Choosing a method: guides/choosing-a-method.md
       - Multiple machines: guides/multi-node.md
-      - Training across sites: guides/sites.md
       - Networks between sites: guides/site-networks.md
       - Fault tolerance: guides/fault-tolerance.md
       - Checkpoints: guides/checkpoints.md
@@ -68,6 +66,7 @@ nav:
       - Paper reproductions: results/papers.md
   - Reference:
       - Python API: reference/python.md
+      - Site behavior: reference/sites.md
       - C and C++ API: reference/c.md
       - Command line: reference/cli.md
       - Recipes and components: reference/components.md

@@ -14,7 +14,7 @@
 #include "bench/traffic.h"
 #include "kernels/normals.h"
 #include "kernels/ops.h"
-#include "session/atomic_file.h"
+#include "runner/write_file.h"
 
 namespace tacit::bench {
 namespace {
@@ -139,7 +139,7 @@ class TacitCodec {
   void run() {
     if (operation_ == CodecOperation::norm) {
       const Buffer buffer{x_.data(), x_.size()};
-      norm_ = static_cast<float>(std::sqrt(host_ops().dot(buffer, buffer)));
+      norm_ = static_cast<float>(std::sqrt(ops::dot(buffer, buffer)));
       return;
     }
     runner_.encode();

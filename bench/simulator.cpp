@@ -9,6 +9,7 @@
 #include "bench/benchmark.h"
 #include "bench/net/job.h"
 #include "bench/probe.h"
+#include "runner/adjust.h"
 #include "runner/run.h"
 
 namespace tacit::bench {

@@ -2,7 +2,7 @@
 
     torchrun --nnodes 8 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 bert.py wikipedia.txt books.txt
 
-The ranks of a host average their gradients in every step, and the method connects the hosts. The number of steps follows from
+DistributedDataParallel connects the ranks of a host, and the method connects the hosts. The number of steps follows from
 the paper's training times. The batch size and learning rate are assumptions, based on You et al. 2020. Training is in float32,
 and has no second phase with longer sequences. This script has been tested only for a few steps on small data. Requires
 transformers, datasets and pytorch-optimizer.
@@ -49,9 +49,7 @@ def read_sequences(files, tokenizer, length):
 
 def make_optimizer(model, arguments):
     weights, others = ([p for p in model.parameters() if (p.dim() > 1) == is_weight] for is_weight in (True, False))
-    lamb = pytorch_optimizer.Lamb([{"params": weights, "weight_decay": 0.01}, {"params": others, "weight_decay": 0}], arguments.lr)
-    method = tacit.Recipe(arguments.method, group_size=1 if arguments.method == "parallel" else int(os.environ["LOCAL_WORLD_SIZE"]))
-    return tacit.torch.Optimizer(lamb, model, method, steps=arguments.steps)
+    return pytorch_optimizer.Lamb([{"params": weights, "weight_decay": 0.01}, {"params": others, "weight_decay": 0}], arguments.lr)
 
 
 def checkpoint_path(arguments, step):
@@ -59,31 +57,36 @@ def checkpoint_path(arguments, step):
 
 
 def train(model, loader, arguments):
-    optimizer, total_loss = make_optimizer(model, arguments), torch.zeros((), device=model.device)
-    if arguments.resume:
-        checkpoint = torch.load(checkpoint_path(arguments, arguments.resume), map_location="cpu")
-        optimizer.load_state_dict(checkpoint["optimizer"])  # also restores the model
-        loader.sampler.load_state_dict(checkpoint["sampler"])
+    parallel, optimizer = torch.nn.parallel.DistributedDataParallel(model), make_optimizer(model, arguments)
+    saved = torch.load(checkpoint_path(arguments, arguments.resume), "cpu") if arguments.resume else {}
+    if saved:
+        model.load_state_dict(saved.pop("model"))
+        optimizer.load_state_dict(saved.pop("optimizer"))
+    site = tacit.torch.Site(parallel, optimizer, arguments.method, batch_size=arguments.batch_size, steps=arguments.steps,
+                            state=saved.get("site"), lockstep=True)
+    site.shard(loader)
 
-    batches = itertools.chain.from_iterable(itertools.repeat(loader))
-    for step, batch in zip(range(arguments.resume + 1, arguments.steps + 1), batches):
+    batches, losses = itertools.chain.from_iterable(itertools.repeat(loader)), []
+    for step, batch in zip(range(site.step + 1, arguments.steps + 1), batches):
         for group in optimizer.param_groups:  # linear warm-up and decay
             group["lr"] = arguments.lr * min(40 * step, (arguments.steps + 1 - step) / 0.975) / arguments.steps
         optimizer.zero_grad()
-        loss = model(**{name: tensor.to(model.device) for name, tensor in batch.items()}).loss
+        loss = parallel(**{name: tensor.to(model.device) for name, tensor in batch.items()}).loss
         loss.backward()
-        optimizer.step(loss=loss)
-        total_loss += loss.detach()
-        if step % arguments.save_every == 0:
-            torch.save({"optimizer": optimizer.state_dict(), "sampler": loader.sampler.state_dict()},
-                       checkpoint_path(arguments, step))
+        site.report_loss(loss)
+        optimizer.step()
+        losses.append(loss.detach())
+        if step % arguments.save_every == 0 and step > arguments.resume:  # the steps since the last average are repeated
+            with site.shared_model():
+                torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "site": site.state_dict()},
+                           checkpoint_path(arguments, step))
+            total_loss, losses = torch.stack(losses[-arguments.save_every:]).mean(), []
             dist.all_reduce(total_loss)
-            mean_loss = total_loss.item() / (arguments.save_every * dist.get_world_size())  # returns once all ranks have saved
-            total_loss.zero_()
+            mean_loss = total_loss.item() / dist.get_world_size()  # returns once all ranks have saved
             checkpoint_path(arguments, step - 2 * arguments.save_every).unlink(missing_ok=True)
             if dist.get_rank() == 0:
                 print(f"step {step}: training loss {mean_loss:.3f}", flush=True)
-    optimizer.end()
+    site.end()
 
 
 def main():
@@ -100,9 +103,9 @@ def main():
         read_sequences(arguments.texts, tokenizer, arguments.length)
     dist.barrier()
     sequences = read_sequences(arguments.texts, tokenizer, arguments.length)
-    loader = torch.utils.data.DataLoader(sequences, arguments.batch_size, sampler=tacit.torch.Sampler(sequences), drop_last=True,
+    loader = torch.utils.data.DataLoader(sequences, arguments.batch_size, shuffle=True, drop_last=True,
                                          collate_fn=DataCollatorForLanguageModeling(tokenizer))
-    if len(loader) == 0:
+    if len(loader) < dist.get_world_size():
         raise SystemExit(f"The texts have only {len(sequences)} sequences, which is less than one batch per rank.")
 
     model = AutoModelForMaskedLM.from_config(AutoConfig.from_pretrained(arguments.model)).to(device).train()

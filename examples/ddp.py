@@ -12,15 +12,15 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-import tacit.torch
+from tacit.integrations.ddp import HookState, comm_hook
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)
 model = DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(64, 256), torch.nn.ReLU(), torch.nn.Linear(256, 1)))
 method = sys.argv[1] if len(sys.argv) > 1 else "powersgd"
-state = tacit.torch.HookState(model, method)
-model.register_comm_hook(state, tacit.torch.comm_hook)
+state = HookState(model, method)
+model.register_comm_hook(state, comm_hook)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
 
 torch.manual_seed(1 + rank)  # different data on each rank

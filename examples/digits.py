@@ -1,4 +1,4 @@
-"""Trains a small classifier on synthetic digits with any number of ranks.
+"""Trains a small classifier on synthetic digits with any number of processes, each of which is a site.
 
     tacit launch -n 4 -- python3 digits.py gossip-aga
 
@@ -22,17 +22,18 @@ def digits(count, seed):
 
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-optimizer = tacit.torch.Optimizer(optimizer, model, sys.argv[1] if len(sys.argv) > 1 else tacit.Auto(), steps=200)
+site = tacit.torch.Site(model, optimizer, sys.argv[1] if len(sys.argv) > 1 else "auto", batch_size=32, steps=200)
 
-for step in range(200):
-    images, labels = digits(32, seed=1 + 1000 * optimizer.session.rank + step)
+while not site.finished:
+    images, labels = digits(32, seed=1 + 1000 * site.rank + site.step)
     loss = torch.nn.functional.cross_entropy(model(images), labels)
     optimizer.zero_grad()
     loss.backward()
-    optimizer.step(loss=loss)
+    site.report_loss(loss)  # for methods that adapt to it
+    optimizer.step()
 
-optimizer.end()  # all ranks now hold the same model
-if optimizer.session.rank == 0:
+site.end()  # all sites now hold the same model
+if site.rank == 0:
     images, labels = digits(1000, seed=999_999)
     accuracy = (model(images).argmax(1) == labels).float().mean()
-    print(f"{optimizer.session.size} ranks, accuracy {accuracy:.1%}")
+    print(f"{len(site.sites)} sites, accuracy {accuracy:.1%}")

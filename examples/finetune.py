@@ -2,20 +2,18 @@
 
     tacit launch -H host1,host2 -- python3 finetune.py train.txt valid.txt
 
-Each rank saves checkpoints on its own host. After an interruption, repeat the command to resume. Rank 0 writes the final model
-for `from_pretrained`. Requires transformers.
+Each host saves its own checkpoint. After an interruption, repeat the command to resume. Rank 0 writes the final model
+for `from_pretrained`. Requires transformers and PyTorch 2.6.
 """
 import argparse
 import itertools
-import json
 import os
 import pathlib
 import time
 
 import torch
 import torch.distributed as dist
-from safetensors import safe_open
-from safetensors.torch import load_file, save_file
+from torch.utils.data import DataLoader, DistributedSampler
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import tacit.torch
@@ -32,7 +30,7 @@ def parse_arguments():
     parser.add_argument("--steps", type=int, default=300, help="number of steps")
     parser.add_argument("--lr", type=float, default=1e-4, help="peak learning rate")
     parser.add_argument("--save-every", type=int, default=50, help="steps between checkpoints")
-    parser.add_argument("--ddp", action="store_true", help="train with DistributedDataParallel instead, without checkpoints")
+    parser.add_argument("--ddp", action="store_true", help="train with DistributedDataParallel alone, without checkpoints")
     return parser.parse_args()
 
 
@@ -42,66 +40,51 @@ def read_sequences(file, tokenizer):
     return tokens[:len(tokens) // LENGTH * LENGTH].view(-1, LENGTH)
 
 
-def checkpoint_path(directory, step):
-    return directory / f"checkpoint-{dist.get_rank()}-{step}.safetensors"
+def save_checkpoint(path, model, optimizer, site):
+    with site.shared_model():
+        if os.environ["LOCAL_RANK"] == "0":
+            temporary = path.with_suffix(f".{site.rank}.tmp")  # hosts may share the directory
+            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "site": site.state_dict()}, temporary)
+            temporary.replace(path)
 
 
-def saved_steps(directory):
-    return [int(path.stem.rpartition("-")[2]) for path in directory.glob(checkpoint_path(directory, "*").name)]
-
-
-def save_checkpoint(directory, step, optimizer, sampler):
-    """The optimizer's tensors include the parameters. Older checkpoints stay until every rank has written this one."""
-    path = checkpoint_path(directory, step)
-    save_file(optimizer.state_tensors(), path.with_suffix(".tmp"), {"sampler": json.dumps(sampler.state_dict())})
-    path.with_suffix(".tmp").replace(path)
-    dist.barrier()
-    for older in saved_steps(directory):
-        if older < step:
-            checkpoint_path(directory, older).unlink()
-
-
-def load_checkpoint(directory, optimizer, sampler):
-    """Loads the latest checkpoint that all ranks have, and returns its step."""
-    steps = [None] * dist.get_world_size()
-    dist.all_gather_object(steps, set(saved_steps(directory)))
-    step = max(set.intersection(*steps), default=0)
-    if step > 0:
-        optimizer.load_state_tensors(load_file(checkpoint_path(directory, step)))
-        with safe_open(checkpoint_path(directory, step), "pt") as file:
-            sampler.load_state_dict(json.loads(file.metadata()["sampler"]))
-    elif any(steps):
-        raise SystemExit(f"The ranks have no checkpoint in common, only those of steps {steps}. Delete them to start over.")
-    return step
+def load_checkpoint(path, model, optimizer):
+    """Returns the site's state, if there is a checkpoint. The job continues from the latest one of any host."""
+    if not path.exists():
+        return None
+    saved = torch.load(path, "cpu")
+    model.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+    return saved["site"]
 
 
 def train(model, dataset, arguments):
-    optimizer = torch.optim.AdamW(model.parameters(), arguments.lr, fused=True)
-    sampler, first_step = tacit.torch.Sampler(dataset), 0
+    parallel = torch.nn.parallel.DistributedDataParallel(model.train(), init_sync=False)  # all hosts have the weights already
+    optimizer, path = torch.optim.AdamW(model.parameters(), arguments.lr, fused=True), arguments.out / "checkpoint.pt"
     if arguments.ddp:
-        model = torch.nn.parallel.DistributedDataParallel(model)
+        site, loader = None, DataLoader(dataset, BATCH_SIZE, sampler=DistributedSampler(dataset))
     else:
-        optimizer = tacit.torch.Optimizer(optimizer, model)
-        first_step = load_checkpoint(arguments.out, optimizer, sampler)
+        state, loader = load_checkpoint(path, model, optimizer), DataLoader(dataset, BATCH_SIZE, shuffle=True)
+        site = tacit.torch.Site(parallel, optimizer, batch_size=BATCH_SIZE, steps=arguments.steps, state=state)
+        site.shard(loader)
 
-    model.train()
-    batches = itertools.chain.from_iterable(itertools.repeat(torch.utils.data.DataLoader(dataset, BATCH_SIZE, sampler=sampler)))
-    for step, batch in zip(range(first_step + 1, arguments.steps + 1), batches):
+    batches = itertools.chain.from_iterable(itertools.repeat(loader))
+    for step, batch in zip(range(site.step + 1 if site else 1, arguments.steps + 1), batches):
         begin = time.monotonic()
         for group in optimizer.param_groups:  # linear warm-up and decay
             group["lr"] = arguments.lr * min(10 * step, (arguments.steps + 1 - step) / 0.9) / arguments.steps
         optimizer.zero_grad()
-        batch = batch.to(next(model.parameters()).device)
-        loss = model(input_ids=batch, labels=batch).loss
+        batch = batch.to(model.device)
+        loss = parallel(input_ids=batch, labels=batch).loss
         loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         if dist.get_rank() == 0:
             print(f"step {step}: loss {loss.item():.3f}, {time.monotonic() - begin:.2f} s", flush=True)
-        if step % arguments.save_every == 0 and not arguments.ddp:
-            save_checkpoint(arguments.out, step, optimizer, sampler)
-    if not arguments.ddp:
-        optimizer.end()  # all ranks now hold the same model
+        if site and step % arguments.save_every == 0:
+            save_checkpoint(path, model, optimizer, site)
+    if site:
+        site.end()  # all ranks now hold the same model
 
 
 @torch.no_grad()

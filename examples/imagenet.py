@@ -2,7 +2,7 @@
 
     torchrun --nnodes 32 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 imagenet.py /data/imagenet
 
-The ranks of a host average their gradients in every step, and the method connects the hosts. This script has been tested only
+DistributedDataParallel connects the ranks of a host, and the method connects the hosts. This script has been tested only
 for a few steps on small data. Requires transformers and Pillow.
 """
 import argparse
@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from PIL import Image, ImageOps
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader, DistributedSampler, Subset
 from transformers import ResNetConfig, ResNetForImageClassification, set_seed
 
 import tacit.torch
@@ -79,21 +79,18 @@ def learning_rate(epoch, arguments):
     return (start + (peak - start) * min(epoch / 5, 1)) * 0.1 ** (4 * epoch // arguments.epochs)
 
 
-def make_optimizer(model, arguments, steps_per_epoch):
+def make_optimizer(model):
     weights, others = ([p for p in model.parameters() if (p.dim() > 1) == is_weight] for is_weight in (True, False))
-    sgd = torch.optim.SGD([{"params": weights, "weight_decay": 1e-4}, {"params": others}], 0.1, momentum=0.9, nesterov=True)
-    method = tacit.Recipe(arguments.method, group_size=1 if arguments.method == "parallel" else int(os.environ["LOCAL_WORLD_SIZE"]))
-    return tacit.torch.Optimizer(sgd, model, method, steps=arguments.epochs * steps_per_epoch, steps_per_epoch=steps_per_epoch)
+    return torch.optim.SGD([{"params": weights, "weight_decay": 1e-4}, {"params": others}], 0.1, momentum=0.9, nesterov=True)
 
 
 @torch.no_grad()
 def top1_accuracy(model, loader, device):
-    """Evaluates the average of all ranks' models."""
+    model.eval()
     counts = torch.zeros(2, device=device)
-    with tacit.torch.averaged(model.eval()):
-        for images, labels in loader:
-            counts[0] += (model(images.to(device)).logits.argmax(1) == labels.to(device)).sum()
-            counts[1] += len(labels)
+    for images, labels in loader:
+        counts[0] += (model(images.to(device)).logits.argmax(1) == labels.to(device)).sum()
+        counts[1] += len(labels)
     dist.all_reduce(counts)
     return float(counts[0] / counts[1])
 
@@ -109,16 +106,20 @@ def main():
 
     training = ImageFolder(arguments.data / "train", random_crop, size)
     validation = ImageFolder(arguments.data / "val", center_crop, size)
-    sampler = tacit.torch.Sampler(training)
+    sampler = DistributedSampler(training, drop_last=True)
     options = {"batch_size": arguments.batch_size, "num_workers": arguments.loader_workers, "pin_memory": device.type == "cuda"}
     loader = DataLoader(training, sampler=sampler, drop_last=True, **options)
     validation_loader = DataLoader(Subset(validation, range(rank, len(validation), dist.get_world_size())), **options)
 
     model = resnet50(len(training.classes)).to(device)
-    optimizer = make_optimizer(model, arguments, len(loader))
+    parallel, optimizer = torch.nn.parallel.DistributedDataParallel(model), make_optimizer(model)
     checkpoints = [arguments.out / f"checkpoint-{rank}-{epoch}.pt" for epoch in range(arguments.epochs + 1)]
-    if arguments.resume:
-        optimizer.load_state_dict(torch.load(checkpoints[arguments.resume], map_location="cpu"))  # also restores the model
+    saved = torch.load(checkpoints[arguments.resume], "cpu") if arguments.resume else {}
+    if saved:
+        model.load_state_dict(saved.pop("model"))
+        optimizer.load_state_dict(saved.pop("optimizer"))
+    site = tacit.torch.Site(parallel, optimizer, arguments.method, batch_size=arguments.batch_size, state=saved.get("site"),
+                            steps=arguments.epochs * len(loader), steps_per_epoch=len(loader), lockstep=True)
 
     for epoch in range(arguments.resume, arguments.epochs):
         set_seed(epoch * dist.get_world_size() + rank)
@@ -128,17 +129,20 @@ def main():
             for group in optimizer.param_groups:
                 group["lr"] = learning_rate(epoch + step / len(loader), arguments)
             optimizer.zero_grad()
-            loss = model(images.to(device, non_blocking=True), labels=labels.to(device)).loss
+            loss = parallel(images.to(device, non_blocking=True), labels=labels.to(device)).loss
             loss.backward()
-            optimizer.step(loss=loss)
-        torch.save(optimizer.state_dict(), checkpoints[epoch + 1])
-        accuracy = top1_accuracy(model, validation_loader, device)  # returns once all ranks have saved
+            site.report_loss(loss)
+            optimizer.step()
+        with site.shared_model():
+            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "site": site.state_dict()},
+                       checkpoints[epoch + 1])
+            accuracy = top1_accuracy(model, validation_loader, device)  # returns once all ranks have saved
         if epoch > 1:
             checkpoints[epoch - 1].unlink(missing_ok=True)
         if rank == 0:
             print(f"epoch {epoch + 1}: loss {loss.item():.3f}, top-1 accuracy {accuracy:.2%}", flush=True)
 
-    optimizer.end()
+    site.end()
     if rank == 0:
         model.save_pretrained(arguments.out / "model")
     dist.destroy_process_group()

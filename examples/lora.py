@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LM
 
 import tacit.torch
 
-LENGTH = 64
+BATCH_SIZE, LENGTH = 8, 64
 SOURCE_CODE = pathlib.Path(torch.__file__).read_text()[:100_000]
 MANUAL = " ".join(topics.topics.values())[:200_000]  # the Python language reference
 
@@ -39,13 +39,14 @@ def train(model, lr, method, tokens, steps):
     """Return the held-out loss of the final model, and this process's rank."""
     dataset, held_out = split(tokens)
     parameters = [p for p in model.parameters() if p.requires_grad]
-    with tacit.torch.Optimizer(torch.optim.AdamW(parameters, lr=lr), model, method, steps=steps) as optimizer:
-        batches = torch.utils.data.DataLoader(dataset, batch_size=8, sampler=tacit.torch.Sampler(dataset))
-        for batch in itertools.islice(itertools.chain.from_iterable(itertools.repeat(batches)), steps):
+    optimizer, loader = torch.optim.AdamW(parameters, lr=lr), torch.utils.data.DataLoader(dataset, BATCH_SIZE, shuffle=True)
+    with tacit.torch.Site(model, optimizer, method, batch_size=BATCH_SIZE, steps=steps, per="process") as site:
+        site.shard(loader)
+        for batch in itertools.islice(itertools.chain.from_iterable(itertools.repeat(loader)), steps):
             optimizer.zero_grad()
             model(input_ids=batch, labels=batch).loss.backward()
             optimizer.step()
-    return loss_of(model, held_out), optimizer.session.rank
+    return loss_of(model, held_out), site.rank
 
 
 def tokenize(text):
@@ -62,6 +63,7 @@ def add_adapters(model, rank=8, layers=("c_attn",)):
 
 
 def main(name="", file=""):
+    torch.manual_seed(0)  # frozen weights must be the same on all sites
     text = pathlib.Path(file).read_text()[:200_000] if file else MANUAL
     if name:
         model, tokens = AutoModelForCausalLM.from_pretrained(name), AutoTokenizer.from_pretrained(name).encode(text)

@@ -23,12 +23,11 @@ class VectorStorage final : public ModelStorage {
   VectorStorage(std::size_t size, int state)
       : x(size), gradient(size), moments(static_cast<std::size_t>(state), x) {}
 
-  void connect(Engine& /*engine*/) override {}
   void fetch(TensorList list, std::size_t first, Buffer to) override {
-    host_ops().write(select(list).subspan(first, to.size), to);
+    ops::write(select(list).subspan(first, to.size), to);
   }
   void put(TensorList list, std::size_t first, Buffer from) override {
-    host_ops().read(from, select(list).subspan(first, from.size));
+    ops::copy(from, buffer_of(select(list).subspan(first, from.size)));
   }
 
   std::vector<float> x, gradient;
@@ -72,8 +71,7 @@ void train(const std::string& name, Backend& backend) {
     const double loss = work->gradient(batch_id, memory.x, memory.gradient, {scratch});
     const double lr = method.lr(step, {steps, 0, loop.size()});
     if (!loop.begin_step({lr, loss})) continue;
-    method.inner->step(host_ops(), task->layout(),
-                       {buffer(memory.x), buffer(memory.gradient), moments, step, lr});
+    method.inner->step(task->layout(), {buffer(memory.x), buffer(memory.gradient), moments, step, lr});
     loop.end_step();
   }
   loop.end();

@@ -25,7 +25,7 @@ class Recorder final : public NodeProgram {
     const auto rank = static_cast<std::size_t>(engine_.rank());
     const Buffer x = trainer_->synchronizer().node().parameters();
     result_.parameters[rank].resize(x.size);
-    engine_.ops().read(x, result_.parameters[rank]);
+    ops::copy(x, buffer_of(result_.parameters[rank]));
     result_.mass[rank] = trainer_->synchronizer().node().mass();
     result_.traffic[rank] = engine_.traffic();
     return false;

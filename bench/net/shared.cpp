@@ -75,7 +75,7 @@ double cross_core_mix_seconds(std::size_t bytes) {
   return slower_of_two(bytes, [&](int thread, int round) {
     const int now = round % 2;
     const std::array terms = {Term{0.5F, buffer(thread, now)}, Term{0.5F, buffer(1 - thread, now)}};
-    host_ops().combine(buffer(thread, 1 - now), terms);
+    ops::combine(buffer(thread, 1 - now), terms);
   });
 }
 

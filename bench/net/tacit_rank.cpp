@@ -16,6 +16,7 @@
 #include "bench/net/commands.h"
 #include "optimizers/optimizers.h"
 #include "planner/network_benchmark.h"
+#include "runner/adjust.h"
 #include "runner/run.h"
 #include "simulator/backends.h"
 
@@ -35,8 +36,8 @@ class CollectiveRank final : public NodeProgram {
       return Buffer{reinterpret_cast<float*>(memory.data() + at), max_bytes / sizeof(float)};
     };
     buffers_ = {buffer(0), buffer(stride)};
-    engine.ops().fill(buffers_.x, 1);
-    engine.ops().fill(buffers_.mixed, 1);
+    ops::fill(buffers_.x, 1);
+    ops::fill(buffers_.mixed, 1);
     graph_ = topologies().make("one_peer")->build(engine.size());
   }
 
@@ -82,7 +83,7 @@ class CollectiveRank final : public NodeProgram {
   void run_round(const RankCommand& command, Rounds& rounds) {
     const bool copied = command.operation == "mean-copied";
     if (command.operation == "write-mean" && command.verb == "run") {
-      engine_.ops().fill(buffers_.x.slice(0, command.count()), 1);
+      ops::fill(buffers_.x.slice(0, command.count()), 1);
     }
     if (copied) std::memcpy(buffers_.x.data, own_.data(), command.bytes);
     rounds.run_phase(0, step_, command.count());

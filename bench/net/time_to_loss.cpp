@@ -9,7 +9,7 @@
 #include "bench/benchmark.h"
 #include "bench/net/job.h"
 #include "report/chart.h"
-#include "session/atomic_file.h"
+#include "runner/write_file.h"
 
 namespace tacit::bench {
 namespace {

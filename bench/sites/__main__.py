@@ -15,25 +15,19 @@ import contextlib
 import json
 import os
 import statistics
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path += [str(ROOT / "bench/efficiency"), str(ROOT / "tests/python")]
+from harness import ROOT, download, on_hosts, parse_with_cache, slow_link
 
-from runs import Cache
+sys.path.append(str(ROOT / "tests/python"))
 
-RATIO = 30
+RATIO, RTT_MS = 30, 50
 SMALL_PARAMETERS, SMALL_STEP_S = 108_672, 0.1  # of small_model.py
 SMALL_BIT_PER_S = 32 * SMALL_PARAMETERS / (RATIO * SMALL_STEP_S)  # an all-reduce between two sites takes RATIO steps
 LORA_MODEL, LORA_BIT_PER_S = "distilbert/distilgpt2", 300_000
 SEEDS, FAULT_JOBS, FAULTS_PER_JOB = range(3), 10, 54
-
-
-def slow_link(bit_per_s):
-    return [f"--rate={bit_per_s:.0f}bit", f"--burst={2 * 1514}", "--rtt-ms=50"]
 
 
 def measure(cache, script, hosts, link, **config):
@@ -41,23 +35,20 @@ def measure(cache, script, hosts, link, **config):
     key = f"{script} {json.dumps(config)}"
     if key not in cache.results:
         print(key, file=sys.stderr)
-        command = [ROOT / "scripts/hosts", f"-n={hosts}", *link, sys.executable, "-B", Path(__file__).with_name(f"{script}.py"),
-                   json.dumps(config)]
-        cache.add(key, json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
+        cache.add(key, on_hosts(hosts, link, Path(__file__).with_name(f"{script}.py"), json.dumps(config)))
     return cache.results[key]
 
 
 def small_model(cache, **config):
-    return measure(cache, "small_model", len(config["speeds"]), slow_link(SMALL_BIT_PER_S), step_s=SMALL_STEP_S, **config)
+    return measure(cache, "small_model", len(config["speeds"]), slow_link(SMALL_BIT_PER_S, RTT_MS), step_s=SMALL_STEP_S, **config)
 
 
 def lora(cache):
-    from huggingface_hub import snapshot_download  # the hosts cannot reach the Hub
-    os.environ["PRETRAINED"] = snapshot_download(LORA_MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    os.environ["PRETRAINED"] = download(LORA_MODEL)
     print("| Run | Sequences | Validation loss | Adapters | R | Goodput | Round trip under load |")
     print("| --- | --: | --: | --- | --: | --: | --: |")
     for name, disturbed in (("Undisturbed", False), ("Failure and late join", True)):
-        run = measure(cache, "lora", 4, slow_link(LORA_BIT_PER_S), disturbed=disturbed, bit_per_s=LORA_BIT_PER_S)
+        run = measure(cache, "lora", 4, slow_link(LORA_BIT_PER_S, RTT_MS), disturbed=disturbed, bit_per_s=LORA_BIT_PER_S)
         print(f"| {name} | {run['sequences']} | {run['loss']:.4f} | {run['distinct_adapters']} distinct of {run['sites']} "
               f"| {run['ratio']:.0f} | {run['goodput']:.2f} | {run['round_trip_ms']:.0f} ms |")
 
@@ -94,7 +85,7 @@ def traffic(cache):
 
 def goodput(cache):
     for library in ("tacit", "torchft"):
-        run = measure(cache, "goodput", 3, slow_link(SMALL_BIT_PER_S), library=library, step_s=SMALL_STEP_S)
+        run = measure(cache, "goodput", 3, slow_link(SMALL_BIT_PER_S, RTT_MS), library=library, step_s=SMALL_STEP_S)
         print(f"{library}: {run['goodput']:.2f}")
 
 
@@ -130,14 +121,11 @@ def main():
     parser = argparse.ArgumentParser("scripts/bench sites", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run (default: all)")
-    parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose name matches")
-    parser.add_argument("--results", type=Path, default=ROOT / "bench/results/sites.jsonl", metavar="FILE", help="cache file")
-    arguments = parser.parse_args()
+    arguments, cache = parse_with_cache(parser, "sites")
     if unknown := set(arguments.parts) - set(parts):
         parser.error(f"unknown part {unknown.pop()}; choose from {', '.join(parts)}")
     if "TACIT_DATA" not in os.environ and set(arguments.parts or parts) - {"memory", "faults"}:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/ and wikitext-2/.")
-    cache = Cache(arguments.results)
     if arguments.rerun:
         cache.drop(arguments.rerun)
     for name in arguments.parts or parts:

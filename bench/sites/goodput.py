@@ -23,10 +23,8 @@ from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 
 import tacit.torch
-
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "torch"))
-
-from common import CONTEXT, Transformer, enter_host
+from harness import enter_host
+from transformer import CONTEXT, Transformer
 
 HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29500
 FAILURES, INTERVAL_S, DOWN_S, WARM_UP_S = 4, 60, 5, 20
@@ -36,7 +34,7 @@ PERIOD, FRAGMENTS, DELAY = 128, 4, 31
 def join_with_tacit(model, optimizer, index):
     """Returns a function that counts the steps of all sites in the shared model."""
     site = tacit.torch.Site(model, optimizer, batch_size=1, join=HOSTS[0] if index else "")
-    return lambda: site._thread.samples
+    return lambda: site._driver._thread.samples
 
 
 def join_with_torchft(model, optimizer, index):

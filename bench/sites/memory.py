@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 import tacit.torch
+from harness import enter_host
 from tacit.torch._device import _staging
 from tacit.torch._sites._sharded import ShardedState
 
@@ -29,9 +30,6 @@ PLAN = tempfile.NamedTemporaryFile("w", buffering=1)  # noqa: SIM115
 print(json.dumps({"type": "period", "to": 1, "bits": CONFIG["bits"], "overlaps": True}), file=PLAN)
 METHOD = tacit.Recipe("auto", schedule=f'auto(replay="{PLAN.name}")')
 OPTIONS = {"batch_size": 1, "min_sites": 2, "lockstep": True, "stall_timeout_s": 600, "heartbeat_timeout_s": 60}
-
-sys.path.append(os.path.join(os.path.dirname(__file__), "../torch"))
-from common import enter_host
 
 
 def make_model(seed):
@@ -57,7 +55,7 @@ def count_transfers(rounds):
 
     counts = collections.Counter()
     ShardedState._send = send
-    _staging.copy = counted(_staging.copy, "host", lambda targets, _: sum(tensor.nbytes for tensor in targets))
+    _staging.copy = counted(_staging.copy, "host", lambda target, _: target.nbytes)
     for name in ("reduce", "broadcast"):
         setattr(dist, name, counted(getattr(dist, name), "collectives", lambda tensor, *_: tensor.nbytes))
 

@@ -18,10 +18,8 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 import tacit.torch
-
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "torch"))
-
-from common import CONTEXT, Transformer, enter_host
+from harness import enter_host, sent_bytes
+from transformer import CONTEXT, Transformer
 
 HOSTS, LR, EVALUATIONS = os.environ["TACIT_HOSTS"].split(), 0.006, 20
 
@@ -62,7 +60,7 @@ def train(config, model, index, rank):
         scheduler.step()
         count += 1
         if rank == 0:
-            bytes_by_round.setdefault(site._thread.samples, sent_bytes())
+            bytes_by_round.setdefault(site._driver._thread.samples, sent_bytes())
         if evaluates and time.monotonic() - start_s > (len(saved) + 1) * config.seconds / EVALUATIONS:
             with site.shared_model():
                 saved.append((time.monotonic() - start_s, {name: value.clone() for name, value in model.state_dict().items()}))
@@ -78,10 +76,6 @@ def train(config, model, index, rank):
     if config.parallel:
         dist.barrier()
     os._exit(0)
-
-
-def sent_bytes():
-    return int(pathlib.Path("/proc/self/net/dev").read_text().partition("eth0:")[2].split()[8])
 
 
 @torch.no_grad()

@@ -3,19 +3,14 @@
 import json
 import multiprocessing
 import os
-import pathlib
 import secrets
 import subprocess
-import sys
 import time
 
 import torch
 
 import tacit.torch
-
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "torch"))
-
-from common import enter_host
+from harness import enter_host
 
 HOSTS, WIDTH, ROUNDS, IPERF_S = os.environ["TACIT_HOSTS"].split(), 5000, 4, 20
 
@@ -41,7 +36,7 @@ def average(index, rate):
         while len(finished_s) < ROUNDS + 2:
             time.sleep(0.05)
             optimizer.step()
-            finished_s.setdefault(site._thread.samples, time.monotonic())
+            finished_s.setdefault(site._driver._thread.samples, time.monotonic())
     _, first_s, *_, last_s = finished_s.values()
     rate.value = ROUNDS * 32 * WIDTH**2 / (last_s - first_s) / 1e6
 

@@ -13,19 +13,14 @@ import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "bench/efficiency"))
-
-from runs import Cache
+from harness import ROOT, download, launcher_for, on_hosts, parse_with_cache, slow_link
 
 MODEL, PARAMETERS, RATIO = "distilbert/distilgpt2", 81_912_576, 100
 
 
 def launch(hosts, arguments, kill_after=None):
     """Runs the example, and returns its output."""
-    variables = [f"{name}={os.environ[name]}" for name in ("TACIT_LIBRARY", "PYTHONPATH")]
-    command = [os.environ["TACIT_PROGRAM"], "launch", "-H", ",".join(hosts), "--no-prefix", "--", "env", *variables,
-               "GLOO_SOCKET_IFNAME=eth0", "OMP_NUM_THREADS=1", sys.executable, "-B", ROOT / "examples/finetune.py", *arguments]
+    command = [*launcher_for(hosts), sys.executable, "-B", ROOT / "examples/finetune.py", *arguments]
     output = ""
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as job:
         for line in job.stdout:
@@ -55,32 +50,26 @@ def train_on_hosts(method, steps, model):
 def measure(cache, method, steps, model, rate=None):
     key = f"{method} steps={steps}"
     if key not in cache.results:
-        hosts = [ROOT / "scripts/hosts", "-n", "1" if method == "one-worker" else "2"]
-        hosts += ["--rate", f"{rate:.0f}bit", "--burst", str(2 * 1514)] if rate else []
-        done = subprocess.run([*hosts, sys.executable, "-B", __file__, "--train", method, "--steps", str(steps), "--model", model],
-                              stdout=subprocess.PIPE, check=True)
-        cache.add(key, {**json.loads(done.stdout), "bit_per_s": rate})
+        result = on_hosts(1 if method == "one-worker" else 2, slow_link(rate) if rate else [], __file__, "--train", method,
+                          "--steps", steps, "--model", model)
+        cache.add(key, {**result, "bit_per_s": rate})
     return cache.results[key]
 
 
 def main():
     parser = argparse.ArgumentParser("scripts/bench finetune", description=__doc__)
     parser.add_argument("--steps", type=int, default=300, help="steps of 512 tokens per host (default: %(default)s)")
-    parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose name matches, such as auto")
-    parser.add_argument("--results", type=Path, default=ROOT / "bench/results/finetune.jsonl", metavar="FILE", help="cache file")
     parser.add_argument("--train", help=argparse.SUPPRESS)
     parser.add_argument("--model", help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments, cache = parse_with_cache(parser, "finetune")
     if arguments.train:
         return print(json.dumps(train_on_hosts(arguments.train, arguments.steps, arguments.model)))
     if "TACIT_DATA" not in os.environ:
         sys.exit("Set TACIT_DATA to the directory that contains wikitext-2/.")
-    cache = Cache(arguments.results)
     if arguments.rerun:
         cache.drop(arguments.rerun)
 
-    from huggingface_hub import snapshot_download  # the hosts cannot reach the Hub
-    model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    model = download(MODEL)
     initial, alone = (measure(cache, "one-worker", steps, model) for steps in (0, arguments.steps))
     ddp = measure(cache, "ddp", arguments.steps, model)
     # Between two hosts, an all-reduce sends the model once in each direction.

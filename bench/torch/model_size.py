@@ -5,42 +5,33 @@ Times are in copies: the time to copy the float32 model once, in the same run. S
 
 import argparse
 import json
-import os
 import statistics
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from harness import ROOT, launcher_for, on_hosts
+
 DEFAULTS = {"millions": 124, "dtype": "float32", "method": "auto", "backend": "tcp", "mbit": 1000, "step_s": 0.5, "steps": 40,
-            "checkpoint": "", "deterministic": False}
+            "checkpoint": False}
 # A round of this recipe takes about two seconds on the link, and the run ends between rounds.
-DELAYED = {"backend": "gloo", "steps": 38, "method": 'schedule = "every(10)"\nglobal_codec = "bf16"\ndelay = 8'}
+DELAYED = {"backend": "torch", "steps": 38, "method": 'schedule = "every(10)"\nglobal_codec = "bf16"\ndelay = 8'}
 CASES = {
-    "auto": {"checkpoint": "safetensors"},
+    "auto": {"checkpoint": True},
     "auto-100mbit": {"mbit": 100},
     "auto-short-steps": {"step_s": 0.2, "steps": 80},
-    "auto-350m": {"millions": 350, "step_s": 0.5 * 350 / 124, "checkpoint": "safetensors"},  # the same compute per parameter
-    "local": {"method": 'schedule = "every(8)"', "steps": 24, "checkpoint": "safetensors"},
-    "gossip-pga": {"method": "gossip-pga", "steps": 12, "checkpoint": "safetensors"},
-    "gloo-auto": {"backend": "gloo", "mbit": 5, "checkpoint": "dcp"},
+    "auto-350m": {"millions": 350, "step_s": 0.5 * 350 / 124, "checkpoint": True},  # the same compute per parameter
+    "local": {"method": 'schedule = "every(8)"', "steps": 24, "checkpoint": True},
+    "gossip-pga": {"method": "gossip-pga", "steps": 12, "checkpoint": True},
+    "gloo-auto": {"backend": "torch", "mbit": 5, "checkpoint": True},
     "gloo-delayed": DELAYED,
-    "gloo-deterministic": {**DELAYED, "deterministic": True},
 }
 
 
 def measure(case):
     with tempfile.TemporaryDirectory() as directory:
         config = {**DEFAULTS, **case, "directory": directory}
-        variables = [f"{name}={os.environ[name]}" for name in ("TACIT_LIBRARY", "PYTHONPATH")]
-        done = subprocess.run([ROOT / "scripts/hosts", "-n", "2", "--rate", f"{config['mbit']}mbit", "--",
-                               os.environ["TACIT_PROGRAM"], "launch", "-H", "10.77.0.1,10.77.0.2", "--no-prefix", "--",
-                               "env", *variables, "GLOO_SOCKET_IFNAME=eth0", sys.executable, "-B",
-                               Path(__file__).with_name("model_size_rank.py"), json.dumps(config)], capture_output=True, text=True)
-    if done.returncode != 0:
-        sys.exit(done.stderr[-3000:])
-    return json.loads(done.stdout)
+        return on_hosts(2, [f"--rate={config['mbit']}mbit"], Path(__file__).with_name("model_size_rank.py"), json.dumps(config),
+                        launcher=launcher_for(["10.77.0.1", "10.77.0.2"]))
 
 
 def figures(run):
@@ -59,7 +50,7 @@ def report(results):
             print("| {} | {} | {:.1f} | {:.1f} | {:.1f} | {:.1f} | {:+.0%} | {:.1f}, peak {:.1f} |".format(name, len(runs), *medians))
     print("\n| Case | Seconds on the link | Seconds waiting | Hidden |\n| --- | --: | --: | --: |")
     for name, runs in results.items():
-        if CASES[name].get("backend") == "gloo":
+        if CASES[name].get("backend") == "torch":
             transfer_s, waited_s = (statistics.median(run[key] for run in runs) for key in ("transfer_s", "waited_s"))
             print(f"| {name} | {transfer_s:.1f} | {waited_s:.2f} | {1 - waited_s / transfer_s:.0%} |")
 

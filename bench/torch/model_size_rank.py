@@ -11,14 +11,11 @@ import sys
 import time
 import types
 
-import safetensors.torch
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
 
 import tacit.torch
-from tacit.torch._device import _group
+from harness import sent_bytes
 
 SHAPES = {124: (768, 12), 350: (1024, 24), 1000: (1536, 33)}  # width and layers, by millions of parameters
 WARM_UP_STEPS = 30
@@ -97,67 +94,48 @@ def split_into_rounds(times, copy_s):
     return [blocked[first:end] for first, end in itertools.pairwise(starts)]
 
 
-def sent_bytes():
-    """Returns the bytes that this host's network interface has sent."""
-    return int(re.search(r"eth0:(.*)", pathlib.Path("/proc/self/net/dev").read_text())[1].split()[8])
-
-
-def time_waits():
-    """Returns a list that collects the times for which the training thread waits for a process group."""
-    waits, wait = [], _group.Network.wait
-    _group.Network.wait = lambda *arguments: waits.append(timed(lambda: wait(*arguments)))
-    return waits
-
-
-def save_and_resume(config, model, optimizer):
-    if config.checkpoint == "safetensors":
-        path = f"{config.directory}/{optimizer.session.rank}.safetensors"
-        safetensors.torch.save_file(optimizer.state_tensors(), path)
-        optimizer.load_state_tensors(safetensors.torch.load_file(path))
-    else:
-        dcp.save(get_optimizer_state_dict(model, optimizer), checkpoint_id=config.directory)
-        state = get_optimizer_state_dict(model, optimizer)
-        dcp.load(state, checkpoint_id=config.directory)
-        set_optimizer_state_dict(model, optimizer, state)
+def make_site(config, model, optimizer, state=None):
+    return tacit.torch.Site(model, optimizer, config.method, batch_size=1, backend=config.backend, state=state)
 
 
 def main(config):
     torch.set_num_threads(1)
-    memory, waits = PeakMemory(), time_waits()
+    memory = PeakMemory()
     model = make_model(config.millions, getattr(torch, config.dtype))
-    if config.backend == "gloo":
-        dist.init_process_group("gloo")
-    sgd = torch.optim.SGD(model.parameters(), 1e-4)
-    tacit.torch.Optimizer(torch.optim.SGD((small := torch.nn.Linear(1, 1)).parameters(), 0), small).end()  # aligns the ranks
+    dist.init_process_group("gloo")
+    optimizer = torch.optim.SGD(model.parameters(), 1e-4)
+    dist.barrier()
     copy_s = copy_time(model)
-    plain_s, plain_cpu_s = run_steps(sgd, 12, config.step_s)
+    plain_s, plain_cpu_s = run_steps(optimizer, 12, config.step_s)
     for parameter in model:  # returns all ranks to the same weights
         parameter.data.fill_(0.01)
     memory.since_last_call()
     base, begin = memory.current(), time.perf_counter()
 
-    optimizer = tacit.torch.Optimizer(sgd, model, config.method, deterministic=config.deterministic,
-                                      distributed_checkpoint=config.checkpoint == "dcp")
+    site = make_site(config, model, optimizer)
     start_s = time.perf_counter() - begin
     run_steps(optimizer, WARM_UP_STEPS if config.method == "auto" else 1, config.step_s)
-    times = record_end_steps(optimizer.session)
-    waits.clear()
+    times = record_end_steps(site.session)
     sent_before = sent_bytes()
     step_s, cpu_s = run_steps(optimizer, config.steps, config.step_s)
-    waited_s, sent = sum(waits), sent_bytes() - sent_before
+    waited_s, sent = sum(elapsed - cpu for elapsed, cpu in times), sent_bytes() - sent_before
     rounds = split_into_rounds(times, copy_s)
     period = statistics.fmean(map(len, rounds))
     peaks = {"training": memory.since_last_call()}
     if config.checkpoint:
-        with tacit.torch.averaged(model):
+        path = f"{config.directory}/{site.rank}.pt"
+        with site.shared_model():
             peaks["evaluation"] = memory.since_last_call()
-        save_and_resume(config, model, optimizer)
+            torch.save(site.state_dict(), path)
+        site.end()
+        site.session.close()
+        site = make_site(config, model, optimizer, torch.load(path, mmap=True))
         run_steps(optimizer, 8, config.step_s)
         peaks["checkpoint"] = memory.since_last_call()
-    optimizer.end()
+    site.end()
     peaks["end"] = memory.since_last_call()
 
-    if optimizer.session.rank == 0:
+    if site.rank == 0:
         parameters = sum(parameter.numel() for parameter in model)
         print(json.dumps({
             "parameters": parameters, "copy_s": copy_s, "start_s": start_s, "plain_step_s": plain_s, "step_s": step_s,

@@ -1,4 +1,4 @@
-"""Compares the optimizer wrapper with PyTorch over Gloo, for four processes on one host.
+"""Compares sites that use a backend with PyTorch over Gloo, for four processes on one host.
 
 Times per-step gradient all-reduce against DDP with its best bucket size, and model averaging and gossip (50 million
 parameters in 300 tensors) against PostLocalSGD. Jobs alternate. Prints medians, speedups and extra memory per process.
@@ -32,7 +32,7 @@ def time_steps(variant, bucket):
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
     if variant == "parallel":
         import tacit.torch
-        optimizer = tacit.torch.Optimizer(optimizer, model, "parallel")
+        tacit.torch.Site(model, optimizer, "parallel", batch_size=len(images), backend="tcp")
     for step in range(STEPS + 10):
         if step == 10:  # warmup is over
             begin = time.perf_counter()
@@ -58,11 +58,12 @@ def time_rounds(variant):
         run_round = lambda: average_parameters(iter(model), dist.group.WORLD)  # noqa: E731
     else:
         import tacit.torch
+        optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+        model[0].grad = torch.randn(WIDTH, WIDTH) + dist.get_rank()  # one gradient makes a valid step that takes almost no time
         before = resident()
         recipe, _, over_group = variant.partition(" ")
-        optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=1), model, RECIPES[recipe],
-                                          process_group=dist.group.WORLD if over_group else None)
-        run_round = lambda: optimizer.mix(loss=1)  # noqa: E731
+        tacit.torch.Site(model, optimizer, RECIPES[recipe], batch_size=1, backend="torch" if over_group else "tcp")
+        run_round = optimizer.step
     times = []
     for _ in range(ROUNDS + 1):
         dist.barrier()

@@ -12,19 +12,15 @@ import math
 import os
 import re
 import secrets
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "bench/efficiency"))
-
-from runs import Cache
+from harness import ROOT, download, on_hosts, output_of, parse_with_cache, slow_link
 from study import Estimate, relative_time, summarize, time_to
 
-NODES, BURST_BYTES, RTT_MS = 4, 2 * 1514, 50
+NODES, RTT_MS = 4, 50
 TIMED_STEPS, TIMED_LR = 50, 0.002  # of the runs that only measure a peer's step time
 MAX_OVERRUN, ATTEMPTS = 0.02, 3  # of a run's time; see overran()
 STEP_S = {"transformer": 0.05, "lora": 0.1}
@@ -91,14 +87,6 @@ def overran(result):
     return "time_s" in result and result["overrun_s"] > MAX_OVERRUN * result["time_s"]
 
 
-def output_of(*command):
-    """Returns the JSON that a command prints."""
-    done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
-    if done.returncode != 0:
-        sys.exit(f"{done.stderr[-3000:]}\nFinished runs are cached; repeat the command to resume.")
-    return json.loads(done.stdout)
-
-
 def simulated_s(config, parameters, bit_per_s):
     """Returns the time of a run of `auto` in the simulator, including calibration. It depends only on the model's size."""
     backend = f"sim(nodes={NODES},step_ms={1e3 * config['step_s']},gbit_per_s={bit_per_s / 1e9},latency_us={500 * config['rtt_ms']})"
@@ -130,15 +118,14 @@ class Runs:
         return self.cache.results[key]
 
     def execute(self, config):
-        hosts = [ROOT / "scripts/hosts", "-n", 1 if config["method"] == "one-worker" else NODES]
+        hosts, link = 1 if config["method"] == "one-worker" else NODES, []
         if "ratio" in config:
             parameters = self.get("one-worker", lr=0, steps=5)["parameters"]
             bit_per_s = round(2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * self.step_s))
-            hosts += ["--rate", f"{bit_per_s}bit", "--burst", BURST_BYTES, "--rtt-ms", config.get("rtt_ms", 0)]
-        if self.workload == "lora":  # the hosts cannot reach the Hub
-            from huggingface_hub import snapshot_download
-            os.environ["PRETRAINED"] = snapshot_download(LORA_MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])
-        result = output_of(*hosts, sys.executable, "-B", Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config))
+            link = slow_link(bit_per_s, config.get("rtt_ms", 0))
+        if self.workload == "lora":
+            os.environ["PRETRAINED"] = download(LORA_MODEL)
+        result = on_hosts(hosts, link, Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config))
         if config["method"] == "auto":
             result["simulated_s"] = simulated_s(config, parameters, bit_per_s)
         return result
@@ -282,12 +269,10 @@ def main():
     reports = {"transformer": report_transformer, "lora": report_lora}
     parser = argparse.ArgumentParser("scripts/bench time-to-loss", description=__doc__)
     parser.add_argument("--only", default="", metavar="PATTERN", help="measure only runs whose key matches this regular expression")
-    parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose key matches, such as method=auto")
     parser.add_argument("--report", dest="only", action="store_const", const="^$", help="only report the cached results")
-    arguments = parser.parse_args()
+    arguments, cache = parse_with_cache(parser, "time-to-loss")
     if arguments.only != "^$" and "TACIT_DATA" not in os.environ:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/.")
-    cache = Cache(ROOT / "bench/results/time-to-loss.jsonl")
     if arguments.rerun:
         cache.drop(arguments.rerun)
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)

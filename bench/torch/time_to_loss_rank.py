@@ -12,7 +12,6 @@ import types
 import torch
 import torch._dynamo  # otherwise every rank's optimizer would import it, which takes seconds
 import torch.distributed as dist
-from common import CONTEXT, Transformer, enter_host
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -24,6 +23,8 @@ from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 
 import tacit.torch
+from harness import enter_host, sent_bytes
+from transformer import CONTEXT, Transformer
 
 HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29555
 EVAL_SEQUENCES = 3000
@@ -85,9 +86,10 @@ def torchft_diloco(config, model, optimizer):
     return model, optimizer
 
 
-def tacit_recipe(config, model, optimizer):
+def make_site(config, model, optimizer):
+    """Uses a backend, whose steps are those of the simulator."""
     keys = {key: value for key, value in vars(config).items() if key in ("schedule", "delay", "global_codec", "outer")}
-    return model, tacit.torch.Optimizer(optimizer, model, tacit.Recipe(config.method, **keys))
+    return tacit.torch.Site(model, optimizer, tacit.Recipe(config.method, **keys), batch_size=model.BATCH, backend="tcp")
 
 
 PEERS = {"one-worker": lambda _, *unchanged: unchanged, "ddp": ddp, "powersgd": ddp, "post-local": post_local,
@@ -105,8 +107,11 @@ class Padding:
         self.step_started = self.update_started = self.update_s = self.overrun_s = 0.0
         if seconds:
             torch.autograd.graph.register_multi_grad_hook(adamw.param_groups[0]["params"], self.sleep)
-            adamw.register_step_pre_hook(self.before_update)
             adamw.register_step_post_hook(self.after_update)
+
+    def time_updates(self, adamw):
+        """Call this after creating a site, so that the time of its hook is not taken for that of the update."""
+        adamw.register_step_pre_hook(self.before_update)
 
     def sleep(self, _gradients):
         deadline = self.step_started + self.seconds - self.update_s
@@ -123,8 +128,7 @@ class Padding:
 def clock_and_bytes(barrier):
     """Waits for all ranks without using the network. Returns the time and the bytes that this host's interface has sent."""
     barrier.wait()
-    counters = pathlib.Path("/proc/self/net/dev").read_text().partition("eth0:")[2].split()
-    return time.monotonic(), int(counters[8])
+    return time.monotonic(), sent_bytes()
 
 
 def train(config, model, rank, barrier):
@@ -135,8 +139,10 @@ def train(config, model, rank, barrier):
         dist.init_process_group("gloo")
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     adamw = torch.optim.AdamW(parameters, betas=(0.9, 0.99), fused=True)
-    padding = Padding(adamw, config.step_s)  # first, because torchft communicates in a hook
-    forward, optimizer = PEERS.get(config.method, tacit_recipe)(config, model, adamw)
+    padding = Padding(adamw, config.step_s)  # first, because tacit and torchft communicate in hooks
+    site = None if config.method in PEERS else make_site(config, model, adamw)
+    padding.time_updates(adamw)
+    forward, optimizer = (model, adamw) if site else PEERS[config.method](config, model, adamw)
     split, warmup = len(model.tokens) * 9 // 10, min(100, config.steps // 5)
     sequences = model.tokens[:split].unfold(0, CONTEXT + 1, 1)
     generator = torch.Generator().manual_seed(1000 * config.seed + rank)
@@ -150,8 +156,8 @@ def train(config, model, rank, barrier):
         adamw.zero_grad()
         forward(sequences[torch.randint(len(sequences), (model.BATCH,), generator=generator)]).backward()
         optimizer.step()
-    if config.method not in PEERS:
-        optimizer.end()
+    if site:
+        site.end()
     end_s, end_bytes = clock_and_bytes(barrier)
 
     if rank == 0:

@@ -26,11 +26,11 @@ loader = torch.utils.data.DataLoader(train, task.BATCH_SIZE, shuffle=True)
 path = arguments.out / "checkpoint.pt"
 saved = torch.load(path, device) if path.exists() else {}
 model = module = task.make_model().to(device)
-if saved:
-    module.load_state_dict(saved["model"])
 if "RANK" in os.environ:
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo", device_id=device if device.type == "cuda" else None)
     model = torch.nn.parallel.DistributedDataParallel(module)
+if saved:  # after DDP has broadcast rank 0's weights, because another host may have a later checkpoint
+    module.load_state_dict(saved["model"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)
 site = tacit.torch.Site(model, optimizer, batch_size=task.BATCH_SIZE, steps=arguments.steps, scheduler=scheduler,

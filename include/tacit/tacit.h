@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 4
+#define TACIT_ABI 5
 
 typedef struct tacit_session tacit_session;
 
@@ -79,7 +79,7 @@ typedef struct tacit_tensor {
 typedef enum tacit_role {
   TACIT_PARAMETERS = 0,
   TACIT_GRADIENTS = 1,       /* required depending on tacit_get_gradient_mode */
-  TACIT_OPTIMIZER_STATE = 2, /* momentum and similar; required depending on tacit_optimizer_state_count */
+  TACIT_OPTIMIZER_STATE = 2, /* momentum and similar; required depending on tacit_method_flags */
   TACIT_RUNNING_MEANS = 3,   /* of normalization layers; optional */
   TACIT_RUNNING_VARIANCES = 4
 } tacit_role;
@@ -87,19 +87,11 @@ typedef enum tacit_role {
 /* How a method uses gradients. They must be bound in every mode but the first. */
 typedef enum tacit_gradient_mode {
   TACIT_GRADIENT_MODE_UNUSED = 0,
-  TACIT_GRADIENT_MODE_MIXED = 1,   /* the method uses gradients and also exchanges models */
-  TACIT_GRADIENT_MODE_ONLY = 2,    /* ranks exchange only gradients, in tacit_begin_step */
-  TACIT_GRADIENT_MODE_EXPLICIT = 3 /* the same, but each step must be preceded by tacit_average_gradients */
+  TACIT_GRADIENT_MODE_MIXED = 1, /* the method uses gradients and also exchanges models */
+  TACIT_GRADIENT_MODE_ONLY = 2   /* ranks exchange only gradients, in tacit_begin_step */
 } tacit_gradient_mode;
 
-/* The caller's assessment of its local gradient, for tacit_average_gradients. */
-typedef enum tacit_gradient_status {
-  TACIT_GRADIENT_NORMAL = 0,
-  TACIT_GRADIENT_OUTLIER = 1, /* its norm has spiked; a corrupt model is restored from another rank */
-  TACIT_GRADIENT_NOT_FINITE = 2
-} tacit_gradient_status;
-
-/* The result of tacit_begin_step and tacit_average_gradients. */
+/* The result of tacit_begin_step. */
 typedef enum tacit_update { TACIT_UPDATE_SKIP = 0, TACIT_UPDATE_APPLY = 1 } tacit_update;
 
 /* The bits of tacit_step_flags. */
@@ -138,19 +130,6 @@ typedef struct tacit_work {
   double overhead_s; /* time since the last report for which exchanging the model has paused training */
 } tacit_work;
 
-/* A named part of a rank's state. The one named "metadata" holds bytes, and the others hold float32. */
-typedef struct tacit_state_tensor {
-  const char* name;
-  void* data;
-  size_t bytes;
-  int on_device; /* `data` is an address of the session's tacit_device */
-} tacit_state_tensor;
-
-typedef struct tacit_state {
-  const tacit_state_tensor* tensors;
-  size_t count;
-} tacit_state;
-
 /* ---- Library ---- */
 
 /* Returns the TACIT_ABI with which the library was built. */
@@ -159,9 +138,6 @@ int tacit_abi(void);
 const char* tacit_version(void);
 /* Returns the message of the last failure on this thread. It is valid until the thread's next failure. */
 const char* tacit_last_error(void);
-/* Returns the sum of squares of `count` values in host memory, computed on the calling thread. It is NaN or
- * infinite if a value is, so it serves to check gradients. */
-double tacit_squared_norm(const float* values, size_t count);
 
 /* ---- Setup ---- */
 
@@ -175,18 +151,15 @@ int tacit_open(const char* method, tacit_session** session);
  *   steps                Planned number of steps. Some schedules require it.
  *   min_ranks            Enables elastic membership: training continues while this many ranks remain.
  *   timeout_s            Seconds without progress after which waiting for a peer fails.
- *   output_dir           Directory for run.jsonl, metrics and checkpoints. Default: no files are written.
+ *   output_dir           Directory for run.jsonl, metrics and the final model. Default: none.
  *   log_every            Steps between log records.
- *   save_every           Steps between checkpoints.
- *   keep_checkpoints     Number of checkpoints to keep.
- *   resume               Checkpoint to resume from, or "auto" for the latest one in output_dir.
+ *   resumed_step         The step of the state that the caller will load. Earlier log records are kept.
  *   batch_size           Samples per step on this rank, which is its weight in averages.
  *   steps_per_epoch      For schedules that are defined in epochs.
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
  *   adaptive_optimizer   1 if the optimizer normalizes gradients, as Adam does. `auto` then trains faster.
  *   guard                0 accepts non-finite and outlier updates.
  *   threads              Threads that compress and apply updates in host memory. Default: 1.
- *   average_in_backward  1 if the caller supports TACIT_GRADIENT_MODE_EXPLICIT.
  *   require.NAME         Any text that must be equal on all ranks, such as a checksum of frozen weights.
  *   total_samples        On a site, the samples that its model has been trained on. A job continues from the
  *                        model with the most.
@@ -201,17 +174,12 @@ int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* 
 
 /* Registers a function that is polled on the calling thread, about every 0.1 s, while a call on this session
  * waits. A nonzero result aborts the run on all ranks, and the call fails with TACIT_ERROR_INTERRUPTED. It
- * is not polled with MPI, or while a tacit_network blocks in `wait`, which can return that status itself. It
- * may call only tacit_exchange_status on the session. Must be called before tacit_start. Returns a
- * tacit_status. */
+ * is not polled with MPI, and may call only tacit_exchange_status on the session. Must be called before
+ * tacit_start. Returns a tacit_status. */
 int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user);
 
-/* Returns 1 if tacit_start will join a job that is already training (see min_ranks), 0 if not, or an error.
- * May connect to the job, so all settings must have been made. */
-int tacit_is_joining(tacit_session* session);
-
 /* Connects to the other ranks and copies rank 0's model to those whose checksums differ. All ranks must have
- * bound parameters of the same names, shapes and types. After resuming or joining, the training loop should
+ * bound parameters of the same names, shapes and types. After joining, the training loop should
  * continue from the "steps" entry of tacit_stats. Collective. Returns a tacit_status. */
 int tacit_start(tacit_session* session);
 
@@ -227,14 +195,8 @@ int tacit_generation(const tacit_session* session);
 /* Returns the tacit_method_flag bits of the method, also before tacit_start, or an error. */
 int tacit_method_flags(const tacit_session* session);
 
-/* The next three functions describe what the method requires. They return 0 before tacit_start. */
-
-/* Returns a tacit_gradient_mode. */
+/* Returns a tacit_gradient_mode, or 0 before tacit_start. */
 int tacit_get_gradient_mode(const tacit_session* session);
-/* Returns the number of TACIT_OPTIMIZER_STATE lists that must be bound. */
-int tacit_optimizer_state_count(const tacit_session* session);
-/* Returns 1 if the schedule or the log uses the loss passed to tacit_begin_step, and 0 otherwise. */
-int tacit_uses_loss(const tacit_session* session);
 
 /* Returns the tacit_step_flag bits of the current step, or of the last one if none is in progress. */
 int tacit_step_flags(const tacit_session* session);
@@ -266,17 +228,8 @@ int tacit_end_step_async(tacit_session* session);
 /* Reports during the backward pass that the gradient at position `tensor` in the bound list is final and
  * stored at `data`. Call it at most once per tensor and step, preferably from the last tensor to the first.
  * Methods with bucketed gradients, such as `gradients = "bf16(bucket=1)"`, then send it early over the tcp
- * backend, or a tacit_network that has `poll` and `all_reduce`. Optional. Returns a tacit_status. */
+ * backend, or a tacit_network. Optional. Returns a tacit_status. */
 int tacit_gradient_ready(tacit_session* session, size_t tensor, void* data);
-
-/* Replaces the gradients with their average over all ranks, so that the caller can clip it before the step.
- * Requires TACIT_GRADIENT_MODE_EXPLICIT. All ranks must call this equally often per step. `status` is a
- * tacit_gradient_status. `present` is null or holds one flag per tensor: on entry, whether this rank has that
- * gradient; on return, whether any rank has. Returns an error or
- *   TACIT_UPDATE_APPLY  The gradients have been averaged.
- *   TACIT_UPDATE_SKIP   Some rank's gradient was unusable and nothing was averaged. Pass `valid` = 0 to
- *                       tacit_begin_step. */
-int tacit_average_gradients(tacit_session* session, int status, unsigned char* present);
 
 /* Identifies the next step's batch by a value that depends on it, such as one element of its gradient. It is
  * used in place of an unknown loss to warn if ranks train on identical data. Optional. Returns a
@@ -286,8 +239,8 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
 /* ---- Sites ----
  *
  * With the backend "site(...)", the session is one site of a job that others may join at any time; see
- * docs/guides/sites.md. A step of the session is then a span of time, about one optimizer step of a typical
- * site, and the caller trains a copy of the bound parameters on another thread. In a step with
+ * docs/reference/sites.md. A step of the session is then a span of time, about one optimizer step of a
+ * typical site, and the caller trains a copy of the bound parameters on another thread. In a step with
  * TACIT_STEP_ROUND, it adds the copy's change to the parameters and reports that work. tacit_average_model
  * does not communicate.
  *
@@ -308,7 +261,9 @@ long long tacit_total_samples(const tacit_session* session);
 int tacit_copy_shared_model(tacit_session* session, float* to, size_t count);
 /* Publishes `report`, which is JSON of at most 4096 bytes, to the other sites. Stores the job's status in
  * `*json`, as `tacit status --json` prints it, valid until the next call of this function or tacit_close.
- * Does not wait for the network. Returns a tacit_status. */
+ * Does not wait for the network. The status also has an "advice" that is derived from the sites' reports: the
+ * typical "step_s", this site's "share" of the data as an interval of [0, 1), the "slowest_steps" of any
+ * site, and "warnings" by topic. Returns a tacit_status. */
 int tacit_exchange_status(tacit_session* session, const char* report, const char** json);
 
 /* ---- Evaluation and checkpoints. Call these between steps. Each returns a tacit_status. ---- */
@@ -319,29 +274,12 @@ int tacit_average_model(tacit_session* session);
 /* Restores this rank's own model after tacit_average_model. Does nothing after tacit_end. */
 int tacit_restore_model(tacit_session* session);
 
-/* Reports that the caller has loaded weights into the parameters, and whether that `changed` them. Before the
- * next step, all ranks adopt the weights of the lowest rank that passed a nonzero `changed`. The difference
- * is not treated as a training update. Collective, except before the first step and directly after
- * tacit_load. */
-int tacit_replace_model(tacit_session* session, int changed);
-
 /* Writes this rank's state, including its parameters, to a file. */
 int tacit_save(tacit_session* session, const char* path);
 /* Loads a file that tacit_save wrote with the same method and tensors. If all ranks load rank 0's file,
- * per-rank state such as error-feedback residuals is reset. If any rank's file is unusable, all ranks fail
- * with TACIT_ERROR_IO and keep their state. Collective. */
+ * per-rank state such as error-feedback residuals is reset, and the result is 1. If any rank's file is
+ * unusable, all ranks fail with TACIT_ERROR_IO and keep their state. Collective. */
 int tacit_load(tacit_session* session, const char* path);
-
-/* Stores the state that tacit_save writes in `*state`, as tensors for the caller's own checkpoint format. If
- * `copy` is nonzero, they are copies in host memory. Otherwise most of them are the session's own buffers:
- * save them before the next call on the session, or overwrite them with a checkpoint and pass them to
- * tacit_import_state. Their memory remains valid until tacit_free_state. */
-int tacit_export_state(tacit_session* session, int copy, tacit_state** state);
-/* Like tacit_load, for tensors from tacit_export_state. A float32 tensor may be passed in pieces, as
- * consecutive entries with the same name. Collective. */
-int tacit_import_state(tacit_session* session, const tacit_state_tensor* tensors, size_t count);
-/* Frees a state, which may be null. It may outlive its session, unless it has tensors on a device. */
-void tacit_free_state(tacit_state* state);
 
 /* ---- Shutdown ---- */
 

@@ -1,12 +1,12 @@
 """Communication-efficient data-parallel training.
 
-`tacit.torch.Optimizer` wraps a PyTorch optimizer, and `Session` serves training loops over the arrays of any other library.
+`tacit.torch.Site` serves PyTorch scripts, and `Session` serves training loops over the arrays of any other library.
 Both take a method, such as `Auto()` or `DiLoCo(period=100)`. Warnings go to `logging.getLogger("tacit")`.
 """
 
 from ._errors import ConfigError, Error, PeerLostError, TimeoutError
 from ._ffi import _native
-from ._ffi._native import GradientMode, GradientStatus, Role, StepFlag
+from ._ffi._native import GradientMode, Role, StepFlag
 from ._methods import (
     A2SGD,
     ADPSGD,
@@ -26,6 +26,6 @@ from ._methods import (
 from ._session import Session
 
 __all__ = ["A2SGD", "ADPSGD", "LUPA", "Auto", "ConfigError", "DiLoCo", "Error", "GossipAGA", "GossipPGA", "GradientMode",
-           "GradientStatus", "LocalSGD", "Method", "MethodLike", "PeerLostError", "Recipe", "Role", "Session", "SparseLoCo",
+           "LocalSGD", "Method", "MethodLike", "PeerLostError", "Recipe", "Role", "Session", "SparseLoCo",
            "StepFlag", "StreamingDiLoCo", "Synchronous", "TimeoutError"]
 __version__: str = _native.library.tacit_version().decode()

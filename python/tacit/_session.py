@@ -11,28 +11,16 @@ import os
 import subprocess
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 from . import _methods
 from ._errors import Error, warn
 from ._ffi import _arrays, _callbacks, _native
-from ._ffi._native import GradientMode, GradientStatus, MethodFlag, Role, Status, StepFlag, check, library
+from ._ffi._native import GradientMode, MethodFlag, Role, Status, StepFlag, check, library
 from ._methods import MethodLike
 
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
-
 _EXIT_TIMEOUT_S = 5.0  # how long a process that exits without end() waits for idle ranks to do the same
-
-
-class _Network(Protocol):
-    """What a session needs from a process group, besides its callbacks."""
-
-    def is_connected(self) -> bool: ...
-    def on_end(self) -> None: ...
-    def on_failure(self, reason: str) -> None: ...
-    def drain(self) -> bool: ...
 
 
 class Session:
@@ -64,36 +52,24 @@ class Session:
         timeout_s: Seconds without progress after which waiting for a peer fails. Default: 300.
         guard: Whether to reject non-finite and outlier updates.
         threads: Threads that compress and apply updates in host memory. Default: 1.
-        output_dir: Directory for logs, checkpoints and an HTML report. By default, no files are written.
+        output_dir: Directory for logs, the final model and an HTML report. By default, no files are written.
         log_every: Steps between log records. Each record costs an average of the model.
-        save_every: Steps between checkpoints.
-        keep_checkpoints: Number of checkpoints to keep.
-        resume: Checkpoint to resume from, or "auto" for the latest one in `output_dir`, if any.
+        resumed_step: The step of the state that the caller will `load`. Earlier log records in `output_dir` are kept.
         state_count: Number of `Role.OPTIMIZER_STATE` lists that the caller can bind, such as 2 for Adam.
         adaptive_optimizer: Whether the length of an update is independent of the scale of the gradient, as with Adam.
-        average_in_backward: Whether the caller supports `GradientMode.EXPLICIT`.
 
     Raises:
         ConfigError: The method or a setting is invalid.
     """
 
-    _latest: ClassVar[weakref.ref[Session] | None] = None
-    _abandoned: ClassVar[list[Session]] = []
-
     def __init__(self, method: MethodLike = "auto", *, steps: int | None = None, steps_per_epoch: int | None = None,
                  batch_size: int | None = None, backend: str | None = None, min_ranks: int | None = None,
                  timeout_s: float | None = None, guard: bool = True, threads: int | None = None,
-                 output_dir: str | os.PathLike[str] | None = None,
-                 log_every: int | None = None, save_every: int | None = None, keep_checkpoints: int | None = None,
-                 resume: str | os.PathLike[str] | None = None, state_count: int = 0, adaptive_optimizer: bool = False,
-                 average_in_backward: bool = False) -> None:
+                 output_dir: str | os.PathLike[str] | None = None, log_every: int | None = None, resumed_step: int | None = None,
+                 state_count: int = 0, adaptive_optimizer: bool = False) -> None:
         self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
-        self._described: dict[tuple[Role, int], ctypes.Array[_native.Tensor]] = {}  # as last passed to the library
         self._callbacks: list[object] = []
-        self._call_context: _callbacks.ContextFactory = contextlib.nullcontext  # entered for calls that may access arrays
-        self._stream_context: _callbacks.ContextFactory = contextlib.nullcontext  # entered for calls that may use a device
-        self._network: _Network | None = None
-        self._ended = self._failed = self._exits_together = False
+        self._ended = self._failed = False
         self._warnings_logged = 0
         self._output_dir = os.path.abspath(output_dir) if output_dir else None
         base, keys = _methods.resolve("auto" if method is None else method)
@@ -103,12 +79,8 @@ class Session:
         self._finalizer.atexit = False
         keys.update(steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend, min_ranks=min_ranks,
                     timeout_s=timeout_s, guard=int(guard), threads=threads, output_dir=self._output_dir, log_every=log_every,
-                    save_every=save_every, keep_checkpoints=keep_checkpoints, resume=resume and os.fspath(resume),
-                    state_count=state_count, adaptive_optimizer=int(adaptive_optimizer),
-                    average_in_backward=int(average_in_backward))
-        for key, value in keys.items():
-            if value is not None:
-                check(library.tacit_set(self._handle, key.encode(), os.fsencode(str(value))))
+                    resumed_step=resumed_step, state_count=state_count, adaptive_optimizer=int(adaptive_optimizer))
+        self._set(keys)
 
     @property
     def active(self) -> bool:
@@ -131,24 +103,9 @@ class Session:
         return int(library.tacit_generation(self._handle))
 
     @property
-    def is_joining(self) -> bool:
-        """Whether `start` will join a job that is already training; see `min_ranks`."""
-        return bool(check(library.tacit_is_joining(self._handle)))
-
-    @property
     def gradient_mode(self) -> GradientMode:
         """How the method uses gradients. Valid after `start`."""
         return GradientMode(library.tacit_get_gradient_mode(self._handle))
-
-    @property
-    def optimizer_state_count(self) -> int:
-        """The number of `Role.OPTIMIZER_STATE` lists that must be bound. Valid after `start`."""
-        return int(library.tacit_optimizer_state_count(self._handle))
-
-    @property
-    def uses_loss(self) -> bool:
-        """Whether the schedule or the log uses the loss passed to `begin_step`. Valid after `start`."""
-        return bool(library.tacit_uses_loss(self._handle))
 
     @property
     def step_flags(self) -> StepFlag:
@@ -160,7 +117,7 @@ class Session:
 
         Returns:
             A dictionary. On any rank, "warnings" lists the library's warnings, and "steps" after `start` is the step from
-                which a resumed or joining rank continues.
+                which a joining rank continues.
         """
         text = ctypes.c_char_p()
         check(library.tacit_stats(self._handle, ctypes.byref(text)))
@@ -189,11 +146,9 @@ class Session:
             ConfigError: The settings are inconsistent, or the ranks' models or methods differ.
             TimeoutError: A rank did not connect in time.
         """
-        Session._end_abandoned()
         check(library.tacit_set_interrupt_callback(self._handle, _callbacks.interrupt_callback, None))
-        self._call(library.tacit_start)
         atexit.register(self._at_exit)  # also keeps the session alive after the function that created it has returned
-        Session._latest = weakref.ref(self)
+        self._call(library.tacit_start)
 
     def begin_step(self, lr: float, loss: float = math.nan, *, valid: bool = True) -> bool:
         """Begin a step after computing a batch's gradients, and average them if the method requires it.
@@ -224,20 +179,7 @@ class Session:
             address: The address of its first element.
         """
         if self.active:  # the script may continue to train after end()
-            self._call_library(library.tacit_gradient_ready, position, address)
-
-    def average_gradients(self, status: GradientStatus, present: Sequence[bool]) -> list[bool] | None:
-        """Replace the bound gradients with their average. All ranks must call this equally often in a step.
-
-        Args:
-            status: The caller's assessment of its gradient.
-            present: For each array, whether this rank has computed its gradient.
-
-        Returns:
-            For each array, whether any rank has. None if some rank's gradient was unusable and nothing was averaged.
-        """
-        flags = (ctypes.c_ubyte * len(present))(*present)
-        return list(map(bool, flags)) if self._call(library.tacit_average_gradients, status, flags) else None
+            self._call(library.tacit_gradient_ready, position, address)
 
     def fingerprint_batch(self, fingerprint: float) -> None:
         """Identify the next step's batch if its loss is unknown, so that ranks with identical data get a warning.
@@ -255,32 +197,24 @@ class Session:
         """Restore this rank's own model after `average_model`."""
         self._call(library.tacit_restore_model)
 
-    def replace_model(self, changed: bool = True) -> None:
-        """Report that weights were loaded into the bound parameters. Collective after the first step.
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Write everything that this rank needs to resume, including its parameters. Any rank may call this alone.
 
         Args:
-            changed: Whether the load changed them. If so on any rank, they become the shared model and are not an update.
+            path: The file, which is replaced atomically.
         """
-        check(library.tacit_replace_model(self._handle, changed))
+        self._call(library.tacit_save, os.fsencode(path))
 
-    def save_state(self) -> dict[str, memoryview]:
-        """Return a copy of everything this rank needs to resume, including its parameters, as named arrays of bytes."""
-        return {name: memoryview(_native.view_of(tensor, owner)).cast("B") for name, tensor, owner in self._export_state(True)}
-
-    def load_state(self, state: Mapping[str, ReadableBuffer]) -> None:
-        """Resume from a saved state. Collective.
+    def load(self, path: str | os.PathLike[str]) -> bool:
+        """Resume from a saved state, and return whether any rank has loaded another's, which resets residuals. Collective.
 
         Args:
-            state: The result of `save_state` on this rank, or on rank 0, with the same method and arrays.
+            path: A file that this rank, or rank 0, has saved with the same method and arrays.
 
         Raises:
             Error: Some rank's state is corrupt, or belongs to another method, model or step. Nothing has been changed.
         """
-        views = {name: memoryview(data).cast("B") for name, data in state.items()}
-        arrays = {name: (ctypes.c_ubyte * len(view)).from_buffer(bytearray(view) if view.readonly else view)
-                  for name, view in views.items()}
-        self._import_state([_native.StateTensor(name.encode(), ctypes.addressof(array), len(array), False)
-                            for name, array in arrays.items()])
+        return bool(self._call(library.tacit_load, os.fsencode(path)))
 
     def end(self) -> None:
         """Finish training on this rank and wait for the others, which may have more batches. All then hold the same model.
@@ -288,10 +222,8 @@ class Session:
         A process that exits without this call counts as failed if other ranks still need it.
         """
         if self.active:
-            self._ended = True
             self._call(library.tacit_end)
-            if self._network is not None:
-                self._network.on_end()
+            self._ended = True
             atexit.unregister(self._at_exit)
             if self._output_dir and self.rank == 0:
                 _write_report(self._output_dir)
@@ -311,10 +243,7 @@ class Session:
     def close(self) -> None:
         """Free the session. If it has not ended, the other ranks fail with an error that names this one."""
         if self._finalizer.detach():
-            if self._network is not None and not (self._ended or self._failed or self._exits_together):
-                self._network.on_failure("it exited or closed its session without calling end()")
-            if self._network is None or self._network.drain():  # otherwise a transfer may still access the session's memory
-                library.tacit_close(self._pointer)
+            library.tacit_close(self._pointer)
             atexit.unregister(self._at_exit)
 
     @property
@@ -323,62 +252,35 @@ class Session:
             raise Error("this session has been closed")
         return self._pointer
 
+    def _set(self, settings: Mapping[str, object]) -> None:
+        for key, value in settings.items():
+            if value is not None:
+                check(library.tacit_set(self._handle, key.encode(), os.fsencode(str(value))))
+
+    def _require(self, values: Mapping[str, object]) -> None:
+        """Add values that must be equal on all ranks."""
+        self._set({f"require.{name}": value for name, value in values.items()})
+
     def _call(self, function: Callable[..., int], *arguments: object) -> int:
         """Call a C function that may communicate or access the bound arrays, and log any new warnings."""
         handle = self._handle
-        with self._call_context():
-            result = self._call_library(function, *arguments)
+        with _callbacks.deferring_signals() if self._callbacks else contextlib.nullcontext():
+            result = function(handle, *arguments)
+            self._failed |= result < 0 and result not in (Status.CALL_ORDER, Status.IO)
+            check(result)
         if library.tacit_warning_count(handle) > self._warnings_logged:
             for message in self.stats()["warnings"][self._warnings_logged:]:
                 self._warnings_logged += 1
                 warn(message)
         return result
 
-    def _call_library(self, function: Callable[..., int], *arguments: object) -> int:
-        with self._stream_context(), _callbacks.deferring_signals() if self._callbacks else contextlib.nullcontext():
-            result = function(self._handle, *arguments)
-            # Saving changes nothing, and neither does loading a state that is rejected.
-            is_state_error = function is library.tacit_export_state or (function, result) == (library.tacit_import_state, Status.IO)
-            if result < 0 and result != Status.CALL_ORDER and not is_state_error:
-                # The library has aborted the network in these cases, and errors of the start are the same on all ranks.
-                is_known = result in (Status.PEER_LOST, Status.INTERRUPTED) or function is library.tacit_start
-                if self._network is not None and not self._failed and not is_known:
-                    self._network.on_failure(library.tacit_last_error().decode(errors="replace"))
-                self._failed = True
-            return check(result)
-
-    def _export_state(self, copy: bool) -> list[tuple[str, _native.StateTensor, object]]:
-        """Return the name and description of each tensor, and an object that owns their memory."""
-        state = ctypes.POINTER(_native.State)()
-        self._call(library.tacit_export_state, copy, ctypes.byref(state))
-        # Freeing the state may call back into the device, even after the session is gone.
-        weakref.finalize(state, lambda address, _: library.tacit_free_state(address), ctypes.addressof(state.contents),
-                         self._callbacks).atexit = False
-        return [(tensor.name.decode(), tensor, state) for tensor in state.contents.tensors[:state.contents.count]]
-
-    def _import_state(self, tensors: list[_native.StateTensor]) -> None:
-        self._call(library.tacit_import_state, (_native.StateTensor * len(tensors))(*tensors), len(tensors))
-
     def _bind_tensors(self, role: Role, tensors: list[_native.Tensor], index: int) -> None:
         described = (_native.Tensor * len(tensors))(*tensors)
         check(library.tacit_bind(self._handle, role, index, described, len(described)))
-        self._described[role, index] = described
-
-    def _rebind(self, role: Role, arrays: Mapping[str, object], addresses: Iterable[int], index: int) -> None:
-        """Like `bind`, but faster, for arrays that differ from the bound ones only in their addresses."""
-        described = self._described[role, index]
-        for tensor, address in zip(described, addresses):
-            tensor.data = address
-        check(library.tacit_bind(self._handle, role, index, described, len(described)))
-        self._bound[role, index] = dict(arrays)
 
     def _set_storage(self, storage: _callbacks.Storage) -> None:
         self._callbacks.append(storage)
         check(library.tacit_set_storage(self._handle, ctypes.byref(storage)))
-
-    def _set_network(self, network: _callbacks.Network, device: _callbacks.Device | None) -> None:
-        self._callbacks += network, device
-        check(library.tacit_set_network(self._handle, ctypes.byref(network), device and ctypes.byref(device)))
 
     def _at_exit(self) -> None:
         """Shut down without knowing whether the script has succeeded: exit handlers cannot see the code of `sys.exit`.
@@ -388,48 +290,19 @@ class Session:
         """
         if self.active and not self._failed and not hasattr(sys, "last_value"):
             try:
-                if not self._is_connected():
-                    warn("the process group was destroyed before end(), so the ranks' models were not averaged a last time; "
-                         "call end() before destroy_process_group()")
-                else:
-                    self._call(library.tacit_exit_barrier, _EXIT_TIMEOUT_S)
-                    self._exits_together = True
-                    if self._output_dir:
-                        self.end()
+                self._call(library.tacit_exit_barrier, _EXIT_TIMEOUT_S)
+                if self._output_dir:
+                    self.end()
             except Error:  # the ranks that are still training report it
                 if self._output_dir:
                     warn("the final model and report were not written to output_dir; call end() on all ranks")
         if not self._ended:
             self.close()
 
-    def _is_connected(self) -> bool:
-        return self._network is None or self._network.is_connected()
-
-    @staticmethod
-    def _end_abandoned() -> None:
-        while Session._abandoned:
-            session = Session._abandoned.pop()
-            if session._failed or not session._is_connected():
-                session.close()
-            session.end()
-
-    def _abandon(self) -> None:
-        """Note that the script has dropped the session. It is ended if the script starts another one."""
-        if self.active:
-            Session._abandoned.append(self)
-
 
 def method_flags(method: MethodLike) -> MethodFlag:
     with contextlib.closing(Session(method)) as session:
         return MethodFlag(check(library.tacit_method_flags(session._handle)))
-
-
-def changed_membership() -> tuple[int, int, int] | None:
-    """Return the generation, rank and size of the most recently started session, or None if its membership has not changed."""
-    session = Session._latest() if Session._latest else None
-    if session is None or not session._finalizer.alive or session.generation == 1:
-        return None
-    return session.generation, session.rank, session.size
 
 
 def _write_report(directory: str) -> None:

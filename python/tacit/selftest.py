@@ -9,36 +9,32 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import gc
+import logging
 import os
 import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ._methods import DiLoCo, GossipPGA, LocalSGD, MethodLike, Recipe, SparseLoCo, StreamingDiLoCo, Synchronous
-from .torch import HookState, Optimizer, comm_hook
-
-Location = Literal["host", "device"]
+from ._methods import LocalSGD, MethodLike, Recipe, Synchronous
+from .integrations.ddp import HookState, comm_hook
+from .torch import Site
 
 
 def sparse(codec: str) -> MethodLike:
     """Return the rounds of `auto` with fixed settings."""
-    return Recipe("auto", schedule="every(2)", delay=2, global_codec=codec, rescale="none")
+    return Recipe("auto", schedule="every(1)", delay=1, global_codec=codec, rescale="none")
 
 
-METHODS: dict[str, MethodLike] = {
-    "sparse, 1% density": sparse("sparse(density=0.01)"), "sparse, 1 bit": sparse("sparse(density=1)"),
-    "sparse, 4 bits": sparse("sparse(density=1, bits=4)"), "synchronous": Synchronous(), "local SGD": LocalSGD(period=2),
-    "DiLoCo": DiLoCo(period=12), "Streaming DiLoCo": StreamingDiLoCo(period=12, delay=2), "SparseLoCo": SparseLoCo(period=2),
-    "Gossip-PGA": GossipPGA(period=3)}
-AVERAGES: dict[str, MethodLike | None] = {
-    "gradient average": Synchronous(), "model average": LocalSGD(period=1), "DDP hook": None}
+CODECS = {"sparse, 1% density": "sparse(density=0.01)", "sparse, 1 bit": "sparse(density=1)",
+          "sparse, 4 bits": "sparse(density=1, bits=4)"}
+AVERAGES: dict[str, MethodLike | None] = {"sparse average": sparse("sparse(density=1, bits=4)"), "gradient average": Synchronous(),
+                                          "model average": LocalSGD(period=1), "DDP hook": None}
 
 
 class Linear(torch.nn.Module):
@@ -66,53 +62,42 @@ def process_group(device: torch.device) -> Iterator[None]:
         dist.destroy_process_group()
 
 
-def wrap(method: MethodLike, size: int, device: torch.device, location: Location) -> tuple[torch.Tensor, Optimizer]:
-    """Return a vector of weights and its optimizer."""
-    model = torch.nn.ParameterList([torch.zeros(size, device=device)])
-    return model[0], Optimizer(torch.optim.SGD(model.parameters(), lr=1), model, method, process_group=dist.group.WORLD,
-                               deterministic=True, state_location=location)
+@contextlib.contextmanager
+def training(codec: str, gradient: torch.Tensor, location: str) -> Iterator[tuple[torch.Tensor, torch.optim.Optimizer]]:
+    """Yield a vector of weights with a constant gradient, and its optimizer. Each rank is a site."""
+    model = torch.nn.ParameterList([torch.zeros_like(gradient)])
+    model[0].grad, optimizer = gradient, torch.optim.SGD(model.parameters(), lr=1)
+    with Site(model, optimizer, sparse(codec), batch_size=1, per="process", lockstep=True, state_location=location):
+        yield model[0], optimizer
 
 
-def train(method: MethodLike, size: int, device: torch.device, locations: list[Location]) -> torch.Tensor:
-    """Return the weights after five steps in each location, which resumes from the state of the one before it."""
-    generator, state = torch.Generator().manual_seed(dist.get_rank()), None
-    for location in locations:
-        weights, optimizer = wrap(method, size, device, location)
-        with optimizer:
-            if state is not None:
-                optimizer.load_state_dict(state)
-            for _ in range(5):
-                gradient = torch.randn(size, generator=generator, device="cpu").bfloat16().float()  # with ties
-                gradient[size - size // 3:] = 0  # as for unused embeddings
-                weights.grad = gradient.to(device)
-                optimizer.step()
-            state = optimizer.state_dict()
-    return weights.detach().cpu()
+def matches_host(codec: str, size: int, device: torch.device) -> bool:
+    """Return whether a round on the device gives the same shared model as on the host, bitwise."""
+    gradient, models = torch.randn(size).bfloat16().float().to(device), []  # with ties
+    gradient[size - size // 3:] = 0  # as for unused embeddings
+    for location in ("host", "device"):
+        with training(codec, gradient, location) as (weights, optimizer):
+            optimizer.step()
+        models.append(weights)
+    return bool(models[0].any()) and torch.equal(*models)
 
 
 def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
-    """Return whether a step with the default settings gives the known mean. Without a method, it uses the DDP hook."""
-    pattern = torch.arange(100_003, device=device) % 4
+    """Return whether a step gives the known mean. Without a method, it uses the DDP hook."""
+    pattern = torch.arange(100_003, device=device) % 4 + 1
     model: torch.nn.Module = Linear(pattern.shape, device)
     optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=1)
     if method is None:
         model, state = DistributedDataParallel(model), HookState(model)
         model.register_comm_hook(state, comm_hook)
-        session = state.session
+        end = state.session.end
     else:
-        optimizer = Optimizer(optimizer, model, method)
-        session = optimizer.session
+        end = Site(model, optimizer, method, batch_size=1, per="process", lockstep=True).end
     model(pattern * (2 * dist.get_rank() + 1)).backward()
     optimizer.step()
-    session.end()
+    end()
     mean = pattern.float() * dist.get_world_size()  # of the first odd numbers
     return all(torch.allclose(weights.float(), -mean, rtol=0.03) for weights in model.parameters())
-
-
-def matches_host(method: MethodLike, size: int, device: torch.device) -> bool:
-    """Return whether the device's results equal the host's. Each side also decodes a message that the other has encoded."""
-    expected = train(method, size, device, ["host"] * 3)
-    return bool(expected.any()) and torch.equal(train(method, size, device, ["device", "host", "device"]), expected)
 
 
 def on_all_ranks(is_true: bool, device: torch.device) -> bool:
@@ -133,15 +118,6 @@ def seconds(function: Callable[[], object], device: torch.device) -> float:
     return statistics.median(times)
 
 
-def round_seconds(size: int, device: torch.device, location: Location) -> float:
-    """Return the time that a sparse round adds to a step."""
-    weights, optimizer = wrap(Recipe(sparse("sparse(density=0.01)"), schedule="every(1)", delay=1), size, device, location)
-    weights.grad = torch.randn_like(weights)
-    with optimizer:
-        update_s = seconds(lambda: weights.data.sub_(weights.grad), device)  # type: ignore[arg-type]
-        return seconds(optimizer.step, device) - update_s
-
-
 def main() -> int:
     """Run the checks, and return the exit code."""
     parser = argparse.ArgumentParser("python -m tacit.selftest", description=__doc__.splitlines()[0])
@@ -157,9 +133,9 @@ def main() -> int:
     with process_group(device):
         report = print if dist.get_rank() == 0 else lambda *_: None
         report(f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch {torch.__version__}")
-        for name, method in METHODS.items():
+        for name, codec in CODECS.items():
             is_large = name == "sparse, 1% density"  # to cover more than one of the device's chunks
-            matches = on_all_ranks(matches_host(method, min(size, 4_500_003) if is_large else 200_003, device), device)
+            matches = on_all_ranks(matches_host(codec, min(size, 4_500_003) if is_large else 200_003, device), device)
             failures += not matches
             report(f"{name:<20}{'ok' if matches else 'FAILED: the results differ from those on the host'}")
         for name, average in AVERAGES.items():
@@ -173,12 +149,13 @@ def main() -> int:
         target = source.clone()
         copy_s = seconds(lambda: target.copy_(source), device)
         for location in ("device", "host"):
-            round_s = round_seconds(size, device, location)
+            with training("sparse(density=0.01)", source.normal_(), location) as (_, optimizer):
+                round_s = seconds(optimizer.step, device) - seconds(lambda: target.sub_(source), device)
             report(f"A sparse round of {size:,} parameters on the {location} takes {1e3 * round_s:.0f} ms, "
                    f"or {round_s / copy_s:.1f} model copies")
     return 1 if failures else 0
 
 
 if __name__ == "__main__":
-    gc.freeze()  # shortens each wrapper's search for DDP objects
+    logging.getLogger("tacit").setLevel(logging.ERROR)  # each check starts a job
     sys.exit(main())

@@ -9,6 +9,7 @@
 #include "backends/interface.h"
 #include "base/error.h"
 #include "raw_socket.h"
+#include "runner/table.h"
 #include "tcp_ranks.h"
 
 namespace tacit::tcp::test::rendezvous_test {
@@ -278,7 +279,7 @@ TEST(Rendezvous, RequiresASecretOnExternalInterfaces) {
   const Ranks safe = with(environment_with({{"TACIT_SECRET", some_secret}}));
   EXPECT_THAT(safe.run([&](Backend& backend) {
     backend.rendezvous({});
-    EXPECT_THAT(backend.process_table(), HasSubstr(outer->name));
+    EXPECT_THAT(format_members(backend.processes()), HasSubstr(outer->name));
     backend.run(averaging(3));
   }),
               Each(""));

@@ -2,6 +2,8 @@
 
 #include <gtest/gtest.h>
 
+#include "runner/table.h"
+
 namespace tacit::status_test {
 namespace {
 

@@ -14,6 +14,7 @@
 #include <thread>
 
 #include "base/error.h"
+#include "runner/table.h"
 #include "tcp_ranks.h"
 
 namespace tacit::tcp::test::tcp_backend_test {
@@ -45,10 +46,11 @@ TEST(TcpBackend, RunsSeveralTimesInARow) {
 TEST(TcpBackend, ListsAllMembersAfterTheRendezvous) {
   const Ranks ranks(3);
   EXPECT_THAT(ranks.run([](Backend& backend) {
-    EXPECT_EQ(backend.process_table(), "");
+    EXPECT_EQ(format_members(backend.processes()), "");
     backend.rendezvous({});
-    EXPECT_THAT(backend.process_table(), AllOf(HasSubstr("127.0.0.1"), HasSubstr("lo"), HasSubstr("pid")));
-    EXPECT_EQ(std::ranges::count(backend.process_table(), '\n'), 4);
+    EXPECT_THAT(format_members(backend.processes()),
+                AllOf(HasSubstr("127.0.0.1"), HasSubstr("lo"), HasSubstr("pid")));
+    EXPECT_EQ(std::ranges::count(format_members(backend.processes()), '\n'), 4);
   }),
               Each(""));
 }

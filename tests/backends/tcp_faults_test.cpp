@@ -4,8 +4,8 @@
 
 #include <csignal>
 
-#include "job.h"
 #include "paths.h"
+#include "process.h"
 
 namespace tacit::tcp_faults_test {
 namespace {

@@ -12,7 +12,7 @@
 #include <limits>
 
 #include "capi/rank.h"
-#include "job.h"
+#include "process.h"
 #include "tacit/session.h"
 #include "temp_directory.h"
 
@@ -104,7 +104,6 @@ TEST(CapiStatus, WrongCallOrderIsRecoverable) {
   EXPECT_EQ(tacit_end_step(run.session), TACIT_ERROR_CALL_ORDER);
   EXPECT_EQ(tacit_end_step_async(run.session), TACIT_ERROR_CALL_ORDER);
   EXPECT_EQ(tacit_restore_model(run.session), TACIT_ERROR_CALL_ORDER);
-  EXPECT_EQ(tacit_average_gradients(run.session, TACIT_GRADIENT_NORMAL, nullptr), TACIT_ERROR_CALL_ORDER);
   ASSERT_EQ(tacit_begin_step(run.session, 1, 0.1, 1), TACIT_UPDATE_APPLY);
   EXPECT_EQ(run.step(), TACIT_ERROR_CALL_ORDER);
   EXPECT_EQ(tacit_save(run.session, (scratch.path() / "state").c_str()), TACIT_ERROR_CALL_ORDER);
@@ -124,13 +123,6 @@ TEST(CapiStatus, IoErrorIsRecoverable) {
   EXPECT_EQ(tacit_load(run.session, (scratch.path() / "missing").c_str()), TACIT_ERROR_IO);
   EXPECT_EQ(tacit_load(run.session, corrupt.c_str()), TACIT_ERROR_IO);
   EXPECT_EQ(run.step(), TACIT_OK);
-}
-
-TEST(CapiStatus, MissingCheckpointIsAnIoError) {
-  const TempDirectory scratch;
-  CapiRank run("parallel");
-  ASSERT_EQ(tacit_set(run.session, "resume", scratch.path().c_str()), TACIT_OK);
-  EXPECT_EQ(tacit_start(run.session), TACIT_ERROR_IO) << tacit_last_error();
 }
 
 TEST(CapiStatus, MissingLossIsAnInvalidArgument) {

@@ -6,7 +6,7 @@
 #include <csignal>
 #include <nlohmann/json.hpp>
 
-#include "program.h"
+#include "process.h"
 
 namespace tacit::cli_test {
 namespace {

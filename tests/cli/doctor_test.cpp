@@ -5,7 +5,7 @@
 #include <filesystem>
 #include <nlohmann/json.hpp>
 
-#include "program.h"
+#include "process.h"
 #include "variables.h"
 
 namespace tacit::doctor_test {

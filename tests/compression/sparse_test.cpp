@@ -121,7 +121,7 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
     Floats input = v;
     kernels::Selection scratch;
     codec::sparse::MessageWriter(format, message)
-        .encode(host_ops(), {0, format.chunks()}, {input.data(), input.size()}, scratch);
+        .encode({0, format.chunks()}, {input.data(), input.size()}, scratch);
     EXPECT_NEAR(8 * double(message.size()) / double(v.size()), budget, 0.005);
     Floats error = v;
     compressor->decode(message, -1, error);

@@ -6,7 +6,7 @@
 #include <nlohmann/json.hpp>
 
 #include "experiment_run.h"
-#include "program.h"
+#include "process.h"
 
 namespace tacit::experiment_test {
 namespace {

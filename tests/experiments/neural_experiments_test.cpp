@@ -6,7 +6,7 @@
 
 #include "experiment_run.h"
 #include "models/model.h"
-#include "program.h"
+#include "process.h"
 
 namespace tacit::study_networks_test {
 namespace {

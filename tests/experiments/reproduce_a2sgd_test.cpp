@@ -4,7 +4,7 @@
 #include <nlohmann/json.hpp>
 
 #include "experiment_run.h"
-#include "program.h"
+#include "process.h"
 
 namespace tacit::reproduce_a2sgd_test {
 namespace {

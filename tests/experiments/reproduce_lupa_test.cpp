@@ -5,7 +5,7 @@
 #include <nlohmann/json.hpp>
 
 #include "experiment_run.h"
-#include "program.h"
+#include "process.h"
 
 namespace tacit::reproduce_lupa_test {
 namespace {

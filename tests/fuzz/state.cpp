@@ -4,6 +4,7 @@
 #include <fstream>
 
 #include "fuzz.h"
+#include "runner/model_reader.h"
 #include "session/state_file.h"
 
 namespace {

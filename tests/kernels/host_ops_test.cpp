@@ -39,7 +39,7 @@ TEST(HostOps, MeanAddsInOrderAndDividesOnceInPlace) {
       auto vectors = random_vectors(count, size);
       const std::vector<float> want = mean_of(vectors);
       const auto buffers = buffers_of(vectors);
-      host_ops().mean(buffers, buffers);
+      ops::mean(buffers, buffers);
       for (const auto& vector : vectors) EXPECT_EQ(vector, want);
     }
   }
@@ -50,7 +50,7 @@ TEST(HostOps, MeanOfSubsetCanBeWrittenToAllBuffers) {
   const std::vector<float> want = mean_of({vectors[1], vectors[3]});
   const auto buffers = buffers_of(vectors);
   const Buffer inputs[] = {buffers[1], buffers[3]};
-  host_ops().mean(inputs, buffers);
+  ops::mean(inputs, buffers);
   for (const auto& vector : vectors) EXPECT_EQ(vector, want);
 }
 
@@ -59,31 +59,36 @@ TEST(HostOps, MeanDoesNotModifyInputs) {
   const auto before = vectors;
   std::vector<float> out(100);
   const Buffer outputs[] = {{out.data(), out.size()}};
-  host_ops().mean(buffers_of(vectors), outputs);
+  ops::mean(buffers_of(vectors), outputs);
   EXPECT_EQ(out, mean_of(before));
   EXPECT_EQ(vectors, before);
 }
 
 TEST(HostOps, AllocatesZeroedAlignedMemory) {
   for (const std::size_t bytes : {std::size_t{0}, std::size_t{4}, std::size_t{5000}, std::size_t{3} << 20}) {
-    const auto memory = host_ops().allocate(bytes);
+    const auto memory = ops::allocate(bytes);
     EXPECT_EQ(reinterpret_cast<std::uintptr_t>(memory.get()) % 64, 0u);
     for (std::size_t i = 0; i < bytes; ++i) ASSERT_EQ(memory.get()[i], std::byte{0});
   }
 }
 
 TEST(HostOps, ReadWriteCopyAndFillPreserveValues) {
-  const Ops& ops = host_ops();
   std::vector<float> from = random_vectors(1, 100).front(), a(100), b(100), to(100);
   const Buffer first{a.data(), a.size()}, second{b.data(), b.size()};
-  ops.write(from, first);
-  ops.copy(first, second);
-  ops.read(second, to);
+  ops::write(from, first);
+  ops::copy(first, second);
+  ops::copy(second, buffer_of(to));
   EXPECT_EQ(to, from);
-  EXPECT_EQ(ops.host(second).data(), b.data());
-  ops.fill(second, 2.5f);
+  EXPECT_EQ(second.span().data(), b.data());
+  ops::fill(second, 2.5f);
   EXPECT_EQ(b, std::vector<float>(100, 2.5f));
-  EXPECT_EQ(ops.squared_distance(first, first), 0);
+  EXPECT_EQ(ops::squared_distance(first, first), 0);
+}
+
+double accumulate_separately(Buffer after, Buffer before, Buffer residual) {
+  ops::combine(after, std::array{Term{1, after}, Term{-1, before}, Term{-0.15F, residual}});
+  ops::combine(residual, std::array{Term{1.7F, after}, Term{0.95F, residual}});
+  return ops::dot(after, after);
 }
 
 TEST(HostOps, FusedAccumulationEqualsTheSeparateOperations) {
@@ -91,8 +96,8 @@ TEST(HostOps, FusedAccumulationEqualsTheSeparateOperations) {
     test::on_every_target([&] {
       auto fused = random_vectors(3, size), separate = fused;
       const std::vector<Buffer> a = buffers_of(fused), b = buffers_of(separate);
-      EXPECT_EQ(host_ops().accumulate_change({a[0], a[1], 0.15F}, a[2], 1.7F, 0.95F),
-                host_ops().Ops::accumulate_change({b[0], b[1], 0.15F}, b[2], 1.7F, 0.95F));
+      EXPECT_EQ(ops::accumulate_change({a[0], a[1], 0.15F}, a[2], 1.7F, 0.95F),
+                accumulate_separately(b[0], b[1], b[2]));
       EXPECT_EQ(fused, separate);
     });
   }

@@ -11,6 +11,7 @@
 
 #include "base/key.h"
 #include "every_target.h"
+#include "kernels/adam.h"
 
 namespace tacit::kernels_test {
 namespace {
@@ -135,7 +136,7 @@ TEST(Kernels, DotAndDistanceMatchTreeSum) {
       squares.push_back(diff * diff);
     }
     ASSERT_EQ(kernels::dot(a.data() + start, b.data() + start, size), test::tree_sum(products));
-    ASSERT_EQ(host_ops().squared_distance(tail(a, start), tail(b, start)), test::tree_sum(squares));
+    ASSERT_EQ(ops::squared_distance(tail(a, start), tail(b, start)), test::tree_sum(squares));
   });
 }
 
@@ -146,7 +147,7 @@ TEST(Kernels, SecondMomentAndAdamDirectionRoundEveryOperation) {
     std::vector<float> want = v;
     std::vector<float> g = random_vector(2, start + size);
     const float decay = 0.999f;
-    host_ops().second_moment(tail(v, start), tail(g, start), decay);
+    kernels::second_moment(tail(v, start), tail(g, start), decay);
     for (std::size_t i = start; i < want.size(); ++i) {
       const float square = g[i] * g[i];
       const float old_term = decay * want[i];
@@ -155,9 +156,9 @@ TEST(Kernels, SecondMomentAndAdamDirectionRoundEveryOperation) {
     }
     expect_bitwise_equal(v, want);
 
-    const AdamScale scale{1.9f, 3.7f, 1e-8f};
+    const kernels::AdamScale scale{1.9f, 3.7f, 1e-8f};
     std::vector<float> out(start + size), direction(start + size);
-    host_ops().adam_direction(tail(out, start), tail(g, start), tail(v, start), scale);
+    kernels::adam_direction(tail(out, start), tail(g, start), tail(v, start), scale);
     for (std::size_t i = start; i < want.size(); ++i) {
       const float root = std::sqrt(scale.second * v[i]);
       direction[i] = scale.first * g[i] / (root + scale.epsilon);
@@ -171,11 +172,11 @@ TEST(Kernels, AllFiniteDetectsNonFiniteValueAtAnyIndex) {
                            -std::numeric_limits<float>::infinity()};
   for_all_cases([&](std::size_t size, std::size_t start) {
     std::vector<float> x = random_vector(1, start + size);
-    ASSERT_TRUE(host_ops().all_finite(tail(x, start)));
+    ASSERT_TRUE(ops::all_finite(tail(x, start)));
     const std::size_t next = 1 + 2 * (size / 2000);  // odd, so that every SIMD lane is covered
     for (std::size_t i = start; i < x.size(); i += next) {
       const float good = std::exchange(x[i], bad[i % 3]);
-      ASSERT_FALSE(host_ops().all_finite(tail(x, start))) << "at " << i;
+      ASSERT_FALSE(ops::all_finite(tail(x, start))) << "at " << i;
       x[i] = good;
     }
   });
@@ -184,7 +185,7 @@ TEST(Kernels, AllFiniteDetectsNonFiniteValueAtAnyIndex) {
 TEST(Kernels, AllFiniteAcceptsLargestFloats) {
   test::on_every_target([] {
     std::vector<float> x(1000, std::numeric_limits<float>::max());
-    EXPECT_TRUE(host_ops().all_finite(tail(x, 0)));
+    EXPECT_TRUE(ops::all_finite(tail(x, 0)));
   });
 }
 
@@ -203,7 +204,7 @@ TEST(Kernels, MeanAddsInOrderAndDividesOnce) {
       }
       for (float& x : want) x /= static_cast<float>(count);
       for (auto& one : inputs) buffers.push_back({one.data() + start, size});
-      host_ops().mean(buffers, buffers);
+      ops::mean(buffers, buffers);
       for (const auto& one : inputs) {
         expect_bitwise_equal({one.begin() + static_cast<std::ptrdiff_t>(start), one.end()},
                              {want.begin() + static_cast<std::ptrdiff_t>(start), want.end()});

@@ -2,7 +2,7 @@
 #include <gtest/gtest.h>
 
 #include "launcher/launch.h"
-#include "launcher_process.h"
+#include "process.h"
 
 namespace tacit::launch::host_list_test {
 namespace {

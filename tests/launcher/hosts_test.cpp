@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "paths.h"
-#include "session/checkpoint.h"
+#include "runner/checkpoint.h"
 #include "temp_directory.h"
 
 namespace tacit::hosts_test {

@@ -5,8 +5,8 @@
 #include <csignal>
 #include <thread>
 
-#include "launcher_process.h"
 #include "paths.h"
+#include "process.h"
 
 namespace tacit::launch_hosts_test {
 namespace {

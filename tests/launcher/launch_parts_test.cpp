@@ -8,7 +8,7 @@
 #include "launcher/agent.h"
 #include "launcher/launch.h"
 #include "launcher/output.h"
-#include "launcher_process.h"
+#include "process.h"
 
 namespace tacit::launch::launch_parts_test {
 namespace {

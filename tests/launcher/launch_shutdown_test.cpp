@@ -6,7 +6,7 @@
 #include <csignal>
 #include <thread>
 
-#include "launcher_process.h"
+#include "process.h"
 
 namespace tacit::launch_end_test {
 namespace {

@@ -7,7 +7,7 @@
 #include <sstream>
 #include <thread>
 
-#include "launcher_process.h"
+#include "process.h"
 
 namespace tacit::launch_test {
 namespace {

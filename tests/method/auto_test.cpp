@@ -10,8 +10,8 @@
 #include "method/update_scale.h"
 #include "optimizers/optimizers.h"
 #include "planner/timing.h"
-#include "program.h"
-#include "session/checkpoint.h"
+#include "process.h"
+#include "runner/checkpoint.h"
 #include "session/json.h"
 #include "session/state_file.h"
 #include "shaped_link.h"
@@ -61,8 +61,8 @@ LoggedRun run_logged(const RunCase& test_case) {
   run.result = run_case(test_case, [&](int rank, Synchronizer& synchronizer) {
     const PeriodStep& change = synchronizer.node().period_change();
     if (rank != 0 || change.step < 0 || (!run.plans.empty() && run.plans.back().step == change.step)) return;
-    const auto [bits, overlaps, scatters, background] = change.message;
-    run.plans.push_back({change.step, change.from, change.to, "", 0, bits, overlaps, scatters, background});
+    const auto [bits, overlaps, scatters] = change.message;
+    run.plans.push_back({change.step, change.from, change.to, "", 0, bits, overlaps, scatters});
   });
   return run;
 }
@@ -114,8 +114,7 @@ TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
       const double bytes = state->message_plan().bits / 8 * link.elements,
                    transfer_s = bytes * link.s_per_byte;
       AverageStats stats{round, 0, 0, 0};
-      stats.times = {bytes, transfer_s, transfer_s, link.step_s,
-                     1e-4,  true,       false,      round % 3 ? overhead_s : 0};
+      stats.times = {bytes, transfer_s, transfer_s, link.step_s, 1e-4, true, round % 3 ? overhead_s : 0};
       state->on_average(stats);
     }
     return std::pair(state->period(), state->message_plan().bits);
@@ -191,9 +190,8 @@ void expect_settled(ShapedLink& link, double rate, unsigned rounds) {
   }
 }
 
-// Returns the plan changes of two nodes with 0.5 s steps. A round blocks for `inline_s`, or for
-// `background_s` if it is encoded in the background.
-std::vector<PeriodStep> plans_for_codec(double inline_s, double background_s, bool has_background) {
+// Returns the plan changes of two nodes with 0.5 s steps. A round blocks for `inline_s`.
+std::vector<PeriodStep> plans_for_codec(double inline_s) {
   constexpr double elements = 1e8, s_per_byte = 8e-8, long_step_s = 0.5;
   const Method method = make_method(load_recipe("auto"));
   RoundSchedule schedule(method, {.nodes = 2});
@@ -203,14 +201,12 @@ std::vector<PeriodStep> plans_for_codec(double inline_s, double background_s, bo
   for (long step = 0; step < 1000; ++step) {
     if (const StepRounds rounds = schedule.at(step); rounds.starts == RoundType::average) {
       const double bytes = rounds.message.bits / 8 * elements, transfer_s = bytes * s_per_byte;
-      const double codec_s =
-          (rounds.message.background ? background_s : inline_s) * (1 + 3 * rounds.message.bits);
-      schedule.on_average(
-          {.step = step,
-           .loss = 0,
-           .consensus_distance = 0,
-           .lr = 0,
-           .times = {bytes, transfer_s, transfer_s, long_step_s, codec_s, true, has_background}});
+      const double codec_s = inline_s * (1 + 3 * rounds.message.bits);
+      schedule.on_average({.step = step,
+                           .loss = 0,
+                           .consensus_distance = 0,
+                           .lr = 0,
+                           .times = {bytes, transfer_s, transfer_s, long_step_s, codec_s, true}});
     }
     schedule.close(step);
     if (schedule.change().step == step + 1) plans.push_back(schedule.change());
@@ -218,17 +214,12 @@ std::vector<PeriodStep> plans_for_codec(double inline_s, double background_s, bo
   return plans;
 }
 
-TEST(Auto, EncodesInTheBackgroundOnlyIfCompressionIsSlow) {
-  EXPECT_FALSE(plans_for_codec(0.05, 0.03, true).back().message.background);
-  EXPECT_FALSE(plans_for_codec(0.4, 0.25, false).back().message.background);
-  const PeriodStep plan = plans_for_codec(0.4, 0.25, true).back();
-  EXPECT_TRUE(plan.message.background && plan.message.overlaps);
-  EXPECT_LT(0.25 * (1 + 3 * plan.message.bits) / (0.5 * static_cast<double>(plan.to)), 0.1);
-}
-
-TEST(Auto, DoesNotOscillateIfTheBackgroundMakesCompressionFaster) {
-  for (const double inline_s : {0.1, 0.13, 0.14, 0.16, 0.2, 0.4})
-    EXPECT_LT(plans_for_codec(inline_s, 0.6 * inline_s, true).back().step, 100) << inline_s;
+TEST(Auto, SettlesOnAPeriodThatPaysForASlowCodec) {
+  for (const double codec_s : {0.1, 0.13, 0.14, 0.16, 0.2, 0.4}) {
+    const PeriodStep plan = plans_for_codec(codec_s).back();
+    EXPECT_LT(plan.step, 100) << codec_s;
+    EXPECT_LT(codec_s * (1 + 3 * plan.message.bits) / (0.5 * static_cast<double>(plan.to)), 0.125) << codec_s;
+  }
 }
 
 TEST(Auto, SettlesAfterATenfoldDipDespiteBurstsAndSkew) {

@@ -41,7 +41,7 @@ Models trajectory(const Json& golden) {
     if (!x.empty() && synchronizer.step() < steps) return;
     const Buffer model = synchronizer.node().model();
     x.resize(model.size);
-    host_ops().read(model, x);
+    ops::copy(model, buffer_of(x));
   };
   run_case({recipe_of(golden.at("recipe")), golden.at("task"), fmt::format("sim(nodes={})", nodes), steps, 1},
            watch);

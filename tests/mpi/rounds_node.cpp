@@ -49,7 +49,7 @@ double weight_of(const Shape& shape, const Group& group, int index) {
 void fill_input(const Shape& shape, int rank, long step, Vec out) {
   const Key key = key_of(rank, step);
   for (std::size_t i = 0; i < shape.size; ++i) out[i] = value_at(key, i);
-  host_ops().round({out.data(), shape.size}, shape.dtype);
+  ops::round({out.data(), shape.size}, shape.dtype);
 }
 
 void require(bool condition, const std::string& message) {
@@ -158,7 +158,7 @@ class Rounds final : public NodeProgram {
     }
   }
 
-  // Accumulates in rank order and then divides, like `Ops::all_reduce`.
+  // Accumulates in rank order and then divides, like `ops::mean`.
   void expect(const OpenRound& round) {
     const std::size_t size = round.shape.size;
     bool all = true;
@@ -172,7 +172,7 @@ class Rounds final : public NodeProgram {
       ++count;
     }
     for (std::size_t i = 0; i < size; ++i) expected_[i] /= count;
-    host_ops().round({expected_.data(), size}, round.shape.dtype);
+    ops::round({expected_.data(), size}, round.shape.dtype);
   }
 
   // Rounds on different channels may overlap.

@@ -8,7 +8,7 @@
 #include "base/error.h"
 #include "planner/mix_cost.h"
 #include "planner/network_profile.h"
-#include "program.h"
+#include "process.h"
 #include "simulator/backends.h"
 
 namespace tacit::bench_test {

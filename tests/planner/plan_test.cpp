@@ -4,7 +4,7 @@
 
 #include <nlohmann/json.hpp>
 
-#include "program.h"
+#include "process.h"
 
 namespace tacit::plan_test {
 namespace {

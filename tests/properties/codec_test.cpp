@@ -132,7 +132,7 @@ TEST(Codecs, CastCodecsEqualElementwiseRounding) {
     CompressedNodes node(codec, layout, 1);
     std::vector<float> v = random_vector(11, layout.size());
     const std::vector<float> result = node.average(0, {v})[0];
-    host_ops().round({v.data(), v.size()}, *codec.element_type);
+    ops::round({v.data(), v.size()}, *codec.element_type);
     EXPECT_EQ(result, v);
     EXPECT_EQ(codec.message_bytes(layout), layout.size() * element_size(*codec.element_type));
   });

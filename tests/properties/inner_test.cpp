@@ -27,7 +27,7 @@ class OptimizerHarness {
     for (std::size_t i = 0; i < x_.size(); ++i) gradient_[i] = static_cast<float>(gradient(double(i), x_[i]));
     const InnerStep context{
         {x_.data(), x_.size()}, {gradient_.data(), x_.size()}, buffers_, step, inner_.lr(step, steps)};
-    inner_.step(host_ops(), layout_, context);
+    inner_.step(layout_, context);
   }
 
   [[nodiscard]] const std::vector<float>& x() const { return x_; }
@@ -109,56 +109,6 @@ TEST(InnerOptimizers, MatchReferenceImplementation) {
       }
     }
   }
-}
-
-// Counts an optimizer's calls to `combine`.
-class CountingOps final : public Ops {
- public:
-  mutable int combines = 0;
-  mutable std::size_t combined = 0;
-
-  std::shared_ptr<std::byte> allocate(std::size_t bytes) const override { return host_ops().allocate(bytes); }
-  Vec host(Buffer buffer) const override { return host_ops().host(buffer); }
-  void read(Buffer from, Vec to) const override { host_ops().read(from, to); }
-  void write(ConstVec from, Buffer to) const override { host_ops().write(from, to); }
-  void copy(Buffer from, Buffer to) const override { host_ops().copy(from, to); }
-  void fill(Buffer out, float value) const override { host_ops().fill(out, value); }
-  void round(Buffer x, DType dtype) const override { host_ops().round(x, dtype); }
-  void combine(Buffer out, std::span<const Term> terms) const override {
-    ++combines;
-    combined += out.size;
-    host_ops().combine(out, terms);
-  }
-  void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) const override {
-    host_ops().mean(inputs, outputs);
-  }
-  double dot(Buffer a, Buffer b) const override { return host_ops().dot(a, b); }
-  double squared_distance(Buffer a, Buffer b) const override { return host_ops().squared_distance(a, b); }
-  bool all_finite(Buffer a) const override { return host_ops().all_finite(a); }
-  void second_moment(Buffer v, Buffer g, float decay) const override {
-    host_ops().second_moment(v, g, decay);
-  }
-  void adam_direction(Buffer out, Buffer m, Buffer v, AdamScale scale) const override {
-    host_ops().adam_direction(out, m, v, scale);
-  }
-};
-
-TEST(Sgd, MergesAdjacentTensorsWithSameWeightDecay) {
-  Layout uniform, mixed;
-  for (int p = 0; p < 5; ++p) uniform.add("p", 2, 3);
-  mixed = uniform;
-  mixed.add("bias", 1, 3, false);
-  const auto combines = [](const std::string& spec, const Layout& layout) {
-    const CountingOps ops;
-    std::vector<float> x(layout.size()), g(layout.size());
-    inner_optimizers().make(spec)->step(ops, layout,
-                                        {{x.data(), x.size()}, {g.data(), g.size()}, {}, 0, 0.1});
-    EXPECT_EQ(ops.combined, layout.size());
-    return ops.combines;
-  };
-  EXPECT_EQ(combines("sgd", mixed), 1);
-  EXPECT_EQ(combines("sgd(weight_decay=0.1)", uniform), 1);
-  EXPECT_EQ(combines("sgd(weight_decay=0.1)", mixed), 2);
 }
 
 TEST(Sgd, RejectsNesterovWithoutMomentum) {

@@ -19,8 +19,7 @@ class OuterHarness {
   }
 
   const std::vector<float>& step(std::vector<float> averaged, double lr) {
-    outer_.step(host_ops(),
-                {{anchor_.data(), anchor_.size()}, {averaged.data(), averaged.size()}, buffers_, lr});
+    outer_.step({{anchor_.data(), anchor_.size()}, {averaged.data(), averaged.size()}, buffers_, lr});
     return anchor_;
   }
 

@@ -6,8 +6,8 @@
 #include <fstream>
 #include <sstream>
 
-#include "job.h"
 #include "paths.h"
+#include "process.h"
 
 namespace tacit::test::processes_laws {
 namespace {

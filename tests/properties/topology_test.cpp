@@ -6,9 +6,9 @@
 #include <numeric>
 #include <set>
 
-#include "algorithms/topology/analysis.h"
 #include "allocations.h"
 #include "dense_topology.h"
+#include "planner/analysis.h"
 
 namespace tacit::topology_laws {
 namespace {

@@ -30,7 +30,7 @@ def test_python_declares_the_arguments_of_all_functions():
 
 @pytest.mark.parametrize("name, mirror", [
     ("tacit_status", _native.Status), ("tacit_role", _native.Role), ("tacit_gradient_mode", _native.GradientMode),
-    ("tacit_gradient_status", _native.GradientStatus), ("tacit_step_flag", _native.StepFlag),
+    ("tacit_step_flag", _native.StepFlag),
     ("tacit_method_flag", _native.MethodFlag), ("tacit_pass_kind", _callbacks.PassKind)])
 def test_enums_match(name, mirror):
     for (constant, value), member in zip(re.findall(r"(\w+) = (-?\d+)", body_of(name)), mirror, strict=True):
@@ -38,7 +38,7 @@ def test_enums_match(name, mirror):
 
 
 @pytest.mark.parametrize("name, mirror", [
-    ("tacit_storage", _callbacks.Storage), ("tacit_device", _callbacks.Device), ("tacit_network", _callbacks.Network)])
+    ("tacit_storage", _callbacks.Storage), ("tacit_network", _callbacks.Network)])
 def test_callbacks_match(name, mirror):
     declared = [(field, arguments.count(",") + 1) for field, arguments in re.findall(r"\(\*(\w+)\)\(([^)]*)\)", body_of(name))]
     assert declared == [(field, len(kind._argtypes_)) for field, kind in mirror._fields_ if hasattr(kind, "_argtypes_")]

@@ -22,7 +22,7 @@ import tacit.torch
 from tacit import _methods
 from tacit._ffi import _arrays, _callbacks, _native
 from tacit.torch._device import _binder
-from training import default_group, loss_of, make_model, make_optimizer, recorded_warnings, values_of
+from training import Run, make_model, make_optimizer, recorded_warnings
 
 # Each class with its recipe and another value for each of its fields.
 METHODS = {
@@ -83,8 +83,8 @@ def test_recipe_overrides_its_base():
 def test_misspelled_and_positional_arguments_raise():
     model = make_model()
     for call in (lambda: tacit.LocalSGD(8), lambda: tacit.DiLoCo(perod=8), lambda: tacit.Session(min_rank=2),
-                 lambda: tacit.Session(tacit.LocalSGD), lambda: tacit.torch.Optimizer(make_optimizer(model), model, step=5),
-                 lambda: tacit.torch.Optimizer(make_optimizer(model), model, "local", 5)):
+                 lambda: tacit.Session(tacit.LocalSGD), lambda: Run("local", step=5),
+                 lambda: tacit.torch.Site(model, make_optimizer(model), "local", 5)):
         with pytest.raises(TypeError):
             call()
 
@@ -165,11 +165,10 @@ def run_script(script):
 
 
 def test_profiler_traces_label_communication():
-    model = make_model()
-    with tacit.torch.Optimizer(make_optimizer(model, "adam"), model, "local") as optimizer, torch.profiler.profile() as profile:
-        loss_of(model, 0).backward()
-        optimizer.step()
-    assert {"tacit: gradients", "tacit: models"} <= {event.name for event in profile.events()}
+    run = Run("local")
+    with run.site, torch.profiler.profile() as profile:
+        run.train(1)
+    assert "tacit" in {event.name for event in profile.events()}
 
 
 def test_warnings_are_visible_without_logging_configuration():
@@ -184,7 +183,7 @@ for _ in range(40):  # without an update
 """))
 
 
-def test_importing_and_wrapping_leave_pytorch_unpatched():
+def test_importing_and_training_leave_pytorch_unpatched():
     stderr = run_script("""
 import inspect, sys, torch, torch.distributed as dist
 
@@ -199,7 +198,7 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 before = snapshot()
 import tacit.torch
-optimizer = tacit.torch.Optimizer(optimizer, model, process_group=dist.group.WORLD)
+site = tacit.torch.Site(model, optimizer, batch_size=1, backend="torch")
 model(torch.ones(2)).sum().backward()
 optimizer.step()
 after = snapshot()
@@ -208,7 +207,7 @@ added = [key[1] for key, value in after.items() if inspect.isfunction(value) and
 assert not changed and not added, (changed, added)
 dist.destroy_process_group()
 """)
-    assert "call end() before destroy_process_group()" in stderr
+    assert "without having called end()" in stderr
 
 
 @pytest.mark.parametrize("program_exists", [True, False])
@@ -216,10 +215,8 @@ def test_end_writes_the_report_or_warns(tmp_path, monkeypatch, program_exists):
     if not program_exists:
         monkeypatch.setattr(_native, "PROGRAM", tmp_path / "missing")
         monkeypatch.setenv("TACIT_PROGRAM", str(tmp_path / "missing"))
-    model = make_model()
-    with recorded_warnings() as messages, tacit.torch.Optimizer(make_optimizer(model), model, output_dir=tmp_path) as optimizer:
-        loss_of(model, 0).backward()
-        optimizer.step()
+    with recorded_warnings() as messages:
+        Run("auto", output_dir=tmp_path).train(1).end()
     assert pathlib.Path(tmp_path, "report.html").exists() == program_exists
     assert any("could not write the report" in message for message in messages) != program_exists
 
@@ -230,25 +227,24 @@ def test_explicit_master_weights_are_validated():
     for mapping, message in (({weight: weight.detach().float() + 1}, "0.weight"), ({weight: torch.zeros(3)}, "0.weight"),
                              ({weight.detach(): weight.detach().float()}, "trainable parameter")):
         with pytest.raises(tacit.ConfigError, match=message):
-            tacit.torch.Optimizer(make_optimizer(model), model, "local", master_weights=mapping)
+            Run("local", model, master_weights=mapping)
     stale = {weight: weight.detach().float()}  # which this optimizer does not update
     with pytest.raises(tacit.ConfigError, match="update the mapping"):
-        with tacit.torch.Optimizer(make_optimizer(model), model, "local", master_weights=stale) as optimizer:
-            weight.grad = torch.ones_like(weight)
-            optimizer.step()
+        weight.grad = torch.ones_like(weight)
+        Run("local", model, master_weights=stale).optimizer.step()
 
 
 def test_a_signal_cannot_skip_a_callback(monkeypatch):
     model, writes = torch.nn.Conv2d(2, 2, 3).to(memory_format=torch.channels_last), []  # not contiguous, so it needs callbacks
     read, write = _binder.Storage.read, _binder.Storage.write
-    monkeypatch.setattr(_binder.Storage, "read", lambda *args: (armed and signal.raise_signal(signal.SIGINT), read(*args)))
-    monkeypatch.setattr(_binder.Storage, "write", lambda *args: (writes.append(armed), write(*args)))
+    monkeypatch.setattr(_binder.Storage, "read", lambda *args: (armed and signal.raise_signal(signal.SIGINT), read(*args))[1])
+    monkeypatch.setattr(_binder.Storage, "write", lambda *args: writes.append(armed) or write(*args))
     armed = False
-    optimizer = tacit.torch.Optimizer(make_optimizer(model), model, "local")
+    site = Run("local", model).site
     armed = True
     with pytest.raises(KeyboardInterrupt):
-        optimizer.session.average_model()
-    optimizer.session.close()
+        site.session.average_model()
+    site.close()
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     assert any(writes)
     with _callbacks.deferring_signals():  # no second interrupt is left pending
@@ -256,14 +252,12 @@ def test_a_signal_cannot_skip_a_callback(monkeypatch):
 
 
 def evaluate_in_inference_mode():
-    model = make_model()
-    with tacit.torch.Optimizer(make_optimizer(model), model, "local", process_group=default_group()) as optimizer:
-        for step in range(8):
-            loss_of(model, step).backward()
-            optimizer.step()
-            with torch.inference_mode(step == 0), tacit.torch.averaged(model):
-                pass
-    return values_of(model)
+    run = Run("local", make_model(norm=True), backend="torch")
+    for step in range(8):
+        run.train(1)
+        with torch.inference_mode(step == 0), run.site.shared_model():
+            pass
+    return run.end()
 
 
 def test_averaging_in_inference_mode_does_not_break_later_steps():
@@ -272,14 +266,13 @@ def test_averaging_in_inference_mode_does_not_break_later_steps():
 
 
 def lose_a_peer_of_a_process_group():
-    model = make_model()
-    tacit.torch.Optimizer(make_optimizer(model), model, "parallel", process_group=default_group())
+    run = Run("parallel", backend="torch")
     dist.barrier()
     if dist.get_rank() == 1:
         pathlib.Path("1.json").write_text("[null]")
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(tacit.PeerLostError):
-        loss_of(model, 0).backward()
+        run.train(1)
 
 
 def test_a_lost_peer_of_a_process_group_raises_peer_lost_error():

@@ -1,6 +1,5 @@
 """The method `auto` and the warning about a slow rank, in PyTorch scripts."""
 
-import copy
 import hashlib
 import json
 import os
@@ -13,7 +12,7 @@ import torch
 
 import job
 import tacit.torch
-from training import loss_of, make_model, make_optimizer, rank, recorded_warnings, wrap
+from training import Run, make_site, rank, recorded_warnings
 
 ALWAYS_FAST = "auto(wait_fraction=1)"  # any wait is acceptable, however loaded the machine is
 
@@ -22,20 +21,10 @@ def digest(model):
     return hashlib.sha256(repr([p.tolist() for p in model.parameters()]).encode()).hexdigest()
 
 
-def train_step(model, optimizer, step):
-    """Take one step and return a hash of the parameters."""
-    optimizer.zero_grad()
-    loss_of(model, step).backward()
-    optimizer.step()
-    return digest(model)
-
-
 def trajectory(method, **settings):
-    model = make_model()
-    optimizer = wrap(make_optimizer(model, "adam"), model, method, **settings)
-    hashes = [train_step(model, optimizer, step) for step in range(70)]
-    optimizer.end()
-    return hashes
+    run = Run(method, optimizer="adam", **settings)
+    with run.site:
+        return [digest(run.train(1).model) for _ in range(70)]
 
 
 def test_auto_equals_synchronous_training_on_a_fast_network():
@@ -45,17 +34,16 @@ def test_auto_equals_synchronous_training_on_a_fast_network():
 
 
 def evaluate_alone():
-    """Train with sparse updates. Rank 1 alone enters averaged() at step 10, and all ranks do at step 20."""
-    model = make_model()
-    optimizer = tacit.torch.Optimizer(make_optimizer(model, "adam"), model, tacit.Auto(max_mbit_per_s=0.5, max_period=3))
+    """Train with sparse updates. Rank 1 alone enters shared_model() at step 10, and all ranks do at step 20."""
+    run = Run(tacit.Auto(max_mbit_per_s=0.5, max_period=3), optimizer="adam")
     for step in range(30):
-        own = train_step(model, optimizer, step)
+        own = digest(run.train(1).model)
         if step == 20 or (step, rank()) == (10, 1):
-            with tacit.torch.averaged(model):
-                shared = digest(model)
-            assert digest(model) == own
-    optimizer.end()
-    return shared, digest(model)
+            with run.site.shared_model():
+                shared = digest(run.model)
+            assert digest(run.model) == own
+    run.end()
+    return shared, digest(run.model)
 
 
 def test_auto_has_a_shared_model_that_one_rank_can_use_alone():
@@ -63,41 +51,16 @@ def test_auto_has_a_shared_model_that_one_rank_can_use_alone():
     assert first == second and first[0] != first[1]
 
 
-def load_and_save_around_averaged():
-    """Return whether averaged() shows freshly loaded weights, and whether saving inside it equals saving outside."""
-    model = make_model()
-    initial, expected = copy.deepcopy(model.state_dict()), digest(model)
-    optimizer = wrap(make_optimizer(model, "adam"), model, "auto", schedule="every(1)")
-    for step in range(5):
-        train_step(model, optimizer, step)
-    own = digest(model)
-    with tacit.torch.averaged(model):
-        shared, state = digest(model), optimizer.state_dict()
-        assert digest(model) == shared != own
-    optimizer.load_state_dict(state)
-    resumed = digest(model)
-    train_step(model, optimizer, 5)
-    model.load_state_dict(initial)
-    with tacit.torch.averaged(model):
-        loaded = digest(model)
-    optimizer.end()
-    return loaded == expected, resumed == own
-
-
-def test_the_shared_model_does_not_replace_loaded_weights_or_the_saved_state():
-    assert job.run("auto_test.load_and_save_around_averaged", ranks=2) == ([True, True], [True, True])
-
-
 def replay(directory):
     """Return the final models of a run and of its replay."""
     models = []
     for method, output_dir in ((tacit.Auto(max_mbit_per_s=0.2), directory), (tacit.Auto(replay=f"{directory}/run.jsonl"), None)):
-        model = make_model()
-        with tacit.torch.Optimizer(make_optimizer(model, "adam"), model, method, output_dir=output_dir) as optimizer:
-            for step in range(60):
-                time.sleep(0.002 if step < 20 else 0.01)
-                train_step(model, optimizer, step)
-        models.append(digest(model))
+        run = Run(method, optimizer="adam", output_dir=output_dir)
+        for step in range(60):
+            time.sleep(0.002 if step < 20 else 0.01)
+            run.train(1)
+        run.end()
+        models.append(digest(run.model))
     return models
 
 
@@ -112,16 +75,16 @@ def scatter_constant_gradients(plans, directory, load_from):
     signs = torch.tensor([1.0, -1.0, -1.0]).repeat(1000)
     model = torch.nn.ParameterList([torch.zeros(3000)])
     method = tacit.Recipe("auto", schedule=f'auto(replay="{plans}")', global_codec="sparse(error_decay=1)")
-    optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), lr=0.5), model, method)
+    site = make_site(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.5), method)
     for step in range(30):
         optimizer.zero_grad()
         ((rank() + 1) * model[0] @ signs).backward()
         optimizer.step()
         if step == 4:
-            torch.save(optimizer.state_dict(), f"{directory}/{rank()}.pt")
+            site.session.save(f"{directory}/{rank()}")
         if step == 14 and load_from:  # the blocking rounds since step 10 ensure that every rank has saved
-            optimizer.load_state_dict(torch.load(f"{directory}/{rank() if load_from == 'own' else 0}.pt"))
-    optimizer.end()
+            site.session.load(f"{directory}/{rank() if load_from == 'own' else 0}")
+    site.end()
     return (model[0] * signs).unique().tolist()
 
 
@@ -144,7 +107,7 @@ def scatter_targets():
 def scatter_quadratic(plans, steps):
     """Return this rank's model after SGD steps towards its own target."""
     model = torch.nn.ParameterList([torch.zeros(300)])
-    with wrap(torch.optim.SGD(model.parameters(), 0.05), model, "auto", schedule=f'auto(replay="{plans}")') as optimizer:
+    with make_site(model, optimizer := torch.optim.SGD(model.parameters(), 0.05), "auto", schedule=f'auto(replay="{plans}")'):
         for _ in range(steps):
             model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
             optimizer.step()
@@ -184,7 +147,7 @@ def test_reduce_scatter_follows_the_documented_rule(tmp_path):
 def fine_tune_quadratic(plans, lr):
     """Return this rank's model after each SGD step from a start that is long compared with the updates."""
     model, models = torch.nn.ParameterList([torch.ones(300)]), []
-    with wrap(torch.optim.SGD(model.parameters(), lr), model, "auto", schedule=f'auto(replay="{plans}")') as optimizer:
+    with make_site(model, optimizer := torch.optim.SGD(model.parameters(), lr), "auto", schedule=f'auto(replay="{plans}")'):
         for _ in range(120):
             model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
             optimizer.step()
@@ -202,38 +165,30 @@ def fine_tune_reference(lr):
         if step % 3 == 0:
             u, shared = x - x0, shared + q.mean(0)
             e = decay * e + u
-            x = shared + 0.15 * e
             q = compress(e)
-            x0 = shared + 4 / 3 * q + 0.15 * e
+            x = x0 = shared + 4 / 3 * q + 0.15 * e
             if step // 3 % 16 == 15:
                 decay = 1 - 0.01 * np.minimum(1, np.linalg.norm(u, axis=1, keepdims=True) / (1e-3 * np.linalg.norm(shared)))
-        elif step % 3 == 1:
-            x = x + (4 / 3 - 0.15) * q
         models.append(x)
     return np.stack(models, axis=1)
 
 
 @pytest.mark.parametrize("lr", [0.05, 1e-4])
-def test_background_encoding_and_the_residuals_decay_follow_the_documented_rule(tmp_path, lr):
+def test_the_residuals_decay_follows_the_documented_rule(tmp_path, lr):
     plans = tmp_path / "run.jsonl"
-    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 3, "bits": 1, "overlaps": True, "background": True}))
+    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 3, "bits": 1, "overlaps": True}))
     errors = np.abs(job.run("auto_test.fine_tune_quadratic", 3, plans=str(plans), lr=lr) - fine_tune_reference(lr))
     assert np.quantile(errors, 0.9) < 1e-5  # rounding can flip the sign of a residual near zero
 
 
 def save_or_resume(plans, file):
     """Save rank 0's state with a round in flight, or resume from it. Return the final model."""
-    model = make_model()
-    optimizer = wrap(make_optimizer(model, "adam"), model, "auto", schedule=f'auto(replay="{plans}")')
-    resumes = os.path.exists(file)
-    if resumes:
-        optimizer.load_state_dict(torch.load(file))
-    for step in range(6):
-        train_step(model, optimizer, step)
-    if rank() == 0 and not resumes:
-        torch.save(optimizer.state_dict(), file)
-    optimizer.end()
-    return digest(model)
+    checkpoint = torch.load(file) if os.path.exists(file) else None
+    run = Run("auto", optimizer="adam", checkpoint=checkpoint, schedule=f'auto(replay="{plans}")').train(6)
+    if rank() == 0 and not checkpoint:
+        torch.save(run.checkpoint(), file)
+    run.end()
+    return digest(run.model)
 
 
 @pytest.mark.parametrize("before, after", [(2, 3), (3, 4), (3, 2)])
@@ -246,20 +201,17 @@ def test_auto_resumes_with_another_number_of_ranks(tmp_path, before, after):
 
 def rejoin():
     """Kill rank 1, and return the hashes of the ten steps after it has rejoined with a fresh optimizer."""
-    model = make_model()
-    optimizer = tacit.torch.Optimizer(make_optimizer(model, "adam"), model, tacit.Recipe("auto", schedule=ALWAYS_FAST))
-    first = step = optimizer.session.stats()["steps"]
-    hashes = []
-    while len(hashes) < 10:
-        if rank() == 1 and step == 20 and optimizer.session.generation == 1:
-            os.kill(os.getpid(), signal.SIGKILL)
-        complete = optimizer.session.generation >= 3 and step > first  # a joining rank starts one step behind
-        latest = train_step(model, optimizer, step)
-        if complete:
-            hashes.append(latest)
-        step += 1
-        time.sleep(0.005)
-    optimizer.end()
+    run = Run("auto", optimizer="adam", schedule=ALWAYS_FAST)
+    first, hashes = run.site.step, []
+    with run.site as site:
+        while len(hashes) < 10:
+            if rank() == 1 and site.step == 20 and site.session.generation == 1:
+                os.kill(os.getpid(), signal.SIGKILL)
+            complete = site.session.generation >= 3 and site.step > first  # a joining rank starts one step behind
+            run.train(1)
+            if complete:
+                hashes.append(digest(run.model))
+            time.sleep(0.005)
     return hashes
 
 
@@ -270,13 +222,12 @@ def test_auto_keeps_replicas_identical_after_a_rank_rejoins():
 
 def pause_and_straggle():
     """Pause rank 0 once and slow down rank 2 in every step. Return the warnings logged before end()."""
-    model = make_model()
     with recorded_warnings() as messages:
-        optimizer = tacit.torch.Optimizer(make_optimizer(model), model, "parallel")
+        run = Run("parallel")
         for step in range(34):
             time.sleep(0.15 if rank() == 2 else 6 if (rank(), step) == (0, 5) else 0)
-            train_step(model, optimizer, step)
-    optimizer.end()
+            run.train(1)
+    run.end()
     return messages
 
 

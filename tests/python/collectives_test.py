@@ -7,40 +7,30 @@ import time
 
 import pytest
 import torch
-import torch.distributed as dist
 
 import job
 import tacit.torch
-from training import wrap
+from training import make_site
 
-BACKENDS = ["tcp", "group"]
-
-
-def process_group(backend):
-    if backend == "tcp":
-        return None
-    os.environ.setdefault("USE_LIBUV", "0")
-    dist.init_process_group("gloo")
-    return dist.group.WORLD
+BACKENDS = ["tcp", "torch"]
 
 
 def run_script(scripts, backend, method="local", **settings):
     """Run this rank's script, and return its error or "". An action is a name, a step count or [step count, pause]."""
     model = torch.nn.Linear(4, 4)
-    group = process_group(backend)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
     try:
         for action in scripts[int(os.environ["RANK"])]:
             if action == "start":
-                optimizer = wrap(torch.optim.SGD(model.parameters(), 0.01), model, method, process_group=group, **settings)
+                site = make_site(model, optimizer, method, backend=backend, **settings)
             elif action == "averaged":
-                with tacit.torch.averaged(model):
+                with site.shared_model():
                     pass
             elif action == "load":
-                optimizer.load_state_dict(optimizer.state_dict())
-            elif action == "load model":
-                model.load_state_dict(torch.nn.Linear(4, 4).state_dict())
+                site.session.save(path := f"state-{site.rank}")
+                site.session.load(path)
             elif action == "end":
-                optimizer.end()
+                site.end()
             elif action == "record stderr":
                 os.dup2(os.open("stderr", os.O_CREAT | os.O_WRONLY | os.O_APPEND), 2)
             elif action == "await warning":
@@ -67,7 +57,7 @@ def run(backend, *scripts, **settings):
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_call_fails_on_all_ranks_when_the_others_are_in_end(backend):
     for error in run(backend, ["start", 20, "averaged", "end"], ["start", 20, "end"], ["start", 20, "end"]):
-        assert "averaged() after step 20 on rank 0 cannot complete" in error
+        assert "averaging the model after step 20 on rank 0 cannot complete" in error
         assert re.search(r"(ranks 1 and 2|rank [12]) reached end\(\)", error)
         assert "call end() on all ranks first" in error
 
@@ -75,7 +65,7 @@ def test_call_fails_on_all_ranks_when_the_others_are_in_end(backend):
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_call_fails_when_another_rank_blocks_in_its_next_round(backend):
     for error in run(backend, ["start", 20, "end"], ["start", 10, "load", 10, "end"], method="parallel"):
-        assert "load_state_dict() after step 10 on rank 1 cannot complete: rank 0 continued training" in error
+        assert "loading a state after step 10 on rank 1 cannot complete: rank 0 continued training" in error
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -86,16 +76,9 @@ def test_different_calls_fail(backend):
 
 @pytest.mark.full
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_loading_weights_on_one_rank_fails(backend):
-    for error in run(backend, ["start", 10, "load model", 10, "end"], ["start", 20, "end"]):
-        assert "model.load_state_dict() after step 10 on rank 0 cannot complete" in error
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("backend", BACKENDS)
 def test_same_call_after_different_steps_fails(backend):
     for error in run(backend, ["start", 2, "averaged", "end"], ["start", 3, "averaged", "end"]):
-        assert "averaged() after step" in error and "cannot complete" in error
+        assert "averaging the model after step" in error and "cannot complete" in error
 
 
 @pytest.mark.full
@@ -103,22 +86,21 @@ def test_same_call_after_different_steps_fails(backend):
 def test_call_fails_while_another_rank_makes_local_steps(backend):
     errors = run(backend, ["start", 10, "averaged"], ["start", [400, 0.01], "end"], schedule="every(100000)")
     for error in errors:
-        assert "averaged() after step 10 on rank 0 cannot complete: rank 1 continued training" in error
+        assert "averaging the model after step 10 on rank 0 cannot complete: rank 1 continued training" in error
 
 
 @pytest.mark.full
 def test_elastic_job_continues_without_the_rank_that_called_alone():
-    errors = run("tcp", ["start", 20, "end"], ["start", 10, "averaged"], ["start", 20, "end"], method="parallel", min_ranks=2)
+    errors = run("tcp(min_ranks=2)", ["start", 20, "end"], ["start", 10, "averaged"], ["start", 20, "end"], method="parallel")
     assert errors[0] == errors[2] == ""
-    assert "averaged() after step 10 on rank 1 cannot complete" in errors[1]
+    assert "averaging the model after step 10 on rank 1 cannot complete" in errors[1]
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("before, after, call", [
-    ([], ["start", 10, "end"], "initialization"),
-    (["start", 10], ["averaged", 2, "end"], "averaged() after step 10"),
-    (["start", 10], ["end"], "end()"),
+@pytest.mark.parametrize("backend, before, after, call", [
+    ("tcp", [], ["start", 10, "end"], "initialization"),
+    *((backend, ["start", 10], ["averaged", 2, "end"], "averaging the model after step 10") for backend in BACKENDS),
+    *((backend, ["start", 10], ["end"], "end()") for backend in BACKENDS),
 ])
 def test_slow_rank_is_named_in_a_warning_and_the_run_completes(backend, before, after, call):
     output, *errors = run(backend, ["record stderr", *before, *after, "return stderr"], [*before, *after],

@@ -24,6 +24,7 @@ from sites import free_port
 from training import recorded_warnings
 
 WIDTH = 64  # Makes every hidden layer (16 KiB) much larger than message headers.
+LOCAL_BUFFERS = ("input_sum", "positive_inputs", "norm.num_batches_tracked")
 TIMEOUT_S = 60  # Per scenario.
 
 
@@ -51,158 +52,125 @@ class Model(nn.Module):
 
 
 class Side:
-    """What makes the script distributed. `wrap` sets `self.optimizer`; the script trains within `running()`."""
+    """What makes the script distributed. The script calls `start`, and then trains within `running()`."""
 
     ddp = None
 
     def __init__(self, s, stop):
         self.s, self.stop = s, stop  # No rank goes beyond batch `stop`.
 
-    def make_ddp(self, model, **options):
-        unused = bool(self.s.unused_parameters or self.s.freeze_after_wrapping)
-        self.ddp = DistributedDataParallel(model, find_unused_parameters=unused, **options)
+    def make_ddp(self, model):
+        unused = bool(self.s.unused_parameters or self.s.freeze_later)
+        self.ddp = DistributedDataParallel(model, find_unused_parameters=unused)
         return self.ddp
 
     def accumulating(self, active):
         """Return the context of a forward and backward pass; `active` if no step follows it."""
         if self.ddp and self.s.sync == "require_backward_grad_sync":
             self.ddp.require_backward_grad_sync = not active
-        elif active and self.s.sync != "always":
-            return (self.ddp or self).no_sync()
-        return contextlib.nullcontext()
+        return self.ddp.no_sync() if self.ddp and active and self.s.sync == "no_sync" else contextlib.nullcontext()
 
-    def no_sync(self):
-        return contextlib.nullcontext()
-
-    def after_step(self):
-        pass
-
-    def state_dict(self):
-        return self.optimizer.state_dict()
-
-    def load_state_dict(self, state):
-        self.optimizer.load_state_dict(state)
+    def step(self, optimizer, scaler):
+        scaler.step(optimizer)
 
 
 class Tacit(Side):
-    def wrap(self, model, optimizer):
+    """Each rank is a site, except that with `s.is_one_site`, `auto` must leave DDP's result as it is."""
+
+    def start(self, model, optimizer, scaler, state):
         s = self.s
-        method = tacit.LocalSGD(period=s.period) if s.method == "local" else tacit.Synchronous()
-        steps = s.steps + 2 if s.early_exit else None  # The script announces more steps than it takes.
+        options = {"method": tacit.LocalSGD(period=s.period) if s.method == "local" else tacit.Synchronous(), "per": "process"}
+        if not s.sites:  # After an early exit, the script has announced more steps than it takes.
+            options |= {"backend": "torch" if s.process_group else "tcp", "steps": s.steps + 6 if s.early_exit else None}
         if s.ddp == "before":
             model = self.make_ddp(model)
-        self.optimizer = tacit.torch.Optimizer(optimizer, model, method, backend=None if s.process_group else "tcp", steps=steps)
+        self.site = tacit.torch.Site(model, optimizer, batch_size=8, port=free_port(), lockstep=True, scaler=scaler, state=state,
+                                     **{} if s.is_one_site else options)
         return self.make_ddp(model) if s.ddp == "after" else model
 
-    def no_sync(self):
-        return self.optimizer.no_sync()
-
-    @contextlib.contextmanager
     def running(self):
-        if self.s.with_block:
-            with self.optimizer:
-                yield
-        else:
-            yield
-            self.optimizer.end()
+        return self.site
 
-
-class Sites(Side):
-    """Each rank is a site of local SGD, or all ranks are one site of `auto`, which must then leave DDP's result as it is."""
-
-    def wrap(self, model, optimizer):
-        self.model, self.optimizer = model, optimizer
-        if self.s.ddp == "before":
-            model = self.make_ddp(model)
-        options = {"method": tacit.LocalSGD(period=self.s.period), "per": "process"} if self.s.method == "local" else {}
-        self.site = tacit.torch.Site(model, optimizer, batch_size=8, port=free_port(), lockstep=True, scaler=self.scaler, **options)
-        return self.make_ddp(model) if self.s.ddp == "after" else model
-
-    @contextlib.contextmanager
-    def running(self):
-        with self.site:
-            yield
-        Reference.broadcast(buffer for buffer in self.model.buffers() if not buffer.is_floating_point())
+    def save(self, write):
+        with self.site.shared_model():
+            write(self.site.state_dict())
 
 
 class Reference(Side):
     """Starts from rank 0's model. Buffers then stay local until the end."""
 
-    def wrap(self, model, optimizer):
-        self.model, self.optimizer = model, optimizer
-        self.broadcast(model.state_dict().values())
-        return model
-
-    @staticmethod
-    def broadcast(tensors):
-        for tensor in tensors:
+    def start(self, model, optimizer, scaler, state):
+        self.model, self.parameters = model, [p for p in model.parameters() if p.requires_grad]
+        self.steps, self.updates = state or (0, 0)  # `updates` counts the steps since the last average
+        for tensor in () if state else model.state_dict().values():
             dist.broadcast(tensor, 0)
+        return self.make_ddp(model) if self.s.is_one_site else model
 
-    def merge_buffers(self):
-        """Pool the ranks' batch-norm statistics, and take the other buffers from rank 0."""
+    def save(self, write):
+        write((self.steps, self.updates))
+
+    @contextlib.contextmanager
+    def running(self):
+        yield
+        self.finish()
         if self.s.batch_norm:
             mean, variance = self.model.norm.running_mean, self.model.norm.running_var
             own_mean = mean.clone()
             dist.all_reduce(mean.div_(self.s.ranks))
             dist.all_reduce(variance.add_((own_mean - mean) ** 2).div_(self.s.ranks))
-        self.broadcast(self.model.buffers())
+
+    def finish(self):
+        pass
+
+    @torch.no_grad()
+    def average(self, tensors, weight):
+        """Replace the tensors with their weighted mean, and return whether there is one."""
+        total = torch.cat([*(tensor.flatten() for tensor in tensors), torch.ones(1)])
+        dist.all_reduce(total.mul_(weight) if weight else total.zero_())
+        for tensor, part in zip(tensors, total[:-1].split([tensor.numel() for tensor in tensors])) if total[-1] else ():
+            tensor.copy_(part.view_as(tensor) / total[-1])
+        return bool(total[-1])
+
+    def is_finite(self, optimizer):
+        return all(p.grad is None or p.grad.isfinite().all() for group in optimizer.param_groups for p in group["params"])
 
 
 class ReferenceParallel(Reference):
-    def wrap(self, model, optimizer):
-        ddp = self.make_ddp(super().wrap(model, optimizer), broadcast_buffers=False)
-        # Under join(), a finished rank reports a stale map of used parameters, so unused ones get zero gradients instead of None.
-        ddp._match_unused_params_allreduce = lambda: dist.all_reduce(torch.zeros_like(ddp.reducer._get_local_used_map()))
-        return ddp
+    """Averages the finite gradients in the optimizer's step. An unused parameter has a gradient of zero."""
 
-    @contextlib.contextmanager
-    def running(self):
-        with self.ddp.join(divide_by_initial_world_size=False, enable=len(set(self.s.batches)) > 1):
-            yield
-        self.merge_buffers()
+    def step(self, optimizer, scaler):
+        if not self.s.clipping:
+            scaler.unscale_(optimizer)
+        weight, self.steps = self.is_finite(optimizer), self.steps + 1
+        gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self.parameters]
+        is_valid = self.average(gradients, weight)
+        for p, gradient in zip(self.parameters, gradients):
+            p.grad = gradient if is_valid and p.requires_grad else None
+        optimizer.step()
+
+    def finish(self):
+        last = self.stop // self.s.accumulation
+        for _ in range(self.steps, last):
+            self.average(list(map(torch.zeros_like, self.parameters)), 0)
+        self.average(self.parameters, self.steps == last)
 
 
 class ReferenceLocal(Reference):
-    steps = updates = 0  # `updates` counts the steps since the last average that GradScaler did not skip.
+    def step(self, optimizer, scaler):
+        self.updates += self.s.sites or self.is_finite(optimizer)  # Sites count a step that GradScaler has skipped.
+        scaler.step(optimizer)
+        self.after_step(max(self.updates, 1 / 8))  # The least weight is one sample.
 
-    def wrap(self, model, optimizer):
-        self.parameters = [p for p in model.parameters() if p.requires_grad]
-        optimizer.register_step_post_hook(self.count_update)
-        return super().wrap(model, optimizer)
-
-    def count_update(self, optimizer, *_):
-        self.updates += not getattr(optimizer, "found_inf", False)
-
-    @torch.no_grad()
-    def average(self, weight):
-        total = weight * torch.cat([*(p.flatten() for p in self.parameters), torch.ones(1)])
-        dist.all_reduce(total)
-        if total[-1] > 0:
-            for p, part in zip(self.parameters, total[:-1].split([p.numel() for p in self.parameters])):
-                p.copy_(part.view_as(p) / total[-1])
-        self.updates = 0
-
-    def after_step(self, active=True):
-        if self.s.sites and active:  # They count a step that GradScaler has skipped.
-            self.updates = self.steps % self.s.period + 1
+    def after_step(self, weight):
         self.steps += 1
         if self.steps % self.s.period == 0:
-            self.average(max(self.updates, int(active)))
+            self.average(self.parameters, weight)
+            self.updates = 0
 
-    @contextlib.contextmanager
-    def running(self):
-        yield
+    def finish(self):
         while self.steps < self.stop // self.s.accumulation:
-            self.after_step(active=False)
-        self.average(self.updates)
-        self.merge_buffers()
-
-    def state_dict(self):
-        return super().state_dict(), self.steps, self.updates
-
-    def load_state_dict(self, state):
-        optimizer, self.steps, self.updates = state
-        super().load_state_dict(optimizer)
+            self.after_step(self.updates)
+        self.average(self.parameters, self.updates)
 
 
 def make_optimizer(s, model):
@@ -224,34 +192,31 @@ def make_scheduler(s, optimizer):
 def train(s, side, log, start=0, checkpoint=None):
     """Run the training script on this rank's batches from `start` to `side.stop`. Return the model and a checkpoint."""
     rank = dist.get_rank()
-    torch.manual_seed(rank + 100 * start)  # Ranks and resumed runs start from different models.
+    torch.manual_seed(0)
     model = forward = Model(s)
-    model.first.requires_grad_(not s.freeze_before_wrapping)
-    inner = make_optimizer(s, model)
-    scheduler = make_scheduler(s, inner) if s.scheduler_on == "inner_before_wrapping" else None
-    if s.compile and s.compile_first:
-        forward = torch.compile(forward, backend=s.compile)
-    scaler = side.scaler = torch.amp.GradScaler("cpu", init_scale=256, growth_interval=2, enabled=s.grad_scaler)
-    forward = side.wrap(forward, inner)
-    if s.compile and not s.compile_first:
-        forward = torch.compile(forward, backend=s.compile)
-    optimizer = side.optimizer
-    scheduled = optimizer if s.scheduler_on == "wrapper" else inner
-    scheduler = scheduler or make_scheduler(s, scheduled)
+    model.first.requires_grad_(not s.freeze_at_start)
+    model.second.bias.data += 0.01 * (rank + start)  # Ranks and resumed runs start from different models.
+    optimizer = make_optimizer(s, model)
+    scheduler = make_scheduler(s, optimizer)
+    scaler = torch.amp.GradScaler("cpu", init_scale=256, growth_interval=2, enabled=s.grad_scaler)
 
     def add_head():
         optimizer.add_param_group({"params": model.head.parameters(), "lr": 0.01})
-        return make_scheduler(s, scheduled)  # A scheduler's groups are fixed.
+        return make_scheduler(s, optimizer)  # A scheduler's groups are fixed.
+
+    def parts():
+        return filter(None, (model, optimizer, scaler, scheduler))
 
     if checkpoint and s.add_param_group is not None and s.add_param_group * s.accumulation < start:
         scheduler = add_head()
-    parts = {"model": model, "optimizer": side, "scaler": scaler}
-    if checkpoint:
-        saved = torch.load(io.BytesIO(checkpoint))
-        for name in ["optimizer", "model", "scaler"] if s.load_optimizer_first else parts:
-            parts[name].load_state_dict(saved[name])
-        if scheduler:
-            scheduler.load_state_dict(saved["scheduler"])
+    state, *saved = torch.load(io.BytesIO(checkpoint)) if checkpoint else [None]
+    for part, values in zip(parts(), saved):
+        part.load_state_dict(values)
+    if s.compile and s.compile_first:
+        forward = torch.compile(forward, backend=s.compile)
+    forward = side.start(forward, optimizer, scaler, state)
+    if s.compile and not s.compile_first:
+        forward = torch.compile(forward, backend=s.compile)
 
     with side.running():
         for batch in log.metered(range(start, min(side.stop, s.batches[rank]))):
@@ -259,8 +224,8 @@ def train(s, side, log, start=0, checkpoint=None):
             last = micro == s.accumulation - 1
             if micro == 0 and step == s.add_param_group:
                 scheduler = add_head()
-            if s.freeze_after_wrapping:
-                model.third.requires_grad_(step not in range(*s.freeze_after_wrapping))
+            if s.freeze_later:
+                model.third.requires_grad_(step not in range(*s.freeze_later))
             x = torch.randn(8 + rank * bool(s.uneven_data), 8, generator=torch.Generator().manual_seed(1000 * rank + batch))
             use_branch = {None: True, "everywhere": False, "on_some_ranks": rank == 1,
                           "sometimes": (batch + rank) % 4 == 0}[s.unused_parameters]
@@ -274,8 +239,7 @@ def train(s, side, log, start=0, checkpoint=None):
                 scaler.unscale_(optimizer)
                 clip, limit = {"norm": (nn.utils.clip_grad_norm_, 0.5), "value": (nn.utils.clip_grad_value_, 0.01)}[s.clipping]
                 clip([p for group in optimizer.param_groups for p in group["params"]], limit)
-            scaler.step(optimizer)
-            side.after_step()
+            side.step(optimizer, scaler)
             scaler.update()
             if scheduler:
                 scheduler.step()
@@ -283,8 +247,7 @@ def train(s, side, log, start=0, checkpoint=None):
             log.record(f"step {step}", {**dict(model.named_parameters()), "loss scale": torch.tensor(scaler.get_scale())})
         file = io.BytesIO()
         if side.stop < max(s.batches):
-            saved = {name: part.state_dict() for name, part in parts.items()}
-            torch.save({**saved, "scheduler": scheduler and scheduler.state_dict()}, file)
+            side.save(lambda state: torch.save([state, *(part.state_dict() for part in parts())], file))
     return model, file.getvalue()
 
 
@@ -317,6 +280,7 @@ class Log:
 
     def metered(self, batches):
         """Yield the batches and count the bytes of each, so that setup and teardown are left out."""
+        dist.barrier()  # The last messages of the setup may still be queued.
         before, start = tcp_counters(), time.monotonic()
         for batch in batches:
             yield batch
@@ -334,16 +298,19 @@ def run(s, side, gloo_sockets):
             start = s.save_and_load * s.accumulation
             _, checkpoint = train(s, side(s, start), log)
         model, _ = train(s, side(s, max(s.batches)), log, start, checkpoint)
-    log.record("the end", model.state_dict())
+    final = {name: tensor for name, tensor in model.state_dict().items() if name not in LOCAL_BUFFERS}
+    log.record("the end", final)
     log.warnings = messages
-    log.hashes = {name: hash(tuple(tensor.flatten().tolist())) for name, tensor in model.state_dict().items()}
+    log.hashes = {name: hash(tuple(tensor.flatten().tolist())) for name, tensor in final.items()}
     return log
 
 
 def compare(s, gloo_sockets):
     """Run both sides and return this rank's observations."""
-    expected = run(s, ReferenceLocal if s.method == "local" else ReferenceParallel, gloo_sockets)
-    actual = run(s, Sites if s.sites else Tacit, gloo_sockets)
+    s.is_one_site = s.sites and s.method == "parallel"
+    reference = {"local": ReferenceLocal, "parallel": Reference if s.sites else ReferenceParallel}[s.method]
+    expected = run(s, reference, gloo_sockets)
+    actual = run(s, Tacit, gloo_sockets)
     return {"errors": {name: float((actual.tensors[name] - tensor).abs().max()) for name, tensor in expected.tensors.items()},
             "hashes": actual.hashes, "warnings": actual.warnings, "reference_warnings": expected.warnings,
             "traffic": actual.traffic, "reference_traffic": expected.traffic}
@@ -354,7 +321,7 @@ def serve(address):
     torch.set_num_threads(1)
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
     torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
-    gc.freeze()  # Shortens garbage collections, and the wrapper's search for DDP objects.
+    gc.freeze()  # Shortens garbage collections.
     with Client(address) as connection:
         dist.init_process_group("gloo")
         gloo_sockets = list(tcp_counters())

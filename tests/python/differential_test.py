@@ -1,7 +1,7 @@
 """Generated training scripts must give the same result with tacit as with plain PyTorch.
 
-`parallel` is compared with DistributedDataParallel, and `local` with a periodic all_reduce of the parameters; differential.py
-has the script and both references. TACIT_TEST_FEATURES restricts the generator to a comma-separated subset of `FEATURES`.
+The references are DistributedDataParallel, an all_reduce of the gradients and a periodic one of the parameters; differential.py
+has them and the script. TACIT_TEST_FEATURES restricts the generator to a comma-separated subset of `FEATURES`.
 To replay a counterexample, pass it to `check` as test_all_features_together_match_pytorch does.
 """
 
@@ -36,33 +36,30 @@ class Scenario:
     period: int = 1  # Steps between the averages of `local`.
     ranks: int = 2
     steps: int = 2
-    sites: bool = False  # Use tacit.torch.Site instead of tacit.torch.Optimizer.
+    sites: bool = False  # Run without a backend.
     optimizer: str = "sgd"
     fused: bool = False
     autocast: bool = False
-    ddp: str | None = None  # Built "before" or "after" wrapping.
+    ddp: str | None = None  # Built "before" or "after" the site.
     process_group: bool = False  # Communicate over torch.distributed instead of the TCP backend.
-    with_block: bool = False  # Leave `with optimizer:` instead of calling end().
     accumulation: int = 1  # Batches per step.
     sync: str = "always"  # How the script avoids averaging the gradients of a step's earlier batches.
     clipping: str | None = None
     grad_scaler: bool = False
     overflows: tuple = ()  # (rank, batch) pairs.
     scheduler: str | None = None
-    scheduler_on: str = "wrapper"
     parameter_groups: bool = False
     add_param_group: int | None = None  # Before this step.
-    freeze_before_wrapping: bool = False
-    freeze_after_wrapping: tuple = ()  # A layer is frozen in this range of steps.
+    freeze_at_start: bool = False
+    freeze_later: tuple = ()  # A layer is frozen in this range of steps.
     keep_zero_gradients: bool = False  # zero_grad(set_to_none=False)
     tied_weights: bool = False
     batch_norm: bool = False
     custom_buffers: bool = False
     unused_parameters: str | None = None
     compile: str | None = None  # The backend.
-    compile_first: bool = False  # Before DDP and wrapping instead of after them.
+    compile_first: bool = False  # Before DDP and the site instead of after them.
     save_and_load: int = 0  # After this many steps, continue with a fresh model and optimizer.
-    load_optimizer_first: bool = False
     uneven_data: tuple = ()  # Additional batches per rank. Batch sizes differ, too.
     early_exit: tuple = ()  # (ranks, batch): these ranks leave the loop before that batch.
 
@@ -86,11 +83,11 @@ class Scenario:
 
 # Each feature is in about one of this many scenarios. Compiling is slow.
 FEATURES = {"ddp": 2, "process_group": 2, "accumulation": 2, "clipping": 3, "grad_scaler": 3, "scheduler": 3, "parameter_groups": 4,
-            "add_param_group": 4, "freeze_before_wrapping": 5, "freeze_after_wrapping": 4, "keep_zero_gradients": 5,
+            "add_param_group": 4, "freeze_at_start": 5, "freeze_later": 4, "keep_zero_gradients": 5,
             "tied_weights": 4, "batch_norm": 4, "custom_buffers": 4, "unused_parameters": 3, "compile": 16, "save_and_load": 4,
             "uneven_data": 4, "early_exit": 4, "fused": 2, "autocast": 4}
-# Sites do not share frozen weights and other buffers, or resume bitwise. Within one site, the rules of DDP apply.
-NOT_FOR_SITES = {"process_group", "freeze_before_wrapping", "custom_buffers", "save_and_load"}
+# Without a backend, sites do not resume bitwise. Within one site, the rules of DDP apply.
+NOT_FOR_SITES = {"process_group", "save_and_load"}
 NOT_FOR_ONE_SITE = {"uneven_data", "early_exit", "batch_norm", "ddp"}
 ENABLED = set(filter(None, os.environ.get("TACIT_TEST_FEATURES", ",".join(FEATURES)).split(",")))
 assert ENABLED <= set(FEATURES), f"TACIT_TEST_FEATURES must be a subset of {list(FEATURES)}"
@@ -98,7 +95,7 @@ assert ENABLED <= set(FEATURES), f"TACIT_TEST_FEATURES must be a subset of {list
 # The values of fields whose every value must be covered.
 VARIANTS = {"method": ["parallel", "local"], "ranks": [2, 3], "optimizer": ["sgd", "momentum", "adamw"], "ddp": ["before", "after"],
             "sync": ["always", "no_sync", "require_backward_grad_sync"], "clipping": ["norm", "value"],
-            "scheduler": ["decay", "warmup"], "scheduler_on": ["wrapper", "inner_before_wrapping", "inner_after_wrapping"],
+            "scheduler": ["decay", "warmup"],
             "unused_parameters": ["everywhere", "on_some_ranks", "sometimes"]}
 
 
@@ -119,8 +116,7 @@ def scenarios(draw, sites):
         s["ddp"], enabled = "before", enabled - NOT_FOR_ONE_SITE
     ranks, steps = pick("ranks"), pick("steps", [2, 3, 4, 5, 6, 7, 10])
     s["fused"] = pick("optimizer") == "adamw" and has("fused")
-    pick("with_block", [False, True])
-    for feature in ("process_group", "parameter_groups", "freeze_before_wrapping", "keep_zero_gradients", "tied_weights",
+    for feature in ("process_group", "parameter_groups", "freeze_at_start", "keep_zero_gradients", "tied_weights",
                     "batch_norm", "custom_buffers", "grad_scaler", "autocast"):
         s[feature] = has(feature)
     for feature in ("ddp", "clipping", "unused_parameters"):
@@ -134,11 +130,10 @@ def scenarios(draw, sites):
         s["overflows"] = tuple(draw(st.lists(st.tuples(st.sampled_from(range(ranks)), st.sampled_from(batches)), max_size=3)))
     if has("scheduler"):
         pick("scheduler")
-        pick("scheduler_on")
     if has("add_param_group"):
         pick("add_param_group", range(steps))
-    if has("freeze_after_wrapping"):
-        pick("freeze_after_wrapping", list(itertools.combinations(range(steps + 1), 2)))
+    if has("freeze_later"):
+        pick("freeze_later", list(itertools.combinations(range(steps + 1), 2)))
     if has("compile"):
         pick("compile", ["eager", "aot_eager"])
         pick("compile_first", [False, True])
@@ -147,9 +142,8 @@ def scenarios(draw, sites):
     if has("early_exit"):
         pick("early_exit", list(itertools.product([*zip(range(ranks)), tuple(range(ranks))], batches)))
     common_steps = (min(Scenario(**s).batches) - 1) // s.get("accumulation", 1)  # Before any rank's last batch.
-    if has("save_and_load") and common_steps > 0:
+    if has("save_and_load") and common_steps > 0 and s.get("ddp") != "after":  # Its constructor would broadcast the model.
         pick("save_and_load", range(1, common_steps + 1))
-        pick("load_optimizer_first", [False, True])
     return Scenario(**s)
 
 
@@ -206,15 +200,11 @@ def check_models(results, tolerance):
 
 
 def check_warnings(s, results):
-    """Allow only the reference's own warnings, and one per optimizer on rank 0 about accumulating without no_sync."""
-    new = [[text for text in result["warnings"] if text not in result["reference_warnings"]] for result in results]
-    if s.sites:
-        new = [[text for text in texts if not re.search(r"has (started|joined)|form \d sites|is joining", text)] for texts in new]
-    elif s.method == "parallel" and s.accumulation > 1 and s.sync == "always":
-        advice = [text for text in new[0] if "no_sync" in text]
-        assert (s.batches[0] > 1) <= len(advice) <= 1 + bool(s.save_and_load)
-        new[0] = [text for text in new[0] if text not in advice]
-    assert not any(new), new
+    """Allow only the reference's own warnings, and those about membership and about buffers that change."""
+    allowed = r"has (started|joined)|form \d sites|is joining" + "|buffers have changed" * s.custom_buffers
+    allowed += "|non-finite" * bool(s.overflows and s.add_param_group)  # GradScaler checks only the optimizer's gradients.
+    for result in results:
+        assert not [text for text in result["warnings"] if not (text in result["reference_warnings"] or re.search(allowed, text))]
 
 
 def check_traffic(s, results):
@@ -253,7 +243,7 @@ def explore(check, passed, examples, sites=False, **settings):
 def test_all_features_together_match_pytorch(check, method):
     check(Scenario(method=method, period=3, steps=8, optimizer="adamw", ddp="before", accumulation=2, sync="no_sync",
                    clipping="norm", grad_scaler=True, overflows=((1, 2),), scheduler="warmup", parameter_groups=True,
-                   add_param_group=2, freeze_before_wrapping=True, freeze_after_wrapping=(3, 6), tied_weights=True,
+                   add_param_group=2, freeze_at_start=True, freeze_later=(3, 6), tied_weights=True,
                    batch_norm=True, custom_buffers=True, unused_parameters="sometimes", compile="eager", save_and_load=4,
                    uneven_data=(0, 1), early_exit=((0,), 11)))
 

@@ -1,4 +1,4 @@
-"""Rank functions that supply the model and the data for the guides' Python examples. As a script, this is a site's train.py."""
+"""Rank functions that supply the model and the data for the guide's Python examples. As a script, this is a site's train.py."""
 
 import os
 import pathlib
@@ -6,16 +6,14 @@ import time
 
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, TensorDataset
 
 import tacit.torch
-from training import batch, loss_of, make_model, make_optimizer, values_of
+from training import loss_of, make_model, make_optimizer, values_of
 
 
 def execute(code):
-    """Run code with the names that the guides take for granted. Return the model before and after it."""
+    """Run code with the names that the guide takes for granted. Return the model before and after it."""
     def train():
         for step in range(3):
             names["optimizer"].zero_grad()
@@ -23,12 +21,8 @@ def execute(code):
             names["optimizer"].step()
 
     model = make_model()
-    optimizer = make_optimizer(model)
-    names = {"torch": torch, "dist": dist, "tacit": tacit, "init_device_mesh": init_device_mesh,
-             "DistributedDataParallel": DistributedDataParallel, "model": model, "optimizer": optimizer,
-             "scheduler": torch.optim.lr_scheduler.LinearLR(optimizer), "loss_fn": torch.nn.functional.cross_entropy,
-             "loader": DataLoader(TensorDataset(*batch(0, size=256)), batch_size=32), "batches": range(3),
-             "compute_loss": lambda step: loss_of(model, step), "train": train}
+    names = {"torch": torch, "dist": dist, "tacit": tacit, "DistributedDataParallel": DistributedDataParallel, "model": model,
+             "module": model, "optimizer": make_optimizer(model), "train": train, "evaluate": values_of}
     initial = values_of(model)
     exec(code, names)
     return initial, values_of(model)

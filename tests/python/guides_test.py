@@ -1,4 +1,4 @@
-"""Runs the code blocks of the PyTorch and sites guides as they are written, apart from SUBSTITUTIONS and host names."""
+"""Runs the code blocks of the PyTorch guide as they are written, apart from SUBSTITUTIONS and addresses."""
 
 import contextlib
 import os
@@ -19,9 +19,9 @@ from sites import free_port, wait_until
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 FENCE = re.compile(r"^ *(?:```|~~~)(\w*)[^\n]*\n(.*?)^ *(?:```|~~~)", re.DOTALL | re.MULTILINE)
 SUBSTITUTIONS = {
-    r"\bcuda\b": "cpu", r"\bnccl\b": "gloo",
-    r"-n 4\b": "-n 2", r"--nproc_per_node [48]\b": "--nproc_per_node 1", r"\(2, 8\)": "(2, 2)",
-    r"\b10_000\b": "20", r"\b124e6\b": "1e4", r"tacit\.selftest$": r"\g<0> --parameters 1e4", r"valid\.txt$": r"\g<0> --steps 2",
+    r"\bcuda\b": "cpu", r"\bhost(\d)\b": r"127.0.0.\1",
+    r"-n 4\b": "-n 2", r"--nproc_per_node [48]\b": "--nproc_per_node 1", r":8\b": ":2",
+    r"\b124e6\b": "1e4", r"tacit\.selftest$": r"\g<0> --parameters 1e4", r"valid\.txt$": r"\g<0> --steps 2",
     r"^\.\.\.": "train()"}
 
 
@@ -43,7 +43,7 @@ class Guide:
         return [pytest.param(substitute(self.blocks[line]), id=f"line{line}") for line in lines]
 
 
-PYTORCH, SITES = Guide("pytorch.md"), Guide("sites.md")
+GUIDE = Guide("pytorch.md")
 
 
 def substitute(code):
@@ -52,11 +52,11 @@ def substitute(code):
     return code
 
 
-def runs(guide, **phrases):
+def runs(**phrases):
     """Run a test in the docs stage, once for each block that contains a phrase. The keyword names the test's argument."""
     def decorate(test):
         for argument, phrase in phrases.items():
-            test = pytest.mark.parametrize(argument, guide.select(phrase))(test)
+            test = pytest.mark.parametrize(argument, GUIDE.select(phrase))(test)
         return pytest.mark.docs(pytest.mark.full(test))
     return decorate
 
@@ -71,6 +71,8 @@ def environment(tmp_path, monkeypatch):
                         "TACIT_PORT": free_port(), "PET_LOCAL_ADDR": "127.0.0.1", "PET_MASTER_PORT": free_port()}.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.chdir(tmp_path)
+    pathlib.Path("local-ssh").write_text('eval "$2"')
+    monkeypatch.setenv("TACIT_SSH", f"sh {tmp_path}/local-ssh")
 
 
 @contextlib.contextmanager
@@ -92,6 +94,10 @@ def shell(commands):
     return output
 
 
+def assert_has_converged(path):
+    assert torch.allclose(torch.load(path)["weight"], torch.ones(1, 16), atol=0.1)
+
+
 def assert_trains(*lines, ranks=2):
     """Run Python code with the names of `guides.execute`. All ranks must end with the same, trained model."""
     (initial, final), *others = job.run("guides.execute", ranks, code="\n".join(lines))
@@ -99,51 +105,54 @@ def assert_trains(*lines, ranks=2):
 
 
 @pytest.mark.docs  # and in the default tier
-@pytest.mark.parametrize("guide", [PYTORCH, SITES], ids=lambda guide: guide.name)
-def test_every_block_has_a_test(guide):
-    assert not guide.untested, "select these blocks with @runs"
+def test_every_block_has_a_test():
+    assert not GUIDE.untested, "select these blocks with @runs"
 
 
 class TestPyTorchGuide:
-    @runs(PYTORCH, script="import tacit.torch", command="python3 train.py")
+    @runs(script="import tacit.torch", command="python3 train.py")
     def test_first_script(self, script, command):
         pathlib.Path("train.py").write_text(script)
         shell(command)
-        assert torch.allclose(torch.load("model.pt")["weight"], torch.ones(1, 16), atol=0.1)
+        assert_has_converged("model.pt")
 
-    @runs(PYTORCH, code="output_dir=")
+    @runs(script="import tacit.torch")
+    def test_first_script_as_two_sites_on_one_host(self, script):
+        pathlib.Path("train.py").write_text(script.replace("steps=", "min_sites=2, timeout_s=60, steps="))
+        with background("python3 train.py") as first:
+            shell(f"mkdir b; cd b; TACIT_JOIN=localhost:$TACIT_PORT TACIT_SITE=b TACIT_PORT={free_port()} python3 ../train.py")
+            assert first.wait(100) == 0
+        assert_has_converged("model.pt")
+        assert torch.load("model.pt")["weight"].equal(torch.load("b/model.pt")["weight"])
+
+    @runs(code="tacit.DiLoCo(")
     def test_method(self, code):
-        assert_trains(code, "train()", "optimizer.end()")
+        assert_trains(code, "train()", "site.end()")
 
-    @runs(PYTORCH, code="evaluate(")
-    def test_evaluation(self, code):
-        assert_trains("optimizer = tacit.torch.Optimizer(optimizer, model, 'local')", "train()",
-                      "seen, evaluate = [], lambda model: seen.append(model[0].bias.clone())", code, "optimizer.end()",
-                      "assert optimizer.session.rank > 0 or torch.allclose(*seen, model[0].bias)")
+    @pytest.mark.parametrize("backend", ["", "tcp"])
+    @runs(save="evaluate(", resume="torch.load(")
+    def test_resuming(self, save, resume, backend, monkeypatch):
+        monkeypatch.setenv("TACIT_BACKEND", backend)
+        assert_trains("site = tacit.torch.Site(model, optimizer, batch_size=32, lockstep=True)", "train()", save, "site.end()",
+                      resume, "assert site.samples == checkpoint['site']['samples'] > 0", "train()", "site.end()")
 
-    @runs(PYTORCH, code="compute_loss(")
-    def test_accumulation(self, code):
-        assert_trains("optimizer = tacit.torch.Optimizer(optimizer, model, 'parallel')", code, "optimizer.end()")
+    @runs(save="evaluate(")
+    def test_saving_after_leaving_the_job(self, save):
+        job.run("guides.execute", ranks=1, code="\n".join([
+            "site = tacit.torch.Site(model, optimizer, batch_size=8)", "expected = model[0].weight.detach().clone()",
+            "site.close()", "model[0].weight.data.zero_()", save,
+            "assert torch.load('checkpoint.pt')['model']['0.weight'].equal(expected)"]))
 
-    @runs(PYTORCH, code="register_comm_hook(")
+    @runs(code="register_comm_hook(")
     def test_ddp_hook(self, code):
         assert_trains("dist.init_process_group('gloo')", "model = DistributedDataParallel(model)", code)
 
-    @runs(PYTORCH, code="init_process_group(")
-    def test_process_group(self, code):
-        assert_trains(code)
-
-    @pytest.mark.skipif(not hasattr(torch.cpu.Stream, "record_event"), reason="this PyTorch cannot run fully_shard on the CPU")
-    @runs(PYTORCH, code="fully_shard(")
-    def test_sharded_model(self, code):
-        assert_trains("from torch.distributed.fsdp import fully_shard", code, "train()", "optimizer.end()", ranks=4)
-
-    @runs(PYTORCH, commands="tacit.selftest")
+    @runs(commands="tacit.selftest")
     def test_self_test(self, commands):
         assert re.findall(r"model average +(\w+)", shell(commands)) == ["skipped", "ok"]
 
-    @runs(PYTORCH, commands="finetune.py")
-    def test_fine_tuning(self, commands, tmp_path, monkeypatch):
+    @runs(commands="finetune.py")
+    def test_fine_tuning(self, commands):
         from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
         config = GPT2Config(vocab_size=384, n_positions=128, n_embd=8, n_layer=1, n_head=1, bos_token_id=1, eos_token_id=1)
         for part in (GPT2LMHeadModel(config), ByT5Tokenizer()):
@@ -151,23 +160,14 @@ class TestPyTorchGuide:
         for name in ("train.txt", "valid.txt"):
             shutil.copy(__file__, name)
         os.symlink(ROOT / "examples", "examples")
-        pathlib.Path("local-ssh").write_text('eval "$2"')
-        monkeypatch.setenv("TACIT_SSH", f"sh {tmp_path}/local-ssh")
-        assert "validation loss" in shell(re.sub(r"\bhost(\d)\b", r"127.0.0.\1", commands))
+        assert "validation loss" in shell(commands)
 
-
-class TestSitesGuide:
-    @runs(SITES, code="Trainer(")
+    @runs(code="Trainer(")
     def test_trainer(self, code):
         assert job.run("guides.train_with_trainer", ranks=1, code=code) == (12,)
 
-    @runs(SITES, code="while not site.finished")
-    def test_plain_loop(self, code):
-        assert_trains("checkpoint = {}", code, "assert site.step == 20",
-                      "model.load_state_dict(torch.load('checkpoint.pt')['model'])", ranks=1)
-
-    @runs(SITES, secret="openssl", launch="train.py", status="tacit status")
-    def test_commands(self, secret, launch, status, tmp_path):
+    @runs(secret="openssl", launch="TACIT_JOIN=", status="tacit status")
+    def test_independent_sites(self, secret, launch, status, tmp_path):
         """Each line of `launch` starts one site of a job."""
         os.symlink(job.HERE / "guides.py", "train.py")
         commands = launch.replace("\\\n", "").splitlines()
@@ -185,12 +185,3 @@ class TestSitesGuide:
             pathlib.Path("stop").touch()
             assert not any(site.wait(100) for site in sites)
         assert len({path.read_text() for path in tmp_path.glob("*.model")}) == 1
-
-    @runs(SITES, code="except tacit.Error")
-    def test_saving_after_an_error(self, code):
-        job.run("guides.execute", ranks=1, code="\n".join([
-            "import pytest", "site = tacit.torch.Site(model, optimizer, batch_size=8)",
-            "expected = next(model.parameters()).detach().clone()",
-            "def train(): site.close(); next(model.parameters()).data.zero_(); raise tacit.TimeoutError('paused')",
-            "with pytest.raises(tacit.TimeoutError):", textwrap.indent(code, "    "),
-            "model.load_state_dict(torch.load('checkpoint.pt')['model'])", "assert next(model.parameters()).equal(expected)"]))

@@ -62,7 +62,7 @@ def serve(listener):
     for module in ("tacit.torch", "safetensors.torch", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp",
                    "pytest"):
         importlib.import_module(module)
-    gc.freeze()  # shortens the ranks' garbage collections, and each wrapper's search for DDP objects
+    gc.freeze()  # shortens the ranks' garbage collections
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:

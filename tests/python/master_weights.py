@@ -3,7 +3,7 @@
 import torch
 
 import tacit.torch
-from training import batch, make_model, rank, values_of
+from training import batch, make_model, make_site, rank, values_of
 
 
 class MasterSGD(torch.optim.Optimizer):
@@ -38,19 +38,19 @@ def train(location, method="local", explicit=False):
     """Return the bfloat16 model after each step. All ranks use the same batch in the step after an average."""
     model = make_model(seed=rank() + 1).bfloat16()
     try:
-        inner = MasterSGD(model, location)
-        wrapper = tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=4) if method == "local" else method,
-                                        master_weights=dict(zip(model.parameters(), inner.copies)) if explicit else None)
+        optimizer = MasterSGD(model, location)
+        site = make_site(model, optimizer, tacit.LocalSGD(period=4) if method == "local" else method,
+                         master_weights=dict(zip(model.parameters(), optimizer.copies)) if explicit else None)
     except tacit.Error as error:
         return str(error)
     history = []
     for step in range(9):
-        wrapper.zero_grad()
+        optimizer.zero_grad()
         x, y = batch(step, rank_of_data=0 if step in (4, 8) else None)
-        for state in wrapper.state.values() if step in (4, 8) else ():
+        for state in optimizer.state.values() if step in (4, 8) else ():
             state["moment"] = 0
         torch.nn.functional.cross_entropy(model(x.bfloat16()).float(), y).backward()
-        wrapper.step()
+        optimizer.step()
         history.append(values_of(model))
-    wrapper.end()
+    site.end()
     return history

@@ -1,4 +1,4 @@
-"""Compares the PyTorch wrapper and the simulator with papers.py, on ResNet-20 with momentum and weight decay."""
+"""Compares the PyTorch site and the simulator with papers.py, on ResNet-20 with momentum and weight decay."""
 
 import functools
 import itertools
@@ -14,8 +14,7 @@ import torch
 
 import job
 import papers
-import tacit.torch
-from training import rank
+from training import make_site, rank
 
 sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
 from key import Key
@@ -94,21 +93,22 @@ def relative_error(state, method, seed=0):
     return max(errors)
 
 
-def fit_with_wrapper(model, method, steps, batch, lr):
-    with tacit.torch.Optimizer(papers.sgd(model, lr=lr(0), **SGD), model, tacit.Recipe(method, **METHODS[method][1]),
-                               steps=steps) as optimizer:
+def fit_with_site(model, method, steps, batch, lr):
+    optimizer = papers.sgd(model, lr=lr(0), **SGD)
+    with make_site(model, optimizer, method, steps=steps, **METHODS[method][1]) as site:
         for step in range(steps):
             inputs, labels = batch(rank(), step)
             papers.set_lr(optimizer, lr(step))
             optimizer.zero_grad()
             loss = torch.nn.functional.cross_entropy(model(inputs), labels)
             loss.backward()
-            optimizer.step(loss=loss)
+            site.report_loss(loss)
+            optimizer.step()
     return model
 
 
-def train_with_wrapper(method, seed):
-    model = fit_with_wrapper(initial_model(seed), method, STEPS, batch, lr)
+def train_with_site(method, seed):
+    model = fit_with_site(initial_model(seed), method, STEPS, batch, lr)
     return {name: tensor.tolist() for name, tensor in model.state_dict().items()}
 
 
@@ -140,8 +140,8 @@ def test_the_tolerance_separates_the_methods_and_their_periods_adapt():
 
 @pytest.mark.full
 @pytest.mark.parametrize("method", METHODS)
-def test_the_wrapper_matches_plain_pytorch(method):
-    models = (job.run("papers_test.train_with_wrapper", WORKERS, method=method, seed=seed)[0] for seed in SEEDS)
+def test_the_site_matches_plain_pytorch(method):
+    models = (job.run("papers_test.train_with_site", WORKERS, method=method, seed=seed)[0] for seed in SEEDS)
     assert any(relative_error(model, method, seed) < TOLERANCE for seed, model in zip(SEEDS, models))
 
 
@@ -179,7 +179,7 @@ def held_out_loss(model):
 
 
 def final_losses(method):
-    return [held_out_loss(fit_with_wrapper(small_model(seed), method, LONG_STEPS, quadrants, long_lr)) for seed in LONG_SEEDS]
+    return [held_out_loss(fit_with_site(small_model(seed), method, LONG_STEPS, quadrants, long_lr)) for seed in LONG_SEEDS]
 
 
 @functools.cache

@@ -5,12 +5,15 @@ The functions without `test_` run on the ranks of a job.
 
 import contextlib
 import copy
+import gc
 import math
+import os
 import pathlib
 import pickle
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import numpy
 import pytest
@@ -21,7 +24,9 @@ from torch.utils.checkpoint import checkpoint
 
 import job
 import tacit.torch
-from training import default_group, loss_of, make_model, make_optimizer, rank, recorded_warnings, values_of, wrap
+from sites import free_port
+from tacit.torch._device import _binder
+from training import Run, default_group, loss_of, make_model, make_optimizer, make_site, rank, recorded_warnings, values_of
 
 
 def on_ranks(function, ranks=2, **arguments):
@@ -31,15 +36,6 @@ def on_ranks(function, ranks=2, **arguments):
 def for_each(function, cases, ranks=2):
     """Run the function once per dictionary of arguments, all in one job. Return each case with its results by rank."""
     return zip(cases, job.run_all([[f"safety_test.{function.__name__}", case] for case in cases], ranks))
-
-
-def train(model, optimizer, steps, first=0):
-    for step in range(first, first + steps):
-        optimizer.zero_grad()
-        loss = loss_of(model, step)
-        loss.backward()
-        optimizer.step()
-    return loss.item()
 
 
 def collectives_so_far(process_group):
@@ -54,20 +50,19 @@ def count_ddp_collectives(ddp_first, options):
     model = make_model(norm=True)
     if ddp_first:
         ddp = DistributedDataParallel(model, **options)
-    optimizer = tacit.torch.Optimizer(make_optimizer(model), model, "local")
+    site = make_site(model, optimizer := make_optimizer(model), "local")
     if not ddp_first:
         ddp = DistributedDataParallel(model, **options)
     before = collectives_so_far(process_group)
     for step in range(8):
         optimizer.zero_grad()
         for last in (False, True):
-            ddp.require_backward_grad_sync = last  # as nanoGPT does
+            ddp.require_backward_grad_sync = last or step == 0  # as nanoGPT does; a static graph needs the first
             loss_of(ddp, step).backward()
         optimizer.step()
     during = collectives_so_far(process_group) - before
-    optimizer.end()
-    if not options.get("static_graph"):  # its reducer has missed its first iteration
-        loss_of(ddp, 0).backward()
+    site.end()
+    loss_of(ddp, 0).backward()
     return during, collectives_so_far(process_group) - before
 
 
@@ -77,103 +72,85 @@ def test_ddp_sends_nothing_until_the_end():
     for case, results in for_each(count_ddp_collectives, cases):
         for during, after in results:
             assert during == 0, case
-            assert after > 0 or case["options"].get("static_graph"), case
+            assert after > 0, case
 
 
-def train_two_sites(method):
+def synchronize_a_part_of_a_ddp_model():
     default_group()
-    sites = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])]
-    across = [dist.new_group(ranks) for ranks in ([0, 2], [1, 3])]
-    ddp = DistributedDataParallel(make_model(), process_group=sites[rank() // 2])
-    optimizer = tacit.torch.Optimizer(make_optimizer(ddp), ddp, method, process_group=across[rank() % 2])
-    train(ddp, optimizer, 12)
-    result = values_of(ddp)
-    optimizer.end()
-    return result
+    ddp = DistributedDataParallel(make_model())
+    with pytest.raises(tacit.ConfigError, match=r"no longer synchronizes 2\.weight"):
+        Run("parallel", ddp.module[0])
 
 
-def test_ddp_over_another_group_keeps_working():
-    for case, results in for_each(train_two_sites, [{"method": "local"}, {"method": "parallel"}], ranks=4):
-        assert all(result == results[0] for result in results), case
+def test_a_site_must_cover_all_of_a_ddp_model():
+    on_ranks(synchronize_a_part_of_a_ddp_model)
 
 
-def wrap_parts_of_a_ddp_model(parts):
-    """Return the clipped gradient norms with one wrapped optimizer per part, or the error."""
-    default_group()
-    ddp = DistributedDataParallel(model := make_model())
-    optimizers = [tacit.torch.Optimizer(make_optimizer(model[k]), model[k], "parallel") for k in parts] or [make_optimizer(model)]
-    norms = []
-    try:
-        for step in range(3):
-            model.zero_grad()
-            loss_of(ddp, step).backward()
-            norms.append(float(torch.nn.utils.clip_grad_norm_(model.parameters(), 0.3)))
-            for optimizer in optimizers:
-                optimizer.step()
-    except tacit.Error as error:
-        return str(error)
-    finally:
-        for k in parts:
-            tacit.torch.end(model[k])
-    return norms
+LATE_IMPORT_SCRIPT = """
+import torch
+torch.distributed.init_process_group("gloo")
+ddp = torch.nn.parallel.DistributedDataParallel(model := torch.nn.Linear(2, 2))
+import tacit.torch
+with tacit.torch.Site(model, torch.optim.SGD(model.parameters(), 0.1), "local", batch_size=1, backend="tcp"):
+    ddp(torch.ones(2))
+"""
 
 
-def test_wrappers_must_cover_all_of_a_ddp_model():
-    (_, plain), (_, both), (_, one) = for_each(wrap_parts_of_a_ddp_model, [{"parts": parts} for parts in ([], [0, 2], [0])])
-    assert both[0] == both[1] == pytest.approx(plain[0], rel=1e-5)
-    assert all("2.weight is trainable" in message for message in one)
+@pytest.mark.full
+def test_a_ddp_wrapper_that_the_site_cannot_know_is_an_error(tmp_path):
+    assert "ConfigError" in launch(tmp_path, LATE_IMPORT_SCRIPT).stderr
 
 
 def clip(variant):
-    """Accumulate two batches, one of them an outlier in one step, and clip. Return the model, gradient norms and warnings."""
+    """Accumulate two batches and clip. Return the model."""
+    def checkpointed(x):
+        for layer in model:
+            x = checkpoint(layer, x.requires_grad_(), use_reentrant=True)
+        return x
+
     default_group()
     model = make_model()
-    forward = DistributedDataParallel(model) if "ddp" in variant else model
-    optimizer = make_optimizer(model) if variant == "ddp" else tacit.torch.Optimizer(make_optimizer(model), model, "parallel")
-    no_sync = forward.no_sync if "ddp" in variant else contextlib.nullcontext if variant == "always" else optimizer.no_sync
-    if variant == "checkpointed":
-        def forward(x):
-            for layer in model:
-                x = checkpoint(layer, x.requires_grad_(), use_reentrant=True)
-            return x
-    norms = []
-    with recorded_warnings() as messages:
+    optimizer = make_optimizer(model)
+    forward = DistributedDataParallel(model) if "ddp" in variant else checkpointed
+    with contextlib.nullcontext() if variant == "ddp" else make_site(model, optimizer, "parallel", max_norm=0.3):
         for step in range(12):
             optimizer.zero_grad()
-            with no_sync():
-                loss_of(forward, 2 * step).backward()
-            (loss_of(forward, 2 * step + 1) * (1e4 if (step, rank()) == (9, 1) else 1)).backward()
-            norms.append(float(torch.nn.utils.clip_grad_norm_(model.parameters(), 0.3)))
+            for part in range(2):
+                loss_of(forward, 2 * step + part).backward()
+            if variant == "ddp":
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 0.3)
             optimizer.step()
-    if variant != "ddp":
-        optimizer.end()
-    return values_of(model), norms, messages
+    return values_of(model)
 
 
 def test_clipping_under_parallel_matches_ddp():
-    variants = ["ddp", "tacit with ddp", "no_sync", "always", "checkpointed"]
-    (_, expected), *others = for_each(clip, [{"variant": variant} for variant in variants])
+    (_, expected), *others = for_each(clip, [{"variant": variant} for variant in ("ddp", "tacit with ddp", "checkpointed")])
     for case, results in others:
-        for model, norms, _ in results:
-            assert model == pytest.approx(expected[0][0], abs=1e-5), case
-            assert norms == pytest.approx(expected[0][1], rel=1e-4), case
-        assert ["no_sync" in message for message in results[0][2]] == [True] * (case["variant"] == "always"), case
+        assert results[0] == results[1] == pytest.approx(expected[0], abs=1e-5), case
 
 
 def run_unequal_backward_passes():
-    model = make_model()
-    optimizer = tacit.torch.Optimizer(make_optimizer(model), model, "parallel")
-    try:
+    run = Run("parallel")
+    with run.site:
         for _ in range(1 + rank()):
-            loss_of(model, 0).backward()
-        optimizer.step()
-    except tacit.Error as error:
-        optimizer.session.close()
-        return str(error)
+            loss_of(run.model, 0).backward()
+        run.optimizer.step()
+        return values_of(run.model)
 
 
-def test_unequal_numbers_of_backward_passes_are_an_error():
-    assert all("no_sync()" in message for message in on_ranks(run_unequal_backward_passes))
+def test_ranks_may_have_unequal_numbers_of_backward_passes():
+    first, second = on_ranks(run_unequal_backward_passes)
+    assert first == second
+
+
+def use_a_backend_that_lacks_the_other_ranks():
+    ddp = DistributedDataParallel(make_model(), process_group=default_group())
+    with mock.patch.dict(os.environ, clear=True), pytest.raises(tacit.ConfigError, match="the backend has 1 ranks"):
+        Run("local", ddp)
+
+
+def test_ddp_is_not_turned_off_for_a_backend_that_lacks_its_ranks():
+    on_ranks(use_a_backend_that_lacks_the_other_ranks)
 
 
 # 16-bit weights
@@ -187,44 +164,36 @@ class StochasticSGD(torch.optim.SGD):
             p.copy_(((bits + torch.randint_like(bits, 1 << 16)) & -(1 << 16)).view(torch.float32))
 
 
-def fraction_of_small_updates_kept(method, over_group=False):
+def fraction_of_small_updates_kept(method, **settings):
     torch.manual_seed(rank())
     model = torch.nn.Linear(64, 64, bias=False).bfloat16()
     torch.nn.init.normal_(model.weight, std=0.02)
-    optimizer = tacit.torch.Optimizer(StochasticSGD(model.parameters(), 1e-5), model, method,
-                                      process_group=default_group() if over_group else None)
+    site = make_site(model, optimizer := StochasticSGD(model.parameters(), 1e-5), method, **settings)
     before = model.weight.detach().float()
     for _ in range(240):
         model.weight.grad = torch.full_like(model.weight, 0.25)
         optimizer.step()
-    optimizer.end()
+    site.end()
     return float((before - model.weight.detach()).mean()) / (240 * 1e-5 * 0.25)
 
 
 def test_bf16_weights_keep_small_updates():
     sparse = 'schedule = "every(6)"\nglobal_codec = "sparse(density=0.2, error_decay=1)"\ndelay = 6\ndelay_correction = "lookahead"'
     cases = [{"method": method} for method in ("local", "delayed-local", "gossip", sparse)]
-    cases.append({"method": "local", "over_group": True})
+    cases.append({"method": "local", "backend": "torch"})
     for case, results in for_each(fraction_of_small_updates_kept, cases, ranks=4):
         assert results[0] == pytest.approx(1, abs=0.05), case
 
 
 def resume_bf16(stop):
-    def start():
+    def start(checkpoint=None):
         model = make_model().bfloat16()
         model.register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
-        return model, tacit.torch.Optimizer(make_optimizer(model), model, "local")
+        return Run("local", model, checkpoint=checkpoint)
 
-    model, optimizer = start()
-    train(model, optimizer, stop)
-    state = copy.deepcopy(optimizer.state_dict())
-    train(model, optimizer, 20, stop)
-    optimizer.end()
-    resumed, optimizer = start()
-    optimizer.load_state_dict(state)
-    train(resumed, optimizer, 20, stop)
-    optimizer.end()
-    return values_of(model), values_of(resumed)
+    run = start().train(stop)
+    checkpoint = run.checkpoint()
+    return run.train(20).end(), start(checkpoint).train(20).end()
 
 
 def test_bf16_weights_resume_bitwise():
@@ -235,17 +204,14 @@ def test_bf16_weights_resume_bitwise():
 # Corrupt ranks
 
 
-def corrupt_last_rank(method, factor, at=40, over_group=False, **settings):
+def corrupt_last_rank(method, factor, at=40, **settings):
     """Return the final loss, the final model and the warnings."""
     model = make_model()
     with recorded_warnings() as messages:
-        optimizer = wrap(torch.optim.AdamW(model.parameters(), 0.02), model, method,
-                         process_group=default_group() if over_group else None, **settings)
-        for step in range(100):
-            if step == at and rank() == optimizer.session.size - 1:
-                model[2].weight.data.mul_(float(factor))
-            train(model, optimizer, 1, step)
-        optimizer.end()
+        run = Run(method, model, torch.optim.AdamW(model.parameters(), 0.02), **settings).train(at)
+        if rank() == run.site.session.size - 1:
+            model[2].weight.data.mul_(float(factor))
+        run.train(100 - at).end()
     return loss_of(model, 10_000, rank_of_data=0, size=500).item(), values_of(model), messages
 
 
@@ -253,7 +219,7 @@ def corrupt_last_rank(method, factor, at=40, over_group=False, **settings):
 def test_a_corrupt_rank_is_named_and_restored(ranks):
     methods = [{"method": method} for method in ("local", "delayed-local", "gossip", "sgp-push", "auto", "parallel", "topk")]
     methods += [{"method": "streaming-diloco", "schedule": "every(20)"}, {"method": "local", "optimizer_state": "average"},
-                {"method": "local", "over_group": True}, {"method": "local", "at": 2}]
+                {"method": "local", "backend": "torch"}, {"method": "local", "at": 2}]
     cases = [{**method, "factor": factor} for method in methods for factor in ("1e6", "nan")]
     for case, results in for_each(corrupt_last_rank, cases, ranks):
         for loss, model, _ in results:
@@ -270,14 +236,14 @@ def train_on_skewed_data(method, init, jump_at):
     model.weight.data.mul_(init)
     target = 100 * torch.randn(8)
     with recorded_warnings() as messages:
-        optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0), model, method)
+        site = make_site(model, optimizer := torch.optim.SGD(model.parameters(), 0), method)
         for step in range(120):
             optimizer.param_groups[0]["lr"] = 0 if step < 3 else 1e-5 if step < jump_at else 0.02
             x = torch.randn(16, 8) * 0.3 ** rank()
             optimizer.zero_grad()
             (model(x).squeeze() - x @ target).square().mean().backward()
             optimizer.step()
-        optimizer.end()
+        site.end()
     return [message for message in messages if "rank" in message]
 
 
@@ -291,12 +257,10 @@ def test_healthy_non_iid_runs_are_not_rejected():
 def train_with_one_nan_gradient(method):
     model = make_model()
     with recorded_warnings() as messages:
-        optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model.parameters(), 0.02), model, method)
-        model[0].weight.register_hook(lambda gradient: gradient * math.nan if (rank(), step) == (1, 30) else gradient)
-        for step in range(60):
-            loss = train(model, optimizer, 1, step)
-        optimizer.end()
-    return loss, messages
+        run = Run(method, model, torch.optim.AdamW(model.parameters(), 0.02))
+        model[0].weight.register_hook(lambda gradient: gradient * math.nan if (rank(), run.site.step) == (1, 30) else gradient)
+        run.train(60).end()
+    return run.loss.item(), messages
 
 
 def test_a_nan_gradient_is_skipped():
@@ -306,67 +270,29 @@ def test_a_nan_gradient_is_skipped():
         assert [message[:31] for message in results[1][1]] == ["rank 1 had a non-finite or outl"], case
 
 
-# Changes to the model after wrapping
+# Changes to the model during training
 
 
-def load_weights(method, when, ranks=(0, 1), **settings):
-    """Load other weights before or after wrapping, or in the middle of training. Return the final model."""
-    weights = make_model(seed=5).state_dict()
-    model = make_model()
-    if when == "before":
-        model.load_state_dict(weights)
-    optimizer = wrap(make_optimizer(model, "plain"), model, method, **settings)
-    if when == "later":
-        train(model, optimizer, 4)
-    if when != "before" and rank() in ranks:
-        model.load_state_dict(weights)
-    train(model, optimizer, 20)
-    optimizer.end()
-    return values_of(model)
-
-
-def test_weights_loaded_after_wrapping_are_not_an_update():
-    for method in ({"method": "diloco", "schedule": "every(4)", "outer": "nesterov(momentum=0)"}, {"method": "parallel"},
-                   {"method": "delayed-local", "schedule": "every(4)", "delay": 2}):
-        cases = [{**method, "when": when} for when in ("before", "after", "later")] + [{**method, "when": "after", "ranks": [1]}]
-        (_, expected), *others = for_each(load_weights, cases)
-        for case, results in others:
-            # A rank that has not loaded computes its first gradient with its old weights.
-            assert results[0] == results[1] == pytest.approx(expected[0], abs=0.05 if "ranks" in case else 0), case
-
-
-def load_rank_0s_checkpoint():
-    model = make_model()
-    optimizer = tacit.torch.Optimizer(make_optimizer(model), model, tacit.DiLoCo(period=4))
-    train(model, optimizer, 6)
-    saved = [copy.deepcopy(model.state_dict())]
-    dist.broadcast_object_list(saved, 0, default_group())
-    model.load_state_dict(saved[0])  # changes nothing on rank 0
-    loaded = values_of(model)
-    optimizer.end()
-    return loaded, values_of(model)
-
-
-def test_a_checkpoint_loaded_before_end_is_the_final_model():
-    assert all(loaded == final for loaded, final in on_ranks(load_rank_0s_checkpoint))
+@pytest.mark.parametrize("backend", [None, "tcp"])
+def test_weights_cannot_be_loaded_as_an_update(model, backend):
+    other = make_model(seed=5)
+    with Run("diloco", model, backend=backend, port=free_port()).site, pytest.raises(tacit.ConfigError, match="before creating"):
+        model.load_state_dict(other.state_dict())
+    assert values_of(model) == values_of(make_model())
+    model.load_state_dict(other.state_dict())
 
 
 def swap_weights_for_evaluation(swaps):
-    model = make_model()
-    optimizer = tacit.torch.Optimizer(make_optimizer(model), model, tacit.DiLoCo(period=4))
-    train(model, optimizer, 6)
+    run = Run(tacit.DiLoCo(period=4)).train(6)
     if swaps and rank() == 0:
-        own = copy.deepcopy(model.state_dict())
-        model.load_state_dict(make_model(seed=5).state_dict())
-        model.load_state_dict(own)
-        assert b"tacit" not in pickle.dumps(model)
-        copy.deepcopy(model).load_state_dict(own)
-    with tacit.torch.averaged(model):
+        assert b"tacit" not in pickle.dumps(run.model)
+        for clone in (copy.deepcopy(run.model), pickle.loads(pickle.dumps(run.model))):
+            clone.load_state_dict(run.model.state_dict())
+            loss_of(clone, 0)
+    with run.site.shared_model():
         if swaps and rank() == 0:
-            model.load_state_dict(make_model(seed=5).state_dict())
-    train(model, optimizer, 6, 6)
-    optimizer.end()
-    return values_of(model)
+            run.model.load_state_dict(make_model(seed=5).state_dict())
+    return run.train(6).end()
 
 
 def test_weights_may_be_swapped_and_copied_on_one_rank():
@@ -374,33 +300,26 @@ def test_weights_may_be_swapped_and_copied_on_one_rank():
     assert swapped == plain
 
 
-def freeze_after_wrapping(method):
+def freeze_during_training(method):
     if method == "auto":  # a compressed round would still apply earlier updates after the freeze
         method = tacit.Recipe("auto", schedule="auto(wait_fraction=1)")
-    model = make_model()
-    optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model[0].parameters(), 0.01, weight_decay=0.1), model, method)
-    optimizer.add_param_group({"params": model[2].parameters()})
-    train(model, optimizer, 3)
-    model[0].requires_grad_(False)
-    frozen, head = values_of(model[0]), values_of(model[2])
-    train(model, optimizer, 3, 3)
-    result = values_of(model[0]) == frozen, values_of(model[2]) != head
-    optimizer.end()
-    return result
+    run = Run(method, model := make_model(), torch.optim.AdamW(model[0].parameters(), 0.01, weight_decay=0.1))
+    run.optimizer.add_param_group({"params": model[2].parameters()})
+    with run.train(3).site:
+        frozen, head = values_of(model[0].requires_grad_(False)), values_of(model[2])
+        run.train(3)
+        return values_of(model[0]) == frozen, values_of(model[2]) != head
 
 
 def test_frozen_layers_stay_and_groups_from_generators_train():
-    for case, results in for_each(freeze_after_wrapping, [{"method": method} for method in ("parallel", "topk", "auto")]):
+    for case, results in for_each(freeze_during_training, [{"method": method} for method in ("parallel", "topk", "auto")]):
         assert results == ([True, True], [True, True]), case
 
 
 def train_a_parameter_outside_the_model():
     model, scale = make_model(), torch.nn.Parameter(torch.ones(()))
-    optimizer = tacit.torch.Optimizer(torch.optim.SGD([*model.parameters(), scale], 0.1), model, "parallel")
-    train(lambda x: scale * model(x), optimizer, 5)
-    result = scale.item()
-    optimizer.end()
-    return result
+    with Run("parallel", model, torch.optim.SGD([*model.parameters(), scale], 0.1)).train(5, lambda x: scale * model(x)).site:
+        return scale.item()
 
 
 def test_parameters_outside_the_model_are_synchronized():
@@ -411,28 +330,45 @@ def test_parameters_outside_the_model_are_synchronized():
 # The end of training
 
 
-def final_state(method, slow=False, **settings):
-    model = make_model(norm=True)
-    model.register_buffer("count", torch.tensor(2**40 + rank()))
-    optimizer = wrap(make_optimizer(model, "adam"), model, method, **settings)
-    for step in range(4 + 3 * rank()):
+def final_state(method, slow=False):
+    run = Run(method, model := make_model(norm=True), "adam")
+    for _ in range(4 + 3 * rank()):
         time.sleep(0.02 * slow)
-        train(model, optimizer, 1, step)
-    last = values_of(model)
-    optimizer.end()
+        run.train(1)
+    is_last = values_of(model) == run.end()
     if rank() == 0:
-        with tacit.torch.averaged(model):
-            optimizer.state_dict()
-    return {name: value.tolist() for name, value in model.state_dict().items()}, values_of(model) == last
+        run.checkpoint()
+    return {name: value.tolist() for name, value in model.state_dict().items() if value.is_floating_point()}, is_last
 
 
 def test_all_ranks_hold_the_same_model_after_end():
     cases = [{"method": method} for method in ("parallel", "local", "gossip", "delayed-local", "a2sgd")]
     for case, results in for_each(final_state, [*cases, {"method": "auto", "slow": True}], ranks=3):
         assert all(state == results[0][0] for state, _ in results), case
-        assert results[0][0]["count"] == 2**40
         if case["method"] == "parallel":
             assert results[2][1], "the rank with the most data has the final model"
+
+
+def count_open_files():
+    counts = []
+    for _ in range(6):
+        Run("local", backend="torch").train(1).end()
+        gc.collect()
+        counts.append(len(os.listdir("/proc/self/fd")))
+    return counts
+
+
+def test_a_sweep_does_not_accumulate_connections():
+    assert all(counts[-1] <= counts[1] + 2 for counts in on_ranks(count_open_files))
+
+
+def start_with_an_unwritable_directory():
+    with pytest.raises(tacit.Error, match="rank 0" if rank() else "/dev/null"):
+        Run("parallel", backend="torch", output_dir="/dev/null/run").train(1)
+
+
+def test_a_rank_that_cannot_start_fails_the_others():
+    on_ranks(start_with_an_unwritable_directory, timeout=60)
 
 
 EXITING_SCRIPT = """
@@ -476,28 +412,39 @@ def test_ranks_that_finish_together_need_no_end(tmp_path):
 # Checkpoints
 
 
+def resume_with_statistics():
+    run = Run(method := tacit.LocalSGD(period=100), make_model(norm=True)).train(5)
+    own, saved = copy.deepcopy(run.model.state_dict()), [run.checkpoint()]
+    with pytest.raises(tacit.ConfigError, match="all ranks must call"), run.site.shared_model(only_rank_0=True):
+        pass
+    run.end()
+    for expected in (own, saved[0]["model"]):
+        with Run(method, model := make_model(norm=True), checkpoint=saved[0]).site:
+            torch.testing.assert_close(model.state_dict(), expected, rtol=0, atol=0)
+        dist.broadcast_object_list(saved, 0, default_group())
+
+
+def test_ranks_resume_with_their_own_models_or_from_rank_0s_checkpoint_with_the_shared_one():
+    on_ranks(resume_with_statistics)
+
+
 def load_truncated_state(truncated_on):
-    model = make_model()
-    optimizer = tacit.torch.Optimizer(make_optimizer(model), model, tacit.DiLoCo(period=4))
-    train(model, optimizer, 2)
-    state = copy.deepcopy(optimizer.state_dict())
-    train(model, optimizer, 3, 2)
+    run, path, message = Run(tacit.DiLoCo(period=4)).train(2), pathlib.Path(f"state-{rank()}"), None
+    run.site.session.save(path)
+    run.train(3)
     if rank() in truncated_on:
-        state["tacit"]["metadata"] = state["tacit"]["metadata"][:-100]
-    message = None
+        path.write_bytes(path.read_bytes()[:-100])
     try:
         if truncated_on:
-            optimizer.load_state_dict(state)
+            run.site.session.load(path)
     except tacit.Error as error:
         message = str(error)
-    train(model, optimizer, 5, 5)
-    optimizer.end()
-    return message, values_of(model)
+    return message, run.train(5).end()
 
 
 def test_a_truncated_state_is_an_error_and_changes_nothing():
     (_, plain), (_, both), (_, one) = for_each(load_truncated_state, [{"truncated_on": ranks} for ranks in ([], [0, 1], [1])])
-    assert [message for message, _ in both] == ["the saved state is truncated or corrupt"] * 2
+    assert all("is truncated or corrupt" in message for message, _ in both)
     assert "rank 1 could not read" in one[0][0] and "truncated" in one[1][0]
     assert all(model == plain[0][1] for _, model in both + one)
 
@@ -505,12 +452,11 @@ def test_a_truncated_state_is_an_error_and_changes_nothing():
 def round_trip_a_large_state():
     model = torch.nn.Linear(1 << 15, (1 << 15) + 64, bias=False, device="meta").to_empty(device="cpu")
     model.weight.data.copy_(torch.arange(len(model.weight)).unsqueeze(1))
-    optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 0.1), model, "local", guard=False)
-    state = optimizer.state_dict()
-    model.weight.data.zero_()
-    optimizer.load_state_dict(state)
-    optimizer.session.close()
-    return state["tacit"]["parameters"].nbytes, all(bool((row == k).all()) for k, row in enumerate(model.weight.data))
+    with contextlib.closing(Run("local", model, guard=False).site) as site:
+        state = _binder.save_state(site.session)
+        model.weight.data.zero_()
+        _binder.load_state(site.session, state)
+    return state.nbytes, all(bool((row == k).all()) for k, row in enumerate(model.weight.data))
 
 
 @pytest.mark.full
@@ -526,7 +472,8 @@ torch.set_num_threads(1)
 rank, resumes = int(os.environ["RANK"]), sys.argv[1] == "resume"
 torch.manual_seed(resumes)
 model = transformers.GPT2LMHeadModel(transformers.GPT2Config())
-optimizer = tacit.torch.Optimizer(torch.optim.SGD(model.parameters(), 1e-3), model, "auto")
+optimizer, state = torch.optim.SGD(model.parameters(), 1e-3), torch.load(f"{rank}.pt") if resumes else None
+site = tacit.torch.Site(model, optimizer, batch_size=1, backend="tcp", state=state)
 
 def step(number):
     torch.manual_seed(2 * number + rank)
@@ -535,14 +482,14 @@ def step(number):
     model(tokens, labels=tokens).loss.backward()
     optimizer.step()
 
-if resumes:
-    optimizer.load_state_dict(torch.load(f"{rank}.pt"))
-else:
+if not resumes:
     for number in range(2):
         step(number)
-    torch.save(optimizer.state_dict(), f"{rank}.pt")
+    with site.shared_model():
+        torch.save(site.state_dict(), f"{rank}.pt")
 step(2)
 print("model", sum(sum(checksum(p)) for p in model.parameters()))
+site.end()
 """
 
 
@@ -570,58 +517,66 @@ def model(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("method", ["parallel", "local"])
 def test_a_nan_in_a_layer_outside_the_optimizer_skips_one_step_only(model, method):
-    with recorded_warnings(), tacit.torch.Optimizer(make_optimizer(model[2]), model, method) as optimizer:
-        train(lambda x: model(x) * math.nan, optimizer, 1)
-        before = values_of(model[2])
-        train(model, optimizer, 1)
-        assert values_of(model[2]) != before
+    run = Run(method, model, make_optimizer(model[2])).train(1, lambda x: model(x) * math.nan)
+    assert values_of(make_model()) == values_of(model) != run.train(1).end()
 
 
-def test_adapters_added_after_wrapping_are_an_error(model):
-    with tacit.torch.Optimizer(make_optimizer(model), model, "local") as optimizer:
-        model.requires_grad_(False).append(torch.nn.Linear(3, 3))
-        with pytest.raises(tacit.ConfigError, match=r"3\.weight was added.*trainer\.create_optimizer"):
-            train(model, optimizer, 1)
+def test_adapters_added_during_training_are_an_error(model):
+    run = Run("local", model)
+    model.requires_grad_(False).append(torch.nn.Linear(3, 3))
+    with pytest.raises(tacit.ConfigError, match=r"3\.weight was added"):
+        run.train(1)
 
 
-def test_stepping_the_inner_optimizer_is_an_error(model):
-    inner = make_optimizer(model)
-    with tacit.torch.Optimizer(inner, model, "local"), pytest.raises(tacit.Error, match="Step the wrapper"):
-        train(model, inner, 2)
-    train(model, inner, 2)
+def test_lasting_nans_are_an_error(model):
+    with pytest.raises(tacit.Error, match="last 100 gradients"):
+        Run("local", model).train(100, lambda x: model(x) * math.nan)
 
 
-def test_a_scheduler_may_be_on_the_inner_optimizer(model):
-    with recorded_warnings() as messages, tacit.torch.Optimizer(inner := make_optimizer(model), model, "local") as optimizer:
-        scheduler = torch.optim.lr_scheduler.StepLR(inner, 1)
-        train(model, optimizer, 1)
-        scheduler.step()
-    assert messages == []
+def test_gradients_must_not_change_between_the_optimizers_that_average_them(model):
+    first, second = make_optimizer(model[0]), make_optimizer(model[2])
+    with contextlib.closing(make_site(model, [first, second], "parallel")):
+        loss_of(model, 0).backward()
+        for optimizer in (first, second, first):
+            optimizer.step()
+        model.zero_grad()
+        loss_of(model, 1).backward()
+        with pytest.raises(tacit.ConfigError, match="have changed since"):
+            second.step()
+
+
+@pytest.mark.parametrize("backend", [None, "tcp"])
+def test_a_step_that_calls_that_of_its_base_class_counts_once(model, backend):
+    class Derived(type(make_optimizer(model))):
+        def step(self):
+            super().step()
+
+    with Run("local", model, Derived(model.parameters(), 0.1), backend=backend, port=free_port()).train(3).site as site:
+        assert site.step == 3
 
 
 def test_a_buffer_that_changes_warns(model):
     model.register_buffer("codebook", torch.zeros(3))
-    with tacit.torch.Optimizer(make_optimizer(model), model, "parallel") as optimizer, recorded_warnings() as messages:
-        train(lambda x: model(x) + model.codebook.add_(0.1), optimizer, 17)
-    assert any("codebook" in message for message in messages)
+    with recorded_warnings() as messages:
+        Run("parallel", model).train(2, lambda x: model(x) + model.codebook.add_(0.1)).end()
+    assert any("buffers have changed" in message for message in messages)
 
 
-def test_two_wrappers_must_not_share_parameters(model):
-    with tacit.torch.Optimizer(make_optimizer(model[0]), model, "local"), pytest.raises(tacit.ConfigError, match="submodule"):
-        tacit.torch.Optimizer(make_optimizer(model[2]), model, "local")
+def test_two_sites_must_not_share_parameters(model):
+    with Run("local", model, make_optimizer(model[0])).site, pytest.raises(tacit.ConfigError, match="all optimizers to one site"):
+        Run("local", model, make_optimizer(model[2]))
 
 
 def test_swapped_and_missing_arguments_show_the_usage(model):
-    for arguments in (model, make_optimizer(model)), (make_optimizer(model), "auto"):
-        with pytest.raises(TypeError, match=r"Optimizer\(optimizer, model"):
-            tacit.torch.Optimizer(*arguments)
+    for arguments in (make_optimizer(model), model), (model, "auto"):
+        with pytest.raises(TypeError, match=r"Site\(model, optimizer"):
+            tacit.torch.Site(*arguments, batch_size=1)
 
 
 def test_settings_accept_none_paths_and_a_timeout(model):
     method = pathlib.Path("custom.toml")
     method.write_text('schedule = "every(2)"')
-    with tacit.torch.Optimizer(make_optimizer(model), model, method, output_dir=None, timeout_s=12.5) as optimizer:
-        train(model, optimizer, 2)
+    Run(method, output_dir=None, timeout_s=12.5).train(2).end()
     assert list(pathlib.Path().iterdir()) == [method]
 
 
@@ -632,9 +587,8 @@ def test_momentum_of_matrix_only_optimizers_can_be_averaged(model):
             super().step()
 
     inner = MatrixOnly([model[0].weight, model[2].weight], 0.1, momentum=0.9)
-    with tacit.torch.Optimizer(inner, model, tacit.Recipe("local", optimizer_state="average")) as optimizer:
-        train(model, optimizer, 7)
-        assert optimizer._state_names == ["momentum_buffer"]
+    with Run("local", model, inner, optimizer_state="average").train(7).site as site:
+        assert site._driver._state_names == ["momentum_buffer"]
 
 
 def test_rebinding_an_array_instead_of_updating_it_warns():

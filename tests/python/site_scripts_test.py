@@ -11,6 +11,7 @@ import job
 import tacit.torch
 from master_weights import MasterSGD
 from sites import free_port
+from training import make_site
 
 
 def lone_site(model, optimizer, *method, **options):
@@ -53,12 +54,12 @@ def test_bad_batches_spoil_no_running_statistics(cluster, method, skips):
 
 def train_ranks_on_a_bad_batch():
     model = normalized_model()
-    optimizer = tacit.torch.Optimizer(torch.optim.AdamW(model.parameters()), model, tacit.LocalSGD(period=4))
+    site = make_site(model, optimizer := torch.optim.AdamW(model.parameters()), tacit.LocalSGD(period=4))
     for step in range(12):
         optimizer.zero_grad()
-        model(torch.randn(4, 8) * (torch.nan if step == 2 + 3 * optimizer.session.rank else 1)).square().mean().backward()
+        model(torch.randn(4, 8) * (torch.nan if step == 2 + 3 * site.rank else 1)).square().mean().backward()
         optimizer.step()
-    optimizer.end()
+    site.end()
     return values_of(model)
 
 

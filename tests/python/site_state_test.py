@@ -1,8 +1,11 @@
 """Tests that the divided state of `auto` keeps each update, whatever the scripts do between rounds."""
 
+import contextlib
 import os
 import pathlib
+import threading
 import time
+from unittest import mock
 
 import pytest
 import torch
@@ -42,11 +45,11 @@ def take_turns(directory, index, dtype, max_missed_rounds, **options):
                 for _ in range(20):
                     time.sleep(0.02)
                     optimizer.step()
-            if site._thread is None:
+            if site._driver._thread is None:
                 continue
             for _ in range(6):  # lets the last round of this turn complete
-                offered_s = site._thread._offered_s
-                wait_until(lambda offered_s=offered_s: site._thread._offered_s > offered_s, 60)
+                offered_s = site._driver._thread._offered_s
+                wait_until(lambda offered_s=offered_s: site._driver._thread._offered_s > offered_s, 60)
             (root / f"turn-{turn}").touch()
         wait_until((root / "turn-3").exists, 60)
     return [[float(bound) for bound in model[0].detach()[offset:][CHANGED].aminmax()] for offset in range(3)]
@@ -94,3 +97,41 @@ def visit_shared_model(directory, **options):
 def test_ranks_divide_their_own_model_while_they_hold_the_shared_one(cluster):
     site = cluster.add("a", 2, program="site_state_test.visit_shared_model")
     assert site.result() == [[True] * 8, [True] * 4], cluster.describe()
+
+
+def record_streams(directory, **options):
+    """Return the stream of each access to the state, and of each wait. The state only claims to be on a GPU."""
+    class Gpu(str):
+        type = "cuda"
+
+    @contextlib.contextmanager
+    def use_stream(stream):
+        with mock.patch.object(current, "stream", stream, create=True):
+            yield
+
+    def record(kind):
+        events.append((kind, getattr(current, "stream", "script"), threading.current_thread() is threading.main_thread()))
+
+    events, current, part = [], threading.local(), _sharded.ShardedState._part
+    _sharded.ShardedState._device = property(lambda _: Gpu("cpu"), lambda *_: None)
+    _sharded.ShardedState._part = lambda *arguments: record("access") or part(*arguments)
+    torch.cuda.Stream, torch.cuda.stream = lambda _: "background", use_stream
+    torch.cuda.current_stream = lambda _: mock.Mock(synchronize=lambda: record("wait"))
+    model, optimizer = make_model()
+    model[0].grad = torch.ones(SIZE)
+    with tacit.torch.Site(model, optimizer, EXACT, batch_size=1, lockstep=True, state_location="device", **options) as site:
+        for _ in range(6):
+            optimizer.step()
+            with site.shared_model():
+                pass
+    return events
+
+
+def test_a_pass_completes_before_another_stream_uses_the_state(cluster):
+    site = cluster.add("a", program="site_state_test.record_streams")
+    assert site.result(), cluster.describe()
+    events, pending = site.result()[0], set()
+    assert {(stream, on_main_thread) for _, stream, on_main_thread in events} == {("script", True), ("background", False)}
+    for kind, stream, _ in events:
+        pending = pending | {stream} if kind == "access" else pending - {stream}
+        assert len(pending) <= 1

@@ -91,8 +91,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         with site.shared_model():
             state = whole_state()
             if rank == 0:
-                log(steps=steps, loss=loss.item(), sites=sorted(site.sites), generation=site._thread.status["generation"],
-                    checksum=checksum(state), share=site._latest.share, **site.state_dict())
+                log(steps=steps, loss=loss.item(), sites=sorted(site.sites), generation=site._driver._thread.status["generation"],
+                    checksum=checksum(state), share=site._driver.progress.share, **site.state_dict())
             if rank == 0 and steps % save_every == 0:
                 torch.save({"model": state, "site": site.state_dict()}, directory / "checkpoint.tmp")
                 os.replace(directory / "checkpoint.tmp", directory / "checkpoint.pt")

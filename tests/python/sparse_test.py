@@ -17,18 +17,18 @@ torch.set_num_threads(1)  # the tests share the cores
 def test_device_rounds_equal_host_rounds(density, bits):
     with selftest.process_group(CPU):
         for size in (1, 7, 65_539):
-            assert selftest.matches_host(selftest.sparse(f"sparse(density={density}, bits={bits})"), size, CPU), size
+            assert selftest.matches_host(f"sparse(density={density}, bits={bits})", size, CPU), size
 
 
 def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
     monkeypatch.setattr("tacit.torch._device._sparse.decode", lambda *_: None)
     with selftest.process_group(CPU):
-        assert not selftest.matches_host(selftest.sparse("sparse"), 1000, CPU)
+        assert not selftest.matches_host("sparse", 1000, CPU)
 
 
 def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["selftest", "--device", "cpu", "--parameters", "1000"])
-    monkeypatch.setattr(selftest, "METHODS", {})
+    monkeypatch.setattr(selftest, "CODECS", {})
     assert selftest.main() == 0
     output = capsys.readouterr().out
     assert " ok" not in output and output.count("skipped: needs two ranks") == len(selftest.AVERAGES)
@@ -47,4 +47,4 @@ def test_the_self_test_passes_on_two_ranks():
     done = subprocess.run([os.environ["TACIT_PROGRAM"], "launch", "-n", "2", "--", sys.executable, "-m", "tacit.selftest",
                            "--parameters", "1e6"], capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count(" ok") == len(selftest.METHODS) + len(selftest.AVERAGES)
+    assert done.stdout.count(" ok") == len(selftest.CODECS) + len(selftest.AVERAGES)

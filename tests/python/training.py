@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import io
 import logging
 import os
 import warnings
@@ -11,6 +12,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
+from tacit.integrations.ddp import HookState, comm_hook
 
 STEPS = 40
 RECIPE_KEYS = {field.name for field in dataclasses.fields(tacit.Recipe)}
@@ -20,10 +22,10 @@ def rank():
     return int(os.environ.get("RANK", 0))
 
 
-def wrap(optimizer, model, method, **settings):
-    """Wrap an optimizer. `settings` may include recipe keys, because arguments reach the ranks as JSON."""
+def make_site(model, optimizer, method, **settings):
+    """Make this process a site of a backend. `settings` may include recipe keys, because arguments reach the ranks as JSON."""
     keys = {key: settings.pop(key) for key in RECIPE_KEYS & set(settings)}
-    return tacit.torch.Optimizer(optimizer, model, tacit.Recipe(method, **keys), **settings)
+    return tacit.torch.Site(model, optimizer, tacit.Recipe(method, **keys), **{"backend": "tcp", "batch_size": 8, **settings})
 
 
 @contextlib.contextmanager
@@ -73,32 +75,41 @@ def values_of(model):
     return [round(float(x), 9) for p in full for x in p.detach().flatten()]
 
 
+class Run:
+    """A model, an optimizer and their site, which resume from any `checkpoint`."""
+
+    def __init__(self, method, model=None, optimizer="sgd", checkpoint=None, **settings):
+        self.model = make_model() if model is None else model
+        self.optimizer = make_optimizer(self.model, optimizer) if isinstance(optimizer, str) else optimizer
+        if checkpoint:
+            self.model.load_state_dict(checkpoint["model"])
+            self.optimizer.load_state_dict(checkpoint["optimizer"])
+        self.site = make_site(self.model, self.optimizer, method, state=checkpoint and checkpoint["site"], **settings)
+
+    def train(self, steps, forward=None):
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            self.loss = loss_of(forward or self.model, self.site.step)
+            self.loss.backward()
+            self.site.report_loss(self.loss)
+            self.optimizer.step()
+        return self
+
+    def checkpoint(self):
+        with self.site.shared_model():
+            torch.save({name: getattr(self, name).state_dict() for name in ("model", "optimizer", "site")}, file := io.BytesIO())
+        return torch.load(io.BytesIO(file.getvalue()))
+
+    def end(self):
+        """Return the final parameters."""
+        self.site.end()
+        return values_of(self.model)
+
+
 def train_with_tacit(method="parallel", optimizer="sgd", seed=None, steps=STEPS, norm=False, **settings):
     """Return the final parameters. Without a seed, each rank starts from different ones, and rank 0's must win."""
     model = make_model(rank() + 1 if seed is None else seed, norm)
-    wrapper = wrap(make_optimizer(model, optimizer), model, method, **{"steps": STEPS, **settings})
-    for step in range(steps):
-        wrapper.zero_grad()
-        loss = loss_of(model, step)
-        loss.backward()
-        wrapper.step(loss=loss)
-    wrapper.end()
-    return values_of(model)
-
-
-def train_with_mix(method):
-    """Step the wrapped optimizer directly and call mix()."""
-    model = make_model(rank() + 1)
-    inner = make_optimizer(model)
-    wrapper = tacit.torch.Optimizer(inner, model, method, steps=STEPS)
-    for step in range(STEPS):
-        inner.zero_grad()
-        loss = loss_of(model, step)
-        loss.backward()
-        inner.step()
-        wrapper.mix(loss=loss)
-    wrapper.end()
-    return values_of(model)
+    return Run(method, model, optimizer, steps=max(steps, STEPS), **settings).train(steps).end()
 
 
 def default_group():
@@ -107,11 +118,6 @@ def default_group():
         os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
         dist.init_process_group("gloo")
     return dist.group.WORLD
-
-
-def on_device():
-    """Return the settings with which the CPU runs the code for accelerators, with the results of TCP."""
-    return {"process_group": default_group(), "state_location": "device", "deterministic": True}
 
 
 def compress(model, hook):
@@ -148,98 +154,61 @@ def train_with_ddp(optimizer="sgd", local_after=None, period=None, steps=STEPS, 
 
 
 def averages():
-    """Return the model before, inside and after `averaged`."""
-    model = make_model(norm=True)
-    wrapper = tacit.torch.Optimizer(make_optimizer(model), model, tacit.LocalSGD(period=100))
-    for step in range(5):
-        wrapper.zero_grad()
-        loss_of(model, step).backward()
-        wrapper.step()
+    """Return the model before, inside and after `shared_model`."""
+    run = Run(tacit.LocalSGD(period=100), model := make_model(norm=True)).train(5)
     before = values_of(model)
     local = [model[1].running_mean.tolist(), model[1].running_var.tolist()]
-    with tacit.torch.averaged(model):
+    with run.site.shared_model():
         average = values_of(model)
         statistics = [model[1].running_mean.tolist(), model[1].running_var.tolist()]
     after = values_of(model)
-    wrapper.end()
+    run.end()
     return {"before": before, "average": average, "after": after, "local": local, "statistics": statistics}
 
 
 def resume(method, stop=17, **settings):
-    """Return the final models of an uninterrupted run and of one that resumes from a state_dict."""
-    full = train_with_tacit(method, seed=1, steps=STEPS, **settings)
-    model = make_model()
-    wrapper = wrap(make_optimizer(model), model, method, **{"steps": STEPS, **settings})
-    for step in range(STEPS):
-        if step == stop:
-            weights, state = model.state_dict(), wrapper.state_dict()
-            weights = {name: value.clone() for name, value in weights.items()}
-            wrapper.end()
-            model = make_model(seed=7)
-            wrapper = wrap(make_optimizer(model), model, method, **{"steps": STEPS, **settings})
-            model.load_state_dict(weights)
-            wrapper.load_state_dict(state)
-        wrapper.zero_grad()
-        loss = loss_of(model, step)
-        loss.backward()
-        wrapper.step(loss=loss)
-    wrapper.end()
-    return [full, values_of(model)]
+    """Return the final models of an uninterrupted run and of one that resumes from a checkpoint."""
+    full = train_with_tacit(method, seed=1, **settings)
+    run = Run(method, steps=STEPS, **settings).train(stop)
+    checkpoint = run.checkpoint()
+    run.end()
+    return full, Run(method, make_model(seed=7), checkpoint=checkpoint, steps=STEPS, **settings).train(STEPS - stop).end()
 
 
 def moments(optimizer, policy, steps=11):
     """Return the optimizer's step count and moments after each step. Step 8 ends with an average."""
-    model = make_model()
-    wrapper = tacit.torch.Optimizer(make_optimizer(model, optimizer), model,
-                                    tacit.Recipe(tacit.LocalSGD(period=8), optimizer_state=policy))
-    history = []
-    for step in range(steps):
-        wrapper.zero_grad()
-        loss_of(model, step).backward()
-        wrapper.step()
-        state = wrapper.state[model[0].weight]
+    run, history = Run(tacit.LocalSGD(period=8), optimizer=optimizer, optimizer_state=policy), []
+    for _ in range(steps):
+        state = run.train(1).optimizer.state[run.model[0].weight]
         history.append([float(state.get("step", -1)), *(float(state[name].sum()) for name in state if name != "step")])
-    wrapper.end()
+    run.end()
     return history
 
 
 def use_optimizer_features():
-    """Use a scheduler, a closure, add_param_group and intercept_steps."""
-    model = make_model()
-    head = list(model[2].parameters())
-    inner = torch.optim.SGD(list(model[0].parameters()), lr=0.1)
-    wrapper = tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=4))
-    schedule = torch.optim.lr_scheduler.StepLR(wrapper, step_size=5, gamma=0.5)
-    wrapper.add_param_group({"params": head})
-
+    """Use a scheduler, a closure and add_param_group."""
     def closure():
-        wrapper.zero_grad()
+        optimizer.zero_grad()
         loss = loss_of(model, 0)
         loss.backward()
         return loss
 
-    losses = []
-    for _ in range(10):
-        losses.append(float(wrapper.step(closure)))
-        schedule.step()
-    wrapper.end()
-    lrs = [group["lr"] for group in inner.param_groups]
-    with tacit.torch.Optimizer(inner, model, tacit.LocalSGD(period=2)).intercept_steps():
-        torch.optim.lr_scheduler.StepLR(inner, step_size=5)
-        for step in range(4):
-            inner.zero_grad()
-            loss_of(model, step).backward()
-            inner.step()
-    return {"losses": losses, "lrs": lrs, "model": values_of(model)}
+    model, losses = make_model(), []
+    optimizer = torch.optim.SGD(model[0].parameters(), lr=0.1)
+    with make_site(model, optimizer, "gossip-aga", steps=10):
+        schedule = torch.optim.lr_scheduler.StepLR(optimizer, step_size=5, gamma=0.5)
+        optimizer.add_param_group({"params": model[2].parameters()})
+        for _ in range(10):
+            losses.append(optimizer.step(closure).item())
+            schedule.step()
+    return {"losses": losses, "lrs": [group["lr"] for group in optimizer.param_groups], "model": values_of(model)}
 
 
 def train_over_tcp_and_group(methods, steps=STEPS):
-    """Train with each method over TCP and over a process group, where the library cannot dereference buffers."""
     results = {}
     for method in methods:
         fixed = {"schedule": "every(2)"} if method == "auto" else {}  # independent of clocks
-        results[method] = [train_with_tacit(method, norm=True, steps=steps, **fixed, **kwargs)
-                           for kwargs in ({"backend": "tcp"}, on_device())]
+        results[method] = [train_with_tacit(method, norm=True, steps=steps, backend=name, **fixed) for name in ("tcp", "torch")]
     return results
 
 
@@ -251,8 +220,8 @@ def train_with_hook(method="parallel", steps=STEPS, buckets_mb=0.0005, stop=None
     default_group()
     model = DistributedDataParallel(make_model(), bucket_cap_mb=buckets_mb)
     inner = make_optimizer(model)
-    state = tacit.torch.HookState(model, tacit.Session(method) if tcp else method)
-    model.register_comm_hook(state, tacit.torch.comm_hook)
+    state = HookState(model, tacit.Session(method) if tcp else method)
+    model.register_comm_hook(state, comm_hook)
     for step in range(steps):
         if step == stop:
             saved, weights = state.state_dict(), model.module.state_dict()
@@ -262,9 +231,9 @@ def train_with_hook(method="parallel", steps=STEPS, buckets_mb=0.0005, stop=None
             inner, before = make_optimizer(resumed), inner
             inner.load_state_dict(before.state_dict())
             model = resumed
-            state = tacit.torch.HookState(model, method)
+            state = HookState(model, method)
             state.load_state_dict(saved)
-            model.register_comm_hook(state, tacit.torch.comm_hook)
+            model.register_comm_hook(state, comm_hook)
         inner.zero_grad()
         loss_of(model, step).backward()
         inner.step()
@@ -274,8 +243,9 @@ def train_with_hook(method="parallel", steps=STEPS, buckets_mb=0.0005, stop=None
 
 def hook_with_gossip():
     """Return the error for a method that the hook does not support."""
+    default_group()
     try:
-        tacit.torch.HookState(make_model(), "gossip")
+        HookState(make_model(), "gossip")
     except tacit.Error as error:
         return str(error)
     return "none"

@@ -1,4 +1,4 @@
-#include "session/checkpoint.h"
+#include "runner/checkpoint.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>

@@ -7,7 +7,7 @@
 
 #include "base/key.h"
 #include "paths.h"
-#include "program.h"
+#include "process.h"
 #include "seeds.h"
 
 namespace tacit::survival_test {

@@ -5,8 +5,8 @@
 #include <sstream>
 
 #include "harness.h"
-#include "launcher_process.h"
 #include "paths.h"
+#include "process.h"
 
 namespace tacit::guest_test {
 namespace {

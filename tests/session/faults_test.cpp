@@ -146,7 +146,7 @@ std::vector<std::string> warnings_of(const std::string& recipe, int nodes, int f
   bool done = flipped < 0;
   const auto flip = [&](int rank, Synchronizer& synchronizer) {
     if (done || rank != flipped || synchronizer.step() != 12) return;
-    const Vec x = host_ops().host(synchronizer.node().parameters());
+    const Vec x = synchronizer.node().parameters().span();
     x[3] = std::bit_cast<float>(std::bit_cast<std::uint32_t>(x[3]) ^ (1U << 20U));
     done = true;
   };

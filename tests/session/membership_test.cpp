@@ -11,13 +11,12 @@
 #include <thread>
 
 #include "harness.h"
-#include "job.h"
 #include "optimizers/optimizers.h"
 #include "paths.h"
-#include "program.h"
+#include "process.h"
 #include "report/prometheus.h"
+#include "runner/checkpoint.h"
 #include "seeds.h"
-#include "session/checkpoint.h"
 #include "session/json.h"
 #include "session/run_directory.h"
 #include "simulator/backends.h"

@@ -5,6 +5,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
+#include "runner/model_reader.h"
 #include "session/state_file.h"
 #include "temp_directory.h"
 

@@ -5,6 +5,7 @@
 #include <limits>
 
 #include "optimizers/optimizers.h"
+#include "runner/adjust.h"
 #include "runner/run.h"
 #include "simulator/backends.h"
 #include "tcp_ranks.h"

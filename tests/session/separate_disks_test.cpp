@@ -5,8 +5,7 @@
 #include <filesystem>
 
 #include "harness.h"
-#include "session/checkpoint.h"
-#include "session/external_loop.h"
+#include "runner/checkpoint.h"
 #include "tcp_ranks.h"
 
 namespace tacit::test::own_disks_test {
@@ -15,22 +14,6 @@ namespace {
 namespace fs = std::filesystem;
 
 constexpr const char* task = "quadratic(dim=20, noise=0.2)";
-
-// A one-parameter model for an external training loop.
-class ScalarModel final : public ModelStorage {
- public:
-  static Layout layout() {
-    Layout one;
-    one.add("x", 1, 1);
-    return one;
-  }
-  void connect(Engine& /*engine*/) override {}
-  void fetch(TensorList /*list*/, std::size_t /*first*/, Buffer to) override { host_ops().write(x_, to); }
-  void put(TensorList /*list*/, std::size_t /*first*/, Buffer from) override { host_ops().read(from, x_); }
-
- private:
-  std::vector<float> x_ = {1};
-};
 
 // Three processes, each with a private directory.
 class SeparateDisks : public testing::Test {
@@ -60,23 +43,6 @@ class SeparateDisks : public testing::Test {
     return ranks_.run([&](Backend& backend) {
       const auto common = common_checkpoint(backend, directory_of(backend.first_rank()));
       steps[static_cast<std::size_t>(backend.first_rank())] = common ? common->step : -1;
-    });
-  }
-
-  // Runs external loops of 25 batches each and stores each rank's final step.
-  Errors train_external_loops(std::vector<long>& steps) const {
-    steps.assign(static_cast<std::size_t>(ranks_.size()), 0);
-    return ranks_.run([&](Backend& backend) {
-      ScalarModel number;
-      const RunOptions options{
-          .steps = 0, .output_dir = directory_of(backend.first_rank()), .save_every = 10, .resume = "auto"};
-      const Recipe recipe = parse_recipe("schedule = \"every(5)\"");
-      const LoopSettings settings{"local", recipe, "tcp", options, ScalarModel::layout(), {}};
-      ExternalLoop loop(settings, backend, number);
-      for (int batch = 0; batch < 25; ++batch) {
-        if (loop.begin_step({0.1, 1})) loop.end_step();
-      }
-      steps[static_cast<std::size_t>(backend.first_rank())] = loop.end().last.step;
     });
   }
 
@@ -125,14 +91,6 @@ TEST_F(SeparateDisks, SkipsCheckpointThatOneRankCannotWrite) {
     EXPECT_FALSE(fs::exists(saved(rank, 20)));
     EXPECT_TRUE(fs::exists(saved(rank, 30) / "committed"));
   }
-}
-
-TEST_F(SeparateDisks, ExternalLoopsResumeFromCommonCheckpoint) {
-  std::vector<long> first, second;
-  ASSERT_THAT(train_external_loops(first), testing::Each(""));
-  ASSERT_TRUE(fs::remove(saved(1, 20) / "committed"));
-  ASSERT_THAT(train_external_loops(second), testing::Each(""));
-  EXPECT_EQ(second[0], first[0] + 10);
 }
 
 }  // namespace

@@ -8,9 +8,9 @@
 #include <sstream>
 
 #include "base/error.h"
+#include "runner/checkpoint.h"
 #include "runner/progress.h"
 #include "runner/run.h"
-#include "session/checkpoint.h"
 #include "session/run_directory.h"
 #include "temp_directory.h"
 

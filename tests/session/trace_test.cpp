@@ -11,7 +11,7 @@
 
 #include "base/error.h"
 #include "paths.h"
-#include "program.h"
+#include "process.h"
 #include "runner/run.h"
 
 namespace tacit::track_test {

@@ -10,7 +10,7 @@
 #include "harness.h"
 #include "models/model.h"
 #include "paths.h"
-#include "program.h"
+#include "process.h"
 #include "temp_directory.h"
 
 namespace tacit::networks_test {

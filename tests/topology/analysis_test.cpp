@@ -1,4 +1,4 @@
-#include "algorithms/topology/analysis.h"
+#include "planner/analysis.h"
 
 #include <gtest/gtest.h>
 

@@ -8,9 +8,9 @@
 #include <numeric>
 #include <set>
 
-#include "algorithms/topology/analysis.h"
 #include "dense_topology.h"
 #include "golden.h"
+#include "planner/analysis.h"
 
 namespace tacit::matcha_test {
 namespace {

@@ -3,8 +3,8 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "algorithms/topology/analysis.h"
 #include "dense_topology.h"
+#include "planner/analysis.h"
 
 namespace tacit::topology_test {
 namespace {

@@ -6,10 +6,10 @@
 #include <filesystem>
 #include <fstream>
 
-#include "algorithms/topology/analysis.h"
 #include "dense_topology.h"
 #include "error_of.h"
 #include "paths.h"
+#include "planner/analysis.h"
 #include "temp_directory.h"
 
 namespace tacit::weights_file_test {

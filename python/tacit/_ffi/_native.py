@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 4
+ABI = 5
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -45,17 +45,6 @@ class GradientMode(enum.IntEnum):
     """The method uses gradients and also exchanges models."""
     ONLY = 2
     """Ranks exchange only gradients, in `Session.begin_step`."""
-    EXPLICIT = 3
-    """Ranks exchange only gradients, and each step must be preceded by `Session.average_gradients`."""
-
-
-class GradientStatus(enum.IntEnum):
-    """The caller's assessment of its local gradient, for `Session.average_gradients`."""
-
-    NORMAL = 0
-    OUTLIER = 1
-    """The gradient is far larger than before, so this rank's model is checked against the others'."""
-    NOT_FINITE = 2
 
 
 class StepFlag(enum.IntFlag):
@@ -95,21 +84,6 @@ class Tensor(ctypes.Structure):
                 ("columns", ctypes.c_size_t), ("dtype", ctypes.c_int)]
 
 
-class StateTensor(ctypes.Structure):
-    _fields_ = [("name", ctypes.c_char_p), ("data", ctypes.c_void_p), ("bytes", ctypes.c_size_t), ("on_device", ctypes.c_int)]
-
-
-class State(ctypes.Structure):
-    _fields_ = [("tensors", ctypes.POINTER(StateTensor)), ("count", ctypes.c_size_t)]
-
-
-def view_of(tensor: StateTensor, owner: object) -> ctypes.Array[ctypes.c_ubyte]:
-    """Return the host memory of a tensor, as an object that keeps `owner` alive."""
-    memory: ctypes.Array[ctypes.c_ubyte] = (ctypes.c_ubyte * tensor.bytes).from_address(tensor.data)
-    memory.owner = owner  # type: ignore[attr-defined]
-    return memory
-
-
 InterruptCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
 
 
@@ -129,18 +103,17 @@ def _load() -> ctypes.CDLL:
                     "same release")
     pointer, text, integer, size, real = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_double
     library.tacit_version.restype = library.tacit_last_error.restype = text
-    library.tacit_close.restype = library.tacit_free_state.restype = None
-    library.tacit_squared_norm.restype, library.tacit_squared_norm.argtypes = real, (pointer, size)
+    library.tacit_close.restype = None
     library.tacit_total_samples.restype = ctypes.c_longlong
     library.tacit_open.argtypes = text, pointer
     arguments_after_session: dict[str, tuple[type, ...]] = {
         "set": (text, text), "bind": (integer, integer, pointer, size), "set_interrupt_callback": (InterruptCallback, pointer),
-        "set_storage": (pointer,), "set_network": (pointer, pointer), "is_joining": (), "start": (), "rank": (), "size": (),
-        "generation": (), "get_gradient_mode": (), "optimizer_state_count": (), "uses_loss": (), "step_flags": (),
+        "set_storage": (pointer,), "set_network": (pointer,), "start": (), "rank": (), "size": (),
+        "generation": (), "get_gradient_mode": (), "step_flags": (),
         "stats": (pointer,), "warning_count": (), "begin_step": (real, real, integer), "end_step": (), "end_step_async": (),
-        "gradient_ready": (size, pointer), "average_gradients": (integer, pointer), "fingerprint_batch": (real,),
-        "average_model": (), "restore_model": (), "replace_model": (integer,), "save": (text,), "load": (text,), "end": (),
-        "export_state": (integer, pointer), "import_state": (pointer, size), "free_state": (), "request_leave": (),
+        "gradient_ready": (size, pointer), "fingerprint_batch": (real,),
+        "average_model": (), "restore_model": (), "save": (text,), "load": (text,), "end": (),
+        "request_leave": (),
         "exit_barrier": (real,), "close": (), "report_work": (pointer,), "total_samples": (), "exchange_status": (text, pointer),
         "copy_shared_model": (pointer, size), "method_flags": (), "poll": (), "encode_sparse": (pointer,),
         "decode_sparse": (ctypes.c_float, pointer)}

@@ -1,4 +1,4 @@
 """Makes a job of a training framework one site of a larger job. Each module imports its framework.
 
-They all pass further keyword arguments, such as `join` and `method`, to `tacit.torch.Site`.
+All but `ddp` pass further keyword arguments, such as `join` and `method`, to `tacit.torch.Site`.
 """

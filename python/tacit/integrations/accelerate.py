@@ -14,7 +14,7 @@ from accelerate.scheduler import AcceleratedScheduler
 
 from .._errors import ConfigError
 from ..torch import Site
-from ..torch._sites._site import shard_or_warn
+from ..torch._sites._site import shard_or_warn, site_saved_with_optimizer
 
 _STATE_FILE = "tacit.json"
 
@@ -56,18 +56,18 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     schedulers = scheduler if isinstance(scheduler, (list, tuple)) else [scheduler]
     followers = [_Scheduler(one, accelerator) if isinstance(one, AcceleratedScheduler) else one for one in schedulers if one]
     options = {"scheduler": followers, "state": state} | options
-    site = Site(model, optimizer, **options)
+    site = site_saved_with_optimizer(model, optimizer, **options)
     shard_or_warn(site, loader)
     save_state = accelerator.save_state
 
     # A hook cannot replace the weights: FSDP saves them before any hook runs, and other hooks may have saved them too.
     @functools.wraps(save_state)
     def save_shared_state(*args: Any, **kwargs: Any) -> Any:
-        with site.shared_model(only_rank_0=not (site._model.is_sharded or accelerator.project_configuration.save_on_each_node)):
+        with site.shared_model(only_rank_0=not (site._needs_all_ranks() or accelerator.project_configuration.save_on_each_node)):
             directory = save_state(*args, **kwargs)
             on_each_node = accelerator.project_configuration.save_on_each_node
             if (accelerator.is_local_main_process if on_each_node else accelerator.is_main_process) and site.holds_shared_model:
-                pathlib.Path(directory, _STATE_FILE).write_text(json.dumps(site.state_dict()))
+                pathlib.Path(directory, _STATE_FILE).write_text(json.dumps(site._progress_dict()))
         return directory
 
     accelerator.save_state = save_shared_state

@@ -40,13 +40,14 @@ class SiteCallback(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the job."""
         loader: Any = trainer.train_dataloader
-        if len(trainer.optimizers) != 1 or not (getattr(loader, "batch_size", None) or "batch_size" in self._options):
-            raise ConfigError("SiteCallback needs exactly one optimizer, and a DataLoader with a batch size or else `batch_size`")
+        if not (getattr(loader, "batch_size", None) or "batch_size" in self._options):
+            raise ConfigError("SiteCallback needs a DataLoader with a batch size or else `batch_size`")
         configs = trainer.lr_scheduler_configs
         per_step = [c.scheduler for c in configs if c.interval == "step" and c.frequency == 1 and not c.reduce_on_plateau]
         if len(configs) > len(per_step):
             warn("only schedulers with the interval 'step' follow the progress of all sites; others count this site's steps")
-        steps = trainer.estimated_stepping_batches
+        count = len(trainer.optimizers)  # the Trainer counts the steps of each
+        steps = min(trainer.estimated_stepping_batches, trainer.max_steps // count if trainer.max_steps > 0 else math.inf)
         options: dict[str, Any] = {
             "batch_size": (getattr(loader, "batch_size", None) or 0) * trainer.accumulate_grad_batches,
             "steps": int(steps) if 0 < steps < math.inf else None,
@@ -54,8 +55,8 @@ class SiteCallback(Callback):
             "state": self._resumed,
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
         }
-        self.site = Site(pl_module, trainer.optimizers[0], **options | self._options)
-        check_step_counter(self.site, trainer.global_step)
+        self.site = Site(pl_module, trainer.optimizers, **options | self._options)
+        check_step_counter(self.site, trainer.global_step // count)
         self.on_train_epoch_start(trainer, pl_module)  # not called for a resumed epoch
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -69,6 +70,12 @@ class SiteCallback(Callback):
         """Record the first batches, because `training_step` need not call the module's `forward`."""
         assert self.site is not None
         self.site._fingerprint(pl_module, (batch,), {})
+
+    def on_before_backward(self, trainer: Trainer, pl_module: LightningModule, loss: Any) -> None:
+        """Report the loss, which any GradScaler has already scaled."""
+        if self.site is not None and self.site._uses_loss:
+            scaler = getattr(trainer.precision_plugin, "scaler", None)
+            self.site.report_loss(loss * trainer.accumulate_grad_batches / (scaler.get_scale() if scaler else 1))
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Stop when the job is finished."""
@@ -92,7 +99,7 @@ class SiteCallback(Callback):
         if self.site is None:
             return
         # After an exception, the other ranks may be gone.
-        with self.site.shared_model(only_rank_0=trainer.interrupted and not self.site._model.is_sharded):
+        with self.site.shared_model(only_rank_0=trainer.interrupted and not self.site._needs_all_ranks()):
             if not self.site.holds_shared_model:
                 return
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging

@@ -9,9 +9,9 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_callback import ExportableState
 
 from .._errors import ConfigError, warn
-from .._ffi._native import MethodFlag
 from ..torch import Site
-from ..torch._sites._site import check_step_counter, shard_or_warn
+from ..torch._replica._shards import Hook
+from ..torch._sites._site import check_step_counter, shard_or_warn, site_saved_with_optimizer
 
 
 class SiteCallback(TrainerCallback, ExportableState):
@@ -42,7 +42,7 @@ class SiteCallback(TrainerCallback, ExportableState):
         is_saved = self.site is not None and self.site.holds_shared_model
         if self.site is not None and not is_saved:
             warn("this checkpoint has this site's own weights, not the shared model; list SiteCallback after the other callbacks")
-        return {"args": {}, "attributes": {}, "site": self.site.state_dict() if self.site and is_saved else None}
+        return {"args": {}, "attributes": {}, "site": self.site._progress_dict() if self.site and is_saved else None}
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
         """Join the job."""
@@ -57,9 +57,9 @@ class SiteCallback(TrainerCallback, ExportableState):
         follows = type(scheduler).__name__ not in ("ReduceLROnPlateau", "GreedyLR")  # these follow a metric
         options: dict[str, Any] = {"batch_size": batch_size, "steps": state.max_steps, "scheduler": scheduler if follows else None,
                                    "state": resumed}
-        self.site = Site(objects["model"], objects["optimizer"], **options | self._options)
-        if MethodFlag.LOSS in self.site._method:
-            self.site._hooks.append(objects["model"].register_forward_hook(self._report_loss))
+        self.site = site_saved_with_optimizer(objects["model"], objects["optimizer"], **options | self._options)
+        if self.site._uses_loss:
+            self.site._hooks.append(objects["model"].register_forward_hook(Hook(self._report_loss)))
         check_step_counter(self.site, state.global_step)
         if shard_or_warn(self.site, objects["train_dataloader"], args.seed if args.data_seed is None else args.data_seed):
             args.ignore_data_skip = True  # the sampler already starts at the job's position

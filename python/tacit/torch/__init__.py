@@ -1,9 +1,9 @@
 """PyTorch integration.
 
 ```python
-optimizer = tacit.torch.Optimizer(optimizer, model)
+site = tacit.torch.Site(model, optimizer, batch_size=32)
 ...  # the training loop, unchanged
-optimizer.end()
+site.end()
 ```
 """
 
@@ -12,11 +12,7 @@ import torch
 if torch.__version__ < "2.3":  # compares as a version
     raise ImportError(f"tacit.torch requires PyTorch 2.3 or newer, found {torch.__version__}")
 
-from ._optimizer import Optimizer, averaged, end
-from ._sampler import Sampler
+from ._sites._options import Options
 from ._sites._site import Site
 
-if torch.distributed.is_available():
-    from ._hook import HookState, comm_hook
-
-__all__ = ["HookState", "Optimizer", "Sampler", "Site", "averaged", "comm_hook", "end"]
+__all__ = ["Options", "Site"]

@@ -13,7 +13,7 @@ std::span<std::byte> Arena::allocate(std::size_t bytes) {
     // Larger chunks keep the buffers of many nodes adjacent, on a few large pages.
     const std::size_t blocks = chunks_.empty() ? 1 : static_cast<std::size_t>(std::min(64, nodes_));
     const std::size_t chunk = std::max(min_chunk_bytes, blocks * aligned_bytes);
-    chunks_.push_back(ops_.allocate(chunk));
+    chunks_.push_back(ops::allocate(chunk));
     free_ = chunks_.back().get();
     free_bytes_ = chunk;
   }
@@ -35,7 +35,7 @@ ReceiveBufferPool::Block ReceiveBufferPool::acquire(std::size_t bytes) {
   }
   if (buffer.capacity < bytes) {
     buffer.memory.reset();
-    buffer = {ops_.allocate(bytes), bytes};
+    buffer = {ops::allocate(bytes), bytes};
   }
   return buffer;
 }

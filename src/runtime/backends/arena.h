@@ -12,17 +12,16 @@
 
 namespace tacit {
 
-// A bump allocator over growing chunks. All memory is freed with the arena, which `ops` must outlive.
+// A bump allocator over growing chunks. All memory is freed with the arena.
 class Arena {
  public:
   // `nodes` is the number of nodes that will request blocks of similar size.
-  Arena(const Ops& ops, int nodes) : ops_(ops), nodes_(nodes) {}
+  explicit Arena(int nodes) : nodes_(nodes) {}
 
   // Returns zeroed, 64-byte-aligned memory that lives as long as the arena. Thread-safe.
   std::span<std::byte> allocate(std::size_t bytes);
 
  private:
-  const Ops& ops_;
   const int nodes_;
   std::mutex mutex_;
   std::vector<std::shared_ptr<std::byte>> chunks_;
@@ -43,13 +42,11 @@ class ReceiveBufferPool {
     [[nodiscard]] float* floats() const { return reinterpret_cast<float*>(memory.get()); }
   };
 
-  explicit ReceiveBufferPool(const Ops& ops) : ops_(ops) {}
   Block acquire(std::size_t bytes);
   // Returns the block to the pool and leaves it empty.
   void release(Block& buffer);
 
  private:
-  const Ops& ops_;
   std::vector<Block> free_;  // sorted by increasing capacity
 };
 

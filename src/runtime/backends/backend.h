@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "backends/engine.h"
+#include "backends/status.h"
 #include "base/registry.h"
 
 namespace tacit {
@@ -85,8 +86,8 @@ class Backend {
   virtual std::string exchange_status(const std::string& /*report*/) { return "{}"; }
   // Returns 1 plus the number of membership changes.
   [[nodiscard]] virtual long generation() const { return 1; }
-  // Returns a printable table of where the processes run, or an empty string for a single process.
-  [[nodiscard]] virtual std::string process_table() const { return ""; }
+  // Returns where the processes run, by rank, or nothing for a single process.
+  [[nodiscard]] virtual std::vector<Member> processes() const { return {}; }
 
   // Runs all local nodes to completion. The first Error of any node ends the others and is rethrown. With
   // elastic membership it may throw MembershipChanged, after which `nodes`, `members` and the ranks have

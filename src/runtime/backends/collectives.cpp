@@ -297,7 +297,7 @@ void TransportAllReduce::average(std::size_t chunk) {
       average_.add({state.unpacked.data(), out.size}, state.scalars[weight_index]);
     }
   }
-  average_.write(host_ops(), std::span(&out, 1), op_.dtype);
+  average_.write(std::span(&out, 1), op_.dtype);
   if (op_.dtype != DType::float32) kernels::pack(op_.dtype, out.data, out.size, local_slice_.data() + first);
   arrived_[chunk] = others + 1;
   for (int k = 1; k <= sends_started_ - others; ++k) send_gather(peer_at(k), chunk);

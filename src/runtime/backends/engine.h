@@ -55,21 +55,14 @@ class Engine {
   virtual ~Engine() = default;
   [[nodiscard]] virtual int rank() const = 0;
   [[nodiscard]] virtual int size() const = 0;
-  [[nodiscard]] virtual const Ops& ops() const = 0;
   // Returns zeroed buffer memory that this backend can send from. It is valid until the run ends.
   virtual std::span<std::byte> memory(std::size_t bytes) = 0;
   // Returns per-thread buffer memory, initially zeroed. All nodes that run on a thread share the block
   // returned for their n-th request.
   virtual std::span<std::byte> scratch(std::size_t bytes) = 0;
-  // Like scratch(), but in host-accessible memory.
-  virtual std::span<std::byte> workspace(std::size_t bytes) = 0;
 
   virtual Request exchange(const Exchange& exchange) = 0;
   virtual Request all_reduce(const AllReduceOp& all_reduce) = 0;
-
-  // Starts the second phase of the last round on `channel`, if it has one that the engine cannot start by
-  // itself. All nodes must call it at the same steps, with the `elapsed` fraction of its delay.
-  virtual void advance(Channel /*channel*/, double /*elapsed*/) {}
 
   // Allows later rounds to repeat the steps of earlier ones, as they do after a state has been loaded. All
   // nodes must call it between the same rounds.

@@ -37,20 +37,20 @@ void Averager::add(const Buffer& buffer, double weight) {
   weights_.push_back(weight);
 }
 
-void Averager::write(const Ops& ops, std::span<const Buffer> outputs, DType dtype) const {
+void Averager::write(std::span<const Buffer> outputs, DType dtype) const {
   const auto differ = std::adjacent_find(weights_.begin(), weights_.end(), std::not_equal_to<>());
   if (differ == weights_.end()) {
-    ops.mean(weighted_.empty() ? inputs_ : weighted_, outputs);
+    ops::mean(weighted_.empty() ? inputs_ : weighted_, outputs);
   } else {
     const double sum = std::accumulate(weights_.begin(), weights_.end(), 0.0);
     std::vector<Term> terms;
     for (std::size_t k = 0; k < weighted_.size(); ++k)
       terms.push_back({static_cast<float>(weights_[k] / sum), weighted_[k]});
-    ops.combine(outputs.front(), terms);
-    for (const Buffer& other : outputs.subspan(1)) ops.copy(outputs.front(), other);
+    ops::combine(outputs.front(), terms);
+    for (const Buffer& other : outputs.subspan(1)) ops::copy(outputs.front(), other);
   }
   if (dtype == DType::float32) return;
-  for (const Buffer& buffer : outputs) ops.round(buffer, dtype);
+  for (const Buffer& buffer : outputs) ops::round(buffer, dtype);
 }
 
 }  // namespace tacit

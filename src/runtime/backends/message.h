@@ -121,7 +121,7 @@ class Averager {
   void clear();
   void add(const Buffer& buffer, double weight);  // call in rank order
   // Writes the average, rounded to `dtype`, to every buffer of `outputs`, which may alias the inputs.
-  void write(const Ops& ops, std::span<const Buffer> outputs, DType dtype) const;
+  void write(std::span<const Buffer> outputs, DType dtype) const;
   [[nodiscard]] std::span<const Buffer> inputs() const { return inputs_; }
 
  private:

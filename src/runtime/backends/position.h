@@ -19,8 +19,6 @@ struct Position {
 // called from any thread, one call at a time.
 class PositionStore {
  public:
-  // Returns false if this instance has no means of sharing positions.
-  [[nodiscard]] virtual bool shares_positions() const { return true; }
   // Publishes this rank's position. A backend may drop an update, so callers repeat it while they wait.
   virtual void publish_position(const Position& position) = 0;
   // Returns a position that `rank` (in the launcher's numbering) has published, not necessarily the latest.

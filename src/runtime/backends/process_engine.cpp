@@ -50,7 +50,7 @@ std::unique_ptr<Backend> make_single_node_backend() {
 }
 
 ProcessEngine::ProcessEngine(Transport& transport, const RankContext& context)
-    : transport_(transport), context_(context), arena_(host_ops(), 1), pool_(host_ops()) {
+    : transport_(transport), context_(context), arena_(1) {
   for (auto& round : rounds_) round = std::make_unique<Round>(transport, pool_);
   transport_.attach(this);
 }

@@ -30,10 +30,8 @@ class ProcessEngine : public Engine, private TransportObserver {
 
   int rank() const final { return context_.rank; }
   int size() const final { return context_.size; }
-  const Ops& ops() const final { return host_ops(); }
   std::span<std::byte> memory(std::size_t bytes) override { return arena_.allocate(bytes); }
   std::span<std::byte> scratch(std::size_t bytes) final { return arena_.allocate(bytes); }
-  std::span<std::byte> workspace(std::size_t bytes) final { return arena_.allocate(bytes); }
 
   Request exchange(const Exchange& exchange) override;
   Request all_reduce(const AllReduceOp& op) override;

@@ -14,7 +14,6 @@ namespace {
 constexpr double min_reported_gap_s = 2;
 
 using Clock = std::chrono::steady_clock;
-using Row = std::array<std::string, 5>;
 
 std::string describe_activity(const Status& status, double duration_s) {
   const std::string step = status.step < 0 ? "" : fmt::format(" at step {}", status.step);
@@ -60,29 +59,6 @@ std::string describe(int rank, const Member& member, const Status& status, doubl
   std::string text = fmt::format("{}: {}", describe(rank, member), describe_activity(status, duration_s));
   if (age_s >= min_reported_gap_s && status.activity != ProcessActivity::ended)
     text += fmt::format("; no heartbeat for {:.1f} s", age_s);
-  return text;
-}
-
-std::string format_members(const std::vector<Member>& members) {
-  const Row header = {"rank", "host", "pid", "address", "interface"};
-  std::vector<Row> rows;
-  std::array<std::size_t, header.size()> widths{};
-  for (std::size_t rank = 0; rank < members.size(); ++rank) {
-    const Member& member = members[rank];
-    const Row row = {std::to_string(rank), member.host, std::to_string(member.pid), member.address,
-                     member.interface};
-    rows.push_back(row);
-    for (std::size_t i = 0; i < row.size(); ++i) widths[i] = std::max(widths[i], row[i].size());
-  }
-  rows.insert(rows.begin(), header);
-  std::string text;
-  for (const Row& row : rows) {
-    std::string line;
-    for (std::size_t i = 0; i < row.size(); ++i) {
-      if (widths[i] > 0) line += fmt::format("{:<{}}  ", row[i], std::max(widths[i], header[i].size()));
-    }
-    text += line.substr(0, line.find_last_not_of(' ') + 1) + "\n";
-  }
   return text;
 }
 

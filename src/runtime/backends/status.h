@@ -43,8 +43,6 @@ struct Member {
 std::string describe(int rank, const Member& member, const Status& status, double age_s);
 // Returns, for example, "rank 3 (host b, pid 41)".
 std::string describe(int rank, const Member& member);
-// Formats the members as a table with one row each. Empty columns are omitted.
-std::string format_members(const std::vector<Member>& members);
 
 // Stores the status that format_last_status() reports when the process is killed by a signal. Thread-safe,
 // lock-free and allocation-free.

@@ -17,9 +17,7 @@ struct StateVector {
   std::size_t size;
   // Copies the elements from `first` on to `values` when saving, and from `values` when loading.
   std::function<void(std::size_t first, std::span<float> values)> transfer;
-  float* data = nullptr;       // its address, possibly on a device, if it is contiguous
   bool is_rank_local = false;  // it is meaningless to other ranks, like an error-feedback residual
-  bool is_small = false;       // it need not be exported as a tensor of its own
 
   // Calls `body(first, piece)` for consecutive pieces of the vector, with scratch memory of their size.
   template <class Body>
@@ -49,7 +47,7 @@ class Archive {
       const std::span<float> own = values.subspan(first, piece.size());
       loading() ? std::ranges::copy(piece, own.begin()) : std::ranges::copy(own, piece.begin());
     };
-    vector(name, {values.size(), transfer, nullptr, is_rank_local, true});
+    vector(name, {values.size(), transfer, is_rank_local});
   }
   // Visits a string of bytes, whose size may change in loading.
   void bytes(const std::string& name, std::vector<std::byte>& values) {

@@ -5,7 +5,6 @@
 #include <cstddef>
 
 #include "base/error.h"
-#include "capi/device.h"
 #include "kernels/float16.h"
 #include "method/node_buffers.h"
 
@@ -145,28 +144,24 @@ void BoundStorage::for_each_role(TensorList list, std::size_t first, Buffer all,
 void BoundStorage::fetch(TensorList tensors, std::size_t first, Buffer to) {
   for_each_role(tensors, first, to, [&](const tacit_range& range, const BoundTensors& bound, Buffer part) {
     if (callbacks_) {
-      const tacit_buffer buffer = to_c_buffer(part);
+      const tacit_buffer buffer{part.data, part.size};
       if (callbacks_->read(callbacks_->user, &range, &buffer) != 0)
         fail<ErrorKind::callback>("tacit_storage.read failed for the {}", role_names[range.role]);
       return;
     }
-    std::vector<float> staged(ops_->host(part).empty() ? part.size : 0);
-    const Vec values = staged.empty() ? ops_->host(part) : Vec(staged);
-    for_each_tensor(bound, range.first, values, read_elements);
-    write_back(*ops_, values, part);
+    for_each_tensor(bound, range.first, part.span(), read_elements);
   });
 }
 
 void BoundStorage::put(TensorList tensors, std::size_t first, Buffer from) {
   for_each_role(tensors, first, from, [&](const tacit_range& range, const BoundTensors& bound, Buffer part) {
     if (callbacks_) {
-      const tacit_buffer buffer = to_c_buffer(part);
+      const tacit_buffer buffer{part.data, part.size};
       if (callbacks_->write(callbacks_->user, &range, &buffer) != 0)
         fail<ErrorKind::callback>("tacit_storage.write failed for the {}", role_names[range.role]);
       return;
     }
-    std::vector<float> staged;
-    for_each_tensor(bound, range.first, on_host(*ops_, part, staged), write_elements);
+    for_each_tensor(bound, range.first, part.span(), write_elements);
   });
 }
 
@@ -194,12 +189,6 @@ bool BoundStorage::rebind_gradient(std::size_t tensor, void* data) {
   if (found == bound_.end() || tensor >= found->second.size()) return false;
   found->second[tensor].data = data;
   return true;
-}
-
-void BoundStorage::sum_over_shards(std::span<double> values) {
-  if (!callbacks_ || callbacks_->sum_over_shards == nullptr) return;
-  if (callbacks_->sum_over_shards(callbacks_->user, values.data(), values.size()) != 0)
-    fail<ErrorKind::callback>("tacit_storage.sum_over_shards failed");
 }
 
 DType BoundStorage::format(std::size_t tensor) const {

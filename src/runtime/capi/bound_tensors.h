@@ -1,6 +1,8 @@
 // Presents the caller's bound tensors, of any type, as flat float32 vectors.
 #pragma once
 
+#include <algorithm>
+#include <cstring>
 #include <map>
 #include <optional>
 #include <string>
@@ -11,6 +13,15 @@
 #include "tacit/device.h"
 
 namespace tacit {
+
+// Copies a struct that the caller may have compiled against another version of the header. Missing fields
+// become null, and unknown ones are ignored.
+template <class Struct>
+Struct copy_versioned(const Struct& source) {
+  Struct result{};
+  std::memcpy(&result, &source, std::min(source.struct_size, sizeof(Struct)));
+  return result;
+}
 
 struct BoundTensor {
   std::string name;
@@ -33,15 +44,13 @@ class BoundStorage final : public ModelStorage {
   // Routes all further tensor access through `callbacks`, so that the tensors may be on a device.
   void set_callbacks(const tacit_storage& callbacks);
 
-  void connect(Engine& engine) override { ops_ = &engine.ops(); }
   void fetch(TensorList tensors, std::size_t first, Buffer to) override;
   void put(TensorList tensors, std::size_t first, Buffer from) override;
   Buffer view(std::size_t first, std::size_t count) override;
-  bool is_direct() const override { return !callbacks_ && ops_ == &host_ops(); }
+  bool is_direct() const override { return !callbacks_; }
   bool runs_passes() const override { return callbacks_ && callbacks_->run_pass != nullptr; }
   void run_pass(tacit_pass& pass) override;
   void synchronize() override;
-  void sum_over_shards(std::span<double> values) override;
   DType format(std::size_t tensor) const override;
 
  private:
@@ -51,7 +60,6 @@ class BoundStorage final : public ModelStorage {
 
   std::map<std::pair<int, int>, BoundTensors> bound_;  // by role and index
   std::optional<tacit_storage> callbacks_;
-  const Ops* ops_ = &host_ops();
 };
 
 }  // namespace tacit

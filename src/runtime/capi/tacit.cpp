@@ -18,10 +18,10 @@
 #include "base/text.h"
 #include "capi/bound_tensors.h"
 #include "capi/callback_backend.h"
-#include "kernels/norm.h"
 #include "session/external_loop.h"
 #include "session/host.h"
 #include "session/json.h"
+#include "session/site_policy.h"
 
 struct tacit_session {
   std::shared_ptr<tacit::Backend> backend;
@@ -33,7 +33,7 @@ struct tacit_session {
   std::string stats, job_status;
   std::int64_t min_ranks = 0;  // 0: as set by the launcher
   std::optional<double> timeout_s;
-  bool has_network = false;      // the caller has supplied a tacit_network
+  std::optional<tacit_network> network;
   bool optimizer_reset = false;  // by the last step
   pid_t owner = getpid();        // a forked child inherits the memory, but not the threads or peers
 };
@@ -46,11 +46,6 @@ using tacit::fail;
 using tacit::ScopeExit;
 
 thread_local std::string last_error;
-
-struct OwnedState : tacit_state {
-  tacit::ExportedState exported;
-  std::vector<tacit_state_tensor> views;
-};
 
 tacit_status status_of(ErrorKind kind, tacit_status fallback) {
   switch (kind) {
@@ -141,12 +136,10 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   tacit::RunOptions& options = settings.options;
   if (key == "backend") return void(settings.backend = value);
   if (key == "output_dir") return void(options.output_dir = value);
-  if (key == "resume") return void(options.resume = value);
+  if (key == "resumed_step") return parse_count(key, value, settings.resumed_step.emplace());
   if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
   if (key == "steps") return parse_count(key, value, options.steps);
   if (key == "log_every") return parse_count(key, value, options.log_every);
-  if (key == "save_every") return parse_count(key, value, options.save_every);
-  if (key == "keep_checkpoints") return parse_count(key, value, options.keep_checkpoints);
   if (key == "batch_size") return parse_count(key, value, settings.batch_size);
   if (key == "steps_per_epoch") return parse_count(key, value, settings.steps_per_epoch);
   if (key == "total_samples") return parse_count(key, value, settings.total_samples);
@@ -160,7 +153,6 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
     return;
   }
   if (key == "guard") return parse_flag(key, value, settings.guard);
-  if (key == "average_in_backward") return parse_flag(key, value, settings.average_in_backward);
   if (key == "timeout_s") {
     const auto seconds = tacit::parse_number<double>(value);
     if (!seconds) fail("timeout_s must be a number of seconds, got '{}'", value);
@@ -211,15 +203,13 @@ tacit::Identity launcher_identity() {
 
 void create_backend(tacit_session& session) {
   std::string& text = session.settings.backend;
-  if (session.has_network) {
+  if (session.network) {
     if (!text.empty()) fail("backend={} cannot be combined with a process group or tacit_network", text);
     if (session.min_ranks > 0) fail("min_ranks is not supported with a process group or tacit_network");
-    if (session.timeout_s)
-      fail("timeout_s has no effect with a process group; pass `timeout` to init_process_group or new_group");
+    session.backend = tacit::make_callback_backend(*session.network, session.timeout_s.value_or(1800));
     text = "external";
     return;
   }
-  if (session.backend) return;  // created by tacit_is_joining
   if (text.empty()) text = tacit::default_backend();
   tacit::Spec spec = tacit::parse_spec(text);
   if (spec.name == "site") {
@@ -269,10 +259,6 @@ const char* tacit_last_error(void) {
   return last_error.c_str();
 }
 
-double tacit_squared_norm(const float* values, size_t count) {
-  return tacit::kernels::approximate_squared_norm({values, count});
-}
-
 int tacit_encode_sparse(const tacit_sparse_chunks* chunks, float* values) {
   thread_local tacit::kernels::Selection scratch;
   return guarded(TACIT_ERROR_INVALID_ARGUMENT,
@@ -310,11 +296,8 @@ int tacit_set_storage(tacit_session* session, const tacit_storage* storage) {
   return before_start(session, __func__, [&] { session->memory.set_callbacks(*storage); });
 }
 
-int tacit_set_network(tacit_session* session, const tacit_network* network, const tacit_device* device) {
-  return before_start(session, __func__, [&] {
-    session->backend = std::make_shared<tacit::CallbackBackend>(*network, device);
-    session->has_network = true;
-  });
+int tacit_set_network(tacit_session* session, const tacit_network* network) {
+  return before_start(session, __func__, [&] { session->network = tacit::copy_versioned(*network); });
 }
 
 int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user) {
@@ -324,14 +307,6 @@ int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void
       session->interrupted = true;
       return true;
     };
-  });
-}
-
-int tacit_is_joining(tacit_session* session) {
-  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
-    if (idle().backend || session->has_network) return 0;  // already a member, or unable to join
-    create_backend(*session);
-    return session->backend->is_joining() ? 1 : 0;
   });
 }
 
@@ -356,7 +331,7 @@ int tacit_method_flags(const tacit_session* session) {
     const tacit::Method method =
         tacit::make_method(session->settings.recipe, [](const auto&) { return nullptr; });
     const bool reads_gradients =
-        exchanges_gradients(method) || method.correction == tacit::Correction::tracking;
+        method.exchanges_gradients() || method.correction == tacit::Correction::tracking;
     return (method.looks_ahead ? TACIT_METHOD_LOOKAHEAD : 0) |
            (method.needs_lockstep() ? TACIT_METHOD_LOCKSTEP : 0) |
            (reads_gradients ? TACIT_METHOD_GRADIENTS : 0) |
@@ -367,16 +342,7 @@ int tacit_method_flags(const tacit_session* session) {
 
 int tacit_get_gradient_mode(const tacit_session* session) {
   if (!session->loop || !session->loop->wants_gradients()) return TACIT_GRADIENT_MODE_UNUSED;
-  if (session->loop->averages_gradients()) return TACIT_GRADIENT_MODE_EXPLICIT;
   return session->loop->shares_gradients_only() ? TACIT_GRADIENT_MODE_ONLY : TACIT_GRADIENT_MODE_MIXED;
-}
-
-int tacit_optimizer_state_count(const tacit_session* session) {
-  return session->loop ? session->loop->wants_state() : 0;
-}
-
-int tacit_uses_loss(const tacit_session* session) {
-  return session->loop && session->loop->wants_loss() ? 1 : 0;
 }
 
 int tacit_step_flags(const tacit_session* session) {
@@ -425,16 +391,6 @@ int tacit_gradient_ready(tacit_session* session, size_t tensor, void* data) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.gradient_ready(tensor); });
 }
 
-int tacit_average_gradients(tacit_session* session, int status, unsigned char* present) {
-  return with_loop(session, [&](ExternalLoop& loop) {
-    if (status < TACIT_GRADIENT_NORMAL || status > TACIT_GRADIENT_NOT_FINITE)
-      fail<ErrorKind::invalid_argument>("{} is not a tacit_gradient_status", status);
-    const std::span flags(present, present == nullptr ? 0 : session->settings.layout.tensors.size());
-    const bool averaged = loop.average_gradients(static_cast<tacit::GradientStatus>(status), flags);
-    return averaged ? TACIT_UPDATE_APPLY : TACIT_UPDATE_SKIP;
-  });
-}
-
 int tacit_fingerprint_batch(tacit_session* session, double fingerprint) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.fingerprint_batch(fingerprint); });
 }
@@ -461,8 +417,9 @@ int tacit_copy_shared_model(tacit_session* session, float* to, size_t count) {
 int tacit_exchange_status(tacit_session* session, const char* report, const char** json) {
   *json = nullptr;
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
-    session->job_status =
-        session->backend && !is_inherited(session) ? session->backend->exchange_status(report) : "{}";
+    session->job_status = session->backend && !is_inherited(session)
+                              ? tacit::with_advice(session->backend->exchange_status(report), report)
+                              : "{}";
     *json = session->job_status.c_str();
   });
 }
@@ -475,10 +432,6 @@ int tacit_restore_model(tacit_session* session) {
   return with_loop(session, [](ExternalLoop& loop) { loop.restore(); });
 }
 
-int tacit_replace_model(tacit_session* session, int changed) {
-  return with_loop(session, [&](ExternalLoop& loop) { loop.replace_model(changed != 0); });
-}
-
 int tacit_save(tacit_session* session, const char* path) {
   return with_loop(
       session, [&](ExternalLoop& loop) { loop.save(path); }, TACIT_ERROR_IO);
@@ -486,41 +439,14 @@ int tacit_save(tacit_session* session, const char* path) {
 
 int tacit_load(tacit_session* session, const char* path) {
   return with_loop(
-      session, [&](ExternalLoop& loop) { loop.load(path); }, TACIT_ERROR_IO);
-}
-
-int tacit_export_state(tacit_session* session, int copy, tacit_state** state) {
-  *state = nullptr;
-  const auto export_state = [&](ExternalLoop& loop) {
-    auto owned = std::make_unique<OwnedState>();
-    owned->exported = loop.export_state(copy != 0);
-    for (const auto& [name, data, bytes, on_device] : owned->exported.tensors)
-      owned->views.push_back({name.c_str(), data, bytes, on_device ? 1 : 0});
-    owned->tensors = owned->views.data();
-    owned->count = owned->views.size();
-    *state = owned.release();
-  };
-  return with_loop(session, export_state, TACIT_ERROR_IO);
-}
-
-int tacit_import_state(tacit_session* session, const tacit_state_tensor* tensors, size_t count) {
-  const auto import_state = [&](ExternalLoop& loop) {
-    std::vector<tacit::StateTensor> all;
-    for (const auto& [name, data, bytes, on_device] : std::span(tensors, count))
-      all.push_back({name, data, bytes, on_device != 0});
-    loop.import_state(all);
-  };
-  return with_loop(session, import_state, TACIT_ERROR_IO);
-}
-
-void tacit_free_state(tacit_state* state) {
-  delete static_cast<OwnedState*>(state);
+      session, [&](ExternalLoop& loop) { return loop.load(path) ? 1 : 0; }, TACIT_ERROR_IO);
 }
 
 int tacit_end(tacit_session* session) {
   return with_loop(session, [&](ExternalLoop& loop) {
     loop.end();
-    if (!session->has_network && session->backend && !session->backend->connects_sites()) keep_idle(*session);
+    if (session->network) session->backend = nullptr;
+    if (session->backend && !session->backend->connects_sites()) keep_idle(*session);
   });
 }
 

@@ -1,4 +1,4 @@
-// Host spans, device-agnostic buffers and model layouts.
+// Spans, buffers and model layouts.
 #pragma once
 
 #include <algorithm>
@@ -13,16 +13,21 @@ namespace tacit {
 using Vec = std::span<float>;
 using ConstVec = std::span<const float>;
 
-// A non-owning view of a float vector. It may point to device memory, so access it through Ops.
+// A non-owning view of a float vector.
 struct Buffer {
   float* data = nullptr;
   std::size_t size = 0;
 
+  [[nodiscard]] Vec span() const { return {data, size}; }
   [[nodiscard]] Buffer slice(std::size_t offset, std::size_t count) const {
     assert(offset + count <= size);
     return {data + offset, count};
   }
 };
+
+inline Buffer buffer_of(Vec values) {
+  return {values.data(), values.size()};
+}
 
 // A range of elements of the flat model.
 struct Chunk {

@@ -144,22 +144,6 @@ void Mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) {
   }
 }
 
-void SecondMoment(float* v, const float* g, std::size_t size, float decay) {
-  for_each_vector(size, [&](auto d, std::size_t i) HWY_ATTR {
-    const auto gi = hn::LoadU(d, g + i);
-    const auto decayed = hn::Mul(hn::Set(d, decay), hn::LoadU(d, v + i));
-    hn::StoreU(add_product(decayed, hn::Set(d, 1.0f - decay), hn::Mul(gi, gi)), d, v + i);
-  });
-}
-
-void AdamDirection(float* out, const float* m, const float* v, std::size_t size, AdamScale scale) {
-  for_each_vector(size, [&](auto d, std::size_t i) HWY_ATTR {
-    const auto numerator = hn::Mul(hn::Set(d, scale.first), hn::LoadU(d, m + i));
-    const auto root = hn::Sqrt(hn::Mul(hn::Set(d, scale.second), hn::LoadU(d, v + i)));
-    hn::StoreU(hn::Div(numerator, hn::Add(root, hn::Set(d, scale.epsilon))), d, out + i);
-  });
-}
-
 double Dot(const float* a, const float* b, std::size_t size) {
   const auto product = [&](std::size_t i) { return static_cast<double>(a[i]) * b[i]; };
   const auto products = [&](auto d, std::size_t i)
@@ -221,8 +205,6 @@ HWY_EXPORT(Dot);
 HWY_EXPORT(SquaredDistance);
 HWY_EXPORT(AllFinite);
 HWY_EXPORT(Mean);
-HWY_EXPORT(SecondMoment);
-HWY_EXPORT(AdamDirection);
 
 void combine(float* out, std::size_t size, std::span<const Term> terms) {
   HWY_DYNAMIC_DISPATCH(Combine)(out, size, terms);
@@ -270,63 +252,69 @@ std::shared_ptr<std::byte> allocate_mapped(std::size_t bytes) {
   return {memory, [mapping, mapped_bytes](std::byte*) { munmap(mapping, mapped_bytes); }};
 }
 
-class HostOps final : public Ops {
- public:
-  std::shared_ptr<std::byte> allocate(std::size_t bytes) const override {
-    return bytes >= huge_page ? allocate_mapped(bytes) : allocate_small(bytes);
-  }
-
-  Vec host(Buffer buffer) const override { return {buffer.data, buffer.size}; }
-  void read(Buffer from, Vec to) const override { std::copy_n(from.data, from.size, to.begin()); }
-  void write(ConstVec from, Buffer to) const override { std::copy(from.begin(), from.end(), to.data); }
-
-  void copy(Buffer from, Buffer to) const override {
-    assert(from.size == to.size);
-    std::memmove(to.data, from.data, from.size * sizeof(float));
-  }
-  void fill(Buffer out, float value) const override { std::fill_n(out.data, out.size, value); }
-  void round(Buffer x, DType dtype) const override { kernels::round(dtype, x.data, x.size); }
-  void combine(Buffer out, std::span<const Term> terms) const override {
-    assert(!terms.empty());
-    kernels::combine(out.data, out.size, terms);
-  }
-
-  void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) const override {
-    constexpr std::size_t max_streams = 8;  // the number of streams that the hardware prefetcher tracks
-    if (inputs.size() <= max_streams) return HWY_DYNAMIC_DISPATCH(Mean)(inputs, outputs);
-    constexpr std::size_t block = 2048;  // keeps the running sum in the L1 cache
-    alignas(64) float sum[block];
-    const std::size_t size = inputs.front().size;
-    for (std::size_t begin = 0; begin < size; begin += block) {
-      const std::size_t count = std::min(block, size - begin);
-      std::copy_n(inputs.front().data + begin, count, sum);
-      for (const Buffer& buffer : inputs.subspan(1)) add(sum, buffer.data + begin, count);
-      divide(sum, count, static_cast<float>(inputs.size()));
-      for (const Buffer& buffer : outputs) std::copy_n(sum, count, buffer.data + begin);
-    }
-  }
-
-  double dot(Buffer a, Buffer b) const override { return kernels::dot(a.data, b.data, a.size); }
-  double squared_distance(Buffer a, Buffer b) const override {
-    return HWY_DYNAMIC_DISPATCH(SquaredDistance)(a.data, b.data, a.size);
-  }
-  bool all_finite(Buffer a) const override { return HWY_DYNAMIC_DISPATCH(AllFinite)(a.data, a.size); }
-  double accumulate_change(const Change& change, Buffer residual, float factor, float decay) const override {
-    return HWY_DYNAMIC_DISPATCH(AccumulateChange)(change, residual.data, factor, decay);
-  }
-  void second_moment(Buffer v, Buffer g, float decay) const override {
-    HWY_DYNAMIC_DISPATCH(SecondMoment)(v.data, g.data, v.size, decay);
-  }
-  void adam_direction(Buffer out, Buffer m, Buffer v, AdamScale scale) const override {
-    HWY_DYNAMIC_DISPATCH(AdamDirection)(out.data, m.data, v.data, out.size, scale);
-  }
-};
-
 }  // namespace
 }  // namespace tacit::kernels
 
-const tacit::Ops& tacit::host_ops() {
-  static const kernels::HostOps ops;
-  return ops;
+namespace tacit::ops {
+
+using namespace kernels;
+
+std::shared_ptr<std::byte> allocate(std::size_t bytes) {
+  return bytes >= huge_page ? allocate_mapped(bytes) : allocate_small(bytes);
 }
+
+void write(ConstVec from, Buffer to) {
+  std::copy(from.begin(), from.end(), to.data);
+}
+
+void copy(Buffer from, Buffer to) {
+  assert(from.size == to.size);
+  std::memmove(to.data, from.data, from.size * sizeof(float));
+}
+
+void fill(Buffer out, float value) {
+  std::fill_n(out.data, out.size, value);
+}
+
+void round(Buffer x, DType dtype) {
+  kernels::round(dtype, x.data, x.size);
+}
+
+void combine(Buffer out, std::span<const Term> terms) {
+  assert(!terms.empty());
+  kernels::combine(out.data, out.size, terms);
+}
+
+void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) {
+  constexpr std::size_t max_streams = 8;  // the number of streams that the hardware prefetcher tracks
+  if (inputs.size() <= max_streams) return HWY_DYNAMIC_DISPATCH(Mean)(inputs, outputs);
+  constexpr std::size_t block = 2048;  // keeps the running sum in the L1 cache
+  alignas(64) float sum[block];
+  const std::size_t size = inputs.front().size;
+  for (std::size_t begin = 0; begin < size; begin += block) {
+    const std::size_t count = std::min(block, size - begin);
+    std::copy_n(inputs.front().data + begin, count, sum);
+    for (const Buffer& buffer : inputs.subspan(1)) add(sum, buffer.data + begin, count);
+    divide(sum, count, static_cast<float>(inputs.size()));
+    for (const Buffer& buffer : outputs) std::copy_n(sum, count, buffer.data + begin);
+  }
+}
+
+double dot(Buffer a, Buffer b) {
+  return kernels::dot(a.data, b.data, a.size);
+}
+
+double squared_distance(Buffer a, Buffer b) {
+  return HWY_DYNAMIC_DISPATCH(SquaredDistance)(a.data, b.data, a.size);
+}
+
+bool all_finite(Buffer a) {
+  return HWY_DYNAMIC_DISPATCH(AllFinite)(a.data, a.size);
+}
+
+double accumulate_change(const Change& change, Buffer residual, float factor, float decay) {
+  return HWY_DYNAMIC_DISPATCH(AccumulateChange)(change, residual.data, factor, decay);
+}
+
+}  // namespace tacit::ops
 #endif

@@ -1,5 +1,5 @@
 // SIMD kernels for host memory, dispatched at run time. Bitwise identical across SIMD widths.
-// The other kernels in kernels.cpp are available through host_ops().
+// The other kernels in kernels.cpp are declared in ops.h.
 #pragma once
 
 #include <cstddef>

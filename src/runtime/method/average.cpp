@@ -7,25 +7,6 @@ namespace tacit {
 AverageScalars::AverageScalars(NodeContext& node)
     : node_(node), scale_(node.method.inner->normalizes_updates()) {}
 
-// The weight is the number of samples since the last round. Weights are uniform if models already mix through
-// gossip or groups, or if the schedule measures consensus distance. A node without new samples has weight
-// zero, except under push-sum, where no mass may be left out.
-//
-// An update that spans more steps is longer already. With time-based steps and lookahead, the weight is
-// therefore the batch size, so that every sample counts equally; see mean_factor().
-double AverageScalars::next_weight() const {
-  const Method& method = node_.method;
-  const PeriodStats& stats = node_.stats;
-  if (method.is_time_based() && method.looks_ahead)
-    return static_cast<double>(stats.samples) / static_cast<double>(std::max(1L, stats.optimizer_steps));
-  const bool may_abstain =
-      (node_.batch.out_of_data || node_.update_rejected || method.is_time_based()) && !node_.config.push_sum;
-  const long long count = std::max(stats.samples, may_abstain ? 0LL : 1LL);
-  const bool uniform =
-      method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance;
-  return static_cast<double>(uniform ? std::min(count, 1LL) : count);
-}
-
 void AverageScalars::open(const UpdateScale::Update& update) {
   weight_ = next_weight();
   Votes votes = node_.votes;
@@ -43,7 +24,7 @@ void AverageScalars::open(const UpdateScale::Update& update) {
   if (node_.method.schedule->adapts_to_link) share_times(stats);
   if (node_.method.rescales && node_.rounds.due != SyncAction::exact && weight_ > 0)
     UpdateScale::write_scalars(update, stats.lr_sum, scale_scalars());
-  if (node_.method.is_time_based() && weight_ > 0) {
+  if (stats.optimizer_steps > 0 && weight_ > 0) {
     // The energy falls with 1 / steps if gradients are noisy, and not at all if they agree. With this
     // compromise, a round that is much longer or shorter than usual does not look like an instability.
     scale_scalars()[0] *= std::sqrt(static_cast<double>(stats.optimizer_steps));
@@ -84,8 +65,6 @@ void AverageScalars::roll_back() {
 
 void AverageScalars::share_times(const PeriodStats& stats) {
   shared_bytes_ = cost.bytes;
-  sums_[background_nodes] =
-      node_.storage != nullptr && node_.parameters.is_in_place() && !node_.method.is_time_based() ? 1 : 0;
   sums_[step_term] = maximum_term(stats.computed_s / std::max(1.0, stats.timed_steps));
   sums_[codec_term] = maximum_term(cost.codec_s);
   sums_[received_term] = minimum_term(cost.received_s);
@@ -94,24 +73,18 @@ void AverageScalars::share_times(const PeriodStats& stats) {
 
 RoundTimes AverageScalars::shared_times() const {
   const double nodes = node_.engine.size();
-  std::array values = {shared_bytes_,
-                       minimum_of(sums_[received_term], nodes),
-                       minimum_of(sums_[confirmed_term], nodes),
-                       maximum_of(sums_[step_term], nodes),
-                       maximum_of(sums_[codec_term], nodes),
-                       nodes - sums_[background_nodes]};
-  node_.average_over_shards(values);
-  return {values[0],      values[1],
-          values[2],      values[3],
-          values[4],      node_.engine.overlaps_rounds(),
-          values[5] == 0, maximum_of(sums_[overhead_term], nodes)};
+  return {shared_bytes_,
+          minimum_of(sums_[received_term], nodes),
+          minimum_of(sums_[confirmed_term], nodes),
+          maximum_of(sums_[step_term], nodes),
+          maximum_of(sums_[codec_term], nodes),
+          node_.engine.overlaps_rounds(),
+          maximum_of(sums_[overhead_term], nodes)};
 }
 
 bool AverageScalars::is_idle() const {
   const Votes totals = vote_totals();
-  const int nodes = node_.engine.size();
-  return totals.abstained == nodes &&
-         (node_.method.is_time_based() || (node_.storage != nullptr && totals.out_of_data == nodes));
+  return totals.abstained == node_.engine.size() && node_.pacer->skips_empty_round(totals);
 }
 
 void AverageScalars::close(double squared_norm) {
@@ -128,8 +101,7 @@ void AverageScalars::close(double squared_norm) {
 
 void AverageScalars::update_scale() {
   const int nodes = node_.engine.size();
-  auto energies = UpdateScale::energies(scale_scalars(), nodes - node_.vote_totals.abstained);
-  node_.average_over_shards(energies);
+  const auto energies = UpdateScale::energies(scale_scalars(), nodes - node_.vote_totals.abstained);
   if (scale_.observe(energies, nodes)) ++node_.back_offs;
 }
 
@@ -140,18 +112,15 @@ AverageStats AverageScalars::statistics(double squared_norm) const {
   const double contributors = nodes - node_.vote_totals.abstained;
   const double drift =
       schedule.wants_consensus_distance ? sums_[distance] / contributors - squared_norm : std::nan("");
-  std::array values = {sums_[losses], sums_[batches], drift, sums_[compute_s] / nodes, sums_[wait_s] / nodes};
-  if (node_.storage != nullptr && schedule.is_adaptive) node_.storage->sum_over_shards(values);
-  const auto [loss_sum, loss_count, consensus_distance, computed_s, waited_s] = values;
   const double previous_lr = step > 0 ? node_.method.lr(step - 1, node_.horizon) : 0;
-  AverageStats stats{step, loss_sum / loss_count, consensus_distance, node_.lr(), previous_lr};
+  AverageStats stats{step, sums_[losses] / sums_[batches], drift, node_.lr(), previous_lr};
   if (const std::optional<double> lr = shared_lr()) {
     stats.lr = *lr;
     stats.previous_lr = sums_[previous_lrs] / std::max(1.0, contributors);
   }
   if (schedule.wants_times) {
-    stats.compute_s = computed_s;
-    stats.wait_s = waited_s;
+    stats.compute_s = sums_[compute_s] / nodes;
+    stats.wait_s = sums_[wait_s] / nodes;
   }
   if (schedule.adapts_to_link) stats.times = shared_times();
   return stats;

@@ -47,7 +47,7 @@ class AverageScalars {
   explicit AverageScalars(NodeContext& node);
 
   // Returns this node's weight in the next round, and in the open one.
-  [[nodiscard]] double next_weight() const;
+  [[nodiscard]] double next_weight() const { return node_.pacer->weight(); }
   [[nodiscard]] double weight() const { return weight_; }
   // Returns the factor for the next update; see UpdateScale.
   [[nodiscard]] float update_factor() const { return scale_.factor(); }
@@ -91,8 +91,6 @@ class AverageScalars {
     compute_s,
     wait_s,
     // With `adapts_to_link`, terms of extremes.h take the place of the two times.
-    // `distance` then counts the nodes that can encode in the background.
-    background_nodes = distance,
     step_term = compute_s,
     codec_term = wait_s,
     received_term,

@@ -24,9 +24,8 @@ void AveragingRound::send(Buffer snapshot) {
   const bool measures = node_.method.schedule->wants_consensus_distance;
   const auto send_chunk = [&](const Parameters::Visit& visit) {
     const Chunk chunk = visit.chunk;
-    const double distance =
-        measures ? node_.ops.squared_distance(visit.x, chunk.of(node_.buffers.anchor)) : 0;
-    if (snapshot_.size > 0) node_.ops.copy(visit.x, this->snapshot(chunk));
+    const double distance = measures ? ops::squared_distance(visit.x, chunk.of(node_.buffers.anchor)) : 0;
+    if (snapshot_.size > 0) ops::copy(visit.x, this->snapshot(chunk));
     track_displacement(chunk, -1, visit.x);
     stage(chunk, visit.x);
     return distance;
@@ -44,9 +43,9 @@ void AveragingRound::send(Buffer snapshot) {
 void AveragingRound::stage(Chunk chunk, Buffer model) {
   const Buffer out = averaged(chunk);
   if (sends_difference()) {
-    node_.ops.combine(out, std::array{Term{1, model}, Term{-1, chunk.of(node_.buffers.anchor)}});
+    ops::combine(out, std::array{Term{1, model}, Term{-1, chunk.of(node_.buffers.anchor)}});
   } else if (out.data != model.data) {
-    node_.ops.copy(model, out);
+    ops::copy(model, out);
   }
 }
 
@@ -65,15 +64,15 @@ AllReduceInput AveragingRound::input(long step) {
 void AveragingRound::track_displacement(Chunk chunk, float sign, Buffer model) {
   if (node_.method.correction != Correction::d2) return;
   const Buffer correction = chunk.of(node_.buffers.diffusion_correction);
-  node_.ops.combine(correction, std::array{Term{1, correction}, Term{sign, model}});
+  ops::combine(correction, std::array{Term{1, correction}, Term{sign, model}});
 }
 
 void AveragingRound::send_inner_state() {
   for (std::size_t k = 0; k < node_.buffers.inner.size() && node_.storage != nullptr; ++k)
     node_.storage->fetch({Role::state, k}, 0, node_.buffers.inner[k]);
   const Buffer state = node_.buffers.all_inner();
-  if (node_.update_rejected) node_.ops.fill(state, 0);
-  if (!node_.ops.all_finite(state)) node_.fail_not_finite("the optimizer's state is");
+  if (node_.update_rejected) ops::fill(state, 0);
+  if (!ops::all_finite(state)) node_.fail_not_finite("the optimizer's state is");
   inner_state_ = node_.engine.all_reduce(
       {Channel::momentum, node_.batch.step, state, {}, node_.all_nodes(), scalars_.weight()});
 }
@@ -94,8 +93,8 @@ void AveragingRound::apply() {
   const bool moves_anchor = node_.buffers.anchor.size > 0 && (is_exact_ || !scalars_.is_idle());
   const auto apply_chunk = [&](const Parameters::Visit& visit) {
     const Buffer average = averaged(visit.chunk), anchor = visit.chunk.of(node_.buffers.anchor);
-    if (sends_difference()) node_.ops.combine(average, std::array{Term{1, anchor}, Term{1, average}});
-    const double distance = measures ? node_.ops.squared_distance(average, anchor) : 0;
+    if (sends_difference()) ops::combine(average, std::array{Term{1, anchor}, Term{1, average}});
+    const double distance = measures ? ops::squared_distance(average, anchor) : 0;
     if (moves_anchor) apply_outer(visit.chunk, average);
     update_model(visit.chunk, average, visit.x);
     return distance;
@@ -109,20 +108,19 @@ void AveragingRound::apply() {
 // Turns the average into the new global model, in place.
 void AveragingRound::apply_outer(Chunk chunk, Buffer average) {
   const NodeBuffers& buffers = node_.buffers;
-  const Ops& ops = node_.ops;
   const Buffer anchor = chunk.of(buffers.anchor), delta = chunk.of(buffers.anchor_delta);
-  if (delta.size > 0) ops.copy(anchor, delta);
+  if (delta.size > 0) ops::copy(anchor, delta);
   // An outer optimizer that follows gossip rounds restarts from every global average.
   const bool restarts = node_.method.outer_on == OuterOn::gossip;
   for (const Buffer& buffer : buffers.outer) {
-    if (restarts) ops.fill(chunk.of(buffer), 0);
+    if (restarts) ops::fill(chunk.of(buffer), 0);
   }
   if (restarts || !node_.method.outer->needs_anchor) {
-    if (average.data != anchor.data) ops.copy(average, anchor);
+    if (average.data != anchor.data) ops::copy(average, anchor);
   } else if (node_.average_count % node_.method.recipe.outer_every == 0) {
     node_.step_outer(chunk, average, {}, scalars_.shared_lr());
   }
-  if (delta.size > 0) ops.combine(delta, std::array{Term{1, anchor}, Term{-1, delta}});
+  if (delta.size > 0) ops::combine(delta, std::array{Term{1, anchor}, Term{-1, delta}});
 }
 
 // Streaming methods blend the global model into the local one. The others keep the steps that they have taken
@@ -133,11 +131,11 @@ void AveragingRound::update_model(Chunk chunk, Buffer average, Buffer x) {
   if (!is_delayed) node_.reset_public_copies(chunk, average);
   if (is_delayed ? is_streaming(recipe) : recipe.merge > 0) {
     const auto kept = static_cast<float>(recipe.merge);
-    node_.ops.combine(x, std::array{Term{1 - kept, average}, Term{kept, x}});
+    ops::combine(x, std::array{Term{1 - kept, average}, Term{kept, x}});
   } else if (is_delayed) {
-    node_.ops.combine(x, std::array{Term{1, average}, Term{1, x}, Term{-1, snapshot(chunk)}});
+    ops::combine(x, std::array{Term{1, average}, Term{1, x}, Term{-1, snapshot(chunk)}});
   } else if (average.data != x.data) {
-    node_.ops.copy(average, x);
+    ops::copy(average, x);
   }
   track_displacement(chunk, 1, x);
 }
@@ -150,8 +148,8 @@ void AveragingRound::roll_back() {
   node_.parameters.pass(range(), Parameters::Access::read, [&](const Parameters::Visit& visit) {
     const Buffer residual = visit.chunk.of(buffers.model_residual);
     const Buffer sent = snapshot_.size > 0 ? snapshot(visit.chunk) : visit.x;
-    node_.ops.combine(residual,
-                      std::array{Term{1, residual}, Term{-1, sent}, Term{1, visit.chunk.of(buffers.anchor)}});
+    ops::combine(residual,
+                 std::array{Term{1, residual}, Term{-1, sent}, Term{1, visit.chunk.of(buffers.anchor)}});
   });
 }
 
@@ -176,7 +174,7 @@ void AveragingRound::serialize_round(Archive& archive, const InFlight& round) {
   fragment_ = static_cast<std::size_t>(fragment);
   is_exact_ = false;
   snapshot_ = round.snapshot;
-  if (round.received) return serialize_buffer(archive, node_.ops, "result", averaged(range()));
+  if (round.received) return archive.buffer("result", averaged(range()).span());
   if (!archive.loading()) return all_reduce().serialize_message(archive);
   stage(range(), snapshot(range()));
   all_reduce().resend_message(archive, input(round.sent_step));

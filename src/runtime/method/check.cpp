@@ -1,4 +1,4 @@
-#include "algorithms/topology/analysis.h"
+#include "algorithms/topology/mixing_matrix.h"
 #include "base/error.h"
 #include "method/round_schedule.h"
 
@@ -25,7 +25,8 @@ struct Checker {
   [[nodiscard]] bool uses_push_sum() const { return graph->stochasticity() == Stochasticity::columns; }
   // Returns whether gossip uses the same symmetric weights in every round.
   [[nodiscard]] bool has_fixed_symmetric_weights() const {
-    return method.topology->is_static() && !uses_push_sum() && symmetric(*graph, group_count);
+    return method.topology->is_static() && !uses_push_sum() &&
+           is_symmetric(mixing_matrix(*graph, 0, group_count));
   }
 
   void check_nodes() {

@@ -29,10 +29,6 @@ std::span<const double> with_weight(const AllReduceInput& input, Outbox& outbox)
   return scalars;
 }
 
-Buffer buffer_of(std::vector<float>& values) {
-  return {values.data(), values.size()};
-}
-
 void sum_scalars(const GroupMessages& all, std::span<double> sums) {
   std::ranges::fill(sums, 0.0);
   for (std::size_t k = 0; k < all.size(); ++k) {
@@ -42,18 +38,17 @@ void sum_scalars(const GroupMessages& all, std::span<double> sums) {
 
 // Sums in rank order and divides once. Weights are relative to the largest, so equal weights add no rounding
 // error.
-void decode_mean(const ChunkedCompressor& compressor, const GroupMessages& all, const Ops& ops, Buffer mean) {
+void decode_mean(const TimedCompressor& compressor, const GroupMessages& all, Buffer mean) {
   double max_weight = 0, total = 0;
   for (std::size_t k = 0; k < all.size(); ++k) max_weight = std::max(max_weight, all[k].scalars.back());
-  thread_local std::vector<ChunkedCompressor::Summand> summands;
-  summands.clear();
+  ops::fill(mean, 0);
   for (std::size_t k = 0; k < all.size(); ++k) {
     if (all[k].bytes.empty()) continue;
     const double weight = all[k].scalars.back() / max_weight;
-    summands.push_back({all[k].bytes, static_cast<float>(weight)});
+    compressor.add({all[k].bytes, static_cast<float>(weight)}, mean);
     total += weight;
   }
-  compressor.assign(ops, summands, static_cast<float>(std::max(total, 1.0)), mean);
+  if (total > 1) kernels::divide(mean.data, mean.size, static_cast<float>(total));
 }
 
 }  // namespace
@@ -82,7 +77,7 @@ std::optional<Buffer> DenseAllReduce::ready_bucket(const AllReduceOp& whole, std
 }
 
 void DenseAllReduce::send_bucket(const AllReduceOp& whole, Buffer bucket) {
-  finite_ = finite_ && engine_.ops().all_finite(bucket);
+  finite_ = finite_ && ops::all_finite(bucket);
   post(whole, bucket);
 }
 
@@ -106,7 +101,7 @@ void DenseAllReduce::open(const AllReduceOp& whole, bool is_blocking) {
 void DenseAllReduce::post(const AllReduceOp& whole, Buffer buffer) {
   Request& request = next_request(whole);
   if (request.is_open()) request.finish_part();
-  if (whole.dtype != DType::float32) engine_.ops().round(buffer, whole.dtype);
+  if (whole.dtype != DType::float32) ops::round(buffer, whole.dtype);
   const auto count = static_cast<long>(bucket_count(whole)), bucket = static_cast<long>(sent_buckets_);
   const bool last = bucket + 1 == count;
   AllReduceOp part = whole;
@@ -127,7 +122,7 @@ void DenseAllReduce::close() {
 }
 
 SlicedAllReduce::SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine)
-    : codec_(codec), engine_(engine), ops_(engine.ops()), outbox_(outbox) {
+    : codec_(codec), engine_(engine), outbox_(outbox) {
   for (const Fragment& slice : split_layout(layout, engine.size())) {
     slices_.push_back({slice.range(), {codec, slice.layout, engine}});
     max_slice_size_ = std::max(max_slice_size_, slice.layout.size());
@@ -163,8 +158,8 @@ void SlicedAllReduce::open(const AllReduceInput& input) {
   for (std::size_t k = 0; k < slices_.size(); ++k) {
     Slice& slice = slices_[k];
     encoded_slice_.clear();
-    const ChunkedCompressor::Input part{ops_, slice.range.of(input.buffer), slice.range.of(input.residual),
-                                        input.residual_scale};
+    const CodecInput part{slice.range.of(input.buffer).span(), slice.range.of(input.residual).span(),
+                          input.residual_scale};
     if (input.weight > 0) slice.compressor.encode(0, keys(k), part, encoded_slice_);
     if (&slice == &own_slice()) {
       own_message_.swap(encoded_slice_);
@@ -183,13 +178,13 @@ bool SlicedAllReduce::next_pass() {
   if (pass_ == 0) {
     mean_.resize(own_slice().range.size);
     sum_scalars(all, input_.scalars);
-    decode_mean(own_slice().compressor, all, host_ops(), buffer_of(mean_));
+    decode_mean(own_slice().compressor, all, buffer_of(mean_));
     outbox_.release(request_);
     send_slice_mean();
     return true;
   }
   for (std::size_t k = 0; k < all.size(); ++k)
-    slices_[k].compressor.assign(ops_, all[k].bytes, slices_[k].range.of(input_.buffer));
+    slices_[k].compressor.assign(all[k].bytes, slices_[k].range.of(input_.buffer));
   outbox_.release(request_);
   return false;
 }
@@ -199,9 +194,7 @@ void SlicedAllReduce::send_slice_mean() {
   own_first_message_.swap(own_message_);
   previous_residual_ = residual_;
   Bytes& encoded = outbox_.next_buffer();
-  own_slice().compressor.encode(0, keys(slices_.size()),
-                                {host_ops(), buffer_of(mean_), buffer_of(residual_), input_.residual_scale},
-                                encoded);
+  own_slice().compressor.encode(0, keys(slices_.size()), {mean_, residual_, input_.residual_scale}, encoded);
   own_message_ = encoded;
   outbox_.scalars[outbox_.slot].clear();
   post({}, {});
@@ -219,7 +212,7 @@ void SlicedAllReduce::roll_back() {
       message = encoded.subspan(begin, ends_[other] - begin);
       begin = ends_[other++];
     }
-    slice.compressor.add(ops_, {message, 1}, slice.range.of(input_.residual));
+    slice.compressor.add({message, 1}, slice.range.of(input_.residual));
   }
 }
 
@@ -238,7 +231,6 @@ CompressedAllReduce::CompressedAllReduce(const Codec& codec, const Layout& layou
                                          Engine& engine)
     : codec_(codec),
       engine_(engine),
-      ops_(engine.ops()),
       outbox_(outbox),
       can_exclude_nodes_(codec.element_type &&
                          (codec.bucket_elements == 0 || layout.size() <= codec.bucket_elements)),
@@ -250,7 +242,7 @@ CompressedAllReduce::CompressedAllReduce(const Codec& codec, const Layout& layou
   }
   compressor_.emplace(codec, layout, engine);
   if (!codec.is_summable) return;
-  const std::span<std::byte> bytes = engine.memory(chunked_message_bytes(codec, layout));
+  const std::span<std::byte> bytes = engine.memory(codec.message_bytes(layout));
   summed_ = buffer_over(bytes, bytes.size() / sizeof(float));
 }
 
@@ -275,7 +267,8 @@ AllReduceOp CompressedAllReduce::dense_op(const AllReduceInput& input) const {
 void CompressedAllReduce::encode() {
   Bytes& encoded = outbox_.next_buffer();
   const Buffer residual = input_.weight > 0 ? input_.residual : Buffer{};
-  compressor_->encode(pass_, input_.keys, {ops_, input_.buffer, residual, input_.residual_scale}, encoded);
+  compressor_->encode(pass_, input_.keys, {input_.buffer.span(), residual.span(), input_.residual_scale},
+                      encoded);
   sizes_.assign(codec_.has_variable_size ? 0 : static_cast<std::size_t>(input_.group.count - 1),
                 encoded.size());
 }
@@ -286,7 +279,7 @@ void CompressedAllReduce::post() {
   const long round = input_.keys.step * codec_.num_passes + pass_;
   if (codec_.is_summable) {
     const Buffer buffer = summed_.slice(0, encoded.size() / sizeof(float));
-    ops_.write({reinterpret_cast<const float*>(encoded.data()), buffer.size}, buffer);
+    ops::write({reinterpret_cast<const float*>(encoded.data()), buffer.size}, buffer);
     const auto scalars = pass_ == 0 ? input_.scalars : std::span<double>{};
     request_ = engine_.all_reduce({input_.channel, round, buffer, scalars, input_.group, input_.weight});
     return;
@@ -314,8 +307,7 @@ bool CompressedAllReduce::next_pass() {
     return false;
   }
   request_.finish();
-  const ByteView mean =
-      std::as_bytes(on_host(ops_, summed_.slice(0, message().size() / sizeof(float)), staged_mean_));
+  const ByteView mean = std::as_bytes(summed_.slice(0, message().size() / sizeof(float)).span());
   compressor_->receive_pass(pass_, mean);
   if (++pass_ < codec_.num_passes) {
     encode();
@@ -323,9 +315,9 @@ bool CompressedAllReduce::next_pass() {
     return true;
   }
   if (!codec_.decodes_correction) {
-    compressor_->assign(ops_, mean, input_.buffer);
+    compressor_->assign(mean, input_.buffer);
   } else if (input_.weight > 0) {
-    compressor_->add(ops_, {mean, 1}, input_.buffer);
+    compressor_->add({mean, 1}, input_.buffer);
   }
   return false;
 }
@@ -335,7 +327,7 @@ void CompressedAllReduce::decode_gathered() {
       static_cast<std::size_t>((engine_.rank() - input_.group.first) / input_.group.stride);
   const GroupMessages all{request_.wait(), {{}, message(), outbox_.scalars[outbox_.slot]}, own_index};
   sum_scalars(all, input_.scalars);
-  decode_mean(*compressor_, all, ops_, input_.buffer);
+  decode_mean(*compressor_, all, input_.buffer);
   outbox_.release(request_);
 }
 
@@ -343,7 +335,7 @@ void CompressedAllReduce::roll_back() {
   if (sliced_) return sliced_->roll_back();
   if (input_.residual.size == 0 || input_.weight == 0) return;
   if (pass_ + 1 < codec_.num_passes) return;  // only the last pass subtracts from the residual
-  compressor_->add(ops_, {message(), 1}, input_.residual);
+  compressor_->add({message(), 1}, input_.residual);
 }
 
 void CompressedAllReduce::serialize(Archive& archive) {

@@ -6,7 +6,7 @@
 #include <optional>
 #include <vector>
 
-#include "method/chunked_compressor.h"
+#include "method/timed_compressor.h"
 
 namespace tacit {
 
@@ -103,7 +103,7 @@ class SlicedAllReduce {
  private:
   struct Slice {
     Chunk range;
-    ChunkedCompressor compressor;
+    TimedCompressor compressor;
   };
 
   [[nodiscard]] Slice& own_slice() { return slices_[static_cast<std::size_t>(engine_.rank())]; }
@@ -113,7 +113,6 @@ class SlicedAllReduce {
 
   const Codec& codec_;
   Engine& engine_;
-  const Ops& ops_;
   Outbox& outbox_;
   std::vector<Slice> slices_;  // by rank
   std::size_t max_slice_size_ = 0;
@@ -165,15 +164,13 @@ class CompressedAllReduce {
 
   const Codec& codec_;
   Engine& engine_;
-  const Ops& ops_;
   Outbox& outbox_;
   const bool can_exclude_nodes_;
   DenseAllReduce dense_;
   std::optional<SlicedAllReduce> sliced_;
-  std::optional<ChunkedCompressor> compressor_;
+  std::optional<TimedCompressor> compressor_;
   AllReduceInput input_{};
   int pass_ = 0;
-  std::vector<float> staged_mean_;  // host copy of `summed_`
   Request request_;
   std::vector<int> others_;
   std::vector<std::size_t> sizes_;  // of their messages, if those are known

@@ -16,18 +16,10 @@ void DelayedRound::send() {
   if (kind_ == RoundType::average) {
     average_.send(snapshot());
   } else {
-    node_.ops.copy(node_.buffers.x, snapshot());
+    ops::copy(node_.buffers.x, snapshot());
     gossip_.send(node_.batch.step, snapshot(), sent_mass_, slot());
   }
   status_.mark_sent(node_.phase);
-}
-
-void DelayedRound::advance() {
-  if (!status_.open || received_) return;
-  const DelayTiming& timing = node_.schedule.delay_timing();
-  const auto elapsed = static_cast<double>(node_.batch.step - timing.sent_step);
-  node_.engine.advance(is_average() ? Channel::average : Channel::gossip,
-                       elapsed / static_cast<double>(timing.due_step - timing.sent_step));
 }
 
 void DelayedRound::receive() {
@@ -48,8 +40,7 @@ void DelayedRound::apply() {
   if (is_average()) {
     average_.apply();
   } else {
-    node_.ops.combine(buffers.x,
-                      std::array{Term{1, buffers.received}, Term{1, buffers.x}, Term{-1, snapshot()}});
+    ops::combine(buffers.x, std::array{Term{1, buffers.received}, Term{1, buffers.x}, Term{-1, snapshot()}});
   }
   node_.mass = is_average() && is_streaming(node_.method.recipe)
                    ? merged(node_.method.recipe, received_mass_, node_.mass)
@@ -83,7 +74,7 @@ void DelayedRound::serialize(Archive& archive) {
     scalars_.serialize_round(prefixed, received_);
     average_.serialize_round(prefixed, {timing.sent_step, received_, snapshot()});
   } else if (received_) {
-    serialize_buffer(prefixed, node_.ops, "result", node_.buffers.received);
+    prefixed.buffer("result", node_.buffers.received.span());
   } else if (archive.loading()) {
     gossip_.send(timing.sent_step, snapshot(), sent_mass_, slot());
   }

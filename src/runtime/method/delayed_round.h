@@ -14,8 +14,6 @@ class DelayedRound {
 
   // Sends the model in the round that the current step opens.
   void send();
-  // Lets the round in flight, if any, progress. Called in each step that does not apply it.
-  void advance();
   // Waits for the round in flight, if any. Receiving early does not change the result.
   void receive();
   // Receives the round and applies it to the model.

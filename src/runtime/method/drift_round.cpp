@@ -5,14 +5,10 @@ namespace tacit {
 // Sends the squared distance from the anchor and the displacement along the anchor's last move. The mean of
 // the former minus the squared mean of the latter bounds the consensus distance.
 void DriftRound::open() {
-  const Ops& ops = node_.ops;
   const Buffer x = node_.buffers.x, delta = node_.buffers.anchor_delta, anchor = node_.buffers.anchor;
-  std::array products = {ops.dot(delta, delta), ops.dot(delta, x) - ops.dot(delta, anchor),
-                         ops.squared_distance(x, anchor)};
-  if (node_.storage != nullptr) node_.storage->sum_over_shards(products);
-  const auto [delta_squared, along, distance] = products;
+  const double delta_squared = ops::dot(delta, delta), along = ops::dot(delta, x) - ops::dot(delta, anchor);
   round_.open(node_.engine, node_.batch.step, node_.phase,
-              {distance, delta_squared > 0 ? along / std::sqrt(delta_squared) : 0});
+              {ops::squared_distance(x, anchor), delta_squared > 0 ? along / std::sqrt(delta_squared) : 0});
 }
 
 std::optional<double> DriftRound::close() {

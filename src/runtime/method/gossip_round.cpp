@@ -6,7 +6,6 @@ GossipRound::GossipRound(NodeContext& node, const Graph& graph)
     : node_(node),
       graph_(graph),
       buffers_(node.buffers),
-      ops_(node.ops),
       mode_(node.method.gossip_mode()),
       step_size_(static_cast<float>(node.method.recipe.consensus_step_size)),
       segments_(node.config.in_storage && mode_ == GossipMode::exact ? segment_count(buffers_.received) : 1) {
@@ -19,7 +18,7 @@ void GossipRound::open() {
   if (node_.config.in_storage) {
     node_.parameters.pass(
         node_.parameters.all(), Parameters::Access::read,
-        [&](const Parameters::Visit& visit) { ops_.copy(visit.x, visit.chunk.of(model())); });
+        [&](const Parameters::Visit& visit) { ops::copy(visit.x, visit.chunk.of(model())); });
   }
   send(node_.batch.step, segment(0), node_.mass, mode_ == GossipMode::exact ? 0 : 1 - slot_);
 }
@@ -88,9 +87,9 @@ Message GossipRound::encode(long step, Buffer model) {
   Buffer values = model;
   if (mode_ == GossipMode::choco) {
     values = buffers_.mixed;
-    ops_.combine(values, std::array{Term{1, model}, Term{-1, buffers_.public_copy}});
+    ops::combine(values, std::array{Term{1, model}, Term{-1, buffers_.public_copy}});
   }
-  compressor_->encode(0, node_.keys(Channel::gossip, step), {ops_, values}, messages_[slot_]);
+  compressor_->encode(0, node_.keys(Channel::gossip, step), {values.span(), {}, 1}, messages_[slot_]);
   return {{}, messages_[slot_], scalars};
 }
 
@@ -138,41 +137,39 @@ void GossipRound::mix_exact(Messages messages, Buffer own, Buffer out) {
       terms_.push_back({step_size_ * weight, messages[static_cast<std::size_t>(k)].buffer});
     }
   });
-  ops_.combine(out, terms_);
+  ops::combine(out, terms_);
 }
 
 // x_i + step_size * sum of w_ij (x_j - x_i). Rounding errors of the differences vanish as the models
 // converge, whereas rounding errors of the models would accumulate in the correction.
 void GossipRound::mix_d2(Messages messages, Buffer own, Buffer out) {
   const Buffer difference = buffers_.gradient;  // free after the update
-  ops_.fill(out, 0);
+  ops::fill(out, 0);
   for (std::size_t k = 0; k < messages.size(); ++k) {
-    ops_.combine(difference, std::array{Term{1, messages[k].buffer}, Term{-1, own}});
-    ops_.combine(out, std::array{Term{1, out}, Term{step_size_ * peers_.weights[k], difference}});
+    ops::combine(difference, std::array{Term{1, messages[k].buffer}, Term{-1, own}});
+    ops::combine(out, std::array{Term{1, out}, Term{step_size_ * peers_.weights[k], difference}});
   }
-  ops_.combine(buffers_.diffusion_correction,
+  ops::combine(buffers_.diffusion_correction,
                std::array{Term{1, buffers_.diffusion_correction}, Term{1, out}});
-  ops_.combine(out, std::array{Term{1, own}, Term{1, out}});
+  ops::combine(out, std::array{Term{1, own}, Term{1, out}});
 }
 
 // x_i + step_size * (sum over j != i of w_ij y_j - (1 - w_ii) y_i), where y is the decoded model. Gains and
 // losses cancel across nodes, which preserves the mean.
 void GossipRound::mix_quantized(Messages messages, Buffer own, Buffer out) {
-  if (out.data != own.data) ops_.copy(own, out);
-  summands_.clear();
+  if (out.data != own.data) ops::copy(own, out);
   in_rank_order([&](int k, float weight) {
-    summands_.push_back({payload(messages, k), step_size_ * (k < 0 ? -(1 - weight) : weight)});
+    compressor_->add({payload(messages, k), step_size_ * (k < 0 ? -(1 - weight) : weight)}, out);
   });
-  compressor_->add(ops_, summands_, out);
 }
 
 // CHOCO-SGD (Koloskova et al. 2019): public copies track the models through compressed differences.
 void GossipRound::mix_choco(Messages messages, Buffer x) {
-  compressor_->add(ops_, {messages_[slot_], 1}, buffers_.public_copy);
-  summands_.clear();
-  in_rank_order([&](int k, float weight) { summands_.push_back({payload(messages, k), weight}); });
-  compressor_->add(ops_, summands_, buffers_.neighbor_average);
-  ops_.combine(x, std::array{Term{1, x}, Term{step_size_, buffers_.neighbor_average},
+  compressor_->add({messages_[slot_], 1}, buffers_.public_copy);
+  in_rank_order([&](int k, float weight) {
+    compressor_->add({payload(messages, k), weight}, buffers_.neighbor_average);
+  });
+  ops::combine(x, std::array{Term{1, x}, Term{step_size_, buffers_.neighbor_average},
                              Term{-step_size_, buffers_.public_copy}});
 }
 

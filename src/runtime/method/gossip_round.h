@@ -1,7 +1,7 @@
 #pragma once
 
-#include "method/chunked_compressor.h"
 #include "method/node_context.h"
+#include "method/timed_compressor.h"
 
 namespace tacit {
 
@@ -49,17 +49,15 @@ class GossipRound {
   NodeContext& node_;
   const Graph& graph_;
   NodeBuffers& buffers_;
-  const Ops& ops_;
   const GossipMode mode_;
   const float step_size_;
   const int segments_;  // of a blocking round
-  std::optional<ChunkedCompressor> compressor_;
+  std::optional<TimedCompressor> compressor_;
   std::array<Bytes, 2> messages_;  // by slot
   std::array<Request, 2> sent_;    // by slot: received rounds whose data neighbors may still be reading
   Request sent_tracker_;
   std::vector<std::size_t> sizes_;  // of the encoded messages, if those are known
   std::vector<Term> terms_;
-  std::vector<ChunkedCompressor::Summand> summands_;
 
   // The open round.
   Neighbors peers_;

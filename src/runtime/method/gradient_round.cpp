@@ -7,20 +7,15 @@ GradientRound::GradientRound(NodeContext& node)
       compressed_(*node.method.gradients, node.layout, outbox_, node.engine),
       exact_(*node.method.exact, node.layout, outbox_, node.engine) {}
 
-bool GradientRound::script_averages() const {
-  return node_.storage != nullptr && node_.storage->averages_gradients();
-}
-
 // A training script validates its own gradient, unless that gradient is sent.
 bool GradientRound::reads_gradient() const {
-  if (script_averages()) return false;
   return node_.storage == nullptr || is_global_ || node_.method.recipe.group_size > 1 ||
          node_.method.correction == Correction::tracking;
 }
 
 CompressedAllReduce& GradientRound::all_reduce() {
   const bool compresses = &node_.method.gradient_codec(node_.rounds.due) == node_.method.gradients.get();
-  return is_global_ && !script_averages() && compresses ? compressed_ : exact_;
+  return is_global_ && compresses ? compressed_ : exact_;
 }
 
 AllReduceInput GradientRound::input(double weight) {
@@ -30,7 +25,7 @@ AllReduceInput GradientRound::input(double weight) {
   // the model as far as they originally would have.
   const double residual_scale = residual_lr_ > 0 ? residual_lr_ / lr_ : 1;
   return {is_global_ ? Channel::gradients : Channel::group,
-          script_averages() ? Buffer{} : node_.buffers.gradient,
+          node_.buffers.gradient,
           is_global_ ? node_.buffers.gradient_residual : Buffer{},
           static_cast<float>(residual_scale),
           {scalars_.data(), node_.method.gradient_scalars()},
@@ -40,7 +35,7 @@ AllReduceInput GradientRound::input(double weight) {
 }
 
 bool GradientRound::overlaps() const {
-  return node_.engine.has_async_progress() && node_.method.all_reduces_gradients() && !script_averages() &&
+  return node_.engine.has_async_progress() && node_.method.all_reduces_gradients() &&
          node_.method.gradients->bucket_elements > 0;
 }
 
@@ -64,20 +59,14 @@ void GradientRound::check() {
   is_global_ = node_.method.all_reduces_gradients() || node_.rounds.due == SyncAction::gradients;
   if (storage != nullptr && reads_gradient() && !batch.out_of_data)
     storage->fetch(Role::gradient, 0, unsent());
-  const bool valid = !batch.out_of_data && std::isfinite(batch.loss) && compressed_.dense().finite() &&
-                     (!reads_gradient() || node_.ops.all_finite(unsent()));
-  double invalid_shards = valid ? 0 : 1;  // a gradient is used only if all its shards are valid
-  if (script_averages() && !storage->commit_gradients()) invalid_shards = 1;
-  if (storage != nullptr && (reads_gradient() || script_averages()))
-    storage->sum_over_shards({&invalid_shards, 1});
-  usable_ = invalid_shards == 0;
+  usable_ = !batch.out_of_data && std::isfinite(batch.loss) && compressed_.dense().finite() &&
+            (!reads_gradient() || ops::all_finite(unsent()));
   node_.votes.out_of_data = batch.out_of_data ? 1 : 0;
   // Running out of data after some buckets were sent also invalidates the gradient.
   const bool sends_nothing = batch.out_of_data && unsent().size == node_.buffers.gradient.size;
   node_.votes.not_finite = usable_ || sends_nothing ? 0 : 1;
   if (node_.votes.not_finite > 0) ++node_.dropped_steps;
-  if (!usable_ && (reads_gradient() || node_.method.correction != Correction::none))
-    node_.ops.fill(unsent(), 0);
+  if (!usable_ && (reads_gradient() || node_.method.correction != Correction::none)) ops::fill(unsent(), 0);
 }
 
 void GradientRound::open() {
@@ -105,7 +94,7 @@ bool GradientRound::close() {
   const bool all_finite = node_.vote_totals.not_finite == 0;
   if (node_.storage != nullptr) node_.storage->report_gradients_finite(all_finite);
   // If the invalid gradient cannot be excluded, all nodes skip the step and keep theirs in the residual.
-  if (!all_finite && (script_averages() || !compressed_.can_exclude_nodes())) {
+  if (!all_finite && !compressed_.can_exclude_nodes()) {
     if (node_.votes.not_finite == 0) ++node_.dropped_steps;
     usable_ = false;
     compressed_.roll_back();
@@ -120,7 +109,7 @@ bool GradientRound::abort() {
   all_reduce().roll_back();
   const Buffer residual = node_.buffers.gradient_residual;
   if (recompute && residual.size > 0)
-    node_.ops.combine(residual, std::array{Term{1, residual}, Term{-1, node_.buffers.gradient}});
+    ops::combine(residual, std::array{Term{1, residual}, Term{-1, node_.buffers.gradient}});
   return recompute;
 }
 

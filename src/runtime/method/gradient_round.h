@@ -32,7 +32,6 @@ class GradientRound {
   void serialize_compressor(Archive& archive);
 
  private:
-  [[nodiscard]] bool script_averages() const;
   [[nodiscard]] bool reads_gradient() const;
   [[nodiscard]] Buffer unsent() { return compressed_.dense().unsent(node_.buffers.gradient); }
   [[nodiscard]] CompressedAllReduce& all_reduce();

@@ -22,7 +22,7 @@ std::size_t base_size(const NodeContext& node, Buffer scratch) {
 void LinkProbe::open() {
   scratch_ = node_.buffers.model_residual;  // it holds only zeros until the first compressed round
   if (scratch_.size == 0) {
-    own_scratch_ = allocate_detached(node_.ops, node_.layout.size());
+    own_scratch_ = allocate_detached(node_.layout.size());
     scratch_ = own_scratch_.buffer;
   }
   size_ = 0;
@@ -34,7 +34,7 @@ void LinkProbe::open() {
 
 void LinkProbe::post(Buffer buffer, std::span<double> scalars) {
   is_sharing_ = !scalars.empty();
-  node_.ops.fill(buffer, 0);
+  ops::fill(buffer, 0);
   posted_s_ = node_.engine.now();
   request_ = node_.engine.all_reduce({Channel::schedule, count_++, buffer, scalars, node_.all_nodes()});
   status_.mark_sent(node_.phase);
@@ -83,10 +83,9 @@ void LinkProbe::report() {
   const double s_per_byte = std::max(probe_s_ - latency_s_, probe_s_ / 20) / sent_bytes(size_);
   // An all-reduce crosses the link twice.
   const double round_trip_s = std::max(0.0, latency_s_ - sent_bytes(base_size(node_, scratch_)) * s_per_byte);
-  std::array values = {static_cast<double>(scratch_.size), round_trip_s / 2, s_per_byte, step_s_};
-  node_.average_over_shards(values);
-  node_.schedule.on_probe(node_.batch.step, {values[0], values[1], values[2], values[3], 0,
-                                             node_.engine.overlaps_rounds(), node_.batch.step == 0});
+  node_.schedule.on_probe(node_.batch.step,
+                          {static_cast<double>(scratch_.size), round_trip_s / 2, s_per_byte, step_s_, 0,
+                           node_.engine.overlaps_rounds(), node_.batch.step == 0});
 }
 
 }  // namespace tacit

@@ -50,28 +50,18 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   float lookahead = planned_lookahead();
 
   begin_message();
-  const bool encodes_later = node_.rounds.message.background && is_delayed_ &&
-                             node_.rounds.slicing() == Slicing::none && node_.parameters.is_in_place();
   const float decay =
       residual_decay(node_.method.global_codec->error_decay, decay_speed_, node_.rounds.message);
   const UpdateScale::Update update =
-      take_update({scalars_.update_factor(), decay, residual_share, encodes_later ? 0 : lookahead});
+      take_update({scalars_.update_factor(), decay, residual_share, lookahead});
   has_begun_ = has_mean_ = false;
   if (!accepts(update)) all_reduce_.clear_message();
   if (node_.update_rejected || scalars_.next_weight() == 0) lookahead = 0;
   if (lookahead > 0 && (node_.average_count + 1) % rounds_per_measurement == 0)
     measure_decay_speed(update.squared_norm);
-  // Before it is encoded, the message is part of the residual.
-  lookahead_ = encodes_later ? std::min(lookahead, residual_share) : lookahead;
-  missing_lookahead_ = lookahead - lookahead_;
+  lookahead_ = lookahead;
   scalars_.open(update);
-  if (missing_lookahead_ > 0) {
-    all_reduce_.send_later(node_.batch.step, scalars_.values(), scalars_.weight(),
-                           node_.buffers.model_residual);
-    if (node_.storage == nullptr) all_reduce_.flush();  // another node on this thread may wait for it
-  } else {
-    all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
-  }
+  all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
   if (is_delayed_) all_reduce_.charge_own_message();
   const bool is_planned = node_.rounds.message.bits > 0;
   scalars_.cost = {.bytes = is_planned ? all_reduce_.message_bytes() : 0, .codec_s = busy_s() - begin_s};
@@ -89,8 +79,8 @@ void LookaheadRound::commit_update() {
     pass.total_samples += scalars_.sample_count();
     return void(run_in_storage(pass));
   }
-  node_.ops.combine(node_.buffers.anchor,
-                    std::array{Term{1, node_.buffers.anchor}, Term{1, node_.buffers.model_residual}});
+  ops::combine(node_.buffers.anchor,
+               std::array{Term{1, node_.buffers.anchor}, Term{1, node_.buffers.model_residual}});
   node_.clear_residuals();
 }
 
@@ -124,7 +114,7 @@ bool LookaheadRound::accepts(const UpdateScale::Update& update) {
 
 double LookaheadRound::anchor_squared_norm() {
   if (node_.config.is_external) return run_in_storage(make_pass(TACIT_PASS_MEASURE)).squared_norm;
-  return node_.ops.dot(node_.buffers.anchor, node_.buffers.anchor);
+  return ops::dot(node_.buffers.anchor, node_.buffers.anchor);
 }
 
 tacit_pass LookaheadRound::make_pass(tacit_pass_kind kind) const {
@@ -146,18 +136,6 @@ tacit_pass LookaheadRound::run_in_storage(tacit_pass pass, const SparseAllReduce
   return pass;
 }
 
-void LookaheadRound::advance() {
-  const double begin_s = busy_s();
-  all_reduce_.flush();
-  if (missing_lookahead_ == 0) return;
-  const auto missing = static_cast<float>(missing_lookahead_);
-  node_.parameters.pass(
-      all_reduce_.sent_chunks(), Parameters::Access::update,
-      [&](const Parameters::Visit& visit) { all_reduce_.add_sent(visit.index, missing, visit.x); });
-  lookahead_ += std::exchange(missing_lookahead_, 0);
-  scalars_.cost.codec_s += busy_s() - begin_s;
-}
-
 void LookaheadRound::measure_decay_speed(double squared_update) {
   const double length = std::sqrt(squared_update),
                full = full_decay_update * std::sqrt(anchor_squared_norm());
@@ -173,8 +151,8 @@ Change LookaheadRound::change_of(const Parameters::Visit& visit) {
     if (lookahead > 0) all_reduce_.add_sent(visit.index, -lookahead, visit.x);
     return {visit.x, anchor, share};
   }
-  node_.ops.combine(visit.scratch,
-                    std::array{Term{1, anchor}, Term{share, visit.chunk.of(node_.buffers.model_residual)}});
+  ops::combine(visit.scratch,
+               std::array{Term{1, anchor}, Term{share, visit.chunk.of(node_.buffers.model_residual)}});
   if (lookahead > 0) all_reduce_.add_sent(visit.index, lookahead, visit.scratch);
   node_.parameters.round_as_stored(visit.chunk, visit.scratch);
   return {visit.x, visit.scratch, 0};
@@ -183,22 +161,21 @@ Change LookaheadRound::change_of(const Parameters::Visit& visit) {
 void LookaheadRound::keep_only_change(const Parameters::Visit& visit) {
   const auto [after, before, share] = change_of(visit);
   const Buffer residual = visit.chunk.of(node_.buffers.model_residual);
-  node_.ops.combine(visit.x, std::array{Term{1, after}, Term{-1, before}, Term{-share, residual}});
+  ops::combine(visit.x, std::array{Term{1, after}, Term{-1, before}, Term{-share, residual}});
 }
 
 // Adds the update to the residual and optionally encodes that. Replaces the model with the start of the next
 // period, and returns the squared norm of the update.
 double LookaheadRound::encode_update(const Weights& weights, UpdateScale::Sampler& sampler) {
-  const Ops& ops = node_.ops;
   const auto encode_chunk = [&](const Parameters::Visit& visit) {
     const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
     const Buffer residual = visit.chunk.of(node_.buffers.model_residual);
     const double squared_norm =
-        ops.accumulate_change(change_of(visit), residual, weights.factor, weights.decay);
-    if (node_.method.rescales) sampler.read(ops, visit.chunk.offset, x);
+        ops::accumulate_change(change_of(visit), residual, weights.factor, weights.decay);
+    if (node_.method.rescales) sampler.read(visit.chunk.offset, x);
     if (weights.lookahead > 0) all_reduce_.encode(visit, residual);
     if (has_mean_) all_reduce_.add_mean(visit.index, anchor);
-    ops.combine(x, std::array{Term{1, anchor}, Term{weights.share, residual}});
+    ops::combine(x, std::array{Term{1, anchor}, Term{weights.share, residual}});
     if (weights.lookahead > 0) all_reduce_.add_next(visit.index, weights.lookahead, x);
     return squared_norm;
   };
@@ -243,13 +220,12 @@ void LookaheadRound::apply_mean() {
     const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
     if (is_delayed_) keep_only_change(visit);
     all_reduce_.add_mean(visit.index, anchor);
-    is_delayed_ ? node_.ops.combine(x, std::array{Term{1, anchor}, Term{1, x}}) : node_.ops.copy(anchor, x);
+    is_delayed_ ? ops::combine(x, std::array{Term{1, anchor}, Term{1, x}}) : ops::copy(anchor, x);
   });
 }
 
 // A pipelined round also carried the previous round's mean, for which the message is the best estimate.
 void LookaheadRound::roll_back() {
-  wait_for_encoder();
   if (lookahead_ == 0) return;
   const float lost_rounds = all_reduce_.sent_slicing() == Slicing::pipelined ? 2 : 1;
   if (node_.config.is_external) {
@@ -259,8 +235,7 @@ void LookaheadRound::roll_back() {
   node_.parameters.pass(
       all_reduce_.sent_chunks(), Parameters::Access::update, [&](const Parameters::Visit& visit) {
         keep_only_change(visit);
-        node_.ops.combine(visit.x,
-                          std::array{Term{1, visit.chunk.of(node_.buffers.anchor)}, Term{1, visit.x}});
+        ops::combine(visit.x, std::array{Term{1, visit.chunk.of(node_.buffers.anchor)}, Term{1, visit.x}});
         all_reduce_.add_sent(visit.index, lost_rounds, visit.chunk.of(node_.buffers.model_residual));
       });
   drop_lookahead();
@@ -279,7 +254,6 @@ void LookaheadRound::serialize(Archive& archive) {
 
 void LookaheadRound::serialize_round(Archive& archive, const InFlight& round) {
   archive.scalar("lookahead", lookahead_);
-  archive.scalar("missing_lookahead", missing_lookahead_);
   is_delayed_ = true;
   if (!archive.loading()) return all_reduce_.save_round(archive, round.received);
   all_reduce_.load_message(archive);

@@ -13,9 +13,6 @@ namespace tacit {
 // anchor and the residual. Applying one round and sending the next is a single pass over these and the
 // parameters.
 //
-// If the plan says so, that pass only adds the update to the residual. The message is then encoded during the
-// next step, after which advance() sends it and adds it to the model.
-//
 // A site's storage may hold the anchor and the residual. It then runs the passes; see tacit_pass.
 class LookaheadRound final : public Average {
  public:
@@ -23,10 +20,6 @@ class LookaheadRound final : public Average {
 
   // Also checks the update, because only this pass knows its norm.
   void send(Buffer snapshot) override;
-  // Completes a send() of the previous step, if necessary. Called in each step that does not apply a round.
-  void advance();
-  // Must precede any access to the residual from outside of this class.
-  void wait_for_encoder() { all_reduce_.wait_for_encoder(); }
   bool receive() override;
   // If this step also sends a round, the update of the model is left to send().
   void apply() override;
@@ -34,7 +27,7 @@ class LookaheadRound final : public Average {
   // Moves the lost message from the model back to the residual. Does nothing if no round is open.
   void roll_back() override;
   // Reports that the model has been replaced with the anchor, and so no longer contains the sent message.
-  void drop_lookahead() { lookahead_ = missing_lookahead_ = 0; }
+  void drop_lookahead() { lookahead_ = 0; }
   // Completes a resynchronization of the state in the storage.
   void replace_model() { run_in_storage(make_pass(TACIT_PASS_REPLACE)); }
 
@@ -75,11 +68,10 @@ class LookaheadRound final : public Average {
   double storage_s_ = 0;   // spent in its passes, other than in the codec
   bool is_local_ = false;  // the open round is that of a site on its own
   bool is_delayed_ = false;
-  double lookahead_ = 0;          // the multiple of the sent message that the model contains
-  double missing_lookahead_ = 0;  // the multiple that advance() adds
-  double decay_speed_ = 1;        // of the residual, relative to the codec's
-  bool has_mean_ = false;         // apply() has left the update to send()
-  bool has_begun_ = false;        // the next message has been allocated
+  double lookahead_ = 0;    // the multiple of the sent message that the model contains
+  double decay_speed_ = 1;  // of the residual, relative to the codec's
+  bool has_mean_ = false;   // apply() has left the update to send()
+  bool has_begun_ = false;  // the next message has been allocated
 };
 
 }  // namespace tacit

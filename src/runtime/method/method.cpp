@@ -23,9 +23,10 @@ bool Method::needs_lockstep() const {
 }
 
 void Method::connect_sites() {
-  if (recipe.group_size > 1) fail("group_size: a site is a group of ranks already; use group_size = 1");
+  if (recipe.group_size > 1)
+    fail("group_size: a site is a group of ranks already; use group_size = 1, or the backend \"tcp\"");
   if (optimizer_state != OptimizerStatePolicy::keep)
-    fail("optimizer_state: sites do not share it; use optimizer_state = \"keep\"");
+    fail("optimizer_state: sites do not share it; use optimizer_state = \"keep\", or the backend \"tcp\"");
   if (looks_ahead && !schedule->adapts_to_link && (schedule->is_adaptive || schedule->averages_gradients))
     fail("schedule: between sites, lookahead requires \"auto\" or a fixed period");
   pacing = needs_lockstep() ? Pacing::lockstep : Pacing::time;
@@ -75,27 +76,6 @@ Method make_method(const Recipe& recipe, InnerFactory make_inner) {
   method.looks_ahead = recipe.delay_correction == "lookahead";
   method.rescales = recipe.rescale == "adaptive";
   return method;
-}
-
-std::string ReusableState::describe() const {
-  std::vector<const char*> names;
-  if (inner) names.push_back("`inner`");
-  if (outer) names.push_back("`outer`");
-  if (residual) names.push_back("`gradients`");
-  return names.empty() ? "" : fmt::format("the state of {}", fmt::join(names, " and "));
-}
-
-ReusableState reusable_state(const Recipe& old_recipe, const Method& after) {
-  const Method before = after.with(old_recipe);
-  const Recipe& new_recipe = after.recipe;
-  const bool same_inner = old_recipe.inner.name == new_recipe.inner.name && after.inner->num_buffers() > 0 &&
-                          before.inner->num_buffers() == after.inner->num_buffers();
-  // Inner states that differ between nodes would make identical models diverge.
-  const bool would_diverge = !before.keeps_models_equal() && after.keeps_models_equal();
-  return {
-      same_inner && !would_diverge,
-      old_recipe.outer.name == new_recipe.outer.name && after.outer->num_buffers > 0,
-      after.gradients->needs_error_feedback && print(old_recipe.gradients) == print(new_recipe.gradients)};
 }
 
 std::vector<std::string> differing_keys(const Recipe& old_recipe, const Recipe& new_recipe) {

@@ -73,6 +73,11 @@ struct Method {
   }
   // Returns whether gradients are averaged over all nodes in every step.
   [[nodiscard]] bool all_reduces_gradients() const { return recipe.gradients.name != "none"; }
+  // Returns whether gradients are exchanged before the update, so that each node needs its own buffer.
+  [[nodiscard]] bool exchanges_gradients() const {
+    return !is_time_based() &&
+           (all_reduces_gradients() || schedule->averages_gradients || recipe.group_size > 1);
+  }
   // Returns whether the models are bitwise identical after every step. Gossip rules this out, because each
   // node rounds its sum differently.
   [[nodiscard]] bool keeps_models_equal() const {
@@ -115,12 +120,7 @@ std::vector<std::string> check(const Method& method, const TaskTraits& task, int
 // The parts of a checkpoint that remain valid when a run resumes with a different recipe.
 struct ReusableState {
   bool inner = false, outer = false, residual = false;  // optimizer states; gradient residual
-
-  // Returns a phrase such as "the state of `inner`", or an empty string.
-  [[nodiscard]] std::string describe() const;
 };
-
-ReusableState reusable_state(const Recipe& old_recipe, const Method& after);
 
 // Returns the keys in which two recipes differ, ignoring `description`.
 std::vector<std::string> differing_keys(const Recipe& old_recipe, const Recipe& new_recipe);

@@ -19,8 +19,7 @@ Node::Node(const NodeSettings& settings, Engine& engine)
 Buffer Node::model() {
   const NodeBuffers& buffers = context_.buffers;
   if (!context_.config.push_sum) return buffers.x;
-  context_.ops.combine(buffers.debiased,
-                       std::array{Term{static_cast<float>(1.0 / context_.mass), buffers.x}});
+  ops::combine(buffers.debiased, std::array{Term{static_cast<float>(1.0 / context_.mass), buffers.x}});
   return buffers.debiased;
 }
 
@@ -52,9 +51,9 @@ Buffer Node::fetch_buffer() const {
 void Node::adopt_fetched() {
   if (!context_.config.push_sum) return;
   const NodeBuffers& buffers = context_.buffers;
-  context_.ops.combine(buffers.x,
-                       std::array{Term{1, buffers.x}, Term{1, fetch_buffer()}, Term{-1, buffers.debiased}});
-  context_.ops.copy(fetch_buffer(), buffers.debiased);
+  ops::combine(buffers.x,
+               std::array{Term{1, buffers.x}, Term{1, fetch_buffer()}, Term{-1, buffers.debiased}});
+  ops::copy(fetch_buffer(), buffers.debiased);
 }
 
 void Node::fetch_model() {
@@ -73,7 +72,7 @@ void Node::read_stored_model(Buffer to) const {
 
 double Node::squared_distance(Chunk range, Buffer from) {
   return context_.parameters.pass(range, Parameters::Access::read, [&](const Parameters::Visit& visit) {
-    return context_.ops.squared_distance(visit.x, visit.chunk.of(from));
+    return ops::squared_distance(visit.x, visit.chunk.of(from));
   });
 }
 
@@ -86,7 +85,7 @@ Buffer Node::spare_buffer() {
   if (buffers.received.data != buffers.reference.data) return buffers.received;
   if (context_.parameters.has_16_bit_tensors()) return {};
   const UpdateNorm norm{squared_distance(context_.parameters.all(), buffers.reference),
-                        [&] { return context_.ops.dot(buffers.reference, buffers.reference); }};
+                        [&] { return ops::dot(buffers.reference, buffers.reference); }};
   return context_.storage->is_ordinary_update(norm) ? buffers.reference : Buffer{};
 }
 
@@ -104,18 +103,8 @@ void Node::restart_from_model() {
     read_stored_model(buffers.reference);
     return;
   }
-  if (buffers.anchor.size > 0) context_.ops.copy(parameters(), buffers.anchor);
+  if (buffers.anchor.size > 0) ops::copy(parameters(), buffers.anchor);
   store_model();
-}
-
-void Node::rebase() {
-  delayed_.discard();
-  read_stored_model(parameters());
-  context_.mass = 1;
-  context_.stats.samples = 0;
-  context_.reset_public_copies(context_.parameters.all(), parameters());
-  context_.clear_residuals();
-  restart_from_model();
 }
 
 void Node::drop_lookahead() {
@@ -139,14 +128,8 @@ bool Node::close_gradients() {
   return gradients_.close();
 }
 
-void Node::count_lockstep_samples() {
-  if (context_.method.pacing != Pacing::lockstep || context_.batch.out_of_data) return;
-  ended_nodes_ = std::max(ended_nodes_, context_.vote_totals.out_of_data);
-  context_.total_samples += std::llround(job_batch_size_ * (1 - ended_nodes_ / context_.engine.size()));
-}
-
 void Node::begin_step() {
-  count_lockstep_samples();
+  context_.pacer->count_step();
   averages_before_ = context_.average_count;
   const Batch& batch = context_.batch;
   context_.peak_lr = std::max(context_.peak_lr, context_.lr());
@@ -157,9 +140,8 @@ void Node::begin_step() {
   PeriodStats& stats = context_.stats;
   stats.computed_s += batch.computed_s;
   ++stats.timed_steps;
-  if (!context_.method.is_time_based()) stats.lr_sum += context_.lr();
   // A site keeps training during this wait, and the next round includes that work.
-  if (context_.method.is_time_based() && context_.rounds.applies_delayed) delayed_.receive();
+  if (context_.pacer->trains_during_waits() && context_.rounds.applies_delayed) delayed_.receive();
   gradients_.check();
   if (gradients_.usable()) {
     const bool last_only = context_.method.schedule->wants_last_loss;
@@ -174,28 +156,26 @@ bool Node::begin_update() {
   const Correction correction = context_.method.correction;
   // The mean of the trackers over all nodes always equals the mean of the gradients.
   if (correction == Correction::tracking) {
-    context_.ops.combine(buffers.tracker, std::array{Term{1, buffers.tracker}, Term{1, gradient()},
-                                                     Term{-1, buffers.previous_gradient}});
-    context_.ops.copy(gradient(), buffers.previous_gradient);
-    context_.ops.copy(buffers.tracker, gradient());  // the optimizer may overwrite the gradient
+    ops::combine(buffers.tracker, std::array{Term{1, buffers.tracker}, Term{1, gradient()},
+                                             Term{-1, buffers.previous_gradient}});
+    ops::copy(gradient(), buffers.previous_gradient);
+    ops::copy(buffers.tracker, gradient());  // the optimizer may overwrite the gradient
   }
   // Bias corrections treat a missing gradient as zero; skipping the step would leave a permanent error.
   const bool steps = gradients_.usable() || correction != Correction::none;
-  if (steps && !context_.batch.out_of_data && !context_.method.is_time_based())
-    context_.stats.samples += std::llround(context_.batch_size);
+  if (steps && !context_.batch.out_of_data) context_.pacer->count_update();
   return steps;
 }
 
 void Node::step_optimizer(std::optional<long> earlier_steps) {
-  const Ops& ops = context_.ops;
   const InnerOptimizer& inner = *context_.method.inner;
   if (const double max_norm = inner.max_grad_norm(); max_norm > 0) {
-    const double norm = std::sqrt(ops.dot(gradient(), gradient()));
+    const double norm = std::sqrt(ops::dot(gradient(), gradient()));
     if (!(norm <= max_norm))
-      ops.combine(gradient(), std::array{Term{static_cast<float>(max_norm / norm), gradient()}});
+      ops::combine(gradient(), std::array{Term{static_cast<float>(max_norm / norm), gradient()}});
   }
   const long step = earlier_steps.value_or(context_.batch.step - context_.inner_start_step);
-  inner.step(ops, context_.layout, {parameters(), gradient(), context_.buffers.inner, step, context_.lr()});
+  inner.step(context_.layout, {parameters(), gradient(), context_.buffers.inner, step, context_.lr()});
 }
 
 void Node::end_update() {
@@ -205,7 +185,7 @@ void Node::end_update() {
   if (is_fetched) context_.parameters.fetch(0, x);
   // Exact diffusion, in its numerically stable form: add the total displacement that mixing has caused.
   if (context_.method.correction == Correction::d2)
-    context_.ops.combine(x, std::array{Term{1, x}, Term{1, context_.buffers.diffusion_correction}});
+    ops::combine(x, std::array{Term{1, x}, Term{1, context_.buffers.diffusion_correction}});
   // A training script without data skips the update, so its model is stale and contributes nothing new.
   if (storage != nullptr && context_.batch.out_of_data && gradients_.is_global() && gradients_.usable())
     context_.stats.samples = 0;
@@ -230,10 +210,7 @@ void Node::check_stored_update() {
   const NodeBuffers& buffers = context_.buffers;
   const StepRounds& rounds = context_.rounds;
   const Chunk fragment = context_.fragments[rounds.fragment].range();
-  if (!context_.storage->checks_updates()) {
-    if (is_finite_check_due(buffers.received)) require_finite(fragment);
-    return;
-  }
+  if (!context_.storage->checks_updates()) return require_finite(fragment);
   const bool from_anchor = buffers.anchor.size > 0;
   if (from_anchor && rounds.starts == RoundType::none) return;
   const Buffer before = from_anchor ? buffers.anchor : buffers.reference;
@@ -246,24 +223,16 @@ void Node::check_fetched_update() {
   const Buffer model = context_.method.correction != Correction::none ? parameters() : fetch_buffer();
   const Buffer before = context_.buffers.reference;
   if (context_.storage->checks_updates()) {
-    if (!context_.accepts_update(context_.ops.squared_distance(model, before), before))
-      context_.ops.copy(before, model);
+    if (!context_.accepts_update(ops::squared_distance(model, before), before)) ops::copy(before, model);
     return;
   }
-  if (is_finite_check_due(model) && !context_.ops.all_finite(model))
-    context_.fail_not_finite("the parameters are");
-}
-
-// Checking parameters on a device synchronizes with the host, so gossip checks them only every 16 steps.
-bool Node::is_finite_check_due(Buffer model) const {
-  return context_.rounds.starts != RoundType::gossip || !context_.ops.host(model).empty() ||
-         context_.batch.step % 16 == 0;
+  if (!ops::all_finite(model)) context_.fail_not_finite("the parameters are");
 }
 
 void Node::require_finite(Chunk range) {
   const double bad_chunks = context_.parameters.pass(
       range, Parameters::Access::read,
-      [&](const Parameters::Visit& visit) { return context_.ops.all_finite(visit.x) ? 0.0 : 1.0; });
+      [&](const Parameters::Visit& visit) { return ops::all_finite(visit.x) ? 0.0 : 1.0; });
   if (bad_chunks > 0) context_.fail_not_finite("the parameters are");
 }
 
@@ -282,11 +251,7 @@ void Node::open_round() {
   const StepRounds& rounds = context_.rounds;
   const bool averages_now = rounds.starts == RoundType::average;  // which makes drift estimates obsolete
   if (const auto drift = drift_.close(); drift && !averages_now) context_.schedule.state().on_drift(*drift);
-  if (rounds.applies_delayed) {
-    delayed_.apply();
-  } else {
-    lookahead_ ? lookahead_->advance() : delayed_.advance();
-  }
+  if (rounds.applies_delayed) delayed_.apply();
   if (rounds.is_delayed) {
     delayed_.send();
   } else {

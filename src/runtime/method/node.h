@@ -57,9 +57,6 @@ class Node {
   }
   // Starts training at `step` with fresh state. The parameters must be initialized.
   void begin(long step = 0);
-  // Takes the training script's current model as the shared one and drops updates that refer to the previous
-  // one. Called between steps on all ranks, which must hold the same model.
-  void rebase();
 
   // Returns whether gradient buckets can be sent during the backward pass.
   [[nodiscard]] bool overlaps_gradients() const { return gradients_.overlaps(); }
@@ -77,7 +74,7 @@ class Node {
   void add_work(const Work& work) { context_.add_work(work); }
   [[nodiscard]] double batch_size() const { return context_.batch_size; }
   // Sets the samples that a step in lockstep adds to total_samples().
-  void set_job_batch_size(double samples) { job_batch_size_ = samples; }
+  void set_job_batch_size(double samples) { context_.pacer->set_job_batch_size(samples); }
   [[nodiscard]] long long total_samples() const { return context_.total_samples; }
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
@@ -94,7 +91,7 @@ class Node {
 
   void begin_phase() { ++context_.phase; }
   [[nodiscard]] bool begin_must_wait() const {
-    return context_.method.is_time_based() && delayed_.must_wait();
+    return context_.pacer->trains_during_waits() && delayed_.must_wait();
   }
   [[nodiscard]] bool gradients_must_wait() const { return probe_.must_wait() || gradients_.must_wait(); }
   [[nodiscard]] bool open_must_wait() const {
@@ -154,7 +151,6 @@ class Node {
 
  private:
   void begin_step();
-  void count_lockstep_samples();
   [[nodiscard]] bool averages_exactly() const;
   [[nodiscard]] Average& delayed_average();
   [[nodiscard]] Buffer fetch_buffer() const;
@@ -164,7 +160,6 @@ class Node {
   [[nodiscard]] double squared_distance(Chunk range, Buffer from);
   void check_stored_update();
   void check_fetched_update();
-  [[nodiscard]] bool is_finite_check_due(Buffer model) const;
   void require_finite(Chunk range);
   void open_blocking_round();
   [[nodiscard]] bool is_resynchronized(BufferKind kind) const;
@@ -182,9 +177,7 @@ class Node {
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
   Average* blocking_average_ = nullptr;
   DetachedBuffer resync_model_;  // the copy of the parameters that is being averaged
-  double job_batch_size_ = context_.batch_size;
-  double ended_nodes_ = 0;    // as of the last votes
-  long averages_before_ = 0;  // when this step began
+  long averages_before_ = 0;     // when this step began
   bool in_step_ = false;
   bool must_store_model_ = false;  // the model was fetched from its storage for this step's rounds
   double waited_before_s_ = 0;     // the engine's total wait time when this step began

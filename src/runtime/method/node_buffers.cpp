@@ -61,7 +61,7 @@ void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffe
     for (std::size_t k = 0; k < list.size(); ++k) visit(fmt::format("{}.{}", name, k), kind, list[k]);
   };
   if (!config.in_storage) visit("parameters", model, buffers.x);
-  if (exchanges_gradients(method)) visit("gradient", scratch, buffers.gradient);
+  if (method.exchanges_gradients()) visit("gradient", scratch, buffers.gradient);
   const bool is_choco = method.gossips() && method.gossip_mode() == GossipMode::choco;
   if ((is_choco && recipe.delay == 0) || swaps_buffers(method, config))
     visit("mixed", scratch, buffers.mixed);
@@ -119,12 +119,6 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
   return config;
 }
 
-bool exchanges_gradients(const Method& method) {
-  if (method.is_time_based()) return false;
-  return method.all_reduces_gradients() || method.schedule->averages_gradients ||
-         method.recipe.group_size > 1;
-}
-
 std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const Method& method, BufferConfig config,
                                                               const Layout& layout) {
   std::vector<std::pair<std::string, std::size_t>> sizes;
@@ -135,29 +129,17 @@ std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const Method& meth
   return sizes;
 }
 
-StateVector state_vector(const Archive& archive, const Ops& ops, Buffer buffer) {
-  const auto transfer = [&archive, &ops, buffer](std::size_t first, Vec values) {
-    const Buffer part = buffer.slice(first, values.size());
-    archive.loading() ? ops.write(values, part) : ops.read(part, values);
-  };
-  return {buffer.size, transfer, buffer.data};
-}
-
-void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, Buffer buffer) {
-  archive.vector(name, state_vector(archive, ops, buffer));
-}
-
-DetachedBuffer allocate_detached(const Ops& ops, std::size_t size) {
-  const std::shared_ptr<std::byte> memory = ops.allocate(size * sizeof(float));
+DetachedBuffer allocate_detached(std::size_t size) {
+  const std::shared_ptr<std::byte> memory = ops::allocate(size * sizeof(float));
   return {{reinterpret_cast<float*>(memory.get()), size}, memory};
 }
 
-Buffer NodeBuffers::allocate_owned(const Ops& ops, std::size_t size) {
-  memory.push_back(ops.allocate(size * sizeof(float)));
+Buffer NodeBuffers::allocate_owned(std::size_t size) {
+  memory.push_back(ops::allocate(size * sizeof(float)));
   return {reinterpret_cast<float*>(memory.back().get()), size};
 }
 
-// Owned buffers are allocated separately, because a device may defer each allocation until its first use.
+// Owned buffers are allocated separately, so that each can outlive the node on its own.
 NodeBuffers allocate_buffers(const Method& method, BufferConfig config, const Layout& layout,
                              Engine& engine) {
   NodeBuffers buffers;
@@ -168,17 +150,17 @@ NodeBuffers allocate_buffers(const Method& method, BufferConfig config, const La
     for (const auto& [name, size] : buffer_sizes(method, config, layout)) total += stride_of(size);
   }
   const Buffer block =
-      config.owns_memory ? buffers.allocate_owned(engine.ops(), std::max<std::size_t>(total, 1))
+      config.owns_memory ? buffers.allocate_owned(std::max<std::size_t>(total, 1))
                          : buffer_over(engine.memory(std::max<std::size_t>(total, 1) * sizeof(float)), total);
   std::size_t next = 0;
   visit_buffers(method, config, buffers, [&](const std::string&, BufferKind kind, Buffer& buffer) {
     const std::size_t size = buffer_size(method, kind, layout);
     const bool is_separate = config.owns_memory && kind != BufferKind::inner_state;
-    buffer = is_separate ? buffers.allocate_owned(engine.ops(), size)
+    buffer = is_separate ? buffers.allocate_owned(size)
                          : block.slice(std::exchange(next, next + stride_of(size)), size);
   });
   if (config.keeps_reference && buffers.reference.size == 0) buffers.reference = buffers.received;
-  if (!exchanges_gradients(method) && !config.in_storage)
+  if (!method.exchanges_gradients() && !config.in_storage)
     buffers.gradient = buffer_over(engine.scratch(stride * sizeof(float)), layout.size());
   return buffers;
 }

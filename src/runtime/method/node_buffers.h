@@ -49,7 +49,7 @@ struct NodeBuffers {
   std::vector<std::shared_ptr<std::byte>> memory;  // that does not belong to the engine
 
   // Returns a buffer of zeros whose memory is added to `memory`.
-  Buffer allocate_owned(const Ops& ops, std::size_t size);
+  Buffer allocate_owned(std::size_t size);
   // Returns one buffer that spans the inner optimizer's state.
   [[nodiscard]] Buffer all_inner() const;
 };
@@ -59,7 +59,7 @@ struct DetachedBuffer {
   Buffer buffer;
   std::shared_ptr<std::byte> memory;
 };
-DetachedBuffer allocate_detached(const Ops& ops, std::size_t size);
+DetachedBuffer allocate_detached(std::size_t size);
 using DetachedBuffers = std::map<std::string, DetachedBuffer>;
 
 // Determines how checkpoints and membership changes treat a buffer.
@@ -93,9 +93,6 @@ class ForeignRankArchive final : public PrefixedArchive {
   }
 };
 
-// Returns whether gradients are exchanged before the update, so that each node needs its own gradient buffer.
-bool exchanges_gradients(const Method& method);
-
 // Returns a view of `memory` as a buffer of `size` floats.
 Buffer buffer_over(std::span<std::byte> memory, std::size_t size);
 
@@ -109,11 +106,6 @@ std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const Method& meth
 using BufferVisitor = std::function<void(const std::string& name, BufferKind kind, Buffer& buffer)>;
 void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit);
-
-// Describes a host or device buffer for an archive, which must outlive the result, as must `ops`.
-StateVector state_vector(const Archive& archive, const Ops& ops, Buffer buffer);
-// Saves or loads a host or device buffer.
-void serialize_buffer(Archive& archive, const Ops& ops, const std::string& name, Buffer buffer);
 
 NodeBuffers allocate_buffers(const Method& method, BufferConfig config, const Layout& layout, Engine& engine);
 

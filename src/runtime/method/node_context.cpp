@@ -10,13 +10,12 @@ NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
       layout(settings.layout),
       horizon(settings.horizon),
       engine(node_engine),
-      ops(engine.ops()),
       storage(settings.storage),
       batch_size(static_cast<double>(settings.batch_size)),
       config(make_buffer_config(settings, engine)),
       fragments(split_layout(layout, method.recipe.fragments)),
       buffers(allocate_buffers(method, config, layout, engine)),
-      parameters(ops, layout, storage, buffers),
+      parameters(layout, storage, buffers),
       schedule(method, horizon),
       total_samples(settings.total_samples) {}
 
@@ -49,16 +48,16 @@ void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent, std::opti
   thread_local std::vector<Buffer> state;
   state.clear();
   for (const Buffer& buffer : buffers.outer) state.push_back(chunk.of(buffer));
-  method.outer->step(ops, {anchor, average, state, inner_lr.value_or(clamped_lr(batch.step)), sent});
-  if (!ops.all_finite(anchor)) {
+  method.outer->step({anchor, average, state, inner_lr.value_or(clamped_lr(batch.step)), sent});
+  if (!ops::all_finite(anchor)) {
     fail("node {}: the parameters are not finite after `outer` at step {}; lower its learning rate",
          engine.rank(), batch.step);
   }
-  ops.copy(anchor, average);
+  ops::copy(anchor, average);
 }
 
 bool NodeContext::accepts_update(double squared_norm, Buffer before) {
-  const auto model_squared = [&] { return ops.dot(before, before); };
+  const auto model_squared = [&] { return ops::dot(before, before); };
   return accepts_update({squared_norm, std::cref(model_squared)});
 }
 
@@ -73,31 +72,28 @@ bool NodeContext::accepts_update(const UpdateNorm& norm) {
 }
 
 void NodeContext::reset_inner_state() {
-  for (const Buffer& buffer : buffers.inner) ops.fill(buffer, 0);
+  for (const Buffer& buffer : buffers.inner) ops::fill(buffer, 0);
   inner_start_step = batch.step + 1;
 }
 
 void NodeContext::clear_residuals() const {
   for (const Buffer& residual : {buffers.gradient_residual, buffers.model_residual}) {
-    if (residual.size > 0) ops.fill(residual, 0);
+    if (residual.size > 0) ops::fill(residual, 0);
   }
 }
 
 void NodeContext::reset_public_copies(Chunk chunk, Buffer model) const {
   if (buffers.public_copy.size == 0) return;
-  ops.copy(model, chunk.of(buffers.public_copy));
-  ops.copy(model, chunk.of(buffers.neighbor_average));
+  ops::copy(model, chunk.of(buffers.public_copy));
+  ops::copy(model, chunk.of(buffers.neighbor_average));
 }
 
 // Ranks that arrive early at an all-reduce also wait for the slowest rank, which waits only for the network.
 void NodeContext::observe_wait_fraction(double sum_of_terms) {
   if (!method.schedule->adapts_to_link) return;
-  std::array sums = {sum_of_terms, static_cast<double>(engine.size()),
-                     storage != nullptr ? vote_totals.out_of_data : 0};
-  if (storage != nullptr) storage->sum_over_shards(sums);
-  const auto [terms, ranks, out_of_data] = sums;
   // A training script that is out of data has a stale model, so the schedule keeps its phase from then on.
-  if (out_of_data == 0 && terms > 0) schedule.state().on_wait_fraction(minimum_of(terms, ranks));
+  if (storage != nullptr && vote_totals.out_of_data > 0) return;
+  if (sum_of_terms > 0) schedule.state().on_wait_fraction(minimum_of(sum_of_terms, engine.size()));
 }
 
 void NodeContext::fail_not_finite(std::string_view subject) const {

@@ -3,6 +3,7 @@
 
 #include <optional>
 
+#include "method/pacer.h"
 #include "method/parameters.h"
 #include "method/round.h"
 #include "method/round_schedule.h"
@@ -40,17 +41,6 @@ struct NodeContext {
   void clear_residuals() const;
   // Resets the public copies of CHOCO-SGD to a model that all nodes hold.
   void reset_public_copies(Chunk chunk, Buffer model) const;
-  // Replaces values with their means over the shards of a sharded model, whose nodes must make the same
-  // decisions.
-  template <std::size_t count>
-  void average_over_shards(std::array<double, count>& values) const {
-    if (storage == nullptr) return;
-    std::array<double, count + 1> sums{};
-    std::ranges::copy(values, sums.begin());
-    sums.back() = 1;
-    storage->sum_over_shards(sums);
-    for (std::size_t k = 0; k < count; ++k) values[k] = sums[k] / sums.back();
-  }
   // Reports the all-reduced sum of `wait_term` to the schedule.
   void observe_wait_fraction(double sum_of_terms);
   [[noreturn]] void fail_not_finite(std::string_view subject) const;
@@ -59,7 +49,6 @@ struct NodeContext {
   const Layout& layout;
   const Horizon horizon;
   Engine& engine;
-  const Ops& ops;
   ModelStorage* const storage;  // null unless a training script owns the model
   const double batch_size;
   const BufferConfig config;
@@ -83,6 +72,7 @@ struct NodeContext {
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far
   double wait_term = 0;       // minimum_term() of the last synchronous step's wait fraction, until it is sent
+  const std::unique_ptr<Pacer> pacer = make_pacer(*this);
 };
 
 }  // namespace tacit

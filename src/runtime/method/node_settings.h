@@ -53,15 +53,13 @@ struct UpdateNorm {
 class ModelStorage {
  public:
   virtual ~ModelStorage() = default;
-  // Receives each new engine before any transfer through its buffers.
-  virtual void connect(Engine& engine) = 0;
   // Copy the elements from `first` on to and from a buffer of the engine.
   virtual void fetch(TensorList tensors, std::size_t first, Buffer to) = 0;
   virtual void put(TensorList tensors, std::size_t first, Buffer from) = 0;
   // Returns a range of the parameters as a buffer of the engine if that needs no copy, else an empty buffer.
   virtual Buffer view(std::size_t /*first*/, std::size_t /*count*/) { return {}; }
-  // Returns whether the tensors and the engine's buffers are both in host memory, with no callbacks between
-  // them. If so, up to threads() threads may access different ranges of the parameters concurrently.
+  // Returns whether the tensors are in host memory, and need no callbacks. If so, up to threads() threads may
+  // access different ranges of the parameters concurrently.
   [[nodiscard]] virtual bool is_direct() const { return true; }
   [[nodiscard]] virtual int threads() const { return 1; }
   // Waits for the work that the script has queued on a device.
@@ -69,8 +67,6 @@ class ModelStorage {
   // Returns whether the storage holds the state of lookahead rounds; see tacit_storage.run_pass.
   [[nodiscard]] virtual bool runs_passes() const { return false; }
   virtual void run_pass(tacit_pass& /*pass*/) {}
-  // Sums values over all shards of a sharded model, so that the shards' nodes make the same decisions.
-  virtual void sum_over_shards(std::span<double> /*numbers*/) {}
   // Reports whether the gradients of all nodes were finite, after a gradient all-reduce over all nodes.
   virtual void report_gradients_finite(bool /*finite*/) {}
 
@@ -89,10 +85,6 @@ class ModelStorage {
   virtual bool accepts_update(const UpdateNorm& /*norm*/) { return true; }
   // Returns whether an update would be accepted without a comparison with the other ranks.
   virtual bool is_ordinary_update(const UpdateNorm& /*norm*/) { return true; }
-  // Returns whether the training script averages gradients itself, so that a step exchanges only votes.
-  [[nodiscard]] virtual bool averages_gradients() const { return false; }
-  // Ends those averages for the current step. Returns false if the step must be skipped.
-  virtual bool commit_gradients() { return true; }
   // Reports the end of the run, with this rank's weight in an average of the final models.
   virtual void finish(double /*weight*/) {}
 };

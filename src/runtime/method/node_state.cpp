@@ -5,7 +5,6 @@
 namespace tacit {
 
 void Node::serialize(Archive& archive) {
-  if (lookahead_) lookahead_->wait_for_encoder();
   // A training script may save on a single rank, so saving must not wait for the others.
   if (archive.loading()) {
     delayed_.discard();
@@ -18,9 +17,7 @@ void Node::serialize(Archive& archive) {
   if (is_in_storage()) context_.parameters.serialize(archive);
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
     if (kind == BufferKind::scratch || kind == BufferKind::result) return;
-    StateVector values = state_vector(archive, context_.ops, buffer);
-    values.is_rank_local = is_rank_local(kind);
-    archive.vector(name, values);
+    archive.buffer(name, buffer.span(), is_rank_local(kind));
   });
   serialize_common(archive);
   archive.scalar("push_sum_mass", context_.mass);
@@ -37,7 +34,7 @@ void Node::serialize(Archive& archive) {
     context_.parameters.store_loaded(0, model());
   const Buffer reference = context_.buffers.reference;
   if (context_.parameters.has_16_bit_tensors() && reference.size > 0)
-    serialize_buffer(archive, context_.ops, "reference", reference);
+    archive.buffer("reference", reference.span());
 }
 
 void Node::serialize_common(Archive& archive) {
@@ -53,7 +50,7 @@ void Node::load_reusable_state(Archive& archive, const ReusableState& reusable) 
     if ((reusable.inner && kind == BufferKind::inner_state) ||
         (reusable.outer && kind == BufferKind::outer_state) ||
         (reusable.residual && &buffer == &context_.buffers.gradient_residual))
-      serialize_buffer(archive, context_.ops, name, buffer);
+      archive.buffer(name, buffer.span());
   });
   if (reusable.inner) archive.scalar("inner_start_step", context_.inner_start_step);
   if (!reusable.residual) return;
@@ -69,8 +66,7 @@ bool Node::is_resynchronized(BufferKind kind) const {
 
 void Node::load_shared_state(Archive& archive) {
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
-    if (is_resynchronized(kind) && &buffer != &context_.buffers.x)
-      serialize_buffer(archive, context_.ops, name, buffer);
+    if (is_resynchronized(kind) && &buffer != &context_.buffers.x) archive.buffer(name, buffer.span());
   });
   serialize_common(archive);
 }
@@ -92,19 +88,17 @@ bool Node::abort_rounds() {
 }
 
 DetachedBuffers Node::detach_buffers() {
-  if (lookahead_) lookahead_->wait_for_encoder();
   fetch_model();
   // The successor starts with mass 1, so it inherits the debiased model.
-  if (context_.config.push_sum) context_.ops.copy(model(), parameters());
+  if (context_.config.push_sum) ops::copy(model(), parameters());
   DetachedBuffers detached;
   const auto owned = memory();
   context_.for_each_buffer([&](const std::string& name, BufferKind kind, Buffer& buffer) {
     if (!is_resynchronized(kind) && kind != BufferKind::residual) return;
     const auto owner = std::ranges::find(owned, reinterpret_cast<std::byte*>(buffer.data),
                                          [](const auto& memory) { return memory.get(); });
-    detached[name] =
-        owner != owned.end() ? DetachedBuffer{buffer, *owner} : allocate_detached(context_.ops, buffer.size);
-    if (owner == owned.end()) context_.ops.copy(buffer, detached[name].buffer);
+    detached[name] = owner != owned.end() ? DetachedBuffer{buffer, *owner} : allocate_detached(buffer.size);
+    if (owner == owned.end()) ops::copy(buffer, detached[name].buffer);
   });
   return detached;
 }
@@ -114,7 +108,7 @@ void Node::inherit_buffers(const DetachedBuffers& inherited) {
     const auto found = inherited.find(name);
     if (found == inherited.end() || found->second.buffer.size != buffer.size) return;
     if (kind != BufferKind::residual || !context_.config.owns_memory)
-      return context_.ops.copy(found->second.buffer, buffer);
+      return ops::copy(found->second.buffer, buffer);
     buffer = found->second.buffer;  // the replaced buffer was never written, so it uses no memory
     context_.buffers.memory.push_back(found->second.memory);
   });
@@ -124,26 +118,19 @@ void Node::serialize_local(Archive& archive) {
   archive.scalar("dropped_steps", context_.dropped_steps);
   archive.scalar("global_rounds", context_.global_rounds);
   if (lookahead_) lookahead_->serialize_local(archive);
-  if (!context_.method.is_time_based()) return;
-  archive.scalar("samples", context_.stats.samples);
-  archive.scalar("optimizer_steps", context_.stats.optimizer_steps);
-  archive.scalar("lr_sum", context_.stats.lr_sum);
+  context_.pacer->serialize(archive);
 }
 
 std::uint32_t Node::shared_checksum() {
   std::uint32_t sum = 0;
-  std::vector<float> staged;
-  const auto add = [&](Buffer buffer) {
-    sum = crc32c(std::as_bytes(on_host(context_.ops, buffer, staged)), sum);
-  };
+  const auto add = [&](Buffer buffer) { sum = crc32c(std::as_bytes(buffer.span()), sum); };
   context_.for_each_buffer([&](const std::string&, BufferKind kind, Buffer& buffer) {
     const bool is_own = kind == BufferKind::inner_state || (lookahead_ && &buffer == &context_.buffers.x);
     if (is_resynchronized(kind) && !is_own) add(buffer);
   });
   if (context_.buffers.anchor.size > 0 || !is_in_storage()) return sum;
   const std::size_t size = context_.layout.size();
-  const DetachedBuffer copy =
-      allocate_detached(context_.ops, std::min(size, context_.parameters.max_chunk_size()));
+  const DetachedBuffer copy = allocate_detached(std::min(size, context_.parameters.max_chunk_size()));
   for (std::size_t first = 0; first < size; first += copy.buffer.size) {
     const Buffer piece = copy.buffer.slice(0, std::min(copy.buffer.size, size - first));
     context_.storage->fetch(Role::parameters, first, piece);
@@ -161,9 +148,9 @@ std::vector<Buffer> Node::resync_buffers() {
   if (lookahead_ || is_in_storage()) {
     const Buffer idle = lookahead_ ? own.anchor : own.received;
     const std::size_t size = context_.layout.size();
-    resync_model_ = idle.size == size ? DetachedBuffer{idle, nullptr} : allocate_detached(context_.ops, size);
+    resync_model_ = idle.size == size ? DetachedBuffer{idle, nullptr} : allocate_detached(size);
     buffers.push_back(resync_model_.buffer);
-    is_in_storage() ? read_stored_model(buffers.back()) : context_.ops.copy(own.x, buffers.back());
+    is_in_storage() ? read_stored_model(buffers.back()) : ops::copy(own.x, buffers.back());
   }
   context_.for_each_buffer([&](const std::string&, BufferKind kind, Buffer& buffer) {
     if (is_resynchronized(kind) && !(lookahead_ && kind == BufferKind::model)) buffers.push_back(buffer);
@@ -179,7 +166,7 @@ void Node::finish_resync(long rounds) {
   if (has_external_state()) lookahead_->replace_model();
   if (context_.global_rounds != rounds) {
     context_.clear_residuals();
-    if (context_.method.is_time_based()) context_.stats = {};
+    context_.pacer->drop_work();
   }
   context_.global_rounds = rounds + 1;
 }

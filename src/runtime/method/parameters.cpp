@@ -15,10 +15,8 @@ constexpr std::size_t min_chunks_per_thread = 16;
 
 }  // namespace
 
-Parameters::Parameters(const Ops& ops, const Layout& layout, ModelStorage* storage,
-                       const NodeBuffers& buffers)
-    : ops_(ops),
-      layout_(layout),
+Parameters::Parameters(const Layout& layout, ModelStorage* storage, const NodeBuffers& buffers)
+    : layout_(layout),
       storage_(storage),
       buffers_(buffers),
       has_16_bit_tensors_(storage != nullptr && storage->has_16_bit_tensors(layout)),
@@ -28,7 +26,7 @@ Parameters::Parameters(const Ops& ops, const Layout& layout, ModelStorage* stora
   if (storage == nullptr) return;
   const std::size_t size = std::min(max_chunk_size_, layout.size()), spare = has_16_bit_tensors_ ? size : 0;
   for (Workspace& workspace : workspaces_) {
-    workspace.memory = ops.allocate((size + spare) * sizeof(float));
+    workspace.memory = ops::allocate((size + spare) * sizeof(float));
     const Buffer both{reinterpret_cast<float*>(workspace.memory.get()), size + spare};
     workspace.staging = both.slice(0, size);
     workspace.scratch = both.slice(size, spare);
@@ -66,12 +64,12 @@ double Parameters::visit(Visit visit, Access access, const Body& body) {
   const double result = body(visit);
   if (access == Access::read) return result;
   if (is_staged) storage_->put(Role::parameters, first, visit.x);
-  if (buffers_.reference.size > 0) ops_.copy(visit.x, visit.chunk.of(buffers_.reference));
+  if (buffers_.reference.size > 0) ops::copy(visit.x, visit.chunk.of(buffers_.reference));
   return result;
 }
 
 void Parameters::assign(Buffer model) {
-  pass(all(), Access::write, [&](const Visit& visit) { ops_.copy(visit.chunk.of(model), visit.x); });
+  pass(all(), Access::write, [&](const Visit& visit) { ops::copy(visit.chunk.of(model), visit.x); });
 }
 
 void Parameters::fetch(std::size_t first, Buffer to, Buffer scratch) {
@@ -81,16 +79,16 @@ void Parameters::fetch(std::size_t first, Buffer to, Buffer scratch) {
     const Chunk chunk{first + done, std::min(scratch.size, to.size - done)};
     const Buffer exact = chunk.of(buffers_.reference), out = to.slice(done, chunk.size);
     const Buffer lost = scratch.slice(0, chunk.size);
-    ops_.copy(exact, lost);
+    ops::copy(exact, lost);
     round_as_stored(chunk, lost);
-    ops_.combine(lost, std::array{Term{1, exact}, Term{-1, lost}});
-    ops_.combine(out, std::array{Term{1, out}, Term{1, lost}});
+    ops::combine(lost, std::array{Term{1, exact}, Term{-1, lost}});
+    ops::combine(out, std::array{Term{1, out}, Term{1, lost}});
   }
 }
 
 void Parameters::store(std::size_t first, Buffer from) {
   storage_->put(Role::parameters, first, from);
-  if (buffers_.reference.size > 0) ops_.copy(from, buffers_.reference.slice(first, from.size));
+  if (buffers_.reference.size > 0) ops::copy(from, buffers_.reference.slice(first, from.size));
 }
 
 void Parameters::store_loaded(std::size_t first, Buffer from) {
@@ -99,19 +97,10 @@ void Parameters::store_loaded(std::size_t first, Buffer from) {
 
 void Parameters::serialize(Archive& archive) {
   const auto transfer = [&](std::size_t first, Vec values) {
-    for (const Chunk chunk : split(Chunk{0, values.size()})) {
-      const Buffer staging = workspaces_.front().staging.slice(0, chunk.size);
-      const Vec part = values.subspan(chunk.offset, chunk.size);
-      if (archive.loading()) {
-        ops_.write(part, staging);
-        store_loaded(first + chunk.offset, staging);
-      } else {
-        storage_->fetch(Role::parameters, first + chunk.offset, staging);
-        ops_.read(staging, part);
-      }
-    }
+    archive.loading() ? store_loaded(first, buffer_of(values))
+                      : storage_->fetch(Role::parameters, first, buffer_of(values));
   };
-  archive.vector("parameters", {layout_.size(), transfer, storage_->view(0, layout_.size()).data});
+  archive.vector("parameters", {layout_.size(), transfer});
 }
 
 void Parameters::round_as_stored(Chunk chunk, Buffer values) const {
@@ -121,7 +110,7 @@ void Parameters::round_as_stored(Chunk chunk, Buffer values) const {
     const std::size_t first = std::max(chunk.offset, tensors[k].offset);
     const std::size_t count = std::min(end, tensors[k].offset + tensors[k].size()) - first;
     if (const DType format = storage_->format(k); format != DType::float32 && count > 0)
-      ops_.round(values.slice(first - chunk.offset, count), format);
+      ops::round(values.slice(first - chunk.offset, count), format);
   }
 }
 

@@ -28,17 +28,11 @@ class Parameters {
   };
 
   // `storage` may be null. The arguments must outlive this object.
-  Parameters(const Ops& ops, const Layout& layout, ModelStorage* storage, const NodeBuffers& buffers);
+  Parameters(const Layout& layout, ModelStorage* storage, const NodeBuffers& buffers);
 
   [[nodiscard]] Chunk all() const { return {0, layout_.size()}; }
   [[nodiscard]] std::size_t max_chunk_size() const { return max_chunk_size_; }
   [[nodiscard]] std::size_t max_threads() const { return workspaces_.size(); }
-
-  // Returns whether a pass works directly on the trained model in host memory, so that it costs only what it
-  // touches.
-  [[nodiscard]] bool is_in_place() const {
-    return storage_ == nullptr || (buffers_.x.size == 0 && storage_->is_direct() && !has_16_bit_tensors_);
-  }
 
   // Calls `body(visit)` for each chunk, possibly on several threads, and returns the sum of its results, if
   // it has any. The sum does not depend on the number of threads. `chunks` is a Chunk, which is split evenly,
@@ -87,7 +81,6 @@ class Parameters {
   double visit(Visit visit, Access access, const Body& body);
   void fetch(std::size_t first, Buffer to, Buffer scratch);
 
-  const Ops& ops_;
   const Layout& layout_;
   ModelStorage* const storage_;
   const NodeBuffers& buffers_;

@@ -179,12 +179,6 @@ void set(Recipe& recipe, std::string_view name, std::string_view text) {
   std::visit(Setter{recipe, key, text}, key.field);
 }
 
-Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string>> keys) {
-  Recipe recipe;
-  for (const auto& [name, text] : keys) set(recipe, name, text);
-  return recipe;
-}
-
 std::string get(const Recipe& recipe, const RecipeKey& key) {
   return std::visit(Getter{recipe}, key.field);
 }
@@ -217,12 +211,6 @@ std::string print(const Recipe& recipe) {
                           is_integer_key(key) || is_fraction_key(key) ? value : quoted(value));
   }
   return result;
-}
-
-bool is_recommended(std::string_view recipe_name) {
-  constexpr std::string_view names[] = {"auto",   "parallel",         "bf16",       "local",
-                                        "diloco", "streaming-diloco", "sparseloco", "gossip-pga"};
-  return std::ranges::find(names, recipe_name) != std::end(names);
 }
 
 bool is_recipe_text(const std::string& text) {

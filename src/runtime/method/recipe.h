@@ -53,8 +53,6 @@ const std::vector<RecipeKey>& recipe_keys();
 
 // Sets a key from its command-line text. Throws Error for an invalid value or an unknown key.
 void set(Recipe& recipe, std::string_view key, std::string_view text);
-// Returns the default recipe with the given keys set.
-Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string>> keys);
 std::string get(const Recipe& recipe, const RecipeKey& key);
 
 // Parses a TOML recipe. `origin` names the source in error messages.
@@ -76,8 +74,5 @@ struct BuiltinRecipe {
 
 // Returns the files of recipes/, in alphabetical order.
 std::span<const BuiltinRecipe> library();
-
-// Returns whether a built-in recipe is recommended for general use. The others are for research.
-bool is_recommended(std::string_view recipe_name);
 
 }  // namespace tacit

@@ -3,8 +3,6 @@
 #include <algorithm>
 #include <utility>
 
-#include "algorithms/compression/sparse_codec.h"
-
 namespace tacit {
 namespace {
 
@@ -42,24 +40,6 @@ std::vector<Fragment> split_layout(const Layout& layout, long count) {
     begin = end;
   }
   return fragments;
-}
-
-std::vector<Fragment> group_tensors(const Layout& layout, std::size_t max_size) {
-  std::vector<Fragment> fragments;
-  std::size_t begin = 0;
-  for (const TensorInfo& tensor : layout.tensors) {
-    if (tensor.size() == 0 || tensor.offset == begin || tensor.offset + tensor.size() - begin <= max_size)
-      continue;
-    fragments.push_back(make_fragment(layout, std::exchange(begin, tensor.offset), tensor.offset));
-  }
-  fragments.push_back(make_fragment(layout, begin, layout.size()));
-  return fragments;
-}
-
-std::size_t planned_bytes(std::size_t elements, int nodes, const StepRounds& rounds) {
-  if (rounds.slicing() != Slicing::none) elements /= static_cast<std::size_t>(nodes);
-  const std::size_t bytes = codec::sparse::bytes_within(elements, rounds.message.bits);
-  return rounds.slicing() == Slicing::pipelined ? sizeof(std::uint32_t) + 2 * bytes : bytes;
 }
 
 RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)

@@ -19,8 +19,6 @@ struct Fragment {
 
 // Splits a layout into `count` fragments of similar size. Matrices are split only between rows.
 std::vector<Fragment> split_layout(const Layout& layout, long count);
-// Splits a layout between tensors. A fragment has at most `max_size` elements, or a single tensor.
-std::vector<Fragment> group_tensors(const Layout& layout, std::size_t max_size);
 
 // Returns whether a delayed average replaces the local model, except for the fraction `merge`. Otherwise the
 // local steps taken in the meantime are added to the average.
@@ -52,9 +50,6 @@ struct StepRounds {
     return !message.scatters ? Slicing::none : is_delayed ? Slicing::pipelined : Slicing::two_passes;
   }
 };
-
-// Returns the mean size of the first message that a round with a MessagePlan sends to each other node.
-std::size_t planned_bytes(std::size_t elements, int nodes, const StepRounds& rounds);
 
 // The timing of the delayed round. At most one is in flight; an average that falls due in the meantime is
 // pending and opens next.

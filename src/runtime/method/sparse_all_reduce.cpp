@@ -3,7 +3,6 @@
 #include <algorithm>
 
 #include "base/bytes.h"
-#include "base/parallel.h"
 
 namespace tacit {
 namespace {
@@ -73,7 +72,7 @@ SparseAllReduce::SparseAllReduce(NodeContext& node)
   }
   if (!node.method.schedule->adapts_to_link || nodes <= 2) return;
   sliced_.emplace(node.layout.size(), nodes, node.parameters.max_chunk_size());
-  slice_residual_ = node.buffers.allocate_owned(node.ops, (node.layout.size() + nodes - 1) / nodes);
+  slice_residual_ = node.buffers.allocate_owned((node.layout.size() + nodes - 1) / nodes);
 }
 
 codec::sparse::Setting SparseAllReduce::setting(std::size_t elements, double bits) const {
@@ -127,12 +126,12 @@ void SparseAllReduce::clear_message() {
 
 void SparseAllReduce::encode(const Parameters::Visit& visit, Buffer residual) {
   const auto [slice, range] = next_.partition->sources[visit.index];
-  next_.slices[slice].encode(node_.ops, range, residual, selections_[visit.thread]);
+  next_.slices[slice].encode(range, residual, selections_[visit.thread]);
 }
 
 void SparseAllReduce::add_own(const OwnMessage& message, std::size_t chunk, float weight, Buffer sum) const {
   const auto [slice, range] = message.partition->sources[chunk];
-  message.slices[slice].reader().add_to(node_.ops, range, weight, sum);
+  message.slices[slice].reader().add_to(range, weight, sum);
 }
 
 void SparseAllReduce::encode_mean(const MessageWriter& out) {
@@ -140,34 +139,12 @@ void SparseAllReduce::encode_mean(const MessageWriter& out) {
   for (std::size_t chunk = 0; chunk < sliced_->chunks.size(); ++chunk) {
     if (sliced_->sources[chunk].slice != rank()) continue;
     const Buffer residual = sliced_->chunks[chunk].relative_to(own).of(slice_residual_);
-    out.encode(node_.ops, sliced_->sources[chunk].range, residual, selections_.front());
+    out.encode(sliced_->sources[chunk].range, residual, selections_.front());
   }
   charge(codec_.encode_cost, own.size, out.bytes().size());
 }
 
 void SparseAllReduce::send(long step, std::span<double> scalars, double weight) {
-  commit(step, scalars, weight);
-  flush();
-}
-
-// If no thread can be created, wait_for_encoder() does the work.
-void SparseAllReduce::send_later(long step, std::span<double> scalars, double weight, Buffer residual) {
-  commit(step, scalars, weight);
-  const auto encode_chunk = [this, residual](std::size_t index, std::size_t thread) {
-    sent_.slices.front().encode(node_.ops, whole_.sources[index].range, whole_.chunks[index].of(residual),
-                                selections_[thread]);
-  };
-  encoder_ = std::async(std::launch::async | std::launch::deferred, [this, encode_chunk] {
-    parallel_for(whole_.chunks.size(), selections_.size(), encode_chunk);
-  });
-}
-
-void SparseAllReduce::wait_for_encoder() {
-  if (encoder_.valid()) encoder_.get();
-}
-
-// Makes the next message the sent one.
-void SparseAllReduce::commit(long step, std::span<double> scalars, double weight) {
   release();
   std::swap(sent_, next_);
   step_ = step;
@@ -185,12 +162,6 @@ void SparseAllReduce::commit(long step, std::span<double> scalars, double weight
   std::vector<double>& sent_scalars = outbox_.scalars[outbox_.slot];
   sent_scalars.assign(scalars.begin(), scalars.end());
   sent_scalars.push_back(weight);
-  must_flush_ = true;
-}
-
-void SparseAllReduce::flush() {
-  wait_for_encoder();
-  if (!std::exchange(must_flush_, false)) return;
   const ByteView bytes = outbox_.messages[outbox_.slot];
   posted_s_ = node_.engine.now();
   post(sent_.slicing == Slicing::two_passes ? 2 * step_ : step_,
@@ -226,7 +197,6 @@ double SparseAllReduce::confirmed_s() const {
 }
 
 bool SparseAllReduce::receive(const std::function<double()>& mean_factor) {
-  flush();
   const std::span<const Message> others = request_.wait();
   if (!is_second_pass_) {
     received_s_ = request_.received_s() - posted_s_;
@@ -273,14 +243,13 @@ void SparseAllReduce::read_updates(const std::function<double()>& mean_factor) {
 }
 
 void SparseAllReduce::accumulate_slice() {
-  const Ops& ops = node_.ops;
   holds_slice_ = true;
   for (std::size_t chunk = 0; chunk < sliced_->chunks.size(); ++chunk) {
     if (sliced_->sources[chunk].slice != rank()) continue;
     const Buffer residual = sliced_->chunks[chunk].relative_to(sliced_->slices[rank()]).of(slice_residual_);
-    ops.combine(residual, std::array{Term{static_cast<float>(codec_.error_decay), residual}});
+    ops::combine(residual, std::array{Term{static_cast<float>(codec_.error_decay), residual}});
     for (const auto& [message, weight] : summands_) {
-      if (weight > 0) message.add_to(ops, sliced_->sources[chunk].range, weight, residual);
+      if (weight > 0) message.add_to(sliced_->sources[chunk].range, weight, residual);
     }
   }
 }
@@ -303,9 +272,9 @@ void SparseAllReduce::add_summand(ByteView bytes, std::size_t elements, float we
 
 void SparseAllReduce::add_mean(std::size_t chunk, Buffer sum) const {
   const auto [slice, range] = sent_.partition->sources[chunk];
-  if (sent_.slicing != Slicing::none) return summands_[slice].message.add_to(node_.ops, range, 1, sum);
+  if (sent_.slicing != Slicing::none) return summands_[slice].message.add_to(range, 1, sum);
   for (const auto& [message, weight] : summands_) {
-    if (weight > 0) message.add_to(node_.ops, range, weight, sum);
+    if (weight > 0) message.add_to(range, weight, sum);
   }
 }
 
@@ -344,17 +313,13 @@ void SparseAllReduce::charge_own_message() const {
 }
 
 void SparseAllReduce::clear_residual() {
-  if (std::exchange(holds_slice_, false)) node_.ops.fill(slice_residual_, 0);
+  if (std::exchange(holds_slice_, false)) ops::fill(slice_residual_, 0);
 }
 
 void SparseAllReduce::serialize(Archive& archive) {
   if (!sliced_) return;
   if (archive.loading() && !archive.contains("slice_residual", slice_residual_.size)) return clear_residual();
-  StateVector residual = state_vector(archive, node_.ops, slice_residual_);
-  residual.is_rank_local = true;
-  residual.data =
-      nullptr;  // it cannot be loaded in place, because loading first receives the round in flight
-  archive.vector("slice_residual", residual);
+  archive.buffer("slice_residual", slice_residual_.span(), /*is_rank_local=*/true);
   holds_slice_ = holds_slice_ || archive.loading();
 }
 

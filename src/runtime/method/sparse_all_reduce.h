@@ -1,6 +1,5 @@
 #pragma once
 
-#include <future>
 #include <optional>
 #include <vector>
 
@@ -34,12 +33,6 @@ class SparseAllReduce {
   void clear_message();
   // Ends the previous round and sends the message. receive() replaces `scalars` with their sums.
   void send(long step, std::span<double> scalars, double weight);
-  // Replaces encode() and send() for a message that is not sliced. Another thread encodes the whole residual,
-  // which must be in host memory, and flush() or receive() sends the message.
-  void send_later(long step, std::span<double> scalars, double weight, Buffer residual);
-  // Waits until that thread has finished with the residual and the message.
-  void wait_for_encoder();
-  void flush();
 
   // The round that has been sent.
   [[nodiscard]] std::span<const Chunk> sent_chunks() const { return sent_.partition->chunks; }
@@ -108,7 +101,6 @@ class SparseAllReduce {
   [[nodiscard]] static Terms own_terms(const OwnMessage& message, float weight);
   void begin_slices(Bytes& out);
   void encode_mean(const codec::sparse::MessageWriter& out);
-  void commit(long step, std::span<double> scalars, double weight);
   void post(long tag, const Message& message, std::span<const std::size_t> ends);
   void read_updates(const std::function<double()>& mean_factor);
   void accumulate_slice();
@@ -138,8 +130,6 @@ class SparseAllReduce {
   double posted_s_ = 0, received_s_ = 0, confirmed_s_ = 0;
   std::vector<Summand> summands_;  // by rank: updates, or the means of the slices
   std::vector<Bytes> loaded_;      // their bytes, if they come from a checkpoint
-  bool must_flush_ = false;
-  std::future<void> encoder_;  // last, so that it is joined before the other members are destroyed
 };
 
 }  // namespace tacit

@@ -15,13 +15,13 @@ UpdateScale::Sampler::Sampler(std::size_t elements, Key key)
   for (std::size_t k = 0; k < projections; ++k) starts_[k] = key.below(elements - length_ + 1, 2 * k);
 }
 
-void UpdateScale::Sampler::read(const Ops& ops, std::size_t first, Buffer change) {
+void UpdateScale::Sampler::read(std::size_t first, Buffer change) {
   for (std::size_t k = 0; k < projections; ++k) {
     const std::size_t begin = std::max(first, starts_[k]);
     const std::size_t end = std::min(first + change.size, starts_[k] + length_);
     if (begin >= end) continue;
     const Vec values = std::span(values_).subspan(k * length_ + begin - starts_[k], end - begin);
-    ops.read(change.slice(begin - first, values.size()), values);
+    ops::copy(change.slice(begin - first, values.size()), buffer_of(values));
   }
 }
 

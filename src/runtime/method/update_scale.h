@@ -37,7 +37,7 @@ class UpdateScale {
     Sampler(std::size_t elements, Key key);
     // Reads the change of the chunk that starts at element `first`. Different chunks may be read
     // concurrently.
-    void read(const Ops& ops, std::size_t first, Buffer change);
+    void read(std::size_t first, Buffer change);
     // For a caller that reads the change itself: the elements to read, and the place for their values.
     [[nodiscard]] std::vector<std::size_t> indices() const;
     [[nodiscard]] float* values() { return values_.data(); }

@@ -103,18 +103,4 @@ std::error_code rename_durably(const std::filesystem::path& from, const std::fil
   return error;
 }
 
-std::string read_file(const std::filesystem::path& path) {
-  std::ifstream file(path, std::ios::binary | std::ios::ate);
-  const std::streamoff size = file ? static_cast<std::streamoff>(file.tellg()) : 0;
-  std::string bytes(static_cast<std::size_t>(std::max<std::streamoff>(0, size)), '\0');
-  if (!file.seekg(0).read(bytes.data(), size)) fail<ErrorKind::io>("cannot read {}", path.string());
-  return bytes;
-}
-
-void write_file(const std::filesystem::path& path, std::string_view text, AtomicFile::Mode file_mode) {
-  AtomicFile file(path, file_mode);
-  file.write(text);
-  file.commit();
-}
-
 }  // namespace tacit

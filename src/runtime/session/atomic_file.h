@@ -67,9 +67,4 @@ std::string raw_bytes(Number value) {
   return {reinterpret_cast<const char*>(&value), sizeof value};
 }
 
-// Read or write a whole file. They throw Error and WriteError, respectively, on failure.
-std::string read_file(const std::filesystem::path& path);
-void write_file(const std::filesystem::path& path, std::string_view text,
-                AtomicFile::Mode file_mode = AtomicFile::Mode::normal);
-
 }  // namespace tacit

@@ -17,11 +17,6 @@ namespace {
 
 constexpr double first_warning_s = 8;
 
-PositionStore* store_of(Backend& backend) {
-  auto* const store = dynamic_cast<PositionStore*>(&backend);
-  return store != nullptr && store->shares_positions() ? store : nullptr;
-}
-
 std::string names_of(std::vector<int> ranks) {
   std::sort(ranks.begin(), ranks.end());
   return tcp::name_of(ranks);
@@ -34,7 +29,8 @@ double id_of(const std::string& call, std::int64_t steps) {
 
 }  // namespace
 
-CollectiveMonitor::CollectiveMonitor(Backend& backend) : backend_(backend), store_(store_of(backend)) {
+CollectiveMonitor::CollectiveMonitor(Backend& backend)
+    : backend_(backend), store_(dynamic_cast<PositionStore*>(&backend)) {
   if (store_ != nullptr) watchdog_ = std::jthread([this](const std::stop_token& stop) { watch(stop); });
 }
 
@@ -176,7 +172,7 @@ void CollectiveMonitor::warn_if_overdue(const std::vector<int>& late, double wai
   if (waited_s < std::ldexp(first_warning_s, count)) return;
   ++count;
   std::string call = wait_->call;
-  const char* advice = "Every rank must construct the optimizer or start the session.";
+  const char* advice = "Every rank must create the site or start the session.";
   if (wait_->kind == Kind::call) {
     call += fmt::format(" after step {}", wait_->step);
     advice = "Every rank must make this call after the same step.";

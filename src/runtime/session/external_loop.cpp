@@ -37,7 +37,6 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
         "schedule: {} adapts to the loss, but this step has none; pass the loss of each batch",
         print(settings_.recipe.schedule));
   }
-  sync_loaded_model();
   // A skipped step may have no learning rate, but schedules and outer steps need the same one on all ranks.
   const double lr = batch.usable || batch.lr > 0 ? batch.lr : batch_.lr;
   previous_lr_ = batch_.lr > 0 ? batch_.lr : lr;
@@ -107,7 +106,6 @@ void ExternalLoop::poll() {
 const Summary& ExternalLoop::end() {
   if (stage_ == Stage::updating || stage_ == Stage::round_started)
     fail<ErrorKind::call_order>("a step has begun; end it first");
-  if (stage_ == Stage::between_steps && !exiting_) sync_loaded_model();
   out_of_data_ = true;
   if (stage_ != Stage::ended) {
     collectives_.end();
@@ -226,7 +224,7 @@ void ExternalLoop::submit_batch() {
   ++batches_;
   averages_ = 0;
   keep_average();
-  if (!std::exchange(step_counted_, false)) collectives_.count_step();
+  collectives_.count_step();
   const bool has_loss = !std::isnan(batch_.loss);
   const double loss = has_loss ? batch_.loss : 0;
   synchronizer_->submit_batch({batch_.usable ? loss : unknown, has_loss, false, step_s_});
@@ -271,14 +269,12 @@ void ExternalLoop::compare_batches() {
   if (duplicates.empty()) return;
   warn(fmt::format(
       "ranks {} train on the same batches, which wastes most of their work; give each rank its own data. "
-      "With PyTorch: DataLoader(data, batch_size, sampler=tacit.torch.Sampler(data))",
+      "With PyTorch: site.shard(loader)",
       fmt::join(duplicates, ", ")));
 }
 
 void ExternalLoop::gradient_ready(std::size_t tensor) {
-  if (stage_ != Stage::between_steps || !synchronizer_->node().overlaps_gradients() || is_first_step_ ||
-      model_loaded_)
-    return;
+  if (stage_ != Stage::between_steps || !synchronizer_->node().overlaps_gradients() || state_loaded_) return;
   const std::vector<TensorInfo>& tensors = settings_.layout.tensors;
   if (is_ready_.empty()) {
     is_ready_.resize(tensors.size());
@@ -303,8 +299,7 @@ void ExternalLoop::connect(Engine& engine) {
   collectives_.begin_generation();
   member_ = backend_.members()[static_cast<std::size_t>(backend_.first_rank())];
   engine_ = &engine;
-  storage_.connect(engine);
-  needs_repair_ = step_counted_ = false;
+  needs_repair_ = false;
   agrees_on_averages_ = backend_.generation() == 1 || method_.connects_sites();
   own_model_.reset();
   joined_model_.reset();
@@ -312,20 +307,14 @@ void ExternalLoop::connect(Engine& engine) {
   if (exchanges_models_ && settings_.guard) {
     std::vector<std::string> names;
     for (const int member : backend_.members()) names.push_back(backend_.member_name(member));
-    guard_.emplace(storage_, engine, std::move(names), summary_.info.warnings);
+    guard_.emplace(engine, std::move(names), summary_.info.warnings);
   }
-  if (!gradient_format_) return;
-  const auto weight = static_cast<double>(std::max(1L, settings_.batch_size));
-  averager_.emplace(
-      storage_, engine,
-      GradientAverager::Settings{settings_.layout, *gradient_format_, weight, backend_.generation() > 1,
-                                 [this](bool suspect) { return repair(suspect); }});
 }
 
 void ExternalLoop::fetch(TensorList tensors, std::size_t first, Buffer to) {
   if (tensors.role == Role::gradient) has_fetched_gradient_ = true;
-  if (tensors.role == Role::parameters && saved_parameters_.size > 0)
-    return engine_->ops().copy(saved_parameters_.slice(first, to.size), to);
+  if (saves_own_model_ && tensors.role == Role::parameters) return ops::copy(view(first, to.size), to);
+  if (saves_own_model_ && tensors.role == Role::statistics) return ops::write(own_model_->statistics, to);
   storage_.fetch(tensors, first, to);
 }
 
@@ -336,19 +325,19 @@ void ExternalLoop::put(TensorList tensors, std::size_t first, Buffer from) {
 }
 
 Buffer ExternalLoop::view(std::size_t first, std::size_t count) {
-  return saved_parameters_.size > 0 ? saved_parameters_.slice(first, count) : storage_.view(first, count);
+  return saves_own_model_ ? own_model_->parameters.slice(first, count) : storage_.view(first, count);
 }
 
 void ExternalLoop::report_gradients_finite(bool finite) {
   all_finite_ = finite;
-  needs_repair_ = !finite && !averager_;  // the averager has repaired already
+  needs_repair_ = !finite;
 }
 
 // Replicas that share only gradients never overwrite each other, so a corrupt one would stay corrupt.
-bool ExternalLoop::repair(bool suspect) {
+void ExternalLoop::repair(bool suspect) {
   // A method that does not share gradients gets here only during a synchronous warm-up.
   const bool replicas_are_equal = method_.keeps_models_equal() || !method_.all_reduces_gradients();
-  if (!settings_.guard || !replicas_are_equal) return false;
+  if (!settings_.guard || !replicas_are_equal) return;
   using Health = Replica::Health;
   const std::vector<int> repaired = replica_->repair(out_of_data_ ? Health::out_of_data
                                                      : suspect    ? Health::suspect
@@ -360,7 +349,6 @@ bool ExternalLoop::repair(bool suspect) {
         "was restored from another rank. Check that rank's hardware, and code that writes to weights",
         backend_.members()[static_cast<std::size_t>(rank)], step_));
   }
-  return !repaired.empty();
 }
 
 bool ExternalLoop::accepts_update(const UpdateNorm& norm) {

@@ -7,11 +7,9 @@
 
 #include "backends/process_backend.h"
 #include "session/collective_monitor.h"
-#include "session/gradient_averager.h"
 #include "session/replica.h"
 #include "session/run_directory.h"
 #include "session/run_state.h"
-#include "session/state_tensors.h"
 #include "session/update_guard.h"
 
 namespace tacit {
@@ -31,8 +29,8 @@ struct LoopSettings {
   bool guard = true;                             // reject non-finite and outsized updates; see UpdateGuard
   bool adaptive_optimizer = false;               // see InnerOptimizer::normalizes_updates
   int threads = 1;                               // for passes over the parameters
-  bool average_in_backward = false;  // the script calls `average_gradients` if the recipe allows it
-  long long total_samples = 0;       // that a site's model has been trained on
+  long long total_samples = 0;                   // that a site's model has been trained on
+  std::optional<long> resumed_step = {};         // up to which the log in `options.output_dir` is kept
 };
 
 struct LoopBatch {
@@ -63,17 +61,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // Reports during the backward pass that a tensor's gradient is final, so that it can be sent early. At most
   // once per tensor and step.
   void gradient_ready(std::size_t tensor);
-  // Returns whether the script must call `average_gradients` before each step.
-  [[nodiscard]] bool averages_gradients() const override { return gradient_format_.has_value(); }
-  // Averages the gradients now; see GradientAverager::average. Collective, between steps.
-  bool average_gradients(GradientStatus status, std::span<unsigned char> present);
-  // Notes that the script has loaded weights. If they have `changed` on any rank, they become the shared
-  // model before the next step. Before the first step and after `load` any subset of ranks may call this;
-  // otherwise all must.
-  void replace_model(bool changed) {
-    model_loaded_ = true;
-    model_replaced_ = model_replaced_ || changed;
-  }
 
   // Runs a step up to the optimizer update. If it returns true, the script must apply its update and call
   // `end_step`. If it returns false, the step was skipped and is over.
@@ -81,7 +68,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // Optional, after the update: starts the step's round. The script must not touch its tensors until
   // `end_step`.
   void end_step_async();
-  // Completes the round, logs and saves checkpoints. Returns true if the optimizer state has been reset.
+  // Completes the round and logs. Returns true if the optimizer state has been reset.
   bool end_step();
   // On a site, reports work that has been added to the parameters, and how long the following steps will
   // take.
@@ -116,22 +103,13 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void restore();
   // Writes this rank's state, including its parameters. Between steps.
   void save(const std::filesystem::path& file);
-  // Returns the same state as tensors. Unless they are `copies`, they change with the next step.
-  ExportedState export_state(bool copies);
-  // Collective, between steps. If any rank loads another rank's state, all reset their rank-specific state.
-  void load(const std::filesystem::path& file);
-  void import_state(std::span<const StateTensor> tensors);
+  // Collective, between steps. Returns whether any rank has loaded another's state; all then reset their own.
+  bool load(const std::filesystem::path& file);
 
   // Returns whether the method ever reads the gradients.
   [[nodiscard]] bool wants_gradients() const { return wants_gradients_; }
   // Returns whether ranks exchange nothing but gradients.
   [[nodiscard]] bool shares_gradients_only() const { return shares_gradients_only_; }
-  // Returns whether the schedule or the log uses the loss.
-  [[nodiscard]] bool wants_loss() const {
-    return method_.schedule->wants_loss || config_->options.log_every != RunOptions::never;
-  }
-  // Returns the number of optimizer state vectors that the method accesses.
-  [[nodiscard]] int wants_state() const { return method_.inner->num_buffers(); }
 
   // Takes part in the other ranks' rounds until all are out of data. All ranks then hold the same model.
   const Summary& end();
@@ -153,6 +131,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool try_on_engine(const std::function<void()>& action);
   void run_until_script();
   void run_synchronizer();
+  void connect(Engine& engine);
   void prepare_batch();
   void agree_on_averages();
   void submit_batch();
@@ -160,7 +139,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void publish_membership();
   void poll_interrupt();
   void compare_batches();
-  bool repair(bool suspect);
+  void repair(bool suspect);
   void warn(std::string text) { summary_.info.warnings.push_back(std::move(text)); }
 
   // The sink that keeps `summary_` up to date.
@@ -171,7 +150,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void on_finish(const Summary& summary) override;
 
   // The script's storage as the Node sees it.
-  void connect(Engine& engine) override;
   void fetch(TensorList tensors, std::size_t first, Buffer to) override;
   void put(TensorList tensors, std::size_t first, Buffer from) override;
   Buffer view(std::size_t first, std::size_t count) override;
@@ -183,12 +161,10 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void synchronize() override { storage_.synchronize(); }
   int threads() const override { return settings_.threads; }
   DType format(std::size_t tensor) const override { return storage_.format(tensor); }
-  void sum_over_shards(std::span<double> values) override { storage_.sum_over_shards(values); }
   void report_gradients_finite(bool finite) override;
   bool checks_updates() const override { return guard_.has_value(); }
   bool accepts_update(const UpdateNorm& norm) override;
   bool is_ordinary_update(const UpdateNorm& norm) override { return guard_->is_ordinary(norm); }
-  bool commit_gradients() override { return averager_->commit(out_of_data_); }
   void finish(double weight) override;
 
   // Start and end of the run, and calls between steps (external_loop_calls.cpp).
@@ -201,10 +177,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit = {});
   // Returns the error that the other ranks get if this one exits too early.
   [[nodiscard]] std::string exited_early() const;
-  void sync_loaded_model();
-  // Saves the state. The parameters come from `own_model`, unless that is empty.
-  void save_state(Archive& archive, Buffer own_model);
-  void load_state(const std::function<void(const StateVisitor&)>& read);
   struct LoadVote {
     bool is_readable = false, is_foreign = false;  // a foreign state is another rank's
     long step = 0;
@@ -220,7 +192,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   CollectiveMonitor collectives_{backend_};
   Method method_;
   bool shares_gradients_only_ = false, wants_gradients_ = false, exchanges_models_ = false;
-  std::optional<DType> gradient_format_;  // set if the script calls `average_gradients`
 
   StopFlag stop_;
   Summary summary_;
@@ -237,7 +208,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   std::optional<Replica::Snapshot> own_model_;     // while the script holds the average
   std::optional<Replica::Snapshot> joined_model_;  // while the script of a joining rank catches up
   std::optional<UpdateGuard> guard_;
-  std::optional<GradientAverager> averager_;
 
   Stage stage_ = Stage::between_steps;
   std::exception_ptr failure_;  // the exception that has ended the run
@@ -252,13 +222,11 @@ class ExternalLoop final : private ModelStorage, private Sink {
   long averages_ = 0;               // calls of `average` that the run has completed after `step_`
   long script_averages_ = 0;        // calls that the script has completed after `script_step_`
   bool agrees_on_averages_ = true;  // with the other ranks of this generation
-  bool out_of_data_ = false, exiting_ = false;
-  bool state_loaded_ = false;                           // `load` may have changed the step
-  bool model_loaded_ = false, model_replaced_ = false;  // see `replace_model`
-  bool is_first_step_ = false;  // after the start or `load`, when any rank may have replaced its weights
-  bool needs_repair_ = false;   // some rank's gradient was unusable in the last step
-  bool is_averaged_ = false;    // `average` has been called
-  Buffer saved_parameters_;     // replace the script's parameters while the state is saved
+  bool out_of_data_ = false;
+  bool state_loaded_ = false;     // `load` may have changed the step
+  bool needs_repair_ = false;     // some rank's gradient was unusable in the last step
+  bool is_averaged_ = false;      // `average` has been called
+  bool saves_own_model_ = false;  // `own_model_` replaces the script's while the state is saved
   bool warned_of_no_updates_ = false;
   double final_weight_ = 0;
   double step_s_ = 0;                                  // see `report_work`
@@ -269,7 +237,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   double previous_lr_ = 0;
   std::vector<bool> is_ready_;      // by tensor; empty until the first `gradient_ready`
   std::size_t all_ready_from_ = 0;  // this tensor and all later ones are ready
-  bool step_counted_ = false;       // `average_gradients` has counted it in `collectives_`
   bool has_fetched_gradient_ = false, has_new_gradients_ = false, all_finite_ = true;
   bool was_restored_ = false, was_replaced_ = false, state_was_reset_ = false;
 };

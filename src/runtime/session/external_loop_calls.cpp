@@ -17,7 +17,6 @@ namespace {
 std::vector<ConfigEntry> config_entries(const LoopSettings& settings) {
   std::vector<ConfigEntry> entries = settings.config_entries;
   entries.push_back({"guard", fmt::format("{}", settings.guard)});
-  entries.push_back({"average_in_backward", fmt::format("{}", settings.average_in_backward)});
   entries.push_back({"adaptive_optimizer", fmt::format("{}", settings.adaptive_optimizer)});
   entries.push_back({"tensors", fmt::format("{}", settings.layout.tensors.size())});
   for (const TensorInfo& tensor : settings.layout.tensors) {
@@ -30,30 +29,6 @@ std::int64_t hash_of_shapes(const LoopSettings& settings) {
   Key key(settings.statistics.size());
   for (const TensorInfo& tensor : settings.layout.tensors) key = key.at(tensor.rows).at(tensor.cols);
   return static_cast<std::int64_t>(key.bits());
-}
-
-// Resolves `options.resume` to a checkpoint. Returns its step if the run continues in the same directory.
-std::optional<long> resolve_resume(RunOptions& options, Backend& backend) {
-  const std::filesystem::path& directory = options.output_dir;
-  if (backend.is_joining()) {  // a joining rank gets its state from the others
-    options.resume.clear();
-    return std::nullopt;
-  }
-  if (options.resume == "auto" && directory.empty())
-    fail("resume: auto needs output_dir, the directory of the run to resume");
-  const std::optional<Checkpoint> checkpoint = checkpoint_to_resume(backend, options.resume, directory);
-  options.resume = checkpoint ? checkpoint->directory : "";
-  if (directory.empty()) return std::nullopt;
-  const bool in_place = checkpoint && checkpoint->belongs_to(directory);
-  if (in_place) remove_later_checkpoints(*checkpoint);
-  if (!in_place && newest_checkpoint(directory)) {
-    fail(
-        "output_dir: {} holds checkpoints of another run; continue it with resume=auto, or use another "
-        "directory",
-        directory.string());
-  }
-  prepare_output_directory(directory, ExistingRun::resume);
-  return in_place ? std::optional(checkpoint->step) : std::nullopt;
 }
 
 // Fills in the defaults for a script, which need not know its number of steps.
@@ -85,7 +60,7 @@ class ExternalLoop::ScriptOptimizer final : public InnerOptimizer {
     return step < loop_.step_ ? loop_.previous_lr_ : loop_.batch_.lr;
   }
   // Never called: the script steps its own optimizer.
-  void step(const Ops& /*ops*/, const Layout& /*layout*/, const InnerStep& /*now*/) const override {}
+  void step(const Layout& /*layout*/, const InnerStep& /*now*/) const override {}
 
  private:
   const ExternalLoop& loop_;
@@ -123,12 +98,8 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
   if (backend_.connects_sites()) method_.connect_sites();
   exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters;
-  wants_gradients_ = exchanges_gradients(method_) || method_.correction == Correction::tracking;
-  shares_gradients_only_ = exchanges_gradients(method_) && !exchanges_models_;
-  // Other codecs keep state or clip values, and must see each step's unscaled gradient exactly once.
-  const std::optional<DType> format = method_.gradients->element_type;
-  if (settings_.average_in_backward && shares_gradients_only_ && format != DType::fp16)
-    gradient_format_ = format;
+  wants_gradients_ = method_.exchanges_gradients() || method_.correction == Correction::tracking;
+  shares_gradients_only_ = method_.exchanges_gradients() && !exchanges_models_;
   try_on_engine([this] { start_run(); });
   run_until_script();
 }
@@ -147,7 +118,6 @@ void ExternalLoop::start_run() {
   if (!backend_.is_joining()) {
     collectives_.rendezvous(config_entries(settings_));
     with_replica([this] { replica_->broadcast(0); });
-    is_first_step_ = !method_.connects_sites();
   }
   const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
@@ -162,16 +132,15 @@ void ExternalLoop::start_run() {
   config.storage = this;
   config.config_entries = config_entries(settings_);  // for ranks that join later
   RunOptions options = settings_.options;
-  const std::optional<long> resumed_step = resolve_resume(options, backend_);
-  if (!options.resume.empty()) summary_.last.step = find_checkpoint(options.resume).step;
   resolve_length(options, config);
   config.set_options(options);
   const auto start_time = std::filesystem::file_time_type::clock::now();
   const bool starts_as_primary = backend_.first_rank() == 0;
   const auto make_sinks = [=, this, directory = options.output_dir]() -> std::span<Sink* const> {
     if (directory.empty()) return sinks_;
+    std::filesystem::create_directories(directory);
     sinks_.push_back(&files_.emplace(
-        directory, starts_as_primary ? resumed_step : last_logged_step(directory, start_time)));
+        directory, starts_as_primary ? settings_.resumed_step : last_logged_step(directory, start_time)));
     return sinks_;
   };
   run_.emplace(config, make_sinks, stop_);
@@ -200,7 +169,6 @@ void ExternalLoop::finish_run() {
 void ExternalLoop::with_replica(const std::function<void()>& body) {
   try {
     Engine& engine = backend_.open_engine();
-    storage_.connect(engine);
     replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());
     body();
     backend_.close_engine();
@@ -240,91 +208,23 @@ void ExternalLoop::expect_no_gradients() const {
         "gradients of the next step may have been sent already; call this after the step");
 }
 
-// A joining rank skips collectives until it catches up, because the other ranks have completed them.
-bool ExternalLoop::average_gradients(GradientStatus status, std::span<unsigned char> present) {
-  if (!averages_gradients())
-    fail<ErrorKind::call_order>("this session averages gradients in the step; see tacit_get_gradient_mode");
-  sync_loaded_model();
-  bool usable = true;
-  call_between_steps("average the gradients", [&] {
-    if (is_behind()) return;
-    // A rank that blocks here has moved past the previous step.
-    if (!std::exchange(step_counted_, true)) collectives_.count_step();
-    usable = averager_->average(status, present);
-  });
-  return usable;
-}
-
-// Broadcasts weights that a script has loaded. Otherwise they would count as one huge update, or stay
-// different between ranks.
-void ExternalLoop::sync_loaded_model() {
-  const bool replaced = std::exchange(model_replaced_, false);
-  const bool is_first = std::exchange(is_first_step_, false);
-  if (!std::exchange(model_loaded_, false) && !is_first) return;
-  const long generation = generation_;
-  call_between_steps("synchronize loaded weights", [&] {
-    if (is_behind()) return;
-    if (backend_.generation() != generation) {
-      if (replaced) fail("the membership changed while weights were loaded; load them again on all ranks");
-      return;
-    }
-    expect_all_ranks(is_first ? "the first step" : "model.load_state_dict()");
-    const auto ranks = replica_->all_gather(std::array{replaced ? 1.0 : 0.0});
-    const auto source = std::ranges::find(ranks, std::array{1.0});
-    if (source == ranks.end()) return;
-    replica_->broadcast(static_cast<int>(source - ranks.begin()));
-    synchronizer_->node().rebase();
-  });
-}
-
-void ExternalLoop::save_state(Archive& archive, Buffer own_model) {
-  saved_parameters_ = own_model;
-  const ScopeExit reset([this] { saved_parameters_ = {}; });
-  int rank = engine_->rank(), size = engine_->size();
-  archive.scalar("rank", rank);
-  archive.scalar("ranks", size);
-  std::int64_t shapes = hash_of_shapes(settings_);
-  archive.scalar("shapes", shapes);
-  synchronizer_->serialize(archive);
-}
-
 void ExternalLoop::save(const std::filesystem::path& file) {
-  call_between_steps("save the state", [&] {
-    write_state(
-        file, [&](Archive& archive) { save_state(archive, own_model_ ? own_model_->parameters : Buffer{}); });
-  });
-}
-
-// The exported parameters never alias the script's, into which a checkpoint library may load another rank's.
-ExportedState ExternalLoop::export_state(bool copies) {
-  ExportedState state;
-  call_between_steps("save the state", [&] {
-    Node& node = synchronizer_->node();
-    const std::vector<std::shared_ptr<std::byte>> memory = node.memory();
-    copies = copies || memory.empty() || is_behind();  // which ignores a state that is loaded in place
-    std::optional<Replica::Snapshot> own = own_model_;
-    if (!own && !copies && node.is_in_storage()) own = replica_->snapshot(node.spare_buffer());
-    state = tacit::export_state(engine_->ops(), copies, [&](Archive& archive) {
-      save_state(archive, own ? own->parameters : Buffer{});
-    });
-    if (copies) return;
-    state.memory.insert(state.memory.end(), memory.begin(), memory.end());
-    if (own) state.memory.push_back(own->memory);
-  });
-  return state;
-}
-
-void ExternalLoop::load(const std::filesystem::path& file) {
-  load_state([&](const StateVisitor& state) { read_state(file, state); });
-}
-
-void ExternalLoop::import_state(std::span<const StateTensor> tensors) {
-  load_state([&](const StateVisitor& state) { tacit::import_state(engine_->ops(), tensors, state); });
+  const StateVisitor save = [this](Archive& archive) {
+    saves_own_model_ = own_model_.has_value();
+    const ScopeExit reset([this] { saves_own_model_ = false; });
+    int rank = engine_->rank(), size = engine_->size();
+    archive.scalar("rank", rank);
+    archive.scalar("ranks", size);
+    std::int64_t shapes = hash_of_shapes(settings_);
+    archive.scalar("shapes", shapes);
+    synchronizer_->serialize(archive);
+  };
+  call_between_steps("save the state", [&] { write_state(file, save); });
 }
 
 bool ExternalLoop::vote_to_load(const LoadVote& own) {
   enum Field : std::size_t { readable, foreign, step };
-  expect_all_ranks("load_state_dict()");
+  expect_all_ranks("loading a state");
   const auto own_step = static_cast<double>(own.step);
   const auto votes =
       replica_->all_gather(std::array{own.is_readable ? 1.0 : 0.0, own.is_foreign ? 1.0 : 0.0, own_step});
@@ -333,12 +233,6 @@ bool ExternalLoop::vote_to_load(const LoadVote& own) {
   };
   const auto unreadable = std::ranges::find_if(votes, [](const auto& vote) { return vote[readable] == 0; });
   const auto other = std::ranges::find_if(votes, [&](const auto& vote) { return vote[step] != own_step; });
-
-  std::array shards = {1.0, own_step};
-  storage_.sum_over_shards(shards);
-  const bool agrees = unreadable == votes.end() && other == votes.end() && shards[1] == shards[0] * own_step;
-  double disagreeing_shards = agrees ? 0 : 1;
-  storage_.sum_over_shards({&disagreeing_shards, 1});
 
   if (!own.is_readable) return false;  // the caller has a more specific error
   if (unreadable != votes.end())
@@ -349,15 +243,13 @@ bool ExternalLoop::vote_to_load(const LoadVote& own) {
         "ranks",
         own.step, member(other), (*other)[step]);
   }
-  if (disagreeing_shards > 0)
-    fail("the state of another shard is unreadable or not from step {}, so no rank has loaded one", own.step);
   return std::ranges::any_of(votes, [](const auto& vote) { return vote[foreign] > 0; });
 }
 
 // No rank changes its state unless all ranks could read theirs. A later error ends the run.
-void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& read) {
+bool ExternalLoop::load(const std::filesystem::path& file) {
   expect_no_gradients();
-  bool has_voted = false, is_partly_loaded = false;
+  bool has_voted = false, is_partly_loaded = false, is_foreign = false;
   const StateVisitor load = [&](Archive& archive) {
     int rank = 0, size = 0;
     std::int64_t step = 0, shapes = 0;
@@ -369,7 +261,7 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
     synchronizer_->check_recipe(archive);
     if (shapes != hash_of_shapes(settings_)) fail("the state was saved for a model with different shapes");
     has_voted = true;
-    const bool is_foreign = vote_to_load({true, rank != engine_->rank() || size != engine_->size(), step});
+    is_foreign = vote_to_load({true, rank != engine_->rank() || size != engine_->size(), step});
     is_partly_loaded = true;
     engine_->rewind();
     // The rank-specific parts of another rank's state are reset.
@@ -381,14 +273,12 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
       node.drop_lookahead();
     }
     own_model_.reset();
-    is_first_step_ = true;
   };
   std::string fatal_error;
   call_between_steps("load a state", [&] {
     try {
-      read(load);
+      read_state(file, load);
       state_loaded_ = true;
-      model_loaded_ = model_replaced_ = false;
     } catch (const MembershipChanged&) {
       fail("the membership changed while loading the state; load it again on all ranks");
     } catch (const std::exception& error) {
@@ -397,8 +287,8 @@ void ExternalLoop::load_state(const std::function<void(const StateVisitor&)>& re
       fatal_error = error.what();
     }
   });
-  if (fatal_error.empty()) return;
-  try_on_engine([&] {
+  if (fatal_error.empty()) return is_foreign;
+  return try_on_engine([&] {
     fail<ErrorKind::other>("the state was loaded only in part, so training cannot continue: {}", fatal_error);
   });
 }
@@ -412,7 +302,7 @@ void ExternalLoop::average() {
     // With a shared model, only running statistics differ between ranks.
     const bool communicates =
         !is_skipped && !method_.connects_sites() && (!method_.looks_ahead || settings_.statistics.size() > 0);
-    if (communicates) expect_all_ranks("averaged()");
+    if (communicates) expect_all_ranks("averaging the model");
     Node& node = synchronizer_->node();
     const Replica::Snapshot own = own_model_ ? *own_model_ : replica_->snapshot(node.spare_buffer());
     try {
@@ -426,9 +316,7 @@ void ExternalLoop::average() {
     is_averaged_ = true;
     ++script_averages_;
     if (!is_skipped) averages_ = script_averages_;
-    // Weights that the script has just loaded are newer than the shared model.
-    if (node.shared_model().size > 0 && !model_replaced_)
-      storage_.put(Role::parameters, 0, node.shared_model());
+    if (node.shared_model().size > 0) storage_.put(Role::parameters, 0, node.shared_model());
   });
 }
 
@@ -439,7 +327,7 @@ void ExternalLoop::copy_shared_model(Buffer to) {
                                       to.size);
   call_between_steps("copy the shared model", [&] {
     const Buffer shared = synchronizer_->node().delayed_model();
-    shared.size > 0 ? engine_->ops().copy(shared, to) : storage_.fetch(Role::parameters, 0, to);
+    shared.size > 0 ? ops::copy(shared, to) : storage_.fetch(Role::parameters, 0, to);
   });
 }
 
@@ -454,7 +342,6 @@ void ExternalLoop::restore() {
 }
 
 void ExternalLoop::exit_barrier(double timeout_s) {
-  exiting_ = true;
   call_between_steps("wait for the other ranks to exit", [&] {
     expect_all_ranks("exit", {timeout_s, exited_early()});
   });

@@ -6,7 +6,6 @@
 #include <sys/utsname.h>
 #include <unistd.h>
 
-#include <cstdlib>
 #include <ctime>
 #include <fstream>
 #include <nlohmann/json.hpp>
@@ -90,11 +89,6 @@ nlohmann::ordered_json query_host_info() {
           {"name", std::string(names.nodename)},
           {"command", command()},
           {"time", time_now()}};
-}
-
-std::size_t available_memory() {
-  const std::string kibibytes = read_proc_value("/proc/meminfo", "MemAvailable");
-  return std::strtoull(kibibytes.c_str(), nullptr, 10) * 1024;
 }
 
 std::string default_backend_for(const Identity& identity) {

@@ -1,7 +1,6 @@
 // The machine, build and command line of a run.
 #pragma once
 
-#include <cstddef>
 #include <nlohmann/json_fwd.hpp>
 #include <string>
 
@@ -11,8 +10,6 @@ namespace tacit {
 
 // Returns the "host" object of run.jsonl: the build, the machine, this process's command line and the time.
 nlohmann::ordered_json query_host_info();
-// Returns the memory currently available on this machine, in bytes.
-std::size_t available_memory();
 
 // Returns the default backend for a launcher: "mpi" under mpirun or srun if built with MPI, otherwise "tcp".
 std::string default_backend_for(const Identity& identity);

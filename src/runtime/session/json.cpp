@@ -79,22 +79,12 @@ ordered_json to_json_value(const LogRecord& record) {
   return result;
 }
 
-LogRecord parse_log_record(const ordered_json& json) {
-  LogRecord record;
-  for (const MetricField& field : metric_fields())
-    field.set(record, json.value(std::string(field.name), field.is_integer ? 0 : unknown));
-  return record;
-}
-
 ordered_json to_json_value(const PeriodChange& change) {
   ordered_json result = {
       {"step", change.step}, {"from", change.from}, {"to", change.to}, {"reason", change.reason}};
   set_if_finite(result, "value", change.value);
   if (change.bits > 0) {
-    result.update({{"bits", change.bits},
-                   {"overlaps", change.overlaps},
-                   {"scatters", change.scatters},
-                   {"background", change.background}});
+    result.update({{"bits", change.bits}, {"overlaps", change.overlaps}, {"scatters", change.scatters}});
   }
   return result;
 }

@@ -14,7 +14,6 @@ void check_run_format(const nlohmann::ordered_json& first_record, const std::str
 
 nlohmann::ordered_json to_json_value(const RunInfo& info);
 nlohmann::ordered_json to_json_value(const LogRecord& record);
-LogRecord parse_log_record(const nlohmann::ordered_json& json);
 nlohmann::ordered_json to_json_value(const PeriodChange& change);
 nlohmann::ordered_json to_json_value(const MembershipChange& change);
 nlohmann::ordered_json to_json_value(const RankStats& stats);

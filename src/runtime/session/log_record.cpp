@@ -80,7 +80,6 @@ std::string describe(const PeriodChange& change, long count) {
     result += fmt::format(", {:.2g} bits per parameter, {}", change.bits,
                           change.overlaps ? "overlapped" : "blocking");
   if (change.scatters) result += ", reduce-scatter";
-  if (change.background) result += ", encoded in the background";
   if (count > 1) result += fmt::format(" ({} changes)", count);
   result += ": " + change.reason;
   if (std::isfinite(change.value) && change.value != 0) result += fmt::format(" {:.3g}", change.value);

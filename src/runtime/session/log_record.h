@@ -86,7 +86,7 @@ struct PeriodChange {
   std::string reason;
   double value = 0;
   double bits = 0;  // per element of a message, if the schedule chooses its size
-  bool overlaps = false, scatters = false, background = false;
+  bool overlaps = false, scatters = false;
 };
 
 // Returns e.g. "step 20: period 4 -> 5: loss ratio 0.5". `count` is the number of changes merged into

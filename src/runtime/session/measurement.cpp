@@ -67,7 +67,6 @@ Measurement::Measurement(const RunConfig& run, Node& node, const LocalTask* task
     : run_(run),
       node_(node),
       engine_(node.engine()),
-      ops_(engine_.ops()),
       task_(task),
       model_buffers_(model_buffers),
       num_means_(run.model.buffers.num_means()),
@@ -85,7 +84,7 @@ Measurement::Measurement(const RunConfig& run, Node& node, const LocalTask* task
   const ConstVec optimum = task != nullptr ? task->optimum() : ConstVec{};
   if (!optimum.empty()) {
     optimum_ = buffer_over(engine_.scratch(buffer_bytes), size);
-    ops_.write(optimum, optimum_);
+    ops::write(optimum, optimum_);
     copies_ = static_cast<std::size_t>(run.model.traits.copies);
   }
   scalars_.resize(fixed_scalars + num_equal_models_ + copies_ + stats_.scalars());
@@ -130,47 +129,44 @@ void Measurement::open(long step) {
   tag_ = std::max(tag_ + 1, step);  // the last step may be measured twice
   node_.fetch_model();
   const Buffer shared = node_.shared_model();
-  if (!node_.is_in_storage()) ops_.copy(shared.size > 0 ? shared : node_.parameters(), average_);
+  if (!node_.is_in_storage()) ops::copy(shared.size > 0 ? shared : node_.parameters(), average_);
   fetch_model_buffers();
   if (num_means_ > 0) {
-    const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
-    std::copy_n(model_buffers_.begin(), statistics.size(), statistics.begin());
-    to_mean_squares(statistics);
-    ops_.write(statistics, moments_);
+    ops::write(model_buffers_.first(moments_.size), moments_);
+    to_mean_squares(moments_.span());
   }
   const Buffer both{average_.data, average_.size + moments_.size};
   const bool sends_model = shared.size == 0 && !node_.is_in_storage();
-  const double weight = sends_model || num_means_ == 0 || ops_.all_finite(moments_) ? 1 : 0;
+  const double weight = sends_model || num_means_ == 0 || ops::all_finite(moments_) ? 1 : 0;
   request_ = engine_.all_reduce(
       {Channel::measure, tag_, sends_model ? both : moments_, {}, {0, 1, engine_.size()}, weight});
 }
 
 void Measurement::fetch_model_buffers() {
   if (num_means_ == 0 || run_.storage == nullptr) return;
-  run_.storage->fetch(Role::statistics, 0, moments_);
-  ops_.read(moments_, model_buffers_.first(2 * num_means_));
+  run_.storage->fetch(Role::statistics, 0, buffer_of(model_buffers_.first(2 * num_means_)));
 }
 
 void Measurement::put_model_buffers() {
   if (num_means_ == 0 || run_.storage == nullptr) return;
-  ops_.write(model_buffers_.first(2 * num_means_), moments_);
-  run_.storage->put(Role::statistics, 0, moments_);
+  run_.storage->put(Role::statistics, 0, buffer_of(model_buffers_.first(2 * num_means_)));
 }
 
 void Measurement::receive(const Consumer& consume) {
   request_.wait();
   time_s_ = request_.last_arrival_s();
   request_.wait_sent();
+  if (num_means_ > 0) {
+    const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
+    ops::copy(moments_, buffer_of(statistics));
+    to_variances(statistics);
+  }
   if (node_.is_in_storage()) {
     squared_distance_ = node_.has_external_state() ? 0 : average_in_pieces(consume);
   } else {
-    squared_distance_ = ops_.squared_distance(node_.model(), average_);
-    if (consume) consume(on_host(ops_, average_, staged_));
+    squared_distance_ = ops::squared_distance(node_.model(), average_);
+    consume(average_.span());
   }
-  if (num_means_ == 0) return;
-  const Vec statistics = std::span(averaged_buffers_).first(2 * num_means_);
-  ops_.read(moments_, statistics);
-  to_variances(statistics);
 }
 
 // Returns the squared distance of this node's model from the average.
@@ -186,18 +182,18 @@ double Measurement::average_in_pieces(const Consumer& consume) {
       engine_.all_reduce({Channel::measure, ++tag_, average, {}, {0, 1, engine_.size()}}).finish();
     }
     distance += parameters.pass(piece, Parameters::Access::read, [&](const Parameters::Visit& visit) {
-      return ops_.squared_distance(visit.x, visit.chunk.relative_to(piece).of(average));
+      return ops::squared_distance(visit.x, visit.chunk.relative_to(piece).of(average));
     });
-    if (consume) consume(on_host(ops_, average, staged_));
+    consume(average.span());
   }
   return distance;
 }
 
 void Measurement::evaluate(Totals own, Options options) {
   if (options.evaluates && task_ != nullptr) {
-    const LocalTask::Totals part =
-        run_.options.eval_replicas ? task_->evaluate(on_host(ops_, node_.model(), staged_), model_buffers_)
-                                   : task_->evaluate(on_host(ops_, average_, staged_), averaged_buffers_);
+    const LocalTask::Totals part = run_.options.eval_replicas
+                                       ? task_->evaluate(node_.model().span(), model_buffers_)
+                                       : task_->evaluate(average_.span(), averaged_buffers_);
     own.loss = part.loss;
     own.correct = part.correct;
     own.count = part.count;
@@ -210,7 +206,7 @@ void Measurement::evaluate(Totals own, Options options) {
   for (std::size_t k = 0; k < copies_; ++k) {
     const std::size_t size = model.size / copies_;
     scalars_[fixed_scalars + num_equal_models_ + k] =
-        ops_.squared_distance(model.slice(k * size, size), optimum_.slice(k * size, size));
+        ops::squared_distance(model.slice(k * size, size), optimum_.slice(k * size, size));
   }
   const Traffic sent = total_traffic();
   own.bytes = sent.bytes;

@@ -65,7 +65,7 @@ class Measurement {
 
   // The phases, in order. Each waits for the round that the previous one has posted.
   void open(long step);
-  // Waits for the averaged model and passes it to `consume`, if that is set, in consecutive pieces. If the
+  // Waits for the averaged model and passes it to `consume` in consecutive pieces. If the
   // parameters are in a script's tensors, it averages them now, piece by piece, and blocks.
   using Consumer = std::function<void(ConstVec)>;
   void receive(const Consumer& consume);
@@ -104,7 +104,6 @@ class Measurement {
   const RunConfig& run_;
   Node& node_;
   Engine& engine_;
-  const Ops& ops_;
   const LocalTask* const task_;
   const Vec model_buffers_;
   const std::size_t num_means_;         // number of running means
@@ -113,8 +112,7 @@ class Measurement {
   Buffer average_;                      // the averaged parameters, or a piece of them
   Buffer moments_;                      // running means and mean squares
   std::vector<float> averaged_buffers_;
-  Buffer optimum_;             // empty if unknown
-  std::vector<float> staged_;  // host copy of a device buffer
+  Buffer optimum_;  // empty if unknown
   // The Totals, each node's squared distance from the average (if the models must be equal), each copy's
   // squared distance from the optimum, and the rank stats.
   std::vector<double> scalars_;

@@ -15,7 +15,7 @@ constexpr std::size_t segment_size = std::size_t{1} << 23;  // elements
 }  // namespace
 
 Replica::Replica(ModelStorage& storage, Engine& engine, std::size_t num_parameters, std::size_t num_means)
-    : storage_(storage), engine_(engine), ops_(engine.ops()), size_(num_parameters) {
+    : storage_(storage), engine_(engine), size_(num_parameters) {
   const std::size_t staged = std::min(size_, segment_size), total = staged + 2 * num_means;
   const Buffer both = buffer_over(engine.memory(total * sizeof(float)), total);
   staging_ = both.slice(0, staged);
@@ -36,18 +36,18 @@ Buffer Replica::fetch_statistics() {
 Replica::Snapshot Replica::snapshot(Buffer spare) {
   Snapshot result{spare, nullptr, std::vector<float>(statistics_.size)};
   if (spare.size == 0) {
-    result.memory = ops_.allocate(size_ * sizeof(float));
+    result.memory = ops::allocate(size_ * sizeof(float));
     result.parameters = {reinterpret_cast<float*>(result.memory.get()), size_};
   }
   storage_.fetch(Role::parameters, 0, result.parameters);
-  if (statistics_.size > 0) ops_.read(fetch_statistics(), result.statistics);
+  if (statistics_.size > 0) ops::copy(fetch_statistics(), buffer_of(result.statistics));
   return result;
 }
 
 void Replica::restore(const Snapshot& snapshot) {
   storage_.put(Role::parameters, 0, snapshot.parameters);
   if (statistics_.size == 0) return;
-  ops_.write(snapshot.statistics, statistics_);
+  ops::write(snapshot.statistics, statistics_);
   storage_.put(Role::statistics, 0, statistics_);
 }
 
@@ -68,14 +68,9 @@ void Replica::average_parameters(Parameters& parameters) {
 // leaves a rank's statistics non-finite, although its update is discarded.
 void Replica::average_statistics() {
   if (statistics_.size == 0) return;
-  std::vector<float> values(statistics_.size);
-  ops_.read(fetch_statistics(), values);
-  to_mean_squares(values);
-  ops_.write(values, statistics_);
-  all_reduce(statistics_, {}, ops_.all_finite(statistics_) ? 1 : 0);
-  ops_.read(statistics_, values);
-  to_variances(values);
-  ops_.write(values, statistics_);
+  to_mean_squares(fetch_statistics().span());
+  all_reduce(statistics_, {}, ops::all_finite(statistics_) ? 1 : 0);
+  to_variances(statistics_.span());
   storage_.put(Role::statistics, 0, statistics_);
 }
 
@@ -91,9 +86,8 @@ void Replica::broadcast(int source, bool receive) {
   if (statistics_.size > 0) send_if_different(Role::statistics, 0, fetch_statistics());
 }
 
-std::uint32_t Replica::checksum(Buffer buffer, std::uint32_t before) const {
-  std::vector<float> staged;
-  return buffer.size == 0 ? before : crc32c(std::as_bytes(on_host(ops_, buffer, staged)), before);
+std::uint32_t Replica::checksum(Buffer buffer, std::uint32_t before) {
+  return buffer.size == 0 ? before : crc32c(std::as_bytes(buffer.span()), before);
 }
 
 void Replica::reconcile(double weight) {
@@ -101,7 +95,7 @@ void Replica::reconcile(double weight) {
   std::uint32_t sum = 0;
   for (std::size_t first = 0; first < size_; first += staging_.size) {
     const Buffer segment = fetch_segment(first);
-    finite = finite && ops_.all_finite(segment);
+    finite = finite && ops::all_finite(segment);
     sum = checksum(segment, sum);
   }
   const auto ranks = all_gather(std::array{finite ? weight : 0, static_cast<double>(sum),
@@ -123,7 +117,7 @@ void Replica::reconcile(double weight) {
     for (std::size_t first = 0; first < size_; first += staging_.size) {
       const Buffer segment = fetch_segment(first);
       all_reduce(segment, {}, finite ? weight : 0);
-      ops_.copy(segment, copy.parameters.slice(first, segment.size));
+      ops::copy(segment, copy.parameters.slice(first, segment.size));
     }
     restore(copy);
   }
@@ -135,9 +129,8 @@ std::vector<int> Replica::repair(Health health) {
   double squared_norm = 0;
   for (std::size_t first = 0; first < size_; first += staging_.size) {
     const Buffer segment = fetch_segment(first);
-    squared_norm += ops_.dot(segment, segment);
+    squared_norm += ops::dot(segment, segment);
   }
-  storage_.sum_over_shards({&squared_norm, 1});
   const auto ranks = all_gather(std::array{static_cast<double>(health), squared_norm});
   const auto has = [](const auto& rank, Health state) { return rank[0] == static_cast<double>(state); };
   const auto source = std::ranges::find_if(

@@ -58,11 +58,10 @@ class Replica {
   // Returns the segment of the parameters that starts at `first`, in the staging buffer.
   Buffer fetch_segment(std::size_t first);
   Buffer fetch_statistics();
-  [[nodiscard]] std::uint32_t checksum(Buffer buffer, std::uint32_t before = 0) const;
+  [[nodiscard]] static std::uint32_t checksum(Buffer buffer, std::uint32_t before = 0);
 
   ModelStorage& storage_;
   Engine& engine_;
-  const Ops& ops_;
   const std::size_t size_;  // of the parameters
   Buffer staging_, statistics_;
   long round_ = 1 << 20;  // after the rounds of the resynchronization, which uses the same channel

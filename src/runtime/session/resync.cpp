@@ -117,7 +117,7 @@ void Resync::read_reports() {
   }
   if (models_agree) return;
   if (node_.has_external_state())
-    segment_ = allocate_detached(engine_.ops(), std::min(max_streamed_size, node_.chunks().all().size));
+    segment_ = allocate_detached(std::min(max_streamed_size, node_.chunks().all().size));
   for (const Buffer& buffer : node_.resync_buffers()) {
     for (std::size_t first = 0; first < buffer.size; first += max_segment_size)
       to_average_.push_back(buffer.slice(first, std::min(max_segment_size, buffer.size - first)));
@@ -125,7 +125,7 @@ void Resync::read_reports() {
   if (local_.model_buffers.empty()) return;
   model_buffers_ =
       buffer_over(engine_.memory(local_.model_buffers.size_bytes()), local_.model_buffers.size());
-  engine_.ops().write(local_.model_buffers, model_buffers_);
+  ops::write(local_.model_buffers, model_buffers_);
   to_average_.push_back(model_buffers_);
 }
 
@@ -140,7 +140,7 @@ bool Resync::average(std::size_t index) {
     return true;
   }
   if (segment_.memory && stream_model(index - to_average_.size())) return true;
-  if (model_buffers_.size > 0) engine_.ops().read(model_buffers_, local_.model_buffers);
+  if (model_buffers_.size > 0) ops::copy(model_buffers_, buffer_of(local_.model_buffers));
   if (!to_average_.empty() || method_.connects_sites())
     node_.finish_resync(std::lround(newest_->global_rounds));
   if (newest_->joined != 0 && newest_->samples > own_.samples) local_.state.is_replaced = true;

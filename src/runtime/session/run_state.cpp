@@ -47,7 +47,7 @@ void RunState::open_sinks_if_primary() {
   for (Sink* sink : *sinks_) sink->on_start(summary_.info);
 }
 
-std::unique_ptr<Synchronizer> RunState::make_synchronizer(Engine& engine, const LocalTask* task) {
+std::unique_ptr<Synchronizer> RunState::make_synchronizer(Engine& engine, LocalTask* task) {
   MemberState& saved = saved_.at(members_[static_cast<std::size_t>(engine.rank())]);
   auto synchronizer = std::make_unique<Synchronizer>(*current_, engine, task, stop_, &saved);
   if (engine.rank() == backend_.first_rank())

@@ -27,7 +27,7 @@ class RunState {
   [[nodiscard]] RunConfig& config() { return *current_; }
   // Creates the synchronizer of one local node. `task` is null for a training script. May be called
   // concurrently for different nodes.
-  std::unique_ptr<Synchronizer> make_synchronizer(Engine& engine, const LocalTask* task);
+  std::unique_ptr<Synchronizer> make_synchronizer(Engine& engine, LocalTask* task);
   // Starts the next generation after the backend has thrown MembershipChanged.
   void change_membership(const std::string& reason);
   // Ends the run once all local synchronizers have finished.

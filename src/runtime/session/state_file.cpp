@@ -5,7 +5,6 @@
 #include <fstream>
 #include <map>
 #include <nlohmann/json.hpp>
-#include <sstream>
 #include <string>
 
 #include "base/error.h"
@@ -48,8 +47,8 @@ std::size_t check_header(std::string_view bytes, const std::string& path) {
 
 class Writer final : public Archive {
  public:
-  explicit Writer(std::function<void(std::string_view)> output) : output_(std::move(output)) {
-    output_(fmt::format("{}{}\n", magic, format_version));
+  explicit Writer(AtomicFile& output) : output_(output) {
+    output_.write(fmt::format("{}{}\n", magic, format_version));
   }
 
   bool loading() const override { return false; }
@@ -63,14 +62,14 @@ class Writer final : public Archive {
       values.transfer(first, piece);
       write({reinterpret_cast<const char*>(piece.data()), piece.size_bytes()});
     });
-    output_(raw_bytes(sum_));
+    output_.write(raw_bytes(sum_));
   }
   void finish() { entry(Kind::end, "", raw_bytes(entries_)); }
 
  private:
   void write(std::string_view bytes) {
     sum_ = checksum(bytes, sum_);
-    output_(bytes);
+    output_.write(bytes);
   }
   void begin_entry(Kind kind, std::string_view name, std::uint64_t count) {
     ++entries_;
@@ -81,10 +80,10 @@ class Writer final : public Archive {
   void entry(Kind kind, std::string_view name, const std::string& value) {
     begin_entry(kind, name, 1);
     write(value);
-    output_(raw_bytes(sum_));
+    output_.write(raw_bytes(sum_));
   }
 
-  const std::function<void(std::string_view)> output_;
+  AtomicFile& output_;
   std::uint64_t entries_ = 0;
   std::uint32_t sum_ = 0;  // of the current entry
 };
@@ -93,12 +92,13 @@ class Writer final : public Archive {
 // one.
 class Reader final : public Archive {
  public:
-  Reader(std::istream& input, std::string name) : input_(input), name_(std::move(name)) {
-    const std::streamoff size = input.seekg(0, std::ios::end).tellg();
+  explicit Reader(const std::filesystem::path& file) : input_(file, std::ios::binary), name_(file.string()) {
+    const std::streamoff size = input_.seekg(0, std::ios::end).tellg();
     std::string header(static_cast<std::size_t>(std::clamp<std::streamoff>(size, 0, max_header_bytes)), '\0');
-    if (!input.seekg(0).read(header.data(), std::ssize(header))) fail<ErrorKind::io>("cannot read {}", name_);
+    if (!input_.seekg(0).read(header.data(), std::ssize(header)))
+      fail<ErrorKind::io>("cannot read {}", name_);
     const std::size_t header_bytes = check_header(header, name_);
-    input.seekg(static_cast<std::streamoff>(header_bytes));
+    input_.seekg(static_cast<std::streamoff>(header_bytes));
     remaining_ = static_cast<std::size_t>(size) - header_bytes;
     for (std::uint64_t index = 0; verify_entry(index);) ++index;
   }
@@ -186,7 +186,7 @@ class Reader final : public Archive {
     input_.seekg(found->second.position);
   }
 
-  std::istream& input_;
+  std::ifstream input_;
   const std::string name_;  // for error messages
   std::map<std::string, Entry, std::less<>> entries_;
   std::size_t remaining_ = 0;
@@ -194,119 +194,42 @@ class Reader final : public Archive {
   std::uint32_t sum_ = 0;  // of the entry that is being verified
 };
 
-// A tensor in a safetensors file, and its position in the parameters or the model buffers.
-struct Tensor {
-  std::string name;
-  std::vector<std::size_t> shape;
-  std::size_t offset, size;
-  bool is_buffer;
-};
-
-std::vector<Tensor> tensors(const ModelSchema& schema) {
-  std::vector<Tensor> all;
-  for (const TensorInfo& info : schema.layout.tensors) {
-    std::vector<std::size_t> shape = info.shape;
-    if (shape.empty() && info.rows > 1) shape = {info.rows, info.cols};
-    if (shape.empty()) shape = {info.cols};
-    all.push_back({info.name, shape, info.offset, info.size(), false});
-  }
-  const std::size_t means = schema.buffers.num_means();
-  for (const TensorInfo& info : schema.buffers.statistics.tensors) {
-    all.push_back({info.name + ".running_mean", {info.size()}, info.offset, info.size(), true});
-    all.push_back({info.name + ".running_var", {info.size()}, means + info.offset, info.size(), true});
-  }
-  return all;
-}
-
-// Reads the tensors of a safetensors file.
-class ModelReader {
- public:
-  explicit ModelReader(const std::filesystem::path& file)
-      : path_(file.string()), input_(file, std::ios::binary) {
-    std::error_code error;
-    const std::uintmax_t size = std::filesystem::file_size(file, error);
-    if (error || !input_) fail<ErrorKind::io>("cannot read {}", path_);
-    std::uint64_t header_size = 0;
-    if (size < sizeof header_size) fail_invalid();
-    read(0, &header_size, sizeof header_size);
-    if (header_size > size - sizeof header_size) fail_invalid();
-    std::string text(header_size, '\0');
-    read(sizeof header_size, text.data(), text.size());
-    header_ = nlohmann::json::parse(text, nullptr, false);
-    if (!header_.is_object()) fail_invalid();
-    data_start_ = sizeof header_size + header_size;
-    data_bytes_ = size - data_start_;
-  }
-
-  // Returns the position of a tensor in the file. Only a buffer may be missing.
-  [[nodiscard]] std::optional<std::size_t> find(const Tensor& tensor) const try {
-    const auto entry = header_.find(tensor.name);
-    if (entry == header_.end() && tensor.is_buffer) return std::nullopt;
-    if (entry == header_.end())
-      fail("{} has no tensor '{}'; it belongs to a different model", path_, tensor.name);
-    const auto offsets = entry->at("data_offsets").get<std::vector<std::size_t>>();
-    if (entry->at("dtype") != "F32") fail("{}: '{}' must be float32 (F32)", path_, tensor.name);
-    if (offsets.size() != 2 || offsets[0] > offsets[1] || offsets[1] > data_bytes_)
-      fail("{} is truncated", path_);
-    if (const std::size_t bytes = offsets[1] - offsets[0]; bytes != tensor.size * sizeof(float)) {
-      fail("{}: '{}' has {} elements, but this model expects {}", path_, tensor.name, bytes / sizeof(float),
-           tensor.size);
-    }
-    return data_start_ + offsets[0];
-  } catch (const nlohmann::json::exception&) {
-    fail_invalid();
-  }
-
-  void read(std::size_t position, void* to, std::size_t bytes) {
-    input_.seekg(static_cast<std::streamoff>(position));
-    if (!input_.read(static_cast<char*>(to), static_cast<std::streamsize>(bytes)))
-      fail<ErrorKind::io>("cannot read {}", path_);
-  }
-
- private:
-  [[noreturn]] void fail_invalid() const { fail("{} is not a valid safetensors file", path_); }
-
-  const std::string path_;
-  std::ifstream input_;
-  nlohmann::json header_;
-  std::size_t data_start_ = 0, data_bytes_ = 0;
-};
-
 }  // namespace
 
 void write_state(const std::filesystem::path& file, const StateVisitor& state) {
   AtomicFile output(file, AtomicFile::Mode::durable);
-  Writer writer([&](std::string_view bytes) { output.write(bytes); });
+  Writer writer(output);
   state(writer);
   writer.finish();
   output.commit();
 }
 
 void read_state(const std::filesystem::path& file, const StateVisitor& state) {
-  std::ifstream input(file, std::ios::binary);
-  Reader reader(input, file.string());
+  Reader reader(file);
   state(reader);
 }
 
-std::string encode_state(const StateVisitor& state) {
-  std::string result;
-  Writer writer([&](std::string_view bytes) { result += bytes; });
-  state(writer);
-  writer.finish();
-  return result;
-}
-
-void decode_state(std::string_view bytes, const StateVisitor& state) {
-  std::istringstream input{std::string(bytes)};
-  Reader reader(input, "the saved state");
-  state(reader);
+std::vector<ModelSchema::Tensor> ModelSchema::tensors() const {
+  std::vector<Tensor> all;
+  for (const TensorInfo& info : layout.tensors) {
+    std::vector<std::size_t> shape = info.shape;
+    if (shape.empty() && info.rows > 1) shape = {info.rows, info.cols};
+    if (shape.empty()) shape = {info.cols};
+    all.push_back({info.name, shape, info.offset, info.size(), false});
+  }
+  const std::size_t means = buffers.num_means();
+  for (const TensorInfo& info : buffers.statistics.tensors) {
+    all.push_back({info.name + ".running_mean", {info.size()}, info.offset, info.size(), true});
+    all.push_back({info.name + ".running_var", {info.size()}, means + info.offset, info.size(), true});
+  }
+  return all;
 }
 
 ModelWriter::ModelWriter(const std::filesystem::path& file, const ModelSchema& schema) : schema_(schema) {
   nlohmann::ordered_json header = {
       {"__metadata__", {{"format", "pt"}, {"producer", "tacit " TACIT_VERSION}}}};
   std::size_t offset = 0;
-  for (const Tensor& tensor : tensors(schema)) {
+  for (const ModelSchema::Tensor& tensor : schema.tensors()) {
     const std::size_t end = offset + tensor.size * sizeof(float);
     header[tensor.name] = {{"dtype", "F32"}, {"shape", tensor.shape}, {"data_offsets", {offset, end}}};
     offset = end;
@@ -330,35 +253,11 @@ void ModelWriter::append(ConstVec values) {
 }
 
 void ModelWriter::commit(ConstVec buffers) {
-  for (const Tensor& tensor : tensors(schema_)) {
+  for (const ModelSchema::Tensor& tensor : schema_.tensors()) {
     if (tensor.is_buffer) append(buffers.subspan(tensor.offset, tensor.size));
   }
   if (error_) std::rethrow_exception(error_);
   file_->commit();
-}
-
-void read_model(const std::filesystem::path& file, const ModelSchema& schema, Vec x, Vec buffers) {
-  const auto copy = [&](std::size_t first, ConstVec values) {
-    std::ranges::copy(values, x.subspan(first).begin());
-  };
-  read_model(file, schema, copy, buffers);
-}
-
-void read_model(const std::filesystem::path& file, const ModelSchema& schema, const ModelConsumer& consume,
-                Vec buffers) {
-  ModelReader reader(file);
-  std::vector<std::pair<Tensor, std::size_t>> found;
-  for (const Tensor& tensor : tensors(schema)) {
-    if (const auto position = reader.find(tensor)) found.emplace_back(tensor, *position);
-  }
-  for (const auto& entry : found) {
-    const Tensor& tensor = entry.first;
-    StateVector{tensor.size, {}}.for_each_piece([&](std::size_t first, Vec piece) {
-      reader.read(entry.second + first * sizeof(float), piece.data(), piece.size_bytes());
-      if (!tensor.is_buffer) return consume(tensor.offset + first, piece);
-      std::ranges::copy(piece, buffers.subspan(tensor.offset + first).begin());
-    });
-  }
 }
 
 }  // namespace tacit

@@ -21,12 +21,18 @@ void write_state(const std::filesystem::path& file, const StateVisitor& state);
 // Throws Error if the file is truncated, corrupt or in another format version (before restoring anything), or
 // if it belongs to a different run.
 void read_state(const std::filesystem::path& file, const StateVisitor& state);
-// The same for the contents of a file.
-std::string encode_state(const StateVisitor& state);
-void decode_state(std::string_view bytes, const StateVisitor& state);
 
 // The names and shapes of a model's parameters and buffers.
 struct ModelSchema {
+  // A tensor in a safetensors file, and its position in the parameters or the model buffers.
+  struct Tensor {
+    std::string name;
+    std::vector<std::size_t> shape;
+    std::size_t offset, size;
+    bool is_buffer;
+  };
+  [[nodiscard]] std::vector<Tensor> tensors() const;
+
   const Layout& layout;
   const ModelBuffers& buffers;
 };
@@ -47,12 +53,5 @@ class ModelWriter {
   std::optional<AtomicFile> file_;
   std::exception_ptr error_;
 };
-
-// Throws Error naming any tensor that is missing or has the wrong size. Running statistics are optional.
-void read_model(const std::filesystem::path& file, const ModelSchema& schema, Vec x, Vec buffers);
-// The same, but passes the parameters to `consume` in pieces, after all tensors have been checked.
-using ModelConsumer = std::function<void(std::size_t first, ConstVec values)>;
-void read_model(const std::filesystem::path& file, const ModelSchema& schema, const ModelConsumer& consume,
-                Vec buffers);
 
 }  // namespace tacit

@@ -9,7 +9,7 @@
 namespace tacit {
 
 // NOLINTNEXTLINE(readability-function-size): the five parameters are unrelated and of distinct types
-Synchronizer::Synchronizer(const RunConfig& run, Engine& engine, const LocalTask* task, const StopFlag& stop,
+Synchronizer::Synchronizer(const RunConfig& run, Engine& engine, LocalTask* task, const StopFlag& stop,
                            MemberState* saved)
     : run_(run),
       engine_(engine),
@@ -22,15 +22,7 @@ Synchronizer::Synchronizer(const RunConfig& run, Engine& engine, const LocalTask
             engine),
       model_buffers_(run.model.buffers.initial_values()),
       measurement_(run, node_, task_, model_buffers_) {
-  if (follows_membership_change()) {
-    begin_resync();
-    return;
-  }
-  initialize();
-  if (!run.options.resume.empty() && step_ >= run.options.steps && !run.options.endless) {
-    fail("{} has already completed {} steps, and this run has only {}; increase steps",
-         run.options.resume.string(), step_, run.options.steps);
-  }
+  follows_membership_change() ? begin_resync() : initialize();
 }
 
 void Synchronizer::set_outputs(std::span<Sink* const> sinks, Summary* summary) {
@@ -99,7 +91,10 @@ void Synchronizer::dispatch() {
     case Phase::close_round:
       if (node_.close_round()) end_step();
       return;
-    case Phase::save: return save();
+    case Phase::save:
+      task_->checkpoints().save(*this);
+      phase_ = is_ending_ ? Phase::open_final_round : Phase::measure;
+      return;
     case Phase::open_final_round:
       node_.finish();
       phase_ = Phase::close_final_round;
@@ -153,7 +148,7 @@ void Synchronizer::submit_batch(const BatchResult& result) {
   if (!result.out_of_data && result.has_loss) measurement_.add_loss(result.loss);
   engine_.end_compute(step_);
   Batch batch{step_, result.loss, result.out_of_data, engine_.now() - batch_start_s_};
-  if (run_.method.is_time_based()) {
+  if (result.step_s > 0) {
     batch.computed_s = result.step_s;
   } else if (task_ == nullptr) {
     batch.computed_s -= engine_.traffic().waited_s - waited_before_batch_s_;  // the script's collective calls
@@ -188,7 +183,7 @@ void Synchronizer::end_step() {
     reported_period_step_ = change.step;
     emit(&Sink::on_period_change,
          {change.step, change.from, change.to, std::string(change.reason.label), change.reason.value,
-          change.message.bits, change.message.overlaps, change.message.scatters, change.message.background});
+          change.message.bits, change.message.overlaps, change.message.scatters});
   }
   check_stability();
   const Votes& votes = node_.vote_totals();
@@ -226,8 +221,8 @@ bool Synchronizer::try_to_leave() {
 
 // Returns the first phase of the shutdown. A stopped run saves a checkpoint unless it has just done so.
 Synchronizer::Phase Synchronizer::final_phase() const {
-  const bool saves =
-      stop_reason_ == StopReason::stopped && !run_.options.output_dir.empty() && committed_step_ != step_;
+  const bool saves = stop_reason_ == StopReason::stopped && !run_.options.output_dir.empty() &&
+                     task_ != nullptr && task_->checkpoints().committed_step() != step_;
   return saves ? Phase::save : Phase::open_final_round;
 }
 

@@ -9,9 +9,9 @@
 #include <vector>
 
 #include "session/atomic_file.h"
-#include "session/checkpoint.h"
 #include "session/measurement.h"
 #include "session/resync.h"
+#include "session/state_file.h"
 
 namespace tacit {
 
@@ -26,7 +26,7 @@ struct BatchResult {
   double loss = 0;       // not finite: the gradient is unusable
   bool has_loss = true;  // if false, `loss` is left out of log records
   bool out_of_data = false;
-  double step_s = 0;  // replaces the measured time if steps are time-based
+  double step_s = 0;  // replaces the measured time if it is positive
 };
 
 // Runs a Node through the phases of each step, and logs, saves checkpoints and resynchronizes between steps.
@@ -44,7 +44,7 @@ class Synchronizer final : public NodeState {
 
   // `task` is null if and only if `run.storage` is set. `saved` takes the node's state across membership
   // changes and may be null. All references must outlive the synchronizer.
-  Synchronizer(const RunConfig& run, Engine& engine, const LocalTask* task, const StopFlag& stop,
+  Synchronizer(const RunConfig& run, Engine& engine, LocalTask* task, const StopFlag& stop,
                MemberState* saved = nullptr);
   // Makes this synchronizer fill `summary` and write to `sinks`. Call it on one synchronizer per process.
   void set_outputs(std::span<Sink* const> sinks, Summary* summary);
@@ -73,6 +73,16 @@ class Synchronizer final : public NodeState {
   void serialize(Archive& archive);
   // Throws Error if the state in `archive` is for another task or recipe. serialize() does this first.
   void check_recipe(Archive& archive) const;
+  void check_task(Archive& archive) const;
+  // Starts training at `step` with fresh state; see LocalTask::initialize.
+  void begin(long step) { node_.begin(step_ = step); }
+  [[nodiscard]] bool follows_membership_change() const { return saved_ != nullptr && saved_->log != nullptr; }
+  // Returns whether this node writes the files that each host needs once.
+  [[nodiscard]] bool writes_host_files() const {
+    return engine_.rank() == run_.backend.first_rank() && run_.backend.writes_host_files();
+  }
+  [[nodiscard]] ModelSchema schema() const { return {run_.model.traits.layout, run_.model.buffers}; }
+  [[nodiscard]] Measurement& measurement() { return measurement_; }
   [[nodiscard]] Node& node() { return node_; }
   // Returns the buffers that a built-in task updates; see ModelBuffers.
   [[nodiscard]] Vec model_buffers() { return model_buffers_; }
@@ -143,16 +153,7 @@ class Synchronizer final : public NodeState {
 
   // Initialization, checkpoints and membership changes (synchronizer_state.cpp).
   void initialize();
-  void resume(const Checkpoint& checkpoint);
   void check_hash(Archive& archive, const char* key, const std::string& text, const char* what) const;
-  void check_task(Archive& archive) const;
-  [[nodiscard]] bool writes_host_files() const;
-  void save();
-  void try_write(const std::function<void()>& write);
-  void receive_averaged_model();
-  void finish_checkpoint();
-  [[nodiscard]] ModelSchema schema() const { return {run_.model.traits.layout, run_.model.buffers}; }
-  [[nodiscard]] bool follows_membership_change() const { return saved_ != nullptr && saved_->log != nullptr; }
   void begin_resync();
   void resync();
   void serialize_for_resync(Archive& archive);
@@ -160,7 +161,7 @@ class Synchronizer final : public NodeState {
 
   const RunConfig& run_;
   Engine& engine_;
-  const LocalTask* const task_;
+  LocalTask* const task_;
   const StopFlag& stop_;
   MemberState* const saved_;
   Node node_;
@@ -190,9 +191,6 @@ class Synchronizer final : public NodeState {
   long next_reported_back_off_ = 1;
   bool warned_of_replicas_ = false, warned_of_write_error_ = false, warned_of_straggler_ = false;
 
-  std::optional<Checkpoint> checkpoint_;  // being written and not yet committed
-  std::string write_error_;               // why this node could not write its part of it
-  long committed_step_ = -1;
   std::optional<ModelWriter> final_model_;  // written and not yet committed
 };
 

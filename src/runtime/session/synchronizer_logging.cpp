@@ -71,13 +71,19 @@ bool Synchronizer::is_log_step() const {
 }
 
 void Synchronizer::evaluate() {
-  receive_averaged_model();
+  if (is_ending_ && engine_.rank() == 0 && summary_ != nullptr && !run_.options.output_dir.empty())
+    final_model_.emplace(run_.options.output_dir / "model.safetensors", schema());
+  bool is_saved = true;
+  measurement_.receive([&](ConstVec piece) {
+    if (final_model_) final_model_->append(piece);
+    if (task_ != nullptr) is_saved = task_->checkpoints().prepare(*this, piece);  // which is the whole model
+  });
   const bool logs = is_log_step();
   const long every = run_.options.eval_every;
   const bool evaluates = is_ending_ || (logs && every > 0 && log_records_ % every == 0);
   Measurement::Totals own{};
   own.stop_votes = logs && stop_.raised() ? 1 : 0;
-  own.failed_saves = write_error_.empty() ? 0 : 1;
+  own.failed_saves = is_saved ? 0 : 1;
   own.failed_ranks = own.failed_saves * engine_.rank();
   own.hosts = writes_host_files() ? 1 : 0;
   measurement_.evaluate(own, {.logs = logs, .evaluates = evaluates});
@@ -89,7 +95,7 @@ void Synchronizer::log() {
   const LogRecord record = measurement_.close();
   if (summary_ != nullptr) pending_stats_.add(measurement_.rank_stats());
   check_replicas();
-  finish_checkpoint();
+  if (task_ != nullptr) task_->checkpoints().commit(*this);
   if (!is_log_step()) {
     phase_ = Phase::batch;
     return;

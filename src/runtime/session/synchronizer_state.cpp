@@ -9,51 +9,13 @@
 namespace tacit {
 
 void Synchronizer::initialize() {
-  if (!run_.options.resume.empty()) return resume(find_checkpoint(run_.options.resume));
-  if (!is_log_step()) phase_ = Phase::batch;
   if (task_ != nullptr) {
-    std::vector<float> parameters(node_.parameters().size);
-    task_->initialize(parameters);
-    if (!run_.options.init.empty()) read_model(run_.options.init, schema(), parameters, model_buffers_);
-    engine_.ops().write(parameters, node_.parameters());
+    task_->initialize(*this);
   } else {
     node_.fetch_model();  // the script's model has been broadcast already
-  }
-  node_.begin();
-}
-
-// With a different recipe or membership, starts from the averaged model and keeps the state that still
-// applies.
-void Synchronizer::resume(const Checkpoint& checkpoint) {
-  const std::optional<Recipe> old_recipe = saved_recipe_if_different(checkpoint, run_.method.recipe);
-  const bool same_nodes = checkpoint.matches_job(engine_.size()) && !follows_membership_change();
-  if (same_nodes && !old_recipe) {
     node_.begin();
-    load_state(checkpoint, engine_.rank(), [this](Archive& archive) { serialize(archive); });
-    if (logged_step_ == step_ || !is_log_step()) phase_ = Phase::batch;
-    return;
   }
-  const auto write_piece = [this](std::size_t first, ConstVec values) {
-    node_.chunks().pass(
-        Chunk{first, values.size()}, Parameters::Access::write, [&](const Parameters::Visit& visit) {
-          engine_.ops().write(values.subspan(visit.chunk.offset - first, visit.chunk.size), visit.x);
-        });
-  };
-  read_model(checkpoint.model_path(), schema(), write_piece, model_buffers_);
-  measurement_.put_model_buffers();
-  step_ = checkpoint.step;
-  node_.begin(step_);
-  const auto source_rank = checkpoint.substitute_rank(engine_.rank());
-  if (follows_membership_change() || !source_rank) return;
-  load_state(checkpoint, *source_rank, [&](Archive& archive) {
-    check_task(archive);
-    measurement_.serialize(archive);
-    if (!old_recipe) return node_.load_shared_state(archive);
-    ReusableState kept = reusable_state(*old_recipe, run_.method);
-    kept.residual = kept.residual && same_nodes;
-    node_.load_reusable_state(archive, kept);
-    if (kept.inner) node_.optimizers_diverged();
-  });
+  if (logged_step_ == step_ || !is_log_step()) phase_ = Phase::batch;
 }
 
 // Saves the hash of `text`, or throws Error if the loaded hash differs. `what` completes the message.
@@ -89,78 +51,6 @@ void Synchronizer::serialize(Archive& archive) {
   if (archive.loading()) measurement_.put_model_buffers();
   measurement_.serialize(archive);
   node_.serialize(archive);
-}
-
-// Writes this node's state. The measurement that follows provides the averaged model and reports whether all
-// nodes have succeeded, which commits the checkpoint.
-void Synchronizer::save() {
-  checkpoint_ = checkpoint_at(run_.options.output_dir, step_, engine_.size());
-  checkpoint_->step_ms = run_.info.step_ms;
-  const std::vector<int> members = run_.backend.members();
-  checkpoint_->ranks_renumbered = !std::ranges::is_sorted(members) || members.back() >= engine_.size();
-  try_write([this] {
-    begin_checkpoint(*checkpoint_);
-    write_state(checkpoint_->state_path(engine_.rank()), [this](Archive& archive) { serialize(archive); });
-  });
-  phase_ = is_ending_ ? Phase::open_final_round : Phase::measure;
-}
-
-// A full disk must not end the run.
-void Synchronizer::try_write(const std::function<void()>& write) {
-  if (!write_error_.empty()) return;
-  try {
-    write();
-  } catch (const WriteError& error) {
-    write_error_ = error.what();
-  }
-}
-
-bool Synchronizer::writes_host_files() const {
-  return engine_.rank() == run_.backend.first_rank() && run_.backend.writes_host_files();
-}
-
-// Also writes the final model, and the files of a checkpoint that each host needs once.
-void Synchronizer::receive_averaged_model() {
-  std::optional<ModelWriter> saved_model;
-  if (checkpoint_ && writes_host_files() && write_error_.empty())
-    saved_model.emplace(checkpoint_->model_path(), schema());
-  if (is_ending_ && engine_.rank() == 0 && summary_ != nullptr && !run_.options.output_dir.empty())
-    final_model_.emplace(run_.options.output_dir / "model.safetensors", schema());
-  const auto append = [&](ConstVec piece) {
-    if (saved_model) saved_model->append(piece);
-    if (final_model_) final_model_->append(piece);
-  };
-  measurement_.receive(saved_model || final_model_ ? Measurement::Consumer(append) : nullptr);
-  if (!saved_model) return;
-  try_write([&] {
-    saved_model->commit(measurement_.averaged_buffers());
-    write_file(checkpoint_->recipe_path(), print(run_.method.recipe), AtomicFile::Mode::durable);
-    prepare_checkpoint(*checkpoint_);
-  });
-}
-
-// Commits the checkpoint if all nodes have written their parts, and otherwise deletes it.
-void Synchronizer::finish_checkpoint() {
-  if (!checkpoint_) return;
-  const Measurement::Totals all = measurement_.totals();
-  // A crash may leave the newest checkpoint on only some hosts' disks, so all hosts keep the previous one.
-  const int keep = std::max(run_.options.keep_checkpoints, all.hosts > 1 ? 2 : 1);
-  if (all.failed_saves > 0) {
-    if (writes_host_files()) abort_checkpoint(*checkpoint_);
-    warn(fmt::format(
-        "there is no checkpoint of step {}: {} could not write ({}). The previous checkpoint is kept, and "
-        "the next one will be attempted as scheduled",
-        checkpoint_->step,
-        all.failed_saves > 1 ? fmt::format("{} ranks", all.failed_saves)
-                             : fmt::format("rank {}", all.failed_ranks),
-        write_error_.empty() ? "is its disk full?" : write_error_));
-  } else {
-    committed_step_ = step_;
-    if (writes_host_files()) try_write([&] { commit_checkpoint(*checkpoint_, keep); });
-    if (!write_error_.empty()) warn(write_error_);
-  }
-  checkpoint_.reset();
-  write_error_.clear();
 }
 
 // An interrupted resynchronization saves nothing, so the next one starts from the same state.

@@ -21,9 +21,8 @@ constexpr int peers_per_side = 4;  // on a ring of the ranks, so that a check co
 
 }  // namespace
 
-UpdateGuard::UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<std::string> names,
-                         std::vector<std::string>& warnings)
-    : storage_(storage), engine_(engine), names_(std::move(names)), warnings_(warnings) {
+UpdateGuard::UpdateGuard(Engine& engine, std::vector<std::string> names, std::vector<std::string>& warnings)
+    : engine_(engine), names_(std::move(names)), warnings_(warnings) {
   for (int rank = 0; rank < engine.size(); ++rank) {
     const int distance = std::abs(rank - engine.rank());
     if (distance > 0 && std::min(distance, engine.size() - distance) <= peers_per_side)
@@ -32,15 +31,11 @@ UpdateGuard::UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<std:
   reports_.resize(peers_.size() + 1);
 }
 
-UpdateGuard::Report UpdateGuard::measure(const UpdateNorm& update, bool over_shards) const {
-  const auto norm_over_shards = [&](double squares) {
-    if (over_shards) storage_.sum_over_shards({&squares, 1});
-    return std::sqrt(squares);
-  };
-  const double norm = norm_over_shards(update.squared);
+UpdateGuard::Report UpdateGuard::measure(const UpdateNorm& update) const {
+  const double norm = std::sqrt(update.squared);
   double limit = outlier_ratio * recent_norm_;
   if (norm > limit) {
-    const double model_norm = norm_over_shards(update.model_squared());
+    const double model_norm = std::sqrt(update.model_squared());
     limit = std::max(limit, (recent_norm_ > 0 ? harmless_fraction : first_harmless_fraction) * model_norm);
     if (limit == 0) limit = std::numeric_limits<double>::infinity();  // a model of zeros gives no scale
   }
@@ -48,14 +43,14 @@ UpdateGuard::Report UpdateGuard::measure(const UpdateNorm& update, bool over_sha
 }
 
 bool UpdateGuard::is_ordinary(const UpdateNorm& update) const {
-  const Report report = measure(update, /*over_shards=*/false);
+  const Report report = measure(update);
   return std::isfinite(report.norm) && report.norm <= report.limit;
 }
 
 bool UpdateGuard::accepts(long step, const UpdateNorm& update) {
   finish();
   const std::size_t own = peers_.size();
-  const auto [norm, limit, growth] = reports_[own] = measure(update, /*over_shards=*/true);
+  const auto [norm, limit, growth] = reports_[own] = measure(update);
   sent_ = {norm, limit, growth};
   request_ = engine_.exchange({Channel::guard, ++checks_, {{}, {}, sent_}, peers_, peers_});
   received_ = false;

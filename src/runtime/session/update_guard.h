@@ -17,14 +17,13 @@ namespace tacit {
 class UpdateGuard {
  public:
   // The references must outlive the guard. `names` identify the ranks in errors and `warnings`.
-  UpdateGuard(ModelStorage& storage, Engine& engine, std::vector<std::string> names,
-              std::vector<std::string>& warnings);
+  UpdateGuard(Engine& engine, std::vector<std::string> names, std::vector<std::string>& warnings);
 
   // Returns whether the update may be sent. All ranks must call this in the same steps. Throws Error if this
   // rank's updates keep being rejected.
   bool accepts(long step, const UpdateNorm& update);
   // Returns whether the update is small enough to be accepted regardless of the other ranks. Does not
-  // communicate, so it sees only this rank's shard.
+  // communicate.
   [[nodiscard]] bool is_ordinary(const UpdateNorm& update) const;
   // Returns whether any accepted update has been other than zero.
   [[nodiscard]] bool has_seen_update() const { return recent_norm_ > 0; }
@@ -38,13 +37,12 @@ class UpdateGuard {
     double growth = 0;  // `norm` over the recent norm; 0 if there is none
   };
 
-  [[nodiscard]] Report measure(const UpdateNorm& update, bool over_shards) const;
+  [[nodiscard]] Report measure(const UpdateNorm& update) const;
   void receive();
   [[nodiscard]] double median_of_others(std::size_t index, double Report::*field) const;
   [[nodiscard]] bool is_outlier(std::size_t index) const;
   [[nodiscard]] std::string describe(std::size_t index) const;
 
-  ModelStorage& storage_;
   Engine& engine_;
   const std::vector<std::string> names_;
   std::vector<std::string>& warnings_;

@@ -12,6 +12,7 @@
 #include "planner/mix_cost.h"
 #include "planner/network_profile.h"
 #include "runner/table.h"
+#include "runner/write_file.h"
 #include "simulator/backends.h"
 
 namespace tacit::cli {
@@ -118,7 +119,8 @@ void bench_net(const BenchFlags& flags) {
   const NetworkProfile profile = benchmark_network(*backend, settings);
   if (backend->first_rank() != 0) return;
   if (write_json(flags, json_of(profile, spec))) return;
-  fmt::print("{}{} nodes on backend {}\n\n", backend->process_table(), profile.hosts.size(), spec);
+  fmt::print("{}{} nodes on backend {}\n\n", format_members(backend->processes()), profile.hosts.size(),
+             spec);
   print_edges(profile);
   print_operations(profile);
   fmt::print("took {:.1f} s\n", profile.elapsed_s);

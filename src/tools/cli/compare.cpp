@@ -8,6 +8,7 @@
 #include "cli/flags.h"
 #include "cli/reproduce.h"
 #include "cli/signals.h"
+#include "data/files.h"
 #include "report/chart.h"
 #include "report/report.h"
 #include "runner/adjust.h"
@@ -16,6 +17,7 @@
 #include "runner/run.h"
 #include "runner/table.h"
 #include "runner/tuning.h"
+#include "runner/write_file.h"
 #include "session/run_directory.h"
 
 namespace tacit::cli {
@@ -134,7 +136,7 @@ class Comparison {
   void rendezvous() const {
     const ExitOnSignal exit_on_signal;
     Run(workload_, candidates_.front().name, candidates_.front().recipe, options_).rendezvous();
-    if (is_primary()) fmt::print(stderr, "{}", workload_.backend->process_table());
+    if (is_primary()) fmt::print(stderr, "{}", format_members(workload_.backend->processes()));
   }
 
   // Returns whether to stop. The result is the same on all processes.
@@ -340,7 +342,8 @@ void run_experiment_file(const CompareFlags& flags) {
   if (app.count("--seeds") > 0) options.trials = flags.seeds;
   options.seed = resolve_recipe(flags, "parallel").seed;
   options.backend = flags.backend;
-  run_experiment(experiments::parse_experiment(read_file(file), file), options, method_name(file), flags);
+  run_experiment(experiments::parse_experiment(data::read_file(file, "experiment"), file), options,
+                 method_name(file), flags);
 }
 
 void execute(const CompareFlags& flags) {

@@ -9,6 +9,7 @@
 #include "base/error.h"
 #include "cli/command.h"
 #include "cli/output.h"
+#include "runner/model_reader.h"
 #include "session/json.h"
 #include "session/state_file.h"
 #include "tasks/task.h"

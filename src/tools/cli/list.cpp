@@ -15,6 +15,13 @@
 namespace tacit::cli {
 namespace {
 
+// Returns whether a built-in recipe is recommended for general use. The others are for research.
+bool is_recommended(std::string_view recipe_name) {
+  constexpr std::string_view names[] = {"auto",   "parallel",         "bf16",       "local",
+                                        "diloco", "streaming-diloco", "sparseloco", "gossip-pga"};
+  return std::ranges::find(names, recipe_name) != std::end(names);
+}
+
 struct ListFlags {
   std::string name;
   bool json = false;

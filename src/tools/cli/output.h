@@ -8,9 +8,9 @@
 
 #include "report/chart.h"
 #include "report/page.h"
+#include "runner/checkpoint.h"
 #include "runner/table.h"
-#include "session/atomic_file.h"
-#include "session/checkpoint.h"
+#include "runner/write_file.h"
 #include "session/json.h"
 
 namespace tacit::cli {

@@ -11,6 +11,7 @@
 #include "runner/progress.h"
 #include "runner/table.h"
 #include "runner/tuning.h"
+#include "runner/write_file.h"
 
 namespace tacit::cli {
 namespace {

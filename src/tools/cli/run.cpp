@@ -17,9 +17,9 @@
 #include "report/live.h"
 #include "report/report.h"
 #include "report/run_log.h"
+#include "runner/checkpoint.h"
 #include "runner/progress.h"
 #include "runner/table.h"
-#include "session/checkpoint.h"
 #include "session/json.h"
 #include "session/run_directory.h"
 #include "simulator/backends.h"
@@ -225,7 +225,7 @@ void train_once(const TrainFlags& flags, const std::string& eviction_reason) {
   }
   const std::optional<Cluster> cluster =
       workload.backend->is_joining() ? std::nullopt : probe_cluster(workload);
-  if (workload.is_primary()) fmt::print(stderr, "{}", workload.backend->process_table());
+  if (workload.is_primary()) fmt::print(stderr, "{}", format_members(workload.backend->processes()));
   const auto resume_step =
       checkpoint && checkpoint->belongs_to(directory) ? std::optional(checkpoint->step) : std::nullopt;
   const Outcome outcome = train_with_logging(*run, cluster, {directory, resume_step, flags.serve});

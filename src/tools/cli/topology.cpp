@@ -1,8 +1,8 @@
 #include <fmt/core.h>
 
-#include "algorithms/topology/analysis.h"
 #include "cli/command.h"
 #include "cli/flags.h"
+#include "planner/analysis.h"
 #include "runner/table.h"
 
 namespace tacit::cli {

@@ -7,6 +7,7 @@
 #define TOML_ASSERT(condition) static_assert(true)
 #include <toml++/toml.h>
 
+#include "data/files.h"
 #include "method/recipe.h"
 #include "method/utf8.h"
 #include "session/atomic_file.h"
@@ -132,7 +133,7 @@ Experiment parse_experiment(std::string_view text, const std::string& origin) {
 
 bool is_experiment(const std::string& path) {
   if (!path.ends_with(".toml") || !std::filesystem::exists(path)) return false;
-  const toml::parse_result file = toml::parse(escape_utf8(read_file(path)), path);
+  const toml::parse_result file = toml::parse(escape_utf8(data::read_file(path, "experiment")), path);
   return file && (file.table().contains("row") || file.table().contains("part"));
 }
 

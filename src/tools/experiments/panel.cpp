@@ -3,7 +3,7 @@
 
 #include "data/logistic_samples.h"
 #include "experiments/experiment.h"
-#include "session/atomic_file.h"
+#include "runner/write_file.h"
 
 namespace tacit::experiments {
 namespace {

@@ -3,6 +3,7 @@
 #include <array>
 #include <cmath>
 
+#include "kernels/adam.h"
 #include "kernels/matmul.h"
 #include "optimizers/lr_schedule.h"
 
@@ -45,8 +46,8 @@ void for_each_decay_group(const Layout& layout, double decay, Body body) {
 }
 
 // Combines the terms, skipping the first (the weight decay term) if `decay` is 0.
-void combine_with_decay(const Ops& ops, Buffer out, double decay, std::span<const Term> terms) {
-  ops.combine(out, decay == 0 ? terms.subspan(1) : terms);
+void combine_with_decay(Buffer out, double decay, std::span<const Term> terms) {
+  ops::combine(out, decay == 0 ? terms.subspan(1) : terms);
 }
 
 // As in PyTorch: g += weight_decay * x; m = momentum * m + g; x -= lr * (nesterov ? g + momentum * m : m).
@@ -65,7 +66,7 @@ class Sgd final : public ScheduledOptimizer {
 
   int num_buffers() const override { return momentum_ > 0 ? 1 : 0; }
 
-  void step(const Ops& ops, const Layout& layout, const InnerStep& context) const override {
+  void step(const Layout& layout, const InnerStep& context) const override {
     for_each_decay_group(layout, weight_decay_, [&](std::size_t offset, std::size_t size, double decay) {
       const Buffer x = context.x.slice(offset, size);
       const Buffer g = context.gradient.slice(offset, size);
@@ -73,15 +74,15 @@ class Sgd final : public ScheduledOptimizer {
       const auto step_size = static_cast<float>(-context.lr);
       const Term decay_term{static_cast<float>(-context.lr * decay), x};
       if (num_buffers() == 0)
-        return combine_with_decay(ops, x, decay, std::array{decay_term, Term{step_size, g}, Term{1, x}});
+        return combine_with_decay(x, decay, std::array{decay_term, Term{step_size, g}, Term{1, x}});
 
       const Buffer m = context.state[0].slice(offset, size);
       const Term decay_gradient{static_cast<float>(decay), x};
       const auto beta = static_cast<float>(momentum_);
-      combine_with_decay(ops, m, decay, std::array{decay_gradient, Term{beta, m}, Term{1, g}});
-      if (!nesterov_) return ops.combine(x, std::array{Term{step_size, m}, Term{1, x}});
+      combine_with_decay(m, decay, std::array{decay_gradient, Term{beta, m}, Term{1, g}});
+      if (!nesterov_) return ops::combine(x, std::array{Term{step_size, m}, Term{1, x}});
       const auto lookahead = static_cast<float>(-context.lr * momentum_);
-      combine_with_decay(ops, x, decay,
+      combine_with_decay(x, decay,
                          std::array{decay_term, Term{step_size, g}, Term{lookahead, m}, Term{1, x}});
     });
   }
@@ -111,11 +112,11 @@ class Adam : public ScheduledOptimizer {
   }
 
   // Updates both moments and overwrites the gradient with the update direction.
-  void compute_direction(const Ops& ops, const InnerStep& context) const {
+  void compute_direction(const InnerStep& context) const {
     const Buffer g = context.gradient, m = context.state[0], v = context.state[1];
-    ops.combine(m, std::array{Term{beta1_, m}, Term{1 - beta1_, g}});
-    ops.second_moment(v, g, beta2_);
-    ops.adam_direction(
+    ops::combine(m, std::array{Term{beta1_, m}, Term{1 - beta1_, g}});
+    kernels::second_moment(v, g, beta2_);
+    kernels::adam_direction(
         g, m, v, {bias_correction(beta1_, context.step), bias_correction(beta2_, context.step), epsilon_});
   }
   [[nodiscard]] double weight_decay() const { return weight_decay_; }
@@ -141,13 +142,13 @@ class AdamW final : public Adam {
  public:
   explicit AdamW(Args& args) : Adam(args, 1e-8, "Decoupled weight decay") {}
 
-  void step(const Ops& ops, const Layout& layout, const InnerStep& context) const override {
-    compute_direction(ops, context);
+  void step(const Layout& layout, const InnerStep& context) const override {
+    compute_direction(context);
     for_each_decay_group(layout, weight_decay(), [&](std::size_t offset, std::size_t size, double decay) {
       const Buffer x = context.x.slice(offset, size), direction = context.gradient.slice(offset, size);
       const Term decay_term{static_cast<float>(-context.lr * decay), x};
       const auto step_size = static_cast<float>(-context.lr);
-      combine_with_decay(ops, x, decay, std::array{decay_term, Term{step_size, direction}, Term{1, x}});
+      combine_with_decay(x, decay, std::array{decay_term, Term{step_size, direction}, Term{1, x}});
     });
   }
 };
@@ -162,7 +163,7 @@ class Muon final : public Adam {
         adamw_lr_(args.number("adamw_lr", 3e-4, "Peak learning rate of the parameters that use AdamW",
                               at_least(0))) {}
 
-  void step(const Ops& ops, const Layout& layout, const InnerStep& context) const override {
+  void step(const Layout& layout, const InnerStep& context) const override {
     const std::size_t last = output_layer_index(layout);
     for (std::size_t p = 0; p < layout.tensors.size(); ++p) {
       const TensorInfo& tensor = layout.tensors[p];
@@ -171,15 +172,15 @@ class Muon final : public Adam {
       const std::array state{slice(context.state[0]), slice(context.state[1])};
       double lr = context.lr, shape_scale = 1;
       if (is_matrix(tensor) && p != last) {
-        orthogonalized_momentum(ops, tensor, g, state[0]);
+        orthogonalized_momentum(tensor, g, state[0]);
         shape_scale =
             std::sqrt(std::max(1.0, static_cast<double>(tensor.rows) / static_cast<double>(tensor.cols)));
       } else {
-        compute_direction(ops, {x, g, state, context.step, context.lr});
+        compute_direction({x, g, state, context.step, context.lr});
         lr *= peak_lr() > 0 ? adamw_lr_ / peak_lr() : 0;
       }
       const Term decay_term{static_cast<float>(tensor.decay ? -lr * weight_decay() : 0), x};
-      ops.combine(x, std::array{decay_term, Term{static_cast<float>(-lr * shape_scale), g}, Term{1, x}});
+      ops::combine(x, std::array{decay_term, Term{static_cast<float>(-lr * shape_scale), g}, Term{1, x}});
     }
   }
 
@@ -199,15 +200,12 @@ class Muon final : public Adam {
   }
 
   // Overwrites g with its orthogonalized Nesterov momentum.
-  void orthogonalized_momentum(const Ops& ops, const TensorInfo& tensor, const Buffer& g,
-                               const Buffer& m) const {
-    thread_local std::vector<float> staging, workspace;
+  void orthogonalized_momentum(const TensorInfo& tensor, const Buffer& g, const Buffer& m) const {
+    thread_local std::vector<float> workspace;
     const auto beta = static_cast<float>(momentum_);
-    ops.combine(m, std::array{Term{beta, m}, Term{1, g}});
-    ops.combine(g, std::array{Term{1, g}, Term{beta, m}});
-    const Vec host = on_host(ops, g, staging);
-    kernels::orthogonalize(host.data(), tensor.rows, tensor.cols, workspace);
-    if (ops.host(g).empty()) ops.write(host, g);
+    ops::combine(m, std::array{Term{beta, m}, Term{1, g}});
+    ops::combine(g, std::array{Term{1, g}, Term{beta, m}});
+    kernels::orthogonalize(g.data, tensor.rows, tensor.cols, workspace);
   }
 
   double momentum_, adamw_lr_;
@@ -218,17 +216,17 @@ class Lamb final : public Adam {
  public:
   explicit Lamb(Args& args) : Adam(args, 1e-6, "Weight decay, added to the update direction") {}
 
-  void step(const Ops& ops, const Layout& layout, const InnerStep& context) const override {
-    compute_direction(ops, context);
+  void step(const Layout& layout, const InnerStep& context) const override {
+    compute_direction(context);
     for (const TensorInfo& tensor : layout.tensors) {
       const Buffer x = context.x.slice(tensor.offset, tensor.size());
       const Buffer r = context.gradient.slice(tensor.offset, tensor.size());
       if (tensor.decay && weight_decay() != 0) {
-        ops.combine(r, std::array{Term{static_cast<float>(weight_decay()), x}, Term{1, r}});
+        ops::combine(r, std::array{Term{static_cast<float>(weight_decay()), x}, Term{1, r}});
       }
-      const double weight_norm = std::sqrt(ops.dot(x, x)), update_norm = std::sqrt(ops.dot(r, r));
+      const double weight_norm = std::sqrt(ops::dot(x, x)), update_norm = std::sqrt(ops::dot(r, r));
       const double trust_ratio = weight_norm > 0 && update_norm > 0 ? weight_norm / update_norm : 1;
-      ops.combine(x, std::array{Term{static_cast<float>(-context.lr * trust_ratio), r}, Term{1, x}});
+      ops::combine(x, std::array{Term{static_cast<float>(-context.lr * trust_ratio), r}, Term{1, x}});
     }
   }
 };

@@ -3,6 +3,7 @@
 #include <fmt/core.h>
 
 #include <chrono>
+#include <fstream>
 #include <functional>
 #include <memory>
 #include <nlohmann/json.hpp>
@@ -10,7 +11,6 @@
 #include "base/error.h"
 #include "base/median.h"
 #include "kernels/ops.h"
-#include "session/host.h"
 
 namespace tacit {
 namespace {
@@ -25,10 +25,10 @@ constexpr int mix_format = 2;
 struct BufferPool {
   BufferPool(std::size_t bytes, std::size_t count) {
     const std::size_t stride = (bytes / 64 | 1) * 64 + 64;
-    memory = host_ops().allocate(stride * count);
+    memory = ops::allocate(stride * count);
     for (std::size_t k = 0; k < count; ++k) {
       buffers.push_back({reinterpret_cast<float*>(memory.get() + stride * k), bytes / sizeof(float)});
-      host_ops().fill(buffers.back(), static_cast<float>(k + 1));
+      ops::fill(buffers.back(), static_cast<float>(k + 1));
     }
   }
 
@@ -91,11 +91,11 @@ MixProfile benchmark_mixing(const std::vector<std::size_t>& sizes) {
       for (std::size_t k = 0; k <= neighbors; ++k)
         terms.push_back({1.0F / static_cast<float>(neighbors + 1), pool.buffers[k]});
       measure(fmt::format("mix {}", neighbors), neighbors + 2,
-              [&] { host_ops().combine(pool.buffers[neighbors + 1], terms); });
+              [&] { ops::combine(pool.buffers[neighbors + 1], terms); });
     }
     for (const std::size_t count : {2U, 4U}) {
       const auto buffers = std::span(pool.buffers).first(count);
-      measure(fmt::format("mean {}", count), 2 * count, [&] { host_ops().mean(buffers, buffers); });
+      measure(fmt::format("mean {}", count), 2 * count, [&] { ops::mean(buffers, buffers); });
     }
   }
   return profile;
@@ -114,6 +114,15 @@ nlohmann::ordered_json json_of(const MixProfile& profile) {
           {"version", TACIT_VERSION},
           {"memory_bytes_per_s", profile.bytes_per_s},
           {"costs", costs}};
+}
+
+std::size_t available_memory() {
+  std::ifstream file("/proc/meminfo");
+  for (std::string word; file >> word && word != "MemAvailable:";) {
+  }
+  std::size_t kibibytes = 0;
+  file >> kibibytes;
+  return kibibytes * 1024;
 }
 
 }  // namespace tacit

@@ -14,6 +14,7 @@
 #include "base/error.h"
 #include "base/median.h"
 #include "base/system.h"
+#include "planner/mix_cost.h"
 #include "session/host.h"
 
 namespace tacit {
@@ -56,7 +57,7 @@ class GossipRounds final : public Rounds {
     for (std::size_t k = 0; k < messages.size(); ++k) {
       terms_.push_back({peers_.weights[k], messages[k].buffer});
     }
-    engine_.ops().combine(buffers_.mixed.slice(0, size), terms_);
+    ops::combine(buffers_.mixed.slice(0, size), terms_);
     request_.release();
     previous_ = std::move(request_);
     std::swap(buffers_.x, buffers_.mixed);
@@ -113,7 +114,7 @@ class EdgeRounds final : public Rounds {
 
   // Reads the whole message, because shared-memory backends would otherwise move no data.
   void close(Request& request) {
-    for (const Message& message : request.wait()) (void)engine_.ops().all_finite(message.buffer);
+    for (const Message& message : request.wait()) (void)ops::all_finite(message.buffer);
     request.release();
   }
 
@@ -303,8 +304,8 @@ class BenchmarkProgram final : public NodeProgram {
       return Buffer{reinterpret_cast<float*>(memory.data() + at), bytes / sizeof(float)};
     };
     buffers_ = {buffer(0), buffer(stride)};
-    engine_.ops().fill(buffers_.x, static_cast<float>(engine_.rank() + 1));
-    engine_.ops().fill(buffers_.mixed, 0);
+    ops::fill(buffers_.x, static_cast<float>(engine_.rank() + 1));
+    ops::fill(buffers_.mixed, 0);
   }
 
   void add_edges() {

@@ -7,6 +7,7 @@
 #include "base/error.h"
 #include "kernels/kernels.h"
 #include "optimizers/optimizers.h"
+#include "runner/adjust.h"
 #include "runner/one_worker.h"
 #include "runner/trainer.h"
 #include "session/log_record.h"
@@ -39,7 +40,7 @@ class ModelSaver final : public NodeProgram {
     if (trainer_->advance()) return true;
     const Buffer x = trainer_->synchronizer().node().parameters();
     model_.resize(x.size);
-    engine_.ops().read(x, model_);
+    ops::copy(x, buffer_of(model_));
     return false;
   }
 
@@ -162,7 +163,7 @@ StepRatio Pilot::estimate_steps_on(int nodes) const {
 StepRatio Pilot::compare(const Recipe& recipe, const ShardedTask& shards, const SimSettings& cluster,
                          double max_ratio) const {
   const Method method = make_method(recipe);
-  const auto backend = make_sim_backend(cluster, host_ops());
+  const auto backend = make_sim_backend(cluster);
   Run run(method, *workload_.task, shards, *backend);
   run.options = {.steps = std::lround(max_ratio * static_cast<double>(settings_.steps)),
                  .log_every = log_every_};

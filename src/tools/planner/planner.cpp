@@ -8,6 +8,7 @@
 
 #include "base/error.h"
 #include "optimizers/optimizers.h"
+#include "runner/adjust.h"
 
 namespace tacit {
 namespace {

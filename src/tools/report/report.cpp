@@ -12,10 +12,10 @@
 #include <set>
 #include <string_view>
 
-#include "algorithms/topology/analysis.h"
 #include "algorithms/topology/fixed.h"
 #include "base/error.h"
-#include "session/atomic_file.h"
+#include "planner/analysis.h"
+#include "runner/write_file.h"
 
 namespace tacit {
 namespace {

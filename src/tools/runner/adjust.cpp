@@ -44,4 +44,10 @@ void adjust(Recipe& recipe, const std::string& name, double value) {
   adjust_policy(codecs(), spec, parameter, value);
 }
 
+Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string>> keys) {
+  Recipe recipe;
+  for (const auto& [name, text] : keys) set(recipe, name, text);
+  return recipe;
+}
+
 }  // namespace tacit

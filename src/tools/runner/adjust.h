@@ -11,4 +11,7 @@ namespace tacit {
 // dot, an argument of the inner optimizer ("lr"). Integers are rounded. Throws Error for an unknown name.
 void adjust(Recipe& recipe, const std::string& name, double value);
 
+// Returns the default recipe with the given keys set.
+Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string>> keys);
+
 }  // namespace tacit

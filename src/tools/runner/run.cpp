@@ -95,7 +95,29 @@ Run::Run(const Workload& workload, const std::string& name, const Recipe& recipe
   info.name = name;
   info.task = print(workload.task_spec);
   describe_backend(workload.backend_spec);
-  set_options(requested);
+  options = requested;
+  if (options.epochs > 0) {
+    if (model.steps_per_epoch == 0) fail("epochs: {} has no epochs; use steps instead", info.task);
+    options.steps = std::max(1L, std::lround(options.epochs * static_cast<double>(model.steps_per_epoch)));
+  }
+  set_options(options);
+  if (!options.trace.empty() && options.trace.first >= options.steps) {
+    fail("trace: the range starts at step {}, but the last step is {}", options.trace.first,
+         options.steps - 1);
+  }
+  if (options.until && options.until->metric == "accuracy" && !model.has_accuracy)
+    fail("until: this task has no accuracy; use a target loss instead");
+  config_entries.push_back({"save_every", std::to_string(options.save_every)});
+  config_entries.push_back({"trace", fmt::format("{}..{}", options.trace.first, options.trace.last)});
+  config_entries.push_back({"init", options.init.string()});
+  if (options.until)
+    config_entries.push_back({"until", fmt::format("{}={}", options.until->metric, options.until->value)});
+  config_entries.push_back({"resume", "no"});
+  if (options.resume.empty()) return;
+  const Checkpoint checkpoint = find_checkpoint(options.resume);
+  config_entries.back().value = fmt::format("from step {}", checkpoint.step);  // a host's may be outdated
+  if (const std::string text = resume_warning(*this, checkpoint); !text.empty())
+    info.warnings.push_back(text);
 }
 
 void Run::describe_backend(const Spec& spec) {
@@ -111,8 +133,8 @@ Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop
   std::unique_ptr<const ShardedTask> resharded;  // after a membership change
   const auto make_node = [&](Engine& engine) -> std::unique_ptr<NodeProgram> {
     auto trainer = std::make_unique<Trainer>(
-        Trainer::Data{task, resharded ? *resharded : shards, seed_key(*this)}, engine,
-        [&](const LocalTask& local) { return state.make_synchronizer(engine, &local); });
+        Trainer::Data{state.config(), task, resharded ? *resharded : shards, seed_key(*this)}, engine,
+        [&](LocalTask& local) { return state.make_synchronizer(engine, &local); });
     if (options.trace.empty()) return trainer;
     return with_tracing(std::move(trainer), *this, engine);
   };
@@ -131,8 +153,8 @@ Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop
 
 std::unique_ptr<Trainer> make_trainer(const Run& run, Engine& engine, const StopFlag& stop) {
   return std::make_unique<Trainer>(
-      Trainer::Data{run.task, run.shards, seed_key(run)}, engine,
-      [&](const LocalTask& local) { return std::make_unique<Synchronizer>(run, engine, &local, stop); });
+      Trainer::Data{run, run.task, run.shards, seed_key(run)}, engine,
+      [&](LocalTask& local) { return std::make_unique<Synchronizer>(run, engine, &local, stop); });
 }
 
 std::string divergence_warning(const Summary& summary) {

@@ -91,4 +91,29 @@ std::string sparkline(std::span<const double> values, std::size_t num_chars) {
   return text;
 }
 
+std::string format_members(const std::vector<Member>& members) {
+  if (members.empty()) return "";
+  using Row = std::array<std::string, 5>;
+  const Row header = {"rank", "host", "pid", "address", "interface"};
+  std::vector<Row> rows;
+  std::array<std::size_t, header.size()> widths{};
+  for (std::size_t rank = 0; rank < members.size(); ++rank) {
+    const Member& member = members[rank];
+    const Row row = {std::to_string(rank), member.host, std::to_string(member.pid), member.address,
+                     member.interface};
+    rows.push_back(row);
+    for (std::size_t i = 0; i < row.size(); ++i) widths[i] = std::max(widths[i], row[i].size());
+  }
+  rows.insert(rows.begin(), header);
+  std::string text;
+  for (const Row& row : rows) {
+    std::string line;
+    for (std::size_t i = 0; i < row.size(); ++i) {
+      if (widths[i] > 0) line += fmt::format("{:<{}}  ", row[i], std::max(widths[i], header[i].size()));
+    }
+    text += line.substr(0, line.find_last_not_of(' ') + 1) + "\n";
+  }
+  return text;
+}
+
 }  // namespace tacit

@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "backends/status.h"
 #include "base/median.h"
 
 namespace tacit {
@@ -38,5 +39,8 @@ std::string format_cell(const MeanStd& stats);
 // Returns a sparkline of `num_chars` characters, on a log scale if all values are positive. It is blank if no
 // value is finite.
 std::string sparkline(std::span<const double> values, std::size_t num_chars);
+
+// Formats the members as a table with one row each. Empty columns are omitted.
+std::string format_members(const std::vector<Member>& members);
 
 }  // namespace tacit

@@ -11,7 +11,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/system.h"
-#include "session/atomic_file.h"
+#include "runner/write_file.h"
 #include "session/json.h"
 
 namespace tacit {

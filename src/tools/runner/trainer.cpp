@@ -2,19 +2,31 @@
 
 #include "base/error.h"
 #include "method/node_buffers.h"
+#include "runner/model_reader.h"
 
 namespace tacit {
 
 Trainer::Trainer(const Data& data, Engine& engine, const SynchronizerFactory& make_synchronizer)
-    : task_(data.task),
+    : options_(data.run.options),
+      checkpointer_(data.run, engine),
+      task_(data.task),
       shards_(data.shards),
       key_(data.key),
       engine_(engine),
-      scratch_(engine.workspace(task_.scratch_bytes())),
+      scratch_(engine.scratch(task_.scratch_bytes())),
       synchronizer_(make_synchronizer(*this)) {
   if (!synchronizer_->node().method().is_time_based()) return;
   auto& clock = dynamic_cast<SiteClock&>(engine);
   site_.emplace(Site{clock, clock.pace_by_time()});
+}
+
+void Trainer::initialize(Synchronizer& synchronizer) {
+  if (!options_.resume.empty()) return checkpointer_.resume(synchronizer, find_checkpoint(options_.resume));
+  const Vec parameters = synchronizer.node().parameters().span();
+  task_.initialize(key_.at(Purpose::start), parameters);
+  if (!options_.init.empty())
+    read_model(options_.init, synchronizer.schema(), parameters, synchronizer.model_buffers());
+  synchronizer.begin(0);
 }
 
 bool Trainer::advance() {
@@ -43,7 +55,7 @@ BatchResult Trainer::begin_span() {
     site_->steps = std::lround(static_cast<double>(synchronizer_->step()) * site_->span_s / mean_s);
     site_->busy_until_s = site_->clock.training_s();
   }
-  engine_.ops().fill(synchronizer_->node().gradient(), 0);
+  ops::fill(synchronizer_->node().gradient(), 0);
   site_->last.step_s = site_->span_s;
   return site_->last;
 }
@@ -68,18 +80,15 @@ BatchResult Trainer::compute_gradient(long step) {
   Node& node = synchronizer_->node();
   const int rank = engine_.rank();
   if (!shards_.has_data(rank, step)) return {.out_of_data = true};
-  const Ops& ops = engine_.ops();
   const Key key = key_.at(static_cast<std::uint64_t>(rank)).at(static_cast<std::uint64_t>(step));
-  const Vec parameters = on_host(ops, node.model(), staged_parameters_);
-  const Vec gradient = on_host(ops, node.gradient(), staged_gradient_);
+  const Vec parameters = node.model().span();
+  const Vec gradient = node.gradient().span();
   const GradientReadyCallback send_early = [&node, step](std::size_t first) {
     node.gradients_ready(step, first);
   };
-  const bool is_staged = !staged_gradient_.empty();
   const Workspace workspace{scratch_, synchronizer_->model_buffers(),
-                            node.overlaps_gradients() && !is_staged ? &send_early : nullptr};
+                            node.overlaps_gradients() ? &send_early : nullptr};
   const double loss = shards_.gradient({rank, engine_.size(), step, key}, parameters, gradient, workspace);
-  if (is_staged) ops.write(gradient, node.gradient());
   return {loss};
 }
 

@@ -1,5 +1,6 @@
 #pragma once
 
+#include "runner/checkpointer.h"
 #include "session/run_state.h"
 #include "simulator/sim.h"
 #include "tasks/task.h"
@@ -9,10 +10,11 @@ namespace tacit {
 // The training loop of one node of a built-in task. It drives a Synchronizer, as a training script does.
 class Trainer final : public NodeProgram, private LocalTask {
  public:
-  using SynchronizerFactory = std::function<std::unique_ptr<Synchronizer>(const LocalTask&)>;
+  using SynchronizerFactory = std::function<std::unique_ptr<Synchronizer>(LocalTask&)>;
 
   // The referenced objects must outlive the trainer.
   struct Data {
+    const RunConfig& run;
     const Task& task;
     const ShardedTask& shards;
     Key key;  // of the run's seed
@@ -29,17 +31,19 @@ class Trainer final : public NodeProgram, private LocalTask {
   BatchResult begin_span();
   void train_until_now();
 
-  void initialize(Vec parameters) const override { task_.initialize(key_.at(Purpose::start), parameters); }
+  void initialize(Synchronizer& synchronizer) override;
+  CheckpointWriter& checkpoints() override { return checkpointer_; }
   Totals evaluate(ConstVec parameters, Vec buffers) const override;
   ConstVec optimum() const override { return shards_.optimum(); }
   int batches_per_step() const override { return shards_.batches_per_step(engine_.rank()); }
 
+  const RunOptions& options_;
+  Checkpointer checkpointer_;
   const Task& task_;
   const ShardedTask& shards_;
   const Key key_;
   Engine& engine_;
   const std::span<std::byte> scratch_;
-  std::vector<float> staged_parameters_, staged_gradient_;  // host copies of device buffers
 
   // A simulated site whose steps are spans of time.
   struct Site {

@@ -5,11 +5,17 @@
 #include <utility>
 
 #include "algorithms/compression/sparse_codec.h"
-#include "method/chunked_compressor.h"
 #include "method/node_buffers.h"
 
 namespace tacit {
 namespace {
+
+// Returns the mean size of the first message that a round with a MessagePlan sends to each other node.
+std::size_t planned_bytes(std::size_t elements, int nodes, const StepRounds& rounds) {
+  if (rounds.slicing() != Slicing::none) elements /= static_cast<std::size_t>(nodes);
+  const std::size_t bytes = codec::sparse::bytes_within(elements, rounds.message.bits);
+  return rounds.slicing() == Slicing::pipelined ? sizeof(std::uint32_t) + 2 * bytes : bytes;
+}
 
 constexpr double vote_bytes = 2 * sizeof(double);
 constexpr double backward_fraction = 2.0 / 3;  // fraction of a step's computation spent in the backward pass
@@ -71,8 +77,7 @@ void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Co
   const bool gathers = !codec.element_type && !codec.is_summable;
   if (gathers) prototype.scalar_bytes += sizeof(double);  // the weight
   const auto message_bytes = [&](const Layout& part) {    // LookaheadRound has its own chunks
-    const bool looks_ahead = method_.looks_ahead && &codec == method_.global_codec.get();
-    return static_cast<double>(looks_ahead ? codec.message_bytes(part) : chunked_message_bytes(codec, part));
+    return static_cast<double>(codec.message_bytes(part));
   };
   if (uses_slices(codec, prototype.members, prototype.is_delayed)) {
     prototype.kind = CommOp::Kind::all_gather;
@@ -175,7 +180,7 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
 
 void CommunicationPlan::add_gossip(long step) {
   CommOp op{.kind = CommOp::Kind::gossip,
-            .bytes = static_cast<double>(chunked_message_bytes(*method_.codec, layout_))};
+            .bytes = static_cast<double>(method_.codec->message_bytes(layout_))};
   if (settings_.push_sum) op.scalar_bytes = sizeof(double);
   op.round = graph_round(method_.recipe, step);
   const auto elements = static_cast<double>(layout_.size());

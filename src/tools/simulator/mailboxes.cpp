@@ -8,8 +8,8 @@
 
 namespace tacit {
 
-Mailboxes::Mailboxes(int nodes, const Ops& ops, bool blocking)
-    : ops_(ops), blocking_(blocking), mailboxes_(static_cast<std::size_t>(nodes)), arena_(ops, nodes) {}
+Mailboxes::Mailboxes(int nodes, bool blocking)
+    : blocking_(blocking), mailboxes_(static_cast<std::size_t>(nodes)), arena_(nodes) {}
 
 bool Mailboxes::has_occurred(SlotId id, Event event) {
   const auto [rank, channel, step] = id;
@@ -59,7 +59,7 @@ void Mailboxes::average(const AllReduceOp& reduction, int part, int parts, Avera
     const Slot& slot = this->slot(reduction.group.member(k), reduction.channel, reduction.step);
     average.add(slice(slot.message.buffer, part, parts), slot.weight);
   }
-  if (average.inputs().front().size > 0) average.write(ops_, average.inputs(), reduction.dtype);
+  if (average.inputs().front().size > 0) average.write(average.inputs(), reduction.dtype);
 }
 
 double Mailboxes::sum_scalars(const AllReduceOp& reduction, std::span<double> sums) {

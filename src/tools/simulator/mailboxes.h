@@ -56,10 +56,9 @@ class Mailboxes {
 
  public:
   // Events take locks only if `blocking` is set, that is, if nodes sleep while they wait.
-  Mailboxes(int nodes, const Ops& ops, bool blocking);
+  Mailboxes(int nodes, bool blocking);
 
   [[nodiscard]] int nodes() const { return static_cast<int>(mailboxes_.size()); }
-  [[nodiscard]] const Ops& ops() const { return ops_; }
   std::span<std::byte> memory(std::size_t bytes) { return arena_.allocate(bytes); }
 
   // Returns the slot posted for `step`, or else the slot that the next post of `rank` will use.
@@ -95,7 +94,6 @@ class Mailboxes {
  private:
   void wake_waiters(int rank);
 
-  const Ops& ops_;
   const bool blocking_;
   std::vector<Mailbox> mailboxes_;
   Arena arena_;
@@ -112,7 +110,6 @@ class MailboxEngine : public Engine {
 
   int rank() const final { return rank_; }
   int size() const final { return mailboxes_.nodes(); }
-  const Ops& ops() const final { return mailboxes_.ops(); }
   std::span<std::byte> memory(std::size_t bytes) final { return mailboxes_.memory(bytes); }
 
   Request exchange(const Exchange& exchange) final;

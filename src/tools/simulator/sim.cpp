@@ -8,6 +8,7 @@
 #include <thread>
 
 #include "base/error.h"
+#include "session/site_policy.h"
 #include "simulator/mailboxes.h"
 
 namespace tacit {
@@ -41,15 +42,15 @@ class Barrier {
 
 // The state of one worker thread. Its nodes run in turn and share the scratch blocks.
 struct alignas(64) Worker {
-  std::vector<ReceiveBufferPool::Block> scratch, workspace;
+  std::vector<ReceiveBufferPool::Block> scratch;
   Averager average;
 };
 
 // Returns `bytes` bytes of blocks[index], which grows if necessary.
 std::span<std::byte> shared_block(std::vector<ReceiveBufferPool::Block>& blocks, std::size_t index,
-                                  std::size_t bytes, const Ops& ops) {
+                                  std::size_t bytes) {
   if (index >= blocks.size()) blocks.resize(index + 1);
-  if (blocks[index].capacity < bytes) blocks[index] = {ops.allocate(bytes), bytes};
+  if (blocks[index].capacity < bytes) blocks[index] = {ops::allocate(bytes), bytes};
   return blocks[index].bytes(0, bytes);
 }
 
@@ -57,8 +58,8 @@ std::span<std::byte> shared_block(std::vector<ReceiveBufferPool::Block>& blocks,
 // slice of every all-reduce that all members have posted, and complete_all_reduces() finishes them.
 class SimNetwork : public Mailboxes {
  public:
-  SimNetwork(const NetworkModel& model, int nodes, const Ops& ops)
-      : Mailboxes(nodes, ops, /*blocking=*/false), model_(model), clocks_(static_cast<std::size_t>(nodes)) {}
+  SimNetwork(const NetworkModel& model, int nodes)
+      : Mailboxes(nodes, /*blocking=*/false), model_(model), clocks_(static_cast<std::size_t>(nodes)) {}
 
   NodeClock& clock(int rank) { return clocks_[static_cast<std::size_t>(rank)]; }
 
@@ -130,10 +131,7 @@ class SimEngine final : public MailboxEngine, public SiteClock {
         clock_(network.clock(rank)) {}
 
   std::span<std::byte> scratch(std::size_t bytes) override {
-    return shared_block(worker_.scratch, scratch_blocks_++, bytes, ops());
-  }
-  std::span<std::byte> workspace(std::size_t bytes) override {
-    return shared_block(worker_.workspace, workspace_blocks_++, bytes, host_ops());
+    return shared_block(worker_.scratch, scratch_blocks_++, bytes);
   }
   bool overlaps_rounds() const override { return true; }
   double now() const override { return clock_.now_s; }
@@ -160,9 +158,9 @@ class SimEngine final : public MailboxEngine, public SiteClock {
            (settings_.speeds.empty() ? 1 : settings_.speeds[static_cast<std::size_t>(rank_)]);
   }
   double pace_by_time() override {
-    std::vector<double> speeds = settings_.speeds;
-    std::ranges::sort(speeds);
-    return span_s_ = settings_.compute.step_s / speeds[speeds.size() / 2];
+    std::vector<double> times_s;
+    for (const double speed : settings_.speeds) times_s.push_back(settings_.compute.step_s / speed);
+    return span_s_ = typical_step_s(times_s);
   }
 
   void charge_copy(double bytes) override {
@@ -238,7 +236,7 @@ class SimEngine final : public MailboxEngine, public SiteClock {
   SimNetwork& network_;
   Worker& worker_;
   NodeClock& clock_;
-  std::size_t scratch_blocks_ = 0, workspace_blocks_ = 0;  // requested so far
+  std::size_t scratch_blocks_ = 0;  // requested so far
   double cpu_begin_s_ = 0, span_s_ = 0, copied_s_ = 0;
   std::vector<Arrival> arrivals_;
 };
@@ -246,10 +244,10 @@ class SimEngine final : public MailboxEngine, public SiteClock {
 // One simulated generation: the network, the engines, and the workers that advance them phase by phase.
 class Simulation {
  public:
-  Simulation(const SimSettings& settings, int nodes, const Ops& ops, ChurnSimulator& churn)
+  Simulation(const SimSettings& settings, int nodes, ChurnSimulator& churn)
       : threads_(std::min(settings.threads, nodes)),
         churn_(churn),
-        network_(settings.network, nodes, ops),
+        network_(settings.network, nodes),
         barrier_(threads_),
         workers_(static_cast<std::size_t>(threads_)) {
     for (int rank = 0; rank < nodes; ++rank)
@@ -322,8 +320,8 @@ class Simulation {
 
 class SimBackend final : public LocalBackend {
  public:
-  SimBackend(const SimSettings& settings, const Ops& ops)
-      : LocalBackend(settings.nodes, settings.churn), settings_(settings), ops_(ops) {}
+  SimBackend(const SimSettings& settings)
+      : LocalBackend(settings.nodes, settings.churn), settings_(settings) {}
 
   bool simulated() const override { return true; }
   bool connects_sites() const override { return !settings_.speeds.empty(); }
@@ -334,11 +332,10 @@ class SimBackend final : public LocalBackend {
     current.speeds.clear();
     for (const int member : connects_sites() ? members() : std::vector<int>())
       current.speeds.push_back(settings_.speeds[static_cast<std::size_t>(member) % settings_.speeds.size()]);
-    Simulation(current, nodes(), ops_, churn).run(make);
+    Simulation(current, nodes(), churn).run(make);
   }
 
   const SimSettings settings_;
-  const Ops& ops_;
 };
 
 }  // namespace
@@ -356,8 +353,8 @@ double thread_cpu_seconds() {
   return static_cast<double>(now.tv_sec) + 1e-9 * static_cast<double>(now.tv_nsec);
 }
 
-std::unique_ptr<Backend> make_sim_backend(const SimSettings& settings, const Ops& ops) {
-  return std::make_unique<SimBackend>(settings, ops);
+std::unique_ptr<Backend> make_sim_backend(const SimSettings& settings) {
+  return std::make_unique<SimBackend>(settings);
 }
 
 SimSettings parse_sim_settings(Args& args) {
@@ -420,7 +417,7 @@ SimSettings parse_sim_settings(Args& args) {
 namespace backend {
 
 std::unique_ptr<Backend> make_sim(Args& args) {
-  return make_sim_backend(parse_sim_settings(args), host_ops());
+  return make_sim_backend(parse_sim_settings(args));
 }
 
 }  // namespace backend

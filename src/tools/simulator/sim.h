@@ -51,6 +51,6 @@ class SiteClock {
 // Parses the arguments of `sim(...)`.
 SimSettings parse_sim_settings(Args& args);
 
-std::unique_ptr<Backend> make_sim_backend(const SimSettings& settings, const Ops& ops);
+std::unique_ptr<Backend> make_sim_backend(const SimSettings& settings);
 
 }  // namespace tacit

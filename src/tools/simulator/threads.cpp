@@ -18,7 +18,6 @@ class ThreadEngine final : public MailboxEngine {
       : MailboxEngine(mailboxes, churn, rank), timeout_s_(timeout_s), begin_s_(begin_s) {}
 
   std::span<std::byte> scratch(std::size_t bytes) override { return memory(bytes); }
-  std::span<std::byte> workspace(std::size_t bytes) override { return memory(bytes); }
   void begin_compute() override {
     ++progress_;
     churn_.begin_step(rank_);
@@ -67,7 +66,7 @@ class ThreadsBackend final : public LocalBackend {
 
  private:
   void run_generation(const NodeFactory& make, ChurnSimulator& churn) override {
-    Mailboxes mailboxes(nodes(), host_ops(), true);
+    Mailboxes mailboxes(nodes(), true);
     const double begin_s = monotonic_seconds();
     std::exception_ptr failure;
     std::mutex mutex;

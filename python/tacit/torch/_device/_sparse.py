@@ -101,9 +101,10 @@ def _quantize(values: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Ten
         smallest = sizes.where(is_sent, torch.inf).amin(1, keepdim=True)
         spread = sizes.sum(1, keepdim=True) / is_sent.sum(1, keepdim=True) - smallest
         inverse_width = (spread.new_tensor(count + 2) / (5 * spread)).where(spread > 0, 0)
-        bins = ((sizes - smallest) * inverse_width).nan_to_num(0).clamp(0, count - 1).int()
-    members = [is_sent & (bins == k) for k in range(count)]
+        bins = (sizes - smallest).mul_(inverse_width).nan_to_num_(0).clamp_(0, count - 1).int()
+    members = (is_sent & (bins == k) for k in range(count))
     means = torch.stack([sizes.where(member, 0).sum(1) / member.sum(1).clamp(min=1) for member in members], 1)
+    del sizes
     levels = means.float().clamp(max=_LARGEST_BFLOAT16).where(means.isfinite(), torch.nan).bfloat16()
     errors = (values - levels.float().gather(1, bins.long()).copysign(values)).where(is_sent, values)
     return levels, bins << 1 | (values > 0), errors

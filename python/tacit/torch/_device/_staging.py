@@ -3,12 +3,26 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Sequence
+import ctypes
 
 import torch
 
+from ..._ffi._callbacks import Buffer
+
 _PIECE = 1 << 20  # elements per pinned buffer
 _IN_FLIGHT = 3  # pieces; the GPU transfers some while the host copies another
+
+
+def host_memory(address: int, size: int) -> ctypes.Array[ctypes.c_char]:
+    return (ctypes.c_char * size).from_address(address)
+
+
+def host_bytes(address: int, size: int) -> torch.Tensor:
+    return torch.frombuffer(host_memory(address, size), dtype=torch.uint8)
+
+
+def host_tensor(buffer: Buffer) -> torch.Tensor:
+    return host_bytes(buffer.data, 4 * buffer.size).view(torch.float32)
 
 
 def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
@@ -16,8 +30,8 @@ def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 
 
-def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
-    """Copy flat tensors on the current stream. On return, those in host memory are no longer in use."""
+def copy(whole_target: torch.Tensor, whole_source: torch.Tensor) -> None:
+    """Copy a flat tensor on the current stream. On return, host memory is no longer in use."""
     in_flight: collections.deque[tuple[torch.cuda.Event, torch.Tensor, torch.Tensor]] = collections.deque()
 
     def complete_oldest() -> None:
@@ -26,19 +40,18 @@ def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> No
         if not target.is_cuda:
             target.copy_(staged)
 
-    for whole_target, whole_source in zip(targets, sources):
-        if whole_source.is_cuda == whole_target.is_cuda:
-            whole_target.copy_(whole_source)  # on CUDA, _foreach_copy_ mishandles targets of different dtypes
-            continue
-        for target, source in zip(whole_target.split(_PIECE), whole_source.split(_PIECE)):
-            if source.is_cuda:
-                staged = _pinned_like(target).copy_(source, non_blocking=True)
-            else:
-                staged = _pinned_like(source).copy_(source)
-                target.copy_(staged, non_blocking=True)
-            stream = torch.cuda.current_stream(source.device if source.is_cuda else target.device)
-            in_flight.append((stream.record_event(), target, staged))
-            if len(in_flight) == _IN_FLIGHT:
-                complete_oldest()
-    while not all(target.is_cuda for _, target, _ in in_flight):  # uploads may continue
+    if whole_source.is_cuda == whole_target.is_cuda:
+        whole_target.copy_(whole_source)
+        return
+    for target, source in zip(whole_target.split(_PIECE), whole_source.split(_PIECE)):
+        if source.is_cuda:
+            staged = _pinned_like(target).copy_(source, non_blocking=True)
+        else:
+            staged = _pinned_like(source).copy_(source)
+            target.copy_(staged, non_blocking=True)
+        stream = torch.cuda.current_stream(source.device if source.is_cuda else target.device)
+        in_flight.append((stream.record_event(), target, staged))
+        if len(in_flight) == _IN_FLIGHT:
+            complete_oldest()
+    while in_flight and not whole_target.is_cuda:  # uploads may continue
         complete_oldest()

@@ -10,7 +10,7 @@ import torch
 from ..._ffi._callbacks import SparseChunks, SparseTerm
 from ..._ffi._native import check, library
 from .._replica._flat import overlap, part
-from . import _group, _sparse, _staging
+from . import _sparse, _staging
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,8 +25,10 @@ class Term:
 
     @staticmethod
     def view_of(term: SparseTerm) -> Term:
-        span = range(term.first, term.first + term.chunks.count * term.chunks.size)
-        return Term(span, term.weight, *_group.sparse_message(term.chunks))
+        chunks = term.chunks
+        layout = _sparse.Format(*(getattr(chunks, field.name) for field in dataclasses.fields(_sparse.Format)))
+        rows = _staging.host_bytes(chunks.data, chunks.count * chunks.chunk_bytes).view(chunks.count, -1)
+        return Term(range(term.first, term.first + chunks.count * chunks.size), term.weight, layout, rows)
 
     def __reduce__(self) -> tuple[object, ...]:
         return Term, (self.span, self.weight, self.layout, self.rows.to("meta"))
@@ -44,7 +46,7 @@ class Term:
 
     def uploaded(self, device: torch.device) -> Term:
         copy = self.zeros(self.span, device)
-        _staging.copy([copy.rows.view(-1)], [self.rows.view(-1)])
+        _staging.copy(copy.rows.view(-1), self.rows.view(-1))
         return copy
 
     def covering(self, span: range) -> Term:

@@ -14,10 +14,9 @@ import torch
 import torch.distributed as dist
 
 from ..._errors import Error
-from .._device._group import close_gloo_connections
+from .._device._group import IDLE_TIMEOUT, close_gloo_connections, destroy
 
 _Result = TypeVar("_Result")
-_IDLE_TIMEOUT = datetime.timedelta(days=20)  # Gloo counts milliseconds in 32 bits
 _LINGER_S = 3  # for which a rank that exits after an error still serves rank 0, which may be saving the model
 
 
@@ -39,8 +38,13 @@ class Ranks:
         self.partition = partition or [list(range(size))]
         self.members = next(members for members in self.partition if rank in members)
         self.rank, self.size = self.members.index(rank), len(self.members)
-        self.group: Any = dist.new_subgroups_by_enumeration(self.partition, timeout, "gloo")[0] if size > 1 else None
+        has_peers = size > len(self.partition)
+        self.group: Any = dist.new_subgroups_by_enumeration(self.partition, timeout, "gloo")[0] if has_peers else None
         self.device_group: Any = dist.new_subgroups_by_enumeration(partition)[0] if self.size < size and not timeout else None
+
+    def close(self) -> None:
+        destroy(vars(self).pop("group", None))
+        destroy(vars(self).pop("device_group", None))
 
     def broadcast(self, value: Any) -> Any:
         """Return rank 0's value."""
@@ -99,7 +103,7 @@ class Followers:
     """
 
     def __init__(self, target: object, ranks: Ranks) -> None:
-        self._ranks, self._target = Ranks(ranks.partition, _IDLE_TIMEOUT), weakref.proxy(target)
+        self._ranks, self._target = Ranks(ranks.partition, IDLE_TIMEOUT), weakref.proxy(target)
         self._called_s = 0.0
         self._thread = threading.Thread(target=self._serve, name="tacit follower", daemon=True)
         self.stop = weakref.finalize(target, self._stop)  # also runs at exit

@@ -2,32 +2,37 @@
 
 from __future__ import annotations
 
+import collections
+import copy
+import hashlib
 import re
-import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import torch
 
 from ..._errors import ConfigError, warn
 from ..._ffi._native import Role
 from . import _shards
+from ._checksums import checksum, saved_buffers
 from ._masters import MasterWeights, optimized_parameters
 
 Tensors = dict[str, torch.Tensor]
 
 
 class Replica:
-    """This rank's view of a model and its optimizers. It does not communicate, and does not keep the model alive.
+    """This rank's view of a model and its optimizers. Only `frozen_checksum` communicates.
 
     Args:
         model: The model, with or without the wrappers of DistributedDataParallel and torch.compile.
         optimizers: The optimizers that train it.
-        master_weights: See `tacit.torch.Optimizer`.
+        master_weights: See `tacit.torch.Options`.
 
     Attributes:
-        module: A weak reference to the model without its wrappers.
+        module: The model without its wrappers.
         parameters: Its trainable parameters, and any others that the optimizers train, such as a learned temperature.
         masters: The master weights of each optimizer.
+        is_sharded: Whether any trainable parameter is a DTensor.
     """
 
     def __init__(self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer],
@@ -35,7 +40,7 @@ class Replica:
         model = _shards.unwrap(model)
         _check_sharding(model)
         _shards.reshard(model)
-        self.module, self.optimizers = weakref.ref(model), optimizers
+        self.module, self.optimizers = model, optimizers
         self.parameters: Tensors = {plain_name(name): p for name, p in model.named_parameters() if p.requires_grad}
         self.masters = [self._add_optimizer(optimizer, model, master_weights) for optimizer in optimizers]
         if len(optimizers) > 1 and any(masters.in_param_groups for masters in self.masters):
@@ -43,6 +48,7 @@ class Replica:
                               "which parameters they belong to; use one optimizer, or float32 parameters with autocast")
         if not self.parameters:
             raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers first")
+        self.is_sharded = any(hasattr(p, "device_mesh") for p in self.parameters.values())
         self._norm_layers = {plain_name(name): layer for name, layer in model.named_modules()
                              if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
         self._finite_statistics: tuple[torch.Tensor, ...] = ()
@@ -75,6 +81,73 @@ class Replica:
         return {role: {name: getattr(layer, attribute) for name, layer in self._norm_layers.items()}
                 for role, attribute in roles.items()}
 
+    def synchronized_tensors(self) -> list[torch.Tensor]:
+        return [tensor for tensors in (self.weights(), *self.statistics().values()) for tensor in tensors.values()]
+
+    def local_checksums(self) -> list[list[int]]:
+        return [checksum(_shards.local(tensor)) for tensor in self.synchronized_tensors()]
+
+    def frozen_checksum(self) -> str:
+        """Return a hash of the frozen parameters that does not depend on how they are sharded."""
+        sums = [(plain_name(name), checksum(_gather(p))) for name, p in self.module.named_parameters() if not p.requires_grad]
+        return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
+
+    def buffer_checksum(self) -> str:
+        """Return a hash of the floating-point buffers other than running statistics."""
+        sums = [checksum(_shards.local(b)) for b in saved_buffers(self.module).values() if b.is_floating_point()]
+        return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
+
+    def check_parameters(self) -> None:
+        """Raise ConfigError if the script trains a parameter that is not synchronized."""
+        known = set(map(id, (*self.parameters.values(), *self.weights().values())))
+        optimized = (("a parameter", p) for optimizer in self.optimizers for p in optimized_parameters(optimizer))
+        for name, parameter in (*self.module.named_parameters(), *optimized):
+            if parameter.requires_grad and id(parameter) not in known:
+                raise ConfigError(f"{name} was added or unfrozen after the site was created, so it would not be synchronized. "
+                                  "Create the site while it is trainable; it may be frozen afterwards")
+
+    def gradients(self, are_contiguous: bool = False) -> Tensors:
+        """Return the gradients. Missing ones become zeros, because another site may have them."""
+        gradients = {}
+        for name, parameter in self.parameters.items():
+            gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            if gradient.is_sparse:
+                raise ConfigError(f"{name} has a sparse gradient, which cannot be averaged; create its layer with sparse=False")
+            gradients[name] = parameter.grad = gradient.contiguous() if are_contiguous else gradient
+        return gradients
+
+    def drop_gradients(self, parameters: Iterable[torch.Tensor] | None = None) -> None:
+        """Make the optimizers skip some parameters, or all."""
+        for parameter in (*self.parameters.values(), *self.weights().values()) if parameters is None else parameters:
+            parameter.grad = None
+
+    def gradient_norm(self) -> float | None:
+        """Return the L2 norm of the gradients, if there are any. Waits for the device once."""
+        present = (p.grad for p in dict.fromkeys((*self.parameters.values(), *self.weights().values())) if p.grad is not None)
+        dense = [g.coalesce().values() if g.is_sparse else g for g in present]
+        norms = torch._foreach_norm([g.float() if g.dtype == torch.float16 else g for g in dense]) if dense else []
+        return float(torch.stack([norm.to(norms[0].device) for norm in norms]).norm()) if norms else None
+
+    def state_names(self) -> list[str]:
+        """Return the keys of the optimizers' parameter-shaped state, found by stepping copies of them on small tensors."""
+        names: dict[str, None] = {}
+        for optimizer, group in ((one, group) for one in self.optimizers for group in one.param_groups if group["params"]):
+            first = group["params"][0]  # some optimizers, such as Muon, accept only matrices
+            probe = torch.zeros([3] * max(1, first.dim()), dtype=first.dtype, device=first.device, requires_grad=True)
+            probe.grad = torch.ones_like(probe)
+            clone = copy.copy(optimizer)
+            vars(clone).pop("step", None)  # a scheduler's wrapper, which would step the original
+            clone.state, clone.param_groups = collections.defaultdict(dict), [{**group, "params": [probe]}]
+            clone.step()
+            names.update({name: None for name, value in clone.state[probe].items() if isinstance(value, torch.Tensor)
+                          and value.shape == probe.shape and not torch.equal(value.to(probe.dtype), probe)})  # not a master weight
+        return list(names)
+
+    def optimizer_state(self, key: str) -> Tensors:
+        """Return one of `state_names` for each parameter, or zeros where it does not exist."""
+        found = {p: state[key] for one in self.optimizers for p, state in one.state.items() if state.get(key) is not None}
+        return {name: found[p] if p in found else torch.zeros_like(p) for name, p in self.parameters.items()}
+
     def repair_statistics(self) -> None:
         """Restore this rank's last finite running statistics. A bad batch corrupts them even if its step is skipped."""
         tensors = [tensor for by_layer in self.statistics().values() for tensor in by_layer.values()]
@@ -92,6 +165,7 @@ class Replica:
         """Find the master weights again, after the optimizers have stepped or loaded a state."""
         for masters in self.masters:
             masters.refresh()
+            masters.check_explicit()
 
     def reset_optimizers(self) -> None:
         for masters in self.masters:
@@ -118,6 +192,11 @@ class Replica:
 def plain_name(name: str) -> str:
     """Return a parameter's or layer's name without the wrappers that replicas may use differently."""
     return re.sub(r"\b(_orig_mod|_checkpoint_wrapped_module)\.", "", name)
+
+
+def _gather(tensor: torch.Tensor) -> torch.Tensor:
+    detached: Any = tensor.detach()
+    return detached.full_tensor() if hasattr(detached, "full_tensor") else detached  # type: ignore[no-any-return]
 
 
 def _check_sharding(model: torch.nn.Module) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import socket
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,10 +13,12 @@ import torch
 import torch.distributed as dist
 
 from ..._errors import ConfigError, warn
+from ..._session import Session
 from .._replica._masters import optimized_parameters
 from .._replica._ranks import Ranks
+from ._options import Options
 
-_UNITS = ("host", "process", "launch")
+_own_groups: weakref.WeakSet[Any] = weakref.WeakSet()  # default groups that a site has created, not the script
 
 
 class Launch:
@@ -23,21 +26,29 @@ class Launch:
 
     Args:
         model: The model. If it is sharded, each mesh is a site.
-        unit: What forms a site; see `per` of `tacit.torch.Site`. Empty selects the default.
-        is_independent: Whether the script has a name or an address to join, and so is a site of a larger job.
+        options: The site's options.
 
     Attributes:
         world: All ranks.
         ranks: Those of this rank's site.
-        count: The number of sites.
+        count: The number of sites that they form.
+        has_backend: Whether each process is a rank of one of the library's backends.
+        is_divided: Whether the sites share a launcher, so that each script keeps its own steps.
     """
 
-    def __init__(self, model: torch.nn.Module, unit: str, is_independent: bool) -> None:
-        if unit not in ("", *_UNITS):
-            raise ConfigError(f"`per` or TACIT_SITE_PER must be one of {', '.join(_UNITS)}, got {unit!r}")
-        if not is_independent and int(os.environ.get("WORLD_SIZE") or 1) > 1 and not dist.is_initialized():
-            dist.init_process_group("gloo")
+    def __init__(self, model: torch.nn.Module, options: Options) -> None:
+        unit, is_independent = options.per, bool(options.name or options.join)
+        self.has_backend = bool(options.backend)
+        if not (is_independent or dist.is_initialized()) and Session().size > 1:
             unit = unit or "process"  # nothing keeps the processes of this script in step
+            # A process group needs torchrun's variables, and does not admit a restarted rank.
+            self.has_backend |= "WORLD_SIZE" not in os.environ or int(os.environ.get("TACIT_MIN_RANKS") or 0) > 0
+            if options.backend == "torch" or not self.has_backend:
+                dist.init_process_group("gloo")
+                _own_groups.add(dist.group.WORLD)
+        elif not is_independent and dist.group.WORLD in _own_groups:
+            unit = unit or "process"
+        unit = "process" if self.has_backend else unit
         self.world = Ranks()
         host = socket.gethostname(), os.environ.get("GROUP_RANK")
         meshes = [p.device_mesh.mesh.flatten().tolist() for p in model.parameters() if hasattr(p, "device_mesh")]
@@ -46,6 +57,7 @@ class Launch:
         for rank, key in enumerate(self.world.gather(keys[unit or ("launch" if is_independent else "host")])):
             sites.setdefault(repr(key), []).append(rank)
         self.count = len(sites)
+        self.is_divided = self.count > 1 or self.has_backend
         self.ranks = self.world if self.count == 1 else Ranks(list(sites.values()))
         if is_independent and self.count > 1:
             raise ConfigError("a launch with TACIT_SITE or TACIT_JOIN is one site, so it cannot be divided; set them on all of its "
@@ -67,7 +79,7 @@ class Launch:
         host, first_port, secret = self.world.broadcast((host, port, None if has_secret else secrets.token_hex(32)))
         if secret:
             os.environ["TACIT_SECRET"] = secret
-        if self.world.rank == 0:
+        if self.world.rank == 0 and dist.group.WORLD not in _own_groups:
             warn(f"the {self.world.size} ranks of this launch form {self.count} sites; to make them one, set TACIT_SITE")
         return {"name": f"{socket.gethostname()[:40]}-rank{self.ranks.members[0]}", "port": port,
                 "join": "" if is_first else f"{f'[{host}]' if ':' in host else host}:{first_port}"}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from typing import Any
 
 import torch
@@ -11,10 +10,10 @@ import torch.distributed as dist
 from ..._errors import ConfigError, warn
 from ..._ffi._native import MethodFlag
 from .._replica import _shards
-from .._replica._checksums import checksum, saved_buffers
+from .._replica._checksums import checksum
 from .._replica._flat import PIECE, FlatView, pieces
 from .._replica._ranks import Ranks
-from .._replica._replica import Replica, plain_name
+from .._replica._replica import Replica
 from ._sharded import ShardedState
 from ._state import HostState, Offer, gather, scatter
 
@@ -54,15 +53,11 @@ class SiteModel:
         state: The site's state on this rank.
         shapes: The shapes of the trainable parameters.
         statistics: By role, the running statistics that the session synchronizes, in host memory.
-        is_sharded: Whether any trainable parameter is a DTensor.
     """
 
-    def __init__(self, model: torch.nn.Module, replica: Replica, ranks: Ranks, method: MethodFlag, samples: int,
-                 state_location: str | None) -> None:
-        self._model, self._replica, self._parameters, self._ranks = model, replica, replica.parameters, ranks
-        self._trainable_count = sum(p.requires_grad for p in model.parameters())
-        _check_layout(model, ranks)
-        self.is_sharded = any(hasattr(p, "device_mesh") for p in self._parameters.values())
+    def __init__(self, replica: Replica, ranks: Ranks, method: MethodFlag, samples: int, state_location: str | None) -> None:
+        self._model, self._replica, self._parameters, self._ranks = replica.module, replica, replica.parameters, ranks
+        _check_layout(self._model, ranks)
         self.shapes = {name: p.shape for name, p in self._parameters.items()}
         self.statistics = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
                            for role, tensors in replica.statistics().items()}
@@ -82,16 +77,6 @@ class SiteModel:
         if self._device.type == "cuda":
             torch.cuda.current_stream(self._device).synchronize()
 
-    def frozen_checksum(self) -> str:
-        """Return a hash of the frozen parameters that does not depend on how they are sharded."""
-        sums = [(plain_name(name), checksum(_gather(p))) for name, p in self._model.named_parameters() if not p.requires_grad]
-        return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
-
-    def buffer_checksum(self) -> str:
-        """Return a hash of the floating-point buffers other than running statistics. It does not communicate."""
-        sums = [checksum(_shards.local(b)) for b in saved_buffers(self._model).values() if b.is_floating_point()]
-        return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
-
     def check_replicas(self) -> None:
         """Raise ConfigError if the ranks' replicated parameters differ."""
         sums = [checksum(p) for p in self._parameters.values() if not hasattr(p, "device_mesh")]
@@ -102,10 +87,9 @@ class SiteModel:
     @torch.no_grad()
     def exchange(self, offer: Offer) -> None:
         """Serve an offer."""
-        if sum(p.requires_grad for p in self._model.parameters()) > self._trainable_count:
-            raise ConfigError("a parameter was added or unfrozen after the site was created, so it would not be synchronized")
         self._replica.refresh()
         _shards.reshard(self._model)
+        self._replica.check_parameters()
         self.state.exchange(FlatView(self._replica.weights().values(), self._ranks), offer)
         self._replica.update_parameters()
         if offer.resets:
@@ -117,19 +101,12 @@ class SiteModel:
             copy.copy_(tensor)
 
     @torch.no_grad()
-    def give_gradients(self, scale: float) -> None:
-        """Copy the gradients, divided by GradScaler's `scale`, to the session's."""
-        for name, parameter in self._parameters.items():
-            if parameter.grad is None:  # another site may have one
-                parameter.grad = torch.zeros_like(parameter)
-            if parameter.grad.is_sparse:
-                raise ConfigError(f"{name} has a sparse gradient, which cannot be averaged; create its layer with sparse=False")
-        gather(FlatView((p.grad for p in self._parameters.values()), self._ranks), self._gradient)
-        self._gradient.div_(scale)
+    def give_gradients(self) -> None:
+        gather(FlatView(self._replica.gradients().values(), self._ranks), self._gradient)
 
     @torch.no_grad()
-    def take_gradients(self, scale: float) -> None:
-        scatter(self._gradient.mul_(scale), FlatView((p.grad for p in self._parameters.values()), self._ranks))
+    def take_gradients(self) -> None:
+        scatter(self._gradient, FlatView(self._replica.gradients().values(), self._ranks))
 
     @torch.no_grad()
     def load_shared(self, only_rank_0: bool, with_statistics: bool) -> tuple[Snapshot, int]:
@@ -154,11 +131,6 @@ class SiteModel:
         _shards.reshard(self._model)
         previous.restore()
 
-    def local_checksums(self) -> list[list[int]]:
-        """Return hashes of this rank's parameters and running statistics. It does not communicate."""
-        statistics = (tensor for tensor, _ in self._statistics_with_copies())
-        return [checksum(_shards.local(tensor)) for tensor in (*self._parameters.values(), *statistics)]
-
     @property
     def _gradient(self) -> torch.Tensor:
         assert isinstance(self.state, HostState) and self.state.gradient is not None
@@ -173,11 +145,6 @@ class SiteModel:
             tensors, copies = zip(*pairs)
             view = FlatView(tensors, ranks)
             view.write(view.span, 0, torch.cat([copy.flatten() for copy in copies]))
-
-
-def _gather(tensor: torch.Tensor) -> torch.Tensor:
-    detached: Any = tensor.detach()
-    return detached.full_tensor() if hasattr(detached, "full_tensor") else detached  # type: ignore[no-any-return]
 
 
 def _to_host(tensor: torch.Tensor) -> torch.Tensor:

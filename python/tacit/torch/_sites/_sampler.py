@@ -16,6 +16,8 @@ class Share(NamedTuple):
     low: float = 0
     high: float = 1
     start: int = 0  # other sites have covered the positions before it, while this one was absent
+    rank: int = 0  # this process among those that divide the share
+    ranks: int = 1
 
 
 class SiteSampler(torch.utils.data.Sampler[int]):
@@ -28,28 +30,27 @@ class SiteSampler(torch.utils.data.Sampler[int]):
         size: The number of samples in the dataset.
         length: The number of samples in one pass of this sampler.
         position: The position in the sequence at which to start.
-        share: Returns the site's current share, which must be the same on all of its ranks.
-        ranks: This rank, and the number of ranks that divide the site's samples.
+        share: Returns the site's current share.
         seed: Random seed, or None to keep the order of the dataset.
     """
 
-    def __init__(self, size: int, length: int, position: int, share: Callable[[], Share], ranks: tuple[int, int],
-                 seed: int | None) -> None:
-        self._size, self._length, self._position, self._share, self._ranks, self._seed = size, length, position, share, ranks, seed
+    def __init__(self, size: int, length: int, position: int, share: Callable[[], Share], seed: int | None) -> None:
+        self._size, self._length, self._position, self._share, self._seed = size, length, position, share, seed
         self._epoch, self._order = -1, torch.empty(0, device="cpu")
 
     def __len__(self) -> int:
         return self._length
 
     def __iter__(self) -> Iterator[int]:
-        rank, count = self._ranks
         for _ in range(self._length):
-            yield [self._next() for _ in range(count)][rank]
+            share = self._share()
+            if share.high - share.low == 1:  # keeps the ranks of a backend apart after their number has changed
+                self._position += -self._position % share.ranks
+            yield [self._next(share) for _ in range(share.ranks)][share.rank]
 
-    def _next(self) -> int:
-        low, high, start = self._share()
-        self._position = max(self._position, start)
-        while not low <= self._position * _GOLDEN % 2**64 / 2**64 < high:
+    def _next(self, share: Share) -> int:
+        self._position = max(self._position, share.start)
+        while not share.low <= self._position * _GOLDEN % 2**64 / 2**64 < share.high:
             self._position += 1
         epoch, offset = divmod(self._position, self._size)
         self._position += 1

@@ -18,7 +18,7 @@ from ..._ffi import _arrays, _callbacks
 from ..._ffi._callbacks import Buffer, Pass, PassKind, Range
 from ..._ffi._native import Role
 from ..._session import Session
-from .._device import _binder, _group, _staging
+from .._device import _binder, _staging
 from .._device._terms import Term
 from .._replica._flat import PIECE, FlatView, overlap, part, pieces
 from .._replica._ranks import Followers, Ranks
@@ -94,11 +94,11 @@ class ShardedState(State):
     def bind(self, session: Session, shapes: Mapping[str, torch.Size], statistics: Mapping[Role, Tensors],
              run_pass: Callable[[Pass], None]) -> None:
         storage = _Storage(self, run_pass)
-        session._set_storage(_callbacks.Storage(storage, contextlib.nullcontext))
+        session._set_storage(_callbacks.Storage(storage))
         session._bind_tensors(Role.PARAMETERS, [_arrays.make_tensor(*item, "float32", address=1) for item in shapes.items()], 0)
         for role, tensors in statistics.items():
             session.bind(role, tensors)
-            storage.bind((role, 0), list(tensors.values()))
+            storage.views[role, 0] = FlatView(tensors.values(), None)
 
     def exchange(self, model: FlatView, offer: Offer) -> None:
         with self._passing():
@@ -291,7 +291,7 @@ class ShardedState(State):
         for owner, common, staged in self._staged_parts(span, values):
             ranks.move(staged, 0, owner)
             if owner == ranks.rank:
-                _staging.copy([self._part(self._residual, common)], [staged])
+                _staging.copy(self._part(self._residual, common), staged)
 
     def _staged_parts(self, span: range, values: torch.Tensor | None) -> Iterator[tuple[int, range, torch.Tensor]]:
         """Yield each owner's part of a range, and its place in host memory, which is within `values` on rank 0."""
@@ -339,26 +339,23 @@ class _Storage(_binder.Storage):
     """Presents the shared model as the session's parameters."""
 
     def __init__(self, state: ShardedState, run_pass: Callable[[Pass], None]) -> None:
-        super().__init__(_group.host_tensor)
+        super().__init__()
         self._state, self.run_pass = state, lambda pointer: run_pass(pointer[0])
 
     def read(self, source: Pointer[Range], buffer: Pointer[Buffer]) -> None:
         if source[0].role != Role.PARAMETERS:
             return super().read(source, buffer)
-        self._state.transfer("_read", source[0].first, _group.host_tensor(buffer[0]))
+        self._state.transfer("_read", source[0].first, _staging.host_tensor(buffer[0]))
 
     def write(self, target: Pointer[Range], buffer: Pointer[Buffer]) -> None:
         if target[0].role != Role.PARAMETERS:
             return super().write(target, buffer)
-        self._state.transfer("_write", target[0].first, _group.host_tensor(buffer[0]))
-
-    def synchronize(self) -> None:
-        """Do nothing, because a pass reports its own time."""
+        self._state.transfer("_write", target[0].first, _staging.host_tensor(buffer[0]))
 
 
 def _to_host(tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
     out = torch.empty_like(tensor, device="cpu") if out is None else out
-    _staging.copy([out.view(-1)], [tensor.view(-1)])
+    _staging.copy(out.view(-1), tensor.view(-1))
     return out
 
 

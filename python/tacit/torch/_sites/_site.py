@@ -1,66 +1,51 @@
-"""Connects independent training jobs, the sites, over a slow link."""
+"""The entry point for PyTorch scripts."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
 import functools
-import itertools
 import math
-import os
 import sys
-import time
+import traceback
 import warnings
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Literal, NamedTuple, SupportsFloat, cast
+from typing import Any, ClassVar, SupportsFloat
 
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
-from ..._errors import ConfigError, Error, TimeoutError, warn
-from ..._ffi._callbacks import deferring_signals
+from ..._errors import ConfigError, Error, warn
 from ..._ffi._native import MethodFlag
 from ..._methods import MethodLike
 from ..._session import Session, method_flags
-from .._replica import _shards
 from .._replica._checksums import checksum
 from .._replica._ddp import DdpLimit
+from .._replica._masters import optimized_parameters
 from .._replica._replica import Replica
+from .._replica._shards import Hook
+from ._direct import DirectDriver
+from ._driver import Driver, Script
 from ._launch import EmptySteps, Launch, require_scaler
-from ._lockstep import Arrival, LockstepThread
-from ._model import SiteModel, Snapshot
+from ._options import parse_options
 from ._sampler import Share, SiteSampler, find_batch_sampler
-from ._sharded import ShardedState
-from ._state import Offer
-from ._thread import Settings, SiteThread
+from ._threaded import ThreadedDriver
 
-_WAIT_S = 0.5  # between messages to the other ranks of the site, while rank 0 waits
 _UNWIND_S = 10  # for which a rank with an exception waits for the others to leave `shared_model`
 _FINGERPRINTED_BATCHES = 8
-_MAX_THREADS = 8
+_RUNS_STEP_HOOKS = Optimizer.profile_hook_step(print).__code__
 _REWINDABLE = (torch.optim.lr_scheduler.LambdaLR, torch.optim.lr_scheduler.OneCycleLR)  # functions of the step alone
-
-
-class _Decision(NamedTuple):
-    """What rank 0 tells the other ranks of its site."""
-
-    offer: Offer | None
-    must_wait: bool
-    samples: int
-    job_name: str
-    sites: tuple[str, ...]
-    share: Share
 
 
 class Site:
     """Makes a training script one site of a job, whose sites train a shared model over a slow link.
 
     ```python
-    site = tacit.torch.Site(model, optimizer, join="first.example.org", batch_size=32, steps=10_000)
+    site = tacit.torch.Site(model, optimizer, batch_size=32, steps=10_000)
     site.shard(loader)
     while not site.finished:
         ...  # the training loop, unchanged
@@ -80,8 +65,8 @@ class Site:
             frozen parameters must be the same on all sites.
         optimizer: Its optimizer, or a list of several in the order in which the script steps them. They are not wrapped; the
             site acts after each step of the last one.
-        method: A `tacit.Method`, or a recipe as for `Optimizer`. With "auto", `tacit.LocalSGD`, `tacit.DiLoCo` and
-            `tacit.SparseLoCo`, periods count the steps of a typical site. Most other methods run in lockstep.
+        method: A `tacit.Method` such as `tacit.DiLoCo(period=100)`, a name from `tacit list recipes`, the path of a .toml
+            file, or TOML text. The default adapts to the speed of the network.
         batch_size: The samples that one rank processes per optimizer step.
         steps: The steps that this site would take on its own. The job is `finished` once all sites together have processed as
             many samples. The last step waits for the final model, and any later step is undone.
@@ -89,30 +74,8 @@ class Site:
             the other sites' samples too, so that it follows `step`.
         state: The result of `state_dict` for the weights that the model has loaded. A job continues from the most advanced
             model of any of its sites.
-        job_name: The job that this site belongs to. Sites of other jobs are refused. Default: TACIT_JOB_NAME, or else the job
-            of `state`, or else the job at `join`. A first site with none of these starts a new job, unless its launcher has
-            restarted it.
-        join: The address of any other site as "HOST[:PORT]", or several separated by commas. Default: TACIT_JOIN. A site
-            without one starts the job.
-        name: A name that is unique in the job and stays the same when the site restarts. Default: TACIT_SITE, or the host name
-            followed by any explicit port.
-        port: The port on which rank 0 listens. Default: TACIT_PORT, or 29600.
-        advertise: The "HOST[:PORT]" at which other sites reach that port. Default: TACIT_ADVERTISE, or the address from which
-            this site connects.
-        per: What forms a site: each "host", each "process", or the whole "launch". Default: TACIT_SITE_PER, or else the
-            launch if it has `name` or `join`, or else each host, or each mesh of a sharded model.
         scaler: The script's GradScaler. Under one launcher, a step that it would skip is taken without gradients instead.
-        min_sites: Training pauses while the job has fewer sites.
-        timeout_s: The time for which training may pause, or the site may look for its job, before that is an error. It
-            does not run during a transfer of at least 10 kB/s.
-        heartbeat_timeout_s: The time after which an unreachable site is dropped.
-        stall_timeout_s: The time after which a site that blocks the others is dropped. A site also pauses once it has trained
-            for this long while a round was pending.
-        streams: The number of TCP connections to each site.
-        guard: Whether to discard non-finite and outsized updates.
-        lockstep: Whether all sites take the same steps and wait for each round, even if the method does not require it.
-        state_location: Where "auto" keeps its state and compresses updates: on the model's "device", which is the default for
-            an accelerator, or on the "host". Other methods keep their state on the host.
+        options: The fields of `tacit.torch.Options`.
 
     Raises:
         tacit.ConfigError: A setting or the sharding is unsupported, or the secret, version, method, shapes or frozen weights
@@ -121,119 +84,86 @@ class Site:
     """
 
     _hooks_after_close: ClassVar[list[Any]] = []  # until the script creates another site
-    _ordinals: ClassVar[Iterator[int]] = itertools.count()
+    _open: ClassVar[weakref.WeakSet[Site]] = weakref.WeakSet()
 
     def __init__(self, model: torch.nn.Module, optimizer: Optimizer | Sequence[Optimizer], method: MethodLike = "auto", *,
                  batch_size: int, steps: int | None = None, scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
-                 state: Mapping[str, Any] | None = None, job_name: str | None = None, join: str | None = None,
-                 name: str | None = None, port: int | None = None, advertise: str | None = None, min_sites: int = 1,
-                 timeout_s: float = 1800, heartbeat_timeout_s: float = 10, stall_timeout_s: float = 60, streams: int = 1,
-                 guard: bool = True, lockstep: bool = False, state_location: Literal["host", "device"] | None = None,
-                 per: Literal["host", "process", "launch"] | None = None, scaler: torch.amp.GradScaler | None = None) -> None:
+                 state: Mapping[str, Any] | None = None, scaler: torch.amp.GradScaler | None = None, **options: Any) -> None:
         optimizers = _as_list(optimizer)
         if not (isinstance(model, torch.nn.Module) and optimizers and all(hasattr(one, "param_groups") for one in optimizers)):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
         if batch_size < 1 or (steps is not None and steps < 1):
             raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}; steps may also be None")
         _remove(Site._hooks_after_close)
-        wrapped, model = model, _shards.unwrap(model)
-        self._replica = Replica(model, list(map(_plain_optimizer, optimizers)))
-        self._optimizer, self._schedulers = self._replica.optimizers[-1], _as_list(scheduler)
-        self._steps, self._timeout_s = steps, timeout_s
-        name, join = _setting(name, "TACIT_SITE"), _setting(join, "TACIT_JOIN")
-        launch = Launch(model, _setting(per, "TACIT_SITE_PER"), is_independent=bool(name or join))
-        self._world, self._ranks, self._shares_launcher = launch.world, launch.ranks, launch.count > 1
-        self._batch_size = batch_size * self._world.size  # of a step of the script
-        job, samples = self._identify_job(_setting(job_name, "TACIT_JOB_NAME"), join, state or {"samples": 0})
-        self._method = method_flags(method)
-        self._in_lockstep = lockstep or MethodFlag.LOCKSTEP in self._method
-        if MethodFlag.LOCKSTEP not in self._method:
-            self._method &= ~MethodFlag.GRADIENTS
-        if MethodFlag.GRADIENTS in self._method and any(masters.in_param_groups for masters in self._replica.masters):
-            raise ConfigError("the optimizer uses the gradients of its master weights, but the method averages those of the "
-                              "model; use a method that only averages models")
-        self._model = SiteModel(model, self._replica, self._ranks, self._method, samples, state_location)
+        self._options = parse_options(options)
+        self._replica = Replica(model, list(map(_plain_optimizer, optimizers)), self._options.master_weights)
+        self._launch = Launch(self._replica.module, self._options)
+        self._ranks, self._schedulers, self._steps = self._launch.ranks, _as_list(scheduler), steps
+        self._needs_loss = MethodFlag.LOSS in method_flags(method)
+        self._uses_loss = self._needs_loss or bool(self._options.output_dir or self._options.log_every)
         self._losses: list[SupportsFloat] = []  # of this step
-        self._loss: float | None = math.nan  # their mean over all ranks, or None if GradScaler skips the step
-        self._latest = _Decision(None, False, max(self._world.gather(samples)), "", (), Share())
         self._shared_samples: int | None = None  # within `shared_model`
-        self._finished = self._has_joined = self._has_stepped = self._trains_alone = self._is_held = False
+        self._averaged: dict[Optimizer, object] = {}  # the gradients of the optimizers that have yet to step
+        self._trains_alone = False
         self._late_steps = 0  # after the job has finished
-        self._thread: SiteThread | None = None
         self._hooks: list[Any] = []
-        backend: dict[str, Any] = {"name": name, "streams": streams,
-                   "port": _port(_setting(port, "TACIT_PORT")), "advertise": _setting(advertise, "TACIT_ADVERTISE"),
-                   "heartbeat_timeout_s": heartbeat_timeout_s, "timeout_s": stall_timeout_s, **job}
-        if self._shares_launcher:
-            backend |= launch.connect(backend["port"]) | {"job_name": max(self._world.gather((samples, job["job_name"])))[1]}
-            if self._in_lockstep:  # the scripts wait for each other in their own collectives too, so none can be dropped
-                backend["timeout_s"] = timeout_s
-        site_batch_size = batch_size * self._ranks.size
-        options: dict[str, Any] = {"adaptive_optimizer": self._replica.is_adaptive, "guard": guard, "batch_size": site_batch_size,
-                                   "steps": steps if self._shares_launcher or not steps else max(1, steps // min_sites),
-                                   "threads": min(torch.get_num_threads(), _MAX_THREADS)}
-        self._initial_buffers = self._model.buffer_checksum()
-        required = {"the checksum of the frozen parameters": self._model.frozen_checksum(), "lockstep": str(self._in_lockstep),
-                    "the sites per launch": str(launch.count)}
-        settings = Settings(backend, lambda spec: Session(method, backend=spec, **options), self._method,
-                            required, self._initial_buffers,
-                            site_batch_size, steps and steps * self._batch_size, min_sites, timeout_s, self._shares_launcher,
-                            is_complete=all(self._world.gather(bool(state and state.get("is_final")))) and self.step == steps)
-        if self._ranks.rank == 0:
-            self._thread = (LockstepThread if self._in_lockstep else SiteThread)(self._model, settings)
+        self._initial_buffers = self._replica.buffer_checksum()
+        script = Script(self._replica, self._launch, method, batch_size, steps, state or {"samples": 0}, self._options)
+        self._driver: Driver = DirectDriver(script) if self._launch.has_backend else ThreadedDriver(script)
+        scaler = scaler or getattr(optimizers[-1], "scaler", None)  # of Accelerate's wrapper
+        self._check_optimizers(scaler)
         atexit.register(self._at_exit)
-        self._serve_offers(until=lambda offer: offer.discards)
-        if self._shares_launcher:
-            self._world.barrier()  # all sites have joined
-            scaler = scaler or getattr(optimizers[-1], "scaler", None)  # of Accelerate's wrapper
-            if scaler is None:
-                self._hooks.append(wrapped.register_forward_pre_hook(require_scaler))
-            self._hooks += [DdpLimit(wrapped, self._replica.parameters.values(), self._ranks.device_group),
-                            EmptySteps(self._replica.optimizers, scaler, self._in_lockstep)]
-        self._finish_if_due()
+        with self._communicating():
+            self._driver.start()
+            self._install_hooks(model, scaler)
+            self._finish_if_due()
         for one in self._schedulers:
             if steps is not None and one.last_epoch > self.step + 0.1 * steps:
                 remedy = "it is set back" if isinstance(one, _REWINDABLE) else "pass `state`, or do not load the scheduler"
                 warn(f"the scheduler is at step {one.last_epoch}, but the job is at step {self.step}; {remedy}")
         self._follow_schedule(self.step)
-        self._fingerprint = _Fingerprint(self._thread.fingerprints if self._thread else None)
-        self._hooks += [self._optimizer.register_step_post_hook(lambda *_: self._after_step()),
-                        model.register_load_state_dict_pre_hook(_refuse_load),
-                        wrapped.register_forward_pre_hook(self._fingerprint, with_kwargs=True)]
-        if self._in_lockstep:
-            self._hooks.append(self._replica.optimizers[0].register_step_pre_hook(self._before_step))
-        self._resumed_s = time.monotonic()
+        Site._open.add(self)
+
+    @property
+    def rank(self) -> int:
+        """This process's rank in its launch. Use it to choose the process that saves and prints."""
+        return self._driver.progress.share.rank
+
+    @property
+    def session(self) -> Session | None:
+        """With a `backend`, the underlying session, which provides `stats` and `request_leave`."""
+        return self._driver.session if isinstance(self._driver, DirectDriver) else None
 
     @property
     def samples(self) -> int:
         """The samples that all sites together have processed, as far as this site knows."""
-        return self._latest.samples
+        return self._driver.progress.samples
 
     @property
     def step(self) -> int:
         """The job's progress: `samples`, counted in steps of this site. It may skip values, but not `steps`."""
-        step = self.samples // self._batch_size
+        step = self.samples // self._driver.batch_size
         return min(step, self._steps or step) + self._late_steps
 
     @property
     def job_name(self) -> str:
         """The name with which a site that has no checkpoint can rejoin the job."""
-        return self._latest.job_name
+        return self._driver.progress.job_name
 
     @property
     def finished(self) -> bool:
         """Whether the job has ended, so that its model is final. It is the same on all ranks of the site."""
-        return self._finished
+        return self._driver.is_finished
 
     @property
     def sites(self) -> tuple[str, ...]:
         """The names of the job's current sites."""
-        return self._latest.sites
+        return self._driver.progress.sites
 
     @property
     def holds_shared_model(self) -> bool:
         """Whether the parameters are those of the shared model, as they are within `shared_model` and after `end`."""
-        return self._shared_samples is not None or (self._finished and not self._hooks and not self._trains_alone)
+        return self._shared_samples is not None or (self.finished and not self._hooks and not self._trains_alone)
 
     def report_loss(self, loss: SupportsFloat) -> None:
         """Pass the loss of a batch before the optimizer's step. Methods that adapt to the loss need it, or a closure.
@@ -241,7 +171,7 @@ class Site:
         Args:
             loss: This rank's loss. With gradient accumulation, the step's loss is the mean of all calls.
         """
-        if MethodFlag.LOSS in self._method and self._hooks:
+        if self._uses_loss and self._hooks:
             self._losses.append(loss.detach() if isinstance(loss, torch.Tensor) else loss)
 
     def shard(self, loader: torch.utils.data.DataLoader[Any], seed: int = 0) -> None:
@@ -257,20 +187,23 @@ class Site:
             tacit.ConfigError: The loader has another kind of sampler or dataset.
         """
         batch_sampler, is_divided = find_batch_sampler(loader)
-        replicas = getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None)
-        if self._shares_launcher and (is_divided or replicas == self._world.size):
+        replicas, ranks = getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None), self._driver.progress.share.ranks
+        if self._launch.count > 1 and (is_divided or replicas == ranks):
             return
         if batch_sampler is None:
             raise ConfigError("only a DataLoader with a RandomSampler, SequentialSampler or DistributedSampler can be sharded; "
                               "give each site its own data or random seed instead")
         old = batch_sampler.sampler
-        if not is_divided and replicas not in (None, self._world.size):
-            raise ConfigError(f"the DistributedSampler has {replicas} replicas, but this launch has {self._world.size} "
+        if not is_divided and replicas not in (None, ranks):
+            raise ConfigError(f"the DistributedSampler has {replicas} replicas, but this launch has {ranks} "
                               "ranks; give each site its own data or random seed instead")
         shuffles = getattr(old, "shuffle", not isinstance(old, torch.utils.data.SequentialSampler))
-        ranks = (0, 1) if is_divided else (self._world.rank, self._world.size)
-        batch_sampler.sampler = SiteSampler(len(loader.dataset), len(old), self.samples,  # type: ignore[arg-type]
-                                            lambda: self._latest.share, ranks, seed if shuffles else None)
+
+        def share() -> Share:
+            return self._driver.progress.share._replace(rank=0, ranks=1) if is_divided else self._driver.progress.share
+
+        batch_sampler.sampler = SiteSampler(len(loader.dataset), len(old), self.samples, share,  # type: ignore[arg-type]
+                                            seed if shuffles else None)
 
     @contextlib.contextmanager
     def shared_model(self, only_rank_0: bool = False) -> Iterator[None]:
@@ -280,57 +213,52 @@ class Site:
         an error or `close`, the block has the last shared model that this site has received.
 
         Args:
-            only_rank_0: Replace only rank 0's parameters, so that the others need not call this. The model must not be sharded.
+            only_rank_0: Replace only rank 0's parameters, so that the others need not call this. Not with shards or a backend.
         """
-        if only_rank_0 and self._model.is_sharded:
-            raise ConfigError("the model is sharded, so all ranks must call shared_model(), without only_rank_0")
-        thread = self._thread
-        if self.holds_shared_model or (only_rank_0 and thread is None):
+        if only_rank_0 and self._needs_all_ranks():
+            raise ConfigError("with a sharded model or a backend, all ranks must call shared_model(), without only_rank_0")
+        if self.holds_shared_model or (only_rank_0 and self._ranks.rank > 0):
             yield
             return
-        is_open = bool(self._hooks) if only_rank_0 else self._ranks.broadcast(bool(self._hooks))  # a rank may close alone
-        if is_open:
-            self._await_round(only_rank_0)
-        previous, samples = self._model.load_shared(only_rank_0, self._finished)
-        self._shared_samples = samples if only_rank_0 else self._ranks.broadcast(samples)
+        with self._communicating():
+            self._shared_samples = self._driver.load_shared_model(only_rank_0)
         try:
             yield
         except BaseException:
             with contextlib.suppress(RuntimeError):
-                self._restore(previous, _UNWIND_S)
+                self._load_own_model(_UNWIND_S)
             raise
-        self._restore(previous)
+        self._load_own_model()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state to save with the model. Call it within `shared_model`, or after `end`. Any rank may call this alone.
 
+        With a `backend`, it includes the method's state, so that training resumes bitwise identically if each rank loads its own.
+
         Raises:
             tacit.Error: The model holds this site's own weights, from which a job cannot resume.
         """
-        if not self.holds_shared_model:
-            raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
-        samples = self.samples if self._shared_samples is None else self._shared_samples
-        return {"job_name": self.job_name, "samples": samples, "is_final": self._finished}
+        return self._progress_dict() | self._driver.state_dict()
 
     def end(self) -> None:
         """Contribute this site's last steps and wait until all sites have finished. They then hold the same model."""
         if not self._hooks:
             return
-        if self._ranks.rank == 0 and self._model.buffer_checksum() != self._initial_buffers:
+        if self._ranks.rank == 0 and self._replica.buffer_checksum() != self._initial_buffers:
             warn("the model's buffers have changed in training. Only running statistics are synchronized, so the other buffers "
                  "differ between sites")
-        if self._finished:  # another optimizer may have stepped since
-            before = self._model.local_checksums() if self._ranks.rank == 0 else None
-            self._model.exchange(Offer(discards=True))
-            if before is not None and self._model.local_checksums() != before:
+        if self.finished:  # another optimizer may have stepped since
+            before = self._replica.local_checksums() if self._ranks.rank == 0 else None
+            self._driver.load_final_model()
+            if before is not None and self._replica.local_checksums() != before:
                 warn("the model was changed after the job had finished, which has been undone. Call end() before changing the "
                      "final model, and pass all of the script's optimizers to the site")
         else:
-            self._finish()
+            with self._communicating():
+                self._driver.finish()
         self._late_steps = 0
         self.close()
-        if isinstance(self._model.state, ShardedState):
-            self._model.state.followers.stop()
+        self._driver.close(has_ended=True)
 
     def close(self) -> None:
         """Leave the job at once. The other sites continue without this one. Any rank may call this alone."""
@@ -338,9 +266,9 @@ class Site:
         if self._hooks:
             _remove(self._hooks)
             hook = functools.partial(_after_step_of_closed_site, weakref.ref(self))
-            Site._hooks_after_close.append(self._optimizer.register_step_post_hook(hook))
-        if self._thread is not None:
-            self._thread.close()
+            Site._hooks_after_close.append(self._replica.optimizers[-1].register_step_post_hook(hook))
+        Site._open.discard(self)
+        self._driver.close(has_ended=False)
 
     def __enter__(self) -> Site:
         """Return this object."""
@@ -350,39 +278,71 @@ class Site:
         """Call `end`, or `close` if the block raised an exception."""
         self.close() if exception_type else self.end()
 
-    def _identify_job(self, name: str, join: str, state: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
-        """Return the backend's arguments that select the job, and the samples that the model has been trained on in that job."""
-        saved_name, samples = state.get("job_name", ""), int(state["samples"])
-        arguments = {"job_name": name or saved_name, "join": join,
-                     "experiment": f"{zlib.crc32(repr(sys.argv).encode())}.{next(Site._ordinals)}"}
-        if name and saved_name not in ("", name):
-            problem = (f"belongs to job {saved_name}, so this site waits for a running site of job {name}, and its weights are "
-                       f"replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}; to start a "
-                       "new job from its weights, load only those")
-        elif samples and join and not saved_name:
-            problem = f"was not saved by a site, so its weights are replaced with those of the job at {join}"
-        else:
-            return arguments, samples
-        if self._ranks.rank == 0:
-            warn(f"the checkpoint {problem}")
-        return arguments | {"may_start": False}, 0
+    def _needs_all_ranks(self) -> bool:
+        return self._replica.is_sharded or (self.session is not None and self.session.active)
 
-    def _restore(self, previous: Snapshot, timeout_s: float = 0) -> None:
-        """Return to this site's own model. If a rank that holds a part of it does not arrive, leave the job."""
-        self._shared_samples = None
+    def _progress_dict(self) -> dict[str, Any]:
+        if not self.holds_shared_model:
+            raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
+        samples = self.samples if self._shared_samples is None else self._shared_samples
+        return {"job_name": self.job_name, "samples": samples, "is_final": self.finished}
+
+    def _check_optimizers(self, scaler: Any) -> None:
+        own = set(map(id, self._replica.parameters.values()))
+        if any(id(parameter) in own for site in Site._open for parameter in site._replica.parameters.values()):
+            raise ConfigError("another site already synchronizes this model; call its end(), or pass all optimizers to one site")
+        if not (self._driver.reads_gradients or self._options.max_norm):
+            return
+        if any(masters.in_param_groups for masters in self._replica.masters):
+            raise ConfigError("the optimizer uses the gradients of its master weights, but the method averages or clips those of "
+                              "the model; use a method that only averages models")
+        if len(self._replica.optimizers) > 1 and scaler is not None and scaler.is_enabled():
+            raise ConfigError("GradScaler unscales the gradients of several optimizers at different times; use a method that only "
+                              "averages models, without max_norm")
+
+    def _install_hooks(self, model: torch.nn.Module, scaler: Any) -> None:
+        replica = self._replica
+        if self._launch.is_divided:
+            if scaler is None:
+                self._hooks.append(model.register_forward_pre_hook(Hook(require_scaler)))
+            self._hooks.append(EmptySteps(replica.optimizers, scaler, self._driver.in_lockstep))
+        if self._launch.count > 1:
+            self._hooks.append(DdpLimit(model, replica.parameters.values(), self._ranks.device_group))
+            if self.rank == 0 and any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()):
+                warn("SyncBatchNorm communicates in every step; use BatchNorm, or give it a process group within each site")
+        if self._driver.in_lockstep or self._options.max_norm:
+            self._hooks.append(replica.optimizers[0].register_step_pre_hook(_once_per_step(self._before_step)))
+        if self._driver.reads_gradients:
+            self._hooks += [one.register_step_pre_hook(_once_per_step(self._before_later_step)) for one in replica.optimizers[1:]]
+        self._fingerprint = _Fingerprint(self._driver.fingerprints)
+        self._hooks += [replica.optimizers[-1].register_step_post_hook(_once_per_step(self._after_step)),
+                        model.register_forward_pre_hook(Hook(self._fingerprint), with_kwargs=True)]
+        self._hooks += [layer._register_load_state_dict_pre_hook(Hook(self._before_load)) for layer in replica.module.modules()
+                        if any(parameter.requires_grad for parameter in layer.parameters(recurse=False))]
+
+    @contextlib.contextmanager
+    def _communicating(self) -> Iterator[None]:
+        """Label a block for PyTorch's profiler. If it fails, leave the job, because the state may be partly updated."""
         try:
-            if previous.is_collective:
-                self._ranks.barrier(timeout_s)
-            self._model.restore(previous)
+            with torch.profiler.record_function("tacit") if torch._C._autograd._profiler_enabled() else contextlib.nullcontext():
+                yield
         except BaseException:
             self.close()
             raise
-        self._resumed_s = time.monotonic()
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _load_own_model(self, timeout_s: float = 0) -> None:
+        self._shared_samples = None
+        with self._communicating():
+            self._driver.load_own_model(timeout_s)
+
+    def _before_load(self, *_: object) -> None:
+        if self._shared_samples is None:
+            raise ConfigError("weights that are loaded now would be sent as an update; load the checkpoint before creating the "
+                              "site or after its end(). To evaluate other weights, load them within shared_model()")
+
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]] | None:
-        """In lockstep, collect the loss, and replace the gradients if the method requires it."""
-        if self._finished or self._shared_samples is not None:
+        """Collect the loss, and replace the gradients if the method requires it."""
+        if self.finished or self._shared_samples is not None:
             return None
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is not None:
@@ -393,156 +353,75 @@ class Site:
             args, kwargs = args[:1], kwargs | {"closure": lambda: results.pop() if results else closure()}
         losses, self._losses = self._losses, []
         # GradScaler sets these attributes of a fused optimizer. It does not step any other after an overflow.
-        self._loss = None if getattr(optimizer, "found_inf", None) else self._mean_loss(losses)
-        if self._loss is not None and MethodFlag.GRADIENTS in self._method:
-            self._exchange_gradients(float(getattr(optimizer, "grad_scale", None) or 1))
+        if getattr(optimizer, "found_inf", None):
+            return args, kwargs
+        if (scale := getattr(optimizer, "grad_scale", None)) is not None:
+            optimizer.grad_scale = None  # type: ignore[attr-defined]
+            for parameter in optimized_parameters(optimizer):
+                if parameter.grad is not None:
+                    parameter.grad.div_(scale.to(parameter.device))
+        loss = self._mean_loss(losses)
+        with self._communicating():
+            self._driver.begin_step(loss)
+        if self._driver.reads_gradients:  # a gradient of zero would still apply momentum and weight decay
+            self._replica.drop_gradients(p for p in self._replica.parameters.values() if not p.requires_grad)
+        if self._options.max_norm > 0:
+            torch.nn.utils.clip_grad_norm_(self._replica.parameters.values(), self._options.max_norm)
+        self._averaged = {later: _gradient_versions(later) for later in self._replica.optimizers[1:]}
         return args, kwargs
+
+    def _before_later_step(self, optimizer: Optimizer, *_: object) -> None:
+        if not self.finished and self._averaged.pop(optimizer, None) != _gradient_versions(optimizer):
+            raise ConfigError("the method averages all gradients in the first optimizer's step, but some have changed since; "
+                              "compute and clip them before it, or use a method that only averages models")
 
     def _mean_loss(self, losses: list[SupportsFloat]) -> float:
         """Return NaN if the method needs no loss, and infinity if it is not finite."""
-        if MethodFlag.LOSS not in self._method:
+        if not (self._needs_loss or losses):
             return math.nan
         total, count = self._ranks.sum(torch.tensor([sum(map(float, losses)), len(losses)], dtype=torch.float64, device="cpu"))
         if not count:
             raise ConfigError("the method adapts to the loss; call site.report_loss(loss) before optimizer.step()")
         return float(total / count) if total.isfinite() else math.inf
 
-    def _exchange_gradients(self, scale: float) -> None:
-        begin = time.monotonic()
-        self._model.give_gradients(scale)
-        self._arrive(has_updated=False)
-        self._serve_offers()
-        if self._ranks.on_rank_0(lambda: cast(LockstepThread, self._thread).applies_gradient):
-            self._model.take_gradients(scale)
-        else:
-            for parameter in self._replica.parameters.values():
-                parameter.grad = None
-        self._resumed_s += time.monotonic() - begin
-
-    def _arrive(self, has_updated: bool) -> None:
-        if isinstance(self._thread, LockstepThread) and self._loss is not None:
-            self._thread.arrive(Arrival(has_updated, self._loss, self._replica.lr, self.samples))
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _after_step(self) -> None:
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if self._shared_samples is not None:
             raise Error("the optimizer must not step within `with site.shared_model():`")
-        if self._finished:
+        if self.finished:
             self._undo_late_step()
             return
-        if self._loss is None:
+        if self._driver.in_lockstep and getattr(optimizer, "found_inf", None):
             return
         self._fingerprint.record()
-        if self._thread is not None:
-            self._thread.count_step(time.monotonic() - self._resumed_s, self._replica.lr)
-        if not self._has_stepped:
-            self._has_stepped = True
-            self._model.check_replicas()
-        self._arrive(has_updated=True)
-        self._latest = self._latest._replace(samples=self.samples + self._batch_size)
-        self._serve_offers()
-        self._finish_if_due()
+        with self._communicating():
+            self._driver.end_step()
+            self._finish_if_due()
         self._follow_schedule(self.step - 1)  # the script steps the scheduler next
-        self._resumed_s = time.monotonic()
 
     def _undo_late_step(self) -> None:
-        self._model.exchange(Offer(discards=True))
+        self._driver.load_final_model()
         self._late_steps += 1
         if self._ranks.rank == 0 and str(self._late_steps).rstrip("0") == "1":  # 1, 10, 100, ...
             warn(f"the job has finished, so further optimizer steps are undone ({self._late_steps} so far); stop training once "
                  "site.finished is true")
 
-    def _finish(self) -> None:
-        """Contribute the last steps and receive the final model."""
-        if self._thread is not None:
-            self._thread.finish()
-        self._serve_offers(until=lambda offer: offer.is_final)
-
-    def _await_round(self, only_rank_0: bool) -> None:
-        """Let the round in flight reach the shared model, unless the site is paused or has failed."""
-        def poll() -> bool:
-            assert self._thread is not None
-            return self._thread.await_step(_WAIT_S, serves_offers=not only_rank_0)
-
-        if self._thread is not None:
-            self._thread.hurry()
-        while not (poll() if only_rank_0 else self._ranks.on_rank_0(poll)):
-            if not only_rank_0:
-                self._serve_offers()
-
     def _finish_if_due(self) -> None:
-        if not self._finished and self.step == self._steps:
-            self._finish()
-            if self._thread is not None and (steps := self._thread.samples // self._batch_size) < 0.95 * self._steps:
-                warn(f"the final model contains only {steps} of {self._steps} steps, because updates were lost or discarded; "
-                     "resume it to complete the training")
-
-    def _serve_offers(self, until: Callable[[Offer], bool] | None = None) -> None:
-        """Serve the current offer, if any. Continue while training must pause, and until an offer satisfies `until`."""
-        reported, wait_s = set[str](), 0.0
-        try:
-            while True:
-                decision = self._latest = self._ranks.on_rank_0(functools.partial(self._decide, wait_s, reported))
-                if decision.offer is not None:
-                    self._serve(decision.offer)
-                    until = None if until is None or until(decision.offer) else until
-                if self._finished or (until is None and not decision.must_wait):
-                    break
-                wait_s = _WAIT_S
-        except BaseException:
-            self.close()  # the state may be partly updated
-            raise
-
-    def _decide(self, wait_s: float, reported: set[str]) -> _Decision:
-        thread = self._thread
-        assert thread is not None
-        before = time.monotonic()
-        offer = thread.claim(wait_s, self._is_held)
-        self._is_held = thread.holds_script()
-        thread.count_wait(time.monotonic() - before if self._hooks else 0)
-        obstacle = thread.obstacle()
-        if not obstacle or wait_s == 0:  # a pause begins with the first wait
-            self._unobstructed_s, self._deadline_s = time.monotonic(), thread.clock.now() + self._timeout_s
-        if obstacle and time.monotonic() > self._unobstructed_s + 2 and obstacle not in reported and self.sites:
-            reported.add(obstacle)
-            warn(f"training is paused, because {obstacle}")
-        if obstacle and self.sites and thread.clock.now() > self._deadline_s:
-            raise TimeoutError(f"training was paused for {self._timeout_s:g} s, because {obstacle}")
-        samples, share = thread.samples, Share(*thread.data_share(), thread.returned_at)
-        if self._shares_launcher:
-            samples, share = self.samples, Share()
-        elif MethodFlag.LOCKSTEP not in self._method and (offer is None or not offer.discards):
-            samples = max(self.samples, samples + thread.unsent.count * self._batch_size)  # the sum omits the current round
-        if offer is not None and not self._has_joined:  # the first offer brings the job's model
-            self._has_joined = True
-            warn(thread.describe_job())
-        return _Decision(offer, bool(obstacle) or self._is_held, samples, thread.status["job_name"], thread.site_names(), share)
-
-    def _serve(self, offer: Offer) -> None:
-        exchanges = offer.gives or offer.takes or offer.discards
-        if exchanges:
-            self._model.synchronize()
-        begin = time.monotonic()
-        with deferring_signals() if exchanges else contextlib.nullcontext():  # a handler may save the shared model
-            if exchanges:
-                self._model.exchange(offer)
-            self._finished = offer.is_final
-            if self._thread is not None:
-                self._thread.release(time.monotonic() - begin)
+        if not self.finished and self.step == self._steps:
+            self._driver.finish()
 
     def _follow_schedule(self, step: int) -> None:
         for scheduler in self._schedulers:
             _move_scheduler(scheduler, min(step, (self._steps or step + 1) - 1))
 
     def _at_exit(self) -> None:
-        if self._ranks.rank == 0 and not self._finished:
+        if self._ranks.rank == 0 and not self.finished:
             warn("this site is leaving its job without having called end(), so its model is not the final one")
         self.close()
 
 
 def shard_or_warn(site: Site, loader: Any, seed: int = 0) -> bool:
     """Shard a framework's loader if that is possible, and return whether it is."""
-    if site._shares_launcher:  # the framework has divided it among all ranks
+    if site._launch.count > 1:  # the framework has divided it among all ranks
         return False
     try:
         site.shard(loader, seed)
@@ -551,6 +430,15 @@ def shard_or_warn(site: Site, loader: Any, seed: int = 0) -> bool:
         if site._ranks.rank == 0:
             warn(f"the dataset is not divided among the sites: {error}")
         return False
+
+
+def site_saved_with_optimizer(model: torch.nn.Module, optimizer: Any, state: Any, **options: Any) -> Site:
+    """Return a site for a framework that saves only its progress. A backend's state is saved in the optimizer's."""
+    plain = _plain_optimizer(_as_list(optimizer)[0])
+    site = Site(model, optimizer, state=plain.param_groups[0].pop("tacit", state), **options)
+    site._hooks.append(plain.register_state_dict_post_hook(lambda _, saved: saved["param_groups"][0].update(
+        {"tacit": site.state_dict()} if site.session and site.holds_shared_model else {})))
+    return site
 
 
 def check_step_counter(site: Site, step: int) -> None:
@@ -569,9 +457,6 @@ class _Fingerprint:
     def __init__(self, checksums: list[int] | None) -> None:
         self._checksums = checksums  # None if there is nothing more to record
         self._inputs: object = None
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return _Fingerprint, (None,)
 
     def __call__(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         if not torch.compiler.is_compiling() and self._checksums is not None and torch.is_grad_enabled():
@@ -598,6 +483,21 @@ def _after_step_of_closed_site(reference: weakref.ref[Site], *_: object) -> None
             warn("this site is no longer part of its job, so further optimizer steps change only its own model")
 
 
+def _once_per_step(hook: Callable[..., Any]) -> Any:
+    """Wrap a step hook, which PyTorch would run a second time if a subclass calls `super().step()`."""
+    def outermost(optimizer: Optimizer, *arguments: object) -> Any:
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code is _RUNS_STEP_HOOKS)
+        return None if sum(frame.f_locals.get("self") is optimizer for frame in frames) > 1 else hook(optimizer, *arguments)
+
+    return torch.compiler.disable(outermost)
+
+
+def _gradient_versions(optimizer: Optimizer) -> object:
+    """Return a value that changes with the gradients. Tensors are marked, because a new one may get the id of a freed one."""
+    return [(vars(p.grad).setdefault("_mark", object()), p.grad._version)
+            for p in optimized_parameters(optimizer) if p.grad is not None]
+
+
 def _as_list(value: object) -> list[Any]:
     if value is None:
         return []
@@ -606,8 +506,6 @@ def _as_list(value: object) -> list[Any]:
 
 def _plain_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer within a framework's wrappers."""
-    if hasattr(optimizer, "session"):
-        raise ConfigError("a site needs the plain optimizer, not a tacit.torch.Optimizer")
     inner = getattr(optimizer, "optimizer", None)
     return _plain_optimizer(inner) if isinstance(inner, Optimizer) else optimizer
 
@@ -626,17 +524,3 @@ def _move_scheduler(scheduler: LRScheduler, step: int) -> None:
 def _remove(hooks: list[Any]) -> None:
     while hooks:
         hooks.pop().remove()
-
-
-def _refuse_load(*_: object) -> None:
-    raise ConfigError("weights that are loaded now would be sent as an update; load the checkpoint before creating the site")
-
-
-def _setting(value: object, variable: str) -> str:
-    return os.environ.get(variable, "") if value is None else str(value)
-
-
-def _port(text: str) -> int:
-    if text and not text.isdigit():
-        raise ConfigError(f"the port must be a number, got {text!r}")
-    return int(text or 0)

@@ -10,7 +10,6 @@ import collections
 import ctypes
 import dataclasses
 import json
-import math
 import statistics
 import threading
 import time
@@ -28,6 +27,7 @@ from ._state import Offer
 
 POLL_S = 0.25
 _GRACE = 2  # a step of the session waits for this many steps of a typical site
+_TIMED_STEPS = 9
 _MAX_LEAD = 16  # in steps, among the sites of one launch
 _LONE_OVERHEAD = 0.05  # the fraction of its time that a site on its own spends on exchanges
 _FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
@@ -49,10 +49,10 @@ class Settings:
     backend: dict[str, Any]  # the arguments of `site(...)`
     make_session: Callable[[str], Session]  # takes the backend's spec
     method: MethodFlag
-    required: Mapping[str, str]  # settings that must be equal on all sites
+    required: Mapping[str, object]  # settings that must be equal on all sites
     buffer_checksum: str  # of the buffers that are not synchronized
     batch_size: int  # of the whole site
-    target_samples: int | None  # at which this site considers the job finished
+    target_samples: int  # at which this site considers the job finished, or 0
     min_sites: int
     timeout_s: float
     shares_launcher: bool  # the sites are one launch, whose scripts take the same steps
@@ -95,6 +95,7 @@ class SiteThread:
         self.samples = model.state.samples  # of all sites, in the shared model
         self.returned_at = 0  # `samples` when this site last joined, or recovered from a stall
         self.status: dict[str, Any] = {"job_name": settings.backend["job_name"]}  # of the job
+        self.advice: dict[str, Any] = {"step_s": 0, "share": (0, 1)}  # see tacit_exchange_status
         self.fingerprints: list[int] = []  # of the first batches
         self.lr = 0.0
         self.unsent = self._given = Steps()
@@ -104,7 +105,7 @@ class SiteThread:
         self._pending = Offer()  # becomes part of the next offer
         self._wants_next_step = self._is_finishing = self._has_ended = self._is_closing = False
         self._error: BaseException | None = None
-        self._step_times: collections.deque[float] = collections.deque(maxlen=9)
+        self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
         self._steps = 0
         self._overhead_s = self._exchange_s = self._offered_s = self._waited_s = self._polled_s = 0.0
@@ -141,9 +142,8 @@ class SiteThread:
         """Return whether the script must wait for the others. Sites of one launch stay near the same learning rate."""
         if not self._settings.shares_launcher or self._is_finishing:
             return False
-        reports = (site.get("report", {}) for site in self._members() if site["rank"] != self.status["rank"])
-        lead = max((self._steps - report.get("steps", 0) for report in reports if report.get("state") != "finished"), default=0)
-        return lead > _MAX_LEAD and (lead - _MAX_LEAD) * self._own_step_s() > 3 * POLL_S  # the age of a report
+        lead = self._steps - self.advice.get("slowest_steps", self._steps)
+        return bool((lead - _MAX_LEAD) * self._own_step_s() > 3 * POLL_S)  # the age of a report
 
     def claim(self, wait_s: float = 0, is_held: bool = False) -> Offer | None:
         """Return the current offer, if any. The state then belongs to the caller until `release`."""
@@ -212,16 +212,6 @@ class SiteThread:
         return (f"site {own['name']} {action} job {self.status['job_name']} at sample {self.samples}, and listens on "
                 f"{self.status['listener']}")
 
-    def data_share(self) -> tuple[float, float]:
-        """Return this site's interval when [0, 1) is divided among the training sites in proportion to their speeds."""
-        own = self.status.get("rank")
-        speeds = {site["rank"]: site.get("report", {}).get("samples_per_s") for site in self._members()
-                  if site["rank"] == own or site.get("report", {}).get("state") not in ("finished", "stalled")}
-        typical = statistics.median([speed for speed in speeds.values() if speed] or [1])
-        total = sum(speed or typical for speed in speeds.values())
-        before = sum(speed or typical for rank, speed in speeds.items() if rank < own)
-        return (before / total, (before + (speeds[own] or typical)) / total) if own in speeds else (0.0, 1.0)
-
     def _members(self) -> list[dict[str, Any]]:
         return [site for site in self.status.get("sites", ()) if site["is_member"]]
 
@@ -287,9 +277,8 @@ class SiteThread:
     def _start_session(self, spec: str) -> None:
         session = self._session = self._settings.make_session(spec)
         own_samples = self.samples
-        keys = {"total_samples": str(self.samples)} | {f"require.{key}": text for key, text in self._settings.required.items()}
-        for key, value in keys.items():
-            check(library.tacit_set(session._handle, key.encode(), value.encode()))
+        session._set({"total_samples": self.samples})
+        session._require(self._settings.required)
         if isinstance(self._state, ShardedState):
             self._state.bind(session, self._model.shapes, self._model.statistics, self._run_pass)
         else:
@@ -318,7 +307,8 @@ class SiteThread:
 
     def _step(self) -> None:
         # Rounds that were planned for a guessed step time could span many steps, which does lasting harm in a warm-up.
-        if not self._known_step_times() and "finished" not in self._states_of_others():
+        self._exchange_status(force=self._steps < _TIMED_STEPS)
+        if not self.advice["step_s"] and "finished" not in self._states_of_others():
             self._idle(lambda: self._step_times or self._wants_next_step)
             return
         session = self._active_session
@@ -459,14 +449,8 @@ class SiteThread:
     def _own_step_s(self) -> float:
         return statistics.median(self._step_times) if self._step_times else 0.0
 
-    def _known_step_times(self) -> list[float]:
-        times = [site.get("report", {}).get("step_s") for site in self._members() if site["rank"] != self.status["rank"]]
-        return [seconds for seconds in (*times, self._own_step_s()) if seconds]
-
     def _typical_step_s(self) -> float:
-        """Return the step time that half of the sites achieve, which sets the pace of the rounds."""
-        typical_s = statistics.median_low(self._known_step_times() or [1])
-        return float(min(typical_s, self._settings.backend["timeout_s"] / (2 * _GRACE)))
+        return float(min(self.advice["step_s"] or 1, self._settings.backend["timeout_s"] / (2 * _GRACE)))
 
     @property
     def _active_session(self) -> Session:
@@ -493,7 +477,7 @@ class SiteThread:
         states = {"finished": self._is_finishing or self._has_ended, "waiting": self.obstacle(), "stalled": self._is_stalled(),
                   "training": True}
         state = next(name for name, holds in states.items() if holds)
-        report = {"state": state, "steps": self._steps, "step_s": round(step_s, 6), "job_samples": self.samples,
+        report = {"state": state, "steps": self._steps, "step_s": round(step_s, 9), "job_samples": self.samples,
                   "samples_per_s": float(f"{self._settings.batch_size / step_s:.3g}") if step_s else 0,
                   "waited_s": round(self._waited_s, 1), "elapsed_s": round(now - self._started_s, 1), "batches": self.fingerprints,
                   "buffers": self._settings.buffer_checksum, "target_samples": self._settings.target_samples}
@@ -502,30 +486,10 @@ class SiteThread:
             return
         status = json.loads(text.value or b"{}")
         if status.get("is_running"):
-            self.status = status
+            self.status, self.advice = status, status["advice"]
             self.clock.count(sum(site.get("received_bytes", 0) for site in self._members()),
                              is_awaited=bool(self._problem) or self._is_overdue())
-            self._compare_sites()
-
-    def _compare_sites(self) -> None:
-        for mismatch in self.status["other_jobs"].values():
-            self._warn_once(mismatch, mismatch)
-        for site in self._members():
-            name, report = site["name"], site.get("report")
-            if not report or site["rank"] == self.status["rank"]:
-                continue
-            if report.get("buffers") not in (None, self._settings.buffer_checksum):
-                self._warn_once("buffers", f"the model's buffers differ from those of site {name}, and only running statistics are "
-                                "synchronized; if buffers are random, create the model with the same seed on all sites")
-            if len(set(report.get("batches", ())) & set(self.fingerprints)) >= 4:
-                self._warn_once("batches", f"this site and site {name} train on the same batches, which wastes most of their "
-                                "work; call site.shard(loader), or give each site its own data or random seed")
-            own, other = self._settings.target_samples, report.get("target_samples")
-            if own and other and not math.isclose(own, other, rel_tol=0.05):
-                self._warn_once("length", f"this site stops at {own} samples, but site {name} at {other}, so their learning rate "
-                                "schedules differ; make steps * batch size * ranks the same on all sites")
-
-    def _warn_once(self, topic: str, message: str) -> None:
-        if topic not in self._warned_of:
-            self._warned_of.add(topic)
-            warn(message)
+            for topic, text in ({text: text for text in status["other_jobs"].values()} | self.advice["warnings"]).items():
+                if topic not in self._warned_of:
+                    self._warned_of.add(topic)
+                    warn(text)

@@ -164,7 +164,6 @@ std::unique_ptr<Codec> make_int8(Args& args) {
   auto codec = biased_codec(args);
   codec->make_compressor = [=](const Layout&) { return std::make_unique<BucketCompressor>(format); };
   codec->message_bytes = [=](const Layout& layout) { return format.bytes(layout.size()); };
-  codec->is_separable = true;
   codec->encode_cost = {.vector_copies = 1.5};
   codec->decode_cost = {.vector_copies = 0.8};
   return codec;
@@ -178,7 +177,6 @@ std::unique_ptr<Codec> make_qsgd(Args& args) {
   auto codec = std::make_unique<Codec>();
   codec->make_compressor = [=](const Layout&) { return std::make_unique<BucketCompressor>(format); };
   codec->message_bytes = [=](const Layout& layout) { return format.bytes(layout.size()); };
-  codec->is_separable = true;
   codec->encode_cost = {.vector_copies = 1.2};
   codec->decode_cost = {.vector_copies = 0.8};
   // Stochastic rounding with step h adds variance h^2 / 6 to standard normal values, or about h |v| if nearly

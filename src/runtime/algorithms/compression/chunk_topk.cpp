@@ -188,7 +188,6 @@ std::unique_ptr<Codec> make_chunk_topk(Args& args) {
   codec->contraction = [=](const Layout&) {
     return 0.9 * topk_energy_fraction(static_cast<double>(k) / chunk_size);
   };
-  codec->is_separable = true;
   codec->encode_cost = {.vector_copies = 18, .message_copies = 400};
   codec->decode_cost = {.message_copies = 500, .max_vector_copies = 7};
   return codec;

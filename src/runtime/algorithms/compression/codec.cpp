@@ -53,7 +53,6 @@ std::unique_ptr<Codec> make_cast(Args& args) {
     codec->encode_cost = {.vector_copies = 0.6};
     codec->decode_cost = {.vector_copies = 0.9};
   }
-  codec->is_separable = true;
   codec->element_type = dtype;
   codec->bucket_elements = static_cast<std::size_t>(1e6 * megabytes / element_size(dtype));
   return codec;

@@ -91,9 +91,6 @@ struct Codec {
   std::size_t bucket_elements = 0;
   int num_passes = 1;  // dependent exchanges per round (two for a low-rank codec)
   bool has_variable_size = false;
-  // Whether groups of tensors can be encoded independently, because nothing depends on the whole vector.
-  // Requires a fixed size.
-  bool is_separable = false;
   bool is_summable = false;  // whether messages are float arrays that can be averaged without decoding
   bool needs_error_feedback = false;  // whether the compression error must be kept and sent later
   double error_decay = 1;             // the factor applied to the residual in each round

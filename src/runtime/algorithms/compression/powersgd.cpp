@@ -244,7 +244,6 @@ std::unique_ptr<Codec> make_powersgd(Args& args) {
   };
   codec->num_passes = 2;
   codec->is_summable = true;
-  codec->is_separable = true;
   codec->encode_cost = {.vector_copies = 0.9 + 0.3 * static_cast<double>(rank)};
   codec->decode_cost = {.vector_copies = 0.5 + 0.12 * static_cast<double>(rank)};
   return codec;

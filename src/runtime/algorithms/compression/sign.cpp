@@ -96,7 +96,6 @@ std::unique_ptr<Codec> make_sign(Args& args) {
   codec->make_compressor = [](const Layout& layout) { return std::make_unique<SignCompressor>(layout); };
   codec->message_bytes = SignCompressor::bytes;
   codec->contraction = [](const Layout&) { return 2 / std::numbers::pi; };
-  codec->is_separable = true;
   codec->encode_cost = {.vector_copies = 1.7};
   codec->decode_cost = {.vector_copies = 0.6};
   return codec;

@@ -315,7 +315,7 @@ class SparseCompressor final : public Compressor {
   void decode(ByteView message, float weight, Vec sum) const override {
     const MessageReader reader(message, sum.size());
     reader.validate();
-    reader.add_to(host_ops(), reader.all(), weight, {sum.data(), sum.size()});
+    reader.add_to(reader.all(), weight, {sum.data(), sum.size()});
   }
 
  private:
@@ -371,17 +371,13 @@ void MessageReader::validate() const {
     ChunkReader(format_.chunk(c), format_.bytes_of(c, bytes_)).validate();
 }
 
-void MessageReader::add_to(const Ops& ops, ChunkRange range, float weight, Buffer sum) const {
-  if (range.count == 0) return;
-  if (ops.host(sum).empty() && ops.decode_sparse(describe(format_, range, bytes_), weight, sum)) return;
-  std::vector<float> staged;
-  const Vec values = on_host(ops, sum, staged);
+void MessageReader::add_to(ChunkRange range, float weight, Buffer sum) const {
+  const Vec values = sum.span();
   for (std::size_t c = range.first, done = 0; c < range.first + range.count;
        done += format_.chunk(c++).size) {
     const ChunkFormat& chunk = format_.chunk(c);
     ChunkReader(chunk, format_.bytes_of(c, bytes_)).add_to(values.subspan(done, chunk.size), weight);
   }
-  write_back(ops, values, sum);
 }
 
 void MessageReader::append_terms(std::size_t first, float weight,
@@ -399,17 +395,13 @@ void MessageWriter::clear() const {
   store_value(static_cast<std::uint8_t>(format_.setting().bits), bytes_, 2);
 }
 
-void MessageWriter::encode(const Ops& ops, ChunkRange range, Buffer values, Selection& scratch) const {
-  if (range.count == 0) return;
-  if (ops.host(values).empty() && ops.encode_sparse(describe(format_, range, bytes_), values)) return;
-  std::vector<float> staged;
-  const Vec all = on_host(ops, values, staged);
+void MessageWriter::encode(ChunkRange range, Buffer values, Selection& scratch) const {
+  const Vec all = values.span();
   for (std::size_t c = range.first, done = 0; c < range.first + range.count;
        done += format_.chunk(c++).size) {
     const Vec part = all.subspan(done, format_.chunk(c).size);
     encode_chunk(format_.chunk(c), {part, part, 0}, format_.bytes_of(c, bytes_), scratch);
   }
-  write_back(ops, all, values);
 }
 
 }  // namespace sparse
@@ -426,7 +418,6 @@ std::unique_ptr<Codec> make_sparse(Args& args) {
   codec->message_bytes = [=](const Layout& layout) { return MessageFormat(layout.size(), setting).bytes(); };
   codec->sparse_setting = setting;
   codec->contraction = [=](const Layout&) { return gaussian_contraction(density, bits); };
-  codec->is_separable = true;
   codec->encode_cost = {.vector_copies = 2.3, .message_copies = 100};
   codec->decode_cost = {.message_copies = 120, .max_vector_copies = 2};
   return codec;

@@ -15,7 +15,7 @@ inline std::size_t bytes_within(std::size_t elements, double budget) {
   return MessageFormat(elements, setting_within(elements, budget)).bytes();
 }
 
-// Consecutive chunks of a message. For buffers on a device, they must be equally long.
+// Consecutive chunks of a message.
 struct ChunkRange {
   std::size_t first, count;
 };
@@ -36,7 +36,7 @@ class MessageReader {
   // Throws Error if a chunk is malformed.
   void validate() const;
   // Computes sum += weight * decoded for the elements of `range`. The message must be valid.
-  void add_to(const Ops& ops, ChunkRange range, float weight, Buffer sum) const;
+  void add_to(ChunkRange range, float weight, Buffer sum) const;
   // Appends a multiple of the message, whose first element is element `first` of a longer vector.
   void append_terms(std::size_t first, float weight, std::vector<tacit_sparse_term>& terms) const;
 
@@ -58,8 +58,8 @@ class MessageWriter {
   [[nodiscard]] MessageReader reader() const { return {format_, bytes_}; }
   void clear() const;
   // Encodes the elements of `range`, once, and replaces them with the compression error. Different ranges may
-  // be encoded concurrently. On the host, this does not allocate if `scratch` has room for one chunk.
-  void encode(const Ops& ops, ChunkRange range, Buffer values, kernels::Selection& scratch) const;
+  // be encoded concurrently. This does not allocate if `scratch` has room for one chunk.
+  void encode(ChunkRange range, Buffer values, kernels::Selection& scratch) const;
 
  private:
   MessageFormat format_;

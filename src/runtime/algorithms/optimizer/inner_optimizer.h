@@ -28,7 +28,7 @@ class InnerOptimizer {
   // Returns the global norm to which gradients are clipped, or 0 for no clipping.
   [[nodiscard]] virtual double max_grad_norm() const { return 0; }
   // Applies one update. Weight decay affects only the tensors that enable it.
-  virtual void step(const Ops& ops, const Layout& layout, const InnerStep& context) const = 0;
+  virtual void step(const Layout& layout, const InnerStep& context) const = 0;
 };
 
 }  // namespace tacit

@@ -6,17 +6,15 @@ namespace tacit {
 namespace {
 
 std::unique_ptr<OuterOptimizer> plain_average(Args& /*args*/) {
-  const auto step = [](const Ops& ops, const OuterStep& context) {
-    ops.copy(context.averaged, context.anchor);
-  };
+  const auto step = [](const OuterStep& context) { ops::copy(context.averaged, context.anchor); };
   return std::make_unique<OuterOptimizer>(
       OuterOptimizer{.step = step, .num_buffers = 0, .needs_anchor = false});
 }
 
 // Overwrites the anchor with anchor - averaged, which is exact for nearby models.
 // Callers should sum the small terms first and add `averaged` last, to limit rounding errors.
-Buffer pseudo_gradient(const Ops& ops, const OuterStep& context) {
-  ops.combine(context.anchor, std::array{Term{1, context.anchor}, Term{-1, context.averaged}});
+Buffer pseudo_gradient(const OuterStep& context) {
+  ops::combine(context.anchor, std::array{Term{1, context.anchor}, Term{-1, context.averaged}});
   return context.anchor;
 }
 
@@ -26,13 +24,13 @@ std::unique_ptr<OuterOptimizer> slowmo(Args& args) {
   const double momentum = args.number("momentum", 0.5, "Slow momentum factor", proper_fraction());
   const double lr =
       args.number("lr", 1, "Slow learning rate, as a multiple of the inner learning rate", greater_than(0));
-  const auto step = [=](const Ops& ops, const OuterStep& context) {
+  const auto step = [=](const OuterStep& context) {
     // With a zero learning rate the local steps changed nothing, and u would divide by zero.
-    if (context.inner_lr <= 0) return ops.copy(context.averaged, context.anchor);
-    const Buffer delta = pseudo_gradient(ops, context), u = context.state[0];
+    if (context.inner_lr <= 0) return ops::copy(context.averaged, context.anchor);
+    const Buffer delta = pseudo_gradient(context), u = context.state[0];
     const auto beta = static_cast<float>(momentum), step_size = static_cast<float>(-lr * context.inner_lr);
-    ops.combine(u, std::array{Term{beta, u}, Term{static_cast<float>(1 / context.inner_lr), delta}});
-    ops.combine(context.anchor, std::array{Term{1, delta}, Term{step_size, u}, Term{1, context.averaged}});
+    ops::combine(u, std::array{Term{beta, u}, Term{static_cast<float>(1 / context.inner_lr), delta}});
+    ops::combine(context.anchor, std::array{Term{1, delta}, Term{step_size, u}, Term{1, context.averaged}});
   };
   return std::make_unique<OuterOptimizer>(OuterOptimizer{.step = step});
 }
@@ -42,12 +40,12 @@ std::unique_ptr<OuterOptimizer> slowmo(Args& args) {
 std::unique_ptr<OuterOptimizer> nesterov(Args& args) {
   const double lr = args.number("lr", 0.7, "Outer learning rate", greater_than(0));
   const double momentum = args.number("momentum", 0.9, "Outer momentum factor", proper_fraction());
-  const auto step = [=](const Ops& ops, const OuterStep& context) {
-    const Buffer delta = pseudo_gradient(ops, context), m = context.state[0];
-    ops.combine(m, std::array{Term{static_cast<float>(momentum), m}, Term{1, delta}});
+  const auto step = [=](const OuterStep& context) {
+    const Buffer delta = pseudo_gradient(context), m = context.state[0];
+    ops::combine(m, std::array{Term{static_cast<float>(momentum), m}, Term{1, delta}});
     const auto delta_weight = static_cast<float>(1 - lr), step_size = static_cast<float>(-lr * momentum);
-    ops.combine(context.anchor,
-                std::array{Term{delta_weight, delta}, Term{step_size, m}, Term{1, context.averaged}});
+    ops::combine(context.anchor,
+                 std::array{Term{delta_weight, delta}, Term{step_size, m}, Term{1, context.averaged}});
   };
   return std::make_unique<OuterOptimizer>(OuterOptimizer{.step = step});
 }
@@ -57,10 +55,10 @@ std::unique_ptr<OuterOptimizer> nesterov(Args& args) {
 std::unique_ptr<OuterOptimizer> heavy_ball(Args& args) {
   const double lr = args.number("lr", 0.7, "Outer learning rate", greater_than(0));
   const double momentum = args.number("momentum", 0.5, "Outer momentum factor", proper_fraction());
-  const auto step = [=](const Ops& ops, const OuterStep& context) {
-    const Buffer delta = pseudo_gradient(ops, context), m = context.state[0];
-    ops.combine(m, std::array{Term{static_cast<float>(momentum), m}, Term{static_cast<float>(-lr), delta}});
-    ops.combine(context.anchor, std::array{Term{1, delta}, Term{1, m}, Term{1, context.averaged}});
+  const auto step = [=](const OuterStep& context) {
+    const Buffer delta = pseudo_gradient(context), m = context.state[0];
+    ops::combine(m, std::array{Term{static_cast<float>(momentum), m}, Term{static_cast<float>(-lr), delta}});
+    ops::combine(context.anchor, std::array{Term{1, delta}, Term{1, m}, Term{1, context.averaged}});
   };
   return std::make_unique<OuterOptimizer>(OuterOptimizer{.step = step});
 }
@@ -70,12 +68,12 @@ std::unique_ptr<OuterOptimizer> velocity(Args& args) {
   const double momentum = args.number(
       "momentum", 0.2, "Momentum factor applied to this node's own change since the previous round",
       proper_fraction());
-  const auto step = [=](const Ops& ops, const OuterStep& context) {
+  const auto step = [=](const OuterStep& context) {
     const Buffer sent = context.sent.size > 0 ? context.sent : context.averaged, last = context.state[0];
-    const bool first = ops.dot(last, last) == 0;
+    const bool first = ops::dot(last, last) == 0;
     const auto beta = static_cast<float>(first ? 0 : momentum);
-    ops.combine(context.anchor, std::array{Term{beta, sent}, Term{-beta, last}, Term{1, context.averaged}});
-    ops.copy(sent, last);
+    ops::combine(context.anchor, std::array{Term{beta, sent}, Term{-beta, last}, Term{1, context.averaged}});
+    ops::copy(sent, last);
   };
   return std::make_unique<OuterOptimizer>(OuterOptimizer{.step = step, .wants_sent = true});
 }

@@ -19,7 +19,7 @@ struct OuterStep {
 
 struct OuterOptimizer {
   // Writes the new model to `anchor`.
-  std::function<void(const Ops&, const OuterStep&)> step;
+  std::function<void(const OuterStep&)> step;
   int num_buffers = 1;
   bool needs_anchor = true;  // if not, nodes skip `step` and use the average as the new model
   bool wants_sent = false;   // `step` uses the model that this node sent, which only gossip provides

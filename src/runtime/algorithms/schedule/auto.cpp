@@ -29,7 +29,6 @@ constexpr double max_step_growth = 1.02;  // per round, so that a series of slow
 constexpr long scatter_gain = 3;          // the factor by which a reduce-scatter must shorten the period
 // Compressing a round takes LinkStats::codec_s * (1 + codec_slope * bits sent per element).
 constexpr double codec_slope = 3;
-constexpr double foreground_share = 0.7;  // of the codec's budget, since its thread also slows training down
 constexpr double infinity = std::numeric_limits<double>::infinity();
 
 struct Plan {
@@ -49,8 +48,7 @@ struct LinkModel {
   const AutoRule& rule;
   LinkStats link;
   int nodes;
-  bool scatters = false;        // see MessagePlan
-  bool was_background = false;  // when `link.codec_s` was measured
+  bool scatters = false;  // see MessagePlan
 
   // Returns the model with a faster or slower link and codec.
   [[nodiscard]] LinkModel scaled(double speed) const {
@@ -85,21 +83,13 @@ struct LinkModel {
   [[nodiscard]] double round_s(double bits) const { return latency_s() + sent_bytes(bits) * link.s_per_byte; }
   // Returns the period at which LinkStats::codec_s alone uses up the time for compression.
   [[nodiscard]] double codec_steps() const { return link.codec_s / (rule.wait_per_compute * link.step_s); }
-  // The thresholds differ because encoding in the background lowers the measured time.
-  [[nodiscard]] bool in_background() const {
-    return link.has_background && link.overlaps && !scatters && codec_steps() > (was_background ? 1.25 : 2.5);
-  }
-  // Returns the steps at the start of a period in which the link is idle.
-  [[nodiscard]] double idle_steps() const { return in_background() ? 1 : 0; }
   // Returns the time per step for which compression may block, divided by LinkStats::codec_s.
-  [[nodiscard]] double codec_budget() const {
-    return (in_background() ? foreground_share : 1) / codec_steps();
-  }
+  [[nodiscard]] double codec_budget() const { return 1 / codec_steps(); }
   // Returns the shortest period that carries a useful message. Latency may take half of it.
   [[nodiscard]] long period() const {
     const double min_sent_bits = (nodes - 1) * smallest_bits() * elements_per_peer() / link.elements;
     const double steps =
-        std::max({1.0, idle_steps() + std::max(round_s(smallest_bits()), 2 * latency_s()) / link_s_per_step(),
+        std::max({1.0, std::max(round_s(smallest_bits()), 2 * latency_s()) / link_s_per_step(),
                   sent_bytes(smallest_bits()) / (rule.max_bytes_per_s * link.step_s),
                   (1 + codec_slope * min_sent_bits) / codec_budget(),
                   link.overhead_s / (rule.wait_per_compute * link.step_s)});
@@ -110,7 +100,7 @@ struct LinkModel {
   [[nodiscard]] MessagePlan message(long period) const {
     const auto steps = static_cast<double>(period);
     const double bytes = std::min(
-        {((steps - idle_steps()) * link_s_per_step() - latency_s()) / link.s_per_byte,
+        {(steps * link_s_per_step() - latency_s()) / link.s_per_byte,
          steps * rule.max_bytes_per_s * link.step_s,
          (steps * codec_budget() - 1) / codec_slope * link.elements / 8 + (nodes - 1) * scalar_bytes});
     const double fitting = 8 * (bytes / (nodes - 1) - scalar_bytes) / elements_per_peer();
@@ -118,11 +108,9 @@ struct LinkModel {
     const double fraction = std::frexp(std::max(smallest_bits(), std::min(max_bits, fitting)), &exponent);
     const double bits = std::ldexp(std::floor(32 * fraction), exponent - 5);
     const bool is_long = round_s(bits) > rule.wait_per_compute / 2 * steps * link.step_s;
-    return {bits, link.overlaps && (is_long || in_background()), scatters, in_background()};
+    return {bits, link.overlaps && is_long, scatters};
   }
-  [[nodiscard]] LinkModel with_scatter(bool enabled) const {
-    return {rule, link, nodes, enabled, was_background};
-  }
+  [[nodiscard]] LinkModel with_scatter(bool enabled) const { return {rule, link, nodes, enabled}; }
   // A reduce-scatter compresses twice and is applied a round later, so it must shorten the period enough.
   [[nodiscard]] bool prefers_scatter() const {
     return nodes > 2 && with_scatter(false).period() >= scatter_gain * with_scatter(true).period();
@@ -135,7 +123,7 @@ struct LinkModel {
   // Returns a new plan, unless `current` would be chosen for a slightly different link. This keeps noise from
   // changing the plan.
   [[nodiscard]] std::optional<Plan> revise(const Plan& current) const {
-    const auto [bits, overlaps, scatter, background] = current.message;
+    const auto [bits, overlaps, scatter] = current.message;
     const LinkModel slower = with_scatter(scatter).scaled(0.8), faster = with_scatter(scatter).scaled(1.12);
     if (scatter != slower.prefers_scatter() && scatter != prefers_scatter() &&
         scatter != faster.prefers_scatter())
@@ -143,8 +131,7 @@ struct LinkModel {
     const MessagePlan small = slower.message(current.period), large = faster.message(current.period);
     const bool fits = faster.period() <= current.period && current.period <= slower.period() &&
                       small.bits <= bits && bits <= large.bits &&
-                      (overlaps == small.overlaps || overlaps == large.overlaps) &&
-                      (background == small.background || background == large.background);
+                      (overlaps == small.overlaps || overlaps == large.overlaps);
     return fits ? std::nullopt : std::optional(plan(scatter));
   }
 };
@@ -212,7 +199,6 @@ class AutoState final : public ScheduleState {
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
-    link_.has_background = times.has_background;
     if (const std::optional<Plan> plan = model().revise(plan_)) {
       adopt(*plan);
     } else if (is_faster) {  // revise() may ignore a small step as noise
@@ -231,7 +217,6 @@ class AutoState final : public ScheduleState {
     archive.scalar("bits", plan_.message.bits);
     archive.scalar("overlaps", plan_.message.overlaps);
     archive.scalar("scatters", plan_.message.scatters);
-    archive.scalar("background", plan_.message.background);
     archive.scalar("next_round", next_round_);
     archive.scalar("wants_probe", wants_probe_);
     archive.scalar("may_average_gradients", may_average_gradients_);
@@ -248,7 +233,7 @@ class AutoState final : public ScheduleState {
 
  private:
   [[nodiscard]] bool is_synchronous() const { return plan_.message.bits == 0; }
-  [[nodiscard]] LinkModel model() const { return {rule_, link_, nodes_, false, plan_.message.background}; }
+  [[nodiscard]] LinkModel model() const { return {rule_, link_, nodes_}; }
   void adopt(const Plan& plan) {
     plan_ = plan;
     ratio_ = model().all_reduce_s(sizeof(float)) / link_.step_s;
@@ -276,9 +261,9 @@ std::map<long, Plan> read_plans(const std::string& file) {
   for (std::string line; std::getline(lines, line);) {
     const auto record = nlohmann::json::parse(line, nullptr, false);
     if (!record.is_object() || record.value("type", "") != "period") continue;
-    const Plan plan{record.value("to", 0L),
-                    {record.value("bits", 0.0), record.value("overlaps", false),
-                     record.value("scatters", false), record.value("background", false)}};
+    const Plan plan{
+        record.value("to", 0L),
+        {record.value("bits", 0.0), record.value("overlaps", false), record.value("scatters", false)}};
     if (plan.period < 1 || plan.message.bits < 0) fail("auto: {} has an invalid record: {}", file, line);
     plans[record.value("step", 0L)] = plan;
   }

@@ -30,15 +30,14 @@ struct Horizon {
 
 // The properties of the link and of the work that determine which rounds are affordable.
 struct LinkStats {
-  double elements = 0;          // of the model
-  double latency_s = 0;         // one way
-  double s_per_byte = 0;        // sent by a node
-  double step_s = 0;            // of the slowest node
-  double codec_s = 0;           // the part of a round's compression time that is independent of message size
-  bool overlaps = false;        // rounds make progress while nodes compute
-  bool is_first_step = false;   // `step_s` may include start-up work such as compilation
-  bool has_background = false;  // see RoundTimes
-  double overhead_s = 0;        // likewise
+  double elements = 0;         // of the model
+  double latency_s = 0;        // one way
+  double s_per_byte = 0;       // sent by a node
+  double step_s = 0;           // of the slowest node
+  double codec_s = 0;          // the part of a round's compression time that is independent of message size
+  bool overlaps = false;       // rounds make progress while nodes compute
+  bool is_first_step = false;  // `step_s` may include start-up work such as compilation
+  double overhead_s = 0;       // likewise
 };
 
 // The timing of the previous average.
@@ -49,7 +48,6 @@ struct RoundTimes {
   double confirmed_s = 0;          // until its own were confirmed; a lower bound
   double step_s = 0, codec_s = 0;  // of the slowest node
   bool overlaps = false;
-  bool has_background = false;  // all nodes can encode a message while they compute
   // The longest pause of a site to exchange its model, whatever the message size; 0 if no site has trained.
   double overhead_s = 0;
 };
@@ -65,8 +63,7 @@ enum class Slicing : unsigned char {
 struct MessagePlan {
   double bits = 0;  // per element
   bool overlaps = false;
-  bool scatters = false;    // uses a reduce-scatter instead of an all-gather
-  bool background = false;  // the message is encoded during the next step, and sent after it
+  bool scatters = false;  // uses a reduce-scatter instead of an all-gather
 
   bool operator==(const MessagePlan&) const = default;
 };

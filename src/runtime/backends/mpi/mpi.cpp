@@ -21,9 +21,7 @@ class MpiBackend final : public ProcessBackend {
   int nodes() const override { return nodes_; }
   int first_rank() const override { return rank_; }
   bool writes_host_files() const override { return Job::instance(hosts_).processes().local_rank(rank_) == 0; }
-  std::string process_table() const override {
-    return tacit::format_members(Job::instance(hosts_).processes().members);
-  }
+  std::vector<Member> processes() const override { return Job::instance(hosts_).processes().members; }
 
   std::string broadcast(const std::string& text) override {
     return configured_job().all_gather(rank_ == 0 ? text : "", "a broadcast").front();

@@ -203,8 +203,7 @@ void MpiEngine::average(LocalRound& round, SharedSlot& own_slot) {
                            : buffer_of(op.group.member(k), peer_slot).slice(first, size),
                  peer_slot.weight);
   }
-  if (size > 0)
-    average_.write(host_ops(), is_inline ? std::span(&op.buffer, 1) : average_.inputs(), op.dtype);
+  if (size > 0) average_.write(is_inline ? std::span(&op.buffer, 1) : average_.inputs(), op.dtype);
   if (is_inline) return;
   own_slot.averaged.store(op.step + 1, std::memory_order_release);
   for (int k = 0; k < op.group.count; ++k) {

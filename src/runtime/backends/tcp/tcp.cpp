@@ -40,7 +40,7 @@ class TcpBackend final : public ProcessBackend,
     return rendezvous_->exchange_status(report);
   }
   bool writes_host_files() const override;
-  std::string process_table() const override;
+  std::vector<Member> processes() const override;
   std::string member_name(int member) const override {
     return connects_sites() ? members_.describe_rank(member) : ProcessBackend::member_name(member);
   }
@@ -260,11 +260,11 @@ bool TcpBackend::writes_host_files() const {
   return *std::find_if(active_ranks_.begin(), active_ranks_.end(), same) == rank_;
 }
 
-std::string TcpBackend::process_table() const {
-  if (!rendezvous_done_ || connects_sites()) return "";
+std::vector<Member> TcpBackend::processes() const {
+  if (!rendezvous_done_ || connects_sites()) return {};
   std::vector<Member> processes;
   for (int rank = 0; rank < size_; ++rank) processes.push_back(members_.member(rank));
-  return format_members(processes);
+  return processes;
 }
 
 std::string TcpBackend::broadcast(const std::string& text) {

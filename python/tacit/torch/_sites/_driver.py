@@ -1,0 +1,93 @@
+"""The interface between a site's hooks and the policy that paces its session."""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from ..._methods import MethodLike
+from ..._session import Session
+from .._replica._replica import Replica
+from ._launch import Launch
+from ._options import Options
+from ._sampler import Share
+
+_MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
+
+
+@dataclasses.dataclass(frozen=True)
+class Script:
+    """The arguments of a site."""
+
+    replica: Replica
+    launch: Launch
+    method: MethodLike
+    batch_size: int  # of one rank
+    steps: int | None
+    state: Mapping[str, Any]
+    options: Options
+
+    def make_session(self, **settings: Any) -> Session:
+        return Session(self.method, batch_size=self.batch_size * self.launch.ranks.size, guard=self.options.guard,
+                       steps_per_epoch=self.options.steps_per_epoch, adaptive_optimizer=self.replica.is_adaptive,
+                       threads=min(torch.get_num_threads(), _MAX_THREADS), **settings)
+
+
+class Progress(NamedTuple):
+    """The job as a site knows it."""
+
+    samples: int
+    job_name: str = ""
+    sites: tuple[str, ...] = ()
+    share: Share = Share()
+
+
+class Driver(abc.ABC):
+    """Runs a session for a script. All ranks of the site call each method together, on their training threads."""
+
+    progress: Progress
+    batch_size: int  # the samples that one step of the script stands for
+    in_lockstep: bool  # whether it needs `begin_step`
+    reads_gradients: bool
+    is_finished = False
+    fingerprints: list[int] | None = None  # collects the checksums of the first batches
+
+    @abc.abstractmethod
+    def start(self) -> None:
+        """Join the job, and load its model."""
+
+    @abc.abstractmethod
+    def begin_step(self, loss: float) -> None:
+        """Replace the gradients if the method requires it. `loss` is NaN if it is unknown, and infinite if it is not finite."""
+
+    @abc.abstractmethod
+    def end_step(self) -> None:
+        """Count the optimizer's step, and take part in any round that is due."""
+
+    @abc.abstractmethod
+    def load_shared_model(self, only_rank_0: bool) -> int:
+        """Load the shared model, and return the samples that it has been trained on."""
+
+    @abc.abstractmethod
+    def load_own_model(self, timeout_s: float) -> None:
+        """Undo `load_shared_model`. Raise if another rank does not arrive within `timeout_s`, unless that is 0."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what this rank needs to resume, besides the job's progress."""
+        return {}
+
+    @abc.abstractmethod
+    def finish(self) -> None:
+        """Contribute the last steps and receive the final model."""
+
+    @abc.abstractmethod
+    def load_final_model(self) -> None:
+        """Undo all changes since `finish`."""
+
+    @abc.abstractmethod
+    def close(self, has_ended: bool) -> None:
+        """Leave the job. Any rank may call this alone, unless the script `has_ended`."""

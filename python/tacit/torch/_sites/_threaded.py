@@ -1,0 +1,224 @@
+"""The training threads' side of a site whose session runs on a thread of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import math
+import sys
+import time
+import zlib
+from collections.abc import Callable, Mapping
+from typing import Any, cast
+
+from ..._errors import ConfigError, TimeoutError, warn
+from ..._ffi._callbacks import deferring_signals
+from ..._ffi._native import MethodFlag
+from ..._session import method_flags
+from ._driver import Driver, Progress, Script
+from ._lockstep import Arrival, LockstepThread
+from ._model import SiteModel, Snapshot
+from ._sampler import Share
+from ._sharded import ShardedState
+from ._state import Offer
+from ._thread import Settings, SiteThread
+
+_WAIT_S = 0.5  # between messages to the other ranks of the site, while rank 0 waits
+_ordinals = itertools.count()
+
+
+class ThreadedDriver(Driver):
+    """Serves the offers of rank 0's `SiteThread`, so that rounds and joins continue while the script is busy."""
+
+    def __init__(self, script: Script) -> None:
+        self._script, self._replica, options = script, script.replica, script.options
+        if options.output_dir or options.log_every:
+            raise ConfigError('output_dir and log_every need a backend, such as backend="tcp"; see also `tacit status`')
+        self._world, self._ranks, self._shares_launcher = script.launch.world, script.launch.ranks, script.launch.count > 1
+        self.batch_size = script.batch_size * self._world.size
+        self._job, samples = self._identify_job(options.job_name, options.join, script.state)
+        self._method = method_flags(script.method)
+        if MethodFlag.LOCKSTEP not in self._method:
+            self._method &= ~MethodFlag.GRADIENTS
+        self.in_lockstep = options.lockstep or MethodFlag.LOCKSTEP in self._method
+        self.reads_gradients = MethodFlag.GRADIENTS in self._method
+        self._model = SiteModel(self._replica, self._ranks, self._method, samples, options.state_location)
+        samples, self._job["job_name"] = max(self._world.gather((samples, self._job["job_name"])))
+        self.progress = Progress(samples)
+        self._loss = math.nan
+        self._has_joined = self._has_stepped = self._is_held = self._is_open = False
+        self._thread: SiteThread | None = None
+
+    def start(self) -> None:
+        settings = self._thread_settings()
+        if self._ranks.rank == 0:
+            self._thread = (LockstepThread if self.in_lockstep else SiteThread)(self._model, settings)
+            self.fingerprints = self._thread.fingerprints
+        self._serve_offers(until=lambda offer: offer.discards and not self._awaits_later_checkpoint())
+        self._world.barrier()  # all sites of the launch have joined
+        self._is_open, self._resumed_s = True, time.monotonic()
+
+    def begin_step(self, loss: float) -> None:
+        self._loss, begin = loss, time.monotonic()
+        if not self.reads_gradients:
+            return
+        self._model.give_gradients()
+        self._arrive(has_updated=False)
+        self._serve_offers()
+        if self._ranks.on_rank_0(lambda: cast(LockstepThread, self._thread).applies_gradient):
+            self._model.take_gradients()
+        else:
+            self._replica.drop_gradients()
+        self._resumed_s += time.monotonic() - begin
+
+    def end_step(self) -> None:
+        if self._thread is not None:
+            self._thread.count_step(time.monotonic() - self._resumed_s, self._replica.lr)
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._model.check_replicas()
+        self._arrive(has_updated=True)
+        self.progress = self.progress._replace(samples=self.progress.samples + self.batch_size)
+        self._serve_offers()
+        self._resumed_s = time.monotonic()
+
+    def load_shared_model(self, only_rank_0: bool) -> int:
+        if self._is_open if only_rank_0 else self._ranks.broadcast(self._is_open):  # a rank may close alone
+            self._await_round(only_rank_0)
+        self._own_model, samples = self._model.load_shared(only_rank_0, self.is_finished)
+        return samples if only_rank_0 else int(self._ranks.broadcast(samples))
+
+    def load_own_model(self, timeout_s: float) -> None:
+        previous, self._own_model = self._own_model, Snapshot([], None)
+        if previous.is_collective:
+            self._ranks.barrier(timeout_s)
+        self._model.restore(previous)
+        self._resumed_s = time.monotonic()
+
+    def finish(self) -> None:
+        planned = self._script.steps or math.inf
+        is_complete = self.progress.samples >= planned * self.batch_size
+        if self._thread is not None:
+            self._thread.finish()
+        self._serve_offers(until=lambda offer: offer.is_final)
+        if is_complete and self._thread is not None and (steps := self._thread.samples // self.batch_size) < 0.95 * planned:
+            warn(f"the final model contains only {steps} of {planned} steps, because updates were lost or discarded; "
+                 "resume it to complete the training")
+
+    def load_final_model(self) -> None:
+        self._model.exchange(Offer(discards=True))
+
+    def close(self, has_ended: bool) -> None:
+        self._is_open = False
+        if self._thread is not None:
+            self._thread.close()
+        if has_ended and isinstance(self._model.state, ShardedState):
+            self._model.state.followers.stop()
+
+    def _awaits_later_checkpoint(self) -> bool:
+        """Return whether another site of this launch has yet to bring a more advanced model."""
+        return self._shares_launcher and self._ranks.on_rank_0(
+            lambda: cast(SiteThread, self._thread).samples < self.progress.samples)
+
+    def _thread_settings(self) -> Settings:
+        script, options, steps = self._script, self._script.options, self._script.steps
+        backend: dict[str, Any] = {
+            "name": options.name, "streams": options.streams, "port": int(options.port or 0), "advertise": options.advertise,
+            "heartbeat_timeout_s": options.heartbeat_timeout_s, "timeout_s": options.stall_timeout_s, **self._job}
+        if self._shares_launcher:
+            backend |= script.launch.connect(backend["port"])
+            if self.in_lockstep:  # the scripts wait for each other in their own collectives too, so none can be dropped
+                backend["timeout_s"] = options.timeout_s
+        own_steps = steps if self._shares_launcher or not steps else max(1, steps // options.min_sites)
+        required = {"the checksum of the frozen parameters": self._replica.frozen_checksum(), "lockstep": self.in_lockstep,
+                    "the sites per launch": script.launch.count}
+        target = (steps or 0) * self.batch_size
+        return Settings(backend, lambda spec: script.make_session(backend=spec, steps=own_steps), self._method, required,
+                        self._replica.buffer_checksum(), script.batch_size * self._ranks.size, target, options.min_sites,
+                        options.timeout_s, self._shares_launcher,
+                        is_complete=all(self._world.gather(script.state.get("is_final"))) and 0 < target <= self.progress.samples)
+
+    def _identify_job(self, name: str, join: str, state: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
+        """Return the backend's arguments that select the job, and the samples that the model has been trained on in that job."""
+        saved_name, samples = state.get("job_name", ""), int(state["samples"])
+        arguments = {"job_name": name or saved_name, "join": join,
+                     "experiment": f"{zlib.crc32(repr(sys.argv).encode())}.{next(_ordinals)}"}
+        if name and saved_name not in ("", name):
+            problem = (f"belongs to job {saved_name}, so this site waits for a running site of job {name}, and its weights are "
+                       f"replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}; to start a "
+                       "new job from its weights, load only those")
+        elif samples and join and not saved_name:
+            problem = f"was not saved by a site, so its weights are replaced with those of the job at {join}"
+        else:
+            return arguments, samples
+        if self._ranks.rank == 0:
+            warn(f"the checkpoint {problem}")
+        return arguments | {"may_start": False}, 0
+
+    def _arrive(self, has_updated: bool) -> None:
+        if isinstance(self._thread, LockstepThread):
+            self._thread.arrive(Arrival(has_updated, self._loss, self._replica.lr, self.progress.samples))
+
+    def _await_round(self, only_rank_0: bool) -> None:
+        """Let the round in flight reach the shared model, unless the site is paused or has failed."""
+        def poll() -> bool:
+            assert self._thread is not None
+            return self._thread.await_step(_WAIT_S, serves_offers=not only_rank_0)
+
+        if self._thread is not None:
+            self._thread.hurry()
+        while not (poll() if only_rank_0 else self._ranks.on_rank_0(poll)):
+            if not only_rank_0:
+                self._serve_offers()
+
+    def _serve_offers(self, until: Callable[[Offer], bool] | None = None) -> None:
+        """Serve the current offer, if any. Continue while training must pause, and until an offer satisfies `until`."""
+        reported, wait_s = set[str](), 0.0
+        while True:
+            offer, must_wait, progress = self._ranks.on_rank_0(functools.partial(self._decide, wait_s, reported))
+            self.progress = progress._replace(share=progress.share._replace(rank=self._world.rank, ranks=self._world.size))
+            if offer is not None:
+                self._serve(offer)
+                until = None if until is None or until(offer) else until
+            if self.is_finished or (until is None and not must_wait):
+                return
+            wait_s = _WAIT_S
+
+    def _decide(self, wait_s: float, reported: set[str]) -> tuple[Offer | None, bool, Progress]:
+        """On rank 0, return the current offer, whether training must pause, and the progress."""
+        thread = self._thread
+        assert thread is not None
+        before = time.monotonic()
+        offer = thread.claim(wait_s, self._is_held)
+        self._is_held = thread.holds_script()
+        thread.count_wait(time.monotonic() - before if self._is_open else 0)
+        obstacle = thread.obstacle()
+        if not obstacle or wait_s == 0:  # a pause begins with the first wait
+            self._unobstructed_s, self._deadline_s = time.monotonic(), thread.clock.now() + self._script.options.timeout_s
+        if obstacle and time.monotonic() > self._unobstructed_s + 2 and obstacle not in reported and self.progress.sites:
+            reported.add(obstacle)
+            warn(f"training is paused, because {obstacle}")
+        if obstacle and self.progress.sites and thread.clock.now() > self._deadline_s:
+            raise TimeoutError(f"training was paused for {self._script.options.timeout_s:g} s, because {obstacle}")
+        samples, share = thread.samples, Share(*thread.advice["share"])._replace(start=thread.returned_at)
+        if self._shares_launcher:
+            samples, share = self.progress.samples, Share()
+        elif MethodFlag.LOCKSTEP not in self._method and (offer is None or not offer.discards):
+            samples = max(self.progress.samples, samples + thread.unsent.count * self.batch_size)  # omits the current round
+        if offer is not None and not self._has_joined:  # the first offer brings the job's model
+            self._has_joined = True
+            warn(thread.describe_job())
+        return offer, bool(obstacle) or self._is_held, Progress(samples, thread.status["job_name"], thread.site_names(), share)
+
+    def _serve(self, offer: Offer) -> None:
+        exchanges = offer.gives or offer.takes or offer.discards
+        if exchanges:
+            self._model.synchronize()
+        begin = time.monotonic()
+        with deferring_signals() if exchanges else contextlib.nullcontext():  # a handler may save the shared model
+            if exchanges:
+                self._model.exchange(offer)
+            self.is_finished = offer.is_final
+            if self._thread is not None:
+                self._thread.release(time.monotonic() - begin)

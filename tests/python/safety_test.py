@@ -349,17 +349,18 @@ def test_all_ranks_hold_the_same_model_after_end():
             assert results[2][1], "the rank with the most data has the final model"
 
 
-def count_open_files():
+def count_open_files(backend):
     counts = []
     for _ in range(6):
-        Run("local", backend="torch").train(1).end()
+        Run("auto", backend=backend).train(1).end()
         gc.collect()
         counts.append(len(os.listdir("/proc/self/fd")))
     return counts
 
 
-def test_a_sweep_does_not_accumulate_connections():
-    assert all(counts[-1] <= counts[1] + 2 for counts in on_ranks(count_open_files))
+@pytest.mark.parametrize("backend", [None, "torch"])
+def test_a_sweep_does_not_accumulate_connections(backend):
+    assert all(counts[-1] <= counts[1] + 2 for counts in on_ranks(count_open_files, backend=backend))
 
 
 def start_with_an_unwritable_directory():
@@ -488,7 +489,7 @@ if not resumes:
     with site.shared_model():
         torch.save(site.state_dict(), f"{rank}.pt")
 step(2)
-print("model", sum(sum(checksum(p)) for p in model.parameters()))
+print("model", sum(map(checksum, model.parameters())))
 site.end()
 """
 
@@ -526,6 +527,30 @@ def test_adapters_added_during_training_are_an_error(model):
     model.requires_grad_(False).append(torch.nn.Linear(3, 3))
     with pytest.raises(tacit.ConfigError, match=r"3\.weight was added"):
         run.train(1)
+
+
+@pytest.mark.parametrize("call", ["end", "checkpoint"])
+def test_updates_without_the_optimizer_are_an_error_and_are_kept(model, call):
+    run = Run("auto", model, backend=None, port=free_port())
+    run.checkpoint()
+    model[0].bias.data.fill_(5)
+    with pytest.raises(tacit.ConfigError, match="never stepped"):
+        getattr(run, call)()
+    assert model[0].bias.eq(5).all()
+
+
+def test_a_state_without_its_weights_warns(model):
+    run = Run("local", model).train(3)
+    run.end()
+    for resumed in (model, make_model()):
+        with recorded_warnings() as messages, make_site(resumed, make_optimizer(resumed), "local", state=run.site.state_dict()):
+            assert any("load them" in message for message in messages) == (resumed is not model)
+
+
+def test_a_pickled_model_needs_only_its_own_classes(model):
+    with Run("local", model).site, torch.serialization.safe_globals([type(layer) for layer in model.modules()]):
+        torch.save(model, "model.pt")
+        assert values_of(torch.load("model.pt", weights_only=True)) == values_of(model)
 
 
 def test_lasting_nans_are_an_error(model):

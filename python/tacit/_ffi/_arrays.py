@@ -31,8 +31,7 @@ def describe(name: str, array: Any) -> _native.Tensor:
         raise ConfigError(f"{name} is None; expected an array")
     if hasattr(array, "data_ptr"):  # PyTorch
         if not array.is_contiguous() or array.device.type != "cpu":
-            raise ConfigError(f"{name} (on {array.device}) must be contiguous and in host memory; move the model before "
-                              "wrapping its optimizer")
+            raise ConfigError(f"{name} (on {array.device}) must be contiguous and in host memory")
         return make_tensor(name, array.shape, str(array.dtype), array.data_ptr())
     if hasattr(array, "__array_interface__"):
         interface = array.__array_interface__

@@ -10,7 +10,7 @@ from transformers.trainer_callback import ExportableState
 
 from .._errors import ConfigError, warn
 from ..torch import Site
-from ..torch._replica._shards import Hook
+from ..torch._replica._shards import uncopied
 from ..torch._sites._site import check_step_counter, shard_or_warn, site_saved_with_optimizer
 
 
@@ -59,7 +59,7 @@ class SiteCallback(TrainerCallback, ExportableState):
                                    "state": resumed}
         self.site = site_saved_with_optimizer(objects["model"], objects["optimizer"], **options | self._options)
         if self.site._uses_loss:
-            self.site._hooks.append(objects["model"].register_forward_hook(Hook(self._report_loss)))
+            self.site._hooks.append(uncopied(objects["model"].register_forward_hook(self._report_loss)))
         check_step_counter(self.site, state.global_step)
         if shard_or_warn(self.site, objects["train_dataloader"], args.seed if args.data_seed is None else args.data_seed):
             args.ignore_data_skip = True  # the sampler already starts at the job's position

@@ -36,9 +36,6 @@ class Term:
     def scaled(self, factor: float) -> Term:
         return Term(self.span, factor * self.weight, self.layout, self.rows, self.is_uploaded)
 
-    def with_rows(self, rows: torch.Tensor) -> Term:
-        return Term(self.span, self.weight, self.layout, rows)
-
     def zeros(self, span: range, device: torch.device) -> Term:
         """Return empty chunks like those that overlap a range."""
         term = self.covering(span)

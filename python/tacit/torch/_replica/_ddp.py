@@ -11,7 +11,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from ..._errors import ConfigError
-from ._shards import Hook
+from ._shards import uncopied
 
 # A module does not know its wrappers, and frameworks often hand out only the module.
 _wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
@@ -27,7 +27,7 @@ class DdpLimit:
         self._original: weakref.WeakKeyDictionary[DistributedDataParallel, dist.ProcessGroup] = weakref.WeakKeyDictionary()
         _wrappers.update(module for module in model.modules() if isinstance(module, DistributedDataParallel))
         self._hooks = [register_module_module_registration_hook(self._on_new_child),
-                       model.register_forward_pre_hook(Hook(_require_known_wrapper))]
+                       uncopied(model.register_forward_pre_hook(_require_known_wrapper))]
         for wrapper in filter(self._has_parameters, list(_wrappers)):
             self._on_new_child(wrapper, "module", wrapper.module)
             self._move(wrapper)  # the script may call `forward`, which bypasses hooks
@@ -47,7 +47,7 @@ class DdpLimit:
         for key, parameter in child.named_parameters():
             if parameter.requires_grad and id(parameter) not in self._parameters:
                 raise ConfigError(f"DDP no longer synchronizes {key} between the sites; pass the whole model to the site")
-        self._hooks.append(parent.register_forward_pre_hook(Hook(self._move)))
+        self._hooks.append(uncopied(parent.register_forward_pre_hook(self._move)))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _move(self, wrapper: DistributedDataParallel, *_: object) -> None:

@@ -74,7 +74,6 @@ class MasterWeights:
     def __init__(self, optimizer: torch.optim.Optimizer, parameters: Tensors,
                  explicit: Mapping[torch.Tensor, torch.Tensor] | None) -> None:
         self._optimizer, self._parameters, self._explicit = optimizer, parameters, explicit
-        self.is_explicit = bool(explicit)
         self._had_state = bool(optimizer.state)  # from its constructor or a checkpoint
         self._copies: dict[str, list[torch.Tensor]] = {}
         self.tensors: Tensors = {}  # by the names of their parameters
@@ -110,7 +109,7 @@ class MasterWeights:
 
     def reset_optimizer(self) -> None:
         """Clear the optimizer's state, which a rejected update may have corrupted."""
-        if not self.is_explicit and (not self._had_state or _starts_without_state(self._optimizer)):
+        if not self._explicit and (not self._had_state or _starts_without_state(self._optimizer)):
             self._optimizer.state.clear()
         else:
             masters = set(map(id, (*self._parameters.values(), *self.tensors.values())))

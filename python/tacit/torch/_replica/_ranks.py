@@ -42,9 +42,9 @@ class Ranks:
         self.group: Any = dist.new_subgroups_by_enumeration(self.partition, timeout, "gloo")[0] if has_peers else None
         self.device_group: Any = dist.new_subgroups_by_enumeration(partition)[0] if self.size < size and not timeout else None
 
-    def close(self) -> None:
-        destroy(vars(self).pop("group", None))
-        destroy(vars(self).pop("device_group", None))
+    def remove(self) -> None:
+        destroy(self.group)
+        destroy(self.device_group)
 
     def broadcast(self, value: Any) -> Any:
         """Return rank 0's value."""
@@ -141,3 +141,4 @@ class Followers:
             close_gloo_connections(self._ranks.group)
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(_LINGER_S)
+        self._ranks.remove()

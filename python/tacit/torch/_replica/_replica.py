@@ -14,7 +14,7 @@ import torch
 from ..._errors import ConfigError, warn
 from ..._ffi._native import Role
 from . import _shards
-from ._checksums import checksum, saved_buffers
+from ._checksums import checksum
 from ._masters import MasterWeights, optimized_parameters
 
 Tensors = dict[str, torch.Tensor]
@@ -84,8 +84,12 @@ class Replica:
     def synchronized_tensors(self) -> list[torch.Tensor]:
         return [tensor for tensors in (self.weights(), *self.statistics().values()) for tensor in tensors.values()]
 
-    def local_checksums(self) -> list[list[int]]:
-        return [checksum(_shards.local(tensor)) for tensor in self.synchronized_tensors()]
+    def local_checksums(self, with_statistics: bool = True) -> list[int]:
+        return [checksum(_shards.local(t)) for t in (self.synchronized_tensors() if with_statistics else self.parameters.values())]
+
+    def signature(self) -> int | None:
+        """Return a hash of the last parameter, unless it is sharded."""
+        return None if self.is_sharded else checksum(next(reversed(self.parameters.values())).bfloat16())
 
     def frozen_checksum(self) -> str:
         """Return a hash of the frozen parameters that does not depend on how they are sharded."""
@@ -93,8 +97,9 @@ class Replica:
         return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
 
     def buffer_checksum(self) -> str:
-        """Return a hash of the floating-point buffers other than running statistics."""
-        sums = [checksum(_shards.local(b)) for b in saved_buffers(self.module).values() if b.is_floating_point()]
+        """Return a hash of the persistent floating-point buffers other than running statistics."""
+        sums = [checksum(_shards.local(b)) for layer in self.module.modules() for name, b in layer.named_buffers(recurse=False)
+                if b.is_floating_point() and name not in ("running_mean", "running_var", *layer._non_persistent_buffers_set)]
         return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
 
     def check_parameters(self) -> None:

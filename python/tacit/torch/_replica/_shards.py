@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, cast
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
@@ -11,17 +11,13 @@ if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
 
-class Hook:
-    """A hook of a module that does nothing in its copies and pickles, so that these do not depend on tacit."""
-
-    def __init__(self, function: Callable[..., None]) -> None:
-        self._function = function
-
-    def __call__(self, *arguments: object) -> None:
-        self._function(*arguments)
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return getattr, (0, "__init__")  # a built-in that takes any arguments and returns None
+def uncopied(handle: Any) -> Any:
+    """Leave a module's hook out of its copies and pickles, so that these do not depend on tacit. Return the handle."""
+    for hooks in (reference() for reference in (handle.hooks_dict_ref, *handle.extra_dict_ref)):
+        vars(hooks).setdefault("uncopied", set()).add(handle.id)
+        hooks.__reduce_ex__ = lambda _, own=hooks: (
+            OrderedDict, (), None, None, ((k, own[k]) for k in own if k not in own.uncopied))
+    return handle
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:

@@ -125,8 +125,6 @@ class DirectDriver(Driver):
         if self.session.active:
             self.session.close()
         self.session._callbacks.clear()  # they hold tensors and a process group
-        for ranks in (self._script.launch.ranks, self._script.launch.world) if has_ended else ():
-            ranks.close()
 
     def _check_gradients(self) -> bool:
         """Return whether the gradients are usable. An outlier is discarded only if it would be sent."""

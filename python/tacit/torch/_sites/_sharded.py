@@ -310,7 +310,7 @@ class ShardedState(State):
             rows = term.rows if ranks.rank == 0 else torch.empty_like(term.rows, device="cpu")
             for owner, held in enumerate(self._held):
                 ranks.move(whole.covering(held).rows if ranks.rank == 0 else rows, 0, owner)
-            local.append(term.with_rows(rows))
+            local.append(dataclasses.replace(term, rows=rows))
         return local
 
     def _run_codec(self, function: Callable[[Term, range, torch.Tensor, bool], None], terms: Sequence[Term], span: range,

@@ -27,7 +27,7 @@ from .._replica._checksums import checksum
 from .._replica._ddp import DdpLimit
 from .._replica._masters import optimized_parameters
 from .._replica._replica import Replica
-from .._replica._shards import Hook
+from .._replica._shards import uncopied
 from ._direct import DirectDriver
 from ._driver import Driver, Script
 from ._launch import EmptySteps, Launch, require_scaler
@@ -83,7 +83,7 @@ class Site:
         tacit.TimeoutError: No site answered within `timeout_s`.
     """
 
-    _hooks_after_close: ClassVar[list[Any]] = []  # until the script creates another site
+    _leftovers: ClassVar[list[Any]] = []  # hooks and process groups of closed sites, until the script creates another site
     _open: ClassVar[weakref.WeakSet[Site]] = weakref.WeakSet()
 
     def __init__(self, model: torch.nn.Module, optimizer: Optimizer | Sequence[Optimizer], method: MethodLike = "auto", *,
@@ -94,7 +94,7 @@ class Site:
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
         if batch_size < 1 or (steps is not None and steps < 1):
             raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}; steps may also be None")
-        _remove(Site._hooks_after_close)
+        _remove(Site._leftovers)
         self._options = parse_options(options)
         self._replica = Replica(model, list(map(_plain_optimizer, optimizers)), self._options.master_weights)
         self._launch = Launch(self._replica.module, self._options)
@@ -108,6 +108,8 @@ class Site:
         self._late_steps = 0  # after the job has finished
         self._hooks: list[Any] = []
         self._initial_buffers = self._replica.buffer_checksum()
+        if state and len({state.get("weights"), self._replica.signature()} - {None}) > 1:
+            warn("the model's weights are not those that were saved with `state`; load them before creating the site")
         script = Script(self._replica, self._launch, method, batch_size, steps, state or {"samples": 0}, self._options)
         self._driver: Driver = DirectDriver(script) if self._launch.has_backend else ThreadedDriver(script)
         scaler = scaler or getattr(optimizers[-1], "scaler", None)  # of Accelerate's wrapper
@@ -122,6 +124,7 @@ class Site:
                 remedy = "it is set back" if isinstance(one, _REWINDABLE) else "pass `state`, or do not load the scheduler"
                 warn(f"the scheduler is at step {one.last_epoch}, but the job is at step {self.step}; {remedy}")
         self._follow_schedule(self.step)
+        self._unstepped = self._replica.local_checksums(with_statistics=False)  # empty after the first step
         Site._open.add(self)
 
     @property
@@ -221,6 +224,7 @@ class Site:
             yield
             return
         with self._communicating():
+            self._check_stepped()
             self._shared_samples = self._driver.load_shared_model(only_rank_0)
         try:
             yield
@@ -255,10 +259,12 @@ class Site:
                      "final model, and pass all of the script's optimizers to the site")
         else:
             with self._communicating():
+                self._check_stepped()
                 self._driver.finish()
         self._late_steps = 0
         self.close()
         self._driver.close(has_ended=True)
+        Site._leftovers += [self._ranks, self._launch.world]
 
     def close(self) -> None:
         """Leave the job at once. The other sites continue without this one. Any rank may call this alone."""
@@ -266,7 +272,7 @@ class Site:
         if self._hooks:
             _remove(self._hooks)
             hook = functools.partial(_after_step_of_closed_site, weakref.ref(self))
-            Site._hooks_after_close.append(self._replica.optimizers[-1].register_step_post_hook(hook))
+            Site._leftovers.append(self._replica.optimizers[-1].register_step_post_hook(hook))
         Site._open.discard(self)
         self._driver.close(has_ended=False)
 
@@ -285,7 +291,7 @@ class Site:
         if not self.holds_shared_model:
             raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
         samples = self.samples if self._shared_samples is None else self._shared_samples
-        return {"job_name": self.job_name, "samples": samples, "is_final": self.finished}
+        return {"job_name": self.job_name, "samples": samples, "is_final": self.finished, "weights": self._replica.signature()}
 
     def _check_optimizers(self, scaler: Any) -> None:
         own = set(map(id, self._replica.parameters.values()))
@@ -304,7 +310,7 @@ class Site:
         replica = self._replica
         if self._launch.is_divided:
             if scaler is None:
-                self._hooks.append(model.register_forward_pre_hook(Hook(require_scaler)))
+                self._hooks.append(uncopied(model.register_forward_pre_hook(require_scaler)))
             self._hooks.append(EmptySteps(replica.optimizers, scaler, self._driver.in_lockstep))
         if self._launch.count > 1:
             self._hooks.append(DdpLimit(model, replica.parameters.values(), self._ranks.device_group))
@@ -316,8 +322,8 @@ class Site:
             self._hooks += [one.register_step_pre_hook(_once_per_step(self._before_later_step)) for one in replica.optimizers[1:]]
         self._fingerprint = _Fingerprint(self._driver.fingerprints)
         self._hooks += [replica.optimizers[-1].register_step_post_hook(_once_per_step(self._after_step)),
-                        model.register_forward_pre_hook(Hook(self._fingerprint), with_kwargs=True)]
-        self._hooks += [layer._register_load_state_dict_pre_hook(Hook(self._before_load)) for layer in replica.module.modules()
+                        uncopied(model.register_forward_pre_hook(self._fingerprint, with_kwargs=True))]
+        self._hooks += [uncopied(layer._register_load_state_dict_pre_hook(self._before_load)) for layer in replica.module.modules()
                         if any(parameter.requires_grad for parameter in layer.parameters(recurse=False))]
 
     @contextlib.contextmanager
@@ -334,6 +340,12 @@ class Site:
         self._shared_samples = None
         with self._communicating():
             self._driver.load_own_model(timeout_s)
+        self._unstepped = self._unstepped and self._replica.local_checksums(with_statistics=False)  # a round may have arrived
+
+    def _check_stepped(self) -> None:
+        if self._hooks and self._unstepped and self._unstepped != self._replica.local_checksums(with_statistics=False):
+            raise ConfigError("the weights have changed, but the site's optimizer has never stepped, so they cannot be "
+                              "synchronized; update them with optimizer.step()")
 
     def _before_load(self, *_: object) -> None:
         if self._shared_samples is None:
@@ -393,6 +405,7 @@ class Site:
         if self._driver.in_lockstep and getattr(optimizer, "found_inf", None):
             return
         self._fingerprint.record()
+        self._unstepped = []
         with self._communicating():
             self._driver.end_step()
             self._finish_if_due()

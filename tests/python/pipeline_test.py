@@ -293,7 +293,7 @@ def test_a_rank_that_closes_its_site_fails_the_others_of_a_process_group(default
 
 
 def average_a_large_model(method, backend):
-    run = Vector(method, (70_000_001,), guard=False, backend=backend)
+    run = Vector(method, (70_000_001,), guard=False, backend=backend, stop_check_every=3)
     run.model[0].data.zero_()
     with run.push(2, -8 * (rank() + 1)).site:
         return [value.item() for value in run.model[0].aminmax()]

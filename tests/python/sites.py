@@ -18,7 +18,7 @@ import zlib
 import job
 
 SECRET = "5e" * 32
-_reservations = collections.deque(maxlen=200)
+_reservations = []  # descriptors
 
 
 def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, dtype="float32", frozen_seed=0, width=64,
@@ -163,8 +163,11 @@ def free_port():
         port = 10000 + int.from_bytes(os.urandom(2), "little") % 19000
         with contextlib.suppress(OSError), socket.socket() as probe:
             probe.bind(("", port))
-            _reservations.append(socket.socket(socket.AF_UNIX))  # other tests must not choose it before it is in use
-            _reservations[-1].bind(f"\0tacit-test-port-{port}")
+            with socket.socket(socket.AF_UNIX) as reservation:  # other tests must not choose it before it is in use
+                reservation.bind(f"\0tacit-test-port-{port}")
+                _reservations.append(reservation.detach())
+            while len(_reservations) > 200:
+                os.close(_reservations.pop(0))
             return port
 
 

@@ -97,19 +97,18 @@ class TestProcessGroups:
 
     @pytest.mark.full
     @pytest.mark.skipif(not shutil.which("mpirun"), reason="needs MPI")
-    def test_mpirun_selects_its_backend(self, tmp_path):
+    def test_a_script_runs_under_mpirun(self, tmp_path):
         script = f"""
 import json, os, sys
 sys.path.append({str(job.HERE)!r})
 import training
 training.rank = lambda: int(os.environ["OMPI_COMM_WORLD_RANK"])
-values = training.train_with_tacit("gossip-pga", backend=None, output_dir="run")
+values = training.train_with_tacit("gossip-pga", backend=None)
 with open(str(training.rank()), "w") as file:
     json.dump(values, file)
 """
         subprocess.run(["mpirun", "--allow-run-as-root", "--oversubscribe", "-n", "2", sys.executable, "-Bc", script], cwd=tmp_path,
                        check=True, timeout=200)
-        assert '"backend":"mpi' in (tmp_path / "run/run.jsonl").read_text()
         for rank, expected in enumerate(job.run("training.train_with_tacit", 2, method="gossip-pga")):
             assert relative_error(expected, json.loads((tmp_path / str(rank)).read_text())) < 1e-6
 

@@ -91,15 +91,17 @@ void AveragingRound::apply() {
   const bool measures = node_.method.schedule->wants_consensus_distance;
   // After a training script's last update, outer momentum alone must not move its model.
   const bool moves_anchor = node_.buffers.anchor.size > 0 && (is_exact_ || !scalars_.is_idle());
+  // A fragment still holds steps from before the last round, which only the final average includes.
+  const bool keeps_model = node_.fragments.size() > 1 && node_.batch.out_of_data && scalars_.is_idle();
   const auto apply_chunk = [&](const Parameters::Visit& visit) {
     const Buffer average = averaged(visit.chunk), anchor = visit.chunk.of(node_.buffers.anchor);
     if (sends_difference()) ops::combine(average, std::array{Term{1, anchor}, Term{1, average}});
     const double distance = measures ? ops::squared_distance(average, anchor) : 0;
     if (moves_anchor) apply_outer(visit.chunk, average);
-    update_model(visit.chunk, average, visit.x);
+    if (!keeps_model) update_model(visit.chunk, average, visit.x);
     return distance;
   };
-  const bool reads_model = snapshot_.size > 0 || node_.method.recipe.merge > 0;
+  const bool reads_model = keeps_model || snapshot_.size > 0 || node_.method.recipe.merge > 0;
   scalars_.close(node_.parameters.pass(
       range(), reads_model ? Parameters::Access::update : Parameters::Access::write, apply_chunk));
   if (snapshot_.size == 0) node_.mass = merged(node_.method.recipe, 1, node_.mass);

@@ -117,6 +117,29 @@ def drift(directory, samples, **options):
     return model[0].tolist()
 
 
+def train_and_idle(directory, **options):
+    """Return a weight of the shared model once that contains all steps of two sites, and again many rounds later."""
+    import torch
+
+    import tacit.torch
+
+    def shared():
+        with site.shared_model():
+            return site.state_dict()["samples"], model[0].item()
+
+    model = torch.nn.ParameterList([torch.zeros(1)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    model[0].grad = torch.ones(1)
+    with tacit.torch.Site(model, optimizer, batch_size=1, min_sites=2, **options) as site:
+        for _ in range(50):
+            time.sleep(0.005)
+            optimizer.step()
+        wait_until(lambda: shared()[0] == 100, 30, shared, interval_s=0)
+        trained = shared()[1]
+        time.sleep(1)
+        return trained, shared()[1]
+
+
 def train_master_weights(directory, location, index, **options):
     """Decrease one of two bfloat16 weights from 1, in steps that are too small for that type. Return the master weights."""
     import torch

@@ -147,17 +147,10 @@ def test_progress_and_the_scheduler_keep_up_while_a_round_is_delayed(tmp_path):
 
 
 def test_outer_momentum_does_not_move_the_model_while_no_site_trains(cluster):
-    sites = [cluster.add(name, method=DILOCO.replace("0.5", "0.99"), step_s=0.005) for name in "ab"]
-    cluster.await_training(*sites)
+    sites = [cluster.add(name, program="sites.train_and_idle", method=DILOCO) for name in "ab"]
     for site in sites:
-        (site.directory / "pause").touch()
-    time.sleep(4)
-    paused = time.time()
-    for site in sites:
-        (site.directory / "pause").unlink()
-    loss = last(sites[0], "loss")
-    assert wait_until(lambda: sites[0].recent("loss", paused), 30, cluster.describe)[-1]["loss"] < 2 * loss
-    cluster.finish(*sites)
+        ((trained, idle),) = site.result()
+        assert trained == idle < 0
 
 
 def test_the_first_site_returns_at_another_address_through_a_list_with_an_unknown_name(cluster):

@@ -3,7 +3,10 @@
 import collections
 import random
 import signal
+import statistics
 import time
+
+import torch
 
 from sites import Cluster, wait_until
 
@@ -32,14 +35,20 @@ def begin_fault(cluster, kind, site):
     return lambda: None
 
 
+def checkpoint_loss(site):
+    """Return the loss of the shared model that a site has saved last."""
+    model = torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.Linear(64, 7))
+    model.load_state_dict(torch.load(site.directory / "checkpoint.pt")["model"])
+    inputs = torch.randn(256, 32)
+    return (model(inputs) - inputs[:, :7]).square().mean().item()
+
+
 def inject_faults(directory, seed, count):
     """Run a job of two to four sites with `auto`, of which one refuses connections. Return the number of faults by kind.
 
     A quarter of the faults overlap with one on another site. After each, all sites must train together again, from a model that
     is at least as advanced as every checkpoint. Sites that have seen the same samples must have identical models throughout.
     """
-    import torch
-
     generator, counts = random.Random(seed), collections.Counter()
     with Cluster(directory, heartbeat_timeout_s=1.5, stall_timeout_s=10, save_every=10) as cluster:
         sites = [cluster.add(name, accepts=name != "b") for name in "abcd"[:2 + seed % 3]]
@@ -64,7 +73,9 @@ def inject_faults(directory, seed, count):
             cluster.await_training(*sites)
             wait_until(lambda saved=saved: all(site.recent("samples")[-1]["samples"] > saved for site in sites), 5,
                        cluster.describe)
-            assert all(site.recent("loss")[-1]["loss"] < 0.4 for site in sites), cluster.describe()
+            for site in sites:  # its own model includes a lookahead, which can overshoot for one round
+                own_loss = statistics.median(event["loss"] for event in site.recent("loss")[-3:])
+                assert checkpoint_loss(site) < 0.4 and own_loss < 0.4, cluster.describe()
         cluster.finish(*sites)
         return {**counts, "compared models": cluster.check_shared_models(),
                 "jobs started": sites[0].output.count("has started job")}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import dataclasses
+from collections.abc import Iterable
 
 import torch
 
@@ -36,13 +37,13 @@ class Term:
     def scaled(self, factor: float) -> Term:
         return Term(self.span, factor * self.weight, self.layout, self.rows, self.is_uploaded)
 
-    def zeros(self, span: range, device: torch.device) -> Term:
-        """Return empty chunks like those that overlap a range."""
-        term = self.covering(span)
-        return Term(term.span, self.weight, self.layout, torch.zeros(term.rows.shape, dtype=torch.uint8, device=device), True)
+    def allocated(self, device: torch.device, reusable: Iterable[Term] = ()) -> Term:
+        """Return chunks like these on a device. They share the memory of a `reusable` term if one has the same chunks."""
+        rows = next((term.rows for term in reusable if (term.span, term.layout) == (self.span, self.layout)), None)
+        return Term(self.span, self.weight, self.layout, torch.zeros_like(self.rows, device=device) if rows is None else rows, True)
 
     def uploaded(self, device: torch.device) -> Term:
-        copy = self.zeros(self.span, device)
+        copy = self.allocated(device)
         _staging.copy(copy.rows.view(-1), self.rows.view(-1))
         return copy
 
@@ -75,6 +76,7 @@ class Term:
         if on_device:
             term.rows.copy_(_sparse.encode(part(values, span, term.span).view(-1, self.layout.size), self.layout))
         else:
+            term.rows.zero_()
             check(library.tacit_encode_sparse(term._chunks(), part(values, span, term.span).data_ptr()))
 
     def _chunks(self) -> object:

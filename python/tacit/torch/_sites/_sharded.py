@@ -155,7 +155,7 @@ class ShardedState(State):
         update: _Update = self._ranks.broadcast(source and _Update.view_of(source))
         spans = self._align(update.own) if update.own else self._even_pieces()
         mean, held = self._distribute(self._ranks, update.mean), self._held[self._ranks.rank]
-        own = [term.zeros(held, self._device) for term in update.own]
+        own = [term.covering(held).allocated(self._device, self._offsets) for term in update.own]  # a piece reads these first
         results = torch.zeros(1 + len(update.sample_indices), dtype=torch.float32, device=self._device)
         windows = _runs(update.sample_indices)
 

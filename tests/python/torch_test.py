@@ -97,13 +97,14 @@ class TestProcessGroups:
 
     @pytest.mark.full
     @pytest.mark.skipif(not shutil.which("mpirun"), reason="needs MPI")
-    def test_a_script_runs_under_mpirun(self, tmp_path):
+    @pytest.mark.parametrize("backend", [None, pytest.param("mpi", marks=pytest.mark.mpi)])
+    def test_a_script_runs_under_mpirun(self, tmp_path, backend):
         script = f"""
 import json, os, sys
 sys.path.append({str(job.HERE)!r})
 import training
 training.rank = lambda: int(os.environ["OMPI_COMM_WORLD_RANK"])
-values = training.train_with_tacit("gossip-pga", backend=None)
+values = training.train_with_tacit("gossip-pga", backend={backend!r})
 with open(str(training.rank()), "w") as file:
     json.dump(values, file)
 """

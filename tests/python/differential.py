@@ -136,22 +136,23 @@ class Reference(Side):
 
 
 class ReferenceParallel(Reference):
-    """Averages the finite gradients in the optimizer's step. An unused parameter has a gradient of zero."""
+    """Averages the finite gradients in the optimizer's step. Like DDP, it skips parameters that no rank has used."""
 
     def step(self, optimizer, scaler):
         if not self.s.clipping:
             scaler.unscale_(optimizer)
         weight, self.steps = self.is_finite(optimizer), self.steps + 1
         gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self.parameters]
-        is_valid = self.average(gradients, weight)
-        for p, gradient in zip(self.parameters, gradients):
-            p.grad = gradient if is_valid and p.requires_grad else None
+        uses = torch.tensor([float(p.grad is not None) for p in self.parameters])
+        is_valid = self.average([*gradients, uses], weight)
+        for p, gradient, is_used in zip(self.parameters, gradients, uses):
+            p.grad = gradient if is_valid and is_used and p.requires_grad else None
         optimizer.step()
 
     def finish(self):
         last = self.stop // self.s.accumulation
         for _ in range(self.steps, last):
-            self.average(list(map(torch.zeros_like, self.parameters)), 0)
+            self.average([*map(torch.zeros_like, self.parameters), torch.zeros(len(self.parameters))], 0)
         self.average(self.parameters, self.steps == last)
 
 

@@ -66,7 +66,8 @@ void GradientRound::check() {
   const bool sends_nothing = batch.out_of_data && unsent().size == node_.buffers.gradient.size;
   node_.votes.not_finite = usable_ || sends_nothing ? 0 : 1;
   if (node_.votes.not_finite > 0) ++node_.dropped_steps;
-  if (!usable_ && (reads_gradient() || node_.method.correction != Correction::none)) ops::fill(unsent(), 0);
+  if (!usable_ && (reads_gradient() || node_.method.correction != Correction::none))
+    ops::fill(unsent(), -0.0F);  // unlike +0, it changes no sum
 }
 
 void GradientRound::open() {

@@ -112,10 +112,10 @@ class Replica:
                                   "Create the site while it is trainable; it may be frozen afterwards")
 
     def gradients(self, are_contiguous: bool = False) -> Tensors:
-        """Return the gradients. Missing ones become zeros, because another site may have them."""
+        """Return the gradients. Missing ones become -0, which an exact average keeps only if no site has them."""
         gradients = {}
         for name, parameter in self.parameters.items():
-            gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            gradient = torch.full_like(parameter, -0.0) if parameter.grad is None else parameter.grad
             if gradient.is_sparse:
                 raise ConfigError(f"{name} has a sparse gradient, which cannot be averaged; create its layer with sparse=False")
             gradients[name] = parameter.grad = gradient.contiguous() if are_contiguous else gradient
@@ -125,6 +125,10 @@ class Replica:
         """Make the optimizers skip some parameters, or all."""
         for parameter in (*self.parameters.values(), *self.weights().values()) if parameters is None else parameters:
             parameter.grad = None
+
+    def drop_unused_gradients(self) -> None:
+        """Skip frozen parameters and those that no site has used, since even zeros would apply momentum and weight decay."""
+        self.drop_gradients(p for p in self.parameters.values() if not p.requires_grad or _is_negative_zero(p.grad))
 
     def gradient_norm(self) -> float | None:
         """Return the L2 norm of the gradients, if there are any. Waits for the device once."""
@@ -197,6 +201,10 @@ class Replica:
 def plain_name(name: str) -> str:
     """Return a parameter's or layer's name without the wrappers that replicas may use differently."""
     return re.sub(r"\b(_orig_mod|_checkpoint_wrapped_module)\.", "", name)
+
+
+def _is_negative_zero(tensor: torch.Tensor | None) -> bool:
+    return type(tensor) is torch.Tensor and not (tensor.flatten()[:1].any() or tensor.any()) and bool(tensor.signbit().all())
 
 
 def _gather(tensor: torch.Tensor) -> torch.Tensor:

@@ -261,9 +261,8 @@ long long tacit_total_samples(const tacit_session* session);
 int tacit_copy_shared_model(tacit_session* session, float* to, size_t count);
 /* Publishes `report`, which is JSON of at most 4096 bytes, to the other sites. Stores the job's status in
  * `*json`, as `tacit status --json` prints it, valid until the next call of this function or tacit_close.
- * Does not wait for the network. The status also has an "advice" that is derived from the sites' reports: the
- * typical "step_s", this site's "share" of the data as an interval of [0, 1), the "slowest_steps" of any
- * site, and "warnings" by topic. Returns a tacit_status. */
+ * Does not wait for the network. The status also has an "advice" on this site's pace, share of the data and
+ * pauses; see docs/reference/file-formats.md. Returns a tacit_status. */
 int tacit_exchange_status(tacit_session* session, const char* report, const char** json);
 
 /* ---- Evaluation and checkpoints. Call these between steps. Each returns a tacit_status. ---- */

@@ -30,6 +30,21 @@ TEST(SitePolicy, NeitherASlowNorANewSiteSetsThePace) {
   EXPECT_EQ(typical_step_s({0}), 0);
 }
 
+TEST(SitePolicy, PausesWithTooFewSitesOrWithoutAQuorum) {
+  const json own = {{"min_sites", 2}};
+  EXPECT_EQ(advise({own}, 0)["obstacle"], "the job has 1 of the 2 sites that min_sites requires");
+  EXPECT_EQ(advise({own, own}, 0)["obstacle"], "");
+  EXPECT_NE(json::parse(with_advice(R"({"has_quorum": false})", "{}"))["advice"]["obstacle"], "");
+}
+
+TEST(SitePolicy, ASiteIsLastOnlyIfAllOthersHaveFinished) {
+  const json training = {{"state", "training"}}, finished = {{"state", "finished"}};
+  EXPECT_EQ(advise({training}, 0)["is_last"], false);
+  EXPECT_EQ(advise({training, finished, training}, 0)["is_last"], false);
+  EXPECT_EQ(advise({training, finished, training}, 0)["is_awaited"], true);
+  EXPECT_EQ(advise({training, finished, finished}, 0)["is_last"], true);
+}
+
 TEST(SitePolicy, WarnsAboutEqualBatchesAndUnequalLengths) {
   const json own = {{"batches", {1, 2, 3, 4}}, {"target_samples", 100}};
   const json longer = {{"batches", {4, 5, 6, 7}}, {"target_samples", 200}};

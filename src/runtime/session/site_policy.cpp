@@ -1,6 +1,6 @@
 #include "session/site_policy.h"
 
-#include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <array>
@@ -13,14 +13,14 @@ namespace {
 
 // A member of the job. The fields of its report are optional.
 struct SiteReport {
-  int rank = 0;
+  int rank = 0, min_sites = 1;
   std::string name, state, buffers;
   double step_s = 0, samples_per_s = 0;
   long long steps = 0, target_samples = 0;
   std::vector<long long> batches;
 };
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE_WITH_DEFAULT(SiteReport, state, buffers, step_s, samples_per_s, steps,
-                                                target_samples, batches)
+                                                target_samples, min_sites, batches)
 
 SiteReport parse_report(const nlohmann::json& report) {
   return report.is_object() ? report.get<SiteReport>() : SiteReport();
@@ -67,6 +67,17 @@ void add_mismatches(const SiteReport& own, const SiteReport& other, nlohmann::js
   }
 }
 
+// Returns why no site may train, or an empty string.
+std::string obstacle(const nlohmann::json& job, long sites, int min_sites) {
+  if (!job.value("has_quorum", true)) {
+    return "the sites that it can reach are not a majority. Check the network, and restart any failed site "
+           "from its checkpoint or with TACIT_JOB_NAME=" +
+           job.value("job_name", "");
+  }
+  if (sites >= min_sites) return "";
+  return fmt::format("the job has {} of the {} sites that min_sites requires", sites, min_sites);
+}
+
 }  // namespace
 
 double typical_step_s(std::vector<double> step_times_s) {
@@ -80,7 +91,9 @@ std::string with_advice(const std::string& status, const std::string& own_report
   SiteReport own = parse_report(nlohmann::json::parse(own_report));
   own.rank = job.value("rank", 0);
   std::vector<SiteReport> others;
+  std::vector<std::string> addresses;
   for (nlohmann::json site : job["sites"]) {
+    if (site["rank"] != own.rank && !site.value("address", "").empty()) addresses.push_back(site["address"]);
     if (site["rank"] == own.rank || !site["is_member"]) continue;
     others.push_back(parse_report(site["report"]));
     site["rank"].get_to(others.back().rank);
@@ -93,9 +106,16 @@ std::string with_advice(const std::string& status, const std::string& own_report
     if (other.state != "finished") slowest = std::min(slowest, other.steps);
     add_mismatches(own, other, warnings);
   }
+  for (const std::string text : job.value("other_jobs", nlohmann::json())) warnings[text] = text;
+  const auto count = [&](const char* state) { return std::ranges::count(others, state, &SiteReport::state); };
   job["advice"] = {{"step_s", typical_step_s(step_times_s)},
                    {"share", data_share(own, others)},
                    {"slowest_steps", slowest},
+                   {"obstacle", obstacle(job, std::ssize(others) + 1, own.min_sites)},
+                   {"is_ending", count("finished") > 0},
+                   {"is_last", !others.empty() && count("finished") == std::ssize(others)},
+                   {"is_awaited", count("finished") + count("waiting") > 0},
+                   {"join", fmt::to_string(fmt::join(addresses, ","))},
                    {"warnings", warnings}};
   return job.dump();
 }

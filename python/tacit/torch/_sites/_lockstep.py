@@ -96,7 +96,7 @@ class LockstepThread(SiteThread):
                 return self._arrival
             if self.obstacle() or self._settings.shares_launcher:
                 since_s = time.monotonic()
-            elif time.monotonic() > since_s + self._stall_timeout_s() and {"waiting", "finished"} & self._states_of_others():
+            elif time.monotonic() > since_s + self._stall_timeout_s() and self.advice.get("is_awaited"):
                 raise PeerLostError("its script has stalled, and the other sites were waiting for it")
 
     def _connect(self) -> bool:

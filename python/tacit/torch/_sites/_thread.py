@@ -95,7 +95,7 @@ class SiteThread:
         self.samples = model.state.samples  # of all sites, in the shared model
         self.returned_at = 0  # `samples` when this site last joined, or recovered from a stall
         self.status: dict[str, Any] = {"job_name": settings.backend["job_name"]}  # of the job
-        self.advice: dict[str, Any] = {"step_s": 0, "share": (0, 1)}  # see tacit_exchange_status
+        self.advice: dict[str, Any] = {"step_s": 0, "share": (0, 1), "obstacle": ""}  # see tacit_exchange_status
         self.fingerprints: list[int] = []  # of the first batches
         self.lr = 0.0
         self.unsent = self._given = Steps()
@@ -127,14 +127,8 @@ class SiteThread:
 
     def obstacle(self) -> str:
         """Return why training must pause, or an empty string."""
-        sites = self._members()
-        if self._problem:
-            return self._problem
-        if not self.status.get("has_quorum", True):
-            return ("the sites that it can reach are not a majority. Check the network, and restart any failed site from its "
-                    f"checkpoint or with TACIT_JOB_NAME={self.status['job_name']}")
-        if len(sites) < self._settings.min_sites:
-            return f"the job has {len(sites)} of the {self._settings.min_sites} sites that min_sites requires"
+        if obstacle := self._problem or self.advice["obstacle"]:
+            return str(obstacle)
         # A site that has finished waits for as long as the others train.
         return "a round or a transfer of the model is taking long" if self._is_overdue() and not self._is_finishing else ""
 
@@ -252,9 +246,8 @@ class SiteThread:
         """Start a session. Return False if the site is finishing and its job cannot be found."""
         arguments = dict(self._settings.backend)
         if self.status.get("is_running"):  # it must not start a second job
-            known = [site["address"] for site in self.status["sites"] if site["rank"] != self.status["rank"] and site["address"]]
             arguments.update(rank=self.status["rank"], job_name=self.status["job_name"],
-                             join=",".join(filter(None, [arguments["join"], *known])))
+                             join=",".join(filter(None, [arguments["join"], self.advice["join"]])))
         spec = "site(" + ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items()) + ")"
         begin, quiet_until_s, reported = self.clock.now(), time.monotonic() + 2, set()
         while True:
@@ -308,7 +301,7 @@ class SiteThread:
     def _step(self) -> None:
         # Rounds that were planned for a guessed step time could span many steps, which does lasting harm in a warm-up.
         self._exchange_status(force=self._steps < _TIMED_STEPS)
-        if not self.advice["step_s"] and "finished" not in self._states_of_others():
+        if not (self.advice["step_s"] or self.advice.get("is_ending")):
             self._idle(lambda: self._step_times or self._wants_next_step)
             return
         session = self._active_session
@@ -386,10 +379,7 @@ class SiteThread:
         self._state.publish(self._active_session, self.samples)
 
     def _holds_up_the_end(self) -> bool:
-        return self._is_stalled() and self._states_of_others() == {"finished"}
-
-    def _states_of_others(self) -> set[str]:
-        return {site.get("report", {}).get("state") for site in self._members() if site["rank"] != self.status["rank"]}
+        return self._is_stalled() and bool(self.advice.get("is_last"))
 
     def _is_overdue(self) -> bool:
         return bool(time.monotonic() > self._active_s + self._settings.backend["timeout_s"])
@@ -480,7 +470,8 @@ class SiteThread:
         report = {"state": state, "steps": self._steps, "step_s": round(step_s, 9), "job_samples": self.samples,
                   "samples_per_s": float(f"{self._settings.batch_size / step_s:.3g}") if step_s else 0,
                   "waited_s": round(self._waited_s, 1), "elapsed_s": round(now - self._started_s, 1), "batches": self.fingerprints,
-                  "buffers": self._settings.buffer_checksum, "target_samples": self._settings.target_samples}
+                  "buffers": self._settings.buffer_checksum, "target_samples": self._settings.target_samples,
+                  "min_sites": self._settings.min_sites}
         text = ctypes.c_char_p()
         if library.tacit_exchange_status(self._active_session._handle, json.dumps(report).encode(), ctypes.byref(text)) < 0:
             return
@@ -489,7 +480,7 @@ class SiteThread:
             self.status, self.advice = status, status["advice"]
             self.clock.count(sum(site.get("received_bytes", 0) for site in self._members()),
                              is_awaited=bool(self._problem) or self._is_overdue())
-            for topic, text in ({text: text for text in status["other_jobs"].values()} | self.advice["warnings"]).items():
+            for topic, text in self.advice["warnings"].items():
                 if topic not in self._warned_of:
                     self._warned_of.add(topic)
                     warn(text)

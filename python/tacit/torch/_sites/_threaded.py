@@ -196,7 +196,7 @@ class ThreadedDriver(Driver):
         obstacle = thread.obstacle()
         if not obstacle or wait_s == 0:  # a pause begins with the first wait
             self._unobstructed_s, self._deadline_s = time.monotonic(), thread.clock.now() + self._script.options.timeout_s
-        if obstacle and time.monotonic() > self._unobstructed_s + 2 and obstacle not in reported and self.progress.sites:
+        if obstacle and time.monotonic() > self._unobstructed_s + 2 and obstacle not in reported and self._has_joined:
             reported.add(obstacle)
             warn(f"training is paused, because {obstacle}")
         if obstacle and self.progress.sites and thread.clock.now() > self._deadline_s:

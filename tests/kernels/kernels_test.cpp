@@ -76,7 +76,7 @@ TEST(Kernels, CombineRoundsEachOperationInOrder) {
       for (std::size_t t = 0; t < count; ++t)
         terms.push_back({0.3f - 0.1f * float(t), {buffers[t].data() + start, size}});
       std::vector<float> out(start + size);
-      kernels::combine(out.data() + start, size, terms);
+      ops::combine({out.data() + start, size}, terms);
       expect_bitwise_equal({out.begin() + std::ptrdiff_t(start), out.end()}, combined(terms, size));
     }
   });
@@ -92,7 +92,7 @@ TEST(Kernels, CombineOutputMayAliasAnyTerm) {
         for (std::size_t t = 0; t < count; ++t)
           terms.push_back({1.7f - float(t), {buffers[t].data() + start, size}});
         const std::vector<float> want = combined(terms, size);
-        kernels::combine(terms[aliased].buffer.data, size, terms);
+        ops::combine({terms[aliased].buffer.data, size}, terms);
         expect_bitwise_equal({buffers[aliased].begin() + std::ptrdiff_t(start), buffers[aliased].end()},
                              want);
       }
@@ -104,7 +104,7 @@ TEST(Kernels, AddAndDivideRoundOnce) {
   for_all_cases([](std::size_t size, std::size_t start) {
     std::vector<float> sum = random_vector(1, start + size), want = sum;
     const std::vector<float> x = random_vector(2, start + size);
-    kernels::add(sum.data() + start, x.data() + start, size);
+    kernels::add_scaled(sum.data() + start, 1, x.data() + start, size);
     for (std::size_t i = start; i < want.size(); ++i) want[i] += x[i];
     expect_bitwise_equal(sum, want);
     kernels::divide(sum.data() + start, size, 3);

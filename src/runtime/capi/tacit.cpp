@@ -330,19 +330,17 @@ int tacit_method_flags(const tacit_session* session) {
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
     const tacit::Method method =
         tacit::make_method(session->settings.recipe, [](const auto&) { return nullptr; });
-    const bool reads_gradients =
-        method.exchanges_gradients() || method.correction == tacit::Correction::tracking;
     return (method.looks_ahead ? TACIT_METHOD_LOOKAHEAD : 0) |
            (method.needs_lockstep() ? TACIT_METHOD_LOCKSTEP : 0) |
-           (reads_gradients ? TACIT_METHOD_GRADIENTS : 0) |
+           (method.reads_gradients() ? TACIT_METHOD_GRADIENTS : 0) |
            (method.schedule->wants_loss ? TACIT_METHOD_LOSS : 0) |
            (method.optimizer_state != tacit::OptimizerStatePolicy::keep ? TACIT_METHOD_OPTIMIZER_STATE : 0);
   });
 }
 
 int tacit_get_gradient_mode(const tacit_session* session) {
-  if (!session->loop || !session->loop->wants_gradients()) return TACIT_GRADIENT_MODE_UNUSED;
-  return session->loop->shares_gradients_only() ? TACIT_GRADIENT_MODE_ONLY : TACIT_GRADIENT_MODE_MIXED;
+  if (!session->loop || !session->loop->method().reads_gradients()) return TACIT_GRADIENT_MODE_UNUSED;
+  return session->loop->method().exchanges_models() ? TACIT_GRADIENT_MODE_MIXED : TACIT_GRADIENT_MODE_ONLY;
 }
 
 int tacit_step_flags(const tacit_session* session) {

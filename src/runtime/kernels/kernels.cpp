@@ -70,12 +70,6 @@ void Combine(float* out, std::size_t size, std::span<const Term> terms) {
   }
 }
 
-void Add(float* sum, const float* x, std::size_t size) {
-  for_each_vector(size, [&](auto d, std::size_t i) HWY_ATTR {
-    hn::StoreU(hn::Add(hn::LoadU(d, sum + i), hn::LoadU(d, x + i)), d, sum + i);
-  });
-}
-
 void AccumulateResidual(float* residual, const float* input, std::size_t size, float decay) {
   for_each_vector(size, [&](auto d, std::size_t i) HWY_ATTR {
     prefetch_ahead(input + i);
@@ -197,7 +191,6 @@ HWY_AFTER_NAMESPACE();
 namespace tacit::kernels {
 
 HWY_EXPORT(Combine);
-HWY_EXPORT(Add);
 HWY_EXPORT(AccumulateResidual);
 HWY_EXPORT(AccumulateChange);
 HWY_EXPORT(Divide);
@@ -206,15 +199,9 @@ HWY_EXPORT(SquaredDistance);
 HWY_EXPORT(AllFinite);
 HWY_EXPORT(Mean);
 
-void combine(float* out, std::size_t size, std::span<const Term> terms) {
-  HWY_DYNAMIC_DISPATCH(Combine)(out, size, terms);
-}
-void add(float* sum, const float* x, std::size_t size) {
-  HWY_DYNAMIC_DISPATCH(Add)(sum, x, size);
-}
 void add_scaled(float* sum, float weight, const float* x, std::size_t size) {
   const Term terms[] = {{1, {sum, size}}, {weight, {const_cast<float*>(x), size}}};  // terms are read-only
-  combine(sum, size, terms);
+  ops::combine({sum, size}, terms);
 }
 void accumulate_residual(float* residual, const float* input, std::size_t size, float decay) {
   HWY_DYNAMIC_DISPATCH(AccumulateResidual)(residual, input, size, decay);
@@ -282,7 +269,7 @@ void round(Buffer x, DType dtype) {
 
 void combine(Buffer out, std::span<const Term> terms) {
   assert(!terms.empty());
-  kernels::combine(out.data, out.size, terms);
+  HWY_DYNAMIC_DISPATCH(Combine)(out.data, out.size, terms);
 }
 
 void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) {
@@ -294,7 +281,7 @@ void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs) {
   for (std::size_t begin = 0; begin < size; begin += block) {
     const std::size_t count = std::min(block, size - begin);
     std::copy_n(inputs.front().data + begin, count, sum);
-    for (const Buffer& buffer : inputs.subspan(1)) add(sum, buffer.data + begin, count);
+    for (const Buffer& buffer : inputs.subspan(1)) add_scaled(sum, 1, buffer.data + begin, count);
     divide(sum, count, static_cast<float>(inputs.size()));
     for (const Buffer& buffer : outputs) std::copy_n(sum, count, buffer.data + begin);
   }

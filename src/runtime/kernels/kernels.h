@@ -3,14 +3,11 @@
 #pragma once
 
 #include <cstddef>
-#include <span>
 
 #include "kernels/ops.h"
 
 namespace tacit::kernels {
 
-void combine(float* out, std::size_t size, std::span<const Term> terms);
-void add(float* sum, const float* x, std::size_t size);
 // sum += weight * x
 void add_scaled(float* sum, float weight, const float* x, std::size_t size);
 // residual = input + decay * residual

@@ -42,7 +42,7 @@ struct Checker {
   void check_delay() {
     const long delay = recipe.delay;
     if (delay == 0) return;
-    if (!method.gossips() && !schedule.averages_parameters) {
+    if (!method.exchanges_models()) {
       fail("delay: there is no parameter round to delay; set a topology or a schedule, or delay = 0");
     }
     if (schedule.averages_parameters && schedule.min_period < delay) {
@@ -209,7 +209,7 @@ struct Checker {
 
   void check_corrected_gradients() {
     const std::string& name = recipe.gradients.name;
-    const bool models_mix = schedule.averages_parameters || method.gossips();
+    const bool models_mix = method.exchanges_models();
     if (nodes > 1 && !models_mix) {
       warn(
           "gradients: {} exchanges only a few mean values per gradient, so the models drift apart as "

@@ -78,6 +78,10 @@ struct Method {
     return !is_time_based() &&
            (all_reduces_gradients() || schedule->averages_gradients || recipe.group_size > 1);
   }
+  [[nodiscard]] bool reads_gradients() const {
+    return exchanges_gradients() || correction == Correction::tracking;
+  }
+  [[nodiscard]] bool exchanges_models() const { return gossips() || schedule->averages_parameters; }
   // Returns whether the models are bitwise identical after every step. Gossip rules this out, because each
   // node rounds its sum differently.
   [[nodiscard]] bool keeps_models_equal() const {

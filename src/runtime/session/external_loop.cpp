@@ -45,7 +45,6 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   all_finite_ = true;
   has_new_gradients_ = was_restored_ = was_replaced_ = false;
   is_ready_.clear();
-  if (stage_ == Stage::ended) return false;
 
   script_averages_ = 0;
   if (script_step_++ >= step_) {
@@ -304,7 +303,7 @@ void ExternalLoop::connect(Engine& engine) {
   own_model_.reset();
   joined_model_.reset();
   replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());
-  if (exchanges_models_ && settings_.guard) {
+  if (method_.exchanges_models() && settings_.guard) {
     std::vector<std::string> names;
     for (const int member : backend_.members()) names.push_back(backend_.member_name(member));
     guard_.emplace(engine, std::move(names), summary_.info.warnings);

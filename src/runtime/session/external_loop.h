@@ -106,10 +106,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // Collective, between steps. Returns whether any rank has loaded another's state; all then reset their own.
   bool load(const std::filesystem::path& file);
 
-  // Returns whether the method ever reads the gradients.
-  [[nodiscard]] bool wants_gradients() const { return wants_gradients_; }
-  // Returns whether ranks exchange nothing but gradients.
-  [[nodiscard]] bool shares_gradients_only() const { return shares_gradients_only_; }
+  [[nodiscard]] const Method& method() const { return method_; }
 
   // Takes part in the other ranks' rounds until all are out of data. All ranks then hold the same model.
   const Summary& end();
@@ -191,7 +188,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   ModelStorage& storage_;
   CollectiveMonitor collectives_{backend_};
   Method method_;
-  bool shares_gradients_only_ = false, wants_gradients_ = false, exchanges_models_ = false;
 
   StopFlag stop_;
   Summary summary_;

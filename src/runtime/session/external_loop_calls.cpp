@@ -97,9 +97,6 @@ ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, Model
   if (method_.lr_scale != LrScale::none)
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
   if (backend_.connects_sites()) method_.connect_sites();
-  exchanges_models_ = method_.gossips() || method_.schedule->averages_parameters;
-  wants_gradients_ = method_.exchanges_gradients() || method_.correction == Correction::tracking;
-  shares_gradients_only_ = method_.exchanges_gradients() && !exchanges_models_;
   try_on_engine([this] { start_run(); });
   run_until_script();
 }

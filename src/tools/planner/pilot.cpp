@@ -72,7 +72,7 @@ double squared_norm(const FloatVector& x) {
 // x += factor * y
 void add(FloatVector& x, double factor, FloatVector& y) {
   const Term terms[] = {{1, {x.data(), x.size()}}, {static_cast<float>(factor), {y.data(), y.size()}}};
-  kernels::combine(x.data(), x.size(), terms);
+  ops::combine({x.data(), x.size()}, terms);
 }
 
 // The mean gradient at a point, and the mean squared norms of the batch gradients and per-node gradients.

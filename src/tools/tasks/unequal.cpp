@@ -43,13 +43,13 @@ class ShardedUnequal final : public ShardedTask {
     double loss = run_batch(0, accumulator, nullptr);
     for (int batch = 1; batch + 1 < count; ++batch) {
       loss += run_batch(batch, gradient, nullptr);
-      kernels::add(accumulator.data(), gradient.data(), gradient.size());
+      kernels::add_scaled(accumulator.data(), 1, gradient.data(), gradient.size());
     }
     // Convert each finished part of the last batch's gradient to the mean immediately, so that it can be sent
     // early.
     std::size_t first_final = gradient.size();
     const auto finish = [&](std::size_t first) {
-      kernels::add(gradient.data() + first, accumulator.data() + first, first_final - first);
+      kernels::add_scaled(gradient.data() + first, 1, accumulator.data() + first, first_final - first);
       kernels::divide(gradient.data() + first, first_final - first, static_cast<float>(count));
       first_final = first;
       if (workspace.on_gradient_ready != nullptr) (*workspace.on_gradient_ready)(first);

@@ -27,7 +27,7 @@ void add_rows(Vec sum, const float* m, std::size_t count, WeightOf weight_of) {
       float* const row = const_cast<float*>(m) + (begin + k) * sum.size();  // terms are read-only
       terms[1 + k] = {weight_of(begin + k), {row, sum.size()}};
     }
-    kernels::combine(sum.data(), sum.size(), {terms.data(), 1 + batch});
+    ops::combine({sum.data(), sum.size()}, {terms.data(), 1 + batch});
   }
 }
 

@@ -24,7 +24,7 @@ class RadialCompressor final : public Compressor {
       const double norm = tensor.is_embedding ? 1 : std::sqrt(kernels::dot(from, from, tensor.size()));
       const auto scale = static_cast<float>(norm > 0 ? 1 / norm : 0);
       const Term term{scale, {const_cast<float*>(from), tensor.size()}};
-      kernels::combine(encoded + tensor.offset, tensor.size(), {&term, 1});
+      ops::combine({encoded + tensor.offset, tensor.size()}, {&term, 1});
       encoded[layout_.size() + p] = static_cast<float>(norm);
     }
   }

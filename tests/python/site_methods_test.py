@@ -132,8 +132,8 @@ def test_a_stalled_site_leaves_a_job_in_lockstep_and_returns(cluster):
 def pause_together(directory, **options):
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())
-    with tacit.torch.Site(model, optimizer, "gossip-pga", batch_size=1, min_sites=2, stall_timeout_s=1, **options) as site:
-        for seconds in (0, 3, 0):
+    with tacit.torch.Site(model, optimizer, "gossip-pga", batch_size=1, min_sites=2, stall_timeout_s=2, **options) as site:
+        for seconds in (0, 5, 0):
             time.sleep(seconds)
             optimizer.step()
     return site.samples
@@ -142,6 +142,32 @@ def pause_together(directory, **options):
 def test_sites_in_lockstep_may_all_evaluate_for_long(cluster):
     sites = [cluster.add(name, program="site_methods_test.pause_together") for name in "ab"]
     assert all(site.result() == [6] and "dropped" not in site.output for site in sites), cluster.describe()
+
+
+def use_a_parameter_once(directory, shard_dim, **options):
+    """Return the weights, before end(), of a parameter that has a gradient only in the first step."""
+    def full(value):
+        tensor = torch.full((2, 2), value)
+        return tensor if shard_dim is None else distribute_tensor(tensor, mesh, [Shard(shard_dim)])
+
+    if shard_dim is not None:
+        dist.init_process_group("gloo")
+        mesh = dist.device_mesh.init_device_mesh("cpu", (2,))
+    used, unused = model = torch.nn.ParameterList([full(1.0), full(1.0)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.25, momentum=0.9)
+    with tacit.torch.Site(model, optimizer, "parallel", batch_size=1, min_sites=2, **options):
+        for step in range(6):
+            used.grad = full(torch.nan if step == 3 and shard_dim is not None else 1.0)
+            unused.grad = full(1.0) if step == 0 else None
+            optimizer.step()
+        return (unused if shard_dim is None else unused.full_tensor()).flatten().tolist()
+
+
+@pytest.mark.parametrize("shard_dim", [0, 1])
+def test_sharded_and_plain_sites_both_skip_an_unused_parameter(cluster, shard_dim):
+    sites = [cluster.add(name, ranks, program="site_methods_test.use_a_parameter_once", shard_dim=dim)
+             for name, ranks, dim in (("a", 1, None), ("b", 2, shard_dim))]
+    assert [site.result()[0] for site in sites] == [pytest.approx([0.75] * 4)] * 2
 
 
 def test_a_method_that_adapts_to_the_loss_takes_it_from_a_closure_or_asks_for_it():

@@ -59,7 +59,7 @@ def decode(message: torch.Tensor, layout: Format, weight: float, total: torch.Te
     for rows, is_dense in ((~has_zeros, True), (has_zeros, False)):
         if len(part := total[rows]):
             if is_dense:
-                codes = _fields(_unpack(message[rows, layout.payload_offset:]), layout.size, layout.bits)
+                codes = _fields(_bits(message[rows, layout.payload_offset:], 8), layout.size, layout.bits)
                 part += _values(message[rows], layout, weight).gather(1, codes)
             else:
                 _add_indexed(message[rows], layout, layout.fallback_entries, weight, part)
@@ -122,7 +122,7 @@ def _add_indexed(message: torch.Tensor, layout: Format, entries: int, weight: fl
     if entries == 0:
         return
     low_bits, bitmap_bits = layout.index_bits(entries)
-    bits, width = _unpack(message[:, layout.payload_offset:]), layout.bits + low_bits
+    bits, width = _bits(message[:, layout.payload_offset:], 8), layout.bits + low_bits
     fields, bitmap = _fields(bits, entries, width), bits[:, entries * width:entries * width + bitmap_bits].bool()
     # Entry i has set the i-th bit of the bitmap. Clear bits go to an extra column.
     owners = (bitmap.cumsum(1) - 1).where(bitmap, entries)
@@ -144,10 +144,6 @@ def _values(message: torch.Tensor, layout: Format, weight: float) -> torch.Tenso
 def _bits(fields: torch.Tensor, width: int) -> torch.Tensor:
     """Return the concatenated bits of each row's fields, least significant first."""
     return torch.stack([(fields >> bit & 1).to(torch.uint8) for bit in range(width)], 2).flatten(1)
-
-
-def _unpack(data: torch.Tensor) -> torch.Tensor:
-    return _bits(data, 8)
 
 
 def _fields(bits: torch.Tensor, count: int, width: int) -> torch.Tensor:

@@ -57,7 +57,7 @@ class _Shard:
             own.copy_(given) if stores else given.copy_(own)
             return
         low, high = (common.start - held.start) // row_size, -((held.start - common.stop) // row_size)
-        rows = self.local.new_zeros(high - low, *self.shape[1:])
+        rows = self.local.new_full((high - low, *self.shape[1:]), -0.0)
         block = rows[(slice(None), *(slice(indices.start, indices.stop) for indices in self._block[1:]))]
         block.copy_(self.local[low:high])
         own, given = part(rows.view(-1), held[low * row_size:], common), part(values, span, common)
@@ -90,7 +90,9 @@ class FlatView:
         is_owner = self._rank == owner
         if not (is_owner or self._is_sharded):
             return None
-        values = (torch.zeros if self._is_sharded else torch.empty)(len(span), dtype=torch.float32, device=self._staging)
+        values = torch.empty(len(span), dtype=torch.float32, device=self._staging)
+        if self._is_sharded:
+            values.fill_(-0.0)  # the sum then keeps the sign of a zero
         for shard in self._overlapping(span):
             if shard.is_first_copy if shard.is_distributed else is_owner:
                 shard.copy(span, values, stores=False)

@@ -126,9 +126,9 @@ class Replica:
         for parameter in (*self.parameters.values(), *self.weights().values()) if parameters is None else parameters:
             parameter.grad = None
 
-    def drop_unused_gradients(self) -> None:
+    def drop_unused_gradients(self, unused: list[bool]) -> None:
         """Skip frozen parameters and those that no site has used, since even zeros would apply momentum and weight decay."""
-        self.drop_gradients(p for p in self.parameters.values() if not p.requires_grad or _is_negative_zero(p.grad))
+        self.drop_gradients(p for p, is_unused in zip(self.parameters.values(), unused) if is_unused or not p.requires_grad)
 
     def gradient_norm(self) -> float | None:
         """Return the L2 norm of the gradients, if there are any. Waits for the device once."""
@@ -203,8 +203,10 @@ def plain_name(name: str) -> str:
     return re.sub(r"\b(_orig_mod|_checkpoint_wrapped_module)\.", "", name)
 
 
-def _is_negative_zero(tensor: torch.Tensor | None) -> bool:
-    return type(tensor) is torch.Tensor and not (tensor.flatten()[:1].any() or tensor.any()) and bool(tensor.signbit().all())
+def find_unused(means: Sequence[torch.Tensor]) -> list[bool]:
+    """Return which averaged gradients are -0 throughout. The first elements rule out most, in one transfer from the device."""
+    firsts = torch.stack([mean[(slice(1),) * mean.dim()].any().to(means[0].device) for mean in means]).tolist()
+    return [not (first or mean.any()) and bool(mean.signbit().all()) for first, mean in zip(firsts, means)]
 
 
 def _gather(tensor: torch.Tensor) -> torch.Tensor:

@@ -13,6 +13,7 @@ from ..._errors import ConfigError, Error, warn
 from ..._ffi._native import GradientMode, MethodFlag, Role, StepFlag
 from ..._session import method_flags
 from .._device import _binder, _group
+from .._replica._replica import find_unused
 from ._driver import Driver, Progress, Script
 from ._model import Snapshot
 from ._sampler import Share
@@ -76,6 +77,8 @@ class DirectDriver(Driver):
             self._replica.drop_gradients()
         elif StepFlag.NEW_GRADIENTS not in self.session.step_flags:
             self._replica.drop_gradients(missing)
+        else:
+            self._replica.drop_unused_gradients(find_unused(list(self._replica.gradients().values())))
 
     def end_step(self) -> None:
         self._replica.refresh()

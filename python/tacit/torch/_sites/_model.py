@@ -13,7 +13,7 @@ from .._replica import _shards
 from .._replica._checksums import checksum
 from .._replica._flat import PIECE, FlatView, pieces
 from .._replica._ranks import Ranks
-from .._replica._replica import Replica
+from .._replica._replica import Replica, find_unused
 from ._sharded import ShardedState
 from ._state import HostState, Offer, gather, scatter
 
@@ -107,6 +107,8 @@ class SiteModel:
     @torch.no_grad()
     def take_gradients(self) -> None:
         scatter(self._gradient, FlatView(self._replica.gradients().values(), self._ranks))
+        sizes = [shape.numel() for shape in self.shapes.values()]
+        self._replica.drop_unused_gradients(self._ranks.on_rank_0(lambda: find_unused(self._gradient.split(sizes))))
 
     @torch.no_grad()
     def load_shared(self, only_rank_0: bool, with_statistics: bool) -> tuple[Snapshot, int]:

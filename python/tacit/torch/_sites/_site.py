@@ -375,8 +375,6 @@ class Site:
         loss = self._mean_loss(losses)
         with self._communicating():
             self._driver.begin_step(loss)
-        if self._driver.reads_gradients:
-            self._replica.drop_unused_gradients()
         if self._options.max_norm > 0:
             torch.nn.utils.clip_grad_norm_(self._replica.parameters.values(), self._options.max_norm)
         self._averaged = {later: _gradient_versions(later) for later in self._replica.optimizers[1:]}

@@ -97,7 +97,7 @@ class SiteThread:
         self.status: dict[str, Any] = {"job_name": settings.backend["job_name"]}  # of the job
         self.advice: dict[str, Any] = {"step_s": 0, "share": (0, 1), "obstacle": ""}  # see tacit_exchange_status
         self.fingerprints: list[int] = []  # of the first batches
-        self.lr = 0.0
+        self.lr = self.waited_s = 0.0
         self.unsent = self._given = Steps()
         self._offer: Offer | None = None
         self._is_claimed = self._is_waiting = False  # by the training thread
@@ -108,7 +108,7 @@ class SiteThread:
         self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
         self._steps = 0
-        self._overhead_s = self._exchange_s = self._offered_s = self._waited_s = self._polled_s = 0.0
+        self._overhead_s = self._exchange_s = self._offered_s = self._polled_s = 0.0
         self._problem = ""  # why the site is not connected
         self._warned_of: set[str] = set()
         self._thread = threading.Thread(target=self._run, name="tacit site", daemon=True)
@@ -162,9 +162,6 @@ class SiteThread:
             self._offer, self._is_claimed = None, False
             self._overhead_s, self._exchange_s = self._overhead_s + overhead_s, overhead_s
             self._changed.notify_all()
-
-    def count_wait(self, seconds: float) -> None:
-        self._waited_s += seconds
 
     def hurry(self) -> None:
         """End the pause between the rounds of a site on its own, and let `await_step` wait for the current step."""
@@ -469,7 +466,7 @@ class SiteThread:
         state = next(name for name, holds in states.items() if holds)
         report = {"state": state, "steps": self._steps, "step_s": round(step_s, 9), "job_samples": self.samples,
                   "samples_per_s": float(f"{self._settings.batch_size / step_s:.3g}") if step_s else 0,
-                  "waited_s": round(self._waited_s, 1), "elapsed_s": round(now - self._started_s, 1), "batches": self.fingerprints,
+                  "waited_s": round(self.waited_s, 1), "elapsed_s": round(now - self._started_s, 1), "batches": self.fingerprints,
                   "buffers": self._settings.buffer_checksum, "target_samples": self._settings.target_samples,
                   "min_sites": self._settings.min_sites}
         text = ctypes.c_char_p()

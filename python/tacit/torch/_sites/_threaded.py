@@ -192,7 +192,7 @@ class ThreadedDriver(Driver):
         before = time.monotonic()
         offer = thread.claim(wait_s, self._is_held)
         self._is_held = thread.holds_script()
-        thread.count_wait(time.monotonic() - before if self._is_open else 0)
+        thread.waited_s += time.monotonic() - before if self._is_open else 0
         obstacle = thread.obstacle()
         if not obstacle or wait_s == 0:  # a pause begins with the first wait
             self._unobstructed_s, self._deadline_s = time.monotonic(), thread.clock.now() + self._script.options.timeout_s

@@ -57,7 +57,7 @@ def replay(directory):
     for method, output_dir in ((tacit.Auto(max_mbit_per_s=0.2), directory), (tacit.Auto(replay=f"{directory}/run.jsonl"), None)):
         run = Run(method, optimizer="adam", output_dir=output_dir)
         for step in range(60):
-            time.sleep(0.002 if step < 20 else 0.01)
+            time.sleep(0.002 if step < 20 else 0.03)
             run.train(1)
         run.end()
         models.append(digest(run.model))

@@ -136,7 +136,7 @@ def save_with_accelerate(directory, **options):
     model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), 0.01), loader)
     saved = []
     accelerator.register_save_state_pre_hook(lambda models, weights, _: saved.append(weights.pop()["bias"].tolist()))
-    site = prepare_site(accelerator, model, optimizer, loader, method=tacit.LocalSGD(period=1000), **options)
+    site = prepare_site(accelerator, model, optimizer, loader, method=tacit.LocalSGD(period=10**6), **options)
     initial = model.module.bias.tolist()
     for inputs in loader:
         accelerator.backward(model(inputs).square().mean())

@@ -67,7 +67,7 @@ def test_an_accidental_restart_starts_a_new_job_and_the_survivor_keeps_its_model
     first.options |= {"save_every": 5, "step_s": 0.002}
     first.start()
     wait_until(lambda: first.recent("samples"), 30, cluster.describe)
-    assert first_samples(first) <= 5 * 16 and first.recent("loss")[0]["loss"] > 0.6 and first.job_name != second.job_name
+    assert first_samples(first) <= 5 * 16 and first.first_loss > 0.6 and first.job_name != second.job_name
     remedy = f"restart site a with TACIT_JOB_NAME={second.job_name}"
     wait_until(lambda: remedy in first.output and remedy in second.output, 30, cluster.describe)
     assert remedy in status_at(first)
@@ -275,7 +275,7 @@ def save_after_error(directory, sharded, **options):
         with tacit.torch.Site(model, optimizer, batch_size=8, **options) as site:
             while True:
                 step()
-                if error_of(before := save(site, model)) < 0.1 and len(site.sites) == 2:
+                if error_of(before := save(site, model)) < 0.05 and len(site.sites) == 2:
                     pathlib.Path(directory, "trained").touch()
     except tacit.Error as error:
         torch.nn.init.zeros_(model.weight)

@@ -177,7 +177,7 @@ def test_an_optimizer_with_state_recovers_from_a_rejected_update(caplog, make_op
 def test_a_rejected_last_update_is_reported_and_resets_the_optimizer(caplog):
     model = torch.nn.ParameterList([torch.ones(4)])
     optimizer = torch.optim.Adam(model.parameters())
-    with lone_site(model, optimizer, tacit.DiLoCo(), steps=10):
+    with lone_site(model, optimizer, tacit.DiLoCo(period=10**6), steps=10):
         for step in range(10):
             model[0].grad = torch.full((4,), torch.nan if step == 9 else 1.0)
             optimizer.step()

@@ -80,7 +80,7 @@ def visit_shared_model(directory, **options):
 
     model, optimizer = make_model()
     model[0].grad, results = torch.arange(float(SIZE)) / SIZE, []
-    with tacit.torch.Site(model, optimizer, tacit.Recipe("auto", schedule="every(1000)"), batch_size=1, **options) as site:
+    with tacit.torch.Site(model, optimizer, tacit.Recipe("auto", schedule="every(1000000)"), batch_size=1, **options) as site:
         optimizer.step()
         own = model[0].detach().clone()
         visit()

@@ -75,7 +75,7 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
             time.sleep(0.05)
         if (directory / "leave").exists():
             return site.close()
-        inputs = torch.randn(16, 32, dtype=frozen.weight.dtype)
+        inputs = torch.randn(16 if steps else 256, 32, dtype=frozen.weight.dtype)  # the first loss must be precise
         optimizer.zero_grad()
         loss = (trained(inputs) - inputs[:, :7]).square().mean()
         loss.backward()
@@ -85,6 +85,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         if scheduler:
             scheduler.step()  # raises beyond its last step
         steps += 1
+        if steps == 1 and rank == 0:
+            log(first_loss=loss.item())
         assert site.step >= steps or "dropped" in (directory / "output").read_text() or not scheduler
         if steps % 5:
             continue
@@ -265,6 +267,11 @@ class Site:
     @property
     def output(self):
         return (self.directory / "output").read_text()
+
+    @property
+    def first_loss(self):
+        """The loss of the model with which the site has last started."""
+        return self.recent("first_loss")[0]["first_loss"]
 
     @property
     def job_name(self):

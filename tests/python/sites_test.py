@@ -36,8 +36,8 @@ def test_a_job_starts_with_one_site_and_grows(cluster, method):
         sites.append(cluster.add(name, method=method))
         cluster.await_training(*sites)
         wait_until(lambda: last(sites[0], "loss") < 0.3, 60, cluster.describe)
-    assert sites[0].recent("loss")[0]["loss"] > 0.6
-    assert sites[-1].recent("loss")[0]["loss"] < 0.45  # it has received the trained model
+    assert sites[0].first_loss > 0.6
+    assert sites[-1].first_loss < 0.45  # it has received the trained model
     results = cluster.finish(*sites)
     assert results[0]["samples"] >= 0.9 * 16 * sum(result["steps"] for result in results)
     assert cluster.check_shared_models() > 0 and "buffers" not in sites[0].output
@@ -242,7 +242,7 @@ def test_a_job_restarts_from_any_checkpoint_with_another_number_of_sites(tmp_pat
         shutil.copy(sites[2].directory / "checkpoint.pt", second.directory)
         cluster.await_training(first, second.start())
         assert first.recent("samples")[0]["samples"] >= sites[2].recent("samples")[-2]["samples"]
-        assert first.recent("loss")[0]["loss"] < sites[0].recent("loss")[0]["loss"] / 2
+        assert first.first_loss < 0.45 < sites[0].first_loss
         cluster.finish(first, second)
 
 

@@ -142,12 +142,15 @@ class ReferenceParallel(Reference):
         if not self.s.clipping:
             scaler.unscale_(optimizer)
         weight, self.steps = self.is_finite(optimizer), self.steps + 1
+        own = [p.grad for p in self.parameters]
         gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self.parameters]
         uses = torch.tensor([float(p.grad is not None) for p in self.parameters])
         is_valid = self.average([*gradients, uses], weight)
         for p, gradient, is_used in zip(self.parameters, gradients, uses):
             p.grad = gradient if is_valid and is_used and p.requires_grad else None
         optimizer.step()
+        for p, gradient in () if weight else zip(self.parameters, own):  # an overflow leaves the script's gradients in place
+            p.grad = gradient
 
     def finish(self):
         last = self.stop // self.s.accumulation

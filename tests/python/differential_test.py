@@ -201,7 +201,7 @@ def check_models(results, tolerance):
 
 def check_warnings(s, results):
     """Allow only the reference's own warnings, and those about membership and about buffers that change."""
-    allowed = r"has (started|joined)|form \d sites|is joining" + "|buffers have changed" * s.custom_buffers
+    allowed = r"has (started|joined)|form \d sites" + "|buffers have changed" * s.custom_buffers
     allowed += "|non-finite" * bool(s.overflows and s.add_param_group)  # GradScaler checks only the optimizer's gradients.
     for result in results:
         assert not [text for text in result["warnings"] if not (text in result["reference_warnings"] or re.search(allowed, text))]
@@ -246,6 +246,12 @@ def test_all_features_together_match_pytorch(check, method):
                    add_param_group=2, freeze_at_start=True, freeze_later=(3, 6), tied_weights=True,
                    batch_norm=True, custom_buffers=True, unused_parameters="sometimes", compile="eager", save_and_load=4,
                    uneven_data=(0, 1), early_exit=((0,), 11)))
+
+
+@pytest.mark.parametrize("method", VARIANTS["method"])
+def test_an_overflow_keeps_the_gradient_tensors(check, method):
+    check(Scenario(method=method, optimizer="momentum", grad_scaler=True, overflows=((0, 0),), keep_zero_gradients=True,
+                   unused_parameters="sometimes"))
 
 
 def test_fixed_scenarios_match_pytorch(check):

@@ -95,18 +95,33 @@ class EmptySteps:
         def step_always(optimizer: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
             if optimizer not in optimizers or not any(state["found_inf_per_device"].values()):
                 return type(scaler)._maybe_opt_step(scaler, optimizer, state, *args, **kwargs)
-            _drop_gradients(optimizer)
+            self._hide_gradients(optimizer)
             return optimizer.step(*args, **kwargs)
 
         self._attributes = {} if scaler is None else vars(scaler)
         self._attributes["_maybe_opt_step"] = step_always
         # A fused optimizer is always stepped, but it would ignore the other sites' gradients too.
-        self._hooks = [optimizer.register_step_pre_hook(_clear_overflow) for optimizer in optimizers if in_lockstep]
+        self._hooks = [optimizer.register_step_pre_hook(self._clear_overflow) for optimizer in optimizers if in_lockstep]
+        self._hooks += [optimizer.register_step_post_hook(self._restore_gradients) for optimizer in optimizers]
+        self._hidden: dict[torch.Tensor, torch.Tensor | None] = {}
 
     def remove(self) -> None:
         del self._attributes["_maybe_opt_step"]
         for hook in self._hooks:
             hook.remove()
+
+    def _clear_overflow(self, optimizer: Any, *_: object) -> None:
+        if getattr(optimizer, "found_inf", None):
+            optimizer.found_inf = torch.zeros_like(optimizer.found_inf)
+            self._hide_gradients(optimizer)
+
+    def _hide_gradients(self, optimizer: torch.optim.Optimizer) -> None:
+        for parameter in optimized_parameters(optimizer):
+            self._hidden[parameter], parameter.grad = parameter.grad, None
+
+    def _restore_gradients(self, *_: object) -> None:
+        for parameter in list(self._hidden):
+            parameter.grad = self._hidden.pop(parameter)
 
 
 def require_scaler(*_: object) -> None:
@@ -115,14 +130,3 @@ def require_scaler(*_: object) -> None:
             torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16 for device in ("cuda", "cpu")):
         raise ConfigError("with float16, pass the script's GradScaler to the site as `scaler`; otherwise an overflow would make "
                           "the hosts of this launch take different numbers of steps")
-
-
-def _clear_overflow(optimizer: Any, *_: object) -> None:
-    if getattr(optimizer, "found_inf", None):
-        optimizer.found_inf = torch.zeros_like(optimizer.found_inf)
-        _drop_gradients(optimizer)
-
-
-def _drop_gradients(optimizer: torch.optim.Optimizer) -> None:
-    for parameter in optimized_parameters(optimizer):
-        parameter.grad = None

@@ -88,8 +88,7 @@ class LockstepThread(SiteThread):
             if is_between_steps:
                 self._idle(self.holds_script)
             else:
-                with self._changed:
-                    self._changed.wait_for(lambda: self._arrival or self._is_finishing or self._is_closing, POLL_S)
+                self._sleep(POLL_S, self.holds_script)
                 self._check_open()
                 self._observe()
             if (self._arrival or self._is_finishing) and not (is_between_steps and self._pending != Offer()):
@@ -103,8 +102,7 @@ class LockstepThread(SiteThread):
         if self.status.get("is_running") and self._settings.shares_launcher:
             raise PeerLostError("a site in lockstep cannot rejoin the other sites of its launch; restart the launch")
         if self.status.get("is_running"):  # a site that rejoined while its script is stalled would hold up the others again
-            with self._changed:
-                self._changed.wait_for(lambda: self._arrival or self._is_waiting or self._is_finishing or self._is_closing)
+            self._sleep(None, lambda: self._arrival or self._is_waiting)
         return super()._connect()
 
     def _resume_script(self) -> None:

@@ -308,7 +308,7 @@ class SiteThread:
             has_round = StepFlag.ROUND in session.step_flags
             self._observe()
             if has_round and session.size == 1 and not self.holds_script():
-                self._sleep(self._exchange_s / _LONE_OVERHEAD)
+                self._sleep(self._exchange_s / _LONE_OVERHEAD, lambda: self._wants_next_step)
             if has_round and not isinstance(self._state, ShardedState):
                 self._report_work(self._make_offer(Offer(gives=True), self._patience_s()))
                 self._defer(Offer(takes=True))
@@ -322,8 +322,7 @@ class SiteThread:
         """Wait briefly between two steps of the session, and admit or drop sites."""
         if self._pending != Offer():
             self._make_offer(Offer(), POLL_S)
-        with self._changed:
-            self._changed.wait_for(lambda: is_over() or self._pending != Offer() or self._is_finishing or self._is_closing, POLL_S)
+        self._sleep(POLL_S, lambda: is_over() or self._pending != Offer())
         self._check_open()
         generation = self._active_session.generation
         self._active_session._call(library.tacit_poll)
@@ -421,9 +420,9 @@ class SiteThread:
             self._pending = Offer()
             return self._given
 
-    def _sleep(self, seconds: float) -> None:
+    def _sleep(self, seconds: float | None, is_over: Callable[[], object]) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self._wants_next_step or self._is_finishing or self._is_closing, seconds)
+            self._changed.wait_for(lambda: is_over() or self._is_finishing or self._is_closing, seconds)
 
     def _work(self, steps: Steps) -> _native.Work:
         overhead_s, self._overhead_s = (self._overhead_s, 0.0) if steps.count else (0.0, self._overhead_s)

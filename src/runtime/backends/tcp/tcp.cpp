@@ -1,6 +1,7 @@
 #include "backends/tcp/tcp.h"
 
 #include <algorithm>
+#include <map>
 
 #include "backends/process_engine.h"
 #include "backends/tcp/control_plane.h"
@@ -69,7 +70,6 @@ class TcpBackend final : public ProcessBackend,
     Hello local;
     int peer;
     double until_s;
-    Timer retry_timer = nullptr;
     int attempts = 0;
   };
 
@@ -119,6 +119,7 @@ class TcpBackend final : public ProcessBackend,
   Hello hello_;
   std::unique_ptr<TcpTransport> transport_;
   Timer link_check_timer_;
+  std::map<std::pair<int, int>, Timer> retry_timers_;  // by peer and stream
   ControlPlane control_plane_;
   std::unique_ptr<Rendezvous> rendezvous_;
   std::optional<ProcessEngine> engine_;  // used on the caller's thread
@@ -428,10 +429,9 @@ void TcpBackend::try_dial(const std::shared_ptr<PendingDial>& pending) {
     if (is_stale()) return;
     if (result.stream)
       return transport_->adopt(pending->peer, pending->local.index, std::move(result.stream));
-    if (result.permanent || monotonic_seconds() > pending->until_s) {
+    if (result.permanent || monotonic_seconds() > pending->until_s)
       return fail(pending->peer, "cannot connect to it: " + result.error);
-    }
-    pending->retry_timer =
+    retry_timers_[{pending->peer, pending->local.index}] =
         loop_.after(backoff_s(++pending->attempts, rank_), [this, pending] { try_dial(pending); });
   });
 }

@@ -170,7 +170,7 @@ TEST(Sparse, RejectsMalformedMessages) {
   EXPECT_THROW(decode({0xff, 0xff, 1, 0x80, 0x3f, 0, 0x80}), Error) << "dense padding";
   decode({0xff, 0x3f, 1, 0x80, 0x3f, 0x39, 0});
   EXPECT_EQ(sum, (Floats{1, -1, 0, 0, 0, 0, 0}));
-  EXPECT_THROW(codecs().make("sparse(bits=3)"), Error);
+  EXPECT_THROW(std::ignore = codecs().make("sparse(bits=3)"), Error);
 }
 
 }  // namespace

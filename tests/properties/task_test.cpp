@@ -192,7 +192,7 @@ TEST_P(Tasks, DoNotAllocateInStep) {
   sharded->gradient(place(0, 0), x, gradient, workspace);
   const std::size_t before = test::allocations();
   for (long step = 0; step < 20; ++step) sharded->gradient(place(2, step), x, gradient, workspace);
-  sharded->evaluate(x, 0, nodes, workspace);
+  std::ignore = sharded->evaluate(x, 0, nodes, workspace);
   EXPECT_EQ(test::allocations(), before);
 }
 

@@ -61,6 +61,7 @@ AllReduceInput AveragingRound::input(long step) {
 }
 
 // D2 treats an average like a mixing step: the correction gains the model after it minus the model before it.
+// NOLINTNEXTLINE(readability-make-member-function-const): writes to a buffer
 void AveragingRound::track_displacement(Chunk chunk, float sign, Buffer model) {
   if (node_.method.correction != Correction::d2) return;
   const Buffer correction = chunk.of(node_.buffers.diffusion_correction);

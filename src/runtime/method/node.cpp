@@ -16,7 +16,7 @@ Node::Node(const NodeSettings& settings, Engine& engine)
       drift_(context_),
       probe_(context_) {}
 
-Buffer Node::model() {
+Buffer Node::model() {  // NOLINT(readability-make-member-function-const): writes to a buffer
   const NodeBuffers& buffers = context_.buffers;
   if (!context_.config.push_sum) return buffers.x;
   ops::combine(buffers.debiased, std::array{Term{static_cast<float>(1.0 / context_.mass), buffers.x}});

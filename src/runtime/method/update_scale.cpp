@@ -1,7 +1,6 @@
 #include "method/update_scale.h"
 
 #include <algorithm>
-#include <array>
 #include <cmath>
 
 namespace tacit {

@@ -33,8 +33,8 @@ double crossing_index(const std::vector<double>& losses, double target) {
 // Runs a node and saves its final parameters.
 class ModelSaver final : public NodeProgram {
  public:
-  ModelSaver(std::unique_ptr<Trainer> trainer, Engine& engine, std::vector<float>& model)
-      : trainer_(std::move(trainer)), engine_(engine), model_(model) {}
+  ModelSaver(std::unique_ptr<Trainer> trainer, std::vector<float>& model)
+      : trainer_(std::move(trainer)), model_(model) {}
 
   bool advance() override {
     if (trainer_->advance()) return true;
@@ -46,7 +46,6 @@ class ModelSaver final : public NodeProgram {
 
  private:
   std::unique_ptr<Trainer> trainer_;
-  Engine& engine_;
   std::vector<float>& model_;
 };
 
@@ -70,9 +69,8 @@ double squared_norm(const FloatVector& x) {
 }
 
 // x += factor * y
-void add(FloatVector& x, double factor, FloatVector& y) {
-  const Term terms[] = {{1, {x.data(), x.size()}}, {static_cast<float>(factor), {y.data(), y.size()}}};
-  ops::combine({x.data(), x.size()}, terms);
+void add(FloatVector& x, double factor, const FloatVector& y) {
+  kernels::add_scaled(x.data(), static_cast<float>(factor), y.data(), x.size());
 }
 
 // The mean gradient at a point, and the mean squared norms of the batch gradients and per-node gradients.
@@ -121,7 +119,7 @@ Pilot::Pilot(const PilotSettings& settings, const StopFlag& stop)
     auto trainer = make_trainer(run, engine, stop_);
     if (engine.rank() > 0) return trainer;
     trainer->synchronizer().set_outputs(sinks, &summary);
-    return std::make_unique<ModelSaver>(std::move(trainer), engine, model_);
+    return std::make_unique<ModelSaver>(std::move(trainer), model_);
   });
   losses_ = running_min_loss(curve.records());
   if (!(last_loss() < first_loss())) {

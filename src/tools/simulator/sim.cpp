@@ -320,7 +320,7 @@ class Simulation {
 
 class SimBackend final : public LocalBackend {
  public:
-  SimBackend(const SimSettings& settings)
+  explicit SimBackend(const SimSettings& settings)
       : LocalBackend(settings.nodes, settings.churn), settings_(settings) {}
 
   bool simulated() const override { return true; }

@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import secrets
 import socket
+import sys
+import traceback
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -18,6 +20,7 @@ from .._replica._masters import optimized_parameters
 from .._replica._ranks import Ranks
 from ._options import Options
 
+_RUNS_STEP_HOOKS = torch.optim.Optimizer.profile_hook_step(print).__code__
 _own_groups: weakref.WeakSet[Any] = weakref.WeakSet()  # default groups that a site has created, not the script
 
 
@@ -102,7 +105,7 @@ class EmptySteps:
         self._attributes["_maybe_opt_step"] = step_always
         # A fused optimizer is always stepped, but it would ignore the other sites' gradients too.
         self._hooks = [optimizer.register_step_pre_hook(self._clear_overflow) for optimizer in optimizers if in_lockstep]
-        self._hooks += [optimizer.register_step_post_hook(self._restore_gradients) for optimizer in optimizers]
+        self._hooks += [optimizer.register_step_post_hook(once_per_step(self._restore_gradients)) for optimizer in optimizers]
         self._hidden: dict[torch.Tensor, torch.Tensor | None] = {}
 
     def remove(self) -> None:
@@ -122,6 +125,15 @@ class EmptySteps:
     def _restore_gradients(self, *_: object) -> None:
         for parameter in list(self._hidden):
             parameter.grad = self._hidden.pop(parameter)
+
+
+def once_per_step(hook: Callable[..., Any]) -> Any:
+    """Wrap a step hook, which PyTorch would run a second time if a subclass calls `super().step()`."""
+    def outermost(optimizer: torch.optim.Optimizer, *arguments: object) -> Any:
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code is _RUNS_STEP_HOOKS)
+        return None if sum(frame.f_locals.get("self") is optimizer for frame in frames) > 1 else hook(optimizer, *arguments)
+
+    return torch.compiler.disable(outermost)
 
 
 def require_scaler(*_: object) -> None:

@@ -6,12 +6,10 @@ import atexit
 import contextlib
 import functools
 import math
-import sys
-import traceback
 import warnings
 import weakref
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar, SupportsFloat
 
 import torch
@@ -30,14 +28,13 @@ from .._replica._replica import Replica
 from .._replica._shards import uncopied
 from ._direct import DirectDriver
 from ._driver import Driver, Script
-from ._launch import EmptySteps, Launch, require_scaler
+from ._launch import EmptySteps, Launch, once_per_step, require_scaler
 from ._options import parse_options
 from ._sampler import Share, SiteSampler, find_batch_sampler
 from ._threaded import ThreadedDriver
 
 _UNWIND_S = 10  # for which a rank with an exception waits for the others to leave `shared_model`
 _FINGERPRINTED_BATCHES = 8
-_RUNS_STEP_HOOKS = Optimizer.profile_hook_step(print).__code__
 _REWINDABLE = (torch.optim.lr_scheduler.LambdaLR, torch.optim.lr_scheduler.OneCycleLR)  # functions of the step alone
 
 
@@ -317,11 +314,11 @@ class Site:
             if self.rank == 0 and any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()):
                 warn("SyncBatchNorm communicates in every step; use BatchNorm, or give it a process group within each site")
         if self._driver.in_lockstep or self._options.max_norm:
-            self._hooks.append(replica.optimizers[0].register_step_pre_hook(_once_per_step(self._before_step)))
+            self._hooks.append(replica.optimizers[0].register_step_pre_hook(once_per_step(self._before_step)))
         if self._driver.reads_gradients:
-            self._hooks += [one.register_step_pre_hook(_once_per_step(self._before_later_step)) for one in replica.optimizers[1:]]
+            self._hooks += [one.register_step_pre_hook(once_per_step(self._before_later_step)) for one in replica.optimizers[1:]]
         self._fingerprint = _Fingerprint(self._driver.fingerprints)
-        self._hooks += [replica.optimizers[-1].register_step_post_hook(_once_per_step(self._after_step)),
+        self._hooks += [replica.optimizers[-1].register_step_post_hook(once_per_step(self._after_step)),
                         uncopied(model.register_forward_pre_hook(self._fingerprint, with_kwargs=True))]
         self._hooks += [uncopied(layer._register_load_state_dict_pre_hook(self._before_load)) for layer in replica.module.modules()
                         if any(parameter.requires_grad for parameter in layer.parameters(recurse=False))]
@@ -492,15 +489,6 @@ def _after_step_of_closed_site(reference: weakref.ref[Site], *_: object) -> None
         site._trains_alone = True
         if site._ranks.rank == 0:
             warn("this site is no longer part of its job, so further optimizer steps change only its own model")
-
-
-def _once_per_step(hook: Callable[..., Any]) -> Any:
-    """Wrap a step hook, which PyTorch would run a second time if a subclass calls `super().step()`."""
-    def outermost(optimizer: Optimizer, *arguments: object) -> Any:
-        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code is _RUNS_STEP_HOOKS)
-        return None if sum(frame.f_locals.get("self") is optimizer for frame in frames) > 1 else hook(optimizer, *arguments)
-
-    return torch.compiler.disable(outermost)
 
 
 def _gradient_versions(optimizer: Optimizer) -> object:

@@ -30,8 +30,9 @@ LRS = {("transformer", "ddp"): (0.004, 0.008, 0.016), ("lora", "ddp"): (0.002, 0
 # The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own learning-rate schedule.
 TARGET_STEPS, LENGTHS = 768, (512, 768, 1024, 1536, 2048, 3072)
 AUTO_STEPS, PEER_STEPS = 1024, 2048  # the first lengths to try
-NAMES = {"auto": "tacit auto", "one-worker": "One worker", "ddp": "DDP", "powersgd": "DDP with PowerSGD",
-         "post-local": "PostLocalSGD", "torchft": "torchft DiLoCo"}
+AUTO = {"auto": {"backend": ""}, "auto-tcp": {}}  # the default pacing by time, and lockstep as in the simulator
+NAMES = {"auto": "tacit auto", "auto-tcp": "tacit auto, lockstep", "one-worker": "One worker", "ddp": "DDP",
+         "powersgd": "DDP with PowerSGD", "post-local": "PostLocalSGD", "torchft": "torchft DiLoCo"}
 
 
 def peer_settings(periods, diloco):
@@ -145,10 +146,10 @@ def reach(target, run_of, start):
     return list(runs.values())
 
 
-def measure_auto(runs, ratio, rtt_ms):
+def measure_auto(runs, ratio, rtt_ms, **setting):
     """Returns the result of `auto`, which adapts to the link and so must run on it from start to end."""
     lr, target = runs.tune("ddp", TARGET_STEPS)
-    curve = reach(target, lambda steps: runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms), AUTO_STEPS)
+    curve = reach(target, lambda steps: runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms, **setting), AUTO_STEPS)
     return Result(time_to(target, curve), {"lr": lr}, curve, {**curve[0], "steps": AUTO_STEPS})
 
 
@@ -204,7 +205,7 @@ def chart(results):
         for k, method in enumerate(NAMES):
             if result := results.get((ratio, method)):
                 y, length = 62 + row_height * k, round(min(width, scale * result.time_s.value), 1)
-                color = "#d55e00" if method == "auto" else "#8a8a8a"
+                color = "#d55e00" if method in AUTO else "#8a8a8a"
                 parts += [f'<rect x="{x}" y="{y}" width="{length}" height="19" fill="{color}"/>',
                           f'<text x="{x + length + 6}" y="{y + 14}">{format_time(result.time_s).replace("above", "&gt;")}</text>']
                 if length == width:
@@ -220,7 +221,7 @@ def report_transformer(runs):
     results, accuracy = {}, []
     for ratio, method in itertools.product(PEERS, NAMES):
         with unless_missing(f"{method} at R = {ratio}"):
-            if result := measure_auto(runs, ratio, 0) if method == "auto" else measure_peer(runs, method, ratio):
+            if result := measure_auto(runs, ratio, 0, **AUTO[method]) if method in AUTO else measure_peer(runs, method, ratio):
                 results[ratio, method] = result
     print_table(["R", "Method", "Best setting", "ms per step", "kB per step", "Seconds"],
                 ([ratio, NAMES[method], describe(setting), f"{1e3 * run['time_s'] / run['steps']:,.0f}",

@@ -87,9 +87,8 @@ def torchft_diloco(config, model, optimizer):
 
 
 def make_site(config, model, optimizer):
-    """Uses a backend, whose steps are those of the simulator."""
     keys = {key: value for key, value in vars(config).items() if key in ("schedule", "delay", "global_codec", "outer")}
-    return tacit.torch.Site(model, optimizer, tacit.Recipe(config.method, **keys), batch_size=model.BATCH, backend="tcp")
+    return tacit.torch.Site(model, optimizer, tacit.Recipe(config.method, **keys), batch_size=model.BATCH, backend=config.backend)
 
 
 PEERS = {"one-worker": lambda _, *unchanged: unchanged, "ddp": ddp, "powersgd": ddp, "post-local": post_local,
@@ -172,7 +171,7 @@ def train(config, model, rank, barrier):
 
 
 def main():
-    config = types.SimpleNamespace(**{"step_s": 0, "untimed": 0, "momentum": 0.9} | json.loads(sys.argv[1]))
+    config = types.SimpleNamespace(**{"step_s": 0, "untimed": 0, "momentum": 0.9, "backend": "tcp"} | json.loads(sys.argv[1]))
     torch.set_num_threads(1)
     torch.manual_seed(config.seed)
     text = pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text()

@@ -29,30 +29,39 @@ typedef struct tacit_range {
   size_t first;
 } tacit_range;
 
-/* Consecutive, equally long chunks of a message of the `sparse` codec; see docs/reference/wire-format.md. */
-typedef struct tacit_sparse_chunks {
-  size_t count, size;      /* chunks, and elements in each */
-  size_t entries;          /* values in each chunk; equal to `size` if the payload is dense */
-  size_t fallback_entries; /* values in a dense chunk whose fallback flag is set */
-  size_t levels;           /* magnitudes in each chunk */
-  int bits;                /* per value */
-  size_t chunk_bytes;
-  void* data; /* count * chunk_bytes bytes of host memory */
-} tacit_sparse_chunks;
-
-/* `weight` times the decoded chunks, which start at element `first` of the model. */
+/* `weight` times consecutive blocks of the `sparse` codec; see docs/reference/wire-format.md. */
 typedef struct tacit_sparse_term {
-  size_t first;
+  size_t first, size; /* the elements of the model */
+  size_t group_size, levels;
   float weight;
-  tacit_sparse_chunks chunks;
+  void* data; /* in host memory */
 } tacit_sparse_term;
+
+/* Whole blocks of a message, in host memory. Their change is model + offsets - (base + share * residual). */
+typedef struct tacit_piece {
+  size_t first, size;
+  float *model, *shared, *residual, *base;
+  float share;
+  const tacit_sparse_term* offsets;
+  size_t offset_count;
+} tacit_piece;
+
+/* A matrix whose rows are weighted in a pass. A row's moment is the optimizer's moving average of its squared
+ * gradient, divided by the mean over the rows, or NaN if it is unknown. Its weight is
+ * sqrt(own / (share * own + (1 - share) * others)) if that is positive, and otherwise 1. */
+typedef struct tacit_rows {
+  size_t tensor, first, rows, columns; /* `first` is an element of the model */
+  float share;
+  const float* others; /* the other sites' mean moments */
+  float* own;          /* receives this site's moments */
+} tacit_rows;
 
 /* The operations of tacit_storage.run_pass. All but the first leave the trained model as it is. Each also
  * adds the terms of `mean` to the shared model, in order and without fused multiply-add. */
 typedef enum tacit_pass_kind {
   /* Contributes the change that training has made since the caller last wrote the model:
-   *   residual = factor * change + decay * residual
-   *   encode the residual into `own`, and keep only the compression error
+   *   residual = factor * row weights * change + decay * residual
+   *   encode residual + lead * change into `own`, and subtract the decoded message from the residual
    *   model = new shared model + share * residual + own
    * A site that has no work to send, or is busy, only adds `mean`. */
   TACIT_PASS_SEND = 0,
@@ -68,14 +77,16 @@ typedef struct tacit_pass {
   const tacit_sparse_term *own, *mean;
   size_t own_count, mean_count;
   long long total_samples; /* in the shared model after the pass */
-  float factor, decay, share;
+  const tacit_rows* matrices;
+  size_t matrix_count;
+  float factor, decay, share, lead;
   int has_unsent_work; /* the residual holds the work of an aborted round */
   const size_t* sample_indices;
   size_t sample_count;
   /* The results, which are zero on entry. */
   float* samples;      /* the elements of the change at `sample_indices` */
   double squared_norm; /* of the change */
-  double codec_s;      /* the part of the pass's duration that grows with the size of the messages */
+  double codec_s;      /* the part of the pause that is proportional to the size of the model */
   tacit_work work;     /* in the change */
 } tacit_pass;
 
@@ -120,11 +131,22 @@ int tacit_set_storage(tacit_session* session, const tacit_storage* storage);
  * `min_ranks`. Must be called before tacit_start. Returns a tacit_status. */
 int tacit_set_network(tacit_session* session, const tacit_network* network);
 
-/* Run the `sparse` codec in host memory. The first encodes `values` into `chunks`, whose bytes must be zero,
- * and replaces them with the compression error. The second adds `weight` times the decoded chunks to `sum`.
- * Both return a tacit_status. */
-int tacit_encode_sparse(const tacit_sparse_chunks* chunks, float* values);
-int tacit_decode_sparse(const tacit_sparse_chunks* chunks, float weight, float* sum);
+/* Gives `auto` the second moments of an optimizer such as Adam, which helps if the ranks' data differ. `read`
+ * stores one number for each row of a parameter tensor, proportional to that row's mean second moment, or
+ * leaves the zeros if the optimizer has none. It is not used with `run_pass`. Must be called before
+ * tacit_start. Returns a tacit_status. */
+int tacit_set_moment_callback(tacit_session* session, int (*read)(void* user, size_t tensor, float* moments),
+                              void* user);
+
+/* The steps of a pass in host memory. A term must be one of a pass, or some of its blocks. */
+
+/* Runs TACIT_PASS_SEND on a piece, once the matrices have their own moments. Stores the piece's samples, and
+ * returns the squared norm of its change. */
+double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece);
+/* Encodes the term's `size` values, and replaces them with the compression error. */
+void tacit_encode_sparse(const tacit_sparse_term* term, float* values);
+/* Adds a term to `sum`, which holds `size` elements of the model from `first` on. */
+void tacit_decode_sparse(const tacit_sparse_term* term, size_t first, size_t size, float* sum);
 
 #ifdef __cplusplus
 }

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 5
+#define TACIT_ABI 6
 
 typedef struct tacit_session tacit_session;
 

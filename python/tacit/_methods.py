@@ -104,25 +104,26 @@ def resolve(method: MethodLike | None) -> tuple[str, dict[str, object]]:
 
 @dataclass(frozen=True, kw_only=True)
 class Auto(Method):
-    """The default method: synchronous training on a fast link, and otherwise sparse updates that overlap with computation.
+    """The default method: sparse updates that overlap with computation.
 
-    It measures the link and chooses how often to communicate and how much to send.
+    It measures the link and the cost of a round, and chooses the period and message size that should reach a loss soonest.
+    With a `backend`, it trains synchronously if the link is fast enough.
 
     Args:
-        wait_fraction: Fraction of the time that ranks may spend waiting for the network, or compressing.
+        sensitivity: Factor on the predicted cost of stale and compressed updates. A higher one spends more time on rounds.
         max_mbit_per_s: Limit on each rank's average sending rate, for metered or shared links.
         max_period: Longest period between rounds.
         replay: The run.jsonl of an earlier run, whose decisions are repeated instead of measuring the link.
     """
 
-    wait_fraction: float = 0.1
+    sensitivity: float = 1
     max_mbit_per_s: float | None = None
     max_period: int = 1000
     replay: str | os.PathLike[str] | None = None
 
     def _recipe(self) -> Recipe:
         replay = json.dumps(os.fspath(self.replay or ""), ensure_ascii=False)
-        return Recipe("auto", schedule=f"auto(wait_fraction={self.wait_fraction}, max_mbit_per_s={self.max_mbit_per_s or 0}, "
+        return Recipe("auto", schedule=f"auto(sensitivity={self.sensitivity}, max_mbit_per_s={self.max_mbit_per_s or 0}, "
                                        f"max_period={self.max_period}, replay={replay})")
 
 

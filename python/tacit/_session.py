@@ -282,6 +282,10 @@ class Session:
         self._callbacks.append(storage)
         check(library.tacit_set_storage(self._handle, ctypes.byref(storage)))
 
+    def _set_moment_callback(self, read: Callable[[int, int], None]) -> None:
+        self._callbacks.append(callback := _callbacks.moment_callback(read))
+        check(library.tacit_set_moment_callback(self._handle, callback, None))
+
     def _at_exit(self) -> None:
         """Shut down without knowing whether the script has succeeded: exit handlers cannot see the code of `sys.exit`.
 

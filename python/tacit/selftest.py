@@ -1,6 +1,6 @@
-"""Checks that tacit computes the same results on an accelerator as on the host, and measures the cost of a round there.
+"""Checks tacit on an accelerator, measures the cost of a round there, and predicts the speedup of a job.
 
-    python -m tacit.selftest [--device cuda] [--parameters 124e6]
+    python -m tacit.selftest [--device cuda] [--parameters 124e6] [--step-ms 200] [--sites 4] [--gbit 1]
 
 With two or more ranks, as under torchrun, it also checks their averages.
 """
@@ -9,21 +9,28 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import logging
 import os
 import statistics
+import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from ._ffi._native import PROGRAM
 from ._methods import LocalSGD, MethodLike, Recipe, Synchronous
 from .integrations.ddp import HookState, comm_hook
 from .torch import Site
+from .torch._device._kernels import kernels_for
 
 
 def sparse(codec: str) -> MethodLike:
@@ -31,10 +38,12 @@ def sparse(codec: str) -> MethodLike:
     return Recipe("auto", schedule="every(1)", delay=1, global_codec=codec, rescale="none")
 
 
-CODECS = {"sparse, 1% density": "sparse(density=0.01)", "sparse, 1 bit": "sparse(density=1)",
+CODECS = {"sparse, 1% density": "sparse(density=0.01)", "sparse, 2 bits": "sparse(density=1)",
           "sparse, 4 bits": "sparse(density=1, bits=4)"}
 AVERAGES: dict[str, MethodLike | None] = {"sparse average": sparse("sparse(density=1, bits=4)"), "gradient average": Synchronous(),
                                           "model average": LocalSGD(period=1), "DDP hook": None}
+TRAININGS = {"auto": False, "auto with FSDP2": True}
+PLANNED_COPIES = 3.6  # what `tacit plan` charges for a round with 1% density
 
 
 class Linear(torch.nn.Module):
@@ -100,6 +109,39 @@ def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
     return all(torch.allclose(weights.float(), -mean, rtol=0.03) for weights in model.parameters())
 
 
+def auto_learns(is_sharded: bool, device: torch.device) -> bool:
+    """Return whether the default method learns a mapping of which each rank sees a part, and ends with one model."""
+    torch.manual_seed(0)
+    size, tokens = dist.get_world_size(), torch.arange(256, device=device)
+    model = torch.nn.Sequential(torch.nn.Embedding(len(tokens), 64), torch.nn.Linear(64, len(tokens))).to(device)
+    if is_sharded:
+        sites = 2 - size % 2
+        fully_shard(model, mesh=init_device_mesh(device.type, (sites, size // sites), mesh_dim_names=("site", "shard"))["shard"])
+    optimizer, own = torch.optim.AdamW(model.parameters(), 0.01), tokens[dist.get_rank()::size]
+    with Site(model, optimizer, batch_size=1, per="host" if is_sharded else "process", state_location="device"):
+        for _ in range(100):
+            time.sleep(0.01)
+            optimizer.zero_grad()
+            torch.nn.functional.cross_entropy(model(own), own).backward()
+            optimizer.step()
+    loss = torch.nn.functional.cross_entropy(model(tokens), tokens).detach()
+    dist.broadcast(first := loss.clone(), 0)
+    return bool(loss < 1) and torch.allclose(loss, first)
+
+
+def predict(arguments: argparse.Namespace, round_s: float) -> str:
+    """Return what `tacit plan` predicts for rounds of this cost."""
+    flags = (f"auto --parameters {arguments.parameters:g} --step-ms {arguments.step_ms:g} --nodes {arguments.sites} "
+             f"--gbit {arguments.gbit:g} --copy-gb-per-s {4e-9 * arguments.parameters * PLANNED_COPIES / round_s:.3g}")
+    with tempfile.TemporaryDirectory() as directory:
+        program = str(PROGRAM) if PROGRAM.exists() else os.environ.get("TACIT_PROGRAM", "tacit")
+        plan = json.loads(subprocess.check_output([program, "plan", *flags.split(), "--json"], cwd=directory))
+    efficiency = plan["steps"] * plan["computed_s"] / plan["methods"][0]["time_s"]
+    return (f"{arguments.sites} sites at {arguments.gbit:g} Gbit/s should reach a loss about "
+            f"{efficiency * arguments.sites ** (2 / 3):.1f} times as fast as one, and at most "
+            f"{efficiency * arguments.sites:.1f} times. For details: tacit plan {flags}")
+
+
 def on_all_ranks(is_true: bool, device: torch.device) -> bool:
     """Return whether a condition holds on every rank."""
     dist.all_reduce(vote := torch.tensor(int(is_true), device=device), dist.ReduceOp.MIN)
@@ -124,7 +166,12 @@ def main() -> int:
     parser.add_argument("--device", default="cuda" if torch.cuda.is_available() else "cpu",
                         help="PyTorch device (default: %(default)s)")
     parser.add_argument("--parameters", type=float, default=2e7, help="model size for the timings (default: %(default)g)")
+    parser.add_argument("--step-ms", type=float, default=200, help="time of your script's step (default: %(default)g)")
+    parser.add_argument("--sites", type=int, default=4, help="number of sites for the prediction (default: %(default)s)")
+    parser.add_argument("--gbit", type=float, default=1, help="bandwidth of each site in Gbit/s (default: %(default)g)")
     arguments = parser.parse_args()
+    if not (min(arguments.parameters, arguments.sites) >= 1 and min(arguments.step_ms, arguments.gbit) > 0):
+        parser.error("--parameters, --step-ms, --sites and --gbit must be positive")
     device, size, failures = torch.device(arguments.device), int(arguments.parameters), 0
     if device.type == "cuda":
         if device.index is None:
@@ -132,10 +179,12 @@ def main() -> int:
         torch.cuda.set_device(device)
     with process_group(device):
         report = print if dist.get_rank() == 0 else lambda *_: None
-        report(f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch {torch.__version__}")
+        report(f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch {torch.__version__}, "
+               f"kernels: {kernels_for(device).name}")
         for name, codec in CODECS.items():
-            is_large = name == "sparse, 1% density"  # to cover more than one of the device's chunks
-            matches = on_all_ranks(matches_host(codec, min(size, 4_500_003) if is_large else 200_003, device), device)
+            is_large = name == "sparse, 1% density"  # to cover more than one of the device's pieces
+            elements = min(size, kernels_for(device).piece + 200_003) if is_large else 200_003
+            matches = on_all_ranks(matches_host(codec, elements, device), device)
             failures += not matches
             report(f"{name:<20}{'ok' if matches else 'FAILED: the results differ from those on the host'}")
         for name, average in AVERAGES.items():
@@ -145,14 +194,21 @@ def main() -> int:
             is_correct = on_all_ranks(averages_correctly(average, device), device)
             failures += not is_correct
             report(f"{name:<20}{'ok' if is_correct else 'FAILED: the result is not the mean over the ranks'}")
+        for name, is_sharded in TRAININGS.items():
+            learns = on_all_ranks(auto_learns(is_sharded, device), device)
+            failures += not learns
+            report(f"{name:<20}{'ok' if learns else 'FAILED: the loss stays high, or differs between the sites'}")
         source = torch.ones(size, device=device)
         target = source.clone()
         copy_s = seconds(lambda: target.copy_(source), device)
-        for location in ("device", "host"):
+        report(f"A step of {arguments.step_ms:g} ms takes as long as K = {arguments.step_ms / 1e3 / copy_s:.0f} model copies")
+        for location in ("host",) if device.type == "cpu" else ("host", "device"):  # the default is last
             with training("sparse(density=0.01)", source.normal_(), location) as (_, optimizer):
                 round_s = seconds(optimizer.step, device) - seconds(lambda: target.sub_(source), device)
             report(f"A sparse round of {size:,} parameters on the {location} takes {1e3 * round_s:.0f} ms, "
                    f"or {round_s / copy_s:.1f} model copies")
+        if dist.get_rank() == 0:
+            print(predict(arguments, max(round_s, copy_s)))
     return 1 if failures else 0
 
 

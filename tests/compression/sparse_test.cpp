@@ -15,7 +15,7 @@ namespace {
 using test::layout_of;
 using Floats = std::vector<float>;
 
-std::string spec(double density, int bits) {
+std::string spec(double density, int bits = 2) {
   return fmt::format("sparse(density={}, bits={})", density, bits);
 }
 
@@ -47,38 +47,43 @@ TEST(Sparse, MatchesReferenceImplementation) {
   }
 }
 
-TEST(Sparse, SizeIsWithin15PercentOfEntropy) {
-  std::vector<double> densities{0.19, 1};
-  for (int i = 0; i < 108; ++i) densities.push_back(0.001 * std::pow(1.05, i));
-  for (const std::size_t size : {65'536, 100'000, 131'073, 1'000'000, 100'000'000}) {
-    for (const int bits : {1, 2, 4}) {
-      for (const double density : densities) {
-        const double n = double(size), k = density * n;
-        const double index_bits =
-            (std::lgamma(n + 1) - std::lgamma(k + 1) - std::lgamma(n - k + 1)) / std::log(2);
-        EXPECT_LE(8 * double(message_bytes(density, bits, size)), 1.15 * (index_bits + k * bits))
-            << spec(density, bits) << " of " << size;
-      }
-    }
+// Top-k with one magnitude needs at least the entropy of its indices, and a sign per entry.
+TEST(Sparse, PreservesNearlyAsMuchAsIdeallyCodedTopK) {
+  const Floats v = test::normals(200'000);
+  Floats sizes = v;
+  for (float& size : sizes) size = std::abs(size);
+  std::ranges::sort(sizes, std::greater{});
+  const auto n = double(v.size());
+  const auto top_k_bits = [&](double k) {
+    return k + (std::lgamma(n + 1) - std::lgamma(k + 1) - std::lgamma(n - k + 1)) / std::log(2);
+  };
+  for (const int group_size : {7, 15, 31, 63, 127}) {
+    const test::Encoded result = encoded(spec(1.0 / group_size), v);
+    int k = 1;
+    while (top_k_bits(k) < 8 * double(result.message.size())) ++k;
+    const double top_k = std::pow(std::accumulate(sizes.begin(), sizes.begin() + k, 0.0), 2) / k;
+    EXPECT_GT(squared_norm(v) - squared_norm(result.residual), 0.93 * top_k) << group_size;
   }
 }
 
-TEST(Sparse, SelectsLargestMagnitudesWithTiesToLowerIndex) {
-  constexpr std::size_t size = 16384, k = 256;
-  auto cases = test::edge_case_vectors(size);
-  cases.push_back({"large only where sampled", Floats(size, 0.1f)});
-  for (std::size_t i = 0; i < size; i += 504) cases.back().v[i] = 1 + float(i);
-  for (const auto& [name, v] : cases) {
-    if (!is_finite(v)) continue;
-    std::vector<std::size_t> order(size);
-    std::iota(order.begin(), order.end(), 0);
-    std::ranges::stable_sort(order, std::greater{}, [&v = v](std::size_t i) { return std::abs(v[i]); });
-    const test::Encoded result = encoded(spec(double(k) / size, 1), v);
-    for (std::size_t rank = 0; rank < size; ++rank) {
-      const std::size_t i = order[rank];
-      ASSERT_EQ(result.decoded[i] != 0, rank < k && v[i] != 0) << name << ", element " << i;
+TEST(Sparse, SelectsTheFirstLargestElementOfEachGroup) {
+  EXPECT_EQ(encoded(spec(1.0 / 3), {1, -2, 0, 2, 2, 0, -2, 1}).decoded, (Floats{0, -2, 0, 2, 0, 0, 0, 0}));
+}
+
+TEST(Sparse, DecodesAnyRangeOnEveryTarget) {
+  const Floats v = test::normals(1000);
+  const test::Encoded whole = encoded(spec(0.2), v);
+  const codec::sparse::MessageReader reader(whole.message, {50, v.size()});
+  Floats expected(1110);
+  std::ranges::copy(whole.decoded, expected.begin() + 50);
+  test::on_every_target([&] {
+    for (const std::size_t size : {1, 37, 555}) {
+      Floats sum(expected.size());
+      for (std::size_t first = 0; first < sum.size(); first += size)
+        reader.add_to(first, 1, {&sum[first], size});
+      EXPECT_EQ(sum, expected) << size;
     }
-  }
+  });
 }
 
 TEST(Sparse, ContractsAndPreservesZerosOnEveryTarget) {
@@ -86,8 +91,7 @@ TEST(Sparse, ContractsAndPreservesZerosOnEveryTarget) {
     for (const auto& edge_case : test::edge_case_vectors(size)) {
       const Floats& v = edge_case.v;
       if (!is_finite(v)) continue;
-      for (const auto& codec :
-           {spec(0.01, 1), spec(0.3, 2), spec(0.9, 4), spec(1, 1), spec(1, 2), spec(1, 4)}) {
+      for (const auto& codec : {spec(0.001), spec(0.03), spec(0.3), spec(1), spec(1, 3), spec(1, 4)}) {
         SCOPED_TRACE(codec + ", " + edge_case.name);
         const test::Encoded result = encoded(codec, v);
         EXPECT_LE(squared_norm(result.residual), squared_norm(v));
@@ -103,11 +107,10 @@ TEST(Sparse, ContractsAndPreservesZerosOnEveryTarget) {
 
 TEST(Sparse, ZerosDoNotDiluteTheMagnitude) {
   Floats v(140'000);
-  v[3] = v[70'000] = 2;
-  v[5] = v.back() = -2;
-  for (const double density : {0.01, 1.0}) {
-    for (const int bits : {1, 2, 4}) EXPECT_EQ(encoded(spec(density, bits), v).decoded, v);
-  }
+  v[3] = v[70'000] = 21;
+  v[5] = v.back() = -21;
+  for (const auto& codec : {spec(0.01), spec(1), spec(1, 3), spec(1, 4)})
+    EXPECT_EQ(encoded(codec, v).decoded, v);
   EXPECT_EQ(encoded("sparse", {}).message.size(), 3U);
 }
 
@@ -115,14 +118,12 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
   const Floats v = test::normals(70'001);
   const auto compressor = codecs().make("sparse")->make_compressor(layout_of(v.size()));
   double previous_error = squared_norm(v);
-  for (const double budget : {0.01, 0.1, 0.5, 0.99, 1.0, 1.13, 1.5, 1.99, 2.0, 3.13, 3.99, 4.0}) {
-    const codec::sparse::MessageFormat format(v.size(), codec::sparse::setting_within(v.size(), budget));
-    Bytes message(format.bytes());
+  for (const double budget : {0.02, 0.07, 0.1, 0.3, 0.5, 1.0, 1.2, 1.7, 2.5, 3.5, 4.4}) {
+    Bytes message(codec::sparse::bytes_within(v.size(), budget));
     Floats input = v;
-    kernels::Selection scratch;
-    codec::sparse::MessageWriter(format, message)
-        .encode({0, format.chunks()}, {input.data(), input.size()}, scratch);
-    EXPECT_NEAR(8 * double(message.size()) / double(v.size()), budget, 0.005);
+    codec::sparse::MessageWriter(codec::sparse::format_within(v.size(), budget), {0, v.size()}, message)
+        .encode(0, buffer_of(input));
+    EXPECT_GT(8 * double(message.size()) / double(v.size()), 0.84 * budget);
     Floats error = v;
     compressor->decode(message, -1, error);
     EXPECT_LT(squared_norm(error), previous_error) << budget;
@@ -130,13 +131,13 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
   }
 }
 
-TEST(Sparse, OnlyDenseAndSmallestSettingsExceedTheBudget) {
+TEST(Sparse, OnlyTheLargestAndSmallestFormatsExceedTheBudget) {
   using codec::sparse::bytes_within;
   for (const std::size_t size : {0, 1, 7, 100, 5000, 1'000'003}) {
-    const std::size_t smallest = message_bytes(1e-9, 1, size);
-    EXPECT_EQ(bytes_within(size, 1e-9), smallest);
-    for (const int bits : {1, 2, 4}) EXPECT_EQ(bytes_within(size, bits), message_bytes(1, bits, size));
-    for (const double budget : {0.003, 0.4, 1.00001, 1.1, 1.7, 2.00001, 3.0, 3.5, 4.00001, 32.0}) {
+    const std::size_t smallest = bytes_within(size, 1e-9);
+    EXPECT_LE(smallest, message_bytes(0.001, 2, size));
+    EXPECT_EQ(bytes_within(size, codec::sparse::max_bits), message_bytes(1, 4, size));
+    for (const double budget : {0.003, 0.4, 1.0, 1.1, 1.7, 2.25, 3.0, 3.5, 4.2}) {
       EXPECT_LE(bytes_within(size, budget), std::max(smallest, std::size_t(budget * double(size) / 8)));
     }
   }
@@ -145,7 +146,7 @@ TEST(Sparse, OnlyDenseAndSmallestSettingsExceedTheBudget) {
 TEST(Sparse, NonFiniteInputIsRejectedByTheDecoder) {
   for (const auto& edge_case : test::edge_case_vectors(3001)) {
     if (is_finite(edge_case.v)) continue;
-    for (const auto& codec : {spec(0.01, 1), spec(0.1, 4), spec(1, 1), spec(1, 2)}) {
+    for (const auto& codec : {spec(0.01), spec(1), spec(1, 4)}) {
       EXPECT_THROW(encoded(codec, edge_case.v), Error) << codec << ", " << edge_case.name;
     }
   }
@@ -157,18 +158,14 @@ TEST(Sparse, RejectsMalformedMessages) {
   const auto decode = [&](std::vector<std::uint8_t> message) {
     compressor->decode(std::as_bytes(std::span(message)), 1, sum);
   };
-  // Two fields of two bits and a bitmap of five bits.
-  EXPECT_THROW(decode({0xff, 0x3f, 3, 0x80, 0x3f, 0x39, 0}), Error) << "bits";
-  EXPECT_THROW(decode({0xff, 0x3f, 1, 0x80, 0xbf, 0x39, 0}), Error) << "negative level";
-  EXPECT_THROW(decode({0xff, 0x3f, 1, 0x80, 0x7f, 0x39, 0}), Error) << "infinite level";
-  EXPECT_THROW(decode({0xff, 0x3f, 1, 0x80, 0x3f, 0x31, 0}), Error) << "repeated index";
-  EXPECT_THROW(decode({0xff, 0x3f, 1, 0x80, 0x3f, 0x19, 1}), Error) << "index out of range";
-  EXPECT_THROW(decode({0xff, 0x3f, 1, 0x80, 0x3f, 0xb9, 0}), Error) << "too many entries";
-  EXPECT_THROW(decode({0xff, 0x3f, 1, 0x80, 0x3f, 0x19, 0}), Error) << "unused field";
-  EXPECT_THROW(decode({0xff, 0x3f, 1, 0x80, 0x3f, 0x39, 0x80}), Error) << "padding";
-  EXPECT_THROW(decode({0xff, 0xff, 1, 0x80, 0x3f, 2, 0}), Error) << "fallback flag";
-  EXPECT_THROW(decode({0xff, 0xff, 1, 0x80, 0x3f, 0, 0x80}), Error) << "dense padding";
-  decode({0xff, 0x3f, 1, 0x80, 0x3f, 0x39, 0});
+  // Two groups of four elements, and so four bit planes.
+  EXPECT_THROW(decode({0, 0, 1, 0x80, 0x3f, 2, 3, 0, 0}), Error) << "empty groups";
+  EXPECT_THROW(decode({4, 0, 3, 0x80, 0x3f, 2, 3, 0, 0, 0}), Error) << "levels in groups";
+  EXPECT_THROW(decode({4, 0, 1, 0x80, 0xbf, 2, 3, 0, 0}), Error) << "negative scale";
+  EXPECT_THROW(decode({4, 0, 1, 0x80, 0x7f, 2, 3, 0, 0}), Error) << "infinite scale";
+  EXPECT_THROW(decode({1, 0, 7, 0x7f, 0x7f, 0, 1, 1, 1}), Error) << "infinite multiple";
+  decode({4, 0, 1, 0x80, 0x3f, 2, 3, 0, 0});
+  decode({4, 0, 1, 0x80, 0x3f, 0, 0xfd, 0, 3});  // rows and groups beyond the end
   EXPECT_EQ(sum, (Floats{1, -1, 0, 0, 0, 0, 0}));
   EXPECT_THROW(std::ignore = codecs().make("sparse(bits=3)"), Error);
 }

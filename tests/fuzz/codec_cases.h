@@ -10,7 +10,7 @@
 namespace tacit {
 
 // A setting whose messages are short enough to be fuzzed with several chunks.
-inline constexpr const char* very_sparse = "sparse(density=0.0005, bits=4)";
+inline constexpr const char* very_sparse = "sparse(density=0.001)";
 
 inline std::vector<std::string> codec_cases() {
   std::vector<std::string> all;
@@ -19,7 +19,7 @@ inline std::vector<std::string> codec_cases() {
        {"topk(density=0.2)", "topk(density=0.01, warmup=1)", "gaussiank(density=0.2)",
         "randk(density=0.2, unbiased=true)", "qsgd(bits=3, bucket=7)", "int8(bucket=9)",
         "two_means(empty=exclude, scope=tensor)", "powersgd(rank=1, min_compression=1)",
-        "sparse(density=0.2, bits=4)", "sparse(density=1)", "sparse(density=1, bits=2)", very_sparse}) {
+        "sparse(density=0.2)", "sparse(density=1)", "sparse(density=1, bits=3)", very_sparse}) {
     all.emplace_back(spec);
   }
   return all;

@@ -234,10 +234,10 @@ def lookahead_cases():
                       delay_correction="lookahead", rescale="adaptive")
 
     # A large epsilon separates the magnitudes of the first update. The 80 elements exceed the width of a projection.
-    yield Case("lookahead with AdamW", lambda: recipe(1, Sparse(0.25, 1), AdamW(0.1, epsilon=0.1)),
+    yield Case("lookahead with AdamW", lambda: recipe(1, Sparse(0.25), AdamW(0.1, epsilon=0.1)),
                task=Quadratic(1, dim=80), steps=32)
-    yield Case("lookahead with momentum, ending mid-period", lambda: recipe(3, Sparse(0.5, 2), Sgd(0.05, 0.5)), steps=32)
-    yield Case("lookahead with back-off", lambda: recipe(1, Sparse(0.5, 1), Sgd(1.5)),
+    yield Case("lookahead with momentum, ending mid-period", lambda: recipe(3, Sparse(1, 3), Sgd(0.05, 0.5)), steps=32)
+    yield Case("lookahead with back-off", lambda: recipe(1, Sparse(0.5), Sgd(1.5)),
                task=Quadratic(1, heterogeneity=0.05), steps=16)
 
 

@@ -1,34 +1,27 @@
 """Reference implementation of "The update rule" in docs/concepts/schedules.md: sparse updates, lookahead and rescaling."""
 import numpy as np
 
-from compressors import AVERAGE, F32, Bf16, Codec, mean
+from compressors import AVERAGE, F32, Codec, mean
 from methods import Run
 from policies import AdamW
 from sparse import sparse_message
 
 
 class Sparse(Codec):
-    """The `sparse` codec for one chunk and at most two levels. Margins are absolute, like the rounding errors of x."""
+    """The `sparse` codec. Its margin is 0 if errors like the rounding errors of x would change a message."""
     error_decay = 0.99  # in overlapped rounds, until LookaheadRun sets it for each node
 
-    def __init__(self, density, bits):
-        assert bits <= 2
+    def __init__(self, density, bits=2):
         self.density, self.bits, self.spec = density, bits, f"sparse(density={density}, bits={bits})"
 
     def roundtrip(self, v, keys):
-        k, decoded = int(self.density * v.shape[1] + 0.5), np.zeros_like(v)
-        self.bytes[:] = len(sparse_message(v[0], self.density, self.bits))
-        for row, out in zip(v, decoded):
-            order = np.argsort(-np.abs(row), kind="stable")
-            kept, sizes = order[:k], np.abs(row[order[:k]]).astype(float)
-            edge = sizes.min() + 5 * (sizes.mean() - sizes.min()) / 4 if self.bits == 2 else np.inf
-            self.update_margin([sizes.min() - abs(row[order[k]]), *np.abs(sizes - edge)])
-            for members in filter(np.any, (sizes < edge, sizes >= edge)):
-                exact = sizes[members].mean()
-                level = Bf16.cast(exact)[0]
-                out[kept[members]] = np.sign(row[kept[members]]) * level
-                self.update_margin([2 ** (np.floor(np.log2(exact)) - 8) - abs(exact - level)])
-        return decoded
+        messages, decoded = zip(*(sparse_message(row, self.density, self.bits) for row in v))
+        self.bytes[:] = len(messages[0])
+        for row, message in zip(v, messages):
+            errors = 3e-7 * np.sign(row) * np.where(np.arange(row.size) >> np.arange(8)[:, None] & 1, 1, -1)
+            if any(sparse_message(row + error, self.density, self.bits)[0] != message for error in (*errors, *-errors)):
+                self.margin = 0
+        return np.array(decoded)
 
 
 class UpdateScale:
@@ -74,10 +67,13 @@ class LookaheadRun(Run):
             self.receive(step)
             self.send(step)
 
-    def send(self, step):
+    def send(self, step, overlaps=True):
         u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
-        q = codec.roundtrip_with_feedback(F32(self.scale.gain * self.scale.length) * u, keys, 1)
-        self.x = self.x0 = self.anchor + F32(0.15) * codec.residual + F32(1 + 1 / self.recipe.delay) * q
+        scaled = F32(self.scale.gain * self.scale.length) * u
+        lead = F32(0.3 * (round(1 / codec.density) ** 0.5 - 1) if overlaps and self.scale.restores_length else 0)
+        q = codec.roundtrip_with_feedback((1 + lead) * scaled, keys, 1)
+        codec.residual -= lead * scaled
+        self.x = self.x0 = self.anchor + F32(0.15) * codec.residual + F32(max(0.6, 2 / self.recipe.delay)) * q
         if self.globals % 16 == 15:
             lengths, full = np.linalg.norm(u, axis=1, keepdims=True), 1e-3 * np.linalg.norm(np.atleast_2d(self.anchor)[0])
             codec.error_decay = 1 - 0.01 * (np.minimum(lengths / full, 1) if full else 1)
@@ -95,7 +91,7 @@ class LookaheadRun(Run):
         """Completes the round in flight, sends any steps taken since, and sets x to the shared model."""
         self.receive(self.steps - 1)
         if self.lr_sum:
-            self.send(self.steps - 1)
+            self.send(self.steps - 1, overlaps=False)
             self.receive(self.steps - 1)
         self.x = np.broadcast_to(self.anchor, self.x.shape)
 

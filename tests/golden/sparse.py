@@ -29,47 +29,41 @@ def random(seed, size, density):
     return {"seed": seed, "size": size, "density": density, "indices": np.flatnonzero(decoded).tolist()}
 
 
-def sparse_chunk(v, entries, bits):
-    """Encodes one chunk as specified in docs/reference/wire-format.md."""
-    def low_bits(k):
-        return (v.size // k).bit_length() - 1
+def truncate(x, bits):
+    """Rounds toward zero to a number of significant bits."""
+    fraction, exponent = np.frexp(x)
+    return np.ldexp(np.trunc(np.ldexp(fraction, bits)), exponent - bits)
 
-    def indexed_bits(k):
-        return k * (bits + low_bits(k) + 1) + ((v.size - 1) >> low_bits(k))
 
-    k = max(1, (v.size * entries + 32768) // 65536)
-    num_levels = min(2**(bits - 1), max(2, k // 16))
-    payload = np.zeros(-(-(k * bits if k == v.size else indexed_bits(k)) // 8) * 8, dtype=np.uint8)
-    flag = bytes([not v.all()]) if k == v.size else b""
-    if flag == b"\1":
-        k = max(n for n in range(1, v.size + 1) if indexed_bits(n) <= payload.size)
-    indices = np.sort(np.argsort(-np.abs(v), kind="stable")[:min(k, np.count_nonzero(v))])
-    sizes = np.abs(v[indices]).astype(float)
-    excess = sizes - sizes.min(initial=np.inf)
-    bins = np.zeros(sizes.size, dtype=int)
-    if excess.any():
-        bins = np.minimum(num_levels - 1, excess / (5 * excess.mean() / (num_levels + 2))).astype(int)
-    means = np.array([sizes[bins == b].mean() if b in bins else 0 for b in range(num_levels)], F32).view(np.uint32)
-    levels = ((means + 0x7fff + (means >> 16 & 1)) >> 16).astype("<u2")
-    low = low_bits(k)
-    fields = (v[indices] > 0) + 2 * bins + (indices % 2**low << bits)
-    payload[:fields.size * (bits + low)] = (fields[:, None] >> np.arange(bits + low) & 1).ravel()
-    if flag != b"\0":
-        payload[k * (bits + low) + np.arange(indices.size) + (indices >> low)] = 1
-    return levels.tobytes() + flag + np.packbits(payload, bitorder="little").tobytes()
+def sparse_block(v, group_size, levels):
+    """Returns the bytes of one block, as specified in docs/reference/wire-format.md, and its decoded values."""
+    groups, magnitudes = -(-v.size // group_size), truncate(np.abs(v).astype(float), 13)
+    rows = np.array([magnitudes[g::groups].argmax() for g in range(groups)])
+    indices, unit = rows * groups + np.arange(groups), truncate(max(magnitudes.max(), 2.0**-95), 1) / 2**15
+    sizes = (magnitudes[indices] / unit).astype(int)
+    step = max(1, sizes.sum() // max(1, np.count_nonzero(sizes)) if levels == 1 else sizes.max() // levels)
+    multiples = np.minimum(levels, np.floor(sizes / step + 0.5)).astype(int)
+    scale = truncate(unit * min(sizes @ multiples // max(1, multiples @ multiples), 65535 // levels), 8)
+    codes = np.where(multiples > 0, 2 * (rows + multiples) + (v[indices] < 0), 0)
+    planes = [np.packbits(codes >> bit & 1, bitorder="little").tobytes() for bit in range((2 * group_size * levels).bit_length())]
+    decoded = np.zeros_like(v)
+    decoded[indices] = np.sign(v[indices]) * multiples * scale
+    return F32(scale).tobytes()[2:] + b"".join(planes), decoded
 
 
 def sparse_message(v, density, bits):
-    entries = max(1, int(density * 65536 + 0.5))
-    chunks = [sparse_chunk(chunk, entries, bits) for chunk in np.array_split(v, -(-v.size // 65536))]
-    return (entries - 1).to_bytes(2, "little") + bytes([bits]) + b"".join(chunks)
+    """Returns a message and its decoded values."""
+    group_size, levels = int(1 / density + 0.5), 2**(bits - 1) - 1
+    blocks = np.split(v, range(63 * group_size, v.size, 63 * group_size))
+    parts, decoded = zip(*(sparse_block(block, group_size, levels) for block in blocks))
+    return group_size.to_bytes(2, "little") + bytes([levels]) + b"".join(parts), np.concatenate(decoded)
 
 
 def sparse_case(size, zeros, density, bits):
     v = Key(1).normal(np.arange(size)).astype(F32)
     v[:zeros] = 0
     digest = 0
-    for byte in sparse_message(v, density, bits):
+    for byte in sparse_message(v, density, bits)[0]:
         digest = (digest * 31 + byte) % 2**32
     return {"size": size, "zeros": zeros, "density": density, "bits": bits, "hash": digest}
 
@@ -88,7 +82,7 @@ def main():
     ]
     randk = [random(0, 1, 1), random(1, 100, 0.1), random(2, 1001, 0.0301), random(2**64 - 1, 37, 0.5)]
     sparse = [sparse_case(size, zeros, density, bits) for size, zeros in ((37, 1), (140_000, 0), (140_000, 93_000))
-              for density in (0.001, 0.15, 1) for bits in (1, 2, 4)]
+              for density, bits in ((0.001, 2), (1 / 64, 2), (0.15, 2), (1, 2), (1, 3), (1, 4))]
     text = json.dumps({"gaussiank": gaussiank, "randk": randk, "sparse": sparse})
     pathlib.Path(__file__).with_name("sparse.json").write_text(text + "\n")
 

@@ -86,7 +86,7 @@ TEST(HostOps, ReadWriteCopyAndFillPreserveValues) {
 }
 
 double accumulate_separately(Buffer after, Buffer before, Buffer residual) {
-  ops::combine(after, std::array{Term{1, after}, Term{-1, before}, Term{-0.15F, residual}});
+  ops::combine(after, std::array{Term{-1, before}, Term{-0.15F, residual}, Term{1, after}});
   ops::combine(residual, std::array{Term{1.7F, after}, Term{0.95F, residual}});
   return ops::dot(after, after);
 }

@@ -92,18 +92,6 @@ TEST(Select, ExtractsFromUpdatedResidual) {
   });
 }
 
-TEST(Select, KeepsEntriesAboveThreshold) {
-  for_all_cases([](const std::vector<float>& v) {
-    for (const Magnitude threshold : thresholds_for(v)) {
-      Selection selection;
-      selection.reserve(v.size());
-      kernels::select_above(v.data(), {0, v.size()}, kernels::no_threshold, selection);
-      kernels::keep_above(threshold, selection);
-      expect_selection(selection, v, {0, v.size()}, [&](float x) { return magnitude(x) > threshold; });
-    }
-  });
-}
-
 TEST(Select, FindsNthLargestAndTies) {
   for_all_cases([](const std::vector<float>& v) {
     std::vector<Magnitude> sorted;

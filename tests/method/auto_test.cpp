@@ -5,6 +5,7 @@
 #include <fstream>
 #include <nlohmann/json.hpp>
 
+#include "algorithms/schedule/round_planner.h"
 #include "harness.h"
 #include "method/extremes.h"
 #include "method/update_scale.h"
@@ -122,7 +123,7 @@ TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
   const auto [period, bits] = plan_for(0.04);
   EXPECT_EQ(plan_for(0).first, 1);
   EXPECT_EQ(period, 4);
-  EXPECT_NEAR(bits / 4, plan_for(0).second, 0.1 * bits / 4);
+  EXPECT_GE(bits / 4, plan_for(0).second);
 }
 
 TEST(Auto, KeepsItsPlanOnAConstantLink) {
@@ -155,15 +156,17 @@ TEST(Auto, SettlesWithinTwentyRoundsAfterATenfoldChangeOfBandwidth) {
     long rounds = 0, step = 40;
     for (const PeriodChange& plan : plans) rounds += (plan.step - std::exchange(step, plan.step)) / plan.from;
     EXPECT_LE(rounds, 20);
-    EXPECT_NEAR(plans.back().to, expected.to, 0.2 * expected.to);
-    EXPECT_NEAR(plans.back().bits, expected.bits, 0.2 * expected.bits);
+    EXPECT_NEAR(plans.back().to, expected.to, 0.25 * expected.to);
+    const double per_step = expected.bits / expected.to;
+    EXPECT_NEAR(plans.back().bits / plans.back().to, per_step, 0.2 * per_step);
   }
 }
 
 TEST(Auto, AveragesAfterEveryStepOnceTheLinkBecomesFast) {
   const std::vector<PeriodChange> plans = plans_after_change(link_of(30), fast);
-  ASSERT_FALSE(plans.empty());
-  EXPECT_LE(plans.back().step, 40 + 25);
+  const auto blocking = std::ranges::find(plans, false, &PeriodChange::overlaps);
+  ASSERT_NE(blocking, plans.end());
+  EXPECT_LE(blocking->step, 40 + 25);
   EXPECT_EQ(plans.back().to, 1);
   EXPECT_FALSE(plans.back().overlaps);
 }
@@ -218,7 +221,14 @@ TEST(Auto, SettlesOnAPeriodThatPaysForASlowCodec) {
   for (const double codec_s : {0.1, 0.13, 0.14, 0.16, 0.2, 0.4}) {
     const PeriodStep plan = plans_for_codec(codec_s).back();
     EXPECT_LT(plan.step, 100) << codec_s;
-    EXPECT_LT(codec_s * (1 + 3 * plan.message.bits) / (0.5 * static_cast<double>(plan.to)), 0.125) << codec_s;
+    const auto slowdown = [&](double period, double bits) {
+      return (1 + codec_s * (1 + 3 * bits) / (0.5 * period)) *
+             schedule::StepModel(2, period, period).ratio(bits);
+    };
+    for (const double period : {1, 2, 3, 5, 8, 16}) {
+      for (const double bits : {0.07, 0.1, 0.2, 0.4})
+        EXPECT_LT(slowdown(plan.to, plan.message.bits), 1.03 * slowdown(period, bits)) << codec_s;
+    }
   }
 }
 
@@ -257,14 +267,14 @@ TEST(Auto, KeepsItsPlanWhileANodeIsAlone) {
 TEST(Auto, StartsWithSmallMessagesBecauseTheFirstStepMayBeSlow) {
   const std::vector<PeriodChange> plans = run_logged(run_of(link_of(3), 10)).plans;
   EXPECT_LT(plans.front().bits, 0.1);
-  EXPECT_GT(plans.back().bits, 3);
+  EXPECT_GT(plans.back().bits, 1.5);
 }
 
 TEST(Auto, SendsTinyModelsWithFourBitsFromTheStart) {
   const RunCase tiny{with_adamw("auto"), "quadratic(dim=20)", "sim(nodes=2, step_ms=0.001)", 300, 300};
   const std::vector<PeriodChange> plans = run_logged(tiny).plans;
   ASSERT_FALSE(plans.empty());
-  for (const PeriodChange& plan : plans) EXPECT_EQ(plan.bits, 4);
+  for (const PeriodChange& plan : plans) EXPECT_EQ(plan.bits, 4.5);  // including the scales
 }
 
 TEST(Auto, ScattersWithoutWaitingIfThereAreManyNodes) {
@@ -283,6 +293,25 @@ TEST(Auto, KeepsPeriodAndDensityAsNodesAreAdded) {
     EXPECT_EQ(schedule.period(), nodes == 16 ? 1 : 2) << nodes;
     EXPECT_NEAR(schedule.at(0).message.bits / static_cast<double>(schedule.period()), 0.07, 0.005) << nodes;
   }
+}
+
+TEST(Auto, AveragesGradientsIfTheBackwardPassHidesThat) {
+  for (const double buckets : {1, 20}) {
+    const auto state = schedules().make("auto")->start({.nodes = 2});
+    state->on_probe(
+        {.elements = 1e7, .s_per_byte = 1e-8, .step_s = 0.4, .overlaps = true, .gradient_buckets = buckets});
+    EXPECT_EQ(state->averages_next_gradient(), buckets > 1);
+    EXPECT_EQ(state->at(0), buckets > 1 ? SyncAction::gradients : SyncAction::parameters);
+  }
+}
+
+TEST(Auto, WarnsOnceIfOneMachineWouldBeFaster) {
+  const auto warnings = [](const std::string& link) {
+    return run_case(run_of(link, 2000)).summary.info.warnings;
+  };
+  EXPECT_THAT(warnings(link_of(300)), testing::IsEmpty());
+  for (const std::string& link : {link_of(10000), link_of(30) + ", copy_gb_per_s=0.0002"})
+    EXPECT_THAT(warnings(link), testing::ElementsAre(HasSubstr("one machine would probably"))) << link;
 }
 
 TEST(Auto, RespectsABandwidthCap) {
@@ -333,7 +362,9 @@ TEST(Auto, EndsWithTheSameModelOnAllNodes) {
 }
 
 TEST(Auto, ResumesBitwise) {
-  for (const RunCase& uninterrupted : {run_of(link_of(300), 30), scattering_run(16)}) {
+  RunCase with_row_weights = run_of(link_of(30), 20);
+  with_row_weights.task = "mlp";
+  for (const RunCase& uninterrupted : {run_of(link_of(300), 30), with_row_weights, scattering_run(16)}) {
     const std::vector<unsigned> expected = parameter_bits(run_case(uninterrupted));
     for (const long step : {1, 2, 3, 4, 11, 12, 13}) {
       const TempDirectory directory;
@@ -402,11 +433,12 @@ TEST(Auto, TakesThePredictedTime) {
 }
 
 TEST(Auto, LengthensThePeriodIfCompressionIsSlow) {
-  // Copying the model takes a tenth of a step.
-  const RunCase test_case = run_of(link_of(100) + ", copy_gb_per_s=0.02", 300);
+  // Copying the model takes half of a step.
+  const RunCase test_case = run_of(link_of(100) + ", copy_gb_per_s=0.004", 300);
   const LoggedRun run = run_logged(test_case);
   EXPECT_GT(run.plans.back().to, run.plans.front().to);
-  EXPECT_LT(run.last().mixing_s, 0.15 * run.last().time_s) << "the budget is 10%, after the first rounds";
+  EXPECT_LT(run.last().mixing_s, 0.35 * run.last().time_s);
+  EXPECT_GT(run.plans.back().bits, 2 * run.plans.front().bits) << "a longer period needs larger messages";
   Args args(parse_spec(test_case.backend));
   const Timing predicted = simulate_timing(make_method(parse_recipe(test_case.recipe)),
                                            make_task(task)->layout(), {parse_sim_settings(args)}, 300);

@@ -117,7 +117,7 @@ TEST(Planner, EstimatesStepCountOnlyForFasterMethods) {
 }
 
 TEST(Planner, NotesAssumptionWithoutPilot) {
-  Scenario scenario = make_scenario("nodes=32, gbit_per_s=0.1, step_ms=5", 1);
+  Scenario scenario = make_scenario("nodes=32, gbit_per_s=0.1, step_ms=50", 1);
   scenario.estimate_steps = {};
   const Planner planner(scenario);
   EXPECT_NE(recommend(planner, evaluate_all(planner, basic_recipes)).reason.find("only a pilot"),

@@ -14,7 +14,7 @@ import job
 import tacit.torch
 from training import Run, make_site, rank, recorded_warnings
 
-ALWAYS_FAST = "auto(wait_fraction=1)"  # any wait is acceptable, however loaded the machine is
+ALWAYS_FAST = "auto(sensitivity=1e12)"  # any wait is acceptable, however loaded the machine is
 
 
 def digest(model):
@@ -166,7 +166,7 @@ def fine_tune_reference(lr):
             u, shared = x - x0, shared + q.mean(0)
             e = decay * e + u
             q = compress(e)
-            x = x0 = shared + 4 / 3 * q + 0.15 * e
+            x = x0 = shared + 2 / 3 * q + 0.15 * e
             if step // 3 % 16 == 15:
                 decay = 1 - 0.01 * np.minimum(1, np.linalg.norm(u, axis=1, keepdims=True) / (1e-3 * np.linalg.norm(shared)))
         models.append(x)
@@ -234,3 +234,24 @@ def pause_and_straggle():
 def test_warns_during_training_about_a_slow_rank_but_not_about_a_pause():
     (warning,) = job.run("auto_test.pause_and_straggle", 3)[0]
     assert "rank 2 takes" in warning
+
+
+def keep_steady_update(step_s, backend):
+    """Return the fraction of a small, noisy update that reaches the final model."""
+    torch.set_num_threads(1)
+    torch.manual_seed(rank())
+    model = torch.nn.Linear(256, 256, bias=False)
+    with make_site(model, optimizer := torch.optim.SGD(model.parameters(), 1e-5), "auto", backend=backend):
+        before = model.weight.detach().clone()
+        for _ in range(600):
+            time.sleep(step_s)
+            model.weight.grad = 0.2 + 0.3 * torch.randn(256, 256)
+            optimizer.step()
+    return float((before - model.weight.detach()).mean()) / (600 * 1e-5 * 0.2)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("backend", ["", "tcp"], ids=["sites", "tcp"])
+@pytest.mark.parametrize("step_s", [0, 0.005])
+def test_a_steady_update_reaches_the_final_model(step_s, backend):
+    assert job.run("auto_test.keep_steady_update", 4, step_s=step_s, backend=backend)[0] > 0.9

@@ -302,7 +302,7 @@ def test_weights_may_be_swapped_and_copied_on_one_rank():
 
 def freeze_during_training(method):
     if method == "auto":  # a compressed round would still apply earlier updates after the freeze
-        method = tacit.Recipe("auto", schedule="auto(wait_fraction=1)")
+        method = tacit.Recipe("auto", schedule="auto(sensitivity=1e12)")
     run = Run(method, model := make_model(), torch.optim.AdamW(model[0].parameters(), 0.01, weight_decay=0.1))
     run.optimizer.add_param_group({"params": model[2].parameters()})
     with run.train(3).site:

@@ -1,8 +1,10 @@
 """Tests that the divided state of `auto` keeps each update, whatever the scripts do between rounds."""
 
 import contextlib
+import itertools
 import os
 import pathlib
+import random
 import threading
 import time
 from unittest import mock
@@ -11,9 +13,16 @@ import pytest
 import torch
 import torch.distributed as dist
 
+import job
 import tacit.torch
 from sites import wait_until
+from tacit._ffi._callbacks import Pass, PassKind, SparseTerm
+from tacit.torch._device._kernels import HostKernels
+from tacit.torch._device._terms import Format
+from tacit.torch._replica._flat import FlatView
+from tacit.torch._replica._ranks import Ranks
 from tacit.torch._sites import _sharded
+from tacit.torch._sites._state import Offer
 
 SIZE, CHANGED = 200_000, slice(None, None, 997)
 # A message can carry all changed elements exactly, because they have one magnitude.
@@ -63,6 +72,48 @@ def test_a_busy_script_neither_loses_its_change_nor_undoes_the_rounds_that_it_mi
     assert all(site.result() for site in sites), cluster.describe()
     first, second, untouched = sites[0].result()[0]
     assert first + second == pytest.approx([1 - 14 / 64] * 4, abs=tolerance) and untouched == [1, 1]
+
+
+def run_random_rounds(weights, ranks):
+    """Train with changing formats and slices. Each message returns as the next mean, sometimes while the script is busy."""
+    choices, noise, model = random.Random(0), torch.Generator().manual_seed(0), FlatView([weights], ranks)
+    state, mean, buffers = _sharded.ShardedState(model, ranks, 0, on_device=False, row_moments=None), {}, []
+    for _ in range(12):
+        weights += 0.02 * torch.randn(len(weights), generator=noise)
+        layout, slices = choices.choice([Format(1, 7), Format(3), Format(83), Format(1023)]), choices.choice([1, 1, 5])
+        own = (SparseTerm * slices)()
+        for k, (low, high) in enumerate(itertools.pairwise(len(weights) * k // slices for k in range(slices + 1))):
+            buffers.append(torch.zeros(layout.bytes(high - low), dtype=torch.uint8))
+            own[k] = SparseTerm(low, high - low, layout.group_size, layout.levels, 1.5, buffers[-1].data_ptr())
+        if ranks.rank == 0:
+            if len(buffers) % 3 == 0:
+                state.run(Pass(PassKind.APPLY, **mean))
+                mean = {}
+            state.next_send = Pass(own=own, own_count=slices, factor=1, decay=0.99, share=0.15, lead=0.5, **mean)
+        state.exchange(model, Offer(gives=True))
+        mean = {"mean": own, "mean_count": slices}
+    state.followers.stop()
+    return weights
+
+
+def hash_random_rounds():
+    make_model()
+    ranks, cases = Ranks(), itertools.product((2, 150_001), (torch.float32, torch.bfloat16))
+    return [hash(tuple(run_random_rounds(torch.ones(size, dtype=dtype), ranks).tolist())) for size, dtype in cases]
+
+
+def test_rounds_do_not_depend_on_how_ranks_divide_the_blocks():
+    assert job.run("site_state_test.hash_random_rounds", 3) == 3 * job.run("site_state_test.hash_random_rounds", 1)
+
+
+def test_an_error_in_a_pass_leaves_usable_weights():
+    def fail(piece):
+        piece.model.zero_()
+        raise MemoryError
+
+    with mock.patch.object(HostKernels, "sender", return_value=fail), pytest.raises(MemoryError):
+        run_random_rounds(weights := torch.ones(1000), Ranks())
+    assert (weights - 1).abs().max() < 0.2
 
 
 def visit_shared_model(directory, **options):

@@ -13,7 +13,7 @@ CPU = torch.device("cpu")
 torch.set_num_threads(1)  # the tests share the cores
 
 
-@pytest.mark.parametrize("density, bits", [(0.01, 1), (0.002, 4), (0.5, 2), (1, 1), (1, 4)])
+@pytest.mark.parametrize("density, bits", [(0.01, 2), (1, 4)])
 def test_device_rounds_equal_host_rounds(density, bits):
     with selftest.process_group(CPU):
         for size in (1, 7, 65_539):
@@ -21,7 +21,7 @@ def test_device_rounds_equal_host_rounds(density, bits):
 
 
 def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
-    monkeypatch.setattr("tacit.torch._device._sparse.decode", lambda *_: None)
+    monkeypatch.setattr("tacit.torch._device._kernels.TensorKernels.add", lambda *_: None)
     with selftest.process_group(CPU):
         assert not selftest.matches_host("sparse", 1000, CPU)
 
@@ -31,7 +31,8 @@ def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsy
     monkeypatch.setattr(selftest, "CODECS", {})
     assert selftest.main() == 0
     output = capsys.readouterr().out
-    assert " ok" not in output and output.count("skipped: needs two ranks") == len(selftest.AVERAGES)
+    assert output.count(" ok") == len(selftest.TRAININGS) and "K = " in output and "times as fast as one" in output
+    assert output.count("skipped: needs two ranks") == len(selftest.AVERAGES)
 
 
 def test_the_self_test_selects_the_gpu_of_its_local_rank(monkeypatch):
@@ -47,4 +48,4 @@ def test_the_self_test_passes_on_two_ranks():
     done = subprocess.run([os.environ["TACIT_PROGRAM"], "launch", "-n", "2", "--", sys.executable, "-m", "tacit.selftest",
                            "--parameters", "1e6"], capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count(" ok") == len(selftest.CODECS) + len(selftest.AVERAGES)
+    assert done.stdout.count(" ok") == len(selftest.CODECS) + len(selftest.AVERAGES) + len(selftest.TRAININGS)

@@ -24,13 +24,19 @@ class Range(ctypes.Structure):
     _fields_ = [("role", _int), ("index", _int), ("first", _size)]
 
 
-class SparseChunks(ctypes.Structure):
-    _fields_ = [("count", _size), ("size", _size), ("entries", _size), ("fallback_entries", _size), ("levels", _size),
-                ("bits", _int), ("chunk_bytes", _size), ("data", _pointer)]
-
-
 class SparseTerm(ctypes.Structure):
-    _fields_ = [("first", _size), ("weight", ctypes.c_float), ("chunks", SparseChunks)]
+    _fields_ = [("first", _size), ("size", _size), ("group_size", _size), ("levels", _size), ("weight", ctypes.c_float),
+                ("data", _pointer)]
+
+
+class Piece(ctypes.Structure):
+    _fields_ = [("first", _size), ("size", _size), ("model", _pointer), ("shared", _pointer), ("residual", _pointer),
+                ("base", _pointer), ("share", ctypes.c_float), ("offsets", ctypes.POINTER(SparseTerm)), ("offset_count", _size)]
+
+
+class Rows(ctypes.Structure):
+    _fields_ = [("tensor", _size), ("first", _size), ("rows", _size), ("columns", _size), ("share", ctypes.c_float),
+                ("others", _pointer), ("own", _pointer)]
 
 
 class PassKind(enum.IntEnum):
@@ -39,8 +45,9 @@ class PassKind(enum.IntEnum):
 
 class Pass(ctypes.Structure):
     _fields_ = [("kind", _int), ("own", ctypes.POINTER(SparseTerm)), ("mean", ctypes.POINTER(SparseTerm)), ("own_count", _size),
-                ("mean_count", _size), ("total_samples", ctypes.c_longlong), ("factor", ctypes.c_float), ("decay", ctypes.c_float),
-                ("share", ctypes.c_float), ("has_unsent_work", _int), ("sample_indices", ctypes.POINTER(_size)),
+                ("mean_count", _size), ("total_samples", ctypes.c_longlong), ("matrices", ctypes.POINTER(Rows)),
+                ("matrix_count", _size), ("factor", ctypes.c_float), ("decay", ctypes.c_float), ("share", ctypes.c_float),
+                ("lead", ctypes.c_float), ("has_unsent_work", _int), ("sample_indices", ctypes.POINTER(_size)),
                 ("sample_count", _size), ("samples", _pointer), ("squared_norm", ctypes.c_double), ("codec_s", ctypes.c_double),
                 ("work", _native.Work)]
 
@@ -67,6 +74,10 @@ def _guarded(function: Callable[..., Status | None]) -> Callable[..., Status]:
             _native.callback_errors.append(error)
             return Status.CALLBACK
     return call
+
+
+def moment_callback(read: Callable[[int, int], None]) -> object:
+    return _callback(_size, _pointer)(_guarded(read))
 
 
 _copy, _transfer = _callback(ctypes.POINTER(Range), ctypes.POINTER(Buffer)), _callback(_int, _pointer, _size)

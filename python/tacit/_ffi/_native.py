@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 5
+ABI = 6
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -103,7 +103,8 @@ def _load() -> ctypes.CDLL:
                     "same release")
     pointer, text, integer, size, real = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_double
     library.tacit_version.restype = library.tacit_last_error.restype = text
-    library.tacit_close.restype = None
+    library.tacit_close.restype = library.tacit_encode_sparse.restype = library.tacit_decode_sparse.restype = None
+    library.tacit_send_piece.restype = real
     library.tacit_total_samples.restype = ctypes.c_longlong
     library.tacit_open.argtypes = text, pointer
     arguments_after_session: dict[str, tuple[type, ...]] = {
@@ -116,7 +117,7 @@ def _load() -> ctypes.CDLL:
         "request_leave": (),
         "exit_barrier": (real,), "close": (), "report_work": (pointer,), "total_samples": (), "exchange_status": (text, pointer),
         "copy_shared_model": (pointer, size), "method_flags": (), "poll": (), "encode_sparse": (pointer,),
-        "decode_sparse": (ctypes.c_float, pointer)}
+        "decode_sparse": (size, size, pointer), "send_piece": (pointer,), "set_moment_callback": (pointer, pointer)}
     for name, arguments in arguments_after_session.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments
     return library

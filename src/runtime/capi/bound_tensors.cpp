@@ -179,6 +179,11 @@ void BoundStorage::run_pass(tacit_pass& pass) {
     fail<ErrorKind::callback>("tacit_storage.run_pass failed");
 }
 
+void BoundStorage::fetch_row_moments(std::size_t tensor, Vec moments) {
+  if (read_moments_ && read_moments_(tensor, moments.data()) != 0)
+    fail<ErrorKind::callback>("the moment callback failed");
+}
+
 void BoundStorage::synchronize() {
   if (callbacks_ && callbacks_->synchronize != nullptr && callbacks_->synchronize(callbacks_->user) != 0)
     fail<ErrorKind::callback>("tacit_storage.synchronize failed");

@@ -43,6 +43,8 @@ class BoundStorage final : public ModelStorage {
   bool rebind_gradient(std::size_t tensor, void* data);
   // Routes all further tensor access through `callbacks`, so that the tensors may be on a device.
   void set_callbacks(const tacit_storage& callbacks);
+  using MomentCallback = std::function<int(std::size_t tensor, float* moments)>;
+  void set_moment_callback(MomentCallback callback) { read_moments_ = std::move(callback); }
 
   void fetch(TensorList tensors, std::size_t first, Buffer to) override;
   void put(TensorList tensors, std::size_t first, Buffer from) override;
@@ -50,6 +52,7 @@ class BoundStorage final : public ModelStorage {
   bool is_direct() const override { return !callbacks_; }
   bool runs_passes() const override { return callbacks_ && callbacks_->run_pass != nullptr; }
   void run_pass(tacit_pass& pass) override;
+  void fetch_row_moments(std::size_t tensor, Vec moments) override;
   void synchronize() override;
   DType format(std::size_t tensor) const override;
 
@@ -60,6 +63,7 @@ class BoundStorage final : public ModelStorage {
 
   std::map<std::pair<int, int>, BoundTensors> bound_;  // by role and index
   std::optional<tacit_storage> callbacks_;
+  MomentCallback read_moments_;
 };
 
 }  // namespace tacit

@@ -18,6 +18,8 @@
 #include "base/text.h"
 #include "capi/bound_tensors.h"
 #include "capi/callback_backend.h"
+#include "kernels/send_pass.h"
+#include "kernels/sparse_blocks.h"
 #include "session/external_loop.h"
 #include "session/host.h"
 #include "session/json.h"
@@ -259,15 +261,16 @@ const char* tacit_last_error(void) {
   return last_error.c_str();
 }
 
-int tacit_encode_sparse(const tacit_sparse_chunks* chunks, float* values) {
-  thread_local tacit::kernels::Selection scratch;
-  return guarded(TACIT_ERROR_INVALID_ARGUMENT,
-                 [&] { tacit::codec::sparse::encode_chunks(*chunks, values, scratch); });
+double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece) {
+  return tacit::kernels::send_piece(*pass, *piece);
 }
 
-int tacit_decode_sparse(const tacit_sparse_chunks* chunks, float weight, float* sum) {
-  return guarded(TACIT_ERROR_INVALID_ARGUMENT,
-                 [&] { tacit::codec::sparse::decode_chunks(*chunks, weight, sum); });
+void tacit_encode_sparse(const tacit_sparse_term* term, float* values) {
+  tacit::kernels::encode_blocks(*term, term->first, {values, term->size});
+}
+
+void tacit_decode_sparse(const tacit_sparse_term* term, size_t first, size_t size, float* sum) {
+  tacit::kernels::add_blocks(*term, first, {sum, size});
 }
 
 int tacit_open(const char* method, tacit_session** session) {
@@ -294,6 +297,13 @@ int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* 
 
 int tacit_set_storage(tacit_session* session, const tacit_storage* storage) {
   return before_start(session, __func__, [&] { session->memory.set_callbacks(*storage); });
+}
+
+int tacit_set_moment_callback(tacit_session* session, int (*read)(void* user, size_t tensor, float* moments),
+                              void* user) {
+  return before_start(session, __func__, [&] {
+    if (read != nullptr) session->memory.set_moment_callback(std::bind_front(read, user));
+  });
 }
 
 int tacit_set_network(tacit_session* session, const tacit_network* network) {

@@ -17,9 +17,7 @@ struct Term {
   Buffer buffer;
 };
 
-using SparseChunks = tacit_sparse_chunks;
-
-// The change of a model: after - before - share * residual.
+// The change of a model: after - (before + share * residual).
 struct Change {
   Buffer after, before;
   float share;
@@ -45,6 +43,8 @@ void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs);
 [[nodiscard]] bool all_finite(Buffer a);
 // residual = factor * change + decay * residual. Stores the change in `after` and returns its squared norm.
 double accumulate_change(const Change& change, Buffer residual, float factor, float decay);
+// Subtracts lead * after from the residual, and then sets `after` so that the change is zero.
+void restart_change(const Change& change, Buffer residual, float lead);
 
 }  // namespace ops
 }  // namespace tacit

@@ -132,23 +132,6 @@ void ExtractAbove(const ErrorFeedback& v, IndexRange range, Magnitude threshold,
   select_from(FeedbackInput{v}, range, threshold, selection);
 }
 
-void KeepAbove(Magnitude threshold, Selection& selection) {
-  const Floats d;
-  const hn::RebindToUnsigned<Floats> uints;
-  float* const values = selection.values.data();
-  std::uint32_t* const indices = selection.indices.data();
-  const std::size_t count = selection.count;
-  std::size_t kept = 0;
-  for (std::size_t i = 0; i < count; i += hn::Lanes(d)) {
-    const auto x = hn::LoadU(d, values + i);
-    const auto mask = hn::And(exceeds(d, x, threshold), hn::FirstN(d, std::min(hn::Lanes(d), count - i)));
-    hn::StoreU(compress(x, mask), d, values + kept);
-    hn::StoreU(compress(hn::LoadU(uints, indices + i), mask), uints, indices + kept);
-    kept += hn::CountTrue(d, mask);
-  }
-  selection.count = kept;
-}
-
 // The closed range [low, high].
 struct MagnitudeRange {
   Magnitude low, high;
@@ -242,7 +225,6 @@ namespace tacit::kernels {
 
 HWY_EXPORT(SelectAbove);
 HWY_EXPORT(ExtractAbove);
-HWY_EXPORT(KeepAbove);
 HWY_EXPORT(NthLargest);
 HWY_EXPORT(AddMoments);
 
@@ -251,9 +233,6 @@ void select_above(const float* v, IndexRange range, Magnitude threshold, Selecti
 }
 void extract_above(const ErrorFeedback& v, IndexRange range, Magnitude threshold, Selection& selection) {
   HWY_DYNAMIC_DISPATCH(ExtractAbove)(v, range, threshold, selection);
-}
-void keep_above(Magnitude threshold, Selection& selection) {
-  HWY_DYNAMIC_DISPATCH(KeepAbove)(threshold, selection);
 }
 void add_moments(const float* v, std::size_t size, Moments& moments) {
   assert(moments.count % TreeSum::block == 0);

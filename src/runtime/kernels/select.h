@@ -37,9 +37,6 @@ struct IndexRange {
 // Appends the elements whose magnitude exceeds `threshold`. The selection must have room for the whole range.
 void select_above(const float* v, IndexRange range, Magnitude threshold, Selection& selection);
 
-// Removes the entries whose magnitude does not exceed `threshold`.
-void keep_above(Magnitude threshold, Selection& selection);
-
 // Error feedback: computes residual = input + decay * residual, selects from it and zeroes the selected
 // elements.
 struct ErrorFeedback {

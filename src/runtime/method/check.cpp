@@ -64,7 +64,7 @@ struct Checker {
       if (!holds) fail("{}: this setting requires {}", key, setting);
     };
     require(schedule.averages_parameters, "a schedule that averages models, such as \"every(2)\"");
-    require(method.global_codec->sparse_setting.has_value(), "global_codec = \"sparse\"");
+    require(method.global_codec->sparse_format.has_value(), "global_codec = \"sparse\"");
     require(method.looks_ahead, "delay_correction = \"lookahead\"");
     require(!method.outer->needs_anchor && method.optimizer_state == OptimizerStatePolicy::keep,
             "outer = \"average\" and optimizer_state = \"keep\"");

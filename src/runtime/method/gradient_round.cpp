@@ -35,7 +35,8 @@ AllReduceInput GradientRound::input(double weight) {
 }
 
 bool GradientRound::overlaps() const {
-  return node_.engine.has_async_progress() && node_.method.all_reduces_gradients() &&
+  return node_.engine.has_async_progress() &&
+         (node_.method.all_reduces_gradients() || node_.schedule.state().averages_next_gradient()) &&
          node_.method.gradients->bucket_elements > 0;
 }
 

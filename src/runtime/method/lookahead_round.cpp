@@ -2,6 +2,8 @@
 
 #include <tuple>
 
+#include "kernels/send_pass.h"
+
 namespace tacit {
 namespace {
 
@@ -25,35 +27,45 @@ float residual_decay(double error_decay, double decay_speed, const MessagePlan& 
 }  // namespace
 
 LookaheadRound::LookaheadRound(NodeContext& node, AverageScalars& scalars)
-    : node_(node), scalars_(scalars), all_reduce_(node) {}
+    : node_(node), scalars_(scalars), rows_(node), all_reduce_(node, rows_) {}
 
 void LookaheadRound::begin_message() {
   if (!std::exchange(has_begun_, true)) all_reduce_.begin(node_.rounds.message.bits, node_.rounds.slicing());
 }
 
 // A node uses its own message as an estimate of each mean that has not arrived yet: one, or two if rounds are
-// pipelined. The extra 1/steps compensates for the updates that the other nodes hold back.
+// pipelined. Over a few steps, updates keep their direction, so it extrapolates. A long update is mostly the
+// node's own noise.
 float LookaheadRound::planned_lookahead() const {
-  const DelayTiming& timing = node_.schedule.delay_timing();
+  if (!is_delayed_) return 1;
   if (node_.rounds.slicing() == Slicing::pipelined) return 2;
-  return is_delayed_ ? 1 + 1 / static_cast<float>(timing.due_step - timing.sent_step) : 1;
+  const DelayTiming& timing = node_.schedule.delay_timing();
+  return std::max(0.6F, 2 / static_cast<float>(std::max(timing.due_step - timing.sent_step, last_steps_)));
+}
+
+// An element waits in the residual for longer the larger its group is. That lag makes training oscillate, so
+// a message anticipates some rounds of the current update. SGD could diverge from this.
+float LookaheadRound::planned_lead() const {
+  if (!is_delayed_ || !node_.method.inner->normalizes_updates()) return 0;
+  return 0.3F * (std::sqrt(static_cast<float>(all_reduce_.next_format().group_size)) - 1);
 }
 
 void LookaheadRound::send(Buffer /*snapshot*/) {
   is_local_ = node_.rounds.due == SyncAction::exact;
   if (is_local_) return commit_update();
   const double begin_s = busy_s();
-  // The last node to enter a blocking round leaves it before its own messages have arrived.
-  if (!is_delayed_)
-    scalars_.cost.confirmed_s = std::max(scalars_.cost.confirmed_s, all_reduce_.confirmed_s());
   is_delayed_ = node_.rounds.is_delayed;
   float lookahead = planned_lookahead();
 
   begin_message();
   const float decay =
       residual_decay(node_.method.global_codec->error_decay, decay_speed_, node_.rounds.message);
+  const float factor = scalars_.update_factor();
   const UpdateScale::Update update =
-      take_update({scalars_.update_factor(), decay, residual_share, lookahead});
+      take_update({factor, decay, residual_share, lookahead, factor * planned_lead()});
+  if (node_.method.schedule->adapts_to_link) last_steps_ = node_.stats.optimizer_steps;
+  // The last node to send may have received the previous round before its own messages had arrived.
+  scalars_.cost.confirmed_s = std::max(scalars_.cost.confirmed_s, all_reduce_.confirmed_s());
   has_begun_ = has_mean_ = false;
   if (!accepts(update)) all_reduce_.clear_message();
   if (node_.update_rejected || scalars_.next_weight() == 0) lookahead = 0;
@@ -85,21 +97,24 @@ void LookaheadRound::commit_update() {
 }
 
 // A storage knows only in the pass whether its site has work to send.
-UpdateScale::Update LookaheadRound::take_update(const Weights& weights) {
+UpdateScale::Update LookaheadRound::take_update(Weights weights) {
+  using Terms = SparseAllReduce::Terms;
   UpdateScale::Sampler sampler(node_.layout.size(), node_.keys(Channel::average, node_.batch.step).shared);
   const bool has_work = scalars_.next_weight() > 0;
-  if (!node_.config.is_external)
-    return {encode_update(has_work ? weights : Weights{0, 1, 0, 0}, sampler), sampler.project()};
-  const std::vector<std::size_t> indices = sampler.indices();
-  tacit_pass pass = make_pass(TACIT_PASS_SEND);
-  std::tie(pass.factor, pass.decay, pass.share) = std::tie(weights.factor, weights.decay, weights.share);
+  if (!has_work && !node_.config.is_external) weights = {0, 1, 0, 0};
+  tacit_pass pass =
+      make_pass(TACIT_PASS_SEND, weights.lookahead > 0 ? all_reduce_.next_terms(weights.lookahead) : Terms(),
+                has_mean_ ? all_reduce_.mean_terms() : Terms());
+  std::tie(pass.factor, pass.decay, pass.share, pass.lead) =
+      std::tie(weights.factor, weights.decay, weights.share, weights.lead);
+  pass.matrices = rows_.matrices().data();
+  pass.matrix_count = rows_.matrices().size();
   pass.has_unsent_work = has_work ? 1 : 0;
-  pass.sample_indices = indices.data();
-  pass.sample_count = indices.size();
+  pass.sample_indices = sampler.indices().data();
+  pass.sample_count = sampler.indices().size();
   pass.samples = sampler.values();
-  pass =
-      run_in_storage(pass, is_local_ ? SparseAllReduce::Terms() : all_reduce_.next_terms(weights.lookahead),
-                     has_mean_ ? all_reduce_.mean_terms() : SparseAllReduce::Terms());
+  if (!node_.config.is_external) return {run_on_parameters(pass), sampler.project()};
+  pass = run_in_storage(pass);
   node_.add_work({pass.work.steps, pass.work.samples, pass.work.lr_sum, pass.work.overhead_s});
   return {pass.squared_norm, sampler.project()};
 }
@@ -117,20 +132,20 @@ double LookaheadRound::anchor_squared_norm() {
   return ops::dot(node_.buffers.anchor, node_.buffers.anchor);
 }
 
-tacit_pass LookaheadRound::make_pass(tacit_pass_kind kind) const {
+tacit_pass LookaheadRound::make_pass(tacit_pass_kind kind, SparseAllReduce::Terms own,
+                                     SparseAllReduce::Terms mean) const {
   tacit_pass pass{};
   pass.kind = kind;
-  pass.total_samples = node_.total_samples;
-  return pass;
-}
-
-tacit_pass LookaheadRound::run_in_storage(tacit_pass pass, const SparseAllReduce::Terms& own,
-                                          const SparseAllReduce::Terms& mean) {
-  const double begin_s = node_.engine.now();
   pass.own = own.data();
   pass.own_count = own.size();
   pass.mean = mean.data();
   pass.mean_count = mean.size();
+  pass.total_samples = node_.total_samples;
+  return pass;
+}
+
+tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) {
+  const double begin_s = node_.engine.now();
   node_.storage->run_pass(pass);
   storage_s_ += node_.engine.now() - begin_s - pass.codec_s;
   return pass;
@@ -148,12 +163,12 @@ Change LookaheadRound::change_of(const Parameters::Visit& visit) {
   const auto lookahead = static_cast<float>(lookahead_);
   const float share = lookahead > 0 ? residual_share : 0;
   if (!node_.parameters.has_16_bit_tensors()) {
-    if (lookahead > 0) all_reduce_.add_sent(visit.index, -lookahead, visit.x);
+    if (lookahead > 0) all_reduce_.add_sent(visit.chunk, -lookahead, visit.x);
     return {visit.x, anchor, share};
   }
   ops::combine(visit.scratch,
                std::array{Term{1, anchor}, Term{share, visit.chunk.of(node_.buffers.model_residual)}});
-  if (lookahead > 0) all_reduce_.add_sent(visit.index, lookahead, visit.scratch);
+  if (lookahead > 0) all_reduce_.add_sent(visit.chunk, lookahead, visit.scratch);
   node_.parameters.round_as_stored(visit.chunk, visit.scratch);
   return {visit.x, visit.scratch, 0};
 }
@@ -164,20 +179,15 @@ void LookaheadRound::keep_only_change(const Parameters::Visit& visit) {
   ops::combine(visit.x, std::array{Term{1, after}, Term{-1, before}, Term{-share, residual}});
 }
 
-// Adds the update to the residual and optionally encodes that. Replaces the model with the start of the next
-// period, and returns the squared norm of the update.
-double LookaheadRound::encode_update(const Weights& weights, UpdateScale::Sampler& sampler) {
+// Returns the squared norm of the update.
+double LookaheadRound::run_on_parameters(const tacit_pass& pass) {
+  rows_.measure();
   const auto encode_chunk = [&](const Parameters::Visit& visit) {
-    const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
-    const Buffer residual = visit.chunk.of(node_.buffers.model_residual);
-    const double squared_norm =
-        ops::accumulate_change(change_of(visit), residual, weights.factor, weights.decay);
-    if (node_.method.rescales) sampler.read(visit.chunk.offset, x);
-    if (weights.lookahead > 0) all_reduce_.encode(visit, residual);
-    if (has_mean_) all_reduce_.add_mean(visit.index, anchor);
-    ops::combine(x, std::array{Term{1, anchor}, Term{weights.share, residual}});
-    if (weights.lookahead > 0) all_reduce_.add_next(visit.index, weights.lookahead, x);
-    return squared_norm;
+    const auto [x, base, share] = change_of(visit);
+    const Buffer anchor = visit.chunk.of(node_.buffers.anchor),
+                 residual = visit.chunk.of(node_.buffers.model_residual);
+    return kernels::send_piece(
+        pass, {visit.chunk.offset, x.size, x.data, anchor.data, residual.data, base.data, share, nullptr, 0});
   };
   if (is_local_)
     return node_.parameters.pass(node_.parameters.all(), Parameters::Access::update, encode_chunk);
@@ -199,9 +209,15 @@ void LookaheadRound::apply() {
   const bool sends_next =
       is_delayed_ && rounds.starts == RoundType::average && rounds.due != SyncAction::exact;
   if (sends_next) begin_message();  // may fail, so it precedes all changes
-  has_mean_ = sends_next && all_reduce_.next_chunks().data() == all_reduce_.sent_chunks().data();
+  has_mean_ = sends_next;
   if (!has_mean_ && !is_local_) {
+    const double begin_s = busy_s();
     apply_mean();
+    if (!is_delayed_) {
+      node_.engine.charge_copy(
+          codec::sparse::apply_cost.copied_bytes(static_cast<double>(node_.layout.size()), 0));
+      scalars_.cost.codec_s += busy_s() - begin_s;
+    }
     drop_lookahead();
     all_reduce_.release();
   }
@@ -211,15 +227,15 @@ void LookaheadRound::apply() {
 
 void LookaheadRound::apply_mean() {
   if (node_.config.is_external) {
-    tacit_pass pass = make_pass(TACIT_PASS_APPLY);
+    tacit_pass pass = make_pass(TACIT_PASS_APPLY, {}, all_reduce_.mean_terms());
     pass.total_samples += scalars_.sample_count();
-    return void(run_in_storage(pass, {}, all_reduce_.mean_terms()));
+    return void(run_in_storage(pass));
   }
   const auto access = is_delayed_ ? Parameters::Access::update : Parameters::Access::write;
-  node_.parameters.pass(all_reduce_.sent_chunks(), access, [&](const Parameters::Visit& visit) {
+  node_.parameters.pass(node_.parameters.all(), access, [&](const Parameters::Visit& visit) {
     const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
     if (is_delayed_) keep_only_change(visit);
-    all_reduce_.add_mean(visit.index, anchor);
+    all_reduce_.add_mean(visit.chunk, anchor);
     is_delayed_ ? ops::combine(x, std::array{Term{1, anchor}, Term{1, x}}) : ops::copy(anchor, x);
   });
 }
@@ -229,14 +245,14 @@ void LookaheadRound::roll_back() {
   if (lookahead_ == 0) return;
   const float lost_rounds = all_reduce_.sent_slicing() == Slicing::pipelined ? 2 : 1;
   if (node_.config.is_external) {
-    run_in_storage(make_pass(TACIT_PASS_ROLL_BACK), all_reduce_.sent_terms(lost_rounds));
+    run_in_storage(make_pass(TACIT_PASS_ROLL_BACK, all_reduce_.sent_terms(lost_rounds)));
     return drop_lookahead();
   }
   node_.parameters.pass(
-      all_reduce_.sent_chunks(), Parameters::Access::update, [&](const Parameters::Visit& visit) {
+      node_.parameters.all(), Parameters::Access::update, [&](const Parameters::Visit& visit) {
         keep_only_change(visit);
         ops::combine(visit.x, std::array{Term{1, visit.chunk.of(node_.buffers.anchor)}, Term{1, visit.x}});
-        all_reduce_.add_sent(visit.index, lost_rounds, visit.chunk.of(node_.buffers.model_residual));
+        all_reduce_.add_sent(visit.chunk, lost_rounds, visit.chunk.of(node_.buffers.model_residual));
       });
   drop_lookahead();
 }
@@ -249,6 +265,8 @@ void LookaheadRound::discard() {
 
 void LookaheadRound::serialize(Archive& archive) {
   serialize_local(archive);
+  archive.scalar("last_steps", last_steps_);
+  rows_.serialize(archive);
   all_reduce_.serialize(archive);
 }
 

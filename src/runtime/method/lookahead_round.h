@@ -40,21 +40,22 @@ class LookaheadRound final : public Average {
   // The weights of a pass that takes the update; see TACIT_PASS_SEND. With a `lookahead` of 0, it does not
   // encode.
   struct Weights {
-    float factor, decay, share, lookahead;
+    float factor, decay, share, lookahead, lead = 0;
   };
 
   void begin_message();
   [[nodiscard]] float planned_lookahead() const;
+  [[nodiscard]] float planned_lead() const;
   void commit_update();
-  [[nodiscard]] UpdateScale::Update take_update(const Weights& weights);
+  [[nodiscard]] UpdateScale::Update take_update(Weights weights);
   [[nodiscard]] bool accepts(const UpdateScale::Update& update);
   [[nodiscard]] double anchor_squared_norm();
-  [[nodiscard]] tacit_pass make_pass(tacit_pass_kind kind) const;
-  tacit_pass run_in_storage(tacit_pass pass, const SparseAllReduce::Terms& own = {},
-                            const SparseAllReduce::Terms& mean = {});
+  [[nodiscard]] tacit_pass make_pass(tacit_pass_kind kind, SparseAllReduce::Terms own = {},
+                                     SparseAllReduce::Terms mean = {}) const;
+  tacit_pass run_in_storage(tacit_pass pass);
   [[nodiscard]] Change change_of(const Parameters::Visit& visit);
   void keep_only_change(const Parameters::Visit& visit);
-  [[nodiscard]] double encode_update(const Weights& weights, UpdateScale::Sampler& sampler);
+  [[nodiscard]] double run_on_parameters(const tacit_pass& pass);
   void measure_decay_speed(double squared_update);
   void apply_mean();
   // Returns the time that this node has spent on anything but waiting.
@@ -64,11 +65,13 @@ class LookaheadRound final : public Average {
 
   NodeContext& node_;
   AverageScalars& scalars_;
+  RowWeights rows_;
   SparseAllReduce all_reduce_;
   double storage_s_ = 0;   // spent in its passes, other than in the codec
   bool is_local_ = false;  // the open round is that of a site on its own
   bool is_delayed_ = false;
   double lookahead_ = 0;    // the multiple of the sent message that the model contains
+  long last_steps_ = 0;     // in a site's previous update
   double decay_speed_ = 1;  // of the residual, relative to the codec's
   bool has_mean_ = false;   // apply() has left the update to send()
   bool has_begun_ = false;  // the next message has been allocated

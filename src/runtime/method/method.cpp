@@ -42,6 +42,11 @@ const Codec& Method::gradient_codec(SyncAction due) const {
   return due == SyncAction::gradients && gradients->decodes_correction ? *exact : *gradients;
 }
 
+double Method::gradient_buckets(const Layout& layout) const {
+  const auto bucket = static_cast<double>(gradients->bucket_elements);
+  return bucket > 0 ? std::ceil(static_cast<double>(layout.size()) / bucket) : 1;
+}
+
 GossipMode Method::gossip_mode() const {
   const auto dtype = codec->element_type;
   if (!dtype) return GossipMode::choco;

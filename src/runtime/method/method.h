@@ -98,6 +98,7 @@ struct Method {
     if (connects_sites()) return schedule->adapts_to_link ? 20 : 22;
     return schedule->adapts_to_link || rescales ? 15 : schedule->wants_times ? 7 : 5;
   }
+  [[nodiscard]] double gradient_buckets(const Layout& layout) const;
   // Returns the number of scalars that are sent with a gradient.
   [[nodiscard]] std::size_t gradient_scalars() const { return schedule->adapts_to_link ? 4 : 3; }
 };

@@ -110,6 +110,7 @@ class Node {
   [[nodiscard]] const PeriodStep& period_change() const { return context_.schedule.change(); }
   [[nodiscard]] long dropped_steps() const { return context_.dropped_steps; }
   [[nodiscard]] long back_offs() const { return context_.back_offs; }
+  [[nodiscard]] Forecast forecast() { return context_.schedule.state().forecast(); }
   [[nodiscard]] long period() const { return context_.schedule.period(); }
   [[nodiscard]] double lr() const { return context_.lr(); }
   [[nodiscard]] double mass() const { return context_.mass; }

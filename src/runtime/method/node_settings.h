@@ -64,6 +64,8 @@ class ModelStorage {
   [[nodiscard]] virtual int threads() const { return 1; }
   // Waits for the work that the script has queued on a device.
   virtual void synchronize() {}
+  // See tacit_set_moment_callback.
+  virtual void fetch_row_moments(std::size_t /*tensor*/, Vec /*moments*/) {}
   // Returns whether the storage holds the state of lookahead rounds; see tacit_storage.run_pass.
   [[nodiscard]] virtual bool runs_passes() const { return false; }
   virtual void run_pass(tacit_pass& /*pass*/) {}

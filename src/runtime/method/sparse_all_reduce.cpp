@@ -7,7 +7,7 @@
 namespace tacit {
 namespace {
 
-using codec::sparse::MessageFormat;
+using codec::sparse::Format;
 using codec::sparse::MessageReader;
 using codec::sparse::MessageWriter;
 
@@ -40,83 +40,71 @@ void load_bytes(Archive& archive, const std::string& name, std::span<std::byte> 
 
 }  // namespace
 
-// The codec's chunks depend only on the size of a slice. A chunk of a pass is a run of equally long ones.
-SparseAllReduce::Partition::Partition(std::size_t elements, std::size_t slice_count,
-                                      std::size_t max_chunk_size) {
-  for (std::size_t k = 0; k < slice_count; ++k) {
-    const std::size_t offset = elements * k / slice_count;
-    slices.push_back({offset, elements * (k + 1) / slice_count - offset});
-    const MessageFormat format(slices.back().size, {1, 1});
-    for (std::size_t c = 0; c < format.chunks(); ++c) {
-      const std::size_t size = format.chunk(c).size;
-      if (c == 0 || size != format.chunk(c - 1).size || chunks.back().size + size > max_chunk_size) {
-        chunks.push_back({offset + format.first_element(c), 0});
-        sources.push_back({k, {c, 0}});
-      }
-      chunks.back().size += size;
-      ++sources.back().range.count;
-    }
-  }
-}
-
-SparseAllReduce::SparseAllReduce(NodeContext& node)
-    : node_(node),
-      codec_(*node.method.global_codec),
-      whole_(node.layout.size(), 1, node.parameters.max_chunk_size()),
-      selections_(node.parameters.max_threads()) {
-  for (kernels::Selection& selection : selections_)
-    selection.reserve(std::min(node.layout.size(), codec::sparse::max_chunk_size));
+SparseAllReduce::SparseAllReduce(NodeContext& node, RowWeights& rows)
+    : node_(node), rows_(rows), codec_(*node.method.global_codec) {
   const auto nodes = static_cast<std::size_t>(node.engine.size());
   for (int other = 0; other < node.engine.size(); ++other) {
     if (other != node.engine.rank()) others_.push_back(other);
   }
   if (!node.method.schedule->adapts_to_link || nodes <= 2) return;
-  sliced_.emplace(node.layout.size(), nodes, node.parameters.max_chunk_size());
+  for (std::size_t k = 0; k < nodes; ++k) {
+    const std::size_t offset = node.layout.size() * k / nodes;
+    slices_.push_back({offset, node.layout.size() * (k + 1) / nodes - offset});
+  }
   slice_residual_ = node.buffers.allocate_owned((node.layout.size() + nodes - 1) / nodes);
 }
 
-codec::sparse::Setting SparseAllReduce::setting(std::size_t elements, double bits) const {
-  return bits > 0 ? codec::sparse::setting_within(elements, bits) : *codec_.sparse_setting;
+Format SparseAllReduce::format(std::size_t elements) const {
+  return next_.bits > 0 ? codec::sparse::format_within(elements, next_.bits) : *codec_.sparse_format;
 }
 
 void SparseAllReduce::begin(double bits, Slicing slicing) {
   Bytes& out = outbox_.next_buffer();
   next_.bits = bits;
-  next_.slicing = sliced_ ? slicing : Slicing::none;
-  next_.partition = next_.slicing == Slicing::none ? &whole_ : &*sliced_;
+  next_.slicing = slices_.empty() ? Slicing::none : slicing;
   next_.slices.clear();
   next_.means.clear();
   next_.ends.clear();
-  if (next_.slicing != Slicing::none) return begin_slices(out);
-  const MessageFormat format(node_.layout.size(), setting(node_.layout.size(), bits));
-  out.resize(format.bytes());
-  next_.slices.emplace_back(format, out);
+  if (next_.slicing == Slicing::none) {
+    const Format whole = format(node_.layout.size());
+    out.resize(codec::sparse::message_bytes(whole, node_.layout.size()));
+    next_.slices.emplace_back(whole, node_.parameters.all(), out);
+  } else {
+    begin_slices(out);
+  }
+  chunks_.clear();
+  for (const MessageWriter& slice : next_.slices) {
+    const auto [offset, size] = slice.range();
+    const std::size_t block = slice.format().block_size();
+    const std::size_t stride = node_.parameters.max_chunk_size() / block * block;
+    for (std::size_t done = 0; done < size; done += stride)
+      chunks_.push_back({offset + done, std::min(stride, size - done)});
+  }
 }
 
 // The outbox holds the bytes for the other ranks in rank order, and then those for this rank.
 void SparseAllReduce::begin_slices(Bytes& out) {
   const bool is_pipelined = next_.slicing == Slicing::pipelined;
-  std::vector<MessageFormat> formats;
-  for (const Chunk& slice : sliced_->slices)
-    formats.emplace_back(slice.size, setting(slice.size, next_.bits));
+  const Format common = format(slices_.back().size);  // the last slice is one of the longest
+  const auto bytes = [&](std::size_t k) { return codec::sparse::message_bytes(common, slices_[k].size); };
   const std::size_t before = is_pipelined ? size_field_bytes : 0;
-  const std::size_t after = is_pipelined ? formats[rank()].bytes() : 0;
-  std::vector<std::size_t> starts(formats.size());
+  const std::size_t after = is_pipelined ? bytes(rank()) : 0;
+  std::vector<std::size_t> starts(slices_.size());
   std::size_t end = 0;
   for (const int other : others_) {
     const auto k = static_cast<std::size_t>(other);
-    starts[k] = std::exchange(end, end + before + formats[k].bytes() + after);
+    starts[k] = std::exchange(end, end + before + bytes(k) + after);
     next_.ends.push_back(end);
   }
   starts[rank()] = end;
-  out.resize(end + before + formats[rank()].bytes() + after);
-  for (std::size_t k = 0; k < formats.size(); ++k) {
-    const std::size_t bytes = formats[k].bytes();
-    next_.slices.emplace_back(formats[k], std::span(out).subspan(starts[k] + before, bytes));
+  out.resize(end + before + bytes(rank()) + after);
+  for (std::size_t k = 0; k < slices_.size(); ++k) {
+    next_.slices.emplace_back(common, slices_[k], std::span(out).subspan(starts[k] + before, bytes(k)));
     if (!is_pipelined) continue;
-    store_value(static_cast<std::uint32_t>(bytes), out, starts[k]);
-    const MessageWriter mean(formats[rank()], std::span(out).subspan(starts[k] + before + bytes, after));
-    next_.means.push_back(mean.bytes());
+    store_value(static_cast<std::uint32_t>(bytes(k)), out, starts[k]);
+    const MessageWriter mean(common, slices_[rank()],
+                             std::span(out).subspan(starts[k] + before + bytes(k), after));
+    next_.means.push_back(mean.writable_bytes());
   }
 }
 
@@ -124,24 +112,14 @@ void SparseAllReduce::clear_message() {
   for (const MessageWriter& slice : next_.slices) slice.clear();
 }
 
-void SparseAllReduce::encode(const Parameters::Visit& visit, Buffer residual) {
-  const auto [slice, range] = next_.partition->sources[visit.index];
-  next_.slices[slice].encode(range, residual, selections_[visit.thread]);
+void SparseAllReduce::add_sent(Chunk chunk, float weight, Buffer sum) const {
+  for (const MessageWriter& slice : sent_.slices) slice.add_to(chunk.offset, weight, sum);
 }
 
-void SparseAllReduce::add_own(const OwnMessage& message, std::size_t chunk, float weight, Buffer sum) const {
-  const auto [slice, range] = message.partition->sources[chunk];
-  message.slices[slice].reader().add_to(range, weight, sum);
-}
-
-void SparseAllReduce::encode_mean(const MessageWriter& out) {
-  const Chunk own = sliced_->slices[rank()];
-  for (std::size_t chunk = 0; chunk < sliced_->chunks.size(); ++chunk) {
-    if (sliced_->sources[chunk].slice != rank()) continue;
-    const Buffer residual = sliced_->chunks[chunk].relative_to(own).of(slice_residual_);
-    out.encode(sliced_->sources[chunk].range, residual, selections_.front());
-  }
-  charge(codec_.encode_cost, own.size, out.bytes().size());
+void SparseAllReduce::encode_mean(std::span<std::byte> out) {
+  const MessageWriter mean(sent_slice(rank()).format(), slices_[rank()], out);
+  mean.encode(slices_[rank()].offset, slice_residual_);
+  charge(codec_.encode_cost, mean);
 }
 
 void SparseAllReduce::send(long step, std::span<double> scalars, double weight) {
@@ -150,18 +128,18 @@ void SparseAllReduce::send(long step, std::span<double> scalars, double weight) 
   step_ = step;
   scalars_ = scalars;
   is_second_pass_ = false;
-  for (const MessageWriter& slice : sent_.slices)
-    charge(codec_.encode_cost, slice.format().elements(), slice.bytes().size());
+  for (const MessageWriter& slice : sent_.slices) charge(codec_.encode_cost, slice);
   if (sent_.slicing == Slicing::none) clear_residual();  // it would be stale by the next sliced round
   if (sent_.slicing == Slicing::pipelined) {
-    if (!std::exchange(has_loaded_mean_, false))
-      encode_mean(MessageWriter(sent_.slices[rank()].format(), sent_.means[rank()]));
+    if (!std::exchange(has_loaded_mean_, false)) encode_mean(sent_.means[rank()]);
     for (const int other : others_)
       std::ranges::copy(sent_.means[rank()], sent_.means[static_cast<std::size_t>(other)].begin());
   }
   std::vector<double>& sent_scalars = outbox_.scalars[outbox_.slot];
   sent_scalars.assign(scalars.begin(), scalars.end());
   sent_scalars.push_back(weight);
+  std::ranges::copy(rows_.encode(static_cast<double>(sent_.slices.front().bytes().size())),
+                    std::back_inserter(sent_scalars));
   const ByteView bytes = outbox_.messages[outbox_.slot];
   posted_s_ = node_.engine.now();
   post(sent_.slicing == Slicing::two_passes ? 2 * step_ : step_,
@@ -171,7 +149,7 @@ void SparseAllReduce::send(long step, std::span<double> scalars, double weight) 
 
 // All ranks choose the same settings, so the size of each message is known.
 void SparseAllReduce::post(long tag, const Message& message, std::span<const std::size_t> ends) {
-  const std::size_t own_bytes = sent_.slices[sent_.slicing == Slicing::none ? 0 : rank()].bytes().size();
+  const std::size_t own_bytes = sent_slice(rank()).bytes().size();
   sent_slot_ = outbox_.slot;
   sizes_.clear();
   for (const int other : others_) {
@@ -191,9 +169,9 @@ double SparseAllReduce::message_bytes() const {
 }
 
 double SparseAllReduce::confirmed_s() const {
-  const Request& released = outbox_.requests[sent_slot_];
-  const bool is_timed = released.is_open() && !is_second_pass_ && node_.engine.has_async_progress();
-  return is_timed ? released.confirmed_s() - posted_s_ : confirmed_s_;
+  const Request& request = request_.is_open() ? request_ : outbox_.requests[sent_slot_];
+  const bool is_timed = request.is_open() && !is_second_pass_ && node_.engine.has_async_progress();
+  return is_timed ? request.confirmed_s() - posted_s_ : confirmed_s_;
 }
 
 bool SparseAllReduce::receive(const std::function<double()>& mean_factor) {
@@ -217,10 +195,9 @@ bool SparseAllReduce::receive(const std::function<double()>& mean_factor) {
   }
   release();
   is_second_pass_ = true;
-  const MessageFormat format = sent_.slices[rank()].format();
   Bytes& mean = outbox_.next_buffer();
-  mean.resize(format.bytes());
-  encode_mean(MessageWriter(format, mean));
+  mean.resize(sent_slice(rank()).bytes().size());
+  encode_mean(mean);
   post(2 * step_ + 1, {{}, mean, {}}, {});
   return false;
 }
@@ -230,68 +207,58 @@ void SparseAllReduce::read_updates(const std::function<double()>& mean_factor) {
   std::ranges::fill(scalars_, 0.0);
   for (const Message& message : messages_) {
     for (std::size_t k = 0; k < scalars_.size(); ++k) scalars_[k] += message.scalars[k];
-    total_weight += message.scalars.back();
+    total_weight += message.scalars[scalars_.size()];
   }
   total_weight /= mean_factor();
-  const std::size_t elements = sent_.partition->slices[sent_.slicing == Slicing::none ? 0 : rank()].size;
+  rows_.receive(messages_);
   summands_.clear();
   for (const Message& message : messages_) {
-    const double weight = message.scalars.back();
+    const double weight = message.scalars[scalars_.size()];
     add_summand(sent_.slicing == Slicing::pipelined ? parse_pipelined(message.bytes).slice : message.bytes,
-                elements, weight > 0 ? static_cast<float>(weight / total_weight) : 0);
+                sent_slice(rank()).range(), weight > 0 ? static_cast<float>(weight / total_weight) : 0);
   }
 }
 
 void SparseAllReduce::accumulate_slice() {
   holds_slice_ = true;
-  for (std::size_t chunk = 0; chunk < sliced_->chunks.size(); ++chunk) {
-    if (sliced_->sources[chunk].slice != rank()) continue;
-    const Buffer residual = sliced_->chunks[chunk].relative_to(sliced_->slices[rank()]).of(slice_residual_);
-    ops::combine(residual, std::array{Term{static_cast<float>(codec_.error_decay), residual}});
-    for (const auto& [message, weight] : summands_) {
-      if (weight > 0) message.add_to(sliced_->sources[chunk].range, weight, residual);
-    }
-  }
+  ops::combine(slice_residual_, std::array{Term{static_cast<float>(codec_.error_decay), slice_residual_}});
+  add_mean(slices_[rank()], slice_residual_);
 }
 
 void SparseAllReduce::read_means() {
   summands_.clear();
   for (std::size_t k = 0; k < messages_.size(); ++k) {
     const ByteView bytes = messages_[k].bytes;
-    add_summand(is_second_pass_ ? bytes : parse_pipelined(bytes).mean, sliced_->slices[k].size, 1);
+    add_summand(is_second_pass_ ? bytes : parse_pipelined(bytes).mean, slices_[k], 1);
   }
 }
 
 // This node's own message needs no validation: a round does not send an update that is not finite.
-void SparseAllReduce::add_summand(ByteView bytes, std::size_t elements, float weight) {
-  const MessageReader message(bytes, elements);
+void SparseAllReduce::add_summand(ByteView bytes, Chunk range, float weight) {
+  const MessageReader message(bytes, range);
   if (summands_.size() != rank()) message.validate();
   summands_.push_back({message, weight});
-  charge(codec_.decode_cost, elements, bytes.size());
+  charge(codec_.decode_cost, message);
 }
 
-void SparseAllReduce::add_mean(std::size_t chunk, Buffer sum) const {
-  const auto [slice, range] = sent_.partition->sources[chunk];
-  if (sent_.slicing != Slicing::none) return summands_[slice].message.add_to(range, 1, sum);
+void SparseAllReduce::add_mean(Chunk chunk, Buffer sum) const {
   for (const auto& [message, weight] : summands_) {
-    if (weight > 0) message.add_to(range, weight, sum);
+    if (weight > 0) message.add_to(chunk.offset, weight, sum);
   }
 }
 
 SparseAllReduce::Terms SparseAllReduce::own_terms(const OwnMessage& message, float weight) {
-  Terms terms;
-  for (std::size_t k = 0; k < message.slices.size(); ++k)
-    message.slices[k].reader().append_terms(message.partition->slices[k].offset, weight, terms);
-  return terms;
+  own_terms_.clear();
+  for (const MessageWriter& slice : message.slices) own_terms_.push_back(slice.term(weight));
+  return own_terms_;
 }
 
-SparseAllReduce::Terms SparseAllReduce::mean_terms() const {
-  Terms terms;
-  for (std::size_t k = 0; k < summands_.size(); ++k) {
-    const std::size_t first = sent_.slicing == Slicing::none ? 0 : sent_.partition->slices[k].offset;
-    if (summands_[k].weight > 0) summands_[k].message.append_terms(first, summands_[k].weight, terms);
+SparseAllReduce::Terms SparseAllReduce::mean_terms() {
+  mean_terms_.clear();
+  for (const auto& [message, weight] : summands_) {
+    if (weight > 0) mean_terms_.push_back(message.term(weight));
   }
-  return terms;
+  return mean_terms_;
 }
 
 void SparseAllReduce::release() {
@@ -302,14 +269,13 @@ void SparseAllReduce::release() {
   outbox_.requests[sent_slot_] = std::move(request_);
 }
 
-void SparseAllReduce::charge(const CodecCost& cost, std::size_t elements, std::size_t message_bytes) const {
-  node_.engine.charge_copy(
-      cost.copied_bytes(static_cast<double>(elements), static_cast<double>(message_bytes)));
+void SparseAllReduce::charge(const CodecCost& cost, const MessageReader& message) const {
+  node_.engine.charge_copy(cost.copied_bytes(static_cast<double>(message.range().size),
+                                             static_cast<double>(message.bytes().size())));
 }
 
 void SparseAllReduce::charge_own_message() const {
-  for (const MessageWriter& slice : sent_.slices)
-    charge(codec_.decode_cost, slice.format().elements(), slice.bytes().size());
+  for (const MessageWriter& slice : sent_.slices) charge(codec_.decode_cost, slice);
 }
 
 void SparseAllReduce::clear_residual() {
@@ -317,7 +283,7 @@ void SparseAllReduce::clear_residual() {
 }
 
 void SparseAllReduce::serialize(Archive& archive) {
-  if (!sliced_) return;
+  if (slices_.empty()) return;
   if (archive.loading() && !archive.contains("slice_residual", slice_residual_.size)) return clear_residual();
   archive.buffer("slice_residual", slice_residual_.span(), /*is_rank_local=*/true);
   holds_slice_ = holds_slice_ || archive.loading();
@@ -349,12 +315,12 @@ void SparseAllReduce::load_message(Archive& archive) {
   has_loaded_mean_ = next_.slicing == Slicing::pipelined;
   if (std::ssize(next_.slices) != slices) return;
   for (std::size_t k = 0; k < next_.slices.size(); ++k) {
-    load_bytes(archive, fmt::format("slice.{}", k), next_.slices[k].bytes());
-    next_.slices[k].reader().validate();
+    load_bytes(archive, fmt::format("slice.{}", k), next_.slices[k].writable_bytes());
+    MessageReader(next_.slices[k].bytes(), next_.slices[k].range()).validate();
   }
   if (has_loaded_mean_ && sender == node_.engine.rank()) {  // otherwise it is the mean of another slice
     load_bytes(archive, "mean", next_.means[rank()]);
-    MessageReader(next_.means[rank()], sliced_->slices[rank()].size).validate();
+    MessageReader(next_.means[rank()], slices_[rank()]).validate();
   }
 }
 
@@ -366,8 +332,7 @@ void SparseAllReduce::load_result(Archive& archive) {
     double weight = 0;
     archive.scalar(fmt::format("result.{}.weight", k), weight);
     archive.bytes(fmt::format("result.{}", k), loaded_[k]);
-    const MessageReader message(loaded_[k],
-                                sent_.partition->slices[sent_.slicing == Slicing::none ? 0 : k].size);
+    const MessageReader message(loaded_[k], sent_slice(k).range());
     message.validate();
     summands_.push_back({message, static_cast<float>(weight)});
   }

@@ -1,11 +1,11 @@
 #pragma once
 
-#include <optional>
 #include <vector>
 
 #include "algorithms/compression/sparse_codec.h"
 #include "method/compressed_all_reduce.h"
 #include "method/node_context.h"
+#include "method/row_weights.h"
 
 namespace tacit {
 
@@ -20,26 +20,24 @@ namespace tacit {
 // Functions that work on one chunk may run concurrently for different chunks, and do not fail.
 class SparseAllReduce {
  public:
-  explicit SparseAllReduce(NodeContext& node);
+  // Each round also carries some of the moments of `rows`.
+  SparseAllReduce(NodeContext& node, RowWeights& rows);
 
   // The next round. begin() creates a message of zeros within a budget of `bits` per element, or with the
-  // codec's own setting if that is 0.
+  // codec's own format if that is 0.
   void begin(double bits, Slicing slicing);
-  [[nodiscard]] std::span<const Chunk> next_chunks() const { return next_.partition->chunks; }
-  // Encodes a chunk of the residual, which includes the new update, and leaves the compression error in it.
-  void encode(const Parameters::Visit& visit, Buffer residual);
-  // Adds a multiple of a chunk of the message to `sum`.
-  void add_next(std::size_t chunk, float weight, Buffer sum) const { add_own(next_, chunk, weight, sum); }
+  [[nodiscard]] codec::sparse::Format next_format() const { return next_.slices.front().format(); }
+  // Returns chunks that cover the model and consist of whole blocks of that message.
+  [[nodiscard]] std::span<const Chunk> next_chunks() const { return chunks_; }
   void clear_message();
   // Ends the previous round and sends the message. receive() replaces `scalars` with their sums.
   void send(long step, std::span<double> scalars, double weight);
 
   // The round that has been sent.
-  [[nodiscard]] std::span<const Chunk> sent_chunks() const { return sent_.partition->chunks; }
   [[nodiscard]] Slicing sent_slicing() const { return sent_.slicing; }
   // Returns the mean size of the first message to each rank.
   [[nodiscard]] double message_bytes() const;
-  void add_sent(std::size_t chunk, float weight, Buffer sum) const { add_own(sent_, chunk, weight, sum); }
+  void add_sent(Chunk chunk, float weight, Buffer sum) const;
   // Charges a simulated clock for decoding this node's message once.
   void charge_own_message() const;
   // Waits for the messages, and throws Error if one is malformed. Returns false if it has sent a second pass.
@@ -47,17 +45,17 @@ class SparseAllReduce {
   bool receive(const std::function<double()>& mean_factor);
   // Return the times of the first pass, counted from sending. See the functions of Request.
   [[nodiscard]] double received_s() const { return received_s_; }
-  // After release(), this includes a confirmation that has arrived since, if the engine can time it.
+  // This includes a confirmation that has arrived since receive(), if the engine can time it.
   [[nodiscard]] double confirmed_s() const;
   // Adds a chunk of the mean to `sum`, between receive() and the next send() or release().
-  void add_mean(std::size_t chunk, Buffer sum) const;
+  void add_mean(Chunk chunk, Buffer sum) const;
   void release();
 
-  // Describe what add_next(), add_sent() and add_mean() add, for a pass that runs elsewhere.
-  using Terms = std::vector<tacit_sparse_term>;
-  [[nodiscard]] Terms next_terms(float weight) const { return own_terms(next_, weight); }
-  [[nodiscard]] Terms sent_terms(float weight) const { return own_terms(sent_, weight); }
-  [[nodiscard]] Terms mean_terms() const;
+  // Describe the next message, the sent one and the mean, for one pass.
+  using Terms = std::span<const tacit_sparse_term>;
+  [[nodiscard]] Terms next_terms(float weight) { return own_terms(next_, weight); }
+  [[nodiscard]] Terms sent_terms(float weight) { return own_terms(sent_, weight); }
+  [[nodiscard]] Terms mean_terms();
 
   // Drops the updates that this node holds for its slice.
   void clear_residual();
@@ -70,22 +68,10 @@ class SparseAllReduce {
   void load_result(Archive& archive);
 
  private:
-  // The division of the model into slices, and of these into the chunks of a pass.
-  struct Partition {
-    struct Source {
-      std::size_t slice;
-      codec::sparse::ChunkRange range;  // in the slice's message
-    };
-    Partition(std::size_t elements, std::size_t slice_count, std::size_t max_chunk_size);
-
-    std::vector<Chunk> slices, chunks;
-    std::vector<Source> sources;  // by chunk
-  };
   // This node's message. Its parts are in the outbox.
   struct OwnMessage {
     double bits = 0;
     Slicing slicing = Slicing::none;
-    const Partition* partition = nullptr;
     std::vector<codec::sparse::MessageWriter> slices;
     std::vector<std::span<std::byte>> means;  // by rank; the copies of the mean in a pipelined round
     std::vector<std::size_t> ends;            // of the other ranks' bytes in the outbox, if it is sliced
@@ -96,28 +82,32 @@ class SparseAllReduce {
   };
 
   [[nodiscard]] std::size_t rank() const { return static_cast<std::size_t>(node_.engine.rank()); }
-  [[nodiscard]] codec::sparse::Setting setting(std::size_t elements, double bits) const;
-  void add_own(const OwnMessage& message, std::size_t chunk, float weight, Buffer sum) const;
-  [[nodiscard]] static Terms own_terms(const OwnMessage& message, float weight);
+  [[nodiscard]] codec::sparse::Format format(std::size_t elements) const;
+  // Returns the part of the sent message that has the range of slice `k`, which may be the whole model.
+  [[nodiscard]] const codec::sparse::MessageWriter& sent_slice(std::size_t k) const {
+    return sent_.slices[sent_.slicing == Slicing::none ? 0 : k];
+  }
+  [[nodiscard]] Terms own_terms(const OwnMessage& message, float weight);
   void begin_slices(Bytes& out);
-  void encode_mean(const codec::sparse::MessageWriter& out);
+  void encode_mean(std::span<std::byte> out);
   void post(long tag, const Message& message, std::span<const std::size_t> ends);
   void read_updates(const std::function<double()>& mean_factor);
   void accumulate_slice();
   void read_means();
-  void add_summand(ByteView bytes, std::size_t elements, float weight);
-  void charge(const CodecCost& cost, std::size_t elements, std::size_t message_bytes) const;
+  void add_summand(ByteView bytes, Chunk range, float weight);
+  void charge(const CodecCost& cost, const codec::sparse::MessageReader& message) const;
 
   NodeContext& node_;
+  RowWeights& rows_;
   const Codec& codec_;
-  const Partition whole_;
-  std::optional<Partition> sliced_;             // if the schedule may choose it
-  Buffer slice_residual_;                       // padded to the same size on all ranks
-  bool holds_slice_ = false;                    // the residual may be other than zero
-  std::vector<kernels::Selection> selections_;  // by thread; a pass must not fail halfway
+  std::vector<Chunk> chunks_;
+  std::vector<Chunk> slices_;  // by rank, if the schedule may choose them
+  Buffer slice_residual_;      // padded to the same size on all ranks
+  bool holds_slice_ = false;   // the residual may be other than zero
   std::vector<int> others_;
   Outbox outbox_;
   OwnMessage next_, sent_;
+  std::vector<tacit_sparse_term> own_terms_, mean_terms_;
   bool has_loaded_mean_ = false;  // the next message has its mean already
 
   Request request_;

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <numeric>
 
 namespace tacit {
 
@@ -11,23 +12,10 @@ float UpdateScale::factor() const {
 
 UpdateScale::Sampler::Sampler(std::size_t elements, Key key)
     : key_(key), length_(std::min(max_length, elements)) {
-  for (std::size_t k = 0; k < projections; ++k) starts_[k] = key.below(elements - length_ + 1, 2 * k);
-}
-
-void UpdateScale::Sampler::read(std::size_t first, Buffer change) {
   for (std::size_t k = 0; k < projections; ++k) {
-    const std::size_t begin = std::max(first, starts_[k]);
-    const std::size_t end = std::min(first + change.size, starts_[k] + length_);
-    if (begin >= end) continue;
-    const Vec values = std::span(values_).subspan(k * length_ + begin - starts_[k], end - begin);
-    ops::copy(change.slice(begin - first, values.size()), buffer_of(values));
+    const std::span run = std::span(indices_).subspan(k * length_, length_);
+    std::iota(run.begin(), run.end(), key.below(elements - length_ + 1, 2 * k));
   }
-}
-
-std::vector<std::size_t> UpdateScale::Sampler::indices() const {
-  std::vector<std::size_t> all(projections * length_);
-  for (std::size_t i = 0; i < all.size(); ++i) all[i] = starts_[i / length_] + i % length_;
-  return all;
 }
 
 std::array<double, UpdateScale::projections> UpdateScale::Sampler::project() const {

@@ -2,11 +2,9 @@
 
 #include <array>
 #include <span>
-#include <vector>
 
 #include "base/archive.h"
 #include "base/key.h"
-#include "kernels/ops.h"
 
 namespace tacit {
 
@@ -29,17 +27,16 @@ class UpdateScale {
     double squared_norm = 0;
     std::array<double, UpdateScale::projections> projections = {};
   };
-  // Projects an update that is visited chunk by chunk. A projection is a short run of elements with random
+  // Projects an update. A projection is a short run of elements with random
   // signs.
   class Sampler {
    public:
     // `key` must be the same on all nodes.
     Sampler(std::size_t elements, Key key);
-    // Reads the change of the chunk that starts at element `first`. Different chunks may be read
-    // concurrently.
-    void read(std::size_t first, Buffer change);
-    // For a caller that reads the change itself: the elements to read, and the place for their values.
-    [[nodiscard]] std::vector<std::size_t> indices() const;
+    // Return the elements to read, and the place for their values.
+    [[nodiscard]] std::span<const std::size_t> indices() const {
+      return {indices_.data(), projections * length_};
+    }
     [[nodiscard]] float* values() { return values_.data(); }
     [[nodiscard]] std::array<double, projections> project() const;
 
@@ -48,7 +45,7 @@ class UpdateScale {
 
     const Key key_;
     const std::size_t length_;
-    std::array<std::size_t, projections> starts_{};
+    std::array<std::size_t, max_length * projections> indices_{};
     std::array<float, max_length * projections> values_{};
   };
   // Writes this node's scalars. `lr_sum` is the sum of the learning rates of the update's steps.

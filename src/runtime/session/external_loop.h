@@ -155,6 +155,9 @@ class ExternalLoop final : private ModelStorage, private Sink {
     return method_.is_time_based() && method_.looks_ahead && storage_.runs_passes();
   }
   void run_pass(tacit_pass& pass) override { storage_.run_pass(pass); }
+  void fetch_row_moments(std::size_t tensor, Vec moments) override {
+    storage_.fetch_row_moments(tensor, moments);
+  }
   void synchronize() override { storage_.synchronize(); }
   int threads() const override { return settings_.threads; }
   DType format(std::size_t tensor) const override { return storage_.format(tensor); }

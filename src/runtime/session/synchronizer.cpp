@@ -186,6 +186,7 @@ void Synchronizer::end_step() {
           change.message.bits, change.message.overlaps, change.message.scatters});
   }
   check_stability();
+  check_speedup();
   const Votes& votes = node_.vote_totals();
   if (step_ == options.steps && !options.endless) is_ending_ = true;
   if (votes.out_of_data == engine_.size()) {

@@ -137,6 +137,7 @@ class Synchronizer final : public NodeState {
   void check_stop_conditions(const LogRecord& record);
   void check_replicas();
   void check_stability();
+  void check_speedup();
   void check_stragglers(const RankStats& stats);
   void compare_batch_times();
   // Sends an event to all sinks. A full disk only causes a warning: the sink catches up once there is space.
@@ -189,6 +190,7 @@ class Synchronizer final : public NodeState {
   std::vector<double> batch_times_s_;      // a script's batch times since `batch_times_start_s_`
   double batch_times_start_s_ = 0;
   long next_reported_back_off_ = 1;
+  double slow_since_s_ = unknown;  // slower than one node; infinite after the warning
   bool warned_of_replicas_ = false, warned_of_write_error_ = false, warned_of_straggler_ = false;
 
   std::optional<ModelWriter> final_model_;  // written and not yet committed

@@ -157,6 +157,23 @@ void Synchronizer::check_stability() {
       node_.back_offs() == 1 ? "once" : fmt::format("{} times", node_.back_offs())));
 }
 
+// One node needs about nodes^(2/3) times as many steps as all of them in synchronous training.
+void Synchronizer::check_speedup() {
+  constexpr double patience_s = 30;
+  const Forecast forecast = node_.forecast();
+  const double nodes = engine_.size(), alone = std::cbrt(nodes * nodes);
+  if (std::isinf(slow_since_s_)) return;
+  slow_since_s_ = forecast.time > alone ? std::fmin(slow_since_s_, engine_.now()) : unknown;
+  if (!(engine_.now() > slow_since_s_ + patience_s)) return;
+  slow_since_s_ = INFINITY;
+  warn(fmt::format(
+      "one machine would probably reach the same loss sooner. With a round every {} steps, this job needs "
+      "about {:.1f} "
+      "times the steps of synchronous training, and rounds lengthen each step by {:.0f} %. Use longer steps, "
+      "for example with gradient accumulation, or a faster link",
+      node_.period(), forecast.steps, 100 * (forecast.time / forecast.steps - 1)));
+}
+
 void Synchronizer::check_stragglers(const RankStats& stats) {
   if (warned_of_straggler_ || run_.info.simulated_time) return;
   total_stats_.add(stats);

@@ -49,6 +49,7 @@ SimSettings resolve_sim_settings(const ClusterFlags& flags, const Spec& backend)
     if (network.all_reduce_link) network.all_reduce_link->latency_s = network.inter_host.latency_s;
   }
   if (flags.step_ms) settings.compute.step_s = 1e-3 * *flags.step_ms;
+  if (flags.copy_gb_per_s) settings.compute.copy_s_per_byte = 1e-9 / *flags.copy_gb_per_s;
   return settings;
 }
 
@@ -90,6 +91,10 @@ void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
       ->check(at_least(0));
   app.add_option("--step-ms", flags.step_ms, "Compute time of a local step in milliseconds")
       ->check(at_least(0));
+  app.add_option(
+         "--copy-gb-per-s", flags.copy_gb_per_s,
+         "Copy speed of the device that compresses, from `python -m tacit.selftest` (default: a CPU core's)")
+      ->check(above_zero());
   app.add_option("--backend", flags.backend,
                  "Full sim(...) spec, including nodes per host and stragglers (see tacit list backends)")
       ->capture_default_str();

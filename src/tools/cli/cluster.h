@@ -16,7 +16,7 @@ struct ClusterFlags : OutputFlags {
   std::optional<double> parameters;  // model size, for a model that is not a built-in task
   std::string backend = "sim", network;
   std::optional<int> nodes;
-  std::optional<double> step_ms, gbit_per_s, latency_us;
+  std::optional<double> step_ms, gbit_per_s, latency_us, copy_gb_per_s;
   std::string inner;
   long steps = 1000;
 };

@@ -42,14 +42,14 @@ bool is_single_process(const Spec& backend) {
 }
 
 // Returns the links and the step time of a run, if they are known before it starts.
-std::optional<SimSettings> known_cluster(const Run& run) {
+std::optional<Cluster> known_cluster(const Run& run) {
   if (!run.backend.simulated()) return std::nullopt;
   const Spec backend = parse_spec(run.info.backend);
   Args args(backend);
   const SimSettings cluster = parse_sim_settings(args);
   const bool is_calibrated =
       run.task.reports_gradient_progress() && !backends().has_argument(backend, "step_ms");
-  return cluster.compute.measured || is_calibrated ? std::nullopt : std::optional(cluster);
+  return cluster.compute.measured || is_calibrated ? std::nullopt : std::optional(Cluster{cluster});
 }
 
 struct DryRun {
@@ -58,7 +58,7 @@ struct DryRun {
 };
 
 DryRun predict_run(const Run& run) {
-  const std::optional<SimSettings> cluster = known_cluster(run);
+  const std::optional<Cluster> cluster = known_cluster(run);
   return {footprint(run.method, run.task.layout(), run.horizon(), cluster ? &*cluster : nullptr),
           cluster || !run.method.schedule->adapts_to_link};
 }

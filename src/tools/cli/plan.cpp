@@ -25,10 +25,10 @@ constexpr int max_pilot_nodes = 16;
 constexpr int max_chart_nodes = 10'000;
 constexpr std::chrono::milliseconds max_simulation_time{100};
 
-// Returns a range such as "1000-1043", or "-" if the step count is unknown.
+// Returns a range such as "1000-1043", or a prediction such as "~1200".
 std::string steps_text(const Estimate& estimate, long baseline_steps) {
-  if (!estimate.steps) return "-";
   const auto steps = static_cast<double>(baseline_steps);
+  if (!estimate.steps) return fmt::format("~{:.0f}", steps * estimate.traffic.step_ratio);
   const auto bound = [&](double factor) {
     return std::isinf(factor) ? "?" : fmt::format("{:.0f}", steps * factor);
   };
@@ -53,9 +53,9 @@ std::vector<std::string> table_row(const Estimate& estimate, long steps) {
 // Returns the time to reach parallel SGD's loss at each bandwidth, with marks at the break-even points.
 Series time_vs_bandwidth(const Planner& planner, const Method& method, const Estimate& estimate) {
   Series series{estimate.name, {}, {}};
-  const double steps = estimate.time_s(planner.scenario().steps) / estimate.step_s;
+  const auto steps = static_cast<double>(planner.scenario().steps);
   const auto time_at = [&](double gbit_per_s) {
-    return steps * planner.step_s(method, with_bandwidth(planner.scenario().cluster, gbit_per_s));
+    return steps * planner.progress_s(estimate, method, gbit_per_s);
   };
   for (const double gbit_per_s : bandwidths()) {
     series.x.push_back(gbit_per_s);
@@ -105,6 +105,7 @@ Json json_of(const Estimate& estimate, long steps) {
                    {"comm_s", estimate.comm_s},
                    {"exposed_s", estimate.exposed_s}};
   set_if_finite(document, "time_s", estimate.time_s(steps));
+  set_if_finite(document, "predicted_steps", estimate.traffic.step_ratio * static_cast<double>(steps));
   if (estimate.steps) {
     set_if_finite(document, "steps_min", estimate.steps->low * static_cast<double>(steps));
     set_if_finite(document, "steps_max", estimate.steps->high * static_cast<double>(steps));
@@ -136,14 +137,16 @@ std::string table_legend(const Planner& planner) {
   const std::string target = fmt::format("the loss of parallel SGD after {} steps", planner.scenario().steps);
   if (!planner.scenario().estimate_steps) {
     return fmt::format(
-        "s: time to reach {}, assuming that the methods need no extra steps (not verified) and that one "
+        "steps and s: needed to reach {} (~: predicted from the period, delay and message size), assuming "
+        "that one "
         "machine must process as many samples as the cluster",
         target);
   }
   return fmt::format(
-      "steps: needed to reach {}, predicted from short pilot runs (-: not tried, because its steps are no "
-      "faster here); s: worst-case time to that loss; faster: bandwidths at which the method beats tuned "
-      "parallel SGD, assuming that untried methods need no extra steps",
+      "steps: needed to reach {}, predicted from short pilot runs (~: not tried, because its steps are no "
+      "faster here, and predicted from the period, delay and message size); s: worst-case time to that loss; "
+      "faster: bandwidths at which the method beats tuned "
+      "parallel SGD",
       target);
 }
 
@@ -315,6 +318,9 @@ void execute(const PlanFlags& flags) {
     if (estimate.traffic.message)
       output.add_text(fmt::format("On this network, {} {}.", estimate.name, choice_text(estimate.traffic)));
   }
+  if (flags.parameters && !flags.copy_gb_per_s)
+    output.add_text(
+        "By default, compression takes as long as on a CPU core. For auto on a GPU, set --copy-gb-per-s.");
   Json document = cli::json_of(planner, estimates);
   if (pilot) document["pilot"] = report_theory(*pilot, scenario, output);
   document["recommendation"] = report_recommendation(planner, estimates, flags, output);

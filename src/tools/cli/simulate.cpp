@@ -24,7 +24,7 @@ struct Prediction {
 
 Prediction predict(const Method& method, const Layout& layout, const Cluster& cluster, long steps) {
   const int nodes = cluster.backend.nodes;
-  return {nodes, footprint(method, layout, {.steps = steps, .nodes = nodes}, &cluster.backend),
+  return {nodes, footprint(method, layout, {.steps = steps, .nodes = nodes}, &cluster),
           simulate_timing(method, layout, cluster, steps)};
 }
 

@@ -99,6 +99,7 @@ class Adam : public ScheduledOptimizer {
  public:
   int num_buffers() const final { return 2; }
   bool normalizes_updates() const final { return true; }
+  Buffer second_moments(std::span<const Buffer> state) const final { return state[1]; }
 
  protected:
   Adam(Args& args, double epsilon, const char* decay_help, double lr = 0.001)

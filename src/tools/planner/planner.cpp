@@ -66,9 +66,11 @@ Recommendation recommend_on_cluster(const Planner& planner, std::span<const Esti
       "it reaches the same loss {:.3g} times as fast as parallel SGD, which spends {:.0f} % of its time "
       "waiting for the network; it is faster {}",
       speedup, 100 * parallel.exposed_s / parallel.step_s,
-      best->faster_range ? best->faster_range->text() : "here");
+      best->faster_range && !best->faster_range->empty() ? best->faster_range->text() : "here");
   if (!has_pilot)
-    reason += "; this assumes that it needs no extra steps, which only a pilot run on a task can verify";
+    reason +=
+        "; its steps are predicted by a model of transformer pretraining, which only a pilot run on a task "
+        "can verify";
   return {best->name, best->flags, speedup, reason};
 }
 
@@ -170,6 +172,15 @@ double Planner::step_s(const Method& method, const Cluster& cluster) const {
       .step_s();
 }
 
+double Planner::progress_s(const Estimate& estimate, const Method& method, double gbit_per_s) const {
+  const Cluster cluster = with_bandwidth(scenario_.cluster, gbit_per_s);
+  Estimate moved = estimate;
+  moved.step_s = step_s(method, cluster);
+  if (method.schedule->adapts_to_link)
+    moved.traffic = footprint(method, scenario_.layout, {scenario_.steps, 0, estimate.nodes}, &cluster);
+  return moved.time_s(1);
+}
+
 double Planner::parallel_s(const Cluster& cluster) const {
   const Cluster overlapped = with_overlap(cluster);
   double best_s = std::numeric_limits<double>::infinity();
@@ -187,7 +198,7 @@ Estimate Planner::estimate_cost(const std::string& name, const Method& method, c
   Estimate estimate;
   estimate.name = name;
   estimate.nodes = nodes;
-  estimate.traffic = footprint(method, scenario_.layout, {scenario_.steps, 0, nodes}, &cluster.backend);
+  estimate.traffic = footprint(method, scenario_.layout, {scenario_.steps, 0, nodes}, &cluster);
   estimate.step_s = timing.step_s();
   estimate.comm_s = timing.comm_s / static_cast<double>(timing.steps);
   estimate.exposed_s = timing.exposed_s();
@@ -211,11 +222,9 @@ Estimate Planner::evaluate(const std::string& name, const Method& method,
 
 // Scans the bandwidths coarsely, then bisects to find the break-even points.
 BandwidthRange Planner::find_faster_range(const Estimate& estimate, const Method& method) const {
-  const double steps = estimate.steps ? estimate.steps->high : 1;
   const auto advantage = [&](std::size_t k) {
-    return std::log(
-        parallel_steps_[k] /
-        (min_useful_speedup * steps * step_s(method, with_bandwidth(scenario_.cluster, bandwidths()[k]))));
+    return std::log(parallel_steps_[k] /
+                    (min_useful_speedup * progress_s(estimate, method, bandwidths()[k])));
   };
   const auto crossing = [&](std::size_t ahead, std::size_t behind) {
     while (std::max(ahead, behind) - std::min(ahead, behind) > 1) {

@@ -44,14 +44,14 @@ struct Estimate {
   Footprint traffic;
   // Per step: total time, communication time, and the part of it spent waiting.
   double step_s = 0, comm_s = 0, exposed_s = 0;
-  std::optional<StepRatio> steps;  // set if the step count was estimated
+  std::optional<StepRatio> steps;  // set if a pilot run has estimated them, or they are known
   // Bandwidths at which the method beats tuned parallel SGD. Unset if it never reached the target loss.
   std::optional<BandwidthRange> faster_range;
 
-  // Returns the worst-case time to reach the loss of parallel SGD after `baseline_steps`. Assumes equal step
-  // counts if there is no estimate.
+  // Returns the worst-case time to reach the loss of parallel SGD after `baseline_steps`. Without a pilot
+  // run, the steps are those of StepModel.
   [[nodiscard]] double time_s(long baseline_steps) const {
-    return step_s * static_cast<double>(baseline_steps) * (steps ? steps->high : 1);
+    return step_s * static_cast<double>(baseline_steps) * (steps ? steps->high : traffic.step_ratio);
   }
 };
 
@@ -80,6 +80,8 @@ class Planner {
   [[nodiscard]] Estimate evaluate(const std::string& name, const Method& method,
                                   std::optional<double> rival_s = {}) const;
   [[nodiscard]] double step_s(const Method& method, const Cluster& cluster) const;
+  // Returns Estimate::time_s(1) for another bandwidth.
+  [[nodiscard]] double progress_s(const Estimate& estimate, const Method& method, double gbit_per_s) const;
 
  private:
   [[nodiscard]] long steps_within_budget(const Cluster& cluster, double nodes_times_steps) const;

@@ -4,14 +4,9 @@
 
 #include "method/method.h"
 #include "runner/run.h"
-#include "simulator/sim.h"
+#include "simulator/communication_plan.h"
 
 namespace tacit {
-
-struct Cluster {
-  SimSettings backend;
-  bool overlap_gradients = false;  // whether bucketed gradients overlap with the backward pass
-};
 
 // All times except `time_s` are means over nodes.
 struct Timing {

@@ -5,7 +5,9 @@
 #include <utility>
 
 #include "algorithms/compression/sparse_codec.h"
+#include "algorithms/schedule/round_planner.h"
 #include "method/node_buffers.h"
+#include "method/row_weights.h"
 
 namespace tacit {
 namespace {
@@ -18,8 +20,7 @@ std::size_t planned_bytes(std::size_t elements, int nodes, const StepRounds& rou
 }
 
 constexpr double vote_bytes = 2 * sizeof(double);
-constexpr double backward_fraction = 2.0 / 3;  // fraction of a step's computation spent in the backward pass
-constexpr long max_predicted_steps = 2000;     // covers typical fixed periods
+constexpr long max_predicted_steps = 2000;  // covers typical fixed periods
 
 // Returns the mean number of messages that a node sends in a gossip round.
 double mean_out_degree(const Graph& graph, int nodes, long round) {
@@ -46,6 +47,20 @@ void add_traffic(Footprint& cost, const CommOp& op, const Graph& graph, int grou
   cost.bytes_per_step += bytes;
 }
 
+// Treats a gossip round like a global average, which is optimistic.
+double step_ratio(const Method& method, const Layout& layout, int nodes, double period) {
+  const auto ratio = [&](const Codec& codec, double steps, long delay) {
+    const double bits =
+        8 * static_cast<double>(codec.message_bytes(layout)) / static_cast<double>(layout.size());
+    return schedule::StepModel(nodes, steps, static_cast<double>(delay))
+        .ratio(codec.element_type ? INFINITY : bits);
+  };
+  if (method.all_reduces_gradients()) return ratio(*method.gradients, 1, 0);
+  if (method.gossips())
+    return ratio(*method.codec, static_cast<double>(method.recipe.gossip_every), method.recipe.delay);
+  return ratio(*method.global_codec, period, method.recipe.delay);
+}
+
 // Returns what LinkProbe would measure.
 std::optional<LinkStats> probe_link(const SimSettings* cluster, const Layout& layout) {
   if (cluster == nullptr) return std::nullopt;
@@ -69,7 +84,9 @@ CommunicationPlan::CommunicationPlan(const Method& method, const Layout& layout,
       link_(probe_link(settings.cluster, layout)),
       model_bytes_(static_cast<double>(layout.size() * sizeof(float))),
       gradient_scalar_bytes_(static_cast<double>(method.gradient_scalars() * sizeof(double))),
-      round_schedule_(method, settings.horizon) {}
+      round_schedule_(method, settings.horizon) {
+  if (link_ && settings.overlaps_gradients) link_->gradient_buckets = method.gradient_buckets(layout);
+}
 
 // Adds an all-reduce with a codec. Messages that cannot be summed are gathered, in two passes if sliced.
 void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Codec& codec,
@@ -126,7 +143,7 @@ void CommunicationPlan::add_buckets(const Codec& codec) {
   const double whole = static_cast<double>(codec.message_bytes(layout_)), count = static_cast<double>(parts);
   for (std::size_t k = 1; k <= parts; ++k) {
     CommOp part{.bytes = whole / count, .members = settings_.horizon.nodes};
-    part.remaining_compute = backward_fraction * (1 - static_cast<double>(k) / count);
+    part.remaining_compute = schedule::backward_fraction * (1 - static_cast<double>(k) / count);
     if (k == parts) part.scalar_bytes = gradient_scalar_bytes_;
     set_codec_times({&part, 1}, codec, static_cast<double>(layout_.size()) / count);
     current_.gradients.push_back(part);
@@ -137,7 +154,8 @@ void CommunicationPlan::add_gradients(SyncAction due) {
   const int nodes = settings_.horizon.nodes, group = static_cast<int>(method_.recipe.group_size);
   if (method_.all_reduces_gradients() || due == SyncAction::gradients) {
     const Codec& codec = method_.gradient_codec(due);
-    if (settings_.overlaps_gradients && method_.all_reduces_gradients() && codec.bucket_elements > 0)
+    if (settings_.overlaps_gradients &&
+        (method_.all_reduces_gradients() || method_.schedule->adapts_to_link) && codec.bucket_elements > 0)
       return add_buckets(codec);
     add_all_reduce(current_.gradients, codec, layout_,
                    {.scalar_bytes = gradient_scalar_bytes_, .members = nodes});
@@ -158,6 +176,12 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
   const Slicing slicing = rounds.due == SyncAction::exact ? Slicing::none : rounds.slicing();
   if (rounds.message.bits > 0 && rounds.due != SyncAction::exact)
     current_.models.back().bytes = static_cast<double>(planned_bytes(layout_.size(), nodes, rounds));
+  const bool looks_ahead = method_.looks_ahead && rounds.due != SyncAction::exact;
+  if (CommOp& op = current_.models.back(); looks_ahead) {
+    const double slice_bytes = slicing == Slicing::pipelined ? op.bytes / 2 : op.bytes;
+    op.scalar_bytes +=
+        static_cast<double>(sizeof(double) * RowWeights::scalar_count(method_, layout_, slice_bytes));
+  }
   if (slicing == Slicing::two_passes) {
     current_.models.push_back({.kind = CommOp::Kind::all_gather,
                                .bytes = current_.models.back().bytes,
@@ -173,6 +197,8 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
   } else {
     set_codec_times(current_.models, codec, elements, method_.looks_ahead && rounds.is_delayed);
   }
+  if (looks_ahead && !rounds.is_delayed)
+    current_.models.back().codec.after_receive_s += seconds(codec::sparse::apply_cost, elements, 0);
   const int state_buffers =
       method_.optimizer_state == OptimizerStatePolicy::average ? method_.inner->num_buffers() : 0;
   if (state_buffers > 0) current_.models.push_back({.bytes = state_buffers * model_bytes_, .members = nodes});
@@ -265,7 +291,7 @@ const StepOps& CommunicationPlan::end() {
 }
 
 Footprint footprint(const Method& method, const Layout& layout, const Horizon& horizon,
-                    const SimSettings* cluster) {
+                    const Cluster* cluster) {
   const int group_count = horizon.nodes / static_cast<int>(method.recipe.group_size);
   const auto graph = method.topology->build(group_count);
   const bool push_sum = graph->stochasticity() == Stochasticity::columns;
@@ -276,10 +302,17 @@ Footprint footprint(const Method& method, const Layout& layout, const Horizon& h
   }
   result.period = RoundSchedule(method, horizon).period();
 
-  CommunicationPlan plan(method, layout, {.horizon = horizon, .push_sum = push_sum, .cluster = cluster});
+  CommunicationPlan plan(method, layout,
+                         {.horizon = horizon,
+                          .push_sum = push_sum,
+                          .overlaps_gradients = cluster != nullptr && cluster->overlap_gradients &&
+                                                method.schedule->adapts_to_link,
+                          .cluster = cluster != nullptr ? &cluster->backend : nullptr});
   const long steps = std::clamp(horizon.steps, 1L, max_predicted_steps);
+  double averages = 0;  // of the gradient or of the whole model
   for (long step = 0; step < steps; ++step) {
     const StepOps& operations = plan.at(step);
+    if (!operations.gradients.empty() && operations.gradients[0].members == horizon.nodes) ++averages;
     const auto& models = operations.models;
     result.averaged_fraction +=
         !models.empty() && models[0].kind != CommOp::Kind::gossip && models[0].bytes > 0 ? 1 : 0;
@@ -292,7 +325,13 @@ Footprint footprint(const Method& method, const Layout& layout, const Horizon& h
   result.messages_per_step /= static_cast<double>(steps);
   result.bytes_per_step /= static_cast<double>(steps);
   result.averaged_fraction /= static_cast<double>(steps * method.recipe.fragments);
-  if (!method.schedule->adapts_to_link) return result;
+  averages += result.averaged_fraction * static_cast<double>(steps);
+  if (!method.schedule->adapts_to_link) {
+    result.step_ratio =
+        step_ratio(method, layout, group_count, static_cast<double>(steps) / std::max(1.0, averages));
+    return result;
+  }
+  result.step_ratio = plan.schedule().forecast().steps;
   result.period = plan.schedule().period();
   result.message = plan.schedule().message_plan();
   if (const double bits = result.message->bits; bits > 0)

@@ -86,7 +86,7 @@ class CommunicationPlan {
   const Layout layout_;
   const CommunicationPlanSettings settings_;
   const std::vector<Fragment> fragments_;
-  const std::optional<LinkStats> link_;
+  std::optional<LinkStats> link_;
   const double model_bytes_, gradient_scalar_bytes_;
   RoundSchedule round_schedule_;
   bool last_round_averaged_ = false;
@@ -108,11 +108,17 @@ struct Footprint {
   // A schedule that adapts to the link chooses the messages. These and `period` are then its last choice.
   std::optional<MessagePlan> message;
   double message_bytes = 0;  // of the compressed model update; 0 if gradients are averaged
+  double step_ratio = 1;     // to reach a loss, relative to synchronous training; see StepModel
+};
+
+struct Cluster {
+  SimSettings backend;
+  bool overlap_gradients = false;  // whether bucketed gradients overlap with the backward pass
 };
 
 // Computes the footprint by stepping through the schedule and the graph. A schedule that adapts to the link
 // sees that of `cluster`, or else an infinitely fast one.
 Footprint footprint(const Method& method, const Layout& layout, const Horizon& horizon,
-                    const SimSettings* cluster = nullptr);
+                    const Cluster* cluster = nullptr);
 
 }  // namespace tacit

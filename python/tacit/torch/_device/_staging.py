@@ -9,7 +9,7 @@ import torch
 
 from ..._ffi._callbacks import Buffer
 
-_PIECE = 1 << 20  # elements per pinned buffer
+_PIECE = 1 << 22  # elements per pinned buffer
 _IN_FLIGHT = 3  # pieces; the GPU transfers some while the host copies another
 
 

@@ -37,18 +37,22 @@ class _Shard:
         self.local, self.span, self.shape = _shards.local(tensor).detach(), span, tensor.shape
         self.is_distributed = hasattr(tensor, "device_mesh")
         self.is_first_copy = True  # among the ranks that hold the same block
-        self._block = [range(size) for size in tensor.shape]
+        self.block = [range(size) for size in tensor.shape]
         for k, placement in enumerate(tensor.placements if self.is_distributed else ()):
             index = tensor.device_mesh.get_coordinate()[k]
             if placement.is_shard():
-                size = -(-len(self._block[placement.dim]) // tensor.device_mesh.size(k))
-                self._block[placement.dim] = self._block[placement.dim][index * size:(index + 1) * size]
+                size = -(-len(self.block[placement.dim]) // tensor.device_mesh.size(k))
+                self.block[placement.dim] = self.block[placement.dim][index * size:(index + 1) * size]
             elif index > 0:
                 self.is_first_copy = False
 
     def copy(self, span: range, values: torch.Tensor, *, stores: bool) -> None:
         """Copy the elements of `span` that this rank holds to `values`, or from them."""
-        row_size, first_row = self.shape[1:].numel(), self._block[0].start if self._block else 0
+        if not self.is_distributed and span.start <= self.span.start and self.span.stop <= span.stop:
+            given = part(values, span, self.span).view(self.shape)
+            self.local.copy_(given) if stores else given.copy_(self.local)
+            return
+        row_size, first_row = self.shape[1:].numel(), self.block[0].start if self.block else 0
         held = self.span[first_row * row_size:][:self.local.shape[:1].numel() * row_size]
         if not (common := overlap(span, held)):
             return
@@ -58,12 +62,19 @@ class _Shard:
             return
         low, high = (common.start - held.start) // row_size, -((held.start - common.stop) // row_size)
         rows = self.local.new_full((high - low, *self.shape[1:]), -0.0)
-        block = rows[(slice(None), *(slice(indices.start, indices.stop) for indices in self._block[1:]))]
+        block = rows[(slice(None), *(slice(indices.start, indices.stop) for indices in self.block[1:]))]
         block.copy_(self.local[low:high])
         own, given = part(rows.view(-1), held[low * row_size:], common), part(values, span, common)
         own.copy_(given) if stores else given.copy_(own)
         if stores:
             self.local[low:high] = block
+
+
+def row_sums(tensor: torch.Tensor, columns: int) -> torch.Tensor:
+    """Return each row's sum over the first few columns that this rank holds, on the tensor's device."""
+    shard, sums = _Shard(tensor, range(tensor.numel())), _shards.local(tensor).new_zeros(len(tensor), dtype=torch.float32)
+    sums[shard.block[0].start:shard.block[0].stop] = shard.local.flatten(1)[:, :columns].sum(1, dtype=torch.float32)
+    return sums
 
 
 class FlatView:
@@ -85,11 +96,15 @@ class FlatView:
         # Shards that are offloaded to the host communicate through the device of their mesh.
         self._staging = tensors[0].device_mesh.device_type if self._shards[0].is_distributed else self.device
 
-    def read(self, span: range, owner: int) -> torch.Tensor | None:
-        """Return a copy of some elements on the rank `owner`, and None on the others."""
+    def read(self, span: range, owner: int, may_alias: bool = False) -> torch.Tensor | None:
+        """Return some elements on the rank `owner`, and None on the others. Writing back an alias costs nothing."""
         is_owner = self._rank == owner
         if not (is_owner or self._is_sharded):
             return None
+        if may_alias and not self._is_sharded:
+            shard, *others = self._overlapping(span)
+            if not others and shard.local.dtype == torch.float32 and shard.local.is_contiguous():
+                return part(shard.local.view(-1), shard.span, span)
         values = torch.empty(len(span), dtype=torch.float32, device=self._staging)
         if self._is_sharded:
             values.fill_(-0.0)  # the sum then keeps the sign of a zero
@@ -110,12 +125,16 @@ class FlatView:
         for shard in self._overlapping(span):
             shard.copy(span, values, stores=True)
 
+    def rounds(self, span: range) -> bool:
+        return any(shard.local.element_size() < 4 for shard in self._overlapping(span))
+
     def round(self, span: range, values: torch.Tensor) -> torch.Tensor:
         """Round values in place, as storing them would."""
-        for shard in self._overlapping(span):
-            if shard.local.element_size() < 4:
-                narrow = part(values, span, overlap(span, shard.span))
-                narrow.copy_(narrow.to(shard.local.dtype))
+        for dtype, run in itertools.groupby(self._overlapping(span), lambda shard: shard.local.dtype):
+            if dtype.itemsize < 4:
+                shards = list(run)
+                narrow = part(values, span, overlap(span, range(shards[0].span.start, shards[-1].span.stop)))
+                narrow.copy_(narrow.to(dtype))
         return values
 
     def _overlapping(self, span: range) -> Iterator[_Shard]:

@@ -15,9 +15,11 @@ from ..._errors import ConfigError, warn
 from ..._ffi._native import Role
 from . import _shards
 from ._checksums import checksum
+from ._flat import row_sums
 from ._masters import MasterWeights, optimized_parameters
 
 Tensors = dict[str, torch.Tensor]
+_SAMPLED_COLUMNS = 32
 
 
 class Replica:
@@ -156,6 +158,21 @@ class Replica:
         """Return one of `state_names` for each parameter, or zeros where it does not exist."""
         found = {p: state[key] for one in self.optimizers for p, state in one.state.items() if state.get(key) is not None}
         return {name: found[p] if p in found else torch.zeros_like(p) for name, p in self.parameters.items()}
+
+    def row_moments(self, indices: Iterable[int]) -> torch.Tensor:
+        """Return this rank's part of the second moments of some parameters' rows, or zeros. Waits for the device once."""
+        names, weights, sums = list(self.parameters), self.weights(), []
+        for name in (names[index] for index in indices):
+            parameter = self.parameters[name]
+            states = (one.state.get(key, {}) for one in self.optimizers for key in (parameter, weights[name]))
+            moments = next((state["exp_avg_sq"] for state in states if "exp_avg_sq" in state), None)
+            # Some optimizers factor, quantize or offload their state.
+            if (moments is not None and type(_shards.local(moments)) is torch.Tensor and moments.is_floating_point()
+                    and (moments.shape, moments.device) == (parameter.shape, parameter.device)):
+                sums.append(row_sums(moments, _SAMPLED_COLUMNS))
+            else:
+                sums.append(torch.zeros(len(parameter), dtype=torch.float32, device=parameter.device))
+        return torch.cat([rows.to(sums[0].device) for rows in sums]).cpu()
 
     def repair_statistics(self) -> None:
         """Restore this rank's last finite running statistics. A bad batch corrupts them even if its step is skipped."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -45,6 +46,8 @@ class DirectDriver(Driver):
         if options.backend == "torch" and script.launch.count > 1:
             _group.connect(self.session)
         self._binder = _binder.Binder(self.session, self._replica.parameters.values())
+        if MethodFlag.LOOKAHEAD in method and self._replica.is_adaptive:
+            self.session._set_moment_callback(self._read_moments)
         self._is_updating = False
         self._steps, self._norms, self._largest_norm, self._skipped, self._skipped_in_a_row = 0, 0, 0.0, 0, 0
 
@@ -148,6 +151,10 @@ class DirectDriver(Driver):
             warn(f"rank {self.session.rank} had a non-finite or outlier gradient, which was discarded ({self._skipped} so far). "
                  "If this recurs, check its data and the learning rate")
         return False
+
+    def _read_moments(self, index: int, address: int) -> None:
+        moments = self._replica.row_moments([index])
+        ctypes.memmove(address, moments.data_ptr(), moments.nbytes)
 
     def _update_progress(self) -> None:
         names = tuple(f"rank{rank}" for rank in range(self.session.size))

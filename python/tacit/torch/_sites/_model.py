@@ -62,20 +62,15 @@ class SiteModel:
         self.statistics = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
                            for role, tensors in replica.statistics().items()}
         weights = FlatView(replica.weights().values(), ranks)
-        self._device = weights.device
+        self.device = weights.device
         self.state: ShardedState | HostState
         if MethodFlag.LOOKAHEAD in method and state_location in (None, "host", "device"):
             on_device = state_location == "device" if state_location else weights.device.type != "cpu"
-            self.state = ShardedState(weights, ranks, samples, on_device)
+            self.state = ShardedState(weights, ranks, samples, on_device, replica.row_moments)
         elif state_location in (None, "host"):
             self.state = HostState(weights, ranks, samples, MethodFlag.GRADIENTS in method)
         else:
             raise ConfigError(f"state_location must be 'host', or 'device' with tacit.Auto, got {state_location!r}")
-
-    def synchronize(self) -> None:
-        """Wait for the work that is queued on the device, so that it does not count as overhead."""
-        if self._device.type == "cuda":
-            torch.cuda.current_stream(self._device).synchronize()
 
     def check_replicas(self) -> None:
         """Raise ConfigError if the ranks' replicated parameters differ."""

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import bisect
 import contextlib
 import ctypes
 import dataclasses
 import itertools
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import torch
@@ -19,7 +17,9 @@ from ..._ffi._callbacks import Buffer, Pass, PassKind, Range
 from ..._ffi._native import Role
 from ..._session import Session
 from .._device import _binder, _staging
-from .._device._terms import Term
+from .._device._kernels import HostKernels, kernels_for
+from .._device._terms import MAX_BLOCK_SIZE, Term
+from .._device._update import Piece, Update
 from .._replica._flat import PIECE, FlatView, overlap, part, pieces
 from .._replica._ranks import Followers, Ranks
 from .._replica._replica import Tensors
@@ -28,28 +28,8 @@ from ._state import Offer, State
 if TYPE_CHECKING:
     from ctypes import _Pointer as Pointer
 
-_MAX_CHUNK = 1 << 16  # of the codec
-_HOST_PIECE = 1 << 18  # fits into the cache
 # The offsets are folded into the residual beyond either limit. The second applies from the third round on.
 _MAX_MISSED_ROUNDS, _MAX_MISSED_BYTES = 200, 1 << 25
-
-
-@dataclasses.dataclass(frozen=True)
-class _Update:
-    """The inputs of a `tacit_pass`."""
-
-    own: list[Term]
-    mean: list[Term]
-    factor: float
-    decay: float
-    share: float
-    sample_indices: list[int]
-
-    @staticmethod
-    def view_of(source: Pass) -> _Update:
-        own, mean = source.own[:source.own_count], source.mean[:source.mean_count]
-        return _Update(list(map(Term.view_of, own)), list(map(Term.view_of, mean)), source.factor, source.decay, source.share,
-                       source.sample_indices[:source.sample_count])
 
 
 class ShardedState(State):
@@ -63,27 +43,33 @@ class ShardedState(State):
         model: The trained weights.
         ranks: The site's ranks.
         samples: The samples that the model has been trained on.
-        on_device: Whether to keep the state with the model, and to compress with tensor operations.
+        on_device: Whether to keep the state with the model, instead of in host memory.
+        row_moments: See `Replica.row_moments`.
 
     Attributes:
         next_send: On rank 0, the pass that the next offer with `gives` runs.
+        kernel_fraction: The estimated part of an exchange that is spent in kernels, and not on calling them.
     """
 
-    def __init__(self, model: FlatView, ranks: Ranks, samples: int, on_device: bool) -> None:
+    def __init__(self, model: FlatView, ranks: Ranks, samples: int, on_device: bool,
+                 row_moments: Callable[[Iterable[int]], torch.Tensor]) -> None:
         super().__init__(ranks, samples)
-        self._on_device, self._device = on_device, model.device if on_device else torch.device("cpu")
+        self._row_moments, self._device = row_moments, model.device if on_device else torch.device("cpu")
         # The script's stream may be waiting for a collective, which must not hold up the background.
         self._stream = torch.cuda.Stream(self._device) if self._device.type == "cuda" else None
-        self._piece = PIECE if on_device or ranks.size > 1 else _HOST_PIECE
+        self._kernels = kernels_for(self._device) if on_device else HostKernels()
+        self._piece = min(ranks.gather(self._kernels.piece))
+        if ranks.size > 1:  # temporaries shrink with the state, but each piece takes a collective
+            self._piece = max(PIECE, self._piece // ranks.size)
         self._bounds = [len(model.span) * k // ranks.size for k in range(ranks.size + 1)]
         self._owned = list(itertools.starmap(range, itertools.pairwise(self._bounds)))  # by rank
-        # A range later grows to the end of a chunk; see _align.
-        self._held = [model.span[owned.start:owned.stop + _MAX_CHUNK] for owned in self._owned]
+        # A range later grows to the end of a block; see _align.
+        self._held = [model.span[owned.start:owned.stop + MAX_BLOCK_SIZE] for owned in self._owned]
         self._shared = torch.zeros(len(self._held[ranks.rank]), dtype=torch.float32, device=self._device)
         self._residual = torch.zeros_like(self._shared)
         self._has_residual = False  # otherwise that vector only helps to describe the model
         self._received = 0  # elements of a new shared model, which wait in the residual
-        self._codec_s = 0.0
+        self.kernel_fraction = self._bounds[1] / (self._bounds[1] + self._piece)
         self._describe_model(model, 0, [])
         self.next_send: Pass | None = None
         self._is_intact = True
@@ -101,16 +87,17 @@ class ShardedState(State):
             storage.views[role, 0] = FlatView(tensors.values(), None)
 
     def exchange(self, model: FlatView, offer: Offer) -> None:
-        with self._passing():
-            if offer.discards:
+        if offer.discards:
+            with self._passing():
                 self._write_shared(model)
                 self._residual.zero_()
                 self.must_discard = False
                 self._describe_model(model, 0, [])
-            elif offer.gives:
-                self._send(model)
-            else:
-                self._visit(model, self._even_pieces(), lambda span, own: self._change(span, own).add_(
+        elif offer.gives:
+            self._send(model)
+        else:
+            with self._passing():
+                self._visit(model, self._even_pieces(), lambda span, own: own.sub_(self._last_written(span)).add_(
                     model.round(span, self._part(self._shared, span).clone())))
                 self._describe_model(model, 0, [])
         self._ranks.barrier()  # rank 0 may start a pass in the background next
@@ -141,7 +128,7 @@ class ShardedState(State):
     def run(self, source: Pass) -> None:
         """Run a pass without the training threads."""
         with self._lock:
-            self.followers.call("_in_background", "_run", source.kind, _Update.view_of(source), results=source)
+            self.followers.call("_in_background", "_run", source.kind, Update.view_of(source), results=source)
             self.samples = source.total_samples
 
     def transfer(self, name: str, first: int, values: torch.Tensor) -> None:
@@ -151,40 +138,46 @@ class ShardedState(State):
     # Passes over the model, on the training threads.
 
     def _send(self, model: FlatView) -> None:
-        source, self.next_send, self._codec_s = self.next_send, None, 0.0
-        update: _Update = self._ranks.broadcast(source and _Update.view_of(source))
+        source, self.next_send = self.next_send, None
+        with self._passing():
+            update: Update = self._ranks.broadcast(source and Update.view_of(source))
+            results = self._take_update(model, update).to("cpu", non_blocking=self._stream is not None)
+        results = self._ranks.sum(results)
+        if source is not None:
+            ctypes.memmove(source.samples, results[1:].data_ptr(), results[1:].nbytes)
+            source.squared_norm, self.samples = float(results[0]), source.total_samples
+
+    def _take_update(self, model: FlatView, update: Update) -> torch.Tensor:
+        """Run `TACIT_PASS_SEND`. Return this rank's part of the change's squared norm, followed by that of its samples."""
         spans = self._align(update.own) if update.own else self._even_pieces()
         mean, held = self._distribute(self._ranks, update.mean), self._held[self._ranks.rank]
         own = [term.covering(held).allocated(self._device, self._offsets) for term in update.own]  # a piece reads these first
         results = torch.zeros(1 + len(update.sample_indices), dtype=torch.float32, device=self._device)
-        windows = _runs(update.sample_indices)
+        if update.matrices:
+            self._measure_rows(update)
+        local = dataclasses.replace(update, own=own, mean=mean, decay=update.decay if self._has_residual else 0)
+        send = self._kernels.sender(local, [term.scaled(-1) for term in self._offsets], self._share, results)
 
         def send_piece(span: range, values: torch.Tensor) -> torch.Tensor:
-            change, shared, residual = self._change(span, values), self._part(self._shared, span), self._part(self._residual, span)
-            results[0] += change.dot(change)
-            for position, window in windows:
-                if common := overlap(span, window):
-                    part(results[1 + position:], window, common).copy_(part(change, span, common))
-            residual.mul_(update.decay if self._has_residual else 0).add_(change, alpha=update.factor)
-            self._run_codec(Term.encode, own, span, residual)
-            self._run_codec(Term.add_to, mean, span, shared)
-            return self._run_codec(Term.add_to, own, span, torch.add(shared, residual, alpha=update.share, out=values))
+            rounded = self._last_written(span) if self._written.rounds(span) else None
+            send(Piece(span, values, self._part(self._shared, span), self._part(self._residual, span), rounded))
+            return values
 
         self._visit(model, spans, send_piece)
         self._describe_model(model, update.share, own)
         self._has_residual = True
         self._collect(own, update.own)
-        results = self._ranks.sum(_to_host(results))
-        if source is not None:
-            ctypes.memmove(source.samples, results[1:].data_ptr(), results[1:].nbytes)
-            # Tensor operations take about as long for a large message as for a small one.
-            source.squared_norm, source.codec_s = float(results[0]), 0 if self._on_device else self._codec_s
-            self.samples = source.total_samples
+        return results
 
-    def _change(self, span: range, values: torch.Tensor) -> torch.Tensor:
-        """Subtract what the last exchange wrote from a piece of the model."""
-        base = torch.add(self._part(self._shared, span), self._part(self._residual, span), alpha=self._share)
-        return values.sub_(self._written.round(span, self._run_codec(Term.add_to, self._offsets, span, base)))
+    def _measure_rows(self, update: Update) -> None:
+        moments = self._ranks.sum(self._row_moments(matrix.index for matrix in update.matrices))
+        for matrix, own in zip(update.matrices, moments.split([len(matrix.own) for matrix in update.matrices])):
+            torch.div(own, own.mean(), out=matrix.own)
+
+    def _last_written(self, span: range) -> torch.Tensor:
+        """Return what the last exchange wrote to a piece of the model."""
+        base = (self._share * self._part(self._residual, span)).add_(self._part(self._shared, span))
+        return self._written.round(span, self._kernels.add_all(self._offsets, span, base))
 
     def _describe_model(self, model: FlatView, share: float, offsets: list[Term]) -> None:
         self._written, self._share, self._offsets = model, share, offsets  # the view knows the precision of that write
@@ -200,9 +193,14 @@ class ShardedState(State):
         """Replace each piece of the model with the result of a function on its owner. The ranks work at the same time."""
         rank = self._ranks.rank
         for wave in itertools.zip_longest(*spans):
-            values = {owner: model.read(span, owner) for owner, span in enumerate(wave) if span}
+            values = {owner: model.read(span, owner, may_alias=True) for owner, span in enumerate(wave) if span}
             if (own := values.get(rank)) is not None:
-                values[rank] = function(wave[rank], own.to(self._device))
+                try:
+                    values[rank] = function(wave[rank], own.to(self._device))
+                except BaseException:
+                    if writes:  # the parameters may hold an intermediate result, and the script may still save them
+                        own.copy_(self._part(self._shared, wave[rank]))
+                    raise
             for owner, result in values.items() if writes else ():
                 model.write(wave[owner], owner, result)
 
@@ -210,32 +208,30 @@ class ShardedState(State):
         return [pieces(owned, self._piece) for owned in self._owned]
 
     def _align(self, message: list[Term]) -> list[list[range]]:
-        """Give each chunk of a message one owner, and return each rank's pieces. Chunks move if the message is sliced anew."""
-        starts = [start for term in message for start in term.span[::term.layout.size]] + self._bounds[-1:]
-        firsts = [bisect.bisect_left(starts, bound) for bound in self._bounds]
-        before, self._owned = self._owned, [range(starts[low], starts[high]) for low, high in itertools.pairwise(firsts)]
+        """Give each block of a message one owner, and return each rank's pieces. Blocks move if the format changes."""
+        ends = [sum(len(term.covering(range(bound)).span) for term in message) for bound in self._bounds]
+        before, self._owned = self._owned, list(itertools.starmap(range, itertools.pairwise(ends)))
         for (source, old), (target, new) in itertools.product(enumerate(before), enumerate(self._owned)):
             if source != target and (moved := overlap(old, new)):
                 self._move(moved, source, target)
-        count = self._piece // _MAX_CHUNK
-        return [[range(starts[chunks.start], starts[chunks.stop]) for chunks in pieces(range(*ends), count)]
-                for ends in itertools.pairwise(firsts)]
+        size = self._piece - self._piece % message[0].layout.block_size
+        return [[span for term in message for span in pieces(overlap(owned, term.span), size)] for owned in self._owned]
 
     def _move(self, span: range, source: int, target: int) -> None:
         if self._ranks.rank in (source, target):
-            rows = [term.covering(span).rows for term in self._offsets]
-            for tensor in (self._part(self._shared, span), self._part(self._residual, span), *rows):
+            data = [term.covering(span).data for term in self._offsets]
+            for tensor in (self._part(self._shared, span), self._part(self._residual, span), *data):
                 self._ranks.move(staged := tensor.cpu(), source, target)
                 tensor.copy_(staged)
 
     def _collect(self, parts: list[Term], message: list[Term]) -> None:
-        """Copy each rank's chunks to the message on rank 0."""
+        """Copy each rank's blocks to the message on rank 0."""
         for own, whole in zip(parts, message):
             for owner, owned in enumerate(self._owned):
-                rows = whole.covering(owned).rows
+                data = whole.covering(owned).data
                 if owner == self._ranks.rank:
-                    rows = _to_host(own.covering(owned).rows, rows if owner == 0 else None)
-                self._ranks.move(rows, owner, 0)
+                    data = _to_host(own.covering(owned).data, data if owner == 0 else None)
+                self._ranks.move(data, owner, 0)
 
     # Passes over the state alone, on the session's thread and its followers.
 
@@ -243,7 +239,7 @@ class ShardedState(State):
         with torch.cuda.stream(self._stream) if self._stream else contextlib.nullcontext(), self._passing():
             getattr(self, name)(ranks, *arguments, **local)
 
-    def _run(self, ranks: Ranks, kind: int, update: _Update, results: Pass | None = None) -> None:
+    def _run(self, ranks: Ranks, kind: int, update: Update, results: Pass | None = None) -> None:
         if update.mean:
             self._add_terms(ranks, update.mean, self._shared, 1)
         if kind == PassKind.ROLL_BACK and self._has_residual:
@@ -255,7 +251,7 @@ class ShardedState(State):
             self._shared, self._residual = self._residual, self._shared.sub_(self._residual)
             self._share, self._received = 1, 0
         elif kind == PassKind.MEASURE:
-            parts = self._part(self._shared, self._owned[ranks.rank]).split(PIECE)
+            parts = self._part(self._shared, self._owned[ranks.rank]).split(self._piece)
             total = ranks.sum(_to_host(torch.stack([piece.dot(piece) for piece in parts]).sum()))
             if results is not None:
                 results.squared_norm = float(total)
@@ -264,17 +260,17 @@ class ShardedState(State):
         """Add to a vector of which the model contains a `share`, without changing the model."""
         local, spans = self._distribute(ranks, terms), self._even_pieces()[ranks.rank]
         self._missed_rounds += 1
-        self._missed_bytes += sum(term.rows.nbytes for term in terms) // ranks.size
+        self._missed_bytes += sum(term.data.nbytes for term in terms) // ranks.size
         is_large = self._missed_rounds > 2 and self._missed_bytes > max(_MAX_MISSED_BYTES, self._bounds[1] // 4)
         folds = is_large or self._missed_rounds > _MAX_MISSED_ROUNDS
         if not folds:  # the bytes must outlive the pass
             local = [term.uploaded(self._device) for term in local]
         self._offsets = self._offsets + [term.scaled(-share) for term in local]
         for span in spans:
-            self._run_codec(Term.add_to, local, span, self._part(vector, span))
+            self._kernels.add_all(local, span, self._part(vector, span))
         if folds:  # this keeps the model's change, but drops the compression error, which is stale by now
             for span in spans:
-                self._run_codec(Term.add_to, self._offsets, span, self._part(self._residual, span).mul_(self._share))
+                self._kernels.add_all(self._offsets, span, self._part(self._residual, span).mul_(self._share))
             self._describe_model(self._written, 1, [])
             self._has_residual = False
 
@@ -303,23 +299,15 @@ class ShardedState(State):
     # Helpers of both.
 
     def _distribute(self, ranks: Ranks, terms: list[Term]) -> list[Term]:
-        """Return this rank's chunks of rank 0's terms, in host memory."""
+        """Return this rank's blocks of rank 0's terms, in host memory."""
         local = []
         for whole in terms:
             term = whole.covering(self._held[ranks.rank])
-            rows = term.rows if ranks.rank == 0 else torch.empty_like(term.rows, device="cpu")
+            data = term.data if ranks.rank == 0 else torch.empty_like(term.data, device="cpu")
             for owner, held in enumerate(self._held):
-                ranks.move(whole.covering(held).rows if ranks.rank == 0 else rows, 0, owner)
-            local.append(dataclasses.replace(term, rows=rows))
+                ranks.move(whole.covering(held).data if ranks.rank == 0 else data, 0, owner)
+            local.append(dataclasses.replace(term, data=data))
         return local
-
-    def _run_codec(self, function: Callable[[Term, range, torch.Tensor, bool], None], terms: Sequence[Term], span: range,
-                   values: torch.Tensor) -> torch.Tensor:
-        begin = time.monotonic()
-        for term in terms:
-            function(term, span, values, self._on_device)
-        self._codec_s += time.monotonic() - begin
-        return values
 
     def _part(self, vector: torch.Tensor, span: range) -> torch.Tensor:
         return part(vector, self._held[self._ranks.rank], span)
@@ -328,6 +316,7 @@ class ShardedState(State):
     def _passing(self) -> Iterator[None]:
         """Run a pass in float32, and wait for it, because the next one may use another stream."""
         was_intact, self._is_intact = self._is_intact, False
+        _in_use = self._offsets  # once freed, their memory returns to the stream that allocated it
         with torch.inference_mode(False), torch.no_grad(), torch.autocast(self._device.type, enabled=False):
             yield
         if self._stream is not None:
@@ -357,9 +346,3 @@ def _to_host(tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Ten
     out = torch.empty_like(tensor, device="cpu") if out is None else out
     _staging.copy(out.view(-1), tensor.view(-1))
     return out
-
-
-def _runs(indices: list[int]) -> list[tuple[int, range]]:
-    """Return the position and the values of each run of consecutive indices."""
-    starts = [k for k, index in enumerate(indices) if k == 0 or index != indices[k - 1] + 1]
-    return [(low, range(indices[low], indices[high - 1] + 1)) for low, high in itertools.pairwise([*starts, len(indices)])]

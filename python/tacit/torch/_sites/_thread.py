@@ -30,6 +30,7 @@ _GRACE = 2  # a step of the session waits for this many steps of a typical site
 _TIMED_STEPS = 9
 _MAX_LEAD = 16  # in steps, among the sites of one launch
 _LONE_OVERHEAD = 0.05  # the fraction of its time that a site on its own spends on exchanges
+_ALIGNMENT_OVERHEAD = 0.03  # the fraction of its time that a site may wait to stay in phase with the others
 _FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
 _MIN_BYTES_PER_S = 10_000  # a transfer at this rate never times out
 
@@ -108,7 +109,7 @@ class SiteThread:
         self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
         self._steps = 0
-        self._overhead_s = self._exchange_s = self._offered_s = self._polled_s = 0.0
+        self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = self._credit_s = 0.0
         self._problem = ""  # why the site is not connected
         self._warned_of: set[str] = set()
         self._thread = threading.Thread(target=self._run, name="tacit site", daemon=True)
@@ -124,6 +125,22 @@ class SiteThread:
             self.unsent = Steps(self.unsent.count + 1, self.unsent.lr_sum + lr)
             if self._steps == 1:
                 self._changed.notify_all()
+
+    def align(self) -> None:
+        """Wait briefly for a late round, after a step.
+
+        Sites send at the ends of their steps. If those are out of phase, some site just misses each round, so that rounds take
+        an extra step. Among equally fast sites, one wait prevents that for many steps.
+        """
+        step_s, begin = self._own_step_s(), time.monotonic()
+        self._credit_s = min(self._credit_s + _ALIGNMENT_OVERHEAD * step_s, 4 * step_s)
+        times = [site.get("report", {}).get("step_s", 0) for site in self._members()]
+        if self._credit_s < step_s or len(times) < 2 or max(times) > 1.1 * min(times):
+            return
+        with self._changed:
+            self._changed.wait_for(lambda: self._offer or self._error, step_s)
+        waited_s = time.monotonic() - begin
+        self._credit_s, self.waited_s = self._credit_s - waited_s, self.waited_s + waited_s
 
     def obstacle(self) -> str:
         """Return why training must pause, or an empty string."""
@@ -335,7 +352,10 @@ class SiteThread:
         if source.kind == PassKind.SEND and (not self._is_finishing or self.unsent.count or source.has_unsent_work):
             self._needs_steps = not source.has_unsent_work
             source.work = self._work(self._offer_state(Offer(gives=True), self._patience_s()))
-            source.work.overhead_s = max(0, source.work.overhead_s - source.codec_s)
+            if source.work.steps:  # otherwise a round would seem to be free
+                self._kernel_s = self._state.kernel_fraction * source.work.overhead_s
+                source.work.overhead_s -= self._kernel_s
+            source.codec_s = self._kernel_s
         if self._state.next_send is not None:
             self._state.run(source)
             self._defer(Offer(takes=source.mean_count > 0))

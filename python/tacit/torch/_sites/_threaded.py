@@ -16,6 +16,7 @@ from ..._errors import ConfigError, TimeoutError, warn
 from ..._ffi._callbacks import deferring_signals
 from ..._ffi._native import MethodFlag
 from ..._session import method_flags
+from .._device._stopwatch import Stopwatch
 from ._driver import Driver, Progress, Script
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
@@ -46,7 +47,8 @@ class ThreadedDriver(Driver):
         self._model = SiteModel(self._replica, self._ranks, self._method, samples, options.state_location)
         samples, self._job["job_name"] = max(self._world.gather((samples, self._job["job_name"])))
         self.progress = Progress(samples)
-        self._loss = math.nan
+        self._loss, self._step_s = math.nan, 0.0
+        self._step_watch, self._give_watch, self._take_watch = (Stopwatch(self._model.device) for _ in range(3))
         self._has_joined = self._has_stepped = self._is_held = self._is_open = False
         self._thread: SiteThread | None = None
 
@@ -57,12 +59,14 @@ class ThreadedDriver(Driver):
             self.fingerprints = self._thread.fingerprints
         self._serve_offers(until=lambda offer: offer.discards and not self._awaits_later_checkpoint())
         self._world.barrier()  # all sites of the launch have joined
-        self._is_open, self._resumed_s = True, time.monotonic()
+        self._is_open = True
+        self._step_watch.start()
 
     def begin_step(self, loss: float) -> None:
-        self._loss, begin = loss, time.monotonic()
+        self._loss = loss
         if not self.reads_gradients:
             return
+        self._step_s = self._step_watch.stop()  # the rest of the step includes waiting for the other sites
         self._model.give_gradients()
         self._arrive(has_updated=False)
         self._serve_offers()
@@ -70,18 +74,19 @@ class ThreadedDriver(Driver):
             self._model.take_gradients()
         else:
             self._replica.drop_gradients()
-        self._resumed_s += time.monotonic() - begin
 
     def end_step(self) -> None:
         if self._thread is not None:
-            self._thread.count_step(time.monotonic() - self._resumed_s, self._replica.lr)
+            self._thread.count_step(self._step_s if self.reads_gradients else self._step_watch.stop(), self._replica.lr)
+            if not self.in_lockstep:
+                self._thread.align()
         if not self._has_stepped:
             self._has_stepped = True
             self._model.check_replicas()
         self._arrive(has_updated=True)
         self.progress = self.progress._replace(samples=self.progress.samples + self.batch_size)
         self._serve_offers()
-        self._resumed_s = time.monotonic()
+        self._step_watch.start()
 
     def load_shared_model(self, only_rank_0: bool) -> int:
         if self._is_open if only_rank_0 else self._ranks.broadcast(self._is_open):  # a rank may close alone
@@ -94,7 +99,7 @@ class ThreadedDriver(Driver):
         if previous.is_collective:
             self._ranks.barrier(timeout_s)
         self._model.restore(previous)
-        self._resumed_s = time.monotonic()
+        self._step_watch.start()
 
     def finish(self) -> None:
         planned = self._script.steps or math.inf
@@ -213,12 +218,12 @@ class ThreadedDriver(Driver):
 
     def _serve(self, offer: Offer) -> None:
         exchanges = offer.gives or offer.takes or offer.discards
+        watch = self._give_watch if offer.gives else self._take_watch
         if exchanges:
-            self._model.synchronize()
-        begin = time.monotonic()
+            watch.start()
         with deferring_signals() if exchanges else contextlib.nullcontext():  # a handler may save the shared model
             if exchanges:
                 self._model.exchange(offer)
             self.is_finished = offer.is_final
             if self._thread is not None:
-                self._thread.release(time.monotonic() - begin)
+                self._thread.release(watch.stop() if exchanges else 0)

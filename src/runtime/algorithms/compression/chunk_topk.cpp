@@ -16,7 +16,7 @@ constexpr std::size_t num_codes = 4;  // each code decodes to the mean of the va
 constexpr std::size_t codebook_bytes = num_codes * sizeof(float);
 
 // The location of a chunk in the vector and the number of its elements that are sent.
-struct Chunk {
+struct Tile {
   std::size_t offset, rows, cols, row_stride, selected;
 
   [[nodiscard]] std::size_t size() const { return rows * cols; }
@@ -29,8 +29,8 @@ struct Chunk {
   }
 };
 
-std::vector<Chunk> make_chunks(const Layout& layout, std::size_t top_k) {
-  std::vector<Chunk> chunks;
+std::vector<Tile> make_chunks(const Layout& layout, std::size_t top_k) {
+  std::vector<Tile> chunks;
   for (const TensorInfo& tensor : layout.tensors) {
     const std::size_t tile_rows = tensor.rows > 1 ? tile_size : 1;
     const std::size_t tile_cols = tensor.rows > 1 ? tile_size : chunk_size;
@@ -98,7 +98,7 @@ class ChunkTopkCompressor final : public Compressor {
     out.assign(bytes(chunks_), std::byte{0});
     std::byte* to = out.data();
     thread_local Scratch scratch;
-    for (const Chunk& chunk : chunks_) {
+    for (const Tile& chunk : chunks_) {
       select(chunk, input, scratch);
       const Codebook codebook({scratch.selected.data(), chunk.selected});
       std::memcpy(to, codebook.means.data(), codebook_bytes);
@@ -116,10 +116,9 @@ class ChunkTopkCompressor final : public Compressor {
   void decode(ByteView message, float weight, Vec sum) const override {
     expect_bytes("chunk_topk", message, bytes(chunks_));
     std::size_t at = 0;
-    for (const Chunk& chunk : chunks_)
-      validate(chunk, message.subspan(std::exchange(at, at + chunk.bytes())));
+    for (const Tile& chunk : chunks_) validate(chunk, message.subspan(std::exchange(at, at + chunk.bytes())));
     at = 0;
-    for (const Chunk& chunk : chunks_) {
+    for (const Tile& chunk : chunks_) {
       const std::byte* const indices = message.data() + at + codebook_bytes;
       const std::byte* const values = indices + chunk.index_bytes();
       for (std::size_t k = 0; k < chunk.selected; ++k) {
@@ -131,15 +130,15 @@ class ChunkTopkCompressor final : public Compressor {
     }
   }
 
-  static std::size_t bytes(const std::vector<Chunk>& chunks) {
+  static std::size_t bytes(const std::vector<Tile>& chunks) {
     std::size_t sum = 0;
-    for (const Chunk& chunk : chunks) sum += chunk.bytes();
+    for (const Tile& chunk : chunks) sum += chunk.bytes();
     return sum;
   }
 
  private:
   // Selects the largest magnitudes in index order. Ties go to the lower index.
-  static void select(const Chunk& chunk, ConstVec v, Scratch& scratch) {
+  static void select(const Tile& chunk, ConstVec v, Scratch& scratch) {
     for (std::size_t index = 0; index < chunk.size(); ++index) scratch.all[index] = v[chunk.at(index)];
     kernels::Cutoff cutoff = kernels::nth_largest({scratch.all.data(), chunk.size()}, chunk.selected);
     std::size_t count = 0;
@@ -154,7 +153,7 @@ class ChunkTopkCompressor final : public Compressor {
     }
   }
 
-  static void validate(const Chunk& chunk, ByteView message) {
+  static void validate(const Tile& chunk, ByteView message) {
     for (std::size_t c = 0; c < num_codes; ++c) {
       const auto mean = load_value<float>(message, c * sizeof(float));
       if (!std::isfinite(mean)) fail("chunk_topk: a mean must be finite, got {}", mean);
@@ -170,7 +169,7 @@ class ChunkTopkCompressor final : public Compressor {
     }
   }
 
-  const std::vector<Chunk> chunks_;
+  const std::vector<Tile> chunks_;
 };
 
 }  // namespace

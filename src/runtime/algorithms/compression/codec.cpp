@@ -78,7 +78,7 @@ const Registry<Codec>& codecs() {
        make_two_means},
       {"chunk_topk", "Top-k in each 64 x 64 chunk, at 14 bits per index and value (SparseLoCo)",
        make_chunk_topk},
-      {"sparse", "Top-k in each chunk, with Elias-Fano indices and values of 1, 2 or 4 bits", make_sparse},
+      {"sparse", "The position and sign of the largest element in each group", make_sparse},
       {"radial", "Uncompressed; averages directions and norms separately (Decoupled DiLoCo)", make_radial},
   };
   static constexpr Registry<Codec> registry("codec", items);

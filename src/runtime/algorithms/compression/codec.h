@@ -10,12 +10,12 @@
 #include <span>
 #include <vector>
 
-#include "algorithms/compression/sparse_format.h"
 #include "base/archive.h"
 #include "base/key.h"
 #include "base/registry.h"
 #include "kernels/buffer.h"
 #include "kernels/dtype.h"
+#include "kernels/sparse_blocks.h"
 
 namespace tacit {
 
@@ -78,7 +78,7 @@ struct Codec {
   // Returns the encoded size in bytes, summed over all passes. For a variable size, returns the steady-state
   // value.
   std::function<std::size_t(const Layout&)> message_bytes;
-  std::optional<codec::sparse::Setting> sparse_setting;  // set for `sparse`; see sparse_codec.h
+  std::optional<kernels::SparseFormat> sparse_format;  // set for `sparse`; see sparse_codec.h
   // Estimates the fraction of the squared norm that a message preserves for Gaussian input, or 0 if the error
   // can exceed the input. This bounds the consensus step size of gossip.
   std::function<double(const Layout&)> contraction = [](const Layout&) { return 1.0; };

@@ -1,69 +1,68 @@
-// Encodes and decodes messages of the `sparse` codec, a few chunks at a time.
+// Encodes and decodes messages of the `sparse` codec, a few blocks at a time.
 #pragma once
 
 #include "algorithms/compression/codec.h"
-#include "algorithms/compression/sparse_format.h"
-#include "kernels/ops.h"
-#include "kernels/select.h"
 
 namespace tacit::codec::sparse {
 
-// Returns the setting with the least distortion of Gaussian input within a budget of bits per element. The
-// message exceeds the budget only if none is smaller, or by its headers for budgets of exactly 1, 2 and 4.
-Setting setting_within(std::size_t elements, double budget);
-inline std::size_t bytes_within(std::size_t elements, double budget) {
-  return MessageFormat(elements, setting_within(elements, budget)).bytes();
+using Format = kernels::SparseFormat;
+
+inline constexpr std::size_t header_bytes = 3;
+inline constexpr double max_bits = 4.5;  // per element; this budget selects the most precise format
+// Fitted to whole rounds of PyTorch sites; see `scripts/bench sites rounds`.
+inline constexpr CodecCost encode_cost{.vector_copies = 3.1, .message_copies = 100};
+inline constexpr CodecCost decode_cost{.message_copies = 25};
+inline constexpr CodecCost apply_cost{.vector_copies = 2};  // the second pass of a blocking lookahead round
+
+inline std::size_t message_bytes(Format format, std::size_t elements) {
+  return header_bytes + format.bytes(elements);
 }
 
-// Consecutive chunks of a message.
-struct ChunkRange {
-  std::size_t first, count;
-};
+// Returns the most precise format within a budget of bits per element. The message exceeds the budget only if
+// none is smaller, or by its header and padding if the budget is at least `max_bits`.
+Format format_within(std::size_t elements, double budget);
+inline std::size_t bytes_within(std::size_t elements, double budget) {
+  return message_bytes(format_within(elements, budget), elements);
+}
 
-// Run the codec in host memory; see tacit_encode_sparse.
-void encode_chunks(const SparseChunks& chunks, float* values, kernels::Selection& scratch);
-void decode_chunks(const SparseChunks& chunks, float weight, float* sum);
-
-// A view of an encoded message.
+// A view of a message that holds a range of the model. Buffers start at element `first` of the model, and
+// only their overlap with that range is used.
 class MessageReader {
  public:
   // Throws Error if the header or the size is wrong.
-  MessageReader(ByteView bytes, std::size_t elements);
-  MessageReader(const MessageFormat& format, ByteView bytes) : format_(format), bytes_(bytes) {}
+  MessageReader(ByteView bytes, Chunk range);
 
+  [[nodiscard]] Format format() const { return format_; }
+  [[nodiscard]] Chunk range() const { return range_; }
   [[nodiscard]] ByteView bytes() const { return bytes_; }
-  [[nodiscard]] ChunkRange all() const { return {0, format_.chunks()}; }
-  // Throws Error if a chunk is malformed.
+  [[nodiscard]] tacit_sparse_term term(float weight) const;
+  // Throws Error if a scale is negative or not finite.
   void validate() const;
-  // Computes sum += weight * decoded for the elements of `range`. The message must be valid.
-  void add_to(ChunkRange range, float weight, Buffer sum) const;
-  // Appends a multiple of the message, whose first element is element `first` of a longer vector.
-  void append_terms(std::size_t first, float weight, std::vector<tacit_sparse_term>& terms) const;
+  // Computes sum += weight * decoded.
+  void add_to(std::size_t first, float weight, Buffer sum) const {
+    kernels::add_blocks(term(weight), first, sum);
+  }
 
  private:
-  MessageFormat format_;
+  Format format_;
+  Chunk range_;
   ByteView bytes_;
 };
 
-// A view of a message that is being encoded. Chunks that have not been encoded decode to zeros.
-class MessageWriter {
+// A view of a message that is being encoded. Blocks that have not been encoded decode to zeros.
+class MessageWriter : public MessageReader {
  public:
-  // Initializes `bytes`, which must have the size of the format.
-  MessageWriter(const MessageFormat& format, std::span<std::byte> bytes) : format_(format), bytes_(bytes) {
-    clear();
-  }
+  // Initializes `bytes`, which must have the size of the message.
+  MessageWriter(Format format, Chunk range, std::span<std::byte> bytes);
 
-  [[nodiscard]] const MessageFormat& format() const { return format_; }
-  [[nodiscard]] std::span<std::byte> bytes() const { return bytes_; }
-  [[nodiscard]] MessageReader reader() const { return {format_, bytes_}; }
-  void clear() const;
-  // Encodes the elements of `range`, once, and replaces them with the compression error. Different ranges may
-  // be encoded concurrently. This does not allocate if `scratch` has room for one chunk.
-  void encode(ChunkRange range, Buffer values, kernels::Selection& scratch) const;
+  [[nodiscard]] std::span<std::byte> writable_bytes() const { return writable_; }
+  void clear() const { std::ranges::fill(writable_.subspan(header_bytes), std::byte{0}); }
+  // Encodes whole blocks, and replaces their values with the compression error. Different blocks may be
+  // encoded concurrently.
+  void encode(std::size_t first, Buffer values) const { kernels::encode_blocks(term(1), first, values); }
 
  private:
-  MessageFormat format_;
-  std::span<std::byte> bytes_;
+  std::span<std::byte> writable_;
 };
 
 }  // namespace tacit::codec::sparse

@@ -23,6 +23,8 @@ class InnerOptimizer {
   [[nodiscard]] virtual int num_buffers() const { return 0; }
   // Returns whether the length of an update is independent of the scale of the gradient, as with Adam.
   [[nodiscard]] virtual bool normalizes_updates() const { return false; }
+  // Returns the buffer of `state` that holds the moving averages of the squared gradients, if there is one.
+  [[nodiscard]] virtual Buffer second_moments(std::span<const Buffer> /*state*/) const { return {}; }
   // Returns the learning rate at `step` of a run of length `steps`.
   [[nodiscard]] virtual double lr(long step, long steps) const = 0;
   // Returns the global norm to which gradients are clipped, or 0 for no clipping.

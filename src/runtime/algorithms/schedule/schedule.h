@@ -30,14 +30,15 @@ struct Horizon {
 
 // The properties of the link and of the work that determine which rounds are affordable.
 struct LinkStats {
-  double elements = 0;         // of the model
-  double latency_s = 0;        // one way
-  double s_per_byte = 0;       // sent by a node
-  double step_s = 0;           // of the slowest node
-  double codec_s = 0;          // the part of a round's compression time that is independent of message size
-  bool overlaps = false;       // rounds make progress while nodes compute
-  bool is_first_step = false;  // `step_s` may include start-up work such as compilation
-  double overhead_s = 0;       // likewise
+  double elements = 0;          // of the model
+  double latency_s = 0;         // one way
+  double s_per_byte = 0;        // sent by a node
+  double step_s = 0;            // of the slowest node
+  double codec_s = 0;           // the part of a round's compression time that is independent of message size
+  bool overlaps = false;        // rounds make progress while nodes compute
+  bool is_first_step = false;   // `step_s` may include start-up work such as compilation
+  double overhead_s = 0;        // see RoundTimes
+  double gradient_buckets = 1;  // all but the last can be sent during the backward pass
 };
 
 // The timing of the previous average.
@@ -89,6 +90,11 @@ struct Reason {
   double value = 0;
 };
 
+// What a schedule's plan needs to reach a loss, relative to synchronous training on an infinitely fast link.
+struct Forecast {
+  double steps = 1, time = 1;
+};
+
 // Every node runs its own copy, and all copies make the same decisions.
 class ScheduleState {
  public:
@@ -105,6 +111,9 @@ class ScheduleState {
   // `adapts_to_link`.
   virtual void on_wait_fraction(double /*wait_fraction*/) {}
   [[nodiscard]] virtual MessagePlan message_plan() const { return {}; }
+  [[nodiscard]] virtual Forecast forecast() const { return {}; }
+  // Returns true only if the next call of `at` will return SyncAction::gradients.
+  [[nodiscard]] virtual bool averages_next_gradient() const { return false; }
   // Reports that optimizer states may now differ between ranks. Called between steps, on all ranks.
   virtual void optimizers_diverged() {}
   // Returns the current number of steps between global averages, for logging, or 0 if none will follow.

@@ -1,0 +1,172 @@
+#include "algorithms/schedule/round_planner.h"
+
+#include <algorithm>
+#include <cmath>
+#include <limits>
+
+#include "algorithms/compression/sparse_codec.h"
+
+namespace tacit::schedule {
+namespace {
+
+using codec::sparse::max_bits;
+
+// Fitted to transformers on 4 and 16 nodes. Both are per other node.
+constexpr double cost_per_stale_step = 1.0 / 30, cost_per_step_and_bit = 1.0 / 200;
+constexpr int max_fitted_nodes = 16;
+
+constexpr double min_bits = 0.07;     // per element; sparser messages are worse than a longer period
+constexpr double min_bytes = 64;      // a smaller message would save little, given its scalars
+constexpr double utilization = 0.85;  // of the link, by overlapped rounds
+// Sites do not wait for a late round, so it must leave room for the offsets between the ends of their steps.
+constexpr double site_slack_steps = 0.45;
+constexpr double infinity = std::numeric_limits<double>::infinity();
+
+// Leaves 16 values per octave, so that rounding errors of the clock do not change a plan.
+double round_down(double bits) {
+  int exponent = 0;
+  const double fraction = std::frexp(bits, &exponent);
+  return std::ldexp(std::floor(32 * fraction), exponent - 5);
+}
+
+}  // namespace
+
+StepModel::StepModel(int nodes, double period, double delay, double sensitivity) {
+  const double weight = sensitivity * (std::min(nodes, max_fitted_nodes) - 1);
+  staleness = 1 + weight * cost_per_stale_step * (period - 1 + delay);
+  compression = weight * cost_per_step_and_bit * period;
+}
+
+double StepModel::ratio(double bits) const {
+  return std::sqrt(staleness + compression / bits);
+}
+
+StepModel RoundPlanner::step_model(const RoundPlan& plan) const {
+  StepModel model(limits_.nodes, static_cast<double>(plan.period), static_cast<double>(plan.delay()),
+                  limits_.sensitivity);
+  if (plan.message.scatters) model.compression *= 4;  // the mean is compressed again, with a faster decay
+  return model;
+}
+
+double RoundPlanner::step_ratio(const RoundPlan& plan) const {
+  return plan.message.bits > 0 ? step_model(plan).ratio(plan.message.bits) : 1;
+}
+
+double RoundPlanner::all_reduce_s(double element_bytes) const {
+  return 2 * link_.latency_s +
+         2.0 * (limits_.nodes - 1) / limits_.nodes * element_bytes * link_.elements * link_.s_per_byte;
+}
+
+double RoundPlanner::smallest_bits() const {
+  return std::clamp(8 * min_bytes / link_.elements, min_bits, max_bits);
+}
+
+double RoundPlanner::elements_per_peer(const MessagePlan& message) const {
+  return message.scatters ? 2 * link_.elements / limits_.nodes : link_.elements;
+}
+
+double RoundPlanner::sent_bytes(const MessagePlan& message) const {
+  return (limits_.nodes - 1) * (scalar_bytes + message.bits / 8 * elements_per_peer(message));
+}
+
+double RoundPlanner::codec_cost(const MessagePlan& message) const {
+  using codec::sparse::apply_cost, codec::sparse::decode_cost, codec::sparse::encode_cost;
+  const int decoded = (message.scatters ? 2 : limits_.nodes) + (message.overlaps ? 1 : 0);  // whole messages
+  const double copies =
+      (message.overlaps ? 0 : apply_cost.vector_copies) +
+      (encode_cost.message_copies + decoded * decode_cost.message_copies) * message.bits / 32;
+  return 1 + copies / encode_cost.vector_copies;
+}
+
+double RoundPlanner::pause_s(const MessagePlan& message) const {
+  const double transfer_s =
+      (message.scatters ? 2 : 1) * link_.latency_s + sent_bytes(message) * link_.s_per_byte;
+  return link_.overhead_s + codec_cost(message) * link_.codec_s + (message.overlaps ? 0 : transfer_s);
+}
+
+double RoundPlanner::slowdown(const RoundPlan& plan) const {
+  if (plan.message.bits == 0) {
+    // Gradient averaging sends faster as steps get shorter, so it cannot respect a limit on the rate.
+    if (limits_.max_bytes_per_s < infinity) return infinity;
+    constexpr double bf16_bytes = 2;
+    const double steps = all_reduce_s(bf16_bytes) / link_.step_s;
+    return 1 + steps - std::min(steps, backward_fraction) * (1 - 1 / link_.gradient_buckets);
+  }
+  const double period_s = static_cast<double>(plan.period) * link_.step_s;
+  const double in_flight_s =
+      plan.message.overlaps ? link_.latency_s + sent_bytes(plan.message) * link_.s_per_byte : 0;
+  return step_ratio(plan) * (std::max(period_s, in_flight_s) + pause_s(plan.message)) / period_s;
+}
+
+double RoundPlanner::slack_s() const {
+  return limits_.may_block ? 0 : site_slack_steps * link_.step_s;
+}
+
+// Returns the shortest period that carries the smallest message.
+long RoundPlanner::shortest_period(MessagePlan message) const {
+  message.bits = smallest_bits();
+  const double bytes = sent_bytes(message);
+  const double in_flight_s = message.overlaps ? link_.latency_s + bytes * link_.s_per_byte : 0;
+  const double steps =
+      std::max({in_flight_s / utilization, in_flight_s + slack_s(), bytes / limits_.max_bytes_per_s}) /
+      link_.step_s;
+  return static_cast<long>(
+      std::min(std::max(1.0, std::ceil(steps)), static_cast<double>(limits_.max_period)));
+}
+
+double RoundPlanner::fitting_bits(const RoundPlan& plan) const {
+  const double period_s = static_cast<double>(plan.period) * link_.step_s;
+  const double carried =
+      plan.message.overlaps
+          ? (std::min(utilization * period_s, period_s - slack_s()) - link_.latency_s) / link_.s_per_byte
+          : infinity;
+  const double bytes = std::min(carried, period_s * limits_.max_bytes_per_s);
+  return 8 * (bytes / (limits_.nodes - 1) - scalar_bytes) / elements_per_peer(plan.message);
+}
+
+// Minimizes (1 + slope * bits) * StepModel::ratio(bits), whose derivative leads to a quadratic equation.
+RoundPlan RoundPlanner::with_best_bits(RoundPlan plan) const {
+  const auto round_s = [&](double bits) {
+    return static_cast<double>(plan.period) * link_.step_s +
+           pause_s({bits, plan.message.overlaps, plan.message.scatters});
+  };
+  const StepModel model = step_model(plan);
+  const double slope = round_s(1) / round_s(0) - 1;
+  const double optimum =
+      2 / (slope + std::sqrt(slope * slope + 8 * slope * model.staleness / model.compression));
+  plan.message.bits =
+      round_down(std::max(smallest_bits(), std::min({max_bits, optimum, fitting_bits(plan)})));
+  return plan;
+}
+
+RoundPlan RoundPlanner::best() const {
+  std::optional<RoundPlan> best;
+  double least = infinity;
+  for (const MessagePlan mode :
+       {MessagePlan{0, true, false}, {0, false, false}, {0, true, true}, {0, false, true}}) {
+    const bool is_possible = mode.overlaps ? link_.overlaps : limits_.may_block || !link_.overlaps;
+    if (!is_possible || (mode.scatters && limits_.nodes <= 2)) continue;
+    for (long period = shortest_period(mode); period <= limits_.max_period; period += 1 + period / 16) {
+      const RoundPlan plan = with_best_bits({period, mode});
+      if (step_model(plan).ratio(max_bits) > least) break;  // so are all longer periods
+      if (best && !(slowdown(plan) < least)) continue;
+      best = plan;
+      least = slowdown(plan);
+    }
+  }
+  return best.value_or(RoundPlan{});
+}
+
+std::optional<RoundPlan> RoundPlanner::revise(const RoundPlan& current) const {
+  constexpr double min_gain = 1.02, min_growth = 1.25, max_overload = 1.12;
+  RoundPlanner optimist = *this;
+  optimist.link_.step_s *= max_overload;
+  const bool fits =
+      current.message.bits <= optimist.fitting_bits(current) && (link_.overlaps || !current.message.overlaps);
+  const bool may_grow = with_best_bits(current).message.bits > min_growth * current.message.bits;
+  const RoundPlan chosen = best();
+  if (fits && !may_grow && slowdown(current) <= min_gain * slowdown(chosen)) return std::nullopt;
+  return chosen;
+}
+
+}  // namespace tacit::schedule

@@ -10,6 +10,7 @@ import os
 import sys
 from pathlib import Path
 
+import corpora
 from report import COLORS, chart, print_table
 from runs import Cache, complete, estimate, execute
 from study import Study, dry_run
@@ -37,7 +38,9 @@ def parse_arguments():
 def count_parameters(names, cache):
     """Records the model sizes. Exits if data or LibTorch is missing, so that this is never cached as a rejected run."""
     if not os.path.isdir(os.environ.get("TACIT_DATA", "")):
-        sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/, wikitext-2/ and cifar10/.")
+        sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/, wikitext-2/, warandpeace/ and cifar10/.")
+    if any("corpora/" in WORKLOADS[name].task for name in names):
+        corpora.prepare()
     for name, workload in WORKLOADS.items():
         if any(name in (selected, WORKLOADS[selected].baselines, WORKLOADS[selected].scales) for selected in names):
             result = execute(dry_run(workload))

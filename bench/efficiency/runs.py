@@ -9,6 +9,8 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import NamedTuple
 
+import corpora
+
 
 class Request(NamedTuple):
     priority: int  # lower runs first
@@ -50,6 +52,7 @@ def execute(command):
     path = f"{Path(os.environ['TACIT_PROGRAM']).resolve().parent}:{os.environ['PATH']}"
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "data").symlink_to(Path(os.environ.get("TACIT_DATA", ".")).resolve())
+        Path(directory, "corpora").symlink_to(corpora.DIRECTORY)
         done = subprocess.run(f"{command} --json", shell=True, cwd=directory, env={**os.environ, "PATH": path},
                               capture_output=True, text=True)
     if done.returncode == 2:

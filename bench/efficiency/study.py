@@ -85,17 +85,20 @@ class Study:
     def __init__(self, name, workloads, cache):
         self.name, self.workloads, self.workload, self.cache = name, workloads, workloads[name], cache
 
-    def backend(self, nodes, ratio):
+    def backend(self, nodes, ratio, flags=SYNCHRONOUS):
         """Returns the link on which a float32 all-reduce among four workers takes `ratio` steps; 0 is infinitely fast."""
         parameters = self.cache.results.get(dry_run(self.workload), {}).get("parameters", 0)
         link = f"gbit_per_s={parameters * 32 * 1.5 / (ratio * STEP_S) / 1e9:.6g}" if ratio else "gbit_per_s=1e6,latency_us=0"
+        if flags == AUTO and self.workload.step_copies:
+            link += f",sites=[1],copy_gb_per_s={4 * parameters * self.workload.step_copies / STEP_S / 1e9:.6g}"
         return f"sim(nodes={nodes},step_ms={1e3 * STEP_S:g},{link})"
 
     def train(self, method, flags, lr, *, nodes=None, ratio=0, length=1, seed=0, ready=True):
         workload = self.workload
         nodes, steps = nodes or workload.nodes, round(length * workload.steps)
         inner = workload.inner.format(lr=lr, warmup=min(100, steps // 5))
-        command = (f"tacit run {flags} --task '{workload.task}' --backend '{self.backend(nodes, ratio)}' --inner '{inner}' "
+        task = workload.one_worker_task if workload.one_worker_task and nodes == 1 else workload.task
+        command = (f"tacit run {flags} --task '{task}' --backend '{self.backend(nodes, ratio, flags)}' --inner '{inner}' "
                    f"--steps {steps} --seed {seed} --eval-every 0")
         priority = -1 if method == "auto" else 2 if seed else 1 if method in BASELINES else 0
         cpu_s = workload.overhead_s + nodes * steps * workload.cpu_s

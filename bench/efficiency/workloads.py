@@ -9,7 +9,7 @@ SCALING_LENGTHS = (0.7, 1, 1.4)  # multiples of a workload's steps
 
 @dataclass(frozen=True)
 class Workload:
-    task: str  # data/ stands for $TACIT_DATA
+    task: str  # data/ stands for $TACIT_DATA, and corpora/ for the output of corpora.py
     inner: str
     lrs: tuple[float, ...]
     ratios: tuple[int, ...]
@@ -21,6 +21,8 @@ class Workload:
     reference_lengths: tuple[float, ...] = (0.125, 0.25, 0.5, 0.7, 1)  # multiples of `steps`
     baselines: str = ""  # "all", or the workload whose best two baselines to run
     scales: str = ""  # the workload with fewer workers whose final loss is the target
+    step_copies: int = 0  # K: if positive, `auto` runs as sites, on which a step takes as long as this many copies of the model
+    one_worker_task: str = ""  # if one worker must read the same data in another order
 
 
 def sparseloco(ratio):
@@ -79,8 +81,17 @@ CNN = Workload(
     task="cnn(batch=16,augment=true,data=cifar10(path=data/cifar10))",
     inner="sgd(lr={lr},momentum=0.9,weight_decay=0.0005,schedule=cosine(warmup={warmup}))",
     lrs=(0.005, 0.01, 0.02, 0.04, 0.08), ratios=(30, 300), cpu_s=0.006, overhead_s=4, baselines="transformer")
+CORPORA = Workload(
+    task="transformer(batch=8,context=32,data=tokens(path=corpora/mixed,vocab_size=512))",
+    inner="adamw(lr={lr},beta2=0.99,clip=1,schedule=cosine(warmup={warmup}))",
+    lrs=(0.002, 0.004, 0.008), ratios=(30, 300), cpu_s=0.01, steps=1000, reference_lengths=(0.3, 0.6, 1), step_copies=100)
 
 WORKLOADS = {
+    "corpora": CORPORA,
+    "corpora-non-iid": replace(CORPORA, task=CORPORA.task.replace("mixed", "separate"), one_worker_task=CORPORA.task, ratios=(30,)),
+    "corpora-muon": replace(CORPORA, inner="muon(lr={lr},adamw_lr=0.004,beta2=0.99,clip=1,schedule=cosine(warmup={warmup}))",
+                            lrs=(0.01, 0.02, 0.04), ratios=(30,)),
+    "corpora-host": replace(CORPORA, ratios=(30,), step_copies=4),
     "transformer": TRANSFORMER,
     "cnn": CNN,
     "cnn-non-iid": replace(CNN, task="cnn(batch=16,augment=true,partition=dirichlet,data=cifar10(path=data/cifar10))"),

@@ -6,6 +6,7 @@ traffic     bytes between sites with one and with two ranks each, and a packet c
 goodput     the work that reaches the model with one failure a minute, against torchft
 throughput  the rate of uncompressed rounds on a long link, against iperf3
 memory      the extra memory of a site at 124M parameters, and the bytes that a round moves within it
+rounds      the CPU time of a round at 124M parameters
 faults      random faults in jobs of two to four sites
 """
 
@@ -99,10 +100,17 @@ def memory(cache):
     os.environ["MALLOC_MMAP_THRESHOLD_"] = str(1 << 20)  # freed tensors then leave the resident set
     print("| Ranks | Bits per parameter | Training | Saving | Messages | To and from the host | Collectives |")
     print("| --- | --: | --: | --: | --: | --: | --: |")
-    for ranks, name, bits in ((2, "DDP", 1), (2, "FSDP2", 1), (2, "DDP", 4), (1, "DDP", 1), (1, "FSDP2", 1)):
+    for ranks, name, bits in ((2, "DDP", 1.2), (2, "FSDP2", 1.2), (2, "DDP", 4.5), (1, "DDP", 1.2), (1, "FSDP2", 1.2)):
         run = measure(cache, "memory", 2, ["--rate=1gbit"], ranks=ranks, parallel=name.lower().rstrip("2"), bits=bits)
         cells = (f"{run[key] / 1e6:,.0f}" for key in ("training", "saving", "messages", "host", "collectives"))
         print(f"| {ranks}, {name} | {bits} | {' | '.join(cells)} |")
+
+
+def rounds(cache):
+    print("| Sites | Bits per parameter | Round (ms) | Copy (ms) | Copies |\n| --: | --: | --: | --: | --: |")
+    for sites, bits in ((4, 0.1), (4, 0.5), (2, 0.1), (2, 1.2), (2, 4.5)):
+        run = measure(cache, "round_cost", sites, ["--rate=10gbit"], sites=sites, bits=bits)
+        print(f"| {sites} | {bits} | {1e3 * run['round_s']:,.0f} | {1e3 * run['copy_s']:.0f} | {run['round_s'] / run['copy_s']:.1f} |")
 
 
 def faults(cache):
@@ -117,14 +125,14 @@ def faults(cache):
 
 
 def main():
-    parts = {function.__name__: function for function in (lora, speeds, traffic, goodput, throughput, memory, faults)}
+    parts = {function.__name__: function for function in (lora, speeds, traffic, goodput, throughput, memory, rounds, faults)}
     parser = argparse.ArgumentParser("scripts/bench sites", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run (default: all)")
     arguments, cache = parse_with_cache(parser, "sites")
     if unknown := set(arguments.parts) - set(parts):
         parser.error(f"unknown part {unknown.pop()}; choose from {', '.join(parts)}")
-    if "TACIT_DATA" not in os.environ and set(arguments.parts or parts) - {"memory", "faults"}:
+    if "TACIT_DATA" not in os.environ and set(arguments.parts or parts) - {"memory", "rounds", "faults"}:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/ and wikitext-2/.")
     if arguments.rerun:
         cache.drop(arguments.rerun)

@@ -1,7 +1,7 @@
 """Measures the memory and the transfers of a site that trains 124M parameters with `auto`. Prints the result as JSON.
 
 The site joins a job whose other site only simulates its steps. Memory is the peak resident set of the site's largest rank, minus
-that of the same script without tacit. The state is on the "device", so the code path is that of a GPU. That path is
+that of the same script without tacit. The state is on the "device", so the code path is that of a GPU without Triton. That is
 slow on a CPU, so the plan is fixed and the sites run in lockstep.
 """
 
@@ -22,6 +22,7 @@ from torch.distributed.fsdp import fully_shard
 import tacit.torch
 from harness import enter_host
 from tacit.torch._device import _staging
+from tacit.torch._device._terms import Term
 from tacit.torch._sites._sharded import ShardedState
 
 CONFIG, HOSTS = json.loads(sys.argv[1]), os.environ["TACIT_HOSTS"].split()
@@ -48,7 +49,7 @@ def count_transfers(rounds):
 
     def send(state, model, original=ShardedState._send):
         source = state.next_send
-        message = sum(term.chunks.count * term.chunks.chunk_bytes for term in source.own[:source.own_count]) if source else 0
+        message = sum(Term.view_of(term).data.nbytes for term in source.own[:source.own_count]) if source else 0
         counts.clear()
         original(state, model)
         rounds.append({"message": message, **counts})
@@ -121,4 +122,5 @@ def main():
                       "collectives": ranks[0]["rounds"][-1].get("collectives", 0)}))
 
 
-main()
+if __name__ == "__main__":
+    main()

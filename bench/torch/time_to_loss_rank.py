@@ -1,4 +1,4 @@
-"""One run of the time-to-loss benchmark, inside scripts/hosts. Trains with one rank per host and prints the result as JSON."""
+"""One run of time_to_loss.py or pretrain.py, inside scripts/hosts. Trains with one rank per host and prints the result as JSON."""
 
 import json
 import math
@@ -24,7 +24,7 @@ from torchft.local_sgd import DiLoCo
 
 import tacit.torch
 from harness import enter_host, sent_bytes
-from transformer import CONTEXT, Transformer
+from transformer import CONTEXT, Gpt, Transformer
 
 HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29555
 EVAL_SEQUENCES = 3000
@@ -103,7 +103,7 @@ class Padding:
 
     def __init__(self, adamw, seconds):
         self.seconds = seconds
-        self.step_started = self.update_started = self.update_s = self.overrun_s = 0.0
+        self.step_started = self.update_started = self.update_s = self.clip_s = self.overrun_s = 0.0
         if seconds:
             torch.autograd.graph.register_multi_grad_hook(adamw.param_groups[0]["params"], self.sleep)
             adamw.register_step_post_hook(self.after_update)
@@ -118,7 +118,7 @@ class Padding:
         self.overrun_s += time.monotonic() - deadline
 
     def before_update(self, *_):
-        self.update_started = time.monotonic()
+        self.update_started = time.monotonic() - self.clip_s
 
     def after_update(self, *_):
         self.update_s = time.monotonic() - self.update_started
@@ -134,6 +134,9 @@ def train(config, model, rank, barrier):
     enter_host(rank)
     os.environ.update(RANK=str(rank), WORLD_SIZE=str(len(HOSTS)), MASTER_ADDR=HOSTS[0], MASTER_PORT=str(PORT),
                       GLOO_SOCKET_IFNAME="eth0")
+    if len(HOSTS) == 2:
+        os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[rank]])
+    start_s, start_bytes = clock_and_bytes(barrier)  # unless some steps are untimed
     if config.method in PEERS:
         dist.init_process_group("gloo")
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -142,7 +145,7 @@ def train(config, model, rank, barrier):
     site = None if config.method in PEERS else make_site(config, model, adamw)
     padding.time_updates(adamw)
     forward, optimizer = (model, adamw) if site else PEERS[config.method](config, model, adamw)
-    split, warmup = len(model.tokens) * 9 // 10, min(100, config.steps // 5)
+    split, warmup = getattr(model, "split", len(model.tokens) * 9 // 10), min(100, config.steps // 5)
     sequences = model.tokens[:split].unfold(0, CONTEXT + 1, 1)
     generator = torch.Generator().manual_seed(1000 * config.seed + rank)
 
@@ -153,29 +156,35 @@ def train(config, model, rank, barrier):
         cosine = 0.5 + 0.5 * math.cos(math.pi * max(0, step - warmup) / (config.steps - warmup))
         adamw.param_groups[0]["lr"] = config.lr * min((step + 1) / warmup, cosine)
         adamw.zero_grad()
-        forward(sequences[torch.randint(len(sequences), (model.BATCH,), generator=generator)]).backward()
+        forward(sequences[torch.randint(len(sequences), (config.batches * model.BATCH,), generator=generator)]).backward()
+        if isinstance(model, Gpt):
+            begin = time.monotonic()
+            nn.utils.clip_grad_norm_(parameters, 1, foreach=True)
+            padding.clip_s = time.monotonic() - begin
         optimizer.step()
     if site:
         site.end()
     end_s, end_bytes = clock_and_bytes(barrier)
 
     if rank == 0:
-        held_out = model.tokens[split:].unfold(0, CONTEXT + 1, CONTEXT)[:EVAL_SEQUENCES]
+        held_out = model.tokens[split:].unfold(0, CONTEXT + 1, CONTEXT)[:EVAL_SEQUENCES:config.eval_stride]
         with torch.no_grad():
             loss = torch.stack([model(batch) for batch in held_out.split(20)]).mean().item()
         result = {"parameters": sum(map(torch.numel, parameters)), "loss": round(loss, 4) if math.isfinite(loss) else math.inf}
-        if padding.seconds:
+        if padding.seconds or config.untimed < 0:
             result.update(time_s=round(end_s - start_s, 2), overrun_s=round(padding.overrun_s, 2), bytes=end_bytes - start_bytes)
         print(json.dumps(result), flush=True)
     os._exit(0)  # some hooks' threads would abort during a normal exit
 
 
 def main():
-    config = types.SimpleNamespace(**{"step_s": 0, "untimed": 0, "momentum": 0.9, "backend": "tcp"} | json.loads(sys.argv[1]))
+    defaults = {"step_s": 0, "untimed": 0, "momentum": 0.9, "backend": "tcp", "batches": 1, "eval_stride": 1}
+    config = types.SimpleNamespace(**defaults | json.loads(sys.argv[1]))
     torch.set_num_threads(1)
     torch.manual_seed(config.seed)
     text = pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text()
-    model = {"transformer": Transformer, "lora": Lora}[config.workload](text)
+    model = {"transformer": Transformer, "lora": Lora, "gpt-168k": lambda _: Gpt(64, 2, 4),
+             "gpt-11m": lambda _: Gpt(384, 6, 6)}[config.workload](text)
     model(model.tokens[None, :CONTEXT + 1]).backward()  # initializes PyTorch, which would lengthen the first step
     torch.multiprocessing.start_processes(lambda rank, barrier: train(config, model, rank, barrier),
                                           (multiprocessing.Barrier(len(HOSTS)),), len(HOSTS), start_method="fork")

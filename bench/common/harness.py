@@ -39,9 +39,9 @@ def slow_link(bit_per_s, rtt_ms=0):
     return [f"--rate={bit_per_s:.0f}bit", f"--burst={2 * 1514}", f"--rtt-ms={rtt_ms}"]
 
 
-def on_hosts(count, link, *arguments, launcher=()):
+def on_hosts(count, link, *arguments):
     """Runs Python inside of scripts/hosts, and returns the JSON that it prints."""
-    return output_of(ROOT / "scripts/hosts", "-n", count, *link, "--", *launcher, sys.executable, "-B", *arguments)
+    return output_of(ROOT / "scripts/hosts", "-n", count, *link, "--", sys.executable, "-B", *arguments)
 
 
 def launcher_for(hosts):

@@ -3,7 +3,9 @@
 import hashlib
 import json
 import os
+import pathlib
 import signal
+import sys
 import time
 
 import numpy as np
@@ -14,6 +16,10 @@ import job
 import tacit.torch
 from training import Run, make_site, rank, recorded_warnings
 
+sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
+from sparse import sparse_message
+
+TERNARY_BITS = 3  # a budget for which `sparse` sends -1, 0 or 1 for every element
 ALWAYS_FAST = "auto(sensitivity=1e12)"  # any wait is acceptable, however loaded the machine is
 
 
@@ -91,7 +97,7 @@ def scatter_constant_gradients(plans, directory, load_from):
 @pytest.mark.parametrize("load_from", [None, "own", "first"])
 def test_reduce_scatter_applies_each_update_once(tmp_path, load_from):
     plans = tmp_path / "run.jsonl"
-    plan = {"type": "period", "to": 2, "bits": 1, "scatters": True}
+    plan = {"type": "period", "to": 2, "bits": TERNARY_BITS, "scatters": True}
     plans.write_text("\n".join(json.dumps({**plan, "step": step, "overlaps": step != 10}) for step in (0, 10, 16)))
     first, second, third = job.run("auto_test.scatter_constant_gradients", 3, plans=str(plans), directory=str(tmp_path),
                                    load_from=load_from)
@@ -115,15 +121,14 @@ def scatter_quadratic(plans, steps):
 
 
 def compress(residual):
-    """Return the one-bit message for each vector along the last axis, and subtract it in place."""
-    level = torch.from_numpy(np.abs(residual).mean(-1, keepdims=True)).bfloat16().float().numpy()
-    message = np.sign(residual) * level
+    """Return the ternary message for each vector along the last axis, and subtract it in place."""
+    message = np.apply_along_axis(lambda vector: sparse_message(vector, density=1, bits=2)[1], -1, residual)
     residual -= message
     return message
 
 
 def scatter_reference(steps):
-    """Follow "Many ranks" in docs/concepts/schedules.md, with a period of 2 and one bit per element."""
+    """Follow "Many ranks" in docs/concepts/schedules.md, with a period of 2."""
     targets = scatter_targets().reshape(3, 3, 100)  # rank, slice, element
     x, x0, e, q = (np.zeros_like(targets) for _ in range(4))
     shared, slice_residuals, means = (np.zeros_like(targets[0]) for _ in range(3))
@@ -139,7 +144,7 @@ def scatter_reference(steps):
 
 def test_reduce_scatter_follows_the_documented_rule(tmp_path):
     plans = tmp_path / "run.jsonl"
-    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 2, "bits": 1, "scatters": True, "overlaps": True}))
+    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 2, "bits": TERNARY_BITS, "scatters": True, "overlaps": True}))
     models = job.run("auto_test.scatter_quadratic", 3, plans=str(plans), steps=24)
     np.testing.assert_allclose(models, scatter_reference(24), atol=1e-5)
 
@@ -156,7 +161,7 @@ def fine_tune_quadratic(plans, lr):
 
 
 def fine_tune_reference(lr):
-    """Follow "The update rule" and "Large models" in docs/concepts/schedules.md, with a period of 3 and one bit per element."""
+    """Follow "The update rule" in docs/concepts/schedules.md, with a period of 3."""
     targets = scatter_targets()
     x, x0, e, q = np.ones_like(targets), np.ones_like(targets), np.zeros_like(targets), np.zeros_like(targets)
     shared, decay, models = np.ones_like(targets[0]), 0.99, []
@@ -176,7 +181,7 @@ def fine_tune_reference(lr):
 @pytest.mark.parametrize("lr", [0.05, 1e-4])
 def test_the_residuals_decay_follows_the_documented_rule(tmp_path, lr):
     plans = tmp_path / "run.jsonl"
-    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 3, "bits": 1, "overlaps": True}))
+    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 3, "bits": TERNARY_BITS, "overlaps": True}))
     errors = np.abs(job.run("auto_test.fine_tune_quadratic", 3, plans=str(plans), lr=lr) - fine_tune_reference(lr))
     assert np.quantile(errors, 0.9) < 1e-5  # rounding can flip the sign of a residual near zero
 

@@ -22,7 +22,8 @@ def train_on_disjoint_tokens(is_sharded=False, **options):
     if is_sharded:
         fully_shard(model, mesh=mesh["shard"])
     optimizer = torch.optim.Adam(model.parameters(), LR)
-    with tacit.torch.Site(model, optimizer, METHOD, batch_size=1, per="host" if is_sharded else "process", lockstep=True, **options):
+    per = "host" if is_sharded else "process"
+    with tacit.torch.Site(model, optimizer, METHOD, batch_size=1, per=per, lockstep=True, **options):
         for weights in model.parameters():
             is_own = torch.arange(len(weights)) % 2 == mesh.get_coordinate()[0]
             gradient = torch.where(is_own, -1, 0.01)[:, None].repeat(1, 16)
@@ -32,7 +33,8 @@ def train_on_disjoint_tokens(is_sharded=False, **options):
     return [(((p.full_tensor() if is_sharded else p).mean(1) - 1) / LR).tolist() for p in model.parameters()]
 
 
-@pytest.mark.parametrize(("ranks", "options"), [(2, {}), (2, {"backend": "tcp"}), (4, {"is_sharded": True, "state_location": "device"})],
+@pytest.mark.parametrize(("ranks", "options"),
+                         [(2, {}), (2, {"backend": "tcp"}), (4, {"is_sharded": True, "state_location": "device"})],
                          ids=["host", "tcp", "fsdp"])
 def test_a_site_that_never_sees_a_token_does_not_cancel_its_update(ranks, options):
     first, *others = job.run("row_weights_test.train_on_disjoint_tokens", ranks, **options)

@@ -168,9 +168,8 @@ void Synchronizer::check_speedup() {
   slow_since_s_ = INFINITY;
   warn(fmt::format(
       "one machine would probably reach the same loss sooner. With a round every {} steps, this job needs "
-      "about {:.1f} "
-      "times the steps of synchronous training, and rounds lengthen each step by {:.0f} %. Use longer steps, "
-      "for example with gradient accumulation, or a faster link",
+      "about {:.1f} times the steps of synchronous training, and rounds lengthen each step by {:.0f} %. Use "
+      "longer steps, for example with gradient accumulation, or a faster link",
       node_.period(), forecast.steps, 100 * (forecast.time / forecast.steps - 1)));
 }
 

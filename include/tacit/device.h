@@ -131,12 +131,13 @@ int tacit_set_storage(tacit_session* session, const tacit_storage* storage);
  * `min_ranks`. Must be called before tacit_start. Returns a tacit_status. */
 int tacit_set_network(tacit_session* session, const tacit_network* network);
 
+typedef int (*tacit_moment_callback)(void* user, size_t tensor, float* moments);
+
 /* Gives `auto` the second moments of an optimizer such as Adam, which helps if the ranks' data differ. `read`
  * stores one number for each row of a parameter tensor, proportional to that row's mean second moment, or
  * leaves the zeros if the optimizer has none. It is not used with `run_pass`. Must be called before
  * tacit_start. Returns a tacit_status. */
-int tacit_set_moment_callback(tacit_session* session, int (*read)(void* user, size_t tensor, float* moments),
-                              void* user);
+int tacit_set_moment_callback(tacit_session* session, tacit_moment_callback read, void* user);
 
 /* The steps of a pass in host memory. A term must be one of a pass, or some of its blocks. */
 

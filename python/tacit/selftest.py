@@ -93,7 +93,7 @@ def matches_host(codec: str, size: int, device: torch.device) -> bool:
 
 def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
     """Return whether a step gives the known mean. Without a method, it uses the DDP hook."""
-    pattern = torch.arange(100_003, device=device) % 4 + 1
+    pattern = torch.arange(100_003, device=device) % 7 + 1  # the levels of the codec
     model: torch.nn.Module = Linear(pattern.shape, device)
     optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=1)
     if method is None:
@@ -170,17 +170,23 @@ def main() -> int:
     parser.add_argument("--sites", type=int, default=4, help="number of sites for the prediction (default: %(default)s)")
     parser.add_argument("--gbit", type=float, default=1, help="bandwidth of each site in Gbit/s (default: %(default)g)")
     arguments = parser.parse_args()
-    if not (min(arguments.parameters, arguments.sites) >= 1 and min(arguments.step_ms, arguments.gbit) > 0):
-        parser.error("--parameters, --step-ms, --sites and --gbit must be positive")
+    if not (arguments.parameters >= 1 and arguments.sites >= 2 and min(arguments.step_ms, arguments.gbit) > 0):
+        parser.error("--parameters, --step-ms and --gbit must be positive, and --sites at least 2")
     device, size, failures = torch.device(arguments.device), int(arguments.parameters), 0
     if device.type == "cuda":
         if device.index is None:
             device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
         torch.cuda.set_device(device)
     with process_group(device):
+        kernels_for(device)  # warns with the reason for a fallback
+        logging.getLogger("tacit").setLevel(logging.ERROR)  # each check starts a job
         report = print if dist.get_rank() == 0 else lambda *_: None
         report(f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch {torch.__version__}, "
                f"kernels: {kernels_for(device).name}")
+        if device.type == "cuda":
+            uses_triton = on_all_ranks(kernels_for(device).name == "Triton", device)
+            failures += not uses_triton
+            report(f"{'Triton kernels':<20}{'ok' if uses_triton else 'FAILED: training falls back to slower tensor operations'}")
         for name, codec in CODECS.items():
             is_large = name == "sparse, 1% density"  # to cover more than one of the device's pieces
             elements = min(size, kernels_for(device).piece + 200_003) if is_large else 200_003
@@ -213,5 +219,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    logging.getLogger("tacit").setLevel(logging.ERROR)  # each check starts a job
     sys.exit(main())

@@ -39,6 +39,17 @@ TEST(Plan, ConsidersAllApplicableRecipesByDefault) {
   EXPECT_FALSE(plan["skipped"].contains("auto"));
 }
 
+TEST(Plan, PredictsTheOverlappedRoundsOfSitesForAScript) {
+  const auto plan_at = [](const char* gbit) {
+    return run_plan({"auto", "--parameters", "124e6", "--step-ms", "200", "-n", "4", "--copy-gb-per-s", "300",
+                     "--gbit", gbit});
+  };
+  const json slow = plan_at("1"), fast = plan_at("10");
+  EXPECT_LE(fast["methods"][0]["time_s"], slow["methods"][0]["time_s"]);
+  EXPECT_EQ(fast["recommendation"]["recipe"], "auto");
+  EXPECT_EQ(plan_at("100")["recommendation"]["recipe"], "parallel");
+}
+
 TEST(Plan, AcceptsParameterCountInsteadOfTask) {
   const json plan =
       run_plan({"parallel", "local", "--parameters", "25e6", "--step-ms", "150", "--gbit", "1"});

@@ -26,7 +26,7 @@ from training import Run, make_model, make_optimizer, recorded_warnings
 
 # Each class with its recipe and another value for each of its fields.
 METHODS = {
-    tacit.Auto: ("auto", {"sensitivity": 2, "max_mbit_per_s": 1, "max_period": 1, "replay": "plans.jsonl"}),
+    tacit.Auto: ("auto", {"sensitivity": 0.001, "max_mbit_per_s": 1, "max_period": 1, "replay": "plans.jsonl"}),
     tacit.Synchronous: ("parallel", {"compression": "int8"}),
     tacit.LocalSGD: ("local", {"period": 7, "warmup_steps": 9, "delay": 2, "compression": "int8"}),
     tacit.DiLoCo: ("diloco", {"period": 50, "outer_lr": 0.5, "outer_momentum": 0.5, "compression": "int8"}),

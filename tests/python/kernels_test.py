@@ -151,10 +151,11 @@ class CountingDevice(TorchDispatchMode):
         aten, kwargs = torch.ops.aten, kwargs or {}
         downloads = function is aten.copy_.default and args[1].is_meta and not args[0].is_meta
         if downloads or (function is aten._to_copy.default and args[0].is_meta and kwargs.get("device") == CPU):
-            self.counts["downloads"] += len(args[0].split(_staging._PIECE))
+            self.counts["downloads"] += len(_staging._split(args[0]))
             return args[0] if downloads else torch.zeros_like(args[0], device=CPU)
         result = function(*args, **kwargs)  # fails if the host reads a value
         if function is aten.copy_.default and not args[1].is_meta:
+            assert len(_staging._split(args[1])) < _staging._IN_FLIGHT  # or else it waits
             self.counts["uploads"] += 1
         elif not function.is_view and "empty" not in str(function):
             self.counts["launches"] += any(getattr(leaf, "is_meta", False) for leaf in tree_leaves(result))
@@ -163,8 +164,9 @@ class CountingDevice(TorchDispatchMode):
 
 @pytest.mark.full
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("layout", [Format(83), Format(1, 7)], ids=["sparse", "dense"])
 @mock.patch("torch.autocast", mock.MagicMock())  # which rejects meta tensors
-def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype):
+def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, layout):
     from transformers import GPT2Config, GPT2LMHeadModel
 
     from tacit.torch._device import _triton
@@ -174,9 +176,9 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype):
         optimizer = torch.optim.AdamW(module.parameters())
         optimizer.state.update({p: {"exp_avg_sq": torch.empty_like(p)} for p in module.parameters()})
         model = SiteModel(Replica(module, [optimizer], None), Ranks(), MethodFlag.LOOKAHEAD, 0, None)
-    size, layout, samples = module.num_parameters(), Format(83), torch.zeros(256)
+    size, samples = module.num_parameters(), torch.zeros(256)
     message = torch.zeros(layout.bytes(size), dtype=torch.uint8)
-    terms = (SparseTerm * 4)(*[SparseTerm(0, size, layout.group_size, 1, 1, message.data_ptr())] * 4)
+    terms = (SparseTerm * 4)(*[SparseTerm(0, size, layout.group_size, layout.levels, 1, message.data_ptr())] * 4)
     indices = (ctypes.c_size_t * 256)(*(i // 64 * size // 4 + i for i in range(256)))
     moments, parameters = torch.ones(2, 50257), list(module.parameters())
     matrices = (Rows * 2)(*(Rows(k, sum(map(torch.numel, parameters[:k])), *parameters[k].shape, 0.25, moments[0].data_ptr(),

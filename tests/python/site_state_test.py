@@ -21,7 +21,7 @@ from tacit.torch._device._kernels import HostKernels
 from tacit.torch._device._terms import Format
 from tacit.torch._replica._flat import FlatView
 from tacit.torch._replica._ranks import Ranks
-from tacit.torch._sites import _sharded
+from tacit.torch._sites import _sharded, _thread
 from tacit.torch._sites._state import Offer
 
 SIZE, CHANGED = 200_000, slice(None, None, 997)
@@ -186,3 +186,23 @@ def test_a_pass_completes_before_another_stream_uses_the_state(cluster):
     for kind, stream, _ in events:
         pending = pending | {stream} if kind == "access" else pending - {stream}
         assert len(pending) <= 1
+
+
+@pytest.mark.parametrize("has_equal_peers", [True, False])
+def test_a_site_spends_little_time_on_waiting_for_late_rounds(has_equal_peers):
+    waits = []
+    with mock.patch.object(_thread, "threading"), mock.patch.object(_thread, "time", monotonic=lambda: sum(waits)):
+        thread = _thread.SiteThread(mock.MagicMock(), mock.MagicMock())
+        thread._changed.wait_for = lambda _, timeout_s: waits.append(timeout_s)  # no round ever arrives
+        thread._step_times.append(1)
+        thread.advice["has_equal_peers"] = has_equal_peers
+        for _ in range(1010):
+            thread.align()
+    assert thread.waited_s == (30 if has_equal_peers else 0)
+
+
+def test_an_alias_of_a_channels_last_weight_can_be_written_back():
+    weight = torch.ones(8, 4, 1, 1).to(memory_format=torch.channels_last)
+    view = FlatView([weight], None)
+    view.write(view.span, 0, view.read(view.span, 0, may_alias=True).add_(1))
+    assert weight.eq(2).all()

@@ -26,7 +26,8 @@ def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
         assert not selftest.matches_host("sparse", 1000, CPU)
 
 
-def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsys):
+def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsys, caplog):
+    caplog.set_level("ERROR", "tacit")  # as main() does, but only for this test
     monkeypatch.setattr(sys, "argv", ["selftest", "--device", "cpu", "--parameters", "1000"])
     monkeypatch.setattr(selftest, "CODECS", {})
     assert selftest.main() == 0

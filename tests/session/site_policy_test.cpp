@@ -30,6 +30,14 @@ TEST(SitePolicy, NeitherASlowNorANewSiteSetsThePace) {
   EXPECT_EQ(typical_step_s({0}), 0);
 }
 
+TEST(SitePolicy, PeersAreEqualOnlyIfAllReportSimilarStepTimes) {
+  const json own = {{"step_s", 1}}, similar = {{"step_s", 1.05}}, slow = {{"step_s", 1.5}};
+  EXPECT_EQ(advise({own, similar}, 0)["has_equal_peers"], true);
+  EXPECT_EQ(advise({own, similar, slow}, 0)["has_equal_peers"], false);
+  EXPECT_EQ(advise({own, nullptr}, 0)["has_equal_peers"], false);
+  EXPECT_EQ(advise({own}, 0)["has_equal_peers"], false);
+}
+
 TEST(SitePolicy, PausesWithTooFewSitesOrWithoutAQuorum) {
   const json own = {{"min_sites", 2}};
   EXPECT_EQ(advise({own}, 0)["obstacle"], "the job has 1 of the 2 sites that min_sites requires");

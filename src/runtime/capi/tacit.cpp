@@ -299,8 +299,7 @@ int tacit_set_storage(tacit_session* session, const tacit_storage* storage) {
   return before_start(session, __func__, [&] { session->memory.set_callbacks(*storage); });
 }
 
-int tacit_set_moment_callback(tacit_session* session, int (*read)(void* user, size_t tensor, float* moments),
-                              void* user) {
+int tacit_set_moment_callback(tacit_session* session, tacit_moment_callback read, void* user) {
   return before_start(session, __func__, [&] {
     if (read != nullptr) session->memory.set_moment_callback(std::bind_front(read, user));
   });

@@ -4,6 +4,7 @@
 #include <bit>
 #include <cmath>
 #include <numeric>
+#include <utility>
 
 namespace tacit {
 namespace {
@@ -11,6 +12,7 @@ namespace {
 constexpr std::size_t sampled_columns = 32;
 constexpr double message_fraction = 1.0 / 64;  // that the moments add to a message
 constexpr std::size_t max_scalars = 256;
+constexpr float averaged_rounds = 16;
 
 // A moment travels as the exponent and two bits of its mantissa, from 2^-40 on. The code 0 stands for NaN.
 constexpr int dropped_bits = 21, first_code = (127 - 40) << 2;
@@ -50,7 +52,10 @@ std::size_t weighted_rows(const Method& method, const Layout& layout) {
 }  // namespace
 
 RowWeights::RowWeights(NodeContext& node)
-    : node_(node), own_(weighted_rows(node.method, node.layout), NAN), others_(own_) {
+    : node_(node),
+      own_(weighted_rows(node.method, node.layout), NAN),
+      others_(own_),
+      weights_(static_cast<std::size_t>(node.engine.size())) {
   if (node.engine.size() == 1) return;
   std::size_t row = 0;
   for_each_weighted(node.method, node.layout, [&](const TensorInfo& tensor) {
@@ -93,26 +98,27 @@ std::span<const double> RowWeights::encode(double message_bytes) {
 }
 
 void RowWeights::receive(std::span<const Message> messages) {
-  const Message* const own = &messages[static_cast<std::size_t>(node_.engine.rank())];
-  const auto weight = [&](const Message& message) { return message.scalars.last(sent_.size() + 1).front(); };
+  for (std::size_t rank = 0; rank < weights_.size(); ++rank) {
+    const auto weight = static_cast<float>(messages[rank].scalars.last(sent_.size() + 1).front());
+    weights_[rank] += (weight - weights_[rank]) / averaged_rounds;
+  }
+  update_share();
   for (std::size_t k = 0; k < sent_.size() * sizeof(double); ++k) {
     float sum = 0, total = 0;
-    for (const Message& message : messages) {
-      const std::byte code = std::as_bytes(message.scalars.last(sent_.size()))[k];
-      if (&message == own || code == std::byte{}) continue;
-      sum += static_cast<float>(weight(message)) * from_code(code);
-      total += static_cast<float>(weight(message));
+    for (std::size_t rank = 0; rank < weights_.size(); ++rank) {
+      const std::byte code = std::as_bytes(messages[rank].scalars.last(sent_.size()))[k];
+      if (std::cmp_equal(rank, node_.engine.rank()) || code == std::byte{}) continue;
+      sum += weights_[rank] * from_code(code);
+      total += weights_[rank];
     }
     others_[static_cast<std::size_t>(next_row_++) % others_.size()] = total > 0 ? sum / total : NAN;
   }
-  double total = 0;
-  for (const Message& message : messages) total += weight(message);
-  if (weight(*own) > 0) set_share(weight(*own) / total);
 }
 
-void RowWeights::set_share(double share) {
-  share_ = share;
-  for (tacit_rows& matrix : matrices_) matrix.share = static_cast<float>(share);
+void RowWeights::update_share() {
+  const float own = weights_[static_cast<std::size_t>(node_.engine.rank())],
+              total = std::accumulate(weights_.begin(), weights_.end(), 0.0F);
+  for (tacit_rows& matrix : matrices_) matrix.share = own > 0 ? own / total : 1;
 }
 
 void RowWeights::serialize(Archive& base) {
@@ -122,8 +128,8 @@ void RowWeights::serialize(Archive& base) {
   archive.buffer("own", own_);
   archive.buffer("others", others_, /*is_rank_local=*/true);
   std::ranges::replace(others_, 0.0F, NAN);  // after loading the state of another rank
-  archive.scalar("share", share_);
-  set_share(share_);
+  if (!archive.loading() || archive.contains("weights", weights_.size())) archive.buffer("weights", weights_);
+  update_share();
 }
 
 }  // namespace tacit

@@ -33,13 +33,13 @@ class RowWeights {
   void serialize(Archive& archive);
 
  private:
-  void set_share(double share);
+  void update_share();
 
   NodeContext& node_;
   std::vector<float> own_, others_;  // see tacit_rows
   std::vector<tacit_rows> matrices_;
   std::vector<double> sent_;
-  double share_ = 1;  // of this node in the mean, when it last contributed
+  std::vector<float> weights_;  // of each rank in recent rounds; a slow site has none in most of them
   long next_row_ = 0;
 };
 

@@ -108,7 +108,9 @@ std::string with_advice(const std::string& status, const std::string& own_report
   }
   for (const std::string text : job.value("other_jobs", nlohmann::json())) warnings[text] = text;
   const auto count = [&](const char* state) { return std::ranges::count(others, state, &SiteReport::state); };
+  const auto [shortest_s, longest_s] = std::ranges::minmax(step_times_s);
   job["advice"] = {{"step_s", typical_step_s(step_times_s)},
+                   {"has_equal_peers", !others.empty() && longest_s < 1.1 * shortest_s},
                    {"share", data_share(own, others)},
                    {"slowest_steps", slowest},
                    {"obstacle", obstacle(job, std::ssize(others) + 1, own.min_sites)},

@@ -111,6 +111,7 @@ ClusterSetup resolve_cluster_flags(const ClusterFlags& flags) {
   setup.cluster.backend = resolve_sim_settings(flags, backend);
   setup.task = tasks().make(flags.parameters ? synthetic_task_spec(*flags.parameters) : flags.task);
   setup.cluster.overlap_gradients = flags.parameters || setup.task->reports_gradient_progress();
+  setup.cluster.has_sites = flags.parameters.has_value();  // the default of a training script
   setup.has_step_time = flags.step_ms || backends().has_argument(backend, "step_ms");
   if (flags.parameters && !setup.has_step_time)
     fail("--parameters requires --step-ms, the compute time of one step");

@@ -24,7 +24,7 @@ struct Prediction {
 
 Prediction predict(const Method& method, const Layout& layout, const Cluster& cluster, long steps) {
   const int nodes = cluster.backend.nodes;
-  return {nodes, footprint(method, layout, {.steps = steps, .nodes = nodes}, &cluster),
+  return {nodes, footprint(method, layout, cluster.horizon(steps), &cluster),
           simulate_timing(method, layout, cluster, steps)};
 }
 

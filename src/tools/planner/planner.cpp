@@ -177,7 +177,7 @@ double Planner::progress_s(const Estimate& estimate, const Method& method, doubl
   Estimate moved = estimate;
   moved.step_s = step_s(method, cluster);
   if (method.schedule->adapts_to_link)
-    moved.traffic = footprint(method, scenario_.layout, {scenario_.steps, 0, estimate.nodes}, &cluster);
+    moved.traffic = footprint(method, scenario_.layout, cluster.horizon(scenario_.steps), &cluster);
   return moved.time_s(1);
 }
 
@@ -198,7 +198,7 @@ Estimate Planner::estimate_cost(const std::string& name, const Method& method, c
   Estimate estimate;
   estimate.name = name;
   estimate.nodes = nodes;
-  estimate.traffic = footprint(method, scenario_.layout, {scenario_.steps, 0, nodes}, &cluster);
+  estimate.traffic = footprint(method, scenario_.layout, cluster.horizon(scenario_.steps), &cluster);
   estimate.step_s = timing.step_s();
   estimate.comm_s = timing.comm_s / static_cast<double>(timing.steps);
   estimate.exposed_s = timing.exposed_s();

@@ -216,7 +216,7 @@ Timing simulate_timing(const Method& method, const Layout& layout, const Cluster
   const int group_size = static_cast<int>(method.recipe.group_size);
   const auto graph = method.topology->build(cluster.backend.nodes / group_size);
   CommunicationPlan plan(method, layout,
-                         {.horizon = {steps, 0, cluster.backend.nodes},
+                         {.horizon = cluster.horizon(steps),
                           .push_sum = graph->stochasticity() == Stochasticity::columns,
                           .overlaps_gradients = cluster.overlap_gradients,
                           .cluster = &cluster.backend});

@@ -10,6 +10,7 @@ import torch
 from ..._ffi._callbacks import Buffer
 
 _PIECE = 1 << 22  # elements per pinned buffer
+_MESSAGE_PIECE = 1 << 27  # the same for bytes; each piece of a message would make a round wait for the GPU
 _IN_FLIGHT = 3  # pieces; the GPU transfers some while the host copies another
 
 
@@ -30,6 +31,10 @@ def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 
 
+def _split(tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
+    return torch.split(tensor, _MESSAGE_PIECE if tensor.dtype == torch.uint8 else _PIECE)
+
+
 def copy(whole_target: torch.Tensor, whole_source: torch.Tensor) -> None:
     """Copy a flat tensor on the current stream. On return, host memory is no longer in use."""
     in_flight: collections.deque[tuple[torch.cuda.Event, torch.Tensor, torch.Tensor]] = collections.deque()
@@ -43,7 +48,7 @@ def copy(whole_target: torch.Tensor, whole_source: torch.Tensor) -> None:
     if whole_source.is_cuda == whole_target.is_cuda:
         whole_target.copy_(whole_source)
         return
-    for target, source in zip(whole_target.split(_PIECE), whole_source.split(_PIECE)):
+    for target, source in zip(_split(whole_target), _split(whole_source)):
         if source.is_cuda:
             staged = _pinned_like(target).copy_(source, non_blocking=True)
         else:

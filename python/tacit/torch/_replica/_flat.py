@@ -49,8 +49,9 @@ class _Shard:
     def copy(self, span: range, values: torch.Tensor, *, stores: bool) -> None:
         """Copy the elements of `span` that this rank holds to `values`, or from them."""
         if not self.is_distributed and span.start <= self.span.start and self.span.stop <= span.stop:
-            given = part(values, span, self.span).view(self.shape)
-            self.local.copy_(given) if stores else given.copy_(self.local)
+            own = self.local.view(-1) if self.local.is_contiguous() else self.local  # an alias needs the same strides
+            given = part(values, span, self.span).view(own.shape)
+            own.copy_(given) if stores else given.copy_(own)
             return
         row_size, first_row = self.shape[1:].numel(), self.block[0].start if self.block else 0
         held = self.span[first_row * row_size:][:self.local.shape[:1].numel() * row_size]

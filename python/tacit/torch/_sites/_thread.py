@@ -134,8 +134,7 @@ class SiteThread:
         """
         step_s, begin = self._own_step_s(), time.monotonic()
         self._credit_s = min(self._credit_s + _ALIGNMENT_OVERHEAD * step_s, 4 * step_s)
-        times = [site.get("report", {}).get("step_s", 0) for site in self._members()]
-        if self._credit_s < step_s or len(times) < 2 or max(times) > 1.1 * min(times):
+        if self._credit_s < step_s or not self.advice.get("has_equal_peers"):
             return
         with self._changed:
             self._changed.wait_for(lambda: self._offer or self._error, step_s)

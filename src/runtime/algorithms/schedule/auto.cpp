@@ -24,6 +24,7 @@ constexpr double max_step_growth = 1.02;  // per round, so that a series of slow
 // Synchronous training may seem this much slower, because a run cannot return to it.
 constexpr double synchronous_margin = 1.05;
 constexpr double typical_codec_s = 1.3e-9;  // per element, on a CPU core; a probe does not measure it
+constexpr double update_fraction = 0.98;    // of the bytes sent; see RowWeights for the rest
 
 using Replay = std::map<long, RoundPlan>;  // by first step
 
@@ -195,9 +196,10 @@ std::unique_ptr<Schedule> make_auto(Args& args) {
       between(1e-3, 1e12));
   const double max_mbit_per_s = args.number(
       "max_mbit_per_s", 0, "Limit on each rank's average sending rate; 0 means none", at_least(0));
-  const PlanLimits limits{
-      sensitivity, max_mbit_per_s > 0 ? 1e6 / 8 * max_mbit_per_s : std::numeric_limits<double>::infinity(),
-      args.integer("max_period", 1000, "Maximum period in steps", between(1, 1e9))};
+  const PlanLimits limits{sensitivity,
+                          max_mbit_per_s > 0 ? update_fraction * 1e6 / 8 * max_mbit_per_s
+                                             : std::numeric_limits<double>::infinity(),
+                          args.integer("max_period", 1000, "Maximum period in steps", between(1, 1e9))};
   const std::string replay = args.text(
       "replay", "", "Path to a run.jsonl whose decisions are repeated instead of measuring the link");
   return make_schedule<AutoState>({.averages_gradients = true, .is_adaptive = true, .adapts_to_link = true},

@@ -11,6 +11,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 from harness import ROOT, download, launcher_for, on_hosts, parse_with_cache, slow_link
@@ -36,7 +37,7 @@ def launch(hosts, arguments, kill_after=None):
 def train_on_hosts(method, steps, model):
     """Runs inside of scripts/hosts."""
     hosts, data = os.environ["TACIT_HOSTS"].split(), Path(os.environ["TACIT_DATA"], "wikitext-2").resolve()
-    save_every = max(1, steps // 2)
+    save_every, start_s = max(1, steps // 2), time.monotonic()
     with tempfile.TemporaryDirectory() as directory:
         arguments = [data / "train.txt", data / "valid.txt", f"--model={model}", f"--out={directory}", f"--steps={steps}",
                      f"--save-every={save_every}", *([] if method == "auto" else ["--ddp"])]
@@ -44,7 +45,7 @@ def train_on_hosts(method, steps, model):
         output += launch(hosts, arguments)
     times = [float(seconds) for seconds in re.findall(r"^step .* ([\d.]+) s$", output, re.MULTILINE)]
     return {"loss": float(re.search(r"validation loss (\S+)", output)[1]), "step_s": statistics.fmean(times or [0]),
-            "bytes": int(subprocess.check_output(["link", "bytes", "1"]).split()[0])}
+            "time_s": round(time.monotonic() - start_s), "bytes": int(subprocess.check_output(["link", "bytes", "1"]).split()[0])}
 
 
 def measure(cache, method, steps, model, rate=None):
@@ -73,12 +74,13 @@ def main():
     initial, alone = (measure(cache, "one-worker", steps, model) for steps in (0, arguments.steps))
     ddp = measure(cache, "ddp", arguments.steps, model)
     # Between two hosts, an all-reduce sends the model once in each direction.
-    auto = measure(cache, "auto", arguments.steps, model, rate=32 * PARAMETERS / (RATIO * ddp["step_s"]))
+    auto = measure(cache, "auto", arguments.steps, model, rate=32 * PARAMETERS / (RATIO * alone["step_s"]))
 
-    print("| Run | Validation loss | MB sent per host | Seconds per step |\n| --- | --: | --: | --: |")
-    print(f"| Pretrained model | {initial['loss']:.3f} | | |")
-    for name, run in {"One worker": alone, "DDP, unlimited link": ddp, f"auto, {auto['bit_per_s'] / 1e6:.1f} Mbit/s": auto}.items():
-        print(f"| {name} | {run['loss']:.3f} | {run['bytes'] / 1e6:,.0f} | {run['step_s']:.1f} |")
+    print("| Run | Validation loss | MB sent per host | Seconds per step | Seconds |\n| --- | --: | --: | --: | --: |")
+    print(f"| Pretrained model | {initial['loss']:.3f} | | | |")
+    print(f"| DDP, unlimited link | {ddp['loss']:.3f} | {ddp['bytes'] / 1e6:,.0f} | | |")
+    for name, run in {"One worker": alone, f"auto, {auto['bit_per_s'] / 1e6:.1f} Mbit/s": auto}.items():
+        print(f"| {name} | {run['loss']:.3f} | {run['bytes'] / 1e6:,.0f} | {run['step_s']:.1f} | {run['time_s']:,} |")
     print(f"\nCompared with DDP, the loss of auto differs by {auto['loss'] / ddp['loss'] - 1:+.2%}, and it sends "
           f"{ddp['bytes'] / auto['bytes']:.0f} times fewer bytes. It recovers "
           f"{(alone['loss'] - auto['loss']) / (alone['loss'] - ddp['loss']):.0%} of DDP's advantage over one worker.")

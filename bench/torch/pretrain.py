@@ -21,10 +21,9 @@ from study import relative_time, summarize
 from time_to_loss import describe, print_table
 
 TUNING_STEPS, STEPS = 320, 960
-LRS = (0.0005, 0.001, 0.002)
-# Two sites need 67 steps for an all-reduce, and 17 for one of four fragments.
-DILOCO = [{"period": period, "fragments": 4, "delay": delay, "momentum": momentum}
-          for period, delay, momentum in ((80, 19, 0.3), (80, 19, 0.6), (64, 15, 0.9))]
+LRS = (0.00025, 0.0005, 0.001, 0.002)
+# Two sites need 67 steps for an all-reduce, and 17 for one of four fragments. A shorter period makes them wait.
+DILOCO = [{"period": 80, "fragments": 4, "delay": 19, "momentum": momentum} for momentum in (0.3, 0.6, 0.8, 0.9)]
 
 
 def measure(cache, workload, method, hosts=1, link=(), seed=0, **setting):
@@ -59,9 +58,13 @@ def real(cache):
     def on_sites(method, steps, **setting):
         return measure(cache, "gpt-11m", method, 2, link_for(100, one["parameters"], step_s), lr=lr, steps=steps, **setting)
 
-    rows = {f"Synchronous, infinitely fast link, lr={lr}": curve[0], f"One machine, lr={own_lr}": one, "auto": on_sites("auto", STEPS)}
+    rows = {f"Synchronous, infinitely fast link, lr={lr}": curve[0], "auto": on_sites("auto", STEPS)}
     diloco = min(DILOCO, key=lambda setting: on_sites("torchft", TUNING_STEPS, **setting)["loss"])
     rows[f"torchft DiLoCo, {describe(diloco)}"] = on_sites("torchft", STEPS, **diloco)
+    rows |= {f"One machine, lr={own_lr}": one, f"One machine, twice the batch, lr={lr}": synchronous[0]}
+    # Longer runs may prefer a lower rate than the trials.
+    longer = [{"lr": own_lr / 2, "steps": steps} for steps in (STEPS, STEPS + 2 * TUNING_STEPS)]
+    rows |= {f"One machine, {describe(setting)}": run for setting, run in zip(longer, alone(cache, "gpt-11m", longer))}
     print_table(["Method", "Loss", "Seconds", "MB sent", "Efficiency"],
                 ([name, f"{run['loss']:.3f}", f"{run['time_s']:.0f}", f"{run['bytes'] / 1e6:.0f}", summarize([relative_time(run, curve)])]
                  for name, run in rows.items()))

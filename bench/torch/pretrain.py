@@ -18,7 +18,7 @@ from pathlib import Path
 import corpora
 from harness import on_hosts, parse_with_cache, slow_link
 from study import relative_time, summarize
-from time_to_loss import describe, print_table
+from time_to_loss import describe, overran, print_table
 
 TUNING_STEPS, STEPS = 320, 960
 LRS = (0.00025, 0.0005, 0.001, 0.002)
@@ -77,6 +77,8 @@ def padded(cache):
         curve.append({"loss": statistics.fmean(run["loss"] for run in runs), "time_s": steps * step_s})
     link = link_for(30, runs[0]["parameters"], step_s)
     runs = [measure(cache, "gpt-168k", "auto", 4, link, seed, lr=lr, steps=steps, step_s=step_s) for seed in range(5)]
+    if busy := "|".join(str(seed) for seed, run in enumerate(runs) if overran(run)):
+        sys.exit(f"The machine was too busy for the padding. Repeat with --rerun '168k method=auto seed=({busy})'.")
     efficiencies = [relative_time(run, curve) for run in runs]
     print_table(["Seed", "Loss", "Seconds", "Seconds beyond the padding", "Efficiency"],
                 ([seed, run["loss"], run["time_s"], run["overrun_s"], summarize([efficiencies[seed]])] for seed, run in enumerate(runs)))

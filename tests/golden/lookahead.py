@@ -59,6 +59,7 @@ class LookaheadRun(Run):
         super().__init__(recipe, task, steps)
         assert recipe.delay == recipe.schedule.period and recipe.rescale == "adaptive"
         self.x0, self.lr_sum, self.scale = self.x.copy(), 0, UpdateScale(isinstance(recipe.inner, AdamW))
+        self.peak_speed = 0
 
     def step(self, step):
         self.local(step, "none")
@@ -70,13 +71,15 @@ class LookaheadRun(Run):
     def send(self, step, overlaps=True):
         u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
         scaled = F32(self.scale.gain * self.scale.length) * u
-        lead = F32(0.3 * (round(1 / codec.density) ** 0.5 - 1) if overlaps and self.scale.restores_length else 0)
+        m, speed = round(1 / codec.density), np.where(self.peak_speed > 0, self.peak_speed, 1)
+        lead = F32(0.3 * np.minimum((m**0.5 - 1) / speed, m - 1) if overlaps and self.scale.restores_length else 0)
         q = codec.roundtrip_with_feedback((1 + lead) * scaled, keys, 1)
         codec.residual -= lead * scaled
         self.x = self.x0 = self.anchor + F32(0.15) * codec.residual + F32(max(0.6, 2 / self.recipe.delay)) * q
         if self.globals % 16 == 15:
             lengths, full = np.linalg.norm(u, axis=1, keepdims=True), 1e-3 * np.linalg.norm(np.atleast_2d(self.anchor)[0])
-            codec.error_decay = 1 - 0.01 * (np.minimum(lengths / full, 1) if full else 1)
+            speed = np.minimum(lengths / full, 1) if full else 1
+            codec.error_decay, self.peak_speed = 1 - 0.01 * speed, np.maximum(self.peak_speed, speed)
         self.pending, self.lr_sum = (q, u.astype(float) / self.lr_sum, keys.shared), 0
         self.traffic.send(self.n - 1, codec.bytes + 8 * 16)  # 15 scalars and the weight
 

@@ -260,3 +260,20 @@ def keep_steady_update(step_s, backend):
 @pytest.mark.parametrize("step_s", [0, 0.005])
 def test_a_steady_update_reaches_the_final_model(step_s, backend):
     assert job.run("auto_test.keep_steady_update", 4, step_s=step_s, backend=backend)[0] > 0.9
+
+
+def follow_steady_adam_update(lr):
+    """Return the rounds by which the shared model lags behind a steady update."""
+    torch.manual_seed(0)
+    model = torch.nn.ParameterList([torch.ones(1 << 14)])
+    optimizer = torch.optim.Adam(model.parameters(), lr)
+    with make_site(model, optimizer, "auto", schedule="every(1)", global_codec="sparse(density=0.02, error_decay=1)"):
+        for _ in range(200):
+            model[0].grad = 1 + 0.01 * torch.randn(1 << 14)
+            optimizer.step()
+    return 200 - float(1 - model[0].detach().mean()) / lr
+
+
+def test_sparse_messages_anticipate_more_of_a_short_update():
+    (long, _), (short, _) = job.run_all([["auto_test.follow_steady_adam_update", {"lr": lr}] for lr in (2e-3, 1e-4)], 2)
+    assert long - short == pytest.approx(0.3 * (50 - 50**0.5), abs=2)

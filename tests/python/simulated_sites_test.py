@@ -53,3 +53,11 @@ def test_sites_learn_through_failures_which_can_be_replayed(tmp_path, method):
     assert sum("members" in record for record in records) > 3
     assert last(records, "val/loss") < 1.5 * last(simulate(tmp_path / "b", method, "sites=[1, 1, 0.4]")[0], "val/loss")
     assert simulate(tmp_path / "c", method, f'sites=[1, 1, 0.4], replay="{tmp_path}/a/run.jsonl"')[1] == model
+
+
+@pytest.mark.parametrize(("gbit_per_s", "recommends"), [(100, True), (0.001, False)])
+def test_sites_with_costly_rounds_recommend_ddp_on_a_fast_link(tmp_path, gbit_per_s, recommends):
+    backend = f"sim(nodes=3, sites=[1], step_ms=100, gbit_per_s={gbit_per_s}, copy_gb_per_s=0.01)"
+    output = subprocess.check_output([job.PROGRAM, "run", "--method=auto", "--task=quadratic(dim=100000)", "--steps=400",
+                                      f"--backend={backend}", f"--out={tmp_path}/run"], stderr=subprocess.STDOUT, text=True)
+    assert ("synchronous training would probably" in output) == recommends

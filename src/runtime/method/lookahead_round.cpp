@@ -44,10 +44,14 @@ float LookaheadRound::planned_lookahead() const {
 }
 
 // An element waits in the residual for longer the larger its group is. That lag makes training oscillate, so
-// a message anticipates some rounds of the current update. SGD could diverge from this.
+// a message anticipates some rounds of the current update. Short updates keep their direction for more
+// rounds. The lead must not grow as the learning rate decays, or its noise would remain in the final model.
+// SGD could diverge from any lead.
 float LookaheadRound::planned_lead() const {
   if (!is_delayed_ || !node_.method.inner->normalizes_updates()) return 0;
-  return 0.3F * (std::sqrt(static_cast<float>(all_reduce_.next_format().group_size)) - 1);
+  const auto group_size = static_cast<float>(all_reduce_.next_format().group_size);
+  const float speed = peak_speed_ > 0 ? static_cast<float>(peak_speed_) : 1;
+  return 0.3F * std::min((std::sqrt(group_size) - 1) / speed, group_size - 1);
 }
 
 void LookaheadRound::send(Buffer /*snapshot*/) {
@@ -155,6 +159,7 @@ void LookaheadRound::measure_decay_speed(double squared_update) {
   const double length = std::sqrt(squared_update),
                full = full_decay_update * std::sqrt(anchor_squared_norm());
   decay_speed_ = length < full ? length / full : 1;
+  peak_speed_ = std::max(peak_speed_, decay_speed_);
 }
 
 // Describes the update since the last round. It may change `visit.x`.

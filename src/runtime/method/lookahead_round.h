@@ -33,7 +33,10 @@ class LookaheadRound final : public Average {
 
   void serialize(Archive& archive) override;
   // Serializes the state that outlasts a membership change.
-  void serialize_local(Archive& archive) { archive.scalar("decay_speed", decay_speed_); }
+  void serialize_local(Archive& archive) {
+    archive.scalar("decay_speed", decay_speed_);
+    archive.scalar("peak_speed", peak_speed_);
+  }
   void serialize_round(Archive& archive, const InFlight& round) override;
 
  private:
@@ -73,6 +76,7 @@ class LookaheadRound final : public Average {
   double lookahead_ = 0;    // the multiple of the sent message that the model contains
   long last_steps_ = 0;     // in a site's previous update
   double decay_speed_ = 1;  // of the residual, relative to the codec's
+  double peak_speed_ = 0;   // the largest decay speed that has been measured
   bool has_mean_ = false;   // apply() has left the update to send()
   bool has_begun_ = false;  // the next message has been allocated
 };

@@ -190,7 +190,7 @@ class Synchronizer final : public NodeState {
   std::vector<double> batch_times_s_;      // a script's batch times since `batch_times_start_s_`
   double batch_times_start_s_ = 0;
   long next_reported_back_off_ = 1;
-  double slow_since_s_ = unknown;  // slower than one node; infinite after the warning
+  double slow_since_s_ = unknown;  // slower than one node or DDP; infinite after the warning
   bool warned_of_replicas_ = false, warned_of_write_error_ = false, warned_of_straggler_ = false;
 
   std::optional<ModelWriter> final_model_;  // written and not yet committed

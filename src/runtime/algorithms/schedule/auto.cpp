@@ -104,7 +104,7 @@ class AutoState final : public ScheduleState {
     if (const auto plan =
             is_first || (is_faster && plan_.message.overlaps) ? planner().best() : planner().revise(plan_))
       adopt(*plan);
-    forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_)};
+    update_forecast();
   }
 
   bool averages_next_gradient() const override {
@@ -150,7 +150,15 @@ class AutoState final : public ScheduleState {
   void adopt(const RoundPlan& plan) {
     plan_ = plan;
     ratio_ = planner().all_reduce_s(sizeof(float)) / link_.step_s;
-    forecast_ = {planner().step_ratio(plan), planner().slowdown(plan)};
+    update_forecast();
+  }
+  void update_forecast() {
+    forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_), std::nullopt};
+    if (!is_time_based_) return;
+    constexpr double bucket_bytes = 25 << 20;
+    LinkStats ddp = link_;
+    ddp.gradient_buckets = std::ceil(sizeof(float) * link_.elements / bucket_bytes);
+    forecast_.ddp_time = RoundPlanner(limits_, ddp).slowdown({});
   }
 
   PlanLimits limits_;

@@ -4,6 +4,7 @@
 
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string_view>
 
 #include "base/archive.h"
@@ -93,6 +94,8 @@ struct Reason {
 // What a schedule's plan needs to reach a loss, relative to synchronous training on an infinitely fast link.
 struct Forecast {
   double steps = 1, time = 1;
+  // The time of DDP on the same link, if the nodes are sites, which cannot switch to it.
+  std::optional<double> ddp_time;
 };
 
 // Every node runs its own copy, and all copies make the same decisions.

@@ -202,7 +202,8 @@ int tacit_get_gradient_mode(const tacit_session* session);
 int tacit_step_flags(const tacit_session* session);
 /* Stores a line of JSON in `*json`, valid until the next call of this function or tacit_close. It holds the
  * summary that `tacit run --json` prints, as of the last log record (only rank 0 receives those), and a list
- * of "warnings". Returns a tacit_status. */
+ * of "warnings". With `auto`, "plan" has the current "period", the "bits" per parameter of a message, and
+ * "step_ratio", the predicted steps relative to synchronous training. Returns a tacit_status. */
 int tacit_stats(tacit_session* session, const char** json);
 /* Returns the length of the list of warnings in tacit_stats. */
 int tacit_warning_count(const tacit_session* session);

@@ -25,7 +25,7 @@ class Doctor(cluster.HostsTestCase):
         self.refuse_inbound(2)
         codes, outputs = self.doctor(2)
         self.assertEqual(codes, [0, 0], outputs)
-        self.assertIn("host1 cannot reach host2 at 10.77.0.2, port 29600: no connection within 3 s. This is harmless", outputs[1])
+        self.assertIn("host1 cannot reach host2 at 10.77.0.2, port 29600: no connection within 3 s. If host2 is still", outputs[1])
         for row in (r"host1 +host2 +no", r"host2 +host1 +yes"):
             self.assertLess(float(re.search(row + r" +\S+ +(\S+)", outputs[0])[1]), 210)  # the link's rate is 200
 

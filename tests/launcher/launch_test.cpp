@@ -32,6 +32,13 @@ TEST(Launch, SetsRankVariables) {
                                                         "[2] 2/3 2/3 0 127.0.0.1"));
 }
 
+TEST(Launch, StartsLocalSitesThatAreNotRanks) {
+  LauncherProcess job({"--sites", "2"},
+                      "echo out-{site} $TACIT_SITE/$TACIT_MIN_SITES$RANK$WORLD_SIZE${TACIT_JOIN:+ joins}");
+  EXPECT_EQ(job.code(), 0) << job.err();
+  EXPECT_THAT(lines_of(job.out()), UnorderedElementsAre("[0] out-0 0/2", "[1] out-1 1/2 joins"));
+}
+
 TEST(Launch, SharesPortJobIdAndSecret) {
   LauncherProcess job({"-np", "4"},
                       "echo same $MASTER_PORT $TACIT_JOB $TACIT_SECRET $TACIT_LAUNCH $TACIT_RESTART",

@@ -369,6 +369,11 @@ int tacit_stats(tacit_session* session, const char** json) {
     const tacit::Summary& summary = loop.summary();
     auto document = tacit::to_json_value(summary);
     document["warnings"] = summary.info.warnings;
+    if (tacit::Node* node = loop.node(); node != nullptr && loop.method().schedule->adapts_to_link) {
+      document["plan"] = {{"period", node->period()},
+                          {"bits", node->message_plan().bits},
+                          {"step_ratio", node->forecast().steps}};
+    }
     session->stats = tacit::dump_json(document);
     *json = session->stats.c_str();
   });

@@ -111,6 +111,7 @@ class Node {
   [[nodiscard]] long dropped_steps() const { return context_.dropped_steps; }
   [[nodiscard]] long back_offs() const { return context_.back_offs; }
   [[nodiscard]] Forecast forecast() { return context_.schedule.state().forecast(); }
+  [[nodiscard]] MessagePlan message_plan() { return context_.schedule.state().message_plan(); }
   [[nodiscard]] long period() const { return context_.schedule.period(); }
   [[nodiscard]] double lr() const { return context_.lr(); }
   [[nodiscard]] double mass() const { return context_.mass; }

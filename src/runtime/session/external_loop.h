@@ -118,6 +118,8 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool request_leave();
   // Returns the latest log record and all warnings. Ranks other than 0 get only their initial step.
   [[nodiscard]] const Summary& summary() const { return summary_; }
+  // Returns this rank's node, or null while there is none.
+  [[nodiscard]] Node* node() { return synchronizer_ ? &synchronizer_->node() : nullptr; }
   [[nodiscard]] std::size_t num_warnings() const { return summary_.info.warnings.size(); }
 
  private:

@@ -88,6 +88,7 @@ std::string master_address(const launch::Plan& plan, const LaunchFlags& flags) {
 launch::Settings resolve_settings(const LaunchFlags& flags) {
   launch::Settings settings = flags.settings;
   settings.command = remaining_command(*flags.app);
+  if (settings.sites > 0) settings.processes = settings.sites;
   settings.local_host_name = host_name();
   settings.hosts = resolve_hosts(flags);
   if (!flags.endpoint.empty()) {
@@ -165,6 +166,17 @@ void add_process_flags(CLI::App& app, LaunchFlags& flags) {
       ->capture_default_str();
 }
 
+void add_site_flags(CLI::App& app, launch::Settings& settings) {
+  app.add_option(
+         "--sites", settings.sites,
+         "Run this many independent sites on this machine; {site} in the command is each one's number")
+      ->check(CLI::Range(1, 64))
+      ->excludes("--np", "--hosts", "--hostfile", "--nproc-per-node", "--nnodes");
+  app.add_option("--mbit", settings.site_mbit_per_s, "Bandwidth of each site in Mbit/s (default: unlimited)")
+      ->check(above_zero())
+      ->needs("--sites");
+}
+
 void add_network_flags(CLI::App& app, LaunchFlags& flags) {
   launch::Settings& settings = flags.settings;
   app.add_option("--master-addr,--master_addr", settings.master_address,
@@ -233,6 +245,7 @@ void add_launch_command(CLI::App& program) {
   app.prefix_command();
   app.footer("Put the command after the flags: tacit launch -n 4 -- tacit run --backend tcp");
   add_process_flags(app, flags);
+  add_site_flags(app, flags.settings);
   add_network_flags(app, flags);
   add_timeout_flags(app, flags.settings);
   add_environment_flags(app, flags);

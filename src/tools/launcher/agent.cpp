@@ -94,9 +94,11 @@ class Agent {
   void handle_message(const Message& message) {
     const std::string text(message.text);
     switch (message.kind) {
-      case MessageKind::variable:
-        variables_[text.substr(0, text.find('='))] = text.substr(text.find('=') + 1);
+      case MessageKind::variable: {
+        Variables& variables = message.value == 1 ? site_variables_[message.rank] : variables_;
+        variables[text.substr(0, text.find('='))] = text.substr(text.find('=') + 1);
         return;
+      }
       case MessageKind::argument: return arguments_.push_back(text);
       case MessageKind::start: return start(message.rank, message.value, text);
       case MessageKind::heartbeat:
@@ -140,9 +142,17 @@ class Agent {
   }
 
   Child start(int rank, int local_rank) {
-    variables_["RANK"] = std::to_string(rank);
-    variables_["LOCAL_RANK"] = std::to_string(local_rank);
-    Child process = launch::spawn(arguments_, build_environment(environ, variables_), Role::rank);
+    std::vector<std::string> arguments = arguments_;
+    Variables variables = {{"RANK", std::to_string(rank)}, {"LOCAL_RANK", std::to_string(local_rank)}};
+    if (site_variables_.contains(rank)) {
+      variables = site_variables_[rank];
+      for (std::string& word : arguments) {
+        for (auto at = word.find(site_placeholder); at != std::string::npos; at = word.find(site_placeholder))
+          word.replace(at, site_placeholder.size(), std::to_string(rank));
+      }
+    }
+    variables.insert(variables_.begin(), variables_.end());
+    Child process = launch::spawn(arguments, build_environment(environ, variables), Role::rank);
     if (process.error == 0) to_launcher_.put(encode_message({MessageKind::started, rank, process.pid}));
     return process;
   }
@@ -209,6 +219,7 @@ class Agent {
   std::string received_;  // incomplete message from the launcher
   std::vector<std::string> arguments_;
   Variables variables_;
+  std::map<int, Variables> site_variables_;
   std::vector<Rank> ranks_;
   bool started_ = false, paused_ = false, finishing_ = false;
   double heartbeat_timeout_s_ = 60, last_received_at_ = monotonic_seconds(), kill_at_ = never;

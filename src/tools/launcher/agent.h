@@ -12,10 +12,13 @@
 
 namespace tacit::launch {
 
+// In the command of local sites, this stands for the site's number.
+inline constexpr std::string_view site_placeholder = "{site}";
+
 // The messages between the launcher and an agent, sent over a pipe or ssh.
 enum class MessageKind : int {
   // Launcher to agent:
-  variable = 1,  // NAME=value, for all ranks of the host
+  variable = 1,  // NAME=value, for all ranks of the host, or for the site `rank` if `value` is 1
   argument,      // one argument of the command
   start,         // start `value` ranks beginning at `rank`, in directory `text`
   signal,        // send signal `value` to all ranks

@@ -8,12 +8,14 @@
 #include <algorithm>
 #include <csignal>
 #include <cstring>
+#include <set>
 
 #include "base/error.h"
 #include "base/system.h"
 #include "launcher/agent.h"
 #include "launcher/output.h"
 #include "launcher/process.h"
+#include "launcher/slow_link.h"
 
 namespace tacit::launch {
 namespace {
@@ -38,9 +40,11 @@ Variables shared_variables(const Settings& settings, int restart) {
   const bool separate_launchers = settings.machines > 1;
   const int port = settings.master_port ? *settings.master_port : separate_launchers ? 29500 : free_port();
   Variables variables = settings.variables;
-  variables["MASTER_ADDR"] = settings.master_address;
-  variables["MASTER_PORT"] = std::to_string(port);
-  variables["TACIT_LAUNCH"] = "1";
+  if (settings.sites == 0) {
+    variables["MASTER_ADDR"] = settings.master_address;
+    variables["MASTER_PORT"] = std::to_string(port);
+    variables["TACIT_LAUNCH"] = "1";
+  }
   static const std::string launch_id = random_hex(8);
   variables["TACIT_LAUNCH_ID"] = launch_id;
   variables["TACIT_RESTART"] = std::to_string(restart);
@@ -50,6 +54,25 @@ Variables shared_variables(const Settings& settings, int restart) {
   std::string& secret = variables["TACIT_SECRET"];
   if (secret.empty() && !variables.contains("TACIT_SECRET_FILE")) secret = random_hex(32);
   return variables;
+}
+
+// Returns the variables with which each local site finds the others, and starts the links between them.
+std::vector<Variables> connect_sites(const Settings& settings) {
+  std::set<int> ports;
+  while (std::ssize(ports) < settings.sites) ports.insert(free_port());
+  const double bytes_per_s = settings.site_mbit_per_s.value_or(0) * 1e6 / 8 / std::max(1, settings.sites - 1);
+  std::vector<Variables> sites;
+  for (const int port : ports) {
+    const int advertised = bytes_per_s > 0 ? start_slow_link(port, bytes_per_s) : port;
+    sites.push_back(
+        {{"TACIT_SITE", std::to_string(sites.size())},
+         {"TACIT_PORT", std::to_string(port)},
+         {"TACIT_ADVERTISE", fmt::format("127.0.0.1:{}", advertised)},
+         {"TACIT_JOIN", sites.empty() ? "" : sites.front().at("TACIT_ADVERTISE")},
+         {"TACIT_MIN_SITES", std::to_string(settings.min_ranks > 0 ? settings.min_ranks : settings.sites)},
+         {"TACIT_MIN_RANKS", "0"}});
+  }
+  return sites;
 }
 
 // One run of the job, from start to exit. Each restart is a new attempt.
@@ -277,8 +300,13 @@ class Attempt {
     for (const std::string& argument : settings_.command) send_all({MessageKind::argument, 0, 0, argument});
     for (const auto& [name, value] : variables_)
       send_all({MessageKind::variable, 0, 0, fmt::format("{}={}", name, value)});
+    for (int site = 0; const Variables& variables : connect_sites(settings_)) {
+      for (const auto& [name, value] : variables)
+        send_all({MessageKind::variable, site, 1, fmt::format("{}={}", name, value)});
+      ++site;
+    }
     for (Agent& agent : agents_) {
-      for (const auto& [name, value] : host_variables(plan_, agent.host))
+      for (const auto& [name, value] : settings_.sites > 0 ? Variables() : host_variables(plan_, agent.host))
         agent.process.in.put(
             encode_message({MessageKind::variable, 0, 0, fmt::format("{}={}", name, value)}));
       agent.process.in.put(encode_message(
@@ -316,7 +344,7 @@ class Attempt {
   void report_root_cause() {
     if (!root_cause_ || std::exchange(root_cause_reported_, true)) return;
     const std::size_t remaining = root_cause_->permanent ? 0 : running_.size();
-    const char* const subject = remaining == 1 ? "other rank has" : "other ranks have";
+    const std::string subject = fmt::format("other {}{}", process_kind(), remaining == 1 ? " has" : "s have");
     const std::string others = fmt::format("; {} {} {} s to exit", remaining, subject, settings_.grace_s);
     output_.log(root_cause_->description + (remaining == 0 ? "" : others));
   }
@@ -343,8 +371,9 @@ class Attempt {
     return std::all_of(agents_.begin(), agents_.end(), [&](const Agent& agent) { return agent.*flag; });
   }
   [[nodiscard]] std::string name_of(const Agent& agent, int rank) const {
-    return fmt::format("rank {} (host {}, pid {})", rank, agent.host.name, running_.at(rank));
+    return fmt::format("{} {} (host {}, pid {})", process_kind(), rank, agent.host.name, running_.at(rank));
   }
+  [[nodiscard]] const char* process_kind() const { return settings_.sites > 0 ? "site" : "rank"; }
 
   static constexpr double simultaneous_s = 0.3;
   static constexpr double unkillable_s = 10;  // wait after SIGKILL before abandoning a process
@@ -373,6 +402,12 @@ class Attempt {
 int launch(const Settings& settings, const Plan& plan) {
   const Stream signals = catch_signals({SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2, SIGTSTP});
   Output output(settings, plan, signals);
+  const auto names_site = [](const std::string& word) {
+    return word.find(site_placeholder) != std::string::npos;
+  };
+  if (settings.sites > 1 && std::ranges::none_of(settings.command, names_site))
+    output.log(
+        "the sites will overwrite each other's files, unless their paths differ, as in --out run-{site}");
   for (int restart = 0;; ++restart) {
     Attempt attempt(settings, plan, output, signals);
     const int code = attempt.run(restart);

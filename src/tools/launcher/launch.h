@@ -36,6 +36,8 @@ struct Settings {
   std::vector<Host> hosts;         // empty: only this machine
   int machines = 1, machine = 0;   // torchrun's --nnodes and --node-rank; excludes `hosts`
   std::string local_host_name;     // this machine's host name
+  int sites = 0;  // if positive, the processes are this many independent sites on this machine
+  std::optional<double> site_mbit_per_s;  // each site's bandwidth
 
   std::string working_directory;  // on all hosts
   Variables variables;            // environment variables for all ranks

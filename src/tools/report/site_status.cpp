@@ -41,7 +41,8 @@ std::string diagnose_failed_dial(const ordered_json& from, const ordered_json& t
   const auto source = from.at("name").get<std::string>(), target = to.at("name").get<std::string>();
   if (number(to, "/silent_s") > max_silence_s)
     return fmt::format("If {} has failed, restart it; otherwise check the network.", target);
-  if (!cannot_dial(to, from)) return fmt::format("This is harmless, because {} dials {}.", target, source);
+  if (!cannot_dial(to, from))
+    return fmt::format("If {0} is still running, this is harmless, because {0} dials {1}.", target, source);
   return fmt::format(
       "Neither can dial the other, so they cannot train together. Allow inbound TCP to that port on {}, "
       "set TACIT_ADVERTISE there if its public address or port differs, or connect the hosts with WireGuard.",

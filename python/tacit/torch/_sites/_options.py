@@ -34,7 +34,7 @@ class Options:
             launch if it has `name` or `join`, or else each host, or each mesh of a sharded model.
         backend: Makes each process of the launch a site in lockstep, with reproducible results: "torch" for torch.distributed,
             "mpi", or a spec such as "tcp" or "tcp(min_ranks=2)". Default: TACIT_BACKEND.
-        min_sites: Training pauses while the job has fewer sites.
+        min_sites: Training pauses while the job has fewer sites. Default: TACIT_MIN_SITES, or 1.
         timeout_s: The time for which training may pause, or the site may look for its job, before that is an error. It
             does not run during a transfer of at least 10 kB/s.
         heartbeat_timeout_s: The time after which an unreachable site is dropped.
@@ -88,4 +88,8 @@ class Options:
 
 def parse_options(arguments: Mapping[str, Any]) -> Options:
     defaults: dict[str, Any] = {key: os.environ[name] for key, name in _VARIABLES.items() if name in os.environ}
+    if "TACIT_MIN_SITES" in os.environ:
+        if not os.environ["TACIT_MIN_SITES"].isdigit():
+            raise ConfigError(f"TACIT_MIN_SITES must be a number, got {os.environ['TACIT_MIN_SITES']!r}")
+        defaults["min_sites"] = int(os.environ["TACIT_MIN_SITES"])
     return Options(**defaults | {key: value for key, value in arguments.items() if value is not None})

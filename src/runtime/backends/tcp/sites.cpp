@@ -146,7 +146,7 @@ class SiteRendezvous final : public Rendezvous {
   std::list<ControlChannel> status_clients_;
   std::map<std::string, std::string> mismatches_;  // by the name of the other job's site
   std::uint64_t started_ms_ = 0;
-  std::string script_report_ = "{}";
+  std::string script_report_ = "{}", report_revision_;
   double reported_s_ = 0;
   Timer timer_;
 };
@@ -374,9 +374,13 @@ std::string SiteRendezvous::exchange_status(const std::string& report) {
   constexpr std::size_t max_report_bytes = 4096;
   if (report.size() > max_report_bytes || !ordered_json::accept(report))
     fail<ErrorKind::invalid_argument>("a site's report must be JSON of at most {} bytes", max_report_bytes);
+  const ordered_json fields = ordered_json::parse(report);
+  const std::string revision = fields.contains("revision") ? fields["revision"].dump() : "";
   std::string status;
   loop_.run([&] {
     script_report_ = report;
+    if (revision != report_revision_ && !members_.failure()) publish_report();
+    report_revision_ = revision;
     status = job_status();
   });
   return status;

@@ -71,6 +71,7 @@ std::vector<Variables> connect_sites(const Settings& settings) {
          {"TACIT_JOIN", sites.empty() ? "" : sites.front().at("TACIT_ADVERTISE")},
          {"TACIT_MIN_SITES", std::to_string(settings.min_ranks > 0 ? settings.min_ranks : settings.sites)},
          {"TACIT_MIN_RANKS", "0"}});
+    if (settings.variables.contains("TACIT_MIN_SITES")) sites.back().erase("TACIT_MIN_SITES");
   }
   return sites;
 }

@@ -30,10 +30,11 @@ def start(host, directory):
     data = pathlib.Path(os.environ["TACIT_DATA"], "wikitext-2").resolve()
     command = [sys.executable, "-B", "-m", "torch.distributed.run", "--standalone", ROOT / "examples/sites/with_trainer.py",
                data / "train.txt", data / "valid.txt", "--model", os.environ["PRETRAINED"], f"--out={directory}/host{host}/out",
-               f"--sequences={SEQUENCES}", "--batch-size=2", "--min-sites=2"]
+               f"--sequences={SEQUENCES}", "--batch-size=2", "--micro-batches=1", "--min-sites=2"]
     join = {1: "", 4: "host1"}.get(host, firewalls.HUB)
     with open(f"{directory}/log{host}", "a") as log:
-        return subprocess.Popen(["on-host", str(host), *command], stdout=log, stderr=log, env=os.environ | {"TACIT_JOIN": join})
+        return subprocess.Popen(["on-host", str(host), *command], stdout=log, stderr=log,
+                                env=os.environ | {"TACIT_JOIN": join, "TACIT_BATCH": "grow"})  # two sequences for four sites
 
 
 def kill(process):

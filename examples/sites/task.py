@@ -12,7 +12,7 @@ def parse_arguments(description):
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=pathlib.Path, default="trained", help="directory for this site's checkpoints")
     parser.add_argument("--steps", type=int, default=2000, help="steps that one site would take alone")
-    parser.add_argument("--min-sites", type=int, default=1, help="pause while the job has fewer sites")
+    parser.add_argument("--min-sites", type=int, help="pause while the job has fewer sites")
     return parser.parse_args()
 
 

@@ -1,8 +1,7 @@
 """A site with Accelerate. Run it again to resume.
 
 Usage:
-    python3 with_accelerate.py --out a
-    TACIT_JOIN=localhost TACIT_SITE=b torchrun --standalone --nproc_per_node 2 with_accelerate.py --out b
+    tacit launch --sites 2 -- python3 with_accelerate.py --out run-{site}
 """
 import os
 

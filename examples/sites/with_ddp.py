@@ -6,8 +6,7 @@ Usage:
     torchrun --nnodes 2 --node_rank 0 --master_addr first --nproc_per_node 2 with_ddp.py
     torchrun --nnodes 2 --node_rank 1 --master_addr first --nproc_per_node 2 with_ddp.py
 
-    torchrun --standalone --nproc_per_node 2 with_ddp.py --out a
-    TACIT_JOIN=localhost TACIT_SITE=b python with_ddp.py --out b
+    tacit launch --sites 2 -- python with_ddp.py --out run-{site}
 """
 import os
 

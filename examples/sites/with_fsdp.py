@@ -2,7 +2,7 @@
 
 Usage:
     torchrun --standalone --nproc_per_node 2 with_fsdp.py --out a
-    TACIT_JOIN=localhost TACIT_SITE=b torchrun --standalone --nproc_per_node 3 with_fsdp.py --out b
+    TACIT_JOIN=localhost TACIT_SITE=b torchrun --standalone --nproc_per_node 2 with_fsdp.py --out b
 """
 import os
 

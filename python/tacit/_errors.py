@@ -1,6 +1,10 @@
-"""Exceptions and warnings."""
+"""Exceptions and log messages."""
 
 import logging
+import sys
+
+_logger = logging.getLogger("tacit")
+_logger.setLevel(_logger.level or logging.INFO)
 
 
 class Error(RuntimeError):
@@ -21,4 +25,12 @@ class PeerLostError(Error):
 
 def warn(message: str) -> None:
     """Log a warning. The logger has no handler, so Python prints it to stderr unless the script configures logging."""
-    logging.getLogger("tacit").warning("tacit: %s", message)
+    _logger.warning("tacit: %s", message)
+
+
+def inform(message: str) -> None:
+    """Log a routine event. Like a warning, it goes to stderr unless the script configures logging."""
+    if _logger.hasHandlers():
+        _logger.info("tacit: %s", message)
+    elif _logger.isEnabledFor(logging.INFO):
+        sys.stderr.write(f"tacit: {message}\n")

@@ -8,6 +8,7 @@ import ctypes
 import json
 import math
 import os
+import re
 import subprocess
 import sys
 import weakref
@@ -15,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from . import _methods
-from ._errors import Error, warn
+from ._errors import Error, inform, warn
 from ._ffi import _arrays, _callbacks, _native
 from ._ffi._native import GradientMode, MethodFlag, Role, Status, StepFlag, check, library
 from ._methods import MethodLike
@@ -271,7 +272,8 @@ class Session:
         if library.tacit_warning_count(handle) > self._warnings_logged:
             for message in self.stats()["warnings"][self._warnings_logged:]:
                 self._warnings_logged += 1
-                warn(message)
+                is_routine = re.fullmatch(r"(site [^;]+ has (joined|left); )+continuing with .*", message)
+                inform(message) if is_routine else warn(message)
         return result
 
     def _bind_tensors(self, role: Role, tensors: list[_native.Tensor], index: int) -> None:

@@ -125,18 +125,28 @@ class TestPyTorchGuide:
         assert_has_converged("model.pt")
         assert torch.load("model.pt")["weight"].equal(torch.load("b/model.pt")["weight"])
 
+    @runs(code="accumulation_steps=")
+    def test_accumulation(self, code):
+        assert_trains("get_batch = lambda: (torch.randn(8, 10), torch.zeros(8, 3))", code, ranks=1)
+
+    @runs(code="site.agree(")
+    def test_agreement(self, code):
+        assert_trains("site = tacit.torch.Site(model, optimizer, batch_size=8)", "train()",
+                      "ema, evaluate = torch.optim.swa_utils.AveragedModel(model), lambda _: 1 + site.rank", code,
+                      "assert loss == 1", "site.end()")
+
     @runs(code="tacit.DiLoCo(")
     def test_method(self, code):
         assert_trains(code, "train()", "site.end()")
 
     @pytest.mark.parametrize("backend", ["", "tcp"])
-    @runs(save="evaluate(", resume="torch.load(")
+    @runs(save="torch.save(checkpoint", resume="torch.load(")
     def test_resuming(self, save, resume, backend, monkeypatch):
         monkeypatch.setenv("TACIT_BACKEND", backend)
         assert_trains("site = tacit.torch.Site(model, optimizer, batch_size=32, lockstep=True)", "train()", save, "site.end()",
                       resume, "assert site.samples == checkpoint['site']['samples'] > 0", "train()", "site.end()")
 
-    @runs(save="evaluate(")
+    @runs(save="torch.save(checkpoint")
     def test_saving_after_leaving_the_job(self, save):
         job.run("guides.execute", ranks=1, code="\n".join([
             "site = tacit.torch.Site(model, optimizer, batch_size=8)", "expected = model[0].weight.detach().clone()",

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 import tacit
+from sites import wait_until
 
 
 def language_model():
@@ -95,7 +96,7 @@ def resume_trainer(directory, **options):
           save_strategy="epoch", load_best_model_at_end=True)
     result["epochs until the early stop"] = (len(seen) - len(result["seen"])) // 400
     train([Interruption(), SiteCallback(**options)])
-    train([SiteCallback(**options)], f"{directory}/checkpoint-50", gradient_accumulation_steps=2)
+    train([SiteCallback(batch="grow", **options)], f"{directory}/checkpoint-50", gradient_accumulation_steps=2)
     return result
 
 
@@ -147,3 +148,102 @@ def save_with_accelerate(directory, **options):
     own = model.module.bias.tolist()
     site.end()
     return accelerator.is_main_process and saved[-1] == initial != own
+
+
+def train_with_trl(directory, kind, **options):
+    """Train on a stream with SFT, or on groups of four completions with GRPO. Return the samples, and the groups' sizes."""
+    from datasets import Dataset
+    from transformers import ByT5Tokenizer
+    from trl import GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
+
+    from tacit.integrations.transformers import SiteCallback
+
+    def reward(prompts, completions, **_):
+        seen.extend(map(int, set(prompts)))
+        sizes.update(collections.Counter(prompts).values())
+        return [float(len(text)) for text in completions]
+
+    torch.set_num_threads(1)
+    seen, sizes, model = [], set(), language_model()
+    common = {"max_steps": 60, "per_device_train_batch_size": 4, "use_cpu": True, "bf16": False, "gradient_checkpointing": False,
+              "disable_tqdm": True, "report_to": "tensorboard"}
+    objects = {"processing_class": ByT5Tokenizer(), "callbacks": [SiteCallback(**options)]}
+    if kind == "grpo":
+        arguments = GRPOConfig(directory, gradient_accumulation_steps=4, num_generations=4, max_completion_length=4, **common)
+        GRPOTrainer(model, reward, arguments, Dataset.from_list([{"prompt": str(k)} for k in range(240)]), **objects).train()
+    else:
+        model.transformer.wte.register_forward_pre_hook(lambda _, inputs: seen.extend((inputs[0][:, 0] - 3).tolist()))
+        data = Dataset.from_list([{"input_ids": [k + 3, 5, 6]} for k in range(380)]).to_iterable_dataset()
+        SFTTrainer(model, SFTConfig(directory, **common), train_dataset=data, **objects).train()
+    return {"seen": seen, "sizes": list(sizes)}
+
+
+def await_turn(directory):
+    """Let site b join once site a is in its third epoch."""
+    if directory.endswith("b"):
+        wait_until(pathlib.Path(directory, "../third-epoch").exists, 200)
+
+
+def select_with_trainer(directory, **options):
+    """Stop early on a metric that differs between the sites. Return the evaluated steps, and the selected step and weights."""
+    from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
+
+    from tacit.integrations.transformers import SiteCallback
+
+    class Regression(torch.nn.Linear):
+        def forward(self, x, labels):
+            time.sleep(0.01 * len(x))
+            if trainer.state.global_step == 45:
+                pathlib.Path(directory, "../third-epoch").touch()
+            metric = torch.tensor(abs(trainer.state.epoch - (9.0 if directory.endswith("a") else 7.0)))
+            return {"loss": super().forward(x).square().mean() if self.training else metric}
+
+    torch.set_num_threads(1)
+    data = [{"x": torch.randn(4), "labels": 0} for _ in range(158)]
+    arguments = TrainingArguments(directory, num_train_epochs=20, per_device_train_batch_size=4, gradient_accumulation_steps=2,
+                                  eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True, use_cpu=True)
+    trainer = Trainer(Regression(4, 1), arguments, train_dataset=data, eval_dataset=data[:2],
+                      callbacks=[EarlyStoppingCallback(2), SiteCallback(**options)])
+    await_turn(directory)
+    trainer.train()
+    return {"evaluated": [record["step"] for record in trainer.state.log_history if "eval_loss" in record],
+            "best": [trainer.state.best_global_step, trainer.model.weight.tolist()], "lr": trainer.optimizer.param_groups[0]["lr"]}
+
+
+def select_with_lightning(directory, **options):
+    """See `select_with_trainer`."""
+    import lightning
+    from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+
+    from tacit.integrations.lightning import SiteCallback
+
+    class Regression(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(4, 1)
+
+        def training_step(self, batch):
+            time.sleep(0.01 * len(batch))
+            assert self.global_step < 170 or len(batch) < 4
+            if self.global_step == 45:
+                pathlib.Path(directory, "../third-epoch").touch()
+            return self.layer(batch).square().mean()
+
+        def validation_step(self, batch):
+            evaluated.append(self.global_step)
+            self.log("metric", abs(self.current_epoch - (8.0 if directory.endswith("a") else 6.0)))
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.Adam(self.parameters())
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
+
+    torch.set_num_threads(1)
+    evaluated, data, checkpoint = [], torch.randn(158, 4), ModelCheckpoint(directory, monitor="metric")
+    trainer = lightning.Trainer(max_epochs=20, accumulate_grad_batches=2, num_sanity_val_steps=0, enable_progress_bar=False,
+                                callbacks=[EarlyStopping("metric", patience=2), checkpoint, SiteCallback(**options)])
+    await_turn(directory)
+    trainer.fit(Regression(), torch.utils.data.DataLoader(data, 4, num_workers=1, persistent_workers=True),
+                torch.utils.data.DataLoader(data[:2], 2))
+    best = torch.load(checkpoint.best_model_path, weights_only=False)
+    return {"evaluated": evaluated, "best": [best["global_step"], best["state_dict"]["layer.weight"].tolist()],
+            "lr": trainer.optimizers[0].param_groups[0]["lr"]}

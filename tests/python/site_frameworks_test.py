@@ -34,8 +34,8 @@ def test_trainers_divide_one_epoch_and_save_the_shared_model(cluster, trl):
     first, second = results = results_of(cluster, sites)
     file = "adapter_model.safetensors" if trl else "model.safetensors"
     assert are_equal(*(load_file(site.directory / file) for site in sites))
-    assert len(first["seen"] + second["seen"]) < 1.15 * 2400 and len({*first["seen"], *second["seen"]}) > 0.8 * 2400
-    assert all(result["lrs"][-1] < 0.001 and len(result["lrs"]) < 220 and result["collectives"] == 0 for result in results)
+    assert len(first["seen"] + second["seen"]) < 1.02 * 2400 and len({*first["seen"], *second["seen"]}) > 0.98 * 2400
+    assert all(result["lrs"][-1] == 0 and len(result["lrs"]) == 300 and result["collectives"] == 0 for result in results)
     evaluated = first["losses"].keys() & second["losses"].keys()
     assert (trl or len(evaluated) > 3) and all(first["losses"][samples] == second["losses"][samples] for samples in evaluated)
 
@@ -47,6 +47,37 @@ def test_trainers_divide_one_epoch_and_save_the_shared_model(cluster, trl):
     common = saved[0].keys() & saved[1].keys()
     assert len(common) > (0 if trl else 5)
     assert all(are_equal(*(load_file(paths[samples] / file) for paths in saved)) for samples in common)
+
+
+def logged_scalars(site):
+    """Return the last value of each of tacit's scalars in a site's TensorBoard file."""
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+    events = EventAccumulator(str(next(site.directory.rglob("events.out.*")))).Reload()
+    return {tag.partition("tacit/")[2]: events.Scalars(tag)[-1].value for tag in events.Tags()["scalars"] if "tacit/" in tag}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["streaming-sft", "grpo"])
+def test_trl_divides_its_data_and_logs_the_job_to_tensorboard(cluster, kind):
+    sites = [cluster.add(name, program="site_frameworks.train_with_trl", kind=kind, min_sites=2) for name in "ab"]
+    first, second = results_of(cluster, sites)
+    seen = first["seen"] + second["seen"]
+    assert len(seen) - len(set(seen)) + len(set(seen) ^ set(range(240))) < 0.02 * 240, cluster.describe()
+    assert first["sizes"] == second["sizes"] == ([4] if kind == "grpo" else [])
+    scalars = logged_scalars(sites[0])
+    assert scalars["sites"] == 2 and scalars["share/a"] + scalars["share/b"] == pytest.approx(1) and 0 <= scalars["waiting"] < 1
+    assert all(scalars[name] > 0 for name in ("samples_per_s", "sent_mb", "period", "bits_per_parameter"))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_a_late_site_follows_the_epochs_and_selects_the_same_model(cluster, framework):
+    sites = [cluster.add(name, program=f"site_frameworks.select_with_{framework}") for name in "ab"]
+    first, late = results_of(cluster, sites)
+    assert first["evaluated"] == list(range(20, 221, 20)), cluster.describe()
+    assert 3 < len(late["evaluated"]) < 10 and late["evaluated"] == first["evaluated"][-len(late["evaluated"]):]
+    assert first["best"] == late["best"] and first["best"][0] == 180 and first["lr"] == pytest.approx(late["lr"])
+    assert framework == "trainer" or logged_scalars(sites[0])["sites"] == 2
 
 
 def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):
@@ -77,23 +108,27 @@ def test_trainers_continue_without_a_killed_one(cluster):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("batch", ["divide", "grow"])
 @pytest.mark.parametrize(("script", "load"), [
     ("with_fsdp.py", lambda out: torch.load(out / "checkpoint.pt")["model"]),
     ("with_accelerate.py", lambda out: load_file(out / "model.safetensors")),
     ("with_lightning.py", lambda out: torch.load(out / "last.ckpt")["state_dict"])])
-def test_example_trains_one_model_and_resumes(cluster, script, load):
+def test_example_trains_one_model_and_resumes(cluster, script, load, batch, monkeypatch):
     def program(steps):
         return [EXAMPLES / script, "--min-sites=2", f"--steps={steps}"]
 
-    first = cluster.add("a", ranks=2 if script == "with_fsdp.py" else 1, program=program(1200))
-    second = cluster.add("b", ranks=3 if script == "with_fsdp.py" else 2, program=program(400 if first.ranks == 2 else 600))
+    monkeypatch.setenv("TACIT_BATCH", batch)
+    first = cluster.add("a", ranks=2 if script == "with_fsdp.py" or batch == "divide" else 1, program=program(1200))
+    ranks = first.ranks + (batch == "grow")
+    second = cluster.add("b", ranks=ranks, program=program(1200 // ranks if batch == "grow" else 1200))
     for output in results_of(cluster, [first, second]):
         assert float(re.findall(r"accuracy ([\d.]+)%", output)[-1]) > 90
     assert are_equal(*(load(site.directory / "trained") for site in (first, second)))
 
     first.program = [EXAMPLES / script, "--steps=1500"]
     output = results_of(cluster, [first.start()])[0]
-    assert int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) >= 1200 * 32 * first.ranks
+    samples = int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) / (1200 * 32 * first.ranks)
+    assert samples >= 1 if batch == "grow" else samples == pytest.approx(1, abs=0.05)
 
 
 @pytest.mark.full
@@ -110,7 +145,7 @@ def test_trainer_example(cluster, tmp_path):
     sites[1].program = [*program, "--sequences=2400"]
     cluster.sites = {"b": sites[1], "a": sites[0]}  # the second one starts the job
     output = results_of(cluster, [sites[1].start()])[0]
-    assert int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) >= 2000
+    assert int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) == pytest.approx(2000, rel=0.05)
 
 
 def ray_workers(site):

@@ -14,7 +14,7 @@ import job
 import tacit.torch
 from site_frameworks_test import EXAMPLES, are_equal, results_of
 from sites import free_port
-from training import loss_of, make_model, make_optimizer, rank, values_of
+from training import loss_of, make_model, make_optimizer, rank, recorded_warnings, values_of
 
 
 def train_on_two_hosts(method, parallel):
@@ -91,6 +91,21 @@ def resume_from_the_second_host(samples):
 def test_a_launch_resumes_from_the_checkpoint_of_any_host(step):
     for result in job.run("site_launch_test.resume_from_the_second_host", 2, 60, samples=16 * step):
         assert result == [step, 16 * step, pytest.approx(values_of(make_model(seed=1)))]
+
+
+def warnings_about_collectives(interval):
+    model = make_model()
+    with recorded_warnings() as messages, tacit.torch.Site(model, optimizer := make_optimizer(model), batch_size=8):
+        for step in range(20):
+            if step % interval == 0:
+                dist.all_reduce(torch.ones(1))
+            optimizer.step()
+    return sum("own collectives" in message for message in messages)
+
+
+def test_warns_if_the_script_communicates_between_hosts_in_every_step():
+    calls = [["site_launch_test.warnings_about_collectives", {"interval": interval}] for interval in (1, 5)]
+    assert job.run_all(calls, 2) == [(1, 0), (0, 0)]
 
 
 def pause_one_host():

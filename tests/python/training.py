@@ -30,8 +30,8 @@ def make_site(model, optimizer, method, **settings):
 
 @contextlib.contextmanager
 def recorded_warnings():
-    """Yield a list that collects tacit's log messages and Python's warnings."""
-    messages, logger, handler = [], logging.getLogger("tacit"), logging.Handler()
+    """Yield a list that collects the warnings of tacit and Python."""
+    messages, logger, handler = [], logging.getLogger("tacit"), logging.Handler(logging.WARNING)
     handler.emit = lambda record: messages.append(record.getMessage().removeprefix("tacit: "))
     logger.addHandler(handler)
     try:

@@ -21,7 +21,7 @@ _STATE_FILE = "tacit.json"
 
 def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: torch.optim.Optimizer, loader: Any,
                  scheduler: Any = None, *, resume_from: str | os.PathLike[str] | None = None, **options: Any) -> Site:
-    """Make an Accelerate script one site of a job, and divide the loader's dataset among the sites.
+    """Make an Accelerate script one site of a job, and divide the loader's batches among the sites.
 
     ```python
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
@@ -54,8 +54,7 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
             raise ConfigError("pass batch_size, the samples that one process trains on per optimizer step") from None
         options["batch_size"] = size // accelerator.num_processes * accelerator.gradient_accumulation_steps
     schedulers = scheduler if isinstance(scheduler, (list, tuple)) else [scheduler]
-    followers = [_Scheduler(one, accelerator) if isinstance(one, AcceleratedScheduler) else one for one in schedulers if one]
-    options = {"scheduler": followers, "state": state} | options
+    options = {"scheduler": [_unwrap(one, accelerator) for one in schedulers if one], "state": state} | options
     site = site_saved_with_optimizer(model, optimizer, **options)
     shard_or_warn(site, loader)
     save_state = accelerator.save_state
@@ -72,6 +71,13 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
 
     accelerator.save_state = save_shared_state
     return site
+
+
+def _unwrap(scheduler: Any, accelerator: Accelerator) -> Any:
+    if not isinstance(scheduler, AcceleratedScheduler):
+        return scheduler
+    follows_metric = isinstance(scheduler.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
+    return scheduler.scheduler if follows_metric else _Scheduler(scheduler, accelerator)
 
 
 class _Scheduler:

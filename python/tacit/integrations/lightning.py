@@ -6,10 +6,13 @@ import contextlib
 import math
 from typing import Any
 
+import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from .._errors import ConfigError, warn
 from ..torch import Site
+from ..torch._sites._schedulers import advance
 from ..torch._sites._site import check_step_counter, shard_or_warn
 
 
@@ -20,8 +23,8 @@ class SiteCallback(Callback):
     trainer = Trainer(max_steps=10_000, callbacks=[SiteCallback(join="first.example.org")])
     ```
 
-    The sites divide the dataset, and together process as many samples as the Trainer would alone. A scheduler with the interval
-    "step" follows their joint progress. Validation and checkpoints use the shared model, which is also the model after `fit`.
+    The sites divide each batch, and take the steps that the Trainer would alone. Validation and checkpoints use the shared model,
+    which is also the model after `fit`. The Trainer's loggers receive `Site.stats`.
 
     Args:
         **options: Arguments of `tacit.torch.Site`. `batch_size` is required unless the DataLoader has one.
@@ -44,20 +47,25 @@ class SiteCallback(Callback):
             raise ConfigError("SiteCallback needs a DataLoader with a batch size or else `batch_size`")
         configs = trainer.lr_scheduler_configs
         per_step = [c.scheduler for c in configs if c.interval == "step" and c.frequency == 1 and not c.reduce_on_plateau]
-        if len(configs) > len(per_step):
-            warn("only schedulers with the interval 'step' follow the progress of all sites; others count this site's steps")
         count = len(trainer.optimizers)  # the Trainer counts the steps of each
         steps = min(trainer.estimated_stepping_batches, trainer.max_steps // count if trainer.max_steps > 0 else math.inf)
         options: dict[str, Any] = {
             "batch_size": (getattr(loader, "batch_size", None) or 0) * trainer.accumulate_grad_batches,
             "steps": int(steps) if 0 < steps < math.inf else None,
-            "scheduler": per_step,
+            "scheduler": per_step + [c.scheduler for c in configs if isinstance(c.scheduler, ReduceLROnPlateau)],
             "state": self._resumed,
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
         }
         self.site = Site(pl_module, trainer.optimizers, **options | self._options)
-        check_step_counter(self.site, trainer.global_step // count)
+        self._loader, self._skipped = None, 0
+        # Callbacks that act on a metric must see the agreed value.
+        vars(trainer)["callbacks"] = sorted(vars(trainer)["callbacks"], key=lambda callback: hasattr(callback, "monitor"))
         self.on_train_epoch_start(trainer, pl_module)  # not called for a resumed epoch
+        if self.site._driver.progress.skipped.steps and math.isfinite(trainer.num_training_batches):
+            _start_epoch(trainer, self.site.step // math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches))
+        check_step_counter(self.site, trainer.global_step // count)
+        if len(configs) > len(per_step) and not (self.site._data.selection or self.site._launch.is_divided):
+            warn("only schedulers with the interval 'step' follow the progress of all sites; others count this site's steps")
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Divide the dataset among the sites, whenever the Trainer has a new loader."""
@@ -78,8 +86,18 @@ class SiteCallback(Callback):
             self.site.report_loss(loss * trainer.accumulate_grad_batches / (scaler.get_scale() if scaler else 1))
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
-        """Stop when the job is finished."""
+        """Follow the job's step, log its statistics, and stop when it is finished."""
         assert self.site is not None
+        if self.site._data.selection and not (self.site.finished or trainer.fit_loop._should_accumulate()):
+            previous, self._skipped = self._skipped, self.site._driver.progress.skipped.steps
+            if self._skipped > previous:
+                _skip_steps(trainer, self._skipped - previous)
+            if trainer.global_step == self.site.step + 1 and len(trainer.optimizers) == 1:  # GradScaler has skipped the optimizer
+                self.site._count_step()
+        if trainer._logger_connector.should_update_logs and not trainer.fit_loop._should_accumulate():
+            for logger in trainer.loggers if self.site.stats() else ():
+                logger.log_metrics({f"tacit/{name}": value for name, value in self.site.stats().items()},
+                                   trainer.fit_loop.epoch_loop._batches_that_stepped)
         if self.site.finished:
             trainer.should_stop = True
             trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None  # each site would continue on its own
@@ -88,10 +106,15 @@ class SiteCallback(Callback):
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Switch to the shared model."""
         if self.site is not None:
-            self._shared.enter_context(self.site.shared_model())
+            self._shared.enter_context(self.site.shared_model(synchronize=bool(_monitored(trainer))))
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Return to this site's own model."""
+        """Agree on the metrics that select checkpoints or stop training, and return to this site's own model."""
+        if self.site is not None and self.site._data.selection and not self.site.finished:
+            for name in sorted(_monitored(trainer) & trainer.callback_metrics.keys()):
+                metric = trainer.callback_metrics[name]
+                with torch.inference_mode():
+                    metric.fill_(self.site.agree(float(metric), name))
         self._shared.close()
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
@@ -99,7 +122,8 @@ class SiteCallback(Callback):
         if self.site is None:
             return
         # After an exception, the other ranks may be gone.
-        with self.site.shared_model(only_rank_0=trainer.interrupted and not self.site._needs_all_ranks()):
+        with self.site.shared_model(only_rank_0=trainer.interrupted and not self.site._needs_all_ranks(),
+                                    synchronize=not trainer.interrupted and bool(_monitored(trainer))):
             if not self.site.holds_shared_model:
                 return
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
@@ -120,3 +144,34 @@ class SiteCallback(Callback):
         """Leave the job."""
         if self.site is not None:
             self.site.close()
+
+
+def _monitored(trainer: Any) -> set[str]:
+    return {callback.monitor for callback in trainer.callbacks if getattr(callback, "monitor", None)}
+
+
+def _skip_steps(trainer: Any, steps: int) -> None:
+    """Advance the Trainer's counters at the end of a step, as if it had also taken those that this site has missed."""
+    loop, fetcher, length = trainer.fit_loop.epoch_loop, trainer.fit_loop._data_fetcher, trainer.num_training_batches
+    for progress in (loop.automatic_optimization.optim_progress.optimizer.step, loop.manual_optimization.optim_step_progress):
+        progress.total.increment_by(steps * len(trainer.optimizers))
+    loop._batches_that_stepped += steps
+    accumulation, done = trainer.accumulate_grad_batches, loop.batch_progress.current.ready
+    if math.isinf(length):
+        loop.batch_progress.increment_by(steps * accumulation, fetcher.done)
+        return
+    epochs, step = divmod(math.ceil(done / accumulation) + steps - 1, math.ceil(length / accumulation))
+    batches = min((step + 1) * accumulation, length)
+    trainer.fit_loop.epoch_progress.increment_by(epochs)
+    loop.batch_progress.increment_by(batches - done, batches == length)
+    loop.batch_progress.total.increment_by(epochs * length)
+    iter(fetcher)
+    fetcher.fetched, fetcher.done = batches, batches == length
+    _start_epoch(trainer, trainer.current_epoch + fetcher.done)
+
+
+def _start_epoch(trainer: Any, epoch: int) -> None:
+    """Advance the schedulers that count epochs."""
+    for config in trainer.lr_scheduler_configs:
+        if config.interval == "epoch" and not config.reduce_on_plateau:
+            advance(config.scheduler, epoch // config.frequency - config.scheduler.last_epoch)

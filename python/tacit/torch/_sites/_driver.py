@@ -12,6 +12,7 @@ import torch
 from ..._methods import MethodLike
 from ..._session import Session
 from .._replica._replica import Replica
+from ._division import Batch, Portion, Skipped
 from ._launch import Launch
 from ._options import Options
 from ._sampler import Share
@@ -44,6 +45,9 @@ class Progress(NamedTuple):
     job_name: str = ""
     sites: tuple[str, ...] = ()
     share: Share = Share()
+    portion: Portion = Portion()
+    skipped: Skipped = Skipped()
+    ended_by: str = ""  # see Division
 
 
 class Driver(abc.ABC):
@@ -75,6 +79,18 @@ class Driver(abc.ABC):
     @abc.abstractmethod
     def load_own_model(self, timeout_s: float) -> None:
         """Undo `load_shared_model`. Raise if another rank does not arrive within `timeout_s`, unless that is 0."""
+
+    def divide(self, batch: Batch) -> None:
+        """Start to divide the batch with other independent sites. Not in lockstep."""
+        raise NotImplementedError
+
+    def gather(self, topic: str, value: Any) -> list[Any]:
+        """Return the JSON values of the sites that divide the batch and make this call at this step, the leader's first."""
+        return [value]
+
+    def stats(self) -> dict[str, float]:
+        """See `Site.stats`. Any rank may call this alone."""
+        return {}
 
     def state_dict(self) -> dict[str, Any]:
         """Return what this rank needs to resume, besides the job's progress."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
 import socket
@@ -9,17 +10,18 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 
-from ..._errors import ConfigError, warn
+from ..._errors import ConfigError, inform, warn
 from ..._session import Session
 from .._replica._masters import optimized_parameters
 from .._replica._ranks import Ranks
 from ._options import Options
 
+_COUNTED_STEPS = 8
 _RUNS_STEP_HOOKS = torch.optim.Optimizer.profile_hook_step(print).__code__
 _own_groups: weakref.WeakSet[Any] = weakref.WeakSet()  # default groups that a site has created, not the script
 
@@ -83,7 +85,7 @@ class Launch:
         if secret:
             os.environ["TACIT_SECRET"] = secret
         if self.world.rank == 0 and dist.group.WORLD not in _own_groups:
-            warn(f"the {self.world.size} ranks of this launch form {self.count} sites; to make them one, set TACIT_SITE")
+            inform(f"the {self.world.size} ranks of this launch form {self.count} sites; to make them one, set TACIT_SITE")
         return {"name": f"{socket.gethostname()[:40]}-rank{self.ranks.members[0]}", "port": port,
                 "join": "" if is_first else f"{f'[{host}]' if ':' in host else host}:{first_port}"}
 
@@ -125,6 +127,23 @@ class EmptySteps:
     def _restore_gradients(self, *_: object) -> None:
         for parameter in list(self._hidden):
             parameter.grad = self._hidden.pop(parameter)
+
+
+class CollectiveCounter:
+    """A step hook that warns if the script uses the default process group, which spans all sites, in each of some early steps."""
+
+    def __init__(self) -> None:
+        self._counts: list[int] = []
+
+    def __call__(self, *_: object) -> None:
+        if len(self._counts) == _COUNTED_STEPS:
+            return
+        with contextlib.suppress(AttributeError, RuntimeError):  # only Gloo, NCCL and UCC count their collectives
+            self._counts.append(cast(Any, dist.group.WORLD)._get_sequence_number_for_group())
+        if len(set(self._counts)) == _COUNTED_STEPS:
+            warn("the script's own collectives cross the link between the sites in every step. Metrics only cost a round trip, but "
+                 "a sharded optimizer sends the whole model. To keep them within a site, give each host its own launcher, and "
+                 "connect them with TACIT_JOIN")
 
 
 def once_per_step(hook: Callable[..., Any]) -> Any:

@@ -12,7 +12,7 @@ import torch
 from ..._errors import ConfigError
 
 _VARIABLES = {"join": "TACIT_JOIN", "name": "TACIT_SITE", "job_name": "TACIT_JOB_NAME", "port": "TACIT_PORT",
-              "advertise": "TACIT_ADVERTISE", "per": "TACIT_SITE_PER", "backend": "TACIT_BACKEND"}
+              "advertise": "TACIT_ADVERTISE", "per": "TACIT_SITE_PER", "backend": "TACIT_BACKEND", "batch": "TACIT_BATCH"}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -34,6 +34,8 @@ class Options:
             launch if it has `name` or `join`, or else each host, or each mesh of a sharded model.
         backend: Makes each process of the launch a site in lockstep, with reproducible results: "torch" for torch.distributed,
             "mpi", or a spec such as "tcp" or "tcp(min_ranks=2)". Default: TACIT_BACKEND.
+        batch: Whether independent sites "divide" the script's batch, do so only in whole micro-batches ("keep-micro-batch"), or
+            each take a whole batch and fewer steps ("grow"). Default: TACIT_BATCH, or "divide".
         min_sites: Training pauses while the job has fewer sites. Default: TACIT_MIN_SITES, or 1.
         timeout_s: The time for which training may pause, or the site may look for its job, before that is an error. It
             does not run during a transfer of at least 10 kB/s.
@@ -60,6 +62,7 @@ class Options:
     advertise: str = ""
     per: Literal["", "host", "process", "launch"] = ""
     backend: str = ""
+    batch: Literal["divide", "keep-micro-batch", "grow"] = "divide"
     min_sites: int = 1
     timeout_s: float = 1800
     heartbeat_timeout_s: float = 10
@@ -79,6 +82,8 @@ class Options:
             raise ConfigError(f"the port must be a number, got {self.port!r}")
         if self.per not in ("", "host", "process", "launch"):
             raise ConfigError(f"`per` or TACIT_SITE_PER must be one of host, process, launch, got {self.per!r}")
+        if self.batch not in ("divide", "keep-micro-batch", "grow"):
+            raise ConfigError(f"`batch` or TACIT_BATCH must be one of divide, keep-micro-batch, grow, got {self.batch!r}")
         if self.backend and (self.join or self.name or self.per not in ("", "process") or self.state_location == "device"):
             raise ConfigError(f"with the backend {self.backend}, each process of one launch is a site with its state on the host; "
                               "do not set TACIT_JOIN, TACIT_SITE, TACIT_SITE_PER or state_location")

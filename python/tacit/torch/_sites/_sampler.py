@@ -1,4 +1,4 @@
-"""Divides a dataset among the sites of a job, in proportion to their speeds."""
+"""Divides a dataset among sites that take whole batches, in proportion to their speeds."""
 
 from __future__ import annotations
 
@@ -18,6 +18,9 @@ class Share(NamedTuple):
     start: int = 0  # other sites have covered the positions before it, while this one was absent
     rank: int = 0  # this process among those that divide the share
     ranks: int = 1
+
+    def includes(self, position: int) -> bool:
+        return self.low <= position * _GOLDEN % 2**64 / 2**64 < self.high
 
 
 class SiteSampler(torch.utils.data.Sampler[int]):
@@ -50,7 +53,7 @@ class SiteSampler(torch.utils.data.Sampler[int]):
 
     def _next(self, share: Share) -> int:
         self._position = max(self._position, share.start)
-        while not share.low <= self._position * _GOLDEN % 2**64 / 2**64 < share.high:
+        while not share.includes(self._position):
             self._position += 1
         epoch, offset = divmod(self._position, self._size)
         self._position += 1

@@ -5,19 +5,19 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import json
 import math
-import warnings
 import weakref
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, ClassVar, SupportsFloat
+from typing import Any, ClassVar, SupportsFloat, TypeVar, cast
 
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
-from ..._errors import ConfigError, Error, warn
+from ..._errors import ConfigError, Error, inform, warn
 from ..._ffi._native import MethodFlag
 from ..._methods import MethodLike
 from ..._session import Session, method_flags
@@ -26,16 +26,18 @@ from .._replica._ddp import DdpLimit
 from .._replica._masters import optimized_parameters
 from .._replica._replica import Replica
 from .._replica._shards import uncopied
+from ._data import Data, UnshardableError
 from ._direct import DirectDriver
 from ._driver import Driver, Script
-from ._launch import EmptySteps, Launch, once_per_step, require_scaler
+from ._launch import CollectiveCounter, EmptySteps, Launch, once_per_step, require_scaler
 from ._options import parse_options
-from ._sampler import Share, SiteSampler, find_batch_sampler
+from ._schedulers import AgreedPlateau, Schedulers
 from ._threaded import ThreadedDriver
 
+_Value = TypeVar("_Value")
 _UNWIND_S = 10  # for which a rank with an exception waits for the others to leave `shared_model`
 _FINGERPRINTED_BATCHES = 8
-_REWINDABLE = (torch.optim.lr_scheduler.LambdaLR, torch.optim.lr_scheduler.OneCycleLR)  # functions of the step alone
+_MAX_AGREED_BYTES = 300  # several must fit into a report
 
 
 class Site:
@@ -64,11 +66,11 @@ class Site:
             site acts after each step of the last one.
         method: A `tacit.Method` such as `tacit.DiLoCo(period=100)`, a name from `tacit list recipes`, the path of a .toml
             file, or TOML text. The default adapts to the speed of the network.
-        batch_size: The samples that one rank processes per optimizer step.
-        steps: The steps that this site would take on its own. The job is `finished` once all sites together have processed as
-            many samples. The last step waits for the final model, and any later step is undone.
-        scheduler: A learning rate scheduler that the script steps after each step, or a list of several. It is advanced for
-            the other sites' samples too, so that it follows `step`.
+        batch_size: The samples that one rank of the unmodified script processes per optimizer step, in all micro-batches.
+        steps: The steps of the unmodified script. The job is `finished` once all sites together have processed as many
+            samples. The last step waits for the final model, and any later step is undone.
+        scheduler: A learning rate scheduler that the script steps after each step, or a list of several. It follows `step`
+            if that skips values. A ReduceLROnPlateau instead makes the same decisions on all sites; see `agree`.
         state: The result of `state_dict` for the weights that the model has loaded. A job continues from the most advanced
             model of any of its sites.
         scaler: The script's GradScaler. Under one launcher, a step that it would skip is taken without gradients instead.
@@ -95,7 +97,8 @@ class Site:
         self._options = parse_options(options)
         self._replica = Replica(model, list(map(_plain_optimizer, optimizers)), self._options.master_weights)
         self._launch = Launch(self._replica.module, self._options)
-        self._ranks, self._schedulers, self._steps = self._launch.ranks, _as_list(scheduler), steps
+        self._ranks, self._steps = self._launch.ranks, steps
+        self._schedulers = Schedulers(_as_list(scheduler), self._replica.optimizers, steps)
         self._needs_loss = MethodFlag.LOSS in method_flags(method)
         self._uses_loss = self._needs_loss or bool(self._options.output_dir or self._options.log_every)
         self._losses: list[SupportsFloat] = []  # of this step
@@ -109,6 +112,7 @@ class Site:
             warn("the model's weights are not those that were saved with `state`; load them before creating the site")
         script = Script(self._replica, self._launch, method, batch_size, steps, state or {"samples": 0}, self._options)
         self._driver: Driver = DirectDriver(script) if self._launch.has_backend else ThreadedDriver(script)
+        self._data = Data(script, self._driver)
         scaler = scaler or getattr(optimizers[-1], "scaler", None)  # of Accelerate's wrapper
         self._check_optimizers(scaler)
         atexit.register(self._at_exit)
@@ -116,11 +120,8 @@ class Site:
             self._driver.start()
             self._install_hooks(model, scaler)
             self._finish_if_due()
-        for one in self._schedulers:
-            if steps is not None and one.last_epoch > self.step + 0.1 * steps:
-                remedy = "it is set back" if isinstance(one, _REWINDABLE) else "pass `state`, or do not load the scheduler"
-                warn(f"the scheduler is at step {one.last_epoch}, but the job is at step {self.step}; {remedy}")
-        self._follow_schedule(self.step)
+        self._schedulers.check(max(self.step, script.state.get("script_samples", 0) // self._driver.batch_size))
+        self._schedulers.move_to(self.step, self._driver.progress.skipped)
         self._unstepped = self._replica.local_checksums(with_statistics=False)  # empty after the first step
         Site._open.add(self)
 
@@ -141,9 +142,18 @@ class Site:
 
     @property
     def step(self) -> int:
-        """The job's progress: `samples`, counted in steps of this site. It may skip values, but not `steps`."""
+        """The job's completed steps. Use it as the loop's counter.
+
+        If the sites divide the batch, it skips only the steps that this site has missed. Otherwise it also counts the other sites'
+        steps, and may skip any value but `steps`.
+        """
         step = self.samples // self._driver.batch_size
         return min(step, self._steps or step) + self._late_steps
+
+    @property
+    def accumulation_steps(self) -> int:
+        """The micro-batches that this site must accumulate in its next step; see `shard`."""
+        return self._data.accumulation_steps
 
     @property
     def job_name(self) -> str:
@@ -174,39 +184,54 @@ class Site:
         if self._uses_loss and self._hooks:
             self._losses.append(loss.detach() if isinstance(loss, torch.Tensor) else loss)
 
-    def shard(self, loader: torch.utils.data.DataLoader[Any], seed: int = 0) -> None:
-        """Replace a loader's sampler with one that divides the dataset among the sites, in proportion to their speeds.
+    def shard(self, data: _Value, seed: int = 0, *, accumulation_steps: int | None = None) -> _Value:
+        """Divide the training data among the sites. Call it before the first step.
 
-        A pass over the loader keeps its length. Sites that join or leave change the division as training continues.
+        Independent sites then divide each batch in proportion to their speeds, so that the job keeps the script's batch and its
+        number of steps. The division follows sites that join, leave or slow down.
 
         Args:
-            loader: A loader with a RandomSampler, SequentialSampler or DistributedSampler, possibly prepared by Accelerate.
-            seed: Random seed, which must be the same on all sites.
+            data: A DataLoader, an iterator of micro-batches, or a function without arguments that returns the next one.
+            seed: Random seed for a loader with a standard sampler. It must be the same on all sites.
+            accumulation_steps: The script's micro-batches per step. The sites then divide those before they split any, and the
+                script must use the property `accumulation_steps` in place of its own number, also to scale the loss.
+
+        Returns:
+            An iterator or function to use instead of `data`. A DataLoader is changed in place, and returned.
 
         Raises:
-            tacit.ConfigError: The loader has another kind of sampler or dataset.
+            tacit.ConfigError: The data cannot be divided, or another site has a different batch or number of steps.
         """
-        batch_sampler, is_divided = find_batch_sampler(loader)
-        replicas, ranks = getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None), self._driver.progress.share.ranks
-        if self._launch.count > 1 and (is_divided or replicas == ranks):
-            return
-        if batch_sampler is None:
-            raise ConfigError("only a DataLoader with a RandomSampler, SequentialSampler or DistributedSampler can be sharded; "
-                              "give each site its own data or random seed instead")
-        old = batch_sampler.sampler
-        if not is_divided and replicas not in (None, ranks):
-            raise ConfigError(f"the DistributedSampler has {replicas} replicas, but this launch has {ranks} "
-                              "ranks; give each site its own data or random seed instead")
-        shuffles = getattr(old, "shuffle", not isinstance(old, torch.utils.data.SequentialSampler))
+        self._check_stepped()
+        result = self._data.shard(data, seed, accumulation_steps)
+        self._catch_up()
+        return cast(_Value, result)
 
-        def share() -> Share:
-            return self._driver.progress.share._replace(rank=0, ranks=1) if is_divided else self._driver.progress.share
+    def agree(self, value: _Value, name: str = "value") -> _Value:
+        """Return one site's value on all sites, so that they make the same decision, such as to stop early.
 
-        batch_sampler.sampler = SiteSampler(len(loader.dataset), len(old), self.samples, share,  # type: ignore[arg-type]
-                                            seed if shuffles else None)
+        It waits for the other sites to reach this step. Independent sites that do not divide the batch each get their own value.
+
+        Args:
+            value: A number, or another small value that JSON can represent.
+            name: Distinguishes the calls of one step.
+        """
+        if len(json.dumps([name, value])) > _MAX_AGREED_BYTES:
+            raise ConfigError(f"agree() takes at most {_MAX_AGREED_BYTES} bytes of JSON")
+        with self._communicating():
+            if self._launch.is_divided:
+                return cast(_Value, self._launch.world.broadcast(value))
+            return cast(_Value, self._driver.gather(name, value)[0])
+
+    def stats(self) -> dict[str, float]:
+        """Return the job's throughput, this site's waiting and traffic, the current plan and each site's share.
+
+        It does not communicate, and is empty on all but rank 0 of a site. With a `backend`, use the `session` instead.
+        """
+        return self._driver.stats()
 
     @contextlib.contextmanager
-    def shared_model(self, only_rank_0: bool = False) -> Iterator[None]:
+    def shared_model(self, only_rank_0: bool = False, synchronize: bool = False) -> Iterator[None]:
         """Replace the parameters with those of the shared model for the duration of the block, to evaluate or save it.
 
         The other sites keep training. Running statistics, such as those of batch normalization, remain this site's own. After
@@ -214,7 +239,11 @@ class Site:
 
         Args:
             only_rank_0: Replace only rank 0's parameters, so that the others need not call this. Not with shards or a backend.
+            synchronize: If the sites divide the batch, wait until all have reached this step, so that the block has the same
+                weights on each. Use it for the best checkpoint, or to update an exponential moving average.
         """
+        if only_rank_0 and synchronize:
+            raise ConfigError("all ranks must call shared_model(synchronize=True), without only_rank_0")
         if only_rank_0 and self._needs_all_ranks():
             raise ConfigError("with a sharded model or a backend, all ranks must call shared_model(), without only_rank_0")
         if self.holds_shared_model or (only_rank_0 and self._ranks.rank > 0):
@@ -223,6 +252,9 @@ class Site:
         with self._communicating():
             self._check_stepped()
             self._shared_samples = self._driver.load_shared_model(only_rank_0)
+            while synchronize and len(set(self._driver.gather("shared model", self._shared_samples))) > 1:
+                self._driver.load_own_model(0)
+                self._shared_samples = self._driver.load_shared_model(False)
         try:
             yield
         except BaseException:
@@ -242,7 +274,10 @@ class Site:
         return self._progress_dict() | self._driver.state_dict()
 
     def end(self) -> None:
-        """Contribute this site's last steps and wait until all sites have finished. They then hold the same model."""
+        """Contribute this site's last steps and wait until all sites have finished. They then hold the same model.
+
+        If the sites divide the batch, this ends the job for the others too. To let them continue, call `close` instead.
+        """
         if not self._hooks:
             return
         if self._ranks.rank == 0 and self._replica.buffer_checksum() != self._initial_buffers:
@@ -288,7 +323,8 @@ class Site:
         if not self.holds_shared_model:
             raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
         samples = self.samples if self._shared_samples is None else self._shared_samples
-        return {"job_name": self.job_name, "samples": samples, "is_final": self.finished, "weights": self._replica.signature()}
+        state = {"job_name": self.job_name, "samples": samples, "is_final": self.finished, "weights": self._replica.signature()}
+        return state | ({"script_samples": self.samples} if self._data.selection or self._launch.count > 1 else {})
 
     def _check_optimizers(self, scaler: Any) -> None:
         own = set(map(id, self._replica.parameters.values()))
@@ -311,12 +347,15 @@ class Site:
             self._hooks.append(EmptySteps(replica.optimizers, scaler, self._driver.in_lockstep))
         if self._launch.count > 1:
             self._hooks.append(DdpLimit(model, replica.parameters.values(), self._ranks.device_group))
+            if self.rank == 0 and not self._launch.has_backend:
+                self._hooks.append(replica.optimizers[-1].register_step_post_hook(once_per_step(CollectiveCounter())))
             if self.rank == 0 and any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()):
                 warn("SyncBatchNorm communicates in every step; use BatchNorm, or give it a process group within each site")
         if self._driver.in_lockstep or self._options.max_norm:
             self._hooks.append(replica.optimizers[0].register_step_pre_hook(once_per_step(self._before_step)))
         if self._driver.reads_gradients:
             self._hooks += [one.register_step_pre_hook(once_per_step(self._before_later_step)) for one in replica.optimizers[1:]]
+        self._hooks += [AgreedPlateau(one, self.agree) for one in self._schedulers.on_plateau]
         self._fingerprint = _Fingerprint(self._driver.fingerprints)
         self._hooks += [replica.optimizers[-1].register_step_post_hook(once_per_step(self._after_step)),
                         uncopied(model.register_forward_pre_hook(self._fingerprint, with_kwargs=True))]
@@ -402,9 +441,15 @@ class Site:
         self._fingerprint.record()
         self._unstepped = []
         with self._communicating():
+            self._data.check_use()
+        self._count_step()
+        self._schedulers.move_to(self.step - 1, self._driver.progress.skipped)  # the script steps them next
+
+    def _count_step(self) -> None:
+        with self._communicating():
             self._driver.end_step()
+            self._data.after_step()
             self._finish_if_due()
-        self._follow_schedule(self.step - 1)  # the script steps the scheduler next
 
     def _undo_late_step(self) -> None:
         self._driver.load_final_model()
@@ -414,12 +459,18 @@ class Site:
                  "site.finished is true")
 
     def _finish_if_due(self) -> None:
-        if not self.finished and self.step == self._steps:
+        ended_by = self._driver.progress.ended_by
+        if not self.finished and (self.step == self._steps or ended_by):
+            if self.step != self._steps and self._ranks.rank == 0:
+                inform(f"site {ended_by} has called end(), so the job finishes at step {self.step}")
             self._driver.finish()
 
-    def _follow_schedule(self, step: int) -> None:
-        for scheduler in self._schedulers:
-            _move_scheduler(scheduler, min(step, (self._steps or step + 1) - 1))
+    def _catch_up(self) -> None:
+        """Continue from the job's step, which the site has learned when it began to divide the batch."""
+        with self._communicating():
+            self._finish_if_due()
+        self._schedulers.move_to(self.step, self._driver.progress.skipped)
+        self._unstepped = self._unstepped and self._replica.local_checksums(with_statistics=False)
 
     def _at_exit(self) -> None:
         if self._ranks.rank == 0 and not self.finished:
@@ -432,9 +483,11 @@ def shard_or_warn(site: Site, loader: Any, seed: int = 0) -> bool:
     if site._launch.count > 1:  # the framework has divided it among all ranks
         return False
     try:
+        if not isinstance(loader, torch.utils.data.DataLoader):
+            raise UnshardableError("it is not a DataLoader; give each site its own data or random seed instead")
         site.shard(loader, seed)
         return True
-    except ConfigError as error:
+    except UnshardableError as error:
         if site._ranks.rank == 0:
             warn(f"the dataset is not divided among the sites: {error}")
         return False
@@ -507,17 +560,6 @@ def _plain_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer within a framework's wrappers."""
     inner = getattr(optimizer, "optimizer", None)
     return _plain_optimizer(inner) if isinstance(inner, Optimizer) else optimizer
-
-
-def _move_scheduler(scheduler: LRScheduler, step: int) -> None:
-    if scheduler.last_epoch > step and isinstance(scheduler, _REWINDABLE):  # steps were lost, or are another site's
-        scheduler.last_epoch = step - 1
-    if scheduler.last_epoch >= step:
-        return
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # about stepping before the optimizer
-        for _ in range(step - scheduler.last_epoch):
-            scheduler.step()
 
 
 def _remove(hooks: list[Any]) -> None:

@@ -10,6 +10,7 @@ import collections
 import ctypes
 import dataclasses
 import json
+import math
 import statistics
 import threading
 import time
@@ -21,11 +22,14 @@ from ..._ffi import _native
 from ..._ffi._callbacks import Pass, PassKind
 from ..._ffi._native import MethodFlag, StepFlag, check, library
 from ..._session import Session
+from ._division import Division
 from ._model import SiteModel
 from ._sharded import ShardedState
 from ._state import Offer
+from ._stats import job_stats, plan_stats
 
 POLL_S = 0.25
+URGENT_POLL_S = 0.02  # while the script waits for a report
 _GRACE = 2  # a step of the session waits for this many steps of a typical site
 _TIMED_STEPS = 9
 _MAX_LEAD = 16  # in steps, among the sites of one launch
@@ -41,6 +45,7 @@ class Steps:
 
     count: int = 0
     lr_sum: float = 0
+    samples: int = 0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -98,6 +103,8 @@ class SiteThread:
         self.status: dict[str, Any] = {"job_name": settings.backend["job_name"]}  # of the job
         self.advice: dict[str, Any] = {"step_s": 0, "share": (0, 1), "obstacle": ""}  # see tacit_exchange_status
         self.fingerprints: list[int] = []  # of the first batches
+        self.division: Division | None = None
+        self._plan, self._plan_read_s, self._urgent_until_s = dict[str, float](), 0.0, 0.0
         self.lr = self.waited_s = 0.0
         self.unsent = self._given = Steps()
         self._offer: Offer | None = None
@@ -108,7 +115,9 @@ class SiteThread:
         self._error: BaseException | None = None
         self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
-        self._steps = 0
+        self._speeds: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)  # in samples per second
+        self._steps = self._own_samples = 0
+        self._first_step = self._started_s, self.samples  # its start, and the job's samples then
         self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = self._credit_s = 0.0
         self._problem = ""  # why the site is not connected
         self._warned_of: set[str] = set()
@@ -121,10 +130,31 @@ class SiteThread:
                 self.returned_at = self.samples
             self._step_times.append(seconds)
             self._stepped_s, self.lr = time.monotonic(), lr
-            self._steps += 1
-            self.unsent = Steps(self.unsent.count + 1, self.unsent.lr_sum + lr)
+            samples = max(1, round(self._settings.batch_size * (self.division.fraction if self.division else 1)))
+            if seconds > 0:
+                self._speeds.append(samples / seconds)
+            self._steps, self._own_samples = self._steps + 1, self._own_samples + samples
+            self.unsent = Steps(self.unsent.count + 1, self.unsent.lr_sum + lr, self.unsent.samples + samples)
             if self._steps == 1:
+                self._first_step = self._stepped_s - seconds, self.samples
                 self._changed.notify_all()
+
+    def follow_team(self, step: int, lrs: list[float]) -> int:
+        """Update the division of the batch, and return the step at which the script continues."""
+        assert self.division is not None
+        return self.division.update(self.status, step, self._own_step_s(), self._own_speed(), lrs)
+
+    def poll_often(self) -> None:
+        """Exchange reports without delay for a moment."""
+        with self._changed:
+            self._urgent_until_s = time.monotonic() + POLL_S
+            self._changed.notify_all()
+
+    def stats(self) -> dict[str, float]:
+        begin_s, samples = self._first_step
+        speed = (self.samples - samples) / (max(self._active_s, self._stepped_s) - begin_s or math.inf) if self._steps else 0
+        stats = job_stats(self.status, self._report(), speed)
+        return stats | plan_stats(stats, self._plan, self.division is not None)
 
     def align(self) -> None:
         """Wait briefly for a late round, after a step.
@@ -149,7 +179,9 @@ class SiteThread:
         return "a round or a transfer of the model is taking long" if self._is_overdue() and not self._is_finishing else ""
 
     def holds_script(self) -> bool:
-        """Return whether the script must wait for the others. Sites of one launch stay near the same learning rate."""
+        """Return whether the script must wait for the others. Sites with the same steps stay near the same learning rate."""
+        if self.division is not None:
+            return self.division.is_ahead and not self._is_finishing
         if not self._settings.shares_launcher or self._is_finishing:
             return False
         lead = self._steps - self.advice.get("slowest_steps", self._steps)
@@ -330,6 +362,8 @@ class SiteThread:
                 self._defer(Offer(takes=True))
             session.end_step()
         self._after_step(generation)
+        if self._active_s > self._plan_read_s + POLL_S:
+            self._plan, self._plan_read_s = session.stats().get("plan", {}), self._active_s
         self._check_open()
         if self._offered_s == offered_s:  # only to keep the pace
             self._make_offer(Offer(), self._patience_s())
@@ -338,7 +372,7 @@ class SiteThread:
         """Wait briefly between two steps of the session, and admit or drop sites."""
         if self._pending != Offer():
             self._make_offer(Offer(), POLL_S)
-        self._sleep(POLL_S, lambda: is_over() or self._pending != Offer())
+        self._sleep(self._poll_s, lambda: is_over() or self._pending != Offer())
         self._check_open()
         generation = self._active_session.generation
         self._active_session._call(library.tacit_poll)
@@ -430,8 +464,8 @@ class SiteThread:
             self._offer = dataclasses.replace(self._pending, gives=offer.gives and not self._pending.discards)
             self._changed.notify_all()
             while not is_over():
-                self._changed.wait(POLL_S if wait_s is None or self._is_claimed
-                                   else min(POLL_S, self._offered_s + wait_s - time.monotonic()))
+                self._changed.wait(self._poll_s if wait_s is None or self._is_claimed
+                                   else min(self._poll_s, self._offered_s + wait_s - time.monotonic()))
                 self._observe()
             was_served, self._offer = self._offer is None, None
             if not was_served:
@@ -445,7 +479,7 @@ class SiteThread:
 
     def _work(self, steps: Steps) -> _native.Work:
         overhead_s, self._overhead_s = (self._overhead_s, 0.0) if steps.count else (0.0, self._overhead_s)
-        return _native.Work(steps.count, steps.count * self._settings.batch_size, steps.lr_sum, self._typical_step_s(), overhead_s)
+        return _native.Work(steps.count, steps.samples, steps.lr_sum, self._typical_step_s(), overhead_s)
 
     def _report_work(self, steps: Steps) -> None:
         if MethodFlag.LOCKSTEP not in self._settings.method:
@@ -454,6 +488,9 @@ class SiteThread:
     def _own_step_s(self) -> float:
         return statistics.median(self._step_times) if self._step_times else 0.0
 
+    def _own_speed(self) -> float:
+        return statistics.median(self._speeds) if self._speeds else 0.0
+
     def _typical_step_s(self) -> float:
         return float(min(self.advice["step_s"] or 1, self._settings.backend["timeout_s"] / (2 * _GRACE)))
 
@@ -461,6 +498,10 @@ class SiteThread:
     def _active_session(self) -> Session:
         assert self._session is not None
         return self._session
+
+    @property
+    def _poll_s(self) -> float:
+        return URGENT_POLL_S if time.monotonic() < self._urgent_until_s else POLL_S
 
     def _poll(self) -> int:
         """Serve the library while it waits. Return nonzero to interrupt it."""
@@ -474,21 +515,27 @@ class SiteThread:
             self.samples = library.tacit_total_samples(self._session._handle)
             self._exchange_status(force)
 
-    def _exchange_status(self, force: bool = False) -> None:
-        now = time.monotonic()
-        if not force and now < self._polled_s + POLL_S:
-            return
-        self._polled_s, step_s = now, self._own_step_s()
+    def _report(self) -> dict[str, Any]:
         states = {"finished": self._is_finishing or self._has_ended, "waiting": self.obstacle(), "stalled": self._is_stalled(),
                   "training": True}
-        state = next(name for name, holds in states.items() if holds)
-        report = {"state": state, "steps": self._steps, "step_s": round(step_s, 9), "job_samples": self.samples,
-                  "samples_per_s": float(f"{self._settings.batch_size / step_s:.3g}") if step_s else 0,
-                  "waited_s": round(self.waited_s, 1), "elapsed_s": round(now - self._started_s, 1), "batches": self.fingerprints,
+        report = {"state": next(name for name, holds in states.items() if holds), "steps": self._steps,
+                  "samples": self._own_samples, "step_s": round(self._own_step_s(), 9), "job_samples": self.samples,
+                  "samples_per_s": float(f"{self._own_speed():.3g}"), "waited_s": round(self.waited_s, 1),
+                  "elapsed_s": round(self._polled_s - self._started_s, 1), "batches": self.fingerprints,
                   "buffers": self._settings.buffer_checksum, "target_samples": self._settings.target_samples,
-                  "min_sites": self._settings.min_sites}
+                  "min_sites": self._settings.min_sites, "revision": int(self._is_finishing)}
+        if self.division is not None:
+            report |= {"revision": self.division.revision + self._is_finishing, "division": self.division.report}
+        return report
+
+    def _exchange_status(self, force: bool = False) -> None:
+        now = time.monotonic()
+        if not force and now < self._polled_s + self._poll_s:
+            return
+        self._polled_s = now
+        report = json.dumps(self._report()).encode()
         text = ctypes.c_char_p()
-        if library.tacit_exchange_status(self._active_session._handle, json.dumps(report).encode(), ctypes.byref(text)) < 0:
+        if library.tacit_exchange_status(self._active_session._handle, report, ctypes.byref(text)) < 0:
             return
         status = json.loads(text.value or b"{}")
         if status.get("is_running"):

@@ -12,18 +12,21 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
-from ..._errors import ConfigError, TimeoutError, warn
+from ..._errors import ConfigError, TimeoutError, inform, warn
 from ..._ffi._callbacks import deferring_signals
 from ..._ffi._native import MethodFlag
 from ..._session import method_flags
 from .._device._stopwatch import Stopwatch
+from ._division import Batch, Division, Work
 from ._driver import Driver, Progress, Script
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
 from ._sampler import Share
+from ._schedulers import largest_lr
 from ._sharded import ShardedState
 from ._state import Offer
-from ._thread import Settings, SiteThread
+from ._stats import summarize
+from ._thread import URGENT_POLL_S, Settings, SiteThread
 
 _WAIT_S = 0.5  # between messages to the other ranks of the site, while rank 0 waits
 _ordinals = itertools.count()
@@ -47,6 +50,8 @@ class ThreadedDriver(Driver):
         self._model = SiteModel(self._replica, self._ranks, self._method, samples, options.state_location)
         samples, self._job["job_name"] = max(self._world.gather((samples, self._job["job_name"])))
         self.progress = Progress(samples)
+        # The script's own counter, which also includes the steps that had not reached the saved model.
+        self._resumed_samples = script.state.get("script_samples", samples) if self._job.get("may_start", True) else 0
         self._loss, self._step_s = math.nan, 0.0
         self._step_watch, self._give_watch, self._take_watch = (Stopwatch(self._model.device) for _ in range(3))
         self._has_joined = self._has_stepped = self._is_held = self._is_open = False
@@ -61,6 +66,31 @@ class ThreadedDriver(Driver):
         self._world.barrier()  # all sites of the launch have joined
         self._is_open = True
         self._step_watch.start()
+
+    def divide(self, batch: Batch) -> None:
+        thread, steps = self._thread, self._script.steps or 0
+        self.progress = self.progress._replace(samples=self._resumed_samples)
+        if self.is_finished:
+            return
+        if thread is not None:
+            length = f"{steps:,} steps of {self.batch_size} samples, {steps * self.batch_size:,} in total"
+            inform(f"the job keeps the script's {length if steps else f'batch of {self.batch_size} samples'}")
+            thread.division = Division(batch, Work(steps, self.batch_size, batch.groups), self._resumed_samples // self.batch_size,
+                                       self._script.options.stall_timeout_s)
+        self._await_reports(Division.meet)
+        if thread is not None and len(thread.site_names()) == 1:  # its source may have left
+            is_own_model = thread.samples == self._script.state["samples"]
+            self.progress = self.progress._replace(samples=self._resumed_samples if is_own_model else thread.samples)
+        self._serve_offers(begins_step=True)
+        self._step_watch.start()
+
+    def gather(self, topic: str, value: Any) -> list[Any]:
+        division = self._thread.division if self._thread and self._is_open and not self.is_finished else None
+        label, value = self._ranks.broadcast((division and division.publish(topic, value), value))
+        return list(self._await_reports(lambda team, status: team.collect(status, label))) if label else [value]
+
+    def stats(self) -> dict[str, float]:
+        return self._thread.stats() if self._thread else {}
 
     def begin_step(self, loss: float) -> None:
         self._loss = loss
@@ -85,12 +115,13 @@ class ThreadedDriver(Driver):
             self._model.check_replicas()
         self._arrive(has_updated=True)
         self.progress = self.progress._replace(samples=self.progress.samples + self.batch_size)
-        self._serve_offers()
+        self._serve_offers(begins_step=True)
         self._step_watch.start()
 
     def load_shared_model(self, only_rank_0: bool) -> int:
         if self._is_open if only_rank_0 else self._ranks.broadcast(self._is_open):  # a rank may close alone
             self._await_round(only_rank_0)
+        self._set_evaluating(True)
         self._own_model, samples = self._model.load_shared(only_rank_0, self.is_finished)
         return samples if only_rank_0 else int(self._ranks.broadcast(samples))
 
@@ -99,6 +130,7 @@ class ThreadedDriver(Driver):
         if previous.is_collective:
             self._ranks.barrier(timeout_s)
         self._model.restore(previous)
+        self._set_evaluating(False)
         self._step_watch.start()
 
     def finish(self) -> None:
@@ -110,6 +142,9 @@ class ThreadedDriver(Driver):
         if is_complete and self._thread is not None and (steps := self._thread.samples // self.batch_size) < 0.95 * planned:
             warn(f"the final model contains only {steps} of {planned} steps, because updates were lost or discarded; "
                  "resume it to complete the training")
+        if self._world.rank == 0 and self._has_stepped and len(self.progress.sites) > 1:
+            for line in summarize(self.stats()):
+                inform(line)
 
     def load_final_model(self) -> None:
         self._model.exchange(Offer(discards=True))
@@ -142,7 +177,7 @@ class ThreadedDriver(Driver):
         return Settings(backend, lambda spec: script.make_session(backend=spec, steps=own_steps), self._method, required,
                         self._replica.buffer_checksum(), script.batch_size * self._ranks.size, target, options.min_sites,
                         options.timeout_s, self._shares_launcher,
-                        is_complete=all(self._world.gather(script.state.get("is_final"))) and 0 < target <= self.progress.samples)
+                        is_complete=all(self._world.gather(script.state.get("is_final"))) and 0 < target <= self._resumed_samples)
 
     def _identify_job(self, name: str, join: str, state: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
         """Return the backend's arguments that select the job, and the samples that the model has been trained on in that job."""
@@ -165,6 +200,26 @@ class ThreadedDriver(Driver):
         if isinstance(self._thread, LockstepThread):
             self._thread.arrive(Arrival(has_updated, self._loss, self._replica.lr, self.progress.samples))
 
+    def _set_evaluating(self, is_evaluating: bool) -> None:
+        if self._thread and self._thread.division:
+            self._thread.division.set_evaluating(is_evaluating)
+
+    def _await_reports(self, result_of: Callable[[Division, Mapping[str, Any]], Any]) -> Any:
+        """Return the first true result for the job's status. Serves no offer, so the model may hold any weights."""
+        def poll() -> Any:
+            thread = self._thread
+            assert thread is not None and thread.division is not None
+            result = result_of(thread.division, thread.status)
+            thread.poll_often()
+            if not result:
+                time.sleep(URGENT_POLL_S)
+                thread.waited_s += URGENT_POLL_S
+            return result
+
+        while True:
+            if result := self._ranks.on_rank_0(poll):
+                return result
+
     def _await_round(self, only_rank_0: bool) -> None:
         """Let the round in flight reach the shared model, unless the site is paused or has failed."""
         def poll() -> bool:
@@ -177,11 +232,11 @@ class ThreadedDriver(Driver):
             if not only_rank_0:
                 self._serve_offers()
 
-    def _serve_offers(self, until: Callable[[Offer], bool] | None = None) -> None:
+    def _serve_offers(self, until: Callable[[Offer], bool] | None = None, begins_step: bool = False) -> None:
         """Serve the current offer, if any. Continue while training must pause, and until an offer satisfies `until`."""
         reported, wait_s = set[str](), 0.0
         while True:
-            offer, must_wait, progress = self._ranks.on_rank_0(functools.partial(self._decide, wait_s, reported))
+            offer, must_wait, progress = self._ranks.on_rank_0(functools.partial(self._decide, wait_s, reported, begins_step))
             self.progress = progress._replace(share=progress.share._replace(rank=self._world.rank, ranks=self._world.size))
             if offer is not None:
                 self._serve(offer)
@@ -190,12 +245,13 @@ class ThreadedDriver(Driver):
                 return
             wait_s = _WAIT_S
 
-    def _decide(self, wait_s: float, reported: set[str]) -> tuple[Offer | None, bool, Progress]:
+    def _decide(self, wait_s: float, reported: set[str], begins_step: bool) -> tuple[Offer | None, bool, Progress]:
         """On rank 0, return the current offer, whether training must pause, and the progress."""
         thread = self._thread
         assert thread is not None
         before = time.monotonic()
         offer = thread.claim(wait_s, self._is_held)
+        samples = self._count_samples(thread, offer, begins_step)
         self._is_held = thread.holds_script()
         thread.waited_s += time.monotonic() - before if self._is_open else 0
         obstacle = thread.obstacle()
@@ -206,15 +262,25 @@ class ThreadedDriver(Driver):
             warn(f"training is paused, because {obstacle}")
         if obstacle and self.progress.sites and thread.clock.now() > self._deadline_s:
             raise TimeoutError(f"training was paused for {self._script.options.timeout_s:g} s, because {obstacle}")
-        samples, share = thread.samples, Share(*thread.advice["share"])._replace(start=thread.returned_at)
-        if self._shares_launcher:
-            samples, share = self.progress.samples, Share()
-        elif MethodFlag.LOCKSTEP not in self._method and (offer is None or not offer.discards):
-            samples = max(self.progress.samples, samples + thread.unsent.count * self.batch_size)  # omits the current round
         if offer is not None and not self._has_joined:  # the first offer brings the job's model
             self._has_joined = True
-            warn(thread.describe_job())
-        return offer, bool(obstacle) or self._is_held, Progress(samples, thread.status["job_name"], thread.site_names(), share)
+            inform(thread.describe_job())
+        progress = Progress(samples, thread.status["job_name"], thread.site_names())
+        if division := thread.division:
+            progress = progress._replace(portion=division.portion, skipped=division.skipped, ended_by=division.ended_by)
+        elif not self._shares_launcher:
+            progress = progress._replace(share=Share(*thread.advice["share"])._replace(start=thread.returned_at))
+        return offer, bool(obstacle) or self._is_held, progress
+
+    def _count_samples(self, thread: SiteThread, offer: Offer | None, begins_step: bool) -> int:
+        if thread.division is not None and begins_step:  # the step and the portion must not change within an iteration
+            lrs = list(map(largest_lr, self._replica.optimizers))
+            return thread.follow_team(self.progress.samples // self.batch_size, lrs) * self.batch_size
+        if thread.division is not None or self._shares_launcher:
+            return self.progress.samples
+        if MethodFlag.LOCKSTEP in self._method or (offer is not None and offer.discards):
+            return thread.samples
+        return max(self.progress.samples, thread.samples + thread.unsent.samples)  # omits the current round
 
     def _serve(self, offer: Offer) -> None:
         exchanges = offer.gives or offer.takes or offer.discards

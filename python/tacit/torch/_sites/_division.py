@@ -1,0 +1,294 @@
+"""Divides each step of a script among independent sites, so that the job keeps the script's batch and its number of steps.
+
+Every site takes every step, on a *portion* of the batch that fits its speed. The sites coordinate through their status reports,
+which are up to `_REPORT_AGE_S` old. While they disagree about the portions, a few samples are repeated or left out.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import secrets
+import statistics
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ..._errors import ConfigError, inform, warn
+
+_REPORT_AGE_S = 2
+_MAX_LEAD = 4  # steps, beyond the age of a report
+_MIN_GAIN = 1.15  # in step time, that justifies new portions or smaller micro-batches
+_TIMED_STEPS = 9  # before the portions change again
+_EVALUATION_TIMEOUTS = 10  # every site evaluates all of the data, however slow it is
+_KEPT_VALUES = 6
+
+
+class Batch(NamedTuple):
+    """The parts into which one rank's batch can be divided."""
+
+    micro_batches: int  # 1 if the script cannot leave any out
+    groups: int  # of samples that must stay together, per micro-batch
+
+
+class Work(NamedTuple):
+    """The settings that must be equal on sites that divide a batch."""
+
+    steps: int  # or 0
+    samples: int  # per step
+    groups: int
+
+    def __str__(self) -> str:
+        return f"{self.steps or 'any number of'} steps of {self.samples} samples, in micro-batches with {self.groups} parts"
+
+
+class Skipped(NamedTuple):
+    """The steps that the job has taken without a site, and its learning rates after the last of them."""
+
+    steps: int = 0
+    lrs: Sequence[float] = ()
+
+
+class Portion(NamedTuple):
+    """An interval of the micro-batches of a step, or of the samples of each one."""
+
+    splits: bool = False  # micro-batches
+    low: float = 0
+    high: float = 1
+
+    def micro_batches(self, count: int) -> range:
+        return range(count) if self.splits else self._select(count)
+
+    def groups(self, count: int) -> range:
+        return self._select(count) if self.splits else range(count)
+
+    def _select(self, count: int) -> range:
+        first = min(round(self.low * count), count - 1)
+        return range(first, max(round(self.high * count), first + 1))
+
+
+class Plan(NamedTuple):
+    """The portions of all sites."""
+
+    splits: bool
+    parts: list[int]  # micro-batches or groups, by site
+
+    def step_time(self, speeds: Sequence[float]) -> float:
+        return max(parts / speed for parts, speed in zip(self.parts, speeds)) / sum(self.parts)
+
+    def portion(self, index: int) -> Portion:
+        return Portion(self.splits, sum(self.parts[:index]) / sum(self.parts), sum(self.parts[:index + 1]) / sum(self.parts))
+
+
+def best_plan(batch: Batch, speeds: Sequence[float]) -> Plan:
+    """Return a plan with short steps, which keeps the micro-batches whole if that costs little. Every site gets a part."""
+    def apportion(total: int) -> list[int]:
+        parts = [max(1, int((total - len(speeds)) * speed / sum(speeds))) for speed in speeds]
+        while sum(parts) < total:
+            parts[min(range(len(parts)), key=lambda k: (parts[k] + 1) / speeds[k])] += 1
+        return parts
+
+    whole, split = Plan(False, apportion(batch.micro_batches)), Plan(True, apportion(batch.groups))
+    if min(batch) < len(speeds):
+        return split if batch.groups > batch.micro_batches else whole
+    return split if whole.step_time(speeds) > _MIN_GAIN * split.step_time(speeds) else whole
+
+
+@dataclasses.dataclass
+class _Member:
+    """What a site publishes."""
+
+    key: str  # differs after a restart
+    work: Work
+    micro_batches: int
+    step: int
+    first_step: int
+    team: list[str]  # the keys of the sites among which it divides the batch
+    plan: Plan
+    lrs: Sequence[float] = ()
+    is_evaluating: bool = False
+    last_label: str = ""
+    values: dict[str, str] = dataclasses.field(default_factory=dict)  # as text, because a report cannot hold NaN
+
+
+class Division:
+    """A site's view of the *team*: the sites that are at about the same step, and so divide the batch and wait for each other.
+
+    The site that has trained longest leads the team and chooses the plan. A site outside of a more advanced team skips ahead.
+    Only `report` and `revision` may be read by another thread.
+
+    Args:
+        batch: How this site can divide its batch.
+        work: The whole job.
+        step: The step from which the script starts.
+        timeout_s: The time for which the team waits for a site.
+
+    Attributes:
+        report: This site's part of the status.
+        revision: Increases when the other sites should get the report at once.
+        is_ahead: Whether this site must wait for the team.
+        ended_by: The name of a site that has ended the job at or before this step, if any.
+    """
+
+    def __init__(self, batch: Batch, work: Work, step: int, timeout_s: float) -> None:
+        key = secrets.token_hex(4)
+        self._batch, self._timeout_s = batch, timeout_s  # later the parts that the whole team has
+        self._own = _Member(key, work, batch.micro_batches, step, step, [key], best_plan(batch, [1]))
+        self._members = {key: self._own}
+        self._sites: dict[str, Mapping[str, Any]] = {}  # their entries in the status
+        self._stalled: dict[str, int] = {}  # the step at which a site was removed from the team
+        self._planned_step, self._planned_s, self._unblocked_s = step, time.monotonic(), time.monotonic()
+        self._labels: list[str] = []  # published at this step
+        self._awaited: object = None
+        self._has_split, self.skipped = False, Skipped()
+        self.report, self.revision, self.is_ahead, self.ended_by = vars(self._own).copy(), 1, False, ""
+
+    @property
+    def portion(self) -> Portion:
+        return self._own.plan.portion(self._own.team.index(self._own.key))
+
+    @property
+    def fraction(self) -> float:
+        return self.portion.high - self.portion.low
+
+    def meet(self, status: Mapping[str, Any]) -> bool:
+        """Return whether all other sites divide their batches too, or time is up. Raise ConfigError if one differs."""
+        others = _other_sites(status)
+        for site in others:
+            division = site.get("report", {}).get("division")
+            if division and Work(*division["work"]) != self._own.work:
+                raise ConfigError(f"this script takes {self._own.work}, but that of site {site['name']} takes "
+                                  f"{Work(*division['work'])}. Use the same settings, with more gradient accumulation on a site "
+                                  "with fewer ranks, or set TACIT_BATCH=grow on all sites")
+            if not division and site.get("report", {}).get("steps"):
+                raise ConfigError(f"site {site['name']} does not divide its batch; set TACIT_BATCH=grow to join it")
+        is_late = time.monotonic() > self._unblocked_s + 2 * _REPORT_AGE_S
+        return is_late or all("division" in site.get("report", {}) for site in others)
+
+    def update(self, status: Mapping[str, Any], step: int, step_s: float, speed: float, lrs: Sequence[float]) -> int:
+        """Take the latest status and this site's progress. Return the step at which it continues.
+
+        Args:
+            status: The job's status.
+            step: The script's step.
+            step_s: The duration of a step, or 0 before the first.
+            speed: The samples per second.
+            lrs: The learning rate of each optimizer.
+        """
+        own = self._own
+        self._read(status)
+        ahead = max((one for one in self._members.values() if own.key not in one.team), key=lambda one: one.step, default=own)
+        known, own.lrs = own.team, lrs
+        if ahead.step > step + (_MAX_LEAD if step_s else 0) and ahead is not own:
+            inform(f"this site skips from step {step} to step {ahead.step}, which the other sites have reached")
+            self.skipped, known = Skipped(self.skipped.steps + ahead.step - step, ahead.lrs), own.team + ahead.team
+            step = own.first_step = ahead.step
+            self.revision += 1
+        if step != own.step:
+            own.step, self._labels = step, []
+        lead = _MAX_LEAD + (_REPORT_AGE_S / step_s if step_s else 0)
+        self._follow_leader([key for key, one in self._members.items()
+                             if self._stalled.get(key) != one.step and (key in known or self._may_join(one, lead))], speed)
+        others = [self._members[key] for key in own.team if key != own.key]
+        self.ended_by = next((self._sites[one.key]["name"] for one in others if self._has_ended(one) and one.step <= step), "")
+        self.is_ahead = self._waits_for([one for one in others if one.step < step - lead])
+        self.report = vars(own).copy()
+        return step
+
+    def set_evaluating(self, is_evaluating: bool) -> None:
+        self._own.is_evaluating = is_evaluating
+        self.report = vars(self._own).copy()
+
+    def publish(self, topic: str, value: Any) -> str:
+        """Send a small JSON value to the team, and return its label for `collect`."""
+        own = self._own
+        prefix = f"{own.step}/{topic}/"
+        label = prefix + str(sum(earlier.startswith(prefix) for earlier in self._labels))
+        self._labels.append(label)
+        own.values = dict([*own.values.items(), (label, json.dumps(value))][-_KEPT_VALUES:])
+        own.last_label = label
+        self.report = vars(own).copy()
+        self.revision += 1
+        return label
+
+    def collect(self, status: Mapping[str, Any], label: str) -> list[Any] | None:
+        """Return the team's values, the leader's first, or None while a site may still publish one."""
+        self._read(status)
+        team = [self._members[key] for key in self._own.team if key in self._members]
+        if self._waits_for([one for one in team if label not in one.values and self._is_following(one)]):
+            return None
+        return [json.loads(one.values[label]) for one in team if label in one.values]
+
+    def _read(self, status: Mapping[str, Any]) -> None:
+        self._members, self._sites = {self._own.key: self._own}, {self._own.key: {"rank": status.get("rank", 0)}}
+        for site in _other_sites(status):
+            fields = site.get("report", {}).get("division")
+            if fields and Work(*fields["work"]) == self._own.work:
+                self._members[fields["key"]] = _Member(**fields | {"plan": Plan(*fields["plan"])})
+                self._sites[fields["key"]] = site
+
+    def _is_following(self, member: _Member) -> bool:
+        """Return whether a site may still make this site's latest call: it has neither passed this step nor made another call."""
+        has_diverged = member.last_label.startswith(f"{self._own.step}/") and member.last_label not in self._labels
+        return member.step <= self._own.step and not has_diverged
+
+    def _may_join(self, member: _Member, lead: float) -> bool:
+        """A joining site must first take a step, which may include compilation, unless the sites start together."""
+        own = self._own
+        has_started = member.step > member.first_step or member.first_step == own.first_step
+        return has_started and member.step >= own.step - lead
+
+    def _has_ended(self, member: _Member) -> bool:
+        return bool(self._sites[member.key]["report"]["state"] == "finished")
+
+    def _waits_for(self, members: list[_Member]) -> bool:
+        members = [one for one in members if not self._has_ended(one) and self._stalled.get(one.key) != one.step]
+        awaited = [(one.key, one.step, one.last_label, one.is_evaluating) for one in members]
+        if awaited != self._awaited:
+            self._awaited, self._unblocked_s = awaited, time.monotonic()
+        for member in members:
+            site, timeout_s = self._sites[member.key], self._timeout_s * (_EVALUATION_TIMEOUTS if member.is_evaluating else 1)
+            if time.monotonic() > self._unblocked_s + timeout_s + 2 * site["report"]["step_s"]:
+                self._stalled[member.key] = member.step
+                warn(f"site {site['name']} has stalled at step {member.step}, so the others take over its part of the batch")
+        return bool(members)
+
+    def _follow_leader(self, team: list[str], speed: float) -> None:
+        own = self._own
+        team.sort(key=lambda key: (self._members[key].first_step, self._sites[key]["rank"]))
+        leader = self._members[team[0]]
+        self._batch = self._batch._replace(micro_batches=math.gcd(*(self._members[key].micro_batches for key in team)))
+        if leader.team == team:
+            plan = leader.plan
+        else:
+            plan = own.plan if own.team == team else best_plan(self._batch, [1] * len(team))
+        if leader is own and own.step >= self._planned_step + _TIMED_STEPS and time.monotonic() > self._planned_s + _REPORT_AGE_S:
+            plan = self._rebalanced(plan, [speed, *(self._sites[key]["report"]["samples_per_s"] for key in team[1:])])
+        if (team, plan) != (own.team, own.plan):
+            own.team, own.plan, self._planned_step, self._planned_s = team, plan, own.step, time.monotonic()
+            self.revision += 1
+            self._announce()
+
+    def _rebalanced(self, plan: Plan, speeds: list[float]) -> Plan:
+        speeds = [speed or statistics.fmean(speeds) or 1 for speed in speeds]
+        best = best_plan(self._batch, speeds)
+        return best if plan.step_time(speeds) > _MIN_GAIN * best.step_time(speeds) else plan
+
+    def _announce(self) -> None:
+        own, size = self._own, self._own.work.samples
+        text = f"from step {own.step}, this site computes {round(self.fraction * size)} of each step's {size} samples"
+        if len(own.team) > 1:
+            text += ", in smaller micro-batches" if own.plan.splits else ", in fewer micro-batches"
+        inform(text)
+        if own.plan.splits and not self._has_split:
+            self._has_split = True
+            inform("smaller micro-batches affect batch normalization and in-batch negatives; to forbid them, set "
+                   "TACIT_BATCH=keep-micro-batch")
+        if len(own.team) > max(self._batch):
+            warn(f"the batch has only {max(self._batch)} parts for {len(own.team)} sites, so some repeat the work of others; use a "
+                 "larger batch, or set TACIT_BATCH=grow on all sites")
+
+
+def _other_sites(status: Mapping[str, Any]) -> list[Any]:
+    return [site for site in status.get("sites", ()) if site["is_member"] and site["rank"] != status["rank"]]

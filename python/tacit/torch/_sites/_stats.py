@@ -1,0 +1,42 @@
+"""The figures that show a user whether the sites help."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def job_stats(status: Mapping[str, Any], report: Mapping[str, Any], samples_per_s: float) -> dict[str, float]:
+    """Return `Site.stats` from the job's status, this site's latest report and the job's throughput."""
+    members = [site for site in status.get("sites", ()) if site["is_member"]]
+    own = next((site for site in members if site["rank"] == status["rank"]), {})
+    reports = {site["name"]: report if site is own else site.get("report", {}) for site in members}
+    total = sum(one.get("samples", 0) for one in reports.values())
+    stats = {"sites": len(members), "samples_per_s": samples_per_s, "site_samples_per_s": report["samples_per_s"],
+             "waiting": report["waited_s"] / max(report["elapsed_s"], 0.1),
+             "sent_mb": own.get("sent_bytes", 0) / 1e6, "received_mb": own.get("received_bytes", 0) / 1e6}
+    return stats | {f"share/{name}": one.get("samples", 0) / total for name, one in reports.items() if total}
+
+
+def plan_stats(stats: Mapping[str, float], plan: Mapping[str, float], divides_batch: bool) -> dict[str, float]:
+    """Return the plan of `auto`, and the speedup that it predicts."""
+    if not (plan.get("bits") and stats["site_samples_per_s"]):
+        return {}
+    sample_ratio = plan["step_ratio"] * (1 if divides_batch else stats["sites"] ** (1 / 3))  # as in `tacit plan`
+    return {"period": plan["period"], "bits_per_parameter": plan["bits"],
+            "estimated_speedup": stats["samples_per_s"] / stats["site_samples_per_s"] / sample_ratio}
+
+
+def summarize(stats: Mapping[str, float]) -> list[str]:
+    """Return the lines with which a run ends."""
+    shares = ", ".join(f"site {key.removeprefix('share/')}: {value:.0%}" for key, value in stats.items() if "/" in key)
+    lines = [f"measured: the job trained on {_rounded(stats['samples_per_s'])} samples/s ({shares}). This site waited "
+             f"{stats['waiting']:.0%} of the time and sent {_rounded(stats['sent_mb'])} MB"]
+    if "estimated_speedup" in stats:
+        lines.append(f"estimated: the job reached its loss {stats['estimated_speedup']:.1f} times as fast as this site would "
+                     f"alone at its {_rounded(stats['site_samples_per_s'])} samples/s")
+    return lines
+
+
+def _rounded(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

@@ -1,7 +1,8 @@
 """Divides each step of a script among independent sites, so that the job keeps the script's batch and its number of steps.
 
 Every site takes every step, on a *portion* of the batch that fits its speed. The sites coordinate through their status reports,
-which are up to `_REPORT_AGE_S` old. While they disagree about the portions, a few samples are repeated or left out.
+which are up to `_REPORT_AGE_S` old. New portions are therefore announced some steps ahead. Only when a site joins or leaves do
+they change at once, so that a few samples may be repeated or left out.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ import dataclasses
 import json
 import math
 import secrets
-import statistics
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,7 +20,8 @@ from ..._errors import ConfigError, inform, warn
 _REPORT_AGE_S = 2
 _MAX_LEAD = 4  # steps, beyond the age of a report
 _MIN_GAIN = 1.15  # in step time, that justifies new portions or smaller micro-batches
-_TIMED_STEPS = 9  # before the portions change again
+# Steps for which an imbalance must last. That doubles with each change, because new shapes may make the script recompile.
+_MIN_PATIENCE, _MAX_PATIENCE = 12, 200
 _EVALUATION_TIMEOUTS = 10  # every site evaluates all of the data, however slow it is
 _KEPT_VALUES = 6
 
@@ -106,6 +107,8 @@ class _Member:
     first_step: int
     team: list[str]  # the keys of the sites among which it divides the batch
     plan: Plan
+    next_plan: Plan
+    next_plan_step: int  # from which that applies
     lrs: Sequence[float] = ()
     is_evaluating: bool = False
     last_label: str = ""
@@ -128,25 +131,23 @@ class Division:
         report: This site's part of the status.
         revision: Increases when the other sites should get the report at once.
         is_ahead: Whether this site must wait for the team.
-        ended_by: The name of a site that has ended the job at or before this step, if any.
+        ended_by: The name of a site that has ended the job before this step, if any.
     """
 
     def __init__(self, batch: Batch, work: Work, step: int, timeout_s: float) -> None:
         key = secrets.token_hex(4)
         self._batch, self._timeout_s = batch, timeout_s  # later the parts that the whole team has
-        self._own = _Member(key, work, batch.micro_batches, step, step, [key], best_plan(batch, [1]))
+        whole = best_plan(batch, [1])
+        self._own = _Member(key, work, batch.micro_batches, step, step, [key], whole, whole, step)
         self._members = {key: self._own}
         self._sites: dict[str, Mapping[str, Any]] = {}  # their entries in the status
         self._stalled: dict[str, int] = {}  # the step at which a site was removed from the team
-        self._planned_step, self._planned_s, self._unblocked_s = step, time.monotonic(), time.monotonic()
+        self._unblocked_s = time.monotonic()
         self._labels: list[str] = []  # published at this step
         self._awaited: object = None
-        self._has_split, self.skipped = False, Skipped()
+        self._balanced_step, self._patience = step, _MIN_PATIENCE
+        self._has_split, self.skipped, self.portion = False, Skipped(), whole.portion(0)
         self.report, self.revision, self.is_ahead, self.ended_by = vars(self._own).copy(), 1, False, ""
-
-    @property
-    def portion(self) -> Portion:
-        return self._own.plan.portion(self._own.team.index(self._own.key))
 
     @property
     def fraction(self) -> float:
@@ -189,9 +190,11 @@ class Division:
             own.step, self._labels = step, []
         lead = _MAX_LEAD + (_REPORT_AGE_S / step_s if step_s else 0)
         self._follow_leader([key for key, one in self._members.items()
-                             if self._stalled.get(key) != one.step and (key in known or self._may_join(one, lead))], speed)
+                             if self._stalled.get(key) != one.step and (key in known or self._may_join(one, lead))])
+        if own.team[0] == own.key and len(own.team) > 1:
+            self._rebalance(step_s, speed)
         others = [self._members[key] for key in own.team if key != own.key]
-        self.ended_by = next((self._sites[one.key]["name"] for one in others if self._has_ended(one) and one.step <= step), "")
+        self.ended_by = next((self._sites[one.key]["name"] for one in others if self._has_ended(one) and one.step < step), "")
         self.is_ahead = self._waits_for([one for one in others if one.step < step - lead])
         self.report = vars(own).copy()
         return step
@@ -225,7 +228,7 @@ class Division:
         for site in _other_sites(status):
             fields = site.get("report", {}).get("division")
             if fields and Work(*fields["work"]) == self._own.work:
-                self._members[fields["key"]] = _Member(**fields | {"plan": Plan(*fields["plan"])})
+                self._members[fields["key"]] = _Member(**fields | {name: Plan(*fields[name]) for name in ("plan", "next_plan")})
                 self._sites[fields["key"]] = site
 
     def _is_following(self, member: _Member) -> bool:
@@ -254,34 +257,43 @@ class Division:
                 warn(f"site {site['name']} has stalled at step {member.step}, so the others take over its part of the batch")
         return bool(members)
 
-    def _follow_leader(self, team: list[str], speed: float) -> None:
+    def _follow_leader(self, team: list[str]) -> None:
         own = self._own
         team.sort(key=lambda key: (self._members[key].first_step, self._sites[key]["rank"]))
         leader = self._members[team[0]]
         self._batch = self._batch._replace(micro_batches=math.gcd(*(self._members[key].micro_batches for key in team)))
         if leader.team == team:
-            plan = leader.plan
-        else:
-            plan = own.plan if own.team == team else best_plan(self._batch, [1] * len(team))
-        if leader is own and own.step >= self._planned_step + _TIMED_STEPS and time.monotonic() > self._planned_s + _REPORT_AGE_S:
-            plan = self._rebalanced(plan, [speed, *(self._sites[key]["report"]["samples_per_s"] for key in team[1:])])
-        if (team, plan) != (own.team, own.plan):
-            own.team, own.plan, self._planned_step, self._planned_s = team, plan, own.step, time.monotonic()
+            own.plan, own.next_plan, own.next_plan_step = leader.plan, leader.next_plan, leader.next_plan_step
+        elif own.team != team:
+            own.plan = own.next_plan = best_plan(self._batch, [1] * len(team))
+            own.next_plan_step, self._patience = own.step, _MIN_PATIENCE
+        portion = (own.plan if own.step < own.next_plan_step else own.next_plan).portion(team.index(own.key))
+        if (team, portion) != (own.team, self.portion):
+            own.team, self.portion = team, portion
             self.revision += 1
             self._announce()
 
-    def _rebalanced(self, plan: Plan, speeds: list[float]) -> Plan:
-        speeds = [speed or statistics.fmean(speeds) or 1 for speed in speeds]
-        best = best_plan(self._batch, speeds)
-        return best if plan.step_time(speeds) > _MIN_GAIN * best.step_time(speeds) else plan
+    def _rebalance(self, step_s: float, speed: float) -> None:
+        """On the leader, schedule a better plan for a step that no site reaches before it has the report."""
+        own, steps = self._own, [self._members[key].step for key in self._own.team]
+        reports = [{"step_s": step_s, "samples_per_s": speed}, *(self._sites[key]["report"] for key in own.team[1:])]
+        speeds = [report["samples_per_s"] for report in reports]
+        best = best_plan(self._batch, speeds) if all(speeds) and min(steps) > own.next_plan_step else None
+        if best is None or own.next_plan.step_time(speeds) <= _MIN_GAIN * best.step_time(speeds):
+            self._balanced_step = own.step
+        elif own.step >= self._balanced_step + self._patience:
+            self._patience = min(2 * self._patience, _MAX_PATIENCE)
+            delay = math.ceil(_REPORT_AGE_S / (min(report["step_s"] for report in reports) or 1))
+            own.plan, own.next_plan, own.next_plan_step = own.next_plan, best, max(steps) + delay + 1
+            self.revision += 1
 
     def _announce(self) -> None:
         own, size = self._own, self._own.work.samples
         text = f"from step {own.step}, this site computes {round(self.fraction * size)} of each step's {size} samples"
         if len(own.team) > 1:
-            text += ", in smaller micro-batches" if own.plan.splits else ", in fewer micro-batches"
+            text += ", in smaller micro-batches" if self.portion.splits else ", in fewer micro-batches"
         inform(text)
-        if own.plan.splits and not self._has_split:
+        if self.portion.splits and len(own.team) > 1 and not self._has_split:
             self._has_split = True
             inform("smaller micro-batches affect batch normalization and in-batch negatives; to forbid them, set "
                    "TACIT_BATCH=keep-micro-batch")

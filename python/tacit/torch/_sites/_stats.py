@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def job_stats(status: Mapping[str, Any], report: Mapping[str, Any], samples_per_s: float) -> dict[str, float]:
-    """Return `Site.stats` from the job's status, this site's latest report and the job's throughput."""
+def job_stats(status: Mapping[str, Any], report: Mapping[str, Any], job_speed: float, own_speed: float) -> dict[str, float]:
+    """Return `Site.stats` from the job's status, this site's latest report, and speeds in samples per second."""
     members = [site for site in status.get("sites", ()) if site["is_member"]]
     own = next((site for site in members if site["rank"] == status["rank"]), {})
     reports = {site["name"]: report if site is own else site.get("report", {}) for site in members}
     total = sum(one.get("samples", 0) for one in reports.values())
-    stats = {"sites": len(members), "samples_per_s": samples_per_s, "site_samples_per_s": report["samples_per_s"],
+    stats = {"sites": len(members), "samples_per_s": job_speed, "site_samples_per_s": own_speed,
              "waiting": report["waited_s"] / max(report["elapsed_s"], 0.1),
              "sent_mb": own.get("sent_bytes", 0) / 1e6, "received_mb": own.get("received_bytes", 0) / 1e6}
     return stats | {f"share/{name}": one.get("samples", 0) / total for name, one in reports.items() if total}

@@ -105,7 +105,7 @@ class SiteThread:
         self.fingerprints: list[int] = []  # of the first batches
         self.division: Division | None = None
         self._plan, self._plan_read_s, self._urgent_until_s = dict[str, float](), 0.0, 0.0
-        self.lr = self.waited_s = 0.0
+        self.lr = self.waited_s = self._computed_s = 0.0
         self.unsent = self._given = Steps()
         self._offer: Offer | None = None
         self._is_claimed = self._is_waiting = False  # by the training thread
@@ -129,6 +129,7 @@ class SiteThread:
             if self._is_stalled():
                 self.returned_at = self.samples
             self._step_times.append(seconds)
+            self._computed_s += seconds
             self._stepped_s, self.lr = time.monotonic(), lr
             samples = max(1, round(self._settings.batch_size * (self.division.fraction if self.division else 1)))
             if seconds > 0:
@@ -153,7 +154,7 @@ class SiteThread:
     def stats(self) -> dict[str, float]:
         begin_s, samples = self._first_step
         speed = (self.samples - samples) / (max(self._active_s, self._stepped_s) - begin_s or math.inf) if self._steps else 0
-        stats = job_stats(self.status, self._report(), speed)
+        stats = job_stats(self.status, self._report(), speed, self._own_samples / (self._computed_s or math.inf))
         return stats | plan_stats(stats, self._plan, self.division is not None)
 
     def align(self) -> None:

@@ -51,6 +51,13 @@ def train_and_resume(*command, lengths, samples, cwd):
     return outputs
 
 
+@pytest.mark.full
+def test_the_classifier_reaches_its_documented_loss_on_two_sites(tmp_path):
+    command = [job.PROGRAM, "launch", "--sites=2", "--mbit=2", "--", sys.executable, EXAMPLES / "classifier.py", "{site}.pt"]
+    first, second = re.findall(r"test loss (\S+)", run(command, tmp_path).stdout)
+    assert first == second and float(first) < 0.15
+
+
 def save_language_model(directory):
     from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
     config = GPT2Config(vocab_size=384, n_positions=128, n_embd=32, n_layer=1, n_head=2, bos_token_id=1, eos_token_id=1)

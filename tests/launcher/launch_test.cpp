@@ -36,7 +36,7 @@ TEST(Launch, StartsLocalSitesThatAreNotRanks) {
   LauncherProcess job({"--sites", "2"},
                       "echo out-{site} $TACIT_SITE/$TACIT_MIN_SITES$RANK$WORLD_SIZE${TACIT_JOIN:+ joins}");
   EXPECT_EQ(job.code(), 0) << job.err();
-  EXPECT_THAT(lines_of(job.out()), UnorderedElementsAre("[0] out-0 0/2", "[1] out-1 1/2 joins"));
+  EXPECT_THAT(lines_of(job.out()), UnorderedElementsAre("[0] out-0 local0/2", "[1] out-1 local1/2 joins"));
 }
 
 TEST(Launch, SharesPortJobIdAndSecret) {

@@ -16,7 +16,7 @@ import torch
 import job
 import tacit.torch
 from sites import free_port, wait_until
-from tacit.torch._sites._division import Batch, best_plan
+from tacit.torch._sites._division import Batch, Plan, best_plan, better_plan
 
 
 @pytest.mark.parametrize(("batch", "speeds", "splits", "parts"), [
@@ -29,6 +29,13 @@ def test_a_plan_covers_the_batch_once_and_prefers_whole_micro_batches(batch, spe
     covered = [cell for portion in map(plan.portion, range(len(speeds)))
                for cell in itertools.product(portion.micro_batches(batch.micro_batches), portion.groups(batch.groups))]
     assert sorted(covered) == list(itertools.product(*map(range, batch)))
+
+
+def test_equal_sites_recover_from_an_uneven_plan_despite_a_fixed_cost_per_step():
+    plan = Plan(True, [29, 3])
+    while better := better_plan(plan, Batch(1, 32), [parts / (8 + parts) for parts in plan.parts]):
+        plan = better
+    assert max(plan.parts) < 20
 
 
 def regression():
@@ -198,6 +205,16 @@ def test_a_script_that_ignores_the_division_fails_at_its_first_step(options, err
     with pytest.raises(tacit.ConfigError, match=error), tacit.torch.Site(model, optimizer, batch_size=4, port=free_port()) as site:
         site.shard(lambda: torch.zeros(2), **options)
         optimizer.step()
+
+
+def test_a_loader_must_be_sharded_before_it_is_iterated():
+    model, optimizer, _ = regression()
+    batches = iter(loader := torch.utils.data.DataLoader(range(8), 4))
+    with tacit.torch.Site(model, optimizer, batch_size=4, port=free_port()) as site:
+        site.shard(loader)
+        next(batches)
+        with pytest.raises(tacit.ConfigError, match="before iter"):
+            optimizer.step()
 
 
 def test_local_sites_share_a_model_over_a_limited_link(tmp_path):

@@ -83,13 +83,15 @@ void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
                  "Parameter count of your own model, instead of --task; requires --step-ms")
       ->check(at_least(1))
       ->excludes(task);
-  app.add_option("-n,--nodes", flags.nodes, "Number of nodes (default: as in --network, otherwise 16)")
+  app.add_option("-n,--nodes,--sites", flags.nodes,
+                 "Number of nodes (default: as in --network, otherwise 16)")
       ->check(at_least(1));
   app.add_option("--network", flags.network, "Network measurements written by `tacit bench net --json FILE`");
   app.add_option("--gbit", flags.gbit_per_s, "Link bandwidth per node in Gbit/s")->check(above_zero());
   app.add_option("--latency-us", flags.latency_us, "Latency between hosts in microseconds")
       ->check(at_least(0));
-  app.add_option("--step-ms", flags.step_ms, "Compute time of a local step in milliseconds")
+  app.add_option("--step-ms", flags.step_ms,
+                 "Milliseconds that one node computes per step, on its part of the batch")
       ->check(at_least(0));
   app.add_option(
          "--copy-gb-per-s", flags.copy_gb_per_s,

@@ -138,8 +138,8 @@ std::string table_legend(const Planner& planner) {
   if (!planner.scenario().estimate_steps) {
     return fmt::format(
         "steps and s: needed to reach {} (~: predicted from the period, delay and message size), assuming "
-        "that one "
-        "machine must process as many samples as the cluster",
+        "that one machine must process as many samples as the cluster; faster: bandwidths at which the "
+        "method beats tuned parallel SGD",
         target);
   }
   return fmt::format(

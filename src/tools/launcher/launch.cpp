@@ -65,7 +65,7 @@ std::vector<Variables> connect_sites(const Settings& settings) {
   for (const int port : ports) {
     const int advertised = bytes_per_s > 0 ? start_slow_link(port, bytes_per_s) : port;
     sites.push_back(
-        {{"TACIT_SITE", std::to_string(sites.size())},
+        {{"TACIT_SITE", fmt::format("local{}", sites.size())},
          {"TACIT_PORT", std::to_string(port)},
          {"TACIT_ADVERTISE", fmt::format("127.0.0.1:{}", advertised)},
          {"TACIT_JOIN", sites.empty() ? "" : sites.front().at("TACIT_ADVERTISE")},

@@ -24,11 +24,13 @@ class Selection:
 
     Attributes:
         next_step: The positions of the next step's micro-batches, counted from the start of training.
+        is_used: Its value is whether any batch has passed through `rows`.
     """
 
     def __init__(self, micro_batches: int, group_size: int) -> None:
         self._micro_batches, self._group_size, self.next_step = micro_batches, group_size, range(micro_batches)
         self._portion = multiprocessing.RawArray("d", Portion())
+        self.is_used = multiprocessing.RawValue("b", False)
 
     def update(self, portion: Portion, step: int) -> None:
         self._portion[:], self.next_step = portion, range(step * self._micro_batches, (step + 1) * self._micro_batches)
@@ -41,6 +43,7 @@ class Selection:
         return position >= self.next_step.start and position % self._micro_batches in self.micro_batches()
 
     def rows(self, size: int) -> slice:
+        self.is_used.value = True
         count = max(1, size // self._group_size)
         groups = Portion(*self._portion).groups(count)
         return slice(groups.start * self._group_size, size if groups.stop == count else groups.stop * self._group_size)

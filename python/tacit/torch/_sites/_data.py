@@ -87,6 +87,8 @@ class Data:
     def check_use(self) -> None:
         if self.omissions and not self._has_stepped:
             raise ConfigError(", and ".join(self.omissions.values()))
+        if self.selection and not self.selection.is_used.value:
+            raise ConfigError("the first batch did not come from the sharded loader; call site.shard(loader) before iter(loader)")
 
     def after_step(self) -> None:
         self._has_stepped = True
@@ -117,6 +119,9 @@ class Data:
 
     def _shard_loader(self, loader: Any, seed: int) -> None:
         _batches.restore(loader)
+        size = _batches.micro_batch_size(loader)
+        if size > self._script.batch_size:
+            warn(f"batch_size is {self._script.batch_size}, but the loader yields {size} samples; pass the script's whole batch")
         batch_sampler, is_divided = find_batch_sampler(loader)
         old: Any = getattr(batch_sampler, "sampler", None)
         replicas, ranks = getattr(old, "num_replicas", None), self._driver.progress.share.ranks
@@ -128,7 +133,7 @@ class Data:
         def share() -> Share:
             return self._driver.progress.share._replace(rank=0, ranks=1) if is_divided else self._driver.progress.share
 
-        selection = self.divide(_batches.micro_batch_size(loader), may_skip=is_standard and self._accumulation_steps > 1)
+        selection = self.divide(size, may_skip=is_standard and self._accumulation_steps > 1)
         if selection and is_standard:
             order = _batches.CommonOrder(loader, selection, num_replicas=share().ranks, rank=share().rank, shuffle=shuffles,
                                          seed=seed)

@@ -19,7 +19,8 @@ from ..._errors import ConfigError, inform, warn
 
 _REPORT_AGE_S = 2
 _MAX_LEAD = 4  # steps, beyond the age of a report
-_MIN_GAIN = 1.15  # in step time, that justifies new portions or smaller micro-batches
+_MIN_GAIN = 1.15  # in step time, that justifies smaller micro-batches
+_MAX_IMBALANCE = 1.3  # between the step times of two sites
 # Steps for which an imbalance must last. That doubles with each change, because new shapes may make the script recompile.
 _MIN_PATIENCE, _MAX_PATIENCE = 12, 200
 _EVALUATION_TIMEOUTS = 10  # every site evaluates all of the data, however slow it is
@@ -94,6 +95,12 @@ def best_plan(batch: Batch, speeds: Sequence[float]) -> Plan:
     if min(batch) < len(speeds):
         return split if batch.groups > batch.micro_batches else whole
     return split if whole.step_time(speeds) > _MIN_GAIN * split.step_time(speeds) else whole
+
+
+def better_plan(plan: Plan, batch: Batch, speeds: Sequence[float]) -> Plan | None:
+    """Return a faster plan if the step times are unequal. Even a small gain counts, because a site with a small part seems slow."""
+    times, best = [parts / speed for parts, speed in zip(plan.parts, speeds)], best_plan(batch, speeds)
+    return best if max(times) > _MAX_IMBALANCE * min(times) and best.step_time(speeds) < 0.98 * plan.step_time(speeds) else None
 
 
 @dataclasses.dataclass
@@ -278,10 +285,10 @@ class Division:
         own, steps = self._own, [self._members[key].step for key in self._own.team]
         reports = [{"step_s": step_s, "samples_per_s": speed}, *(self._sites[key]["report"] for key in own.team[1:])]
         speeds = [report["samples_per_s"] for report in reports]
-        best = best_plan(self._batch, speeds) if all(speeds) and min(steps) > own.next_plan_step else None
-        if best is None or own.next_plan.step_time(speeds) <= _MIN_GAIN * best.step_time(speeds):
-            self._balanced_step = own.step
-        elif own.step >= self._balanced_step + self._patience:
+        best = better_plan(own.next_plan, self._batch, speeds) if all(speeds) and min(steps) > own.next_plan_step else None
+        if best is None:
+            self._balanced_step = min(steps)  # a site that pauses keeps reporting its last speed
+        elif min(steps) >= self._balanced_step + self._patience:
             self._patience = min(2 * self._patience, _MAX_PATIENCE)
             delay = math.ceil(_REPORT_AGE_S / (min(report["step_s"] for report in reports) or 1))
             own.plan, own.next_plan, own.next_plan_step = own.next_plan, best, max(steps) + delay + 1

@@ -6,13 +6,14 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def job_stats(status: Mapping[str, Any], report: Mapping[str, Any], job_speed: float, own_speed: float) -> dict[str, float]:
-    """Return `Site.stats` from the job's status, this site's latest report, and speeds in samples per second."""
+def job_stats(status: Mapping[str, Any], report: Mapping[str, Any], job_speed: float) -> dict[str, float]:
+    """Return `Site.stats` from the job's status, this site's latest report and the job's samples per second."""
     members = [site for site in status.get("sites", ()) if site["is_member"]]
-    own = next((site for site in members if site["rank"] == status["rank"]), {})
+    own: Mapping[str, Any] = next((site for site in members if site["rank"] == status["rank"]), {})
     reports = {site["name"]: report if site is own else site.get("report", {}) for site in members}
     total = sum(one.get("samples", 0) for one in reports.values())
-    stats = {"sites": len(members), "samples_per_s": job_speed, "site_samples_per_s": own_speed,
+    speeds = [one["samples"] / one["computed_s"] for one in reports.values() if one.get("computed_s")]
+    stats = {"sites": len(members), "samples_per_s": job_speed, "site_samples_per_s": max(speeds, default=0),
              "waiting": report["waited_s"] / max(report["elapsed_s"], 0.1),
              "sent_mb": own.get("sent_bytes", 0) / 1e6, "received_mb": own.get("received_bytes", 0) / 1e6}
     return stats | {f"share/{name}": one.get("samples", 0) / total for name, one in reports.items() if total}
@@ -29,12 +30,12 @@ def plan_stats(stats: Mapping[str, float], plan: Mapping[str, float], divides_ba
 
 def summarize(stats: Mapping[str, float]) -> list[str]:
     """Return the lines with which a run ends."""
-    shares = ", ".join(f"site {key.removeprefix('share/')}: {value:.0%}" for key, value in stats.items() if "/" in key)
+    shares = ", ".join(f"{key.removeprefix('share/')}: {value:.0%}" for key, value in stats.items() if "/" in key)
     lines = [f"measured: the job trained on {_rounded(stats['samples_per_s'])} samples/s ({shares}). This site waited "
              f"{stats['waiting']:.0%} of the time and sent {_rounded(stats['sent_mb'])} MB"]
     if "estimated_speedup" in stats:
-        lines.append(f"estimated: the job reached its loss {stats['estimated_speedup']:.1f} times as fast as this site would "
-                     f"alone at its {_rounded(stats['site_samples_per_s'])} samples/s")
+        lines.append(f"estimated: the job reached its loss {stats['estimated_speedup']:.1f} times as fast as its fastest site "
+                     f"would alone, at {_rounded(stats['site_samples_per_s'])} samples/s")
     return lines
 
 

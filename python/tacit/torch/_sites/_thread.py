@@ -154,7 +154,7 @@ class SiteThread:
     def stats(self) -> dict[str, float]:
         begin_s, samples = self._first_step
         speed = (self.samples - samples) / (max(self._active_s, self._stepped_s) - begin_s or math.inf) if self._steps else 0
-        stats = job_stats(self.status, self._report(), speed, self._own_samples / (self._computed_s or math.inf))
+        stats = job_stats(self.status, self._report(), speed)
         return stats | plan_stats(stats, self._plan, self.division is not None)
 
     def align(self) -> None:
@@ -524,7 +524,8 @@ class SiteThread:
                   "samples_per_s": float(f"{self._own_speed():.3g}"), "waited_s": round(self.waited_s, 1),
                   "elapsed_s": round(self._polled_s - self._started_s, 1), "batches": self.fingerprints,
                   "buffers": self._settings.buffer_checksum, "target_samples": self._settings.target_samples,
-                  "min_sites": self._settings.min_sites, "revision": int(self._is_finishing)}
+                  "min_sites": self._settings.min_sites, "computed_s": round(self._computed_s, 3),
+                  "revision": int(self._is_finishing)}
         if self.division is not None:
             report |= {"revision": self.division.revision + self._is_finishing, "division": self.division.report}
         return report

@@ -172,7 +172,7 @@ def test_ray_restarts_a_site_that_has_lost_a_worker(cluster, monkeypatch):
         return {site["name"]: site.get("report", {}).get("steps", 0) for site in known if site["is_member"]}
 
     monkeypatch.setenv("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "2")  # Ray accepts one report per interval, which paces the epochs
-    sites = [cluster.add(name, program=[EXAMPLES / "with_ray.py", "--steps=7500", "--min-sites=2"]) for name in "abc"]
+    sites = [cluster.add(name, program=[EXAMPLES / "with_ray.py", "--steps=3000", "--min-sites=2"]) for name in "abc"]
     wait_until(lambda: len(steps := members()) == 3 and steps["c"] > 200, 300, cluster.describe, interval_s=1)
     before = members()
     os.kill(max(ray_workers(sites[2])), signal.SIGKILL)

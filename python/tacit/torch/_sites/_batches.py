@@ -91,7 +91,8 @@ class CommonOrder(DistributedSampler[int]):
     def __iter__(self) -> Iterator[int]:
         whole: DistributedSampler[int] = DistributedSampler(self.dataset, 1, 0, self.shuffle, self.seed)
         whole.set_epoch(self.epoch)
-        order = itertools.islice(itertools.cycle(whole), self.total_size)
+        with torch.device("cpu"):
+            order = itertools.islice(itertools.cycle(whole), self.total_size)
         while chunk := list(itertools.islice(order, self._size * self.num_replicas)):
             size = len(chunk) // self.num_replicas
             yield from chunk[self.rank * size:(self.rank + 1) * size]

@@ -110,6 +110,7 @@ class SiteThread:
         self._offer: Offer | None = None
         self._is_claimed = self._is_waiting = False  # by the training thread
         self._needs_steps = False  # the offer has no `gives` without them
+        self._size = self._served_size = settings.min_sites  # of the session, and as of the last offer that was served
         self._pending = Offer()  # becomes part of the next offer
         self._wants_next_step = self._is_finishing = self._has_ended = self._is_closing = False
         self._error: BaseException | None = None
@@ -176,6 +177,8 @@ class SiteThread:
         """Return why training must pause, or an empty string."""
         if obstacle := self._problem or self.advice["obstacle"]:
             return str(obstacle)
+        if self._served_size < self._settings.min_sites and not self._is_finishing:
+            return "a site is joining, and may bring a more advanced model"
         # A site that has finished waits for as long as the others train.
         return "a round or a transfer of the model is taking long" if self._is_overdue() and not self._is_finishing else ""
 
@@ -198,6 +201,8 @@ class SiteThread:
             self._is_waiting, self._is_claimed = False, self._offer is not None
             if self._error is not None:
                 raise self._error
+            if self._offer is not None:
+                self._served_size = self._size
             if self._offer is not None and self._needs_steps and not self.unsent.count:
                 self._offer = dataclasses.replace(self._offer, gives=False)
             return self._offer
@@ -328,7 +333,7 @@ class SiteThread:
         self._problem = ""
         self._observe(force=True)
         self._state.publish(session, self.samples)
-        self.returned_at = self.samples
+        self.returned_at, self._size = self.samples, session.size
         if self.samples == own_samples:
             self._report_missed_model()
 
@@ -399,6 +404,7 @@ class SiteThread:
         flags, has_changed = session.step_flags, session.generation != generation
         is_rejected, is_replaced = StepFlag.RESTORED in flags, StepFlag.MODEL_REPLACED in flags
         self._defer(Offer(takes=has_changed, discards=is_rejected or is_replaced, resets=is_rejected))
+        self._size = session.size
         self._observe(force=has_changed)
         if is_replaced:
             warn(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 6
+#define TACIT_ABI 7
 
 typedef struct tacit_session tacit_session;
 
@@ -128,6 +128,7 @@ typedef struct tacit_work {
   double lr_sum;     /* of the learning rates of these steps */
   double step_s;     /* the expected duration of the session's next steps */
   double overhead_s; /* time since the last report for which exchanging the model has paused training */
+  long long job_batch_size; /* of all sites together if each computes a part of every step, or else 0 */
 } tacit_work;
 
 /* ---- Library ---- */

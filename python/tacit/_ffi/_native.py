@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 6
+ABI = 7
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -76,7 +76,7 @@ class MethodFlag(enum.IntFlag):
 
 class Work(ctypes.Structure):
     _fields_ = [("steps", ctypes.c_long), ("samples", ctypes.c_longlong), ("lr_sum", ctypes.c_double),
-                ("step_s", ctypes.c_double), ("overhead_s", ctypes.c_double)]
+                ("step_s", ctypes.c_double), ("overhead_s", ctypes.c_double), ("job_batch_size", ctypes.c_longlong)]
 
 
 class Tensor(ctypes.Structure):

@@ -413,7 +413,8 @@ int tacit_poll(tacit_session* session) {
 
 int tacit_report_work(tacit_session* session, const tacit_work* work) {
   return with_loop(session, [&](ExternalLoop& loop) {
-    loop.report_work({work->steps, work->samples, work->lr_sum, work->overhead_s}, work->step_s);
+    loop.report_work({work->steps, work->samples, work->lr_sum, work->overhead_s, work->job_batch_size},
+                     work->step_s);
   });
 }
 

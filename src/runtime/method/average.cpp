@@ -31,7 +31,7 @@ void AverageScalars::open(const UpdateScale::Update& update) {
     sums_[samples] = static_cast<double>(stats.samples);
     sums_[batch_sizes] = weight_;
     sums_[steps_term] = maximum_term(static_cast<double>(stats.optimizer_steps));
-    sums_[batch_size_term] = maximum_term(weight_);
+    sums_[batch_size_term] = maximum_term(std::max(weight_, stats.job_batch_size));
     if (stats.overhead_s > 0) sums_[overhead_term] = maximum_term(stats.overhead_s);
     unapplied_ = stats;
   }
@@ -53,7 +53,8 @@ double AverageScalars::mean_factor() const {
   const int contributors = node_.engine.size() - vote_totals().abstained;
   const double max_steps = maximum_of(sums_[steps_term], contributors);
   const double max_batch_size = maximum_of(sums_[batch_size_term], contributors);
-  return std::max(1.0, sums_[batch_sizes] * std::min(max_steps / sums_[samples], 1 / max_batch_size));
+  const double longest = std::max(1.0, sums_[batch_sizes] * (max_steps / sums_[samples]));
+  return std::min(longest, sums_[batch_sizes] * (1 / max_batch_size));
 }
 
 // `lr_sum` is not restored, because the aborted update has become part of the residual.

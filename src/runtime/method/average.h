@@ -62,7 +62,7 @@ class AverageScalars {
   [[nodiscard]] bool is_idle() const;
   // Returns the factor for the mean of the received updates. It is 1 unless nodes have taken different
   // numbers of steps, and then gives the mean the length of the longest update, unless that would apply some
-  // node's update more than once.
+  // node's update more than once, or with more than its share of a batch that the nodes divide.
   [[nodiscard]] double mean_factor() const;
   // Returns the mean learning rate of sites. Their own ones may differ, but their decisions must not.
   [[nodiscard]] std::optional<double> shared_lr() const;

@@ -119,7 +119,8 @@ UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   pass.samples = sampler.values();
   if (!node_.config.is_external) return {run_on_parameters(pass), sampler.project()};
   pass = run_in_storage(pass);
-  node_.add_work({pass.work.steps, pass.work.samples, pass.work.lr_sum, pass.work.overhead_s});
+  const tacit_work& work = pass.work;
+  node_.add_work({work.steps, work.samples, work.lr_sum, work.overhead_s, work.job_batch_size});
   return {pass.squared_norm, sampler.project()};
 }
 

@@ -41,6 +41,7 @@ void NodeContext::add_work(const Work& work) {
   stats.optimizer_steps += work.steps;
   stats.lr_sum += work.lr_sum;
   stats.overhead_s += work.overhead_s;
+  stats.job_batch_size = static_cast<double>(work.job_batch_size);
 }
 
 void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent, std::optional<double> inner_lr) const {

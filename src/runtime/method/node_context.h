@@ -16,8 +16,8 @@ struct PeriodStats {
   double loss_sum = 0, loss_count = 0;
   double computed_s = 0, timed_steps = 0, waited_s = 0;
   double lr_sum = 0;
-  long optimizer_steps = 0;  // if steps are time-based
-  double overhead_s = 0;     // likewise
+  long optimizer_steps = 0;                   // if steps are time-based
+  double overhead_s = 0, job_batch_size = 0;  // likewise
 };
 
 struct NodeContext {

@@ -23,8 +23,9 @@ struct Batch {
 struct Work {
   long steps = 0;  // of its optimizer
   long long samples = 0;
-  double lr_sum = 0;      // over these steps
-  double overhead_s = 0;  // for which it has paused training to exchange its model
+  double lr_sum = 0;             // over these steps
+  double overhead_s = 0;         // for which it has paused training to exchange its model
+  long long job_batch_size = 0;  // if every site computes a part of each step
 };
 
 enum class Role : unsigned char {

@@ -58,6 +58,7 @@ class Settings:
     required: Mapping[str, object]  # settings that must be equal on all sites
     buffer_checksum: str  # of the buffers that are not synchronized
     batch_size: int  # of the whole site
+    launch_batch_size: int  # of all sites of its launch
     target_samples: int  # at which this site considers the job finished, or 0
     min_sites: int
     timeout_s: float
@@ -486,7 +487,8 @@ class SiteThread:
 
     def _work(self, steps: Steps) -> _native.Work:
         overhead_s, self._overhead_s = (self._overhead_s, 0.0) if steps.count else (0.0, self._overhead_s)
-        return _native.Work(steps.count, steps.samples, steps.lr_sum, self._typical_step_s(), overhead_s)
+        job_batch_size = self._settings.launch_batch_size if self.division or self._settings.shares_launcher else 0
+        return _native.Work(steps.count, steps.samples, steps.lr_sum, self._typical_step_s(), overhead_s, job_batch_size)
 
     def _report_work(self, steps: Steps) -> None:
         if MethodFlag.LOCKSTEP not in self._settings.method:

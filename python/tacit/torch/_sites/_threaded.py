@@ -175,8 +175,8 @@ class ThreadedDriver(Driver):
                     "the sites per launch": script.launch.count}
         target = (steps or 0) * self.batch_size
         return Settings(backend, lambda spec: script.make_session(backend=spec, steps=own_steps), self._method, required,
-                        self._replica.buffer_checksum(), script.batch_size * self._ranks.size, target, options.min_sites,
-                        options.timeout_s, self._shares_launcher,
+                        self._replica.buffer_checksum(), script.batch_size * self._ranks.size, self.batch_size, target,
+                        options.min_sites, options.timeout_s, self._shares_launcher,
                         is_complete=all(self._world.gather(script.state.get("is_final"))) and 0 < target <= self._resumed_samples)
 
     def _identify_job(self, name: str, join: str, state: Mapping[str, Any]) -> tuple[dict[str, Any], int]:

@@ -480,6 +480,14 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
   EXPECT_EQ(sgd.factor(), 1);
 }
 
+TEST(UpdateScale, AllowsForMomentumUpToTheFactorOfTwoNodes) {
+  for (const auto& [diversity, squared_factor] : {std::pair{1.1, 1.4}, {1.5, 2}, {3, 3}}) {
+    UpdateScale scale(true);
+    scale.observe({1, diversity, 1}, 4);
+    EXPECT_NEAR(scale.factor(), std::sqrt(squared_factor), 1e-6);
+  }
+}
+
 TEST(UpdateScale, StabilizesALearningRateThatDivergesWithADelay) {
   const auto train = [](const char* inner, const char* rescale) {
     Recipe recipe = load_recipe("auto");

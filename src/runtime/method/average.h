@@ -49,8 +49,7 @@ class AverageScalars {
   // Returns this node's weight in the next round, and in the open one.
   [[nodiscard]] double next_weight() const { return node_.pacer->weight(); }
   [[nodiscard]] double weight() const { return weight_; }
-  // Returns the factor for the next update; see UpdateScale.
-  [[nodiscard]] float update_factor() const { return scale_.factor(); }
+  [[nodiscard]] const UpdateScale& scale() const { return scale_; }
 
   // Collects the scalars of a new round. Of `update`, a method without `rescale` needs only the squared norm,
   // and only if its schedule measures the consensus distance.

@@ -7,9 +7,16 @@
 namespace tacit {
 namespace {
 
-// The multiple of its residual that a node trains with. Its gradients then react to an update before that has
-// been sent, so that the residual does not overshoot. More than this lets the models drift apart.
-constexpr float residual_share = 0.15F;
+// Returns 1/4 if the nodes' updates are equal, and 1 if a node's own says little about the mean.
+float disagreement(const UpdateScale& scale) {
+  return static_cast<float>(std::min(scale.diversity().value_or(4) / 4, 1.0));
+}
+
+// Returns the multiple of its residual that a node trains with. Its gradients then react to an update before
+// that has been sent, so that the residual does not overshoot. More than this lets the models drift apart.
+float residual_share(const UpdateScale& scale) {
+  return 0.15F / disagreement(scale);
+}
 
 // The residual becomes stale as the model moves. If updates are shorter than this fraction of the model, as
 // in fine-tuning, it decays proportionally more slowly.
@@ -34,13 +41,14 @@ void LookaheadRound::begin_message() {
 }
 
 // A node uses its own message as an estimate of each mean that has not arrived yet: one, or two if rounds are
-// pipelined. Over a few steps, updates keep their direction, so it extrapolates. A long update is mostly the
-// node's own noise.
+// pipelined. Over a few steps, updates keep their direction, so it extrapolates, less so with a larger share
+// of the residual. A long update is mostly the node's own noise.
 float LookaheadRound::planned_lookahead() const {
   if (!is_delayed_) return 1;
   if (node_.rounds.slicing() == Slicing::pipelined) return 2;
   const DelayTiming& timing = node_.schedule.delay_timing();
-  return std::max(0.6F, 2 / static_cast<float>(std::max(timing.due_step - timing.sent_step, last_steps_)));
+  const auto steps = static_cast<float>(std::max(timing.due_step - timing.sent_step, last_steps_));
+  return std::max(0.6F, (1 + disagreement(scalars_.scale())) / steps);
 }
 
 // An element waits in the residual for longer the larger its group is. That lag makes training oscillate, so
@@ -64,9 +72,8 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   begin_message();
   const float decay =
       residual_decay(node_.method.global_codec->error_decay, decay_speed_, node_.rounds.message);
-  const float factor = scalars_.update_factor();
-  const UpdateScale::Update update =
-      take_update({factor, decay, residual_share, lookahead, factor * planned_lead()});
+  const float factor = scalars_.scale().factor(), share = residual_share(scalars_.scale());
+  const UpdateScale::Update update = take_update({factor, decay, share, lookahead, factor * planned_lead()});
   if (node_.method.schedule->adapts_to_link) last_steps_ = node_.stats.optimizer_steps;
   // The last node to send may have received the previous round before its own messages had arrived.
   scalars_.cost.confirmed_s = std::max(scalars_.cost.confirmed_s, all_reduce_.confirmed_s());
@@ -76,6 +83,7 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   if (lookahead > 0 && (node_.average_count + 1) % rounds_per_measurement == 0)
     measure_decay_speed(update.squared_norm);
   lookahead_ = lookahead;
+  share_ = share;
   scalars_.open(update);
   all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
   if (is_delayed_) all_reduce_.charge_own_message();
@@ -167,7 +175,7 @@ void LookaheadRound::measure_decay_speed(double squared_update) {
 Change LookaheadRound::change_of(const Parameters::Visit& visit) {
   const Buffer anchor = visit.chunk.of(node_.buffers.anchor);
   const auto lookahead = static_cast<float>(lookahead_);
-  const float share = lookahead > 0 ? residual_share : 0;
+  const float share = lookahead > 0 ? static_cast<float>(share_) : 0;
   if (!node_.parameters.has_16_bit_tensors()) {
     if (lookahead > 0) all_reduce_.add_sent(visit.chunk, -lookahead, visit.x);
     return {visit.x, anchor, share};
@@ -278,6 +286,7 @@ void LookaheadRound::serialize(Archive& archive) {
 
 void LookaheadRound::serialize_round(Archive& archive, const InFlight& round) {
   archive.scalar("lookahead", lookahead_);
+  archive.scalar("share", share_);
   is_delayed_ = true;
   if (!archive.loading()) return all_reduce_.save_round(archive, round.received);
   all_reduce_.load_message(archive);

@@ -74,6 +74,7 @@ class LookaheadRound final : public Average {
   bool is_local_ = false;  // the open round is that of a site on its own
   bool is_delayed_ = false;
   double lookahead_ = 0;    // the multiple of the sent message that the model contains
+  double share_ = 0;        // and that of the residual, unless `lookahead_` is 0
   long last_steps_ = 0;     // in a site's previous update
   double decay_speed_ = 1;  // of the residual, relative to the codec's
   double peak_speed_ = 0;   // the largest decay speed that has been measured

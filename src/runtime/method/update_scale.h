@@ -1,6 +1,7 @@
 #pragma once
 
 #include <array>
+#include <optional>
 #include <span>
 
 #include "base/archive.h"
@@ -23,6 +24,9 @@ class UpdateScale {
   explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
 
   [[nodiscard]] float factor() const;
+  // Returns the energy of the updates over that of their mean, if it is measured: 1 if they are equal, and
+  // the number of nodes if they are independent.
+  [[nodiscard]] std::optional<double> diversity() const;
   struct Update {
     double squared_norm = 0;
     std::array<double, UpdateScale::projections> projections = {};
@@ -59,7 +63,7 @@ class UpdateScale {
  private:
   const bool restores_length_;
   double own_energy_ = 0, mean_energy_ = 0;  // moving sums
-  double length_ratio_ = 1;
+  double diversity_ = 1;
   double usual_energy_ = 0;  // moving average of the whole updates' energy
   double gain_ = 1;
 };

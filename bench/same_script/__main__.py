@@ -1,0 +1,91 @@
+"""Compares sites at R = 30 with the unmodified script, and with that script at half of its steps. Times include everything.
+
+To measure another script, pass a new name and --command. The command gets the steps and the seed as arguments, runs in an empty
+directory, creates a site if TACIT_SITE is set, and prints `parameters N` and `validation loss X`.
+Results are cached, so an interrupted benchmark resumes.
+"""
+
+import argparse
+import os
+import re
+import shlex
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from harness import parse_with_cache
+
+RATIO, STEPS = 30, {"sft": 80, "classifier": 780}
+SLOWDOWN = 1.2  # allows for the parts of a step that are not divided, which would otherwise lower R
+CORES = sorted(os.sched_getaffinity(0))[:2]
+
+
+def run(command):
+    with tempfile.TemporaryDirectory() as directory:
+        begin_s = time.monotonic()
+        done = subprocess.run(list(map(str, command)), cwd=directory, env=os.environ | {"OMP_NUM_THREADS": "1"}, text=True,
+                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    if done.returncode != 0:
+        sys.exit(f"{done.stdout}\nA run failed. The results of finished runs are saved.")
+    return {"time_s": round(time.monotonic() - begin_s, 1), "parameters": int(re.search(r"parameters (\d+)", done.stdout)[1]),
+            "loss": float(re.findall(r"validation loss (\S+)", done.stdout)[-1])}
+
+
+def measure(cache, name, command, steps, seeds, site_counts):
+    def cached(variant, seed, length=steps, launcher=()):
+        if (key := f"{name} {variant} steps={steps} seed={seed}") not in cache.results:
+            print(key, file=sys.stderr)
+            cache.add(key, run(["taskset", "-c", ",".join(map(str, CORES)), *launcher, *command, length, seed]))
+        return cache.results[key]
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda setting: cached(*setting), [(variant, seed, length) for variant, length in
+                                                         (("unmodified", steps), ("half", steps // 2)) for seed in range(seeds)]))
+    for sites, seed in [(sites, seed) for sites in site_counts for seed in range(seeds if sites == 2 else 1)]:
+        alone = cached("unmodified", seed)
+        step_s = SLOWDOWN * alone["time_s"] / steps / len(CORES)  # four sites share the cores
+        mbit = 2 * (sites - 1) / sites * 32e-6 * alone["parameters"] / (RATIO * step_s)
+        cached(f"sites={sites}", seed, launcher=[os.environ["TACIT_PROGRAM"], "launch", f"--sites={sites}", f"--mbit={mbit:.4f}", "--"])
+
+
+def report(cache):
+    print("| Script | Sites | Seeds | Unmodified | Half the steps | With sites | Gap closed | Speedup |\n| --- |" + " --: |" * 7)
+    rows = {}
+    for key, result in cache.results.items():
+        if match := re.match(r"(\S+) (sites=(\d+)) steps=(\d+)", key):
+            runs = [*(cache.results[key.replace(match[2], variant)] for variant in ("unmodified", "half")), result]
+            rows.setdefault((int(match[3]), f"{match[1]}, {int(match[4]):,} steps"), []).append(runs)
+    for (sites, name), seeds in sorted(rows.items()):
+        full, half, loss = (statistics.fmean(one["loss"] for one in runs) for runs in zip(*seeds))
+        speedup = f"{statistics.median(runs[0]['time_s'] / runs[2]['time_s'] for runs in seeds):.2f}" if sites == 2 else ""
+        print(f"| {name} | {sites} | {len(seeds)} | {full:.3f} | {half:.3f} | {loss:.3f} | {(half - loss) / (half - full):.0%} | {speedup} |")
+
+
+def main():
+    parser = argparse.ArgumentParser("scripts/bench same-script", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("names", nargs="*", default=list(STEPS), help="scripts (default: sft classifier)")
+    parser.add_argument("--command", type=shlex.split, help="command that runs another script")
+    parser.add_argument("--steps", type=int, help="steps of the unmodified script")
+    parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
+    parser.add_argument("--sites", type=int, nargs="+", default=[2, 4], help="numbers of sites; more than two use one seed (default: 2 4)")
+    parser.add_argument("--report", action="store_true", help="only print the cached results")
+    arguments, cache = parse_with_cache(parser, "same-script")
+    if not (arguments.report or arguments.command or "TACIT_DATA" in os.environ):
+        sys.exit("Set TACIT_DATA to the directory that contains wikitext-2/ and cifar10/.")
+    if not (set(arguments.names) <= STEPS.keys() or (arguments.command and arguments.steps)):
+        parser.error("another script needs --command and --steps")
+    os.environ["TACIT_DATA"] = os.path.abspath(os.environ.get("TACIT_DATA", ""))
+    if arguments.rerun:
+        cache.drop(arguments.rerun)
+    for name in () if arguments.report else arguments.names:
+        command = arguments.command or [sys.executable, "-B", Path(__file__).with_name(f"{name}.py")]
+        measure(cache, name, command, arguments.steps or STEPS[name], arguments.seeds, arguments.sites)
+    report(cache)
+
+
+if __name__ == "__main__":
+    main()

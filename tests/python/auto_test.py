@@ -259,7 +259,7 @@ def keep_steady_update(step_s, backend):
 @pytest.mark.parametrize("backend", ["", "tcp"], ids=["sites", "tcp"])
 @pytest.mark.parametrize("step_s", [0, 0.005])
 def test_a_steady_update_reaches_the_final_model(step_s, backend):
-    assert job.run("auto_test.keep_steady_update", 4, step_s=step_s, backend=backend)[0] > 0.9
+    assert 0.9 < job.run("auto_test.keep_steady_update", 4, step_s=step_s, backend=backend)[0] < 1.05
 
 
 def follow_steady_adam_update(lr):

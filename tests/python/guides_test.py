@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import textwrap
 
 import pytest
 import torch
@@ -175,6 +176,20 @@ class TestPyTorchGuide:
     @runs(code="Trainer(")
     def test_trainer(self, code):
         assert job.run("guides.train_with_trainer", ranks=1, code=code) == (12,)
+
+    @runs(command="tacit.run")
+    def test_unmodified_trainer(self, command):
+        from safetensors.torch import load_file
+        pathlib.Path("sft.py").write_text(textwrap.dedent("""
+            import os, torch, transformers as hf
+            arguments, = hf.HfArgumentParser(hf.TrainingArguments).parse_args_into_dataclasses()
+            torch.manual_seed(os.getpid())
+            model = hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=16, n_positions=4, n_embd=8, n_layer=1, n_head=1))
+            hf.Trainer(model, arguments, train_dataset=[{"input_ids": x, "labels": x} for x in torch.randint(16, (80, 4))]).train()
+            """))
+        shell(command)
+        first, second = (load_file(f"run-{site}/checkpoint-30/model.safetensors") for site in (0, 1))
+        assert all(first[name].equal(second[name]) for name in first)
 
     @runs(secret="openssl", launch="TACIT_JOIN=", status="tacit status")
     def test_independent_sites(self, secret, launch, status, tmp_path):

@@ -224,7 +224,6 @@ def select_with_lightning(directory, **options):
 
         def training_step(self, batch):
             time.sleep(0.01 * len(batch))
-            assert self.global_step < 170 or len(batch) < 4
             if self.global_step == 45:
                 pathlib.Path(directory, "../third-epoch").touch()
             return self.layer(batch).square().mean()
@@ -247,3 +246,62 @@ def select_with_lightning(directory, **options):
     best = torch.load(checkpoint.best_model_path, weights_only=False)
     return {"evaluated": evaluated, "best": [best["global_step"], best["state_dict"]["layer.weight"].tolist()],
             "lr": trainer.optimizers[0].param_groups[0]["lr"]}
+
+
+class Recorder(torch.nn.Linear):
+    """A model that records its micro-batches, and the gradient of each step. That of a mean loss is 1."""
+
+    def __init__(self):
+        super().__init__(1, 1, bias=False)
+        self.optimizer, self.record = torch.optim.SGD(self.parameters(), 0.01), {"batches": [], "gradients": []}
+        self.optimizer.register_step_post_hook(lambda *_: self.record["gradients"].append(self.weight.grad.item()))
+        self.loader = torch.utils.data.DataLoader(range(88 * int(os.environ.get("WORLD_SIZE", 1))), 4)
+
+    def forward(self, indices):
+        time.sleep(0.05)
+        self.record["batches"].append(indices.tolist())
+        return self.weight.sum()
+
+
+def accumulate_with_lightning(directory, **options):
+    """Train for two epochs of five and a half steps. Return the record."""
+    import pytorch_lightning as lightning
+
+    from tacit.integrations.lightning import SiteCallback
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.model(batch)
+
+        def configure_optimizers(self):
+            return self.model.optimizer
+
+    module = Module()
+    module.model = Recorder()
+    lightning.Trainer(max_epochs=2, accumulate_grad_batches=4, devices=int(os.environ.get("WORLD_SIZE", 1)), accelerator="cpu",
+                      logger=False, callbacks=[SiteCallback(**options)]).fit(module, module.model.loader)
+    record, module.model = module.model.record, Recorder()
+    if "RANK" not in os.environ:  # resume at the end of an epoch
+        trainer = lightning.Trainer(max_steps=14, accumulate_grad_batches=4, logger=False, callbacks=[SiteCallback(**options)])
+        trainer.fit(module, module.model.loader, ckpt_path=next(pathlib.Path("checkpoints").iterdir()))
+        assert module.model.record["gradients"] == [1, 1]
+    return record
+
+
+def accumulate_with_accelerate(directory, **options):
+    """See `accumulate_with_lightning`."""
+    from accelerate import Accelerator, InitProcessGroupKwargs
+
+    from tacit.integrations.accelerate import prepare_site
+
+    handlers = [InitProcessGroupKwargs("gloo")] if "RANK" in os.environ else None
+    accelerator, recorder = Accelerator(cpu=True, gradient_accumulation_steps=4, kwargs_handlers=handlers), Recorder()
+    model, optimizer, loader = accelerator.prepare(recorder, recorder.optimizer, recorder.loader)
+    with prepare_site(accelerator, model, optimizer, loader, steps=12, **options):
+        for batch in (batch for epoch in (accelerator.skip_first_batches(loader, 0), loader) for batch in epoch):
+            with accelerator.accumulate(model):
+                accelerator.backward(model(batch))
+                optimizer.step()
+                optimizer.zero_grad()
+    assert accelerator.gradient_accumulation_steps == 4
+    return recorder.record

@@ -80,6 +80,17 @@ def test_a_late_site_follows_the_epochs_and_selects_the_same_model(cluster, fram
     assert framework == "trainer" or logged_scalars(sites[0])["sites"] == 2
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("framework", ["lightning", "accelerate"])
+def test_a_framework_divides_its_accumulation_steps_first(cluster, framework, ranks):
+    sites = [cluster.add(name, ranks, program=f"site_frameworks.accumulate_with_{framework}", min_sites=2) for name in "ab"]
+    for result in results_of(cluster, sites):
+        assert result["gradients"] == 2 * [1, 1, 1, 1, 1, 0.5 if framework == "lightning" else 1]
+    batches = [batch for site in sites for result in site.result() for batch in result["batches"]]
+    assert set(map(len, batches)) == {4} and sorted(k for batch in batches for k in batch) == sorted(2 * [*range(88 * ranks)])
+
+
 def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):
     result, = results_of(cluster, [cluster.add("a", program="site_frameworks.resume_trainer")])
     assert result == {"seen": list(range(400)), "epochs until the early stop": 2}

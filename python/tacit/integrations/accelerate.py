@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import pathlib
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -14,7 +15,8 @@ from accelerate.scheduler import AcceleratedScheduler
 
 from .._errors import ConfigError
 from ..torch import Site
-from ..torch._sites._site import shard_or_warn, site_saved_with_optimizer
+from ..torch._sites._batches import Selection
+from ._common import Wrapper, shard_or_warn, site_saved_with_optimizer
 
 _STATE_FILE = "tacit.json"
 
@@ -56,7 +58,11 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     schedulers = scheduler if isinstance(scheduler, (list, tuple)) else [scheduler]
     options = {"scheduler": [_unwrap(one, accelerator) for one in schedulers if one], "state": state} | options
     site = site_saved_with_optimizer(model, optimizer, **options)
-    shard_or_warn(site, loader)
+    skips = (accelerator.gradient_accumulation_steps > 1 and accelerator.gradient_state.sync_with_dataloader
+             and accelerator.distributed_type != "DEEPSPEED" and hasattr(loader, "end_of_dataloader"))
+    shard_or_warn(site, loader, skips=skips)
+    if skips and site._data.selection:
+        _DividedSteps(accelerator, site, loader, site._data.selection)
     save_state = accelerator.save_state
 
     # A hook cannot replace the weights: FSDP saves them before any hook runs, and other hooks may have saved them too.
@@ -73,8 +79,53 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     return site
 
 
+class _DividedSteps:
+    """Makes a prepared loader yield only this site's micro-batches, and the accelerator accumulate as many, until `remove`."""
+
+    def __init__(self, accelerator: Accelerator, site: Site, loader: Any, selection: Selection) -> None:
+        self._accelerator, self._loader, self._selection, self._omissions = accelerator, loader, selection, site._data.omissions
+        self._class, self._count = type(loader), accelerator.gradient_accumulation_steps
+        _set_class(loader, type(self._class.__name__, (self._class,), {"__iter__": lambda own: self._batches(own)}))
+        self._omissions.update(accumulation="the script must accumulate its gradients with accelerator.accumulate()",
+                               batches="the script must iterate over the loader, or over accelerator.skip_first_batches(loader)")
+        site._hooks += [self, Wrapper(accelerator, "accumulate", self._accumulate),
+                        Wrapper(accelerator, "skip_first_batches", self._skip_first_batches)]
+
+    def remove(self) -> None:
+        _set_class(self._loader, self._class)
+        self._accelerator.gradient_accumulation_steps = self._count
+
+    def _accumulate(self, original: Any, *models: Any) -> Any:
+        self._omissions.pop("accumulation", None)
+        return original(*models)
+
+    def _skip_first_batches(self, original: Any, dataloader: Any, num_batches: int = 0) -> Any:
+        if dataloader is not self._loader:
+            return original(dataloader, num_batches)
+        _set_class(rest := original(dataloader, num_batches - num_batches % self._count), type(dataloader))
+        return rest
+
+    def _batches(self, loader: Any) -> Iterator[Any]:
+        self._omissions.pop("batches", None)
+        step = []
+        for batch in self._class.__iter__(loader):
+            step.append(batch)
+            if len(step) < self._count and not loader.end_of_dataloader:
+                continue
+            own, ends_epoch = self._selection.micro_batches(len(step)), loader.end_of_dataloader
+            self._accelerator.gradient_accumulation_steps, self._accelerator.step = len(own), 0
+            for index in own:
+                loader.end_of_dataloader = ends_epoch and index == own[-1]
+                yield step[index]
+            step = []
+
+
+def _set_class(loader: Any, new: type) -> None:
+    vars(object)["__class__"].__set__(loader, new)  # a prepared loader hides this attribute behind a property
+
+
 def _unwrap(scheduler: Any, accelerator: Accelerator) -> Any:
-    if not isinstance(scheduler, AcceleratedScheduler):
+    if type(scheduler) is not AcceleratedScheduler:
         return scheduler
     follows_metric = isinstance(scheduler.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
     return scheduler.scheduler if follows_metric else _Scheduler(scheduler, accelerator)

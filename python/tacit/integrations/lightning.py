@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
+import itertools
 import math
+import sys
+from collections.abc import Callable
 from typing import Any
 
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from .._errors import ConfigError, warn
 from ..torch import Site
+from ..torch._sites._batches import Selection
 from ..torch._sites._schedulers import advance
-from ..torch._sites._site import check_step_counter, shard_or_warn
+from ._common import Wrapper, check_best_checkpoint, check_step_counter, shard_or_warn
+
+# Lightning is published under two names, whose classes cannot be mixed.
+if "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
+    from pytorch_lightning import Callback, LightningModule, Trainer
+else:
+    from lightning.pytorch import Callback, LightningModule, Trainer
 
 
 class SiteCallback(Callback):
@@ -38,6 +48,7 @@ class SiteCallback(Callback):
         self._shared = contextlib.ExitStack()  # open during validation
         self._resumed: dict[str, Any] | None = None
         self._loader: Any = None
+        self._steps: _DividedSteps | None = None
         self.site: Site | None = None
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -45,6 +56,8 @@ class SiteCallback(Callback):
         loader: Any = trainer.train_dataloader
         if not (getattr(loader, "batch_size", None) or "batch_size" in self._options):
             raise ConfigError("SiteCallback needs a DataLoader with a batch size or else `batch_size`")
+        if trainer.strategy.handles_gradient_accumulation:
+            raise ConfigError("the DeepSpeed strategy would not save the shared model; use DDP or ModelParallelStrategy")
         configs = trainer.lr_scheduler_configs
         per_step = [c.scheduler for c in configs if c.interval == "step" and c.frequency == 1 and not c.reduce_on_plateau]
         count = len(trainer.optimizers)  # the Trainer counts the steps of each
@@ -57,7 +70,7 @@ class SiteCallback(Callback):
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
         }
         self.site = Site(pl_module, trainer.optimizers, **options | self._options)
-        self._loader, self._skipped = None, 0
+        self._loader, self._steps, self._skipped = None, None, 0
         # Callbacks that act on a metric must see the agreed value.
         vars(trainer)["callbacks"] = sorted(vars(trainer)["callbacks"], key=lambda callback: hasattr(callback, "monitor"))
         self.on_train_epoch_start(trainer, pl_module)  # not called for a resumed epoch
@@ -71,8 +84,11 @@ class SiteCallback(Callback):
         """Divide the dataset among the sites, whenever the Trainer has a new loader."""
         assert self.site is not None
         previous, self._loader = self._loader, trainer.train_dataloader
-        if self._loader is not previous and shard_or_warn(self.site, self._loader):
+        skips = self._steps is not None or _DividedSteps.supports(trainer)
+        if self._loader is not previous and shard_or_warn(self.site, self._loader, skips=skips):
             iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched with the old sampler
+            if skips and self.site._data.selection and not self._steps:
+                self._steps = _DividedSteps(trainer, self.site, self.site._data.selection)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         """Record the first batches, because `training_step` need not call the module's `forward`."""
@@ -83,7 +99,8 @@ class SiteCallback(Callback):
         """Report the loss, which any GradScaler has already scaled."""
         if self.site is not None and self.site._uses_loss:
             scaler = getattr(trainer.precision_plugin, "scaler", None)
-            self.site.report_loss(loss * trainer.accumulate_grad_batches / (scaler.get_scale() if scaler else 1))
+            scale = (scaler.get_scale() if scaler else 1) * (self._steps.loss_scale if self._steps else 1)
+            self.site.report_loss(loss * trainer.accumulate_grad_batches / scale)
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Follow the job's step, log its statistics, and stop when it is finished."""
@@ -115,6 +132,8 @@ class SiteCallback(Callback):
                 metric = trainer.callback_metrics[name]
                 with torch.inference_mode():
                     metric.fill_(self.site.agree(float(metric), name))
+            if getattr(checkpoint := trainer.checkpoint_callback, "monitor", None):
+                check_best_checkpoint(self.site, f"that with the score {checkpoint.best_model_score}")
         self._shared.close()
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
@@ -144,6 +163,66 @@ class SiteCallback(Callback):
         """Leave the job."""
         if self.site is not None:
             self.site.close()
+
+
+class _DividedSteps:
+    """Makes a Trainer compute only this site's micro-batches. One comes last, where DDP averages the gradients.
+
+    It fetches all micro-batches of a step at once, and then stands in for the Trainer's data fetcher.
+    """
+
+    def __init__(self, trainer: Any, site: Site, selection: Selection) -> None:
+        self._trainer, self._loop, self._selection = trainer, trainer.fit_loop.epoch_loop, selection
+        self._pending: list[Any] = []  # None for another site's
+        self.loss_scale, self.done = 1.0, False
+        site._hooks += [Wrapper(self._loop, "advance", self._advance), Wrapper(self._loop, "reset", self._reset),
+                        Wrapper(self._loop.automatic_optimization, "_training_step", self._training_step)]
+
+    @staticmethod
+    def supports(trainer: Any) -> bool:
+        arguments = inspect.signature(trainer.lightning_module.training_step).parameters
+        return trainer.accumulate_grad_batches > 1 and "dataloader_iter" not in arguments
+
+    def __next__(self) -> Any:
+        self.done = self._trainer.fit_loop._data_fetcher.done and len(self._pending) == 1
+        return self._pending.pop(0)
+
+    def _reset(self, original: Callable[[], None]) -> None:
+        self._pending = []
+        original()
+
+    def _advance(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        loop = self._loop
+        was_validating = loop.restarting and loop._should_check_val_fx(fetcher)
+        if was_validating and (loop.val_loop.restarted_mid_evaluation or loop.restarted_on_last):  # it takes no batch
+            return original(fetcher)
+        self._pending = self._pending or self._fetch_step(fetcher)
+        if self._pending[0] is not None:
+            return original(self)
+        del self._pending[0]
+        if was_validating:
+            loop.val_loop.increment_progress_to_evaluation_end()
+        loop.batch_progress.increment_by(1, False)
+        if zero_grad := loop.automatic_optimization._make_zero_grad_fn(loop.batch_idx, self._trainer.optimizers[0]):
+            zero_grad()
+
+    def _fetch_step(self, fetcher: Any) -> list[Any]:
+        accumulation, done = self._trainer.accumulate_grad_batches, self._loop.batch_progress.current.ready
+        count = min(accumulation - done % accumulation, self._trainer.num_training_batches - done)
+        for _ in range(done % accumulation if count > 0 else 0):  # the Trainer has resumed within a step, but its loader has not
+            next(fetcher.iterator)
+        batches = list(itertools.islice(iter(fetcher.__next__, None), max(0, count)))  # iter(fetcher) would restart it
+        if not batches:
+            raise StopIteration
+        own = self._selection.micro_batches(len(batches))
+        self.loss_scale = len(batches) / len(own)
+        return [*batches[own.start:own[-1]], *[None] * (len(batches) - len(own)), batches[own[-1]]]
+
+    def _training_step(self, original: Callable[..., Any], *args: Any) -> Any:
+        result = original(*args)
+        if result.closure_loss is not None:
+            result.closure_loss = result.closure_loss * self.loss_scale
+        return result
 
 
 def _monitored(trainer: Any) -> set[str]:

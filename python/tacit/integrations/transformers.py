@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import logging
 import math
@@ -20,7 +19,7 @@ from .._errors import ConfigError, warn
 from ..torch import Site
 from ..torch._replica._shards import uncopied
 from ..torch._sites._batches import Selection, micro_batch_size, split_micro_batches
-from ..torch._sites._site import check_step_counter, shard_or_warn, site_saved_with_optimizer
+from ._common import Wrapper, check_best_checkpoint, check_step_counter, shard_or_warn, site_saved_with_optimizer
 
 
 class SiteCallback(TrainerCallback, ExportableState):
@@ -72,7 +71,7 @@ class SiteCallback(TrainerCallback, ExportableState):
         if self.site._uses_loss:
             self.site._hooks.append(uncopied(objects["model"].register_forward_hook(self._report_loss)))
         trainer, loader = _calling_trainer(), objects["train_dataloader"]
-        self.site._hooks.append(_Wrapper(trainer, "log", self._log))
+        self.site._hooks.append(Wrapper(trainer, "log", self._log))
         if selection := _divide(self.site, args, micro_batch_size(loader)):
             split_micro_batches(loader, selection)
             self._steps = _DividedSteps(trainer, self.site, selection, loader)
@@ -104,9 +103,7 @@ class SiteCallback(TrainerCallback, ExportableState):
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Warn if this site was absent when the others saved the job's best checkpoint."""
         if self.site and self._steps and args.load_best_model_at_end:
-            best = self.site.agree(state.best_global_step, "best step")
-            if best != state.best_global_step and state.is_world_process_zero:
-                warn(f"this site lacks the job's best checkpoint so far, that of step {best}; copy it from another site")
+            check_best_checkpoint(self.site, f"that of step {state.best_global_step}")
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
         """End at the Trainer's summary, because `load_best_model_at_end` loads weights before `on_train_end`."""
@@ -146,8 +143,8 @@ class _DividedSteps:
             raise ConfigError(f"the trainer resumes at step {trainer.state.global_step}, but the job is at step {site.step}; use a "
                               "checkpoint of this job with the same total batch size, or none")
         self._is_catching_up = False
-        site._hooks += [self, _Wrapper(trainer, "get_batch_samples", self._get_batches),
-                        _Wrapper(trainer, "training_step", self._training_step)]
+        site._hooks += [self, Wrapper(trainer, "get_batch_samples", self._get_batches),
+                        Wrapper(trainer, "training_step", self._training_step)]
         logging.getLogger(Trainer.__module__).addFilter(self)
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -189,19 +186,6 @@ class _DividedSteps:
             return original(*args, **kwargs)
         self._skipped -= 1
         return torch.zeros((), device=self._trainer.args.device)
-
-
-class _Wrapper:
-    """Replaces a method of one object until `remove`. The replacement receives the original as its first argument."""
-
-    def __init__(self, owner: object, name: str, replacement: Callable[..., Any]) -> None:
-        self._attributes, self._name, self._previous = vars(owner), name, vars(owner).get(name)
-        setattr(owner, name, functools.partial(replacement, getattr(owner, name)))
-
-    def remove(self) -> None:
-        del self._attributes[self._name]
-        if self._previous is not None:
-            self._attributes[self._name] = self._previous
 
 
 def _divide(site: Site, args: Any, size: int) -> Selection | None:

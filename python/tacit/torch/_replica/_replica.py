@@ -15,6 +15,7 @@ from ..._errors import ConfigError, warn
 from ..._ffi._native import Role
 from . import _shards
 from ._checksums import checksum
+from ._deepspeed import ZeroOptimizer
 from ._flat import row_sums
 from ._masters import MasterWeights, optimized_parameters
 
@@ -35,6 +36,7 @@ class Replica:
         parameters: Its trainable parameters, and any others that the optimizers train, such as a learned temperature.
         masters: The master weights of each optimizer.
         is_sharded: Whether any trainable parameter is a DTensor.
+        uses_zero: Whether the optimizer is that of DeepSpeed.
     """
 
     def __init__(self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer],
@@ -51,6 +53,7 @@ class Replica:
         if not self.parameters:
             raise ConfigError("the model has no trainable parameters; add adapters or unfreeze layers first")
         self.is_sharded = any(hasattr(p, "device_mesh") for p in self.parameters.values())
+        self.uses_zero = isinstance(optimizers[0], ZeroOptimizer)
         self._norm_layers = {plain_name(name): layer for name, layer in model.named_modules()
                              if isinstance(getattr(layer, "running_mean", None), torch.Tensor)}
         self._finite_statistics: tuple[torch.Tensor, ...] = ()
@@ -58,13 +61,13 @@ class Replica:
 
     @property
     def lr(self) -> float:
-        return max(float(group["lr"]) for optimizer in self.optimizers for group in optimizer.param_groups)
+        return max(map(largest_lr, self.optimizers))
 
     @property
     def is_adaptive(self) -> bool:
         """Whether an optimizer normalizes gradients. Its options reveal that even through a framework's wrapper."""
-        return any(key in group for optimizer in self.optimizers for group in optimizer.param_groups
-                   for key in ("betas", "eps", "ns_steps"))
+        return any("Muon" in type(optimizer).__name__ or group.keys() & {"betas", "eps", "ns_steps"}
+                   for optimizer in self.optimizers for group in optimizer.param_groups)
 
     def weights(self) -> Tensors:
         """Return each parameter's master weight, or else the parameter. Call `update_parameters` after changing them."""
@@ -213,6 +216,10 @@ class Replica:
             masters = MasterWeights(optimizer, own | added, explicit)
         masters.check_explicit()
         return masters
+
+
+def largest_lr(optimizer: torch.optim.Optimizer) -> float:
+    return max(float(group["lr"]) for group in optimizer.param_groups)
 
 
 def plain_name(name: str) -> str:

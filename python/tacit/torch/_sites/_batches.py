@@ -97,16 +97,18 @@ class CommonOrder(DistributedSampler[int]):
             size = len(chunk) // self.num_replicas
             yield from chunk[self.rank * size:(self.rank + 1) * size]
 
-    def batches(self) -> Iterator[list[int]]:
-        """Yield this site's micro-batches in a pass of the loader's length, from the job's position."""
+    def batches(self, of_all_sites: bool) -> Iterator[list[int]]:
+        """Yield the micro-batches in a pass of the loader's length, from the job's position."""
         selection, remaining = self._selection, self._length
         first = self._end if self._end in selection.next_step else selection.next_step.start
         for epoch in itertools.count(first // len(self._batches)):
             self.set_epoch(epoch)
             for position, indices in enumerate(self._batches, epoch * len(self._batches)):
-                if position < max(first, selection.next_step.start):
+                if not of_all_sites or (self._length - remaining) % len(selection.next_step) == 0:  # the caller counts them
+                    first = max(first, selection.next_step.start)
+                if position < first:
                     continue
-                if selection.includes(position):
+                if of_all_sites or selection.includes(position):
                     yield indices
                 remaining -= 1
                 if remaining == 0:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Iterator
 from typing import Any
@@ -74,7 +75,7 @@ class Data:
             self._accumulation_steps = accumulation_steps
             self.omissions["accumulation"] = "the script must accumulate site.accumulation_steps micro-batches in each step"
         if isinstance(data, DataLoader):
-            self._shard_loader(data, seed)
+            self.shard_loader(data, seed)
             return data
         if not (callable(data) or isinstance(data, Iterator)):
             raise ConfigError(f"shard() takes a DataLoader, an iterator or a function, not a {type(data).__name__}")
@@ -83,6 +84,41 @@ class Data:
         if isinstance(data, Iterator):
             return self._stream(data)
         return self._stream(data() for _ in itertools.count()).__next__
+
+    def shard_loader(self, loader: Any, seed: int, caller_skips: bool = False) -> None:
+        """Change a DataLoader. If the `caller_skips` the other sites' micro-batches, the loader yields those too."""
+        _batches.restore(loader)
+        size = _batches.micro_batch_size(loader)
+        if size > self._script.batch_size:
+            warn(f"batch_size is {self._script.batch_size}, but the loader yields {size} samples; pass the script's whole batch")
+        batch_sampler, is_divided = find_batch_sampler(loader)
+        old: Any = getattr(batch_sampler, "sampler", None)
+        replicas, ranks = getattr(old, "num_replicas", None), self._driver.progress.share.ranks
+        if self._script.launch.count > 1 and (is_divided or replicas == ranks):
+            return
+        is_standard = old is not None and (is_divided or replicas in (None, ranks))
+        shuffles = getattr(old, "shuffle", not isinstance(old, SequentialSampler))
+
+        def share() -> Share:
+            return self._driver.progress.share._replace(rank=0, ranks=1) if is_divided else self._driver.progress.share
+
+        selection = self.divide(size, may_skip=caller_skips or (is_standard and self._accumulation_steps > 1))
+        if selection and is_standard:
+            order = _batches.CommonOrder(loader, selection, num_replicas=share().ranks, rank=share().rank, shuffle=shuffles,
+                                         seed=seed)
+            _batches.split_micro_batches(loader, selection, functools.partial(order.batches, caller_skips))
+            batch_sampler.sampler = order
+        elif selection:
+            _batches.split_micro_batches(loader, selection)
+        elif is_standard:
+            batch_sampler.sampler = SiteSampler(len(loader.dataset), len(old), self._driver.progress.samples, share,
+                                                seed if shuffles else None)
+        elif old is None:
+            raise UnshardableError("only a DataLoader with a RandomSampler, SequentialSampler or DistributedSampler can be sharded "
+                                   "without dividing the batch; give each site its own data or random seed instead")
+        else:
+            raise UnshardableError(f"the DistributedSampler has {replicas} replicas, but this launch has {ranks} "
+                                   "ranks; give each site its own data or random seed instead")
 
     def check_use(self) -> None:
         if self.omissions and not self._has_stepped:
@@ -116,37 +152,3 @@ class Data:
             yield from _batches.select_from_stream(batches, position, self.selection, size)
         else:
             yield from (batch for position, batch in enumerate(batches) if self._driver.progress.share.includes(position))
-
-    def _shard_loader(self, loader: Any, seed: int) -> None:
-        _batches.restore(loader)
-        size = _batches.micro_batch_size(loader)
-        if size > self._script.batch_size:
-            warn(f"batch_size is {self._script.batch_size}, but the loader yields {size} samples; pass the script's whole batch")
-        batch_sampler, is_divided = find_batch_sampler(loader)
-        old: Any = getattr(batch_sampler, "sampler", None)
-        replicas, ranks = getattr(old, "num_replicas", None), self._driver.progress.share.ranks
-        if self._script.launch.count > 1 and (is_divided or replicas == ranks):
-            return
-        is_standard = old is not None and (is_divided or replicas in (None, ranks))
-        shuffles = getattr(old, "shuffle", not isinstance(old, SequentialSampler))
-
-        def share() -> Share:
-            return self._driver.progress.share._replace(rank=0, ranks=1) if is_divided else self._driver.progress.share
-
-        selection = self.divide(size, may_skip=is_standard and self._accumulation_steps > 1)
-        if selection and is_standard:
-            order = _batches.CommonOrder(loader, selection, num_replicas=share().ranks, rank=share().rank, shuffle=shuffles,
-                                         seed=seed)
-            _batches.split_micro_batches(loader, selection, order.batches)
-            batch_sampler.sampler = order
-        elif selection:
-            _batches.split_micro_batches(loader, selection)
-        elif is_standard:
-            batch_sampler.sampler = SiteSampler(len(loader.dataset), len(old), self._driver.progress.samples, share,
-                                                seed if shuffles else None)
-        elif old is None:
-            raise UnshardableError("only a DataLoader with a RandomSampler, SequentialSampler or DistributedSampler can be sharded "
-                                   "without dividing the batch; give each site its own data or random seed instead")
-        else:
-            raise UnshardableError(f"the DistributedSampler has {replicas} replicas, but this launch has {ranks} "
-                                   "ranks; give each site its own data or random seed instead")

@@ -9,6 +9,8 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, ReduceLROnPlateau
 
 from ..._errors import warn
+from .._replica import _deepspeed
+from .._replica._replica import largest_lr
 from ._division import Skipped
 
 _REWINDABLE = (LambdaLR, OneCycleLR)  # functions of the step alone
@@ -19,7 +21,7 @@ class Schedulers:
 
     def __init__(self, schedulers: list[Any], optimizers: Sequence[Any], steps: int | None) -> None:
         self.on_plateau = [one for one in schedulers if isinstance(one, ReduceLROnPlateau)]
-        self._per_step, self._steps = [one for one in schedulers if one not in self.on_plateau], steps
+        self._per_step, self._steps = [_unwrap(one) for one in schedulers if one not in self.on_plateau], steps
         self._optimizers, self._skipped = optimizers, Skipped()
 
     def check(self, step: int) -> None:
@@ -69,8 +71,10 @@ class AgreedPlateau:
         self._scheduler.__class__ = self._class
 
 
-def largest_lr(optimizer: Any) -> float:
-    return max(float(group["lr"]) for group in optimizer.param_groups)
+def _unwrap(scheduler: Any) -> Any:
+    if type(scheduler).__name__ == "DeepSpeedSchedulerWrapper":  # Accelerate's, which leaves the steps to the engine
+        scheduler = scheduler.scheduler
+    return _deepspeed.Scheduler(scheduler) if hasattr(scheduler, "last_batch_iteration") else scheduler
 
 
 def _scale_lr(optimizer: Any, largest: float) -> None:

@@ -23,10 +23,11 @@ from ..._methods import MethodLike
 from ..._session import Session, method_flags
 from .._replica._checksums import checksum
 from .._replica._ddp import DdpLimit
+from .._replica._deepspeed import ZeroOptimizer
 from .._replica._masters import optimized_parameters
 from .._replica._replica import Replica
 from .._replica._shards import uncopied
-from ._data import Data, UnshardableError
+from ._data import Data
 from ._direct import DirectDriver
 from ._driver import Driver, Script
 from ._launch import CollectiveCounter, EmptySteps, Launch, once_per_step, require_scaler
@@ -95,7 +96,7 @@ class Site:
             raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}; steps may also be None")
         _remove(Site._leftovers)
         self._options = parse_options(options)
-        self._replica = Replica(model, list(map(_plain_optimizer, optimizers)), self._options.master_weights)
+        self._replica = Replica(model, plain_optimizers(optimizers), self._options.master_weights)
         self._launch = Launch(self._replica.module, self._options)
         self._ranks, self._steps = self._launch.ranks, steps
         self._schedulers = Schedulers(_as_list(scheduler), self._replica.optimizers, steps)
@@ -202,6 +203,8 @@ class Site:
         Raises:
             tacit.ConfigError: The data cannot be divided, or another site has a different batch or number of steps.
         """
+        if accumulation_steps is not None and self._replica.uses_zero:
+            raise ConfigError("DeepSpeed's engine counts the micro-batches itself; omit accumulation_steps")
         self._check_stepped()
         result = self._data.shard(data, seed, accumulation_steps)
         self._catch_up()
@@ -317,7 +320,7 @@ class Site:
         self.close() if exception_type else self.end()
 
     def _needs_all_ranks(self) -> bool:
-        return self._replica.is_sharded or (self.session is not None and self.session.active)
+        return self._replica.is_sharded or self._replica.uses_zero or (self.session is not None and self.session.active)
 
     def _progress_dict(self) -> dict[str, Any]:
         if not self.holds_shared_model:
@@ -330,8 +333,16 @@ class Site:
         own = set(map(id, self._replica.parameters.values()))
         if any(id(parameter) in own for site in Site._open for parameter in site._replica.parameters.values()):
             raise ConfigError("another site already synchronizes this model; call its end(), or pass all optimizers to one site")
+        uses_zero = self._replica.uses_zero
+        if not uses_zero and any(hasattr(p, "_hp_mapping") for p in self._replica.parameters.values()):
+            raise ConfigError("pass the optimizer that deepspeed.initialize returns, not the one that it has wrapped")
+        if uses_zero and self._launch.world.size > self._ranks.size:
+            raise ConfigError("DeepSpeed would send its gradients and weights between the sites of this launch; give each site its "
+                              "own launcher, and connect them with TACIT_JOIN")
         if not (self._driver.reads_gradients or self._options.max_norm):
             return
+        if uses_zero:
+            raise ConfigError("DeepSpeed does not expose its gradients; use a method that only averages models, without max_norm")
         if any(masters.in_param_groups for masters in self._replica.masters):
             raise ConfigError("the optimizer uses the gradients of its master weights, but the method averages or clips those of "
                               "the model; use a method that only averages models")
@@ -478,37 +489,6 @@ class Site:
         self.close()
 
 
-def shard_or_warn(site: Site, loader: Any, seed: int = 0) -> bool:
-    """Shard a framework's loader if that is possible, and return whether it is."""
-    if site._launch.count > 1:  # the framework has divided it among all ranks
-        return False
-    try:
-        if not isinstance(loader, torch.utils.data.DataLoader):
-            raise UnshardableError("it is not a DataLoader; give each site its own data or random seed instead")
-        site.shard(loader, seed)
-        return True
-    except UnshardableError as error:
-        if site._ranks.rank == 0:
-            warn(f"the dataset is not divided among the sites: {error}")
-        return False
-
-
-def site_saved_with_optimizer(model: torch.nn.Module, optimizer: Any, state: Any, **options: Any) -> Site:
-    """Return a site for a framework that saves only its progress. A backend's state is saved in the optimizer's."""
-    plain = _plain_optimizer(_as_list(optimizer)[0])
-    site = Site(model, optimizer, state=plain.param_groups[0].pop("tacit", state), **options)
-    site._hooks.append(plain.register_state_dict_post_hook(lambda _, saved: saved["param_groups"][0].update(
-        {"tacit": site.state_dict()} if site.session and site.holds_shared_model else {})))
-    return site
-
-
-def check_step_counter(site: Site, step: int) -> None:
-    """Warn if a framework has resumed at a step that would make it stop well before the job is finished."""
-    if site._steps and site._ranks.rank == 0 and min(step, site._steps) > site.step + 0.05 * site._steps:
-        warn(f"the trainer resumes at step {step} of {site._steps}, but the job is at step {site.step}, so this site may stop "
-             "before the job is finished; use the total batch size of the site that wrote the checkpoint")
-
-
 class _Fingerprint:
     """Records checksums of the first training batches, so that sites can notice if theirs are the same.
 
@@ -556,10 +536,14 @@ def _as_list(value: object) -> list[Any]:
     return list(value) if isinstance(value, Sequence) else [value]
 
 
-def _plain_optimizer(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer within a framework's wrappers."""
-    inner = getattr(optimizer, "optimizer", None)
-    return _plain_optimizer(inner) if isinstance(inner, Optimizer) else optimizer
+def plain_optimizers(optimizers: object) -> list[Optimizer]:
+    """Return one or several optimizers without a framework's wrappers."""
+    def unwrap(optimizer: Any) -> Any:
+        if not hasattr(getattr(optimizer, "optimizer", None), "param_groups"):
+            return optimizer
+        return ZeroOptimizer.of(optimizer) if type(optimizer).__module__.startswith("deepspeed.") else unwrap(optimizer.optimizer)
+
+    return list(map(unwrap, _as_list(optimizers)))
 
 
 def _remove(hooks: list[Any]) -> None:

@@ -17,12 +17,12 @@ from ..._ffi._callbacks import deferring_signals
 from ..._ffi._native import MethodFlag
 from ..._session import method_flags
 from .._device._stopwatch import Stopwatch
+from .._replica._replica import largest_lr
 from ._division import Batch, Division, Work
 from ._driver import Driver, Progress, Script
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
 from ._sampler import Share
-from ._schedulers import largest_lr
 from ._sharded import ShardedState
 from ._state import Offer
 from ._stats import summarize

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-import textwrap
 
 import pytest
 import torch

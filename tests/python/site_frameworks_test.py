@@ -87,8 +87,8 @@ def test_a_framework_divides_its_accumulation_steps_first(cluster, framework, ra
     sites = [cluster.add(name, ranks, program=f"site_frameworks.accumulate_with_{framework}", min_sites=2) for name in "ab"]
     for result in results_of(cluster, sites):
         assert result["gradients"] == 2 * [1, 1, 1, 1, 1, 0.5 if framework == "lightning" else 1]
-    batches = [batch for site in sites for result in site.result() for batch in result["batches"]]
-    assert set(map(len, batches)) == {4} and sorted(k for batch in batches for k in batch) == sorted(2 * [*range(88 * ranks)])
+    batches = [batch for site in sites for result in site.result() for batch in result["batches"][:11]]  # the first epoch
+    assert set(map(len, batches)) == {4} and sorted(k for batch in batches for k in batch) == list(range(88 * ranks))
 
 
 def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):

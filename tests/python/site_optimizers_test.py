@@ -37,7 +37,7 @@ def train(cluster, function, **options):
     first, _ = results_of(cluster, sites)
     for result in (result for site in sites for result in site.result()):
         assert result["weights"] == first["weights"] and result["own"] == pytest.approx(2, abs=0.5)
-        assert result["own"] == pytest.approx(torch.tensor(first["weights"][1]).diag().mean(), abs=0.2)
+        assert result["own"] == pytest.approx(torch.tensor(first["weights"][1]).diag().mean().item(), abs=0.2)
 
 
 class ShardedMuon(torch.optim.Optimizer):
@@ -81,7 +81,8 @@ def deepspeed_config(stage):
     deepspeed.init_distributed("gloo")
     return {"train_micro_batch_size_per_gpu": 8, "gradient_accumulation_steps": 2, "zero_optimization": {"stage": stage},
             "optimizer": {"type": "Adam", "params": {"lr": 0.3, "eps": 1, "betas": [0.5, 0.9], "torch_adam": True}},
-            "scheduler": {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 5, "warmup_max_lr": 0.3, "total_num_steps": STEPS}}}
+            "scheduler": {"type": "WarmupDecayLR",
+                          "params": {"warmup_num_steps": 5, "warmup_max_lr": 0.3, "total_num_steps": STEPS}}}
 
 
 def train_with_deepspeed(directory, stage, **options):

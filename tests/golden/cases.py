@@ -235,7 +235,7 @@ def lookahead_cases():
 
     # A large epsilon separates the magnitudes of the first update. The 80 elements exceed the width of a projection.
     yield Case("lookahead with AdamW", lambda: recipe(1, Sparse(0.25), AdamW(0.1, epsilon=0.1)),
-               task=Quadratic(1, dim=80), steps=32)
+               (2, *FEW_SIZES), task=Quadratic(1, dim=80), steps=32)
     yield Case("lookahead with momentum, ending mid-period", lambda: recipe(3, Sparse(1, 3), Sgd(0.05, 0.5)), steps=32)
     yield Case("lookahead with back-off", lambda: recipe(1, Sparse(0.5), Sgd(1.5)),
                task=Quadratic(1, heterogeneity=0.05), steps=16)

@@ -30,7 +30,7 @@ class UpdateScale:
     def __init__(self, restores_length):
         self.restores_length, self.gain, self.length, self.margin = restores_length, 1, 1, np.inf
         self.own = self.common = self.usual = 0
-        self.k = 4
+        self.k = 1
 
     def observe(self, u, key):
         """Updates s from a completed round. u holds each node's update divided by the sum of its learning rates."""
@@ -44,7 +44,7 @@ class UpdateScale:
         self.common = 0.98 * self.common + (projections.mean(axis=0) ** 2).sum()
         if self.restores_length:
             diversity = np.clip(self.own / self.common, 1, nodes)
-            self.length, self.k = max(diversity, min(4 * diversity - 3, 2)) ** 0.5, min(diversity, 4)
+            self.length, self.k = (min(4 * diversity - 3, 2) ** 0.5, 4 / diversity) if nodes == 2 else (diversity**0.5, 1)
         energy = (u**2).sum() / nodes
         usual = self.usual or energy
         self.margin = min(self.margin, abs(energy / (16 * usual) - 1))
@@ -77,8 +77,8 @@ class LookaheadRun(Run):
         lead = F32(0.3 * np.minimum((m**0.5 - 1) / speed, m - 1) if overlaps and self.scale.restores_length else 0)
         q = codec.roundtrip_with_feedback((1 + lead) * scaled, keys, 1)
         codec.residual -= lead * scaled
-        k = self.scale.k
-        self.x = self.x0 = self.anchor + F32(0.6 / k) * codec.residual + F32(max(0.6, (1 + k / 4) / self.recipe.delay)) * q
+        k = np.clip(60 / m, 1, self.scale.k)
+        self.x = self.x0 = self.anchor + F32(0.15 * k) * codec.residual + F32(max(0.6, (1 + 1 / k) / self.recipe.delay)) * q
         if self.globals % 16 == 15:
             lengths, full = np.linalg.norm(u, axis=1, keepdims=True), 1e-3 * np.linalg.norm(np.atleast_2d(self.anchor)[0])
             speed = np.minimum(lengths / full, 1) if full else 1

@@ -480,11 +480,12 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
   EXPECT_EQ(sgd.factor(), 1);
 }
 
-TEST(UpdateScale, AllowsForMomentumUpToTheFactorOfTwoNodes) {
-  for (const auto& [diversity, squared_factor] : {std::pair{1.1, 1.4}, {1.5, 2}, {3, 3}}) {
+TEST(UpdateScale, AllowsForMomentumBetweenTwoNodes) {
+  for (const auto& [diversity, squared_factor] : {std::pair{1.1, 1.4}, {1.5, 2}}) {
     UpdateScale scale(true);
-    scale.observe({1, diversity, 1}, 4);
+    scale.observe({1, diversity, 1}, 2);
     EXPECT_NEAR(scale.factor(), std::sqrt(squared_factor), 1e-6);
+    EXPECT_NEAR(scale.reliance(), 4 / diversity, 1e-6);
   }
 }
 

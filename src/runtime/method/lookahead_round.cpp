@@ -7,16 +7,10 @@
 namespace tacit {
 namespace {
 
-// Returns 1/4 if the nodes' updates are equal, and 1 if a node's own says little about the mean.
-float disagreement(const UpdateScale& scale) {
-  return static_cast<float>(std::min(scale.diversity().value_or(4) / 4, 1.0));
-}
-
-// Returns the multiple of its residual that a node trains with. Its gradients then react to an update before
-// that has been sent, so that the residual does not overshoot. More than this lets the models drift apart.
-float residual_share(const UpdateScale& scale) {
-  return 0.15F / disagreement(scale);
-}
+// The multiple of its residual that a node trains with, per unit of planned_reliance(). Its gradients then
+// react to an update before that has been sent, so that the residual does not overshoot. More than this lets
+// the models drift apart.
+constexpr float residual_share = 0.15F;
 
 // The residual becomes stale as the model moves. If updates are shorter than this fraction of the model, as
 // in fine-tuning, it decays proportionally more slowly.
@@ -40,6 +34,12 @@ void LookaheadRound::begin_message() {
   if (!std::exchange(has_begun_, true)) all_reduce_.begin(node_.rounds.message.bits, node_.rounds.slicing());
 }
 
+// The residual of sparse messages is large and old, so a node must not rely on it.
+float LookaheadRound::planned_reliance() const {
+  const auto group_size = static_cast<float>(all_reduce_.next_format().group_size);
+  return std::clamp(60 / group_size, 1.0F, scalars_.scale().reliance());
+}
+
 // A node uses its own message as an estimate of each mean that has not arrived yet: one, or two if rounds are
 // pipelined. Over a few steps, updates keep their direction, so it extrapolates, less so with a larger share
 // of the residual. A long update is mostly the node's own noise.
@@ -48,7 +48,7 @@ float LookaheadRound::planned_lookahead() const {
   if (node_.rounds.slicing() == Slicing::pipelined) return 2;
   const DelayTiming& timing = node_.schedule.delay_timing();
   const auto steps = static_cast<float>(std::max(timing.due_step - timing.sent_step, last_steps_));
-  return std::max(0.6F, (1 + disagreement(scalars_.scale())) / steps);
+  return std::max(0.6F, (1 + 1 / planned_reliance()) / steps);
 }
 
 // An element waits in the residual for longer the larger its group is. That lag makes training oscillate, so
@@ -67,12 +67,13 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   if (is_local_) return commit_update();
   const double begin_s = busy_s();
   is_delayed_ = node_.rounds.is_delayed;
-  float lookahead = planned_lookahead();
 
   begin_message();
+  float lookahead = planned_lookahead();
   const float decay =
       residual_decay(node_.method.global_codec->error_decay, decay_speed_, node_.rounds.message);
-  const float factor = scalars_.scale().factor(), share = residual_share(scalars_.scale());
+  const float factor = scalars_.scale().factor();
+  const float share = residual_share * planned_reliance();
   const UpdateScale::Update update = take_update({factor, decay, share, lookahead, factor * planned_lead()});
   if (node_.method.schedule->adapts_to_link) last_steps_ = node_.stats.optimizer_steps;
   // The last node to send may have received the previous round before its own messages had arrived.

@@ -47,6 +47,7 @@ class LookaheadRound final : public Average {
   };
 
   void begin_message();
+  [[nodiscard]] float planned_reliance() const;
   [[nodiscard]] float planned_lookahead() const;
   [[nodiscard]] float planned_lead() const;
   void commit_update();

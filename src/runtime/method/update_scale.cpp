@@ -6,16 +6,8 @@
 
 namespace tacit {
 
-// Momentum removes most of the noise from an update, so updates that almost agree come from gradients that
-// differ much more. That estimate is rough, and therefore limited to what any two nodes can justify.
 float UpdateScale::factor() const {
-  constexpr double smoothing = 4;
-  const double of_gradients = std::min(2.0, 1 + smoothing * (diversity_ - 1));
-  return static_cast<float>(gain_ * std::sqrt(std::max(diversity_, of_gradients)));
-}
-
-std::optional<double> UpdateScale::diversity() const {
-  return restores_length_ && mean_energy_ > 0 ? std::optional(diversity_) : std::nullopt;
+  return static_cast<float>(gain_ * length_ratio_);
 }
 
 UpdateScale::Sampler::Sampler(std::size_t elements, Key key)
@@ -62,8 +54,13 @@ bool UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
 
   own_energy_ = length_decay * own_energy_ + own;
   mean_energy_ = length_decay * mean_energy_ + mean;
-  if (restores_length_ && mean_energy_ > 0)
-    diversity_ = std::clamp(own_energy_ / mean_energy_, 1.0, static_cast<double>(nodes));
+  if (restores_length_ && mean_energy_ > 0) {
+    const double diversity = std::clamp(own_energy_ / mean_energy_, 1.0, static_cast<double>(nodes));
+    // Momentum removes most of the noise from an update, so updates that almost agree come from gradients
+    // that differ much more. With more than two nodes, allowing for that raises the loss.
+    length_ratio_ = std::sqrt(nodes == 2 ? std::min(2.0, 4 * diversity - 3) : diversity);
+    reliance_ = nodes == 2 ? 4 / diversity : 1;
+  }
 
   const bool is_unstable = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
   gain_ = is_unstable ? std::max(back_off * gain_, min_gain) : std::min(recovery * gain_, 1.0);
@@ -77,7 +74,8 @@ void UpdateScale::serialize(Archive& base) {
   PrefixedArchive archive(base, "rescale.");
   archive.scalar("own_energy", own_energy_);
   archive.scalar("mean_energy", mean_energy_);
-  archive.scalar("diversity", diversity_);
+  archive.scalar("length_ratio", length_ratio_);
+  archive.scalar("reliance", reliance_);
   archive.scalar("usual_energy", usual_energy_);
   archive.scalar("gain", gain_);
 }

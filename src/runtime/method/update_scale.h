@@ -1,7 +1,6 @@
 #pragma once
 
 #include <array>
-#include <optional>
 #include <span>
 
 #include "base/archive.h"
@@ -24,9 +23,9 @@ class UpdateScale {
   explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
 
   [[nodiscard]] float factor() const;
-  // Returns the energy of the updates over that of their mean, if it is measured: 1 if they are equal, and
-  // the number of nodes if they are independent.
-  [[nodiscard]] std::optional<double> diversity() const;
+  // Returns how well a node's own update predicts the mean: 2 to 4 between two nodes with an optimizer such
+  // as Adam, and otherwise 1.
+  [[nodiscard]] float reliance() const { return static_cast<float>(reliance_); }
   struct Update {
     double squared_norm = 0;
     std::array<double, UpdateScale::projections> projections = {};
@@ -63,7 +62,7 @@ class UpdateScale {
  private:
   const bool restores_length_;
   double own_energy_ = 0, mean_energy_ = 0;  // moving sums
-  double diversity_ = 1;
+  double length_ratio_ = 1, reliance_ = 1;
   double usual_energy_ = 0;  // moving average of the whole updates' energy
   double gain_ = 1;
 };

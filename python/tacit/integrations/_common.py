@@ -33,6 +33,7 @@ def shard_or_warn(site: Site, loader: Any, seed: int = 0, skips: bool = False) -
     try:
         if not isinstance(loader, torch.utils.data.DataLoader):
             raise UnshardableError("it is not a DataLoader; give each site its own data or random seed instead")
+        site._check_stepped()
         site._data.shard_loader(loader, seed, skips)
         site._catch_up()
         return True

@@ -48,7 +48,7 @@ def measure(cache, name, command, steps, seeds, site_counts):
     for sites, seed in [(sites, seed) for sites in site_counts for seed in range(seeds if sites == 2 else 1)]:
         alone = cached("unmodified", seed)
         step_s = SLOWDOWN * alone["time_s"] / steps / len(CORES)  # four sites share the cores
-        mbit = 2 * (sites - 1) / sites * 32e-6 * alone["parameters"] / (RATIO * step_s)
+        mbit = 1.5 * 32e-6 * alone["parameters"] / (RATIO * step_s)  # R refers to an all-reduce among four workers
         cached(f"sites={sites}", seed, launcher=[os.environ["TACIT_PROGRAM"], "launch", f"--sites={sites}", f"--mbit={mbit:.4f}", "--"])
 
 

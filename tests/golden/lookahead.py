@@ -44,7 +44,7 @@ class UpdateScale:
         self.common = 0.98 * self.common + (projections.mean(axis=0) ** 2).sum()
         if self.restores_length:
             diversity = np.clip(self.own / self.common, 1, nodes)
-            self.length, self.k = (min(4 * diversity - 3, 2) ** 0.5, 4 / diversity) if nodes == 2 else (diversity**0.5, 1)
+            self.length, self.k = diversity**0.5, 4 / diversity if nodes == 2 else 1
         energy = (u**2).sum() / nodes
         usual = self.usual or energy
         self.margin = min(self.margin, abs(energy / (16 * usual) - 1))
@@ -72,8 +72,9 @@ class LookaheadRun(Run):
 
     def send(self, step, overlaps=True):
         u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
-        scaled = F32(self.scale.gain * self.scale.length) * u
         m, speed = round(1 / codec.density), np.where(self.peak_speed > 0, self.peak_speed, 1)
+        of_two = np.minimum(1 + np.clip((30 / m / speed) ** 2, 1, 4) * (self.scale.length**2 - 1), 2) ** 0.5
+        scaled = F32(self.scale.gain * (of_two if self.scale.k > 1 else self.scale.length)) * u
         lead = F32(0.3 * np.minimum((m**0.5 - 1) / speed, m - 1) if overlaps and self.scale.restores_length else 0)
         q = codec.roundtrip_with_feedback((1 + lead) * scaled, keys, 1)
         codec.residual -= lead * scaled

@@ -484,7 +484,8 @@ TEST(UpdateScale, AllowsForMomentumBetweenTwoNodes) {
   for (const auto& [diversity, squared_factor] : {std::pair{1.1, 1.4}, {1.5, 2}}) {
     UpdateScale scale(true);
     scale.observe({1, diversity, 1}, 2);
-    EXPECT_NEAR(scale.factor(), std::sqrt(squared_factor), 1e-6);
+    EXPECT_NEAR(scale.factor(5), std::sqrt(squared_factor), 1e-6);
+    EXPECT_NEAR(scale.factor(0.5), std::sqrt(diversity), 1e-6);
     EXPECT_NEAR(scale.reliance(), 4 / diversity, 1e-6);
   }
 }

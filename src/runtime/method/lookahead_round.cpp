@@ -35,9 +35,12 @@ void LookaheadRound::begin_message() {
 }
 
 // The residual of sparse messages is large and old, so a node must not rely on it.
+float LookaheadRound::planned_freshness() const {
+  return 60 / static_cast<float>(all_reduce_.next_format().group_size);
+}
+
 float LookaheadRound::planned_reliance() const {
-  const auto group_size = static_cast<float>(all_reduce_.next_format().group_size);
-  return std::clamp(60 / group_size, 1.0F, scalars_.scale().reliance());
+  return std::clamp(planned_freshness(), 1.0F, scalars_.scale().reliance());
 }
 
 // A node uses its own message as an estimate of each mean that has not arrived yet: one, or two if rounds are
@@ -58,8 +61,7 @@ float LookaheadRound::planned_lookahead() const {
 float LookaheadRound::planned_lead() const {
   if (!is_delayed_ || !node_.method.inner->normalizes_updates()) return 0;
   const auto group_size = static_cast<float>(all_reduce_.next_format().group_size);
-  const float speed = peak_speed_ > 0 ? static_cast<float>(peak_speed_) : 1;
-  return 0.3F * std::min((std::sqrt(group_size) - 1) / speed, group_size - 1);
+  return 0.3F * std::min((std::sqrt(group_size) - 1) / speed(), group_size - 1);
 }
 
 void LookaheadRound::send(Buffer /*snapshot*/) {
@@ -72,7 +74,7 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   float lookahead = planned_lookahead();
   const float decay =
       residual_decay(node_.method.global_codec->error_decay, decay_speed_, node_.rounds.message);
-  const float factor = scalars_.scale().factor();
+  const float factor = scalars_.scale().factor(planned_freshness() / speed());
   const float share = residual_share * planned_reliance();
   const UpdateScale::Update update = take_update({factor, decay, share, lookahead, factor * planned_lead()});
   if (node_.method.schedule->adapts_to_link) last_steps_ = node_.stats.optimizer_steps;

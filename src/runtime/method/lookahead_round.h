@@ -47,6 +47,8 @@ class LookaheadRound final : public Average {
   };
 
   void begin_message();
+  [[nodiscard]] float speed() const { return peak_speed_ > 0 ? static_cast<float>(peak_speed_) : 1; }
+  [[nodiscard]] float planned_freshness() const;
   [[nodiscard]] float planned_reliance() const;
   [[nodiscard]] float planned_lookahead() const;
   [[nodiscard]] float planned_lead() const;

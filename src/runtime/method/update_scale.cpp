@@ -6,8 +6,12 @@
 
 namespace tacit {
 
-float UpdateScale::factor() const {
-  return static_cast<float>(gain_ * length_ratio_);
+// Momentum removes most of the noise from an update, so updates that almost agree come from gradients that
+// differ much more. Allowing for that pays only if a node can rely on its own update, and sends it soon.
+float UpdateScale::factor(double freshness) const {
+  if (reliance_ == 1) return static_cast<float>(gain_ * length_ratio_);
+  const double excess = std::clamp(freshness * freshness / 4, 1.0, 4.0) * (length_ratio_ * length_ratio_ - 1);
+  return static_cast<float>(gain_ * std::sqrt(1 + std::min(excess, 1.0)));
 }
 
 UpdateScale::Sampler::Sampler(std::size_t elements, Key key)
@@ -56,9 +60,7 @@ bool UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
   mean_energy_ = length_decay * mean_energy_ + mean;
   if (restores_length_ && mean_energy_ > 0) {
     const double diversity = std::clamp(own_energy_ / mean_energy_, 1.0, static_cast<double>(nodes));
-    // Momentum removes most of the noise from an update, so updates that almost agree come from gradients
-    // that differ much more. With more than two nodes, allowing for that raises the loss.
-    length_ratio_ = std::sqrt(nodes == 2 ? std::min(2.0, 4 * diversity - 3) : diversity);
+    length_ratio_ = std::sqrt(diversity);
     reliance_ = nodes == 2 ? 4 / diversity : 1;
   }
 

@@ -8,7 +8,7 @@
 
 namespace tacit {
 
-// The factor by which all nodes multiply their updates before they send them (the recipe's `rescale`).
+// The factor by which the nodes multiply their updates before they send them (the recipe's `rescale`).
 //
 // An optimizer such as Adam normalizes each node's own noisy gradient, so the mean of n updates is up to
 // sqrt(n) times shorter than a synchronous step. The factor restores that length. It is estimated from a few
@@ -22,7 +22,8 @@ class UpdateScale {
 
   explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
 
-  [[nodiscard]] float factor() const;
+  // `freshness` is above 1 if the model moves little while an element waits to be sent.
+  [[nodiscard]] float factor(double freshness) const;
   // Returns how well a node's own update predicts the mean: 2 to 4 between two nodes with an optimizer such
   // as Adam, and otherwise 1.
   [[nodiscard]] float reliance() const { return static_cast<float>(reliance_); }

@@ -1,6 +1,7 @@
 """Site functions that use the integrations of tacit.integrations. They take the arguments of sites.train."""
 
 import collections
+import itertools
 import os
 import pathlib
 import signal
@@ -305,3 +306,24 @@ def accumulate_with_accelerate(directory, **options):
                 optimizer.zero_grad()
     assert accelerator.gradient_accumulation_steps == 4
     return recorder.record
+
+
+def resume_accelerate(directory, accumulation, **options):
+    """Interrupt an epoch, and resume it. Return all samples."""
+    from accelerate import Accelerator
+
+    from tacit.integrations.accelerate import prepare_site
+
+    seen = []
+    for done, count in ((0, 8), (8, None)):
+        accelerator, recorder = Accelerator(cpu=True, gradient_accumulation_steps=accumulation), Recorder()
+        model, optimizer, loader = accelerator.prepare(recorder, recorder.optimizer, recorder.loader)
+        site = prepare_site(accelerator, model, optimizer, loader, resume_from="saved" if done else None, **options)
+        for batch in itertools.islice(accelerator.skip_first_batches(loader, done), count):
+            with accelerator.accumulate(model):
+                accelerator.backward(model(batch))
+                optimizer.step()
+            seen += batch.tolist()
+        accelerator.save_state("saved")
+        site.close()
+    return seen

@@ -91,6 +91,13 @@ def test_a_framework_divides_its_accumulation_steps_first(cluster, framework, ra
     assert set(map(len, batches)) == {4} and sorted(k for batch in batches for k in batch) == list(range(88 * ranks))
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("accumulation", [1, 2])
+def test_accelerate_resumes_with_the_rest_of_its_epoch(cluster, accumulation):
+    site = cluster.add("a", program="site_frameworks.resume_accelerate", accumulation=accumulation)
+    assert results_of(cluster, [site]) == [list(range(88))]
+
+
 def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):
     result, = results_of(cluster, [cluster.add("a", program="site_frameworks.resume_trainer")])
     assert result == {"seen": list(range(400)), "epochs until the early stop": 2}

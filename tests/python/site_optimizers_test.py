@@ -29,11 +29,16 @@ class Regression(torch.nn.Module):
         return {"loss": sum((x.float() @ (p.float() - self.target * torch.eye(8))).square().mean() for p in self.parameters())}
 
     def result(self):
-        return {"weights": [p.tolist() for p in self.parameters()], "own": self.history[-10]}
+        return {"weights": [p.tolist() for p in self.parameters()], "own": self.history[-10], "passes": len(self.history)}
 
 
 def train(cluster, function, **options):
     sites = [cluster.add(name, 2, program=f"site_optimizers_test.{function}", min_sites=2, **options) for name in "ab"]
+    check_results(cluster, sites)
+    return sites
+
+
+def check_results(cluster, sites):
     first, _ = results_of(cluster, sites)
     for result in (result for site in sites for result in site.result()):
         assert result["weights"] == first["weights"] and result["own"] == pytest.approx(2, abs=0.5)
@@ -95,7 +100,8 @@ def train_with_deepspeed(directory, stage, **options):
         tacit.torch.Site(engine, optimizer.optimizer, batch_size=16)
     with pytest.raises(tacit.ConfigError, match="only averages models"):
         tacit.torch.Site(engine, optimizer, "parallel", batch_size=16)
-    with tacit.torch.Site(engine, optimizer, batch_size=16, steps=STEPS, scheduler=scheduler, **options) as site:
+    state = (engine.load_checkpoint(directory)[1] or {}).get("site")
+    with tacit.torch.Site(engine, optimizer, batch_size=16, steps=STEPS, scheduler=scheduler, state=state, **options) as site:
         get_batch = site.shard(lambda: torch.randn(8, 8))
         while not site.finished:
             engine.backward(engine(get_batch())["loss"])
@@ -110,8 +116,10 @@ def train_with_deepspeed(directory, stage, **options):
 
 
 @pytest.mark.parametrize("stage", [1, 2])
-def test_deepspeed_trains_and_saves_the_shared_model(cluster, stage):
-    train(cluster, "train_with_deepspeed", stage=stage)
+def test_deepspeed_trains_and_resumes_from_the_shared_model(cluster, stage):
+    sites = train(cluster, "train_with_deepspeed", stage=stage)
+    check_results(cluster, [site.start() for site in sites])
+    assert sites[0].result()[0]["passes"] == 2 * (STEPS - 10) and "not those that were saved" not in sites[0].output
 
 
 def train_with_trainer(directory, **options):

@@ -15,7 +15,8 @@ from accelerate.scheduler import AcceleratedScheduler
 
 from .._errors import ConfigError
 from ..torch import Site
-from ..torch._sites._batches import Selection
+from ..torch._sites._batches import CommonOrder, Selection
+from ..torch._sites._sampler import find_batch_sampler
 from ._common import Wrapper, shard_or_warn, site_saved_with_optimizer
 
 _STATE_FILE = "tacit.json"
@@ -61,6 +62,7 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     skips = (accelerator.gradient_accumulation_steps > 1 and accelerator.gradient_state.sync_with_dataloader
              and accelerator.distributed_type != "DEEPSPEED" and hasattr(loader, "end_of_dataloader"))
     shard_or_warn(site, loader, skips=skips)
+    site._hooks.append(Wrapper(accelerator, "skip_first_batches", _skip_to_job_position))
     if skips and site._data.selection:
         _DividedSteps(accelerator, site, loader, site._data.selection)
     save_state = accelerator.save_state
@@ -118,6 +120,12 @@ class _DividedSteps:
                 loader.end_of_dataloader = ends_epoch and index == own[-1]
                 yield step[index]
             step = []
+
+
+def _skip_to_job_position(original: Any, dataloader: Any, num_batches: int = 0) -> Any:
+    if isinstance(order := getattr(find_batch_sampler(dataloader)[0], "sampler", None), CommonOrder):
+        order.discarded = num_batches
+    return original(dataloader, num_batches)
 
 
 def _set_class(loader: Any, new: type) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import inspect
 import itertools
 import math
@@ -20,7 +21,7 @@ from ..torch._sites._schedulers import advance
 from ._common import Wrapper, check_best_checkpoint, check_step_counter, shard_or_warn
 
 # Lightning is published under two names, whose classes cannot be mixed.
-if "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
+if "lightning.pytorch" not in sys.modules and ("pytorch_lightning" in sys.modules or not importlib.util.find_spec("lightning")):
     from pytorch_lightning import Callback, LightningModule, Trainer
 else:
     from lightning.pytorch import Callback, LightningModule, Trainer

@@ -162,10 +162,10 @@ class Replica:
         found = {p: state[key] for one in self.optimizers for p, state in one.state.items() if state.get(key) is not None}
         return {name: found[p] if p in found else torch.zeros_like(p) for name, p in self.parameters.items()}
 
-    def row_moments(self, indices: Iterable[int]) -> torch.Tensor:
+    def row_moments(self, names: Iterable[str]) -> torch.Tensor:
         """Return this rank's part of the second moments of some parameters' rows, or zeros. Waits for the device once."""
-        names, weights, sums = list(self.parameters), self.weights(), []
-        for name in (names[index] for index in indices):
+        weights, sums = self.weights(), []
+        for name in names:
             parameter = self.parameters[name]
             states = (one.state.get(key, {}) for one in self.optimizers for key in (parameter, weights[name]))
             moments = next((state["exp_avg_sq"] for state in states if "exp_avg_sq" in state), None)

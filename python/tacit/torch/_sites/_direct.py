@@ -153,7 +153,7 @@ class DirectDriver(Driver):
         return False
 
     def _read_moments(self, index: int, address: int) -> None:
-        moments = self._replica.row_moments([index])
+        moments = self._replica.row_moments([list(self._replica.parameters)[index]])
         ctypes.memmove(address, moments.data_ptr(), moments.nbytes)
 
     def _update_progress(self) -> None:

@@ -13,7 +13,8 @@ from .._replica import _shards
 from .._replica._checksums import checksum
 from .._replica._flat import PIECE, FlatView, pieces
 from .._replica._ranks import Ranks
-from .._replica._replica import Replica, find_unused
+from .._replica._replica import Replica, Tensors, find_unused
+from ._padding import Padding
 from ._sharded import ShardedState
 from ._state import HostState, Offer, gather, scatter
 
@@ -51,22 +52,25 @@ class SiteModel:
 
     Attributes:
         state: The site's state on this rank.
-        shapes: The shapes of the trainable parameters.
+        shapes: The shapes of the trainable parameters, and of any padding between them.
         statistics: By role, the running statistics that the session synchronizes, in host memory.
     """
 
     def __init__(self, replica: Replica, ranks: Ranks, method: MethodFlag, samples: int, state_location: str | None) -> None:
         self._model, self._replica, self._parameters, self._ranks = replica.module, replica, replica.parameters, ranks
         _check_layout(self._model, ranks)
-        self.shapes = {name: p.shape for name, p in self._parameters.items()}
+        self._padding = Padding(self._parameters if MethodFlag.LOOKAHEAD in method else {})
+        self.shapes = {name: p.shape for name, p in self._padding.insert(self._parameters).items()}
         self.statistics = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
                            for role, tensors in replica.statistics().items()}
-        weights = FlatView(replica.weights().values(), ranks)
+        weights = self._view(replica.weights(), ranks)
         self.device = weights.device
         self.state: ShardedState | HostState
         if MethodFlag.LOOKAHEAD in method and state_location in (None, "host", "device"):
             on_device = state_location == "device" if state_location else weights.device.type != "cpu"
-            self.state = ShardedState(weights, ranks, samples, on_device, replica.row_moments)
+            names = list(self.shapes)
+            self.state = ShardedState(weights, ranks, samples, on_device,
+                                      lambda indices: replica.row_moments(names[index] for index in indices))
         elif state_location in (None, "host"):
             self.state = HostState(weights, ranks, samples, MethodFlag.GRADIENTS in method)
         else:
@@ -85,7 +89,7 @@ class SiteModel:
         self._replica.refresh()
         _shards.reshard(self._model)
         self._replica.check_parameters()
-        self.state.exchange(FlatView(self._replica.weights().values(), self._ranks), offer)
+        self.state.exchange(self._view(self._replica.weights(), self._ranks), offer)
         self._replica.update_parameters()
         if offer.resets:
             self._replica.reset_optimizers()
@@ -115,7 +119,7 @@ class SiteModel:
         if with_statistics:
             self._load_statistics(ranks)
         try:
-            return previous, self.state.load_shared(FlatView(tensors, ranks), only_rank_0)
+            return previous, self.state.load_shared(self._view(self._parameters, ranks), only_rank_0)
         except (RuntimeError, ValueError) as error:
             if not only_rank_0 or self._ranks.size == 1 or isinstance(error, torch.OutOfMemoryError):
                 raise
@@ -127,6 +131,9 @@ class SiteModel:
     def restore(self, previous: Snapshot) -> None:
         _shards.reshard(self._model)
         previous.restore()
+
+    def _view(self, tensors: Tensors, ranks: Ranks | None) -> FlatView:
+        return FlatView(self._padding.insert(tensors).values(), ranks)
 
     @property
     def _gradient(self) -> torch.Tensor:

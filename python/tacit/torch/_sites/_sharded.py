@@ -44,7 +44,7 @@ class ShardedState(State):
         ranks: The site's ranks.
         samples: The samples that the model has been trained on.
         on_device: Whether to keep the state with the model, instead of in host memory.
-        row_moments: See `Replica.row_moments`.
+        row_moments: Like `Replica.row_moments`, for the indices of tensors.
 
     Attributes:
         next_send: On rank 0, the pass that the next offer with `gives` runs.

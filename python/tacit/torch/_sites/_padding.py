@@ -1,0 +1,38 @@
+"""Keeps tiny tensors apart in the vector that `auto` compresses."""
+
+from __future__ import annotations
+
+import itertools
+
+import torch
+
+from .._device._terms import GROUPS, MAX_BLOCK_SIZE
+from .._replica import _shards
+from .._replica._replica import Tensors
+
+_MAX_TINY_SIZE = 32
+_MAX_FRACTION, _MIN_GAPS = 0.01, 8  # of the model that all gaps add, and the parts into which that is divided
+
+
+class Padding:
+    """Gaps of zeros on both sides of each tiny tensor, which give it a block of the codec to itself.
+
+    Learned scalars and gates affect a whole layer, and often have their own learning rates. The elements of a block share one
+    scale, so next to a matrix they would move in steps of its size, which may be a hundred times too long or too short.
+    """
+
+    def __init__(self, parameters: Tensors) -> None:
+        sizes = {name: parameter.numel() for name, parameter in parameters.items()}
+        before_gap = [one for one, other in itertools.pairwise(sizes) if min(sizes[one], sizes[other]) <= _MAX_TINY_SIZE]
+        size = min(MAX_BLOCK_SIZE, int(_MAX_FRACTION * sum(sizes.values()) / max(_MIN_GAPS, len(before_gap))))
+        self._gaps = {name: torch.zeros(size, dtype=torch.float32, device=_shards.local(parameters[name]).device)
+                      for name in before_gap if size >= 4 * GROUPS}
+
+    def insert(self, tensors: Tensors) -> Tensors:
+        """Return the parameters or their master weights, with the gaps between them."""
+        padded = {}
+        for name, tensor in tensors.items():
+            padded[name] = tensor
+            if name in self._gaps:
+                padded[f"{name}.padding"] = self._gaps[name]
+        return padded

@@ -1,7 +1,7 @@
 """Runs examples/sites/with_trainer.py under torchrun on each virtual host, inside scripts/hosts. Prints the result as JSON.
 
-Hosts 2 and 3 accept no connections, and reach each other by WireGuard through host 1. In a disturbed run, host 3 is killed and
-restarted, and host 4 joins late, without WireGuard.
+Hosts 2 and 3 accept no connections, and reach each other through host 1. In a disturbed run, host 3 is killed and
+restarted, and host 4 joins late.
 """
 
 import json
@@ -31,7 +31,7 @@ def start(host, directory):
     command = [sys.executable, "-B", "-m", "torch.distributed.run", "--standalone", ROOT / "examples/sites/with_trainer.py",
                data / "train.txt", data / "valid.txt", "--model", os.environ["PRETRAINED"], f"--out={directory}/host{host}/out",
                f"--sequences={SEQUENCES}", "--batch-size=2", "--micro-batches=1", "--min-sites=2"]
-    join = {1: "", 4: "host1"}.get(host, firewalls.HUB)
+    join = "host1" if host > 1 else ""
     with open(f"{directory}/log{host}", "a") as log:
         return subprocess.Popen(["on-host", str(host), *command], stdout=log, stderr=log,
                                 env=os.environ | {"TACIT_JOIN": join, "TACIT_BATCH": "grow"})  # two sequences for four sites
@@ -79,7 +79,6 @@ def main():
     with tempfile.TemporaryDirectory() as directory:
         for host in (2, 3):
             firewalls.refuse_inbound(host)
-        firewalls.start_wireguard(directory)
         ping = subprocess.Popen(["on-host", "2", "ping", "-i", "2", "host1"], stdout=subprocess.PIPE, text=True)
         sites = {host: start(host, directory) for host in (1, 2, 3)}
         capacity, step_times = supervise(sites, directory, config["disturbed"])

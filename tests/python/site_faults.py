@@ -44,14 +44,14 @@ def checkpoint_loss(site):
 
 
 def inject_faults(directory, seed, count):
-    """Run a job of two to four sites with `auto`, of which one refuses connections. Return the number of faults by kind.
+    """Run a job of two to four sites with `auto`, of which up to two refuse connections. Return the number of faults by kind.
 
     A quarter of the faults overlap with one on another site. After each, all sites must train together again, from a model that
     is at least as advanced as every checkpoint. Sites that have seen the same samples must have identical models throughout.
     """
     generator, counts = random.Random(seed), collections.Counter()
     with Cluster(directory, heartbeat_timeout_s=1.5, stall_timeout_s=10, save_every=10) as cluster:
-        sites = [cluster.add(name, accepts=name != "b") for name in "abcd"[:2 + seed % 3]]
+        sites = [cluster.add(name, accepts=name not in "bd") for name in "abcd"[:2 + seed % 3]]
         cluster.add("stranger", start=False).secret = "77" * 32
         cluster.await_training(*sites)
         wait_until(lambda: sites[0].recent("loss")[-1]["loss"] < 0.2, 60, cluster.describe)

@@ -70,6 +70,30 @@ def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(clus
     cluster.finish(first, second)
 
 
+def test_one_open_port_connects_four_sites_of_which_any_may_be_killed(cluster):
+    first, *others = sites = [cluster.add(name, accepts=name == "a", save_every=5) for name in "abcd"]
+    cluster.await_training(*sites)
+    others[0].kill()
+    cluster.await_training(first, *others[1:])
+    others[0].start()
+    cluster.await_training(*sites)
+    first.kill()
+    wait_until(lambda: all("not a majority" in site.output for site in others), 60, cluster.describe)
+    samples = max(map(last, others))
+    cluster.await_training(first.start(), *others)  # the coordinator now refuses connections
+    assert last(first) > samples
+    cluster.finish(*sites)
+
+
+@pytest.mark.full
+def test_a_second_reachable_site_takes_over_the_forwarding(cluster):
+    first, *others = sites = [cluster.add(name, accepts=name in "ad") for name in "abcd"]
+    cluster.await_training(*sites)
+    first.kill()
+    cluster.await_training(*others)
+    cluster.finish(*others)
+
+
 def test_only_the_first_of_two_sites_trains_during_a_partition(cluster):
     first, second = cluster.add("a"), cluster.add("b")
     cluster.await_training(first, second)

@@ -70,7 +70,8 @@ void add_mismatches(const SiteReport& own, const SiteReport& other, nlohmann::js
 // Returns why no site may train, or an empty string.
 std::string obstacle(const nlohmann::json& job, long sites, int min_sites) {
   if (!job.value("has_quorum", true)) {
-    return "the sites that it can reach are not a majority. Check the network, and restart any failed site "
+    return "the sites that it can reach, directly or through another one, are not a majority. Check the "
+           "network, and restart any failed site "
            "from its checkpoint or with TACIT_JOB_NAME=" +
            job.value("job_name", "");
   }

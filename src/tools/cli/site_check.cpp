@@ -126,7 +126,7 @@ class SiteCheck final : public NodeProgram {
     Json links = Json::object();
     for (int pair = 0; pair < engine_.size() * engine_.size(); ++pair) {
       const int from = pair / engine_.size(), to = pair % engine_.size();
-      if (from == to || (cannot_dial(site(from), site(to)) && cannot_dial(site(to), site(from)))) continue;
+      if (from == to) continue;
       const long tag = 1000L * pair;
       if (engine_.rank() == from)
         links[site(to).at("name").get<std::string>()] = LinkMeter(engine_, to, tag).measure();
@@ -163,17 +163,23 @@ std::unique_ptr<Backend> connect(const SiteCheckFlags& flags) {
       fail(
           "{}: {}. Check that `tacit doctor --sites` is running there without --join, and that its firewall "
           "allows inbound TCP to "
-          "that port. If it cannot, start the job on another site, or connect the hosts with WireGuard",
+          "that port. If it cannot, start the job on another site, or forward a port of any server to it "
+          "with `ssh -R`",
           host_name(), error.what());
     }
   }
+}
+
+std::string describe_route(const Json& from, const Json& to) {
+  if (const std::string via = forwarder_between(from, to); !via.empty()) return "via " + via;
+  return cannot_dial(from, to) ? "reverse" : "direct";
 }
 
 // Returns false if a link could not be measured.
 bool add_link_rows(const Json& from, const Json& to, Table& table) {
   const auto source = from.at("name").get<std::string>(), target = to.at("name").get<std::string>();
   const Json link = from.value("report", Json::object()).value(target, Json::object());
-  table.rows.push_back({source, target, cannot_dial(from, to) ? "no" : "yes",
+  table.rows.push_back({source, target, describe_route(from, to),
                         format_cell(link.value("round_trip_ms", unknown), 3),
                         format_cell(link.value("mbit_per_s", unknown), 3)});
   return !link.empty();
@@ -210,7 +216,7 @@ void check_sites(const SiteCheckFlags& flags, bool json) {
     }
   }
   backend->set_elastic(false);
-  Table table{{"from", "to", "can dial", "round trip ms", "Mbit/s"}, {}, 3};
+  Table table{{"from", "to", "route", "round trip ms", "Mbit/s"}, {}, 3};
   bool is_connected = true;
   for (const Json& from : status.at("sites")) {
     for (const Json& to : status.at("sites")) {

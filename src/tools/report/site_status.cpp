@@ -37,15 +37,14 @@ std::string amount(double value) {
   return value >= 100 ? whole_number(value) : format_cell(value, 3);
 }
 
-std::string diagnose_failed_dial(const ordered_json& from, const ordered_json& to) {
-  const auto source = from.at("name").get<std::string>(), target = to.at("name").get<std::string>();
+std::string diagnose_failed_dial(const ordered_json& to) {
+  const auto target = to.at("name").get<std::string>();
   if (number(to, "/silent_s") > max_silence_s)
     return fmt::format("If {} has failed, restart it; otherwise check the network.", target);
-  if (!cannot_dial(to, from))
-    return fmt::format("If {0} is still running, this is harmless, because {0} dials {1}.", target, source);
   return fmt::format(
-      "Neither can dial the other, so they cannot train together. Allow inbound TCP to that port on {}, "
-      "set TACIT_ADVERTISE there if its public address or port differs, or connect the hosts with WireGuard.",
+      "Neither can dial the other, and no site forwards between them yet. Allow inbound TCP to that port on "
+      "{}, "
+      "or set TACIT_ADVERTISE there if its public address or port differs.",
       target);
 }
 
@@ -84,6 +83,13 @@ bool cannot_dial(const ordered_json& from, const ordered_json& to) {
   return from.contains("cannot_dial") && from["cannot_dial"].contains(to.at("name").get<std::string>());
 }
 
+std::string forwarder_between(const ordered_json& one, const ordered_json& other) {
+  const auto named_by = [](const ordered_json& from, const ordered_json& to) {
+    return from.value("forwarders", ordered_json::object()).value(to.at("name").get<std::string>(), "");
+  };
+  return std::max(named_by(one, other), named_by(other, one));
+}
+
 std::vector<std::string> connection_problems(const ordered_json& status) {
   std::vector<std::string> problems;
   for (const ordered_json& from : status.at("sites")) {
@@ -91,9 +97,17 @@ std::vector<std::string> connection_problems(const ordered_json& status) {
       if (!from.at("is_member").get<bool>() || !to.at("is_member").get<bool>() || !cannot_dial(from, to))
         continue;
       const auto source = from.at("name").get<std::string>(), target = to.at("name").get<std::string>();
+      const std::string via = forwarder_between(from, to);
+      if (!(number(to, "/silent_s") > max_silence_s) && (!via.empty() || !cannot_dial(to, from))) {
+        if (!via.empty() && source < target)
+          problems.push_back(
+              fmt::format("{} and {} communicate through {}. An open port on either would spare its link.",
+                          source, target, via));
+        continue;
+      }
       problems.push_back(fmt::format("{} cannot reach {} at {}. {}", source, target,
                                      from["cannot_dial"][target].get<std::string>(),
-                                     diagnose_failed_dial(from, to)));
+                                     diagnose_failed_dial(to)));
     }
   }
   for (const ordered_json& mismatch : status.at("other_jobs"))

@@ -266,7 +266,7 @@ class Dialer::Attempt final : public HandshakeSession {
   Attempt(Dialer& dialer, const Target& target, const Hello& local, std::function<void(DialResult)> done)
       : dialer_(dialer),
         target_(target),
-        client_(dialer.secret_, local),
+        local_(local),
         socket_(std::make_shared<tcp::socket>(dialer.loop_.context())),
         done_(std::move(done)) {}
   ~Attempt() override {
@@ -276,24 +276,47 @@ class Dialer::Attempt final : public HandshakeSession {
 
   void start() {
     set_deadline(target_.deadline_s);
+    if (target_.forwarder)
+      forward_timer_ = dialer_.loop_.after(target_.forward_delay_s, [this] { request_forwarding(); });
     try_next_route();
   }
 
   // Returns true if this attempt continues on the callback. One that has not answered yet may be dead.
   bool offer(AuthenticatedPeer& callback) {
-    const bool is_committed = is_done_ || client_.version() != 0 || (stream_ && !is_on_callback_);
-    if (!target_.may_use_callback || is_committed || static_cast<int>(callback.hello.rank) != target_.rank)
+    if (!target_.may_use_callback || is_committed() || static_cast<int>(callback.hello.rank) != target_.rank)
       return false;
     std::error_code ignored;
     socket_->close(ignored);
     opening_ = retry_timer_ = nullptr;
     is_on_callback_ = true;
+    forwarder_ = -1;
     address_ = callback.address;
     send_hello(std::move(callback.stream));
     return true;
   }
 
  private:
+  [[nodiscard]] bool is_committed() const {
+    return is_done_ || client_->version() != 0 || (stream_ && !is_on_callback_);
+  }
+
+  // The other routes stay open until the forwarding site confirms that it has reached the server.
+  void request_forwarding() {
+    const std::optional<Target> via = target_.forwarder();
+    if (!via) return;
+    Hello request = local_;
+    request.purpose = ConnectionKind::forward;
+    request.index = static_cast<std::uint16_t>(target_.rank);
+    dialer_.dial(*via, request, [this, pending = std::weak_ptr(forward_timer_)](DialResult result) {
+      if (pending.expired() || !result.stream) return;
+      forwarded_ = {std::move(result.stream), result.hello, target_.address};
+      read_all(*forwarded_.stream, confirmation_, [this](const std::error_code& error) {
+        const auto rank = std::exchange(forwarded_.hello.rank, static_cast<std::uint32_t>(target_.rank));
+        if (!error && offer(forwarded_)) forwarder_ = static_cast<int>(rank);
+      });
+    });
+  }
+
   void set_deadline(double seconds) {
     deadline_ = dialer_.loop_.after(seconds, [this, seconds] {
       if (!is_on_callback_) dialer_.reachable_.erase(target_.rank);
@@ -305,12 +328,13 @@ class Dialer::Attempt final : public HandshakeSession {
 
   void try_next_route() {
     constexpr double callback_wait_s = 2.5;  // sites renew a callback that may be needed every second
+    constexpr double forwarding_s = 2;       // the delay and two more handshakes take longer than that
     const bool prefers_direct = !has_dialed_ && dialer_.reachable_.contains(target_.rank);
     const auto callback = dialer_.callbacks_.find(target_.rank);
     if (!prefers_direct && callback != dialer_.callbacks_.end() && offer(callback->second))
       return void(dialer_.callbacks_.erase(callback));
     if (!std::exchange(has_dialed_, true)) return connect();
-    retry_timer_ = dialer_.loop_.after(callback_wait_s, [this] {
+    retry_timer_ = dialer_.loop_.after(callback_wait_s + (target_.forwarder ? forwarding_s : 0), [this] {
       abort(direct_error_.empty() ? "the peer closed the connection without responding" : direct_error_);
     });
   }
@@ -322,6 +346,7 @@ class Dialer::Attempt final : public HandshakeSession {
       direct_error_ = reason;
     }
     if (!target_.may_use_callback) return abort(reason);
+    client_.emplace(dialer_.secret_, local_);
     retry_timer_ = dialer_.loop_.after(0, [this] {
       stream_ = nullptr;
       try_next_route();
@@ -351,53 +376,59 @@ class Dialer::Attempt final : public HandshakeSession {
 
   void send_hello(std::unique_ptr<Stream> stream) {
     stream_ = std::move(stream);
-    write(client_.hello(), [this] { read(0, preamble_bytes, [this] { on_preamble(); }); });
+    write(client_->hello(), [this] { read(0, preamble_bytes, [this] { on_preamble(); }); });
   }
 
   void on_preamble() {
-    const Rejection reason = client_.on_preamble(received(preamble_bytes));
+    const Rejection reason = client_->on_preamble(received(preamble_bytes));
     if (reason != Rejection::none) return reject(reason);
     read(preamble_bytes, response_bytes, [this] { on_response(); });
   }
 
   void on_response() {
-    const Rejection reason = client_.on_response(received(response_bytes));
+    const Rejection reason = client_->on_response(received(response_bytes));
+    // Behind a tunnel or NAT, the address from which a site has connected may lead to another one.
+    const auto rank = static_cast<int>(client_->peer().rank);
+    if (reason == Rejection::none && target_.may_use_callback && rank != target_.rank)
+      return on_route_failed("another site listens there");
     if (reason == Rejection::none) {
-      return write(client_.proof(), [this] { read(0, verdict_bytes, [this] { on_verdict(); }); });
+      return write(client_->proof(), [this] { read(0, verdict_bytes, [this] { on_verdict(); }); });
     }
     if (reason != Rejection::secret) return reject(reason);
-    write_all(*stream_, client_.proof(), [this, reason](const std::error_code&) { reject(reason); });
+    write_all(*stream_, client_->proof(), [this, reason](const std::error_code&) { reject(reason); });
   }
 
   void on_verdict() {
-    const Rejection reason = client_.on_verdict(received(verdict_bytes));
+    const Rejection reason = client_->on_verdict(received(verdict_bytes));
     if (reason != Rejection::none) return reject(reason);
-    const Hello& other = client_.peer();
+    const Hello& other = client_->peer();
     if (target_.rank >= 0 && static_cast<int>(other.rank) != target_.rank) {
       return abort(fmt::format("the peer is rank {} (host {}, pid {})", other.rank, other.host, other.pid));
     }
     if (!is_on_callback_) dialer_.reachable_.insert(target_.rank);
+    if (target_.may_use_callback) dialer_.forwarders_.erase(target_.rank);
+    if (is_on_callback_ && forwarder_ >= 0) dialer_.forwarders_[target_.rank] = forwarder_;
     end({std::move(stream_), other, address_, "", false});
   }
 
   void on_io_error(const std::error_code& error) override {
-    if (client_.version() != 0) return abort("the peer closed the connection: " + error.message());
+    if (client_->version() != 0) return abort("the peer closed the connection: " + error.message());
     on_route_failed("the peer closed the connection without responding (" + error.message() +
                     "); check that it is a tacit process and that `tls` is the same on all ranks");
   }
 
   // Another job may hold the port temporarily, but a version or secret mismatch is permanent.
   void reject(Rejection reason) {
-    abort(describe_rejection(reason, client_), reason == Rejection::version || reason == Rejection::secret);
+    abort(describe_rejection(reason, *client_), reason == Rejection::version || reason == Rejection::secret);
   }
 
   void abort(const std::string& reason, bool permanent = false) {
-    end({nullptr, client_.peer(), target_.address,
+    end({nullptr, client_->peer(), target_.address,
          fmt::format("{}, port {}: {}", target_.address, target_.port, reason), permanent});
   }
 
   void end(DialResult result) {
-    deadline_ = retry_timer_ = nullptr;
+    deadline_ = retry_timer_ = forward_timer_ = nullptr;
     if (std::exchange(is_done_, true)) return;
     const auto callback = std::move(done_);
     dialer_.loop_.post([&dialer = dialer_] {
@@ -408,10 +439,14 @@ class Dialer::Attempt final : public HandshakeSession {
 
   Dialer& dialer_;
   const Target target_;
-  ClientHandshake client_;
+  const Hello local_;
+  std::optional<ClientHandshake> client_{std::in_place, dialer_.secret_, local_};  // one per route
   std::shared_ptr<tcp::socket> socket_;
   std::function<void(DialResult)> done_;
-  Timer retry_timer_;
+  Timer retry_timer_, forward_timer_;
+  AuthenticatedPeer forwarded_;  // until it is confirmed
+  std::array<std::byte, 1> confirmation_{};
+  int forwarder_ = -1;  // the rank through which the current callback leads
   bool has_dialed_ = false, is_on_callback_ = false;
   std::string address_;       // of the peer, on the current route
   std::string direct_error_;  // of dialing the target

@@ -3,6 +3,7 @@
 
 #include <list>
 #include <map>
+#include <optional>
 #include <set>
 
 #include "backends/tcp/event_loop.h"
@@ -86,6 +87,9 @@ struct Target {
   double deadline_s = 5;
   bool may_use_callback = false;  // see Dialer::add_callback
   double handshake_s = 0;  // if positive, the deadline is reset to this once a TCP connection is established
+  // Optional. If the server has not answered after the delay, this returns a site that may forward to it.
+  std::function<std::optional<Target>()> forwarder = {};
+  double forward_delay_s = 0;
 };
 
 // The result of a connection attempt: a stream or an error.
@@ -108,6 +112,8 @@ class Dialer {
   // Keeps a connection that a peer has opened, in place of its previous one. If that peer cannot be dialed,
   // the handshake runs over this connection instead, with the roles reversed.
   void add_callback(AuthenticatedPeer peer);
+  // Maps each rank whose last connection was forwarded to the rank that forwarded it.
+  [[nodiscard]] const std::map<int, int>& forwarders() const { return forwarders_; }
 
  private:
   class Attempt;
@@ -118,6 +124,7 @@ class Dialer {
   std::list<std::unique_ptr<Attempt>> attempts_;
   std::map<int, AuthenticatedPeer> callbacks_;  // by rank
   std::set<int> reachable_;                     // the ranks whose last direct connection has succeeded
+  std::map<int, int> forwarders_;
 };
 
 }  // namespace tacit::tcp

@@ -52,6 +52,8 @@ class Rendezvous {
   // Tells the other members that they no longer need this process for a quorum. Its Membership must have
   // failed, so that it cannot continue. Waits for a few seconds if a member is unreachable.
   virtual void announce_departure() {}
+  // Waits briefly for the connections that this process forwards, which may carry a job's last messages.
+  virtual void finish_forwarding() {}
 
   // Call the remaining public functions on the event loop thread.
   [[nodiscard]] virtual Target target(int rank, double deadline_s) const {

@@ -6,11 +6,13 @@
 #include <algorithm>
 #include <array>
 #include <future>
+#include <limits>
 #include <nlohmann/json.hpp>
 #include <sstream>
 
 #include "backends/interface.h"
 #include "backends/tcp/control_plane.h"
+#include "backends/tcp/forwarder.h"
 #include "backends/tcp/job_name.h"
 #include "base/system.h"
 #include "base/text.h"
@@ -98,7 +100,8 @@ bool outranks(const Hello& one, const Hello& other) {
 
 // A site keeps an idle connection, its callback, to every other site that it can reach. The other site uses
 // it in place of dialing, so a connection works if either side can dial. Callbacks also go to former members,
-// which is how a restarted site learns that its job is still running.
+// which is how a restarted site learns that its job is still running. If neither side can dial, a third site
+// forwards.
 class SiteRendezvous final : public Rendezvous {
  public:
   explicit SiteRendezvous(const Context& context);
@@ -112,6 +115,7 @@ class SiteRendezvous final : public Rendezvous {
   [[nodiscard]] bool admits(const Hello& client) override;
   void on_client(AuthenticatedPeer& peer) override;
   void announce_departure() override;
+  void finish_forwarding() override;
   [[nodiscard]] std::string exchange_status(const std::string& report) override;
 
  private:
@@ -121,11 +125,19 @@ class SiteRendezvous final : public Rendezvous {
     long number = 0;         // of the newest one
     std::string error;       // of the last attempt
     bool uses_route = true;  // failed attempts alternate between `routes_` and the known address
+    double contact_s = -std::numeric_limits<double>::infinity();  // the last one, in either direction
   };
 
   void tick();
   void open_callback(int rank);
   void on_contact(const Hello& other, const Endpoint& dialed);
+  [[nodiscard]] bool is_neighbor(int rank) const {
+    return loop_.now() <
+           callbacks_.at(static_cast<std::size_t>(rank)).contact_s + settled_interval_s + dial_s;
+  }
+  [[nodiscard]] Target direct_target(int rank, double deadline_s) const;
+  [[nodiscard]] std::optional<Target> choose_forwarder(int rank) const;
+  void forward(AuthenticatedPeer peer);
   void publish_report();
   void record_job_of(const Hello& other);
   [[nodiscard]] std::optional<std::string> mismatch_with(const Hello& other) const {
@@ -143,6 +155,8 @@ class SiteRendezvous final : public Rendezvous {
   // Accessed on the event loop thread.
   std::map<int, Endpoint> routes_;  // the seeds that have answered; they may differ from the known addresses
   std::array<Callback, max_sites> callbacks_;
+  Forwarder forwarder_{loop_};
+  mutable std::array<std::size_t, max_sites> forwarding_requests_{};  // by the rank of their destination
   std::list<ControlChannel> status_clients_;
   std::map<std::string, std::string> mismatches_;  // by the name of the other job's site
   std::uint64_t started_ms_ = 0;
@@ -206,10 +220,12 @@ DialResult SiteRendezvous::connect_to_coordinator() {
     members_.update([&] { found = *std::exchange(found_, {}); });
     last_error = "the job still lists a previous process of this site";
     if (found.coordinator_rank == identity_.rank) continue;
-    Target coordinator{found.coordinator.address, found.coordinator.port, found.coordinator_rank,
-                       handshake_s(), true};
+    Target coordinator;
     loop_.run([&] {
-      if (routes_.contains(coordinator.rank)) coordinator = target(coordinator.rank, handshake_s());
+      coordinator = target(found.coordinator_rank, handshake_s());
+      if (routes_.contains(coordinator.rank)) return;
+      coordinator.address = found.coordinator.address;
+      coordinator.port = found.coordinator.port;
     });
     DialResult result = dial_once(coordinator, ConnectionKind::join);
     last_error = "cannot connect to the job's coordinator at " + result.error;
@@ -220,7 +236,56 @@ DialResult SiteRendezvous::connect_to_coordinator() {
   fail<ErrorKind::timeout>("{}", last_error);
 }
 
+// A site that has just learned of this one gets time to open a callback.
 Target SiteRendezvous::target(int rank, double deadline_s) const {
+  Target result = direct_target(rank, deadline_s);
+  if (is_neighbor(rank)) return result;
+  result.forwarder = [this, rank] { return choose_forwarder(rank); };
+  result.forward_delay_s = dialer_.forwarders().contains(rank) ? 0 : 1.5 * unsettled_interval_s;
+  return result;
+}
+
+// Takes turns among the neighbors, since not all may reach the site. Those that report so are left out.
+std::optional<Target> SiteRendezvous::choose_forwarder(int rank) const {
+  const auto cannot_dial = [this](int from, int to) {
+    const ordered_json report = ordered_json::parse(members_.site_report(from), nullptr, false);
+    return report.contains("cannot_dial") && report["cannot_dial"].contains(members_.member(to).host);
+  };
+  std::vector<int> neighbors, connected;
+  for (int other = 0; other < max_sites; ++other) {
+    if (other == rank || other == identity_.rank || !is_neighbor(other)) continue;
+    neighbors.push_back(other);
+    if (is_member(other) && !(cannot_dial(other, rank) && cannot_dial(rank, other)))
+      connected.push_back(other);
+  }
+  const std::vector<int>& candidates = connected.empty() ? neighbors : connected;
+  if (candidates.empty()) return std::nullopt;
+  const auto index = static_cast<std::size_t>(rank);
+  return direct_target(candidates[(index + forwarding_requests_[index]++) % candidates.size()],
+                       handshake_s());
+}
+
+// Passes a connection on to its destination, which serves it like a callback.
+void SiteRendezvous::forward(AuthenticatedPeer peer) {
+  const int rank = peer.hello.index;
+  if (rank == identity_.rank) return listener_->serve(std::move(peer), handshake_s(), [] {});
+  if (rank >= max_sites) return;
+  Hello local = policy_.hello();
+  local.purpose = ConnectionKind::forward;
+  local.index = peer.hello.index;
+  const auto client = std::make_shared<AuthenticatedPeer>(std::move(peer));
+  dialer_.dial(direct_target(rank, handshake_s()), local, [this, client](DialResult result) {
+    if (result.stream) forwarder_.connect(std::move(client->stream), std::move(result.stream));
+  });
+}
+
+void SiteRendezvous::finish_forwarding() {
+  const double until_s = monotonic_seconds() + dial_s;
+  while (!forwarder_.is_idle() && !members_.failure() && monotonic_seconds() < until_s)
+    std::this_thread::sleep_for(std::chrono::milliseconds(10));
+}
+
+Target SiteRendezvous::direct_target(int rank, double deadline_s) const {
   const auto route = routes_.find(rank);
   const bool uses_route = route != routes_.end() && callbacks_[static_cast<std::size_t>(rank)].uses_route;
   const Endpoint at =
@@ -280,6 +345,7 @@ void SiteRendezvous::on_client(AuthenticatedPeer& peer) {
         .send(MessageType::result, job_status());
   }
   if (rank < 0 || rank >= max_sites) return;
+  if (client.purpose == ConnectionKind::forward) return forward(std::move(peer));
   if (client.purpose == ConnectionKind::departure) {
     // The members of a generation that this site has missed could form a second quorum.
     const bool is_current = client.epoch <= members_.generation().number;
@@ -308,7 +374,9 @@ void SiteRendezvous::on_client(AuthenticatedPeer& peer) {
 // leaves, so that it can join the other.
 void SiteRendezvous::on_contact(const Hello& other, const Endpoint& dialed) {
   const auto rank = static_cast<int>(other.rank);
-  if (other.started_ms == 0 || rank < 0 || rank >= max_sites || other.coordinator_rank >= max_sites) return;
+  if (rank < 0 || rank >= max_sites) return;
+  callbacks_[other.rank].contact_s = loop_.now();
+  if (other.started_ms == 0 || other.coordinator_rank >= max_sites) return;
   if (dialed.port > 0) routes_[rank] = dialed;
   if (started_ms_ == 0) return members_.update([&] { found_ = other; });
   const Hello own = policy_.hello();
@@ -339,7 +407,7 @@ void SiteRendezvous::open_callback(int rank) {
   if (local.started_ms == 0 || members_.failure() || std::exchange(callback.is_dialing, true)) return;
   callback.dialed_s = loop_.now();
   local.purpose = ConnectionKind::callback;
-  Target direct = target(rank, dial_s);
+  Target direct = direct_target(rank, dial_s);
   direct.may_use_callback = false;
   dialer_.dial(direct, local, [this, rank, &callback](DialResult result) {
     callback.is_dialing = false;
@@ -360,11 +428,15 @@ void SiteRendezvous::publish_report() {
   reported_s_ = loop_.now();
   if (control_plane_.control() == nullptr) return;
   const auto [sent, received] = members_.traffic();
-  ordered_json report = {
-      {"sent_bytes", sent}, {"received_bytes", received}, {"cannot_dial", ordered_json::object()}};
+  ordered_json report = {{"sent_bytes", sent},
+                         {"received_bytes", received},
+                         {"forwarded_bytes", forwarder_.forwarded_bytes()},
+                         {"cannot_dial", ordered_json::object()}};
   for (const int rank : members_.generation().members) {
     const std::string& error = callbacks_[static_cast<std::size_t>(rank)].error;
     if (!error.empty()) report["cannot_dial"][members_.member(rank).host] = error;
+    if (const auto via = dialer_.forwarders().find(rank); via != dialer_.forwarders().end())
+      report["forwarders"][members_.member(rank).host] = members_.member(via->second).host;
   }
   report["report"] = ordered_json::parse(script_report_, nullptr, false);
   control_plane_.control()->publish({identity_.rank, members_.has_quorum(), report.dump()});
@@ -403,7 +475,7 @@ std::string SiteRendezvous::job_status() const {
   for (int rank = 0; rank < max_sites; ++rank) {
     const Member& member = members_.member(rank);
     if (member.host.empty()) continue;
-    const Target at = target(rank, 0);
+    const Target at = direct_target(rank, 0);
     ordered_json site = {{"rank", rank},
                          {"name", member.host},
                          {"address", format_endpoint(at.address, at.port)},

@@ -158,6 +158,7 @@ TcpBackend::TcpBackend(const JobSettings& settings)
 
 TcpBackend::~TcpBackend() {
   if (ControlEndpoint* const control = control_plane_.control()) control->leave();
+  rendezvous_->finish_forwarding();
   loop_.stop();
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import os
 import pathlib
@@ -11,12 +12,13 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
+from accelerate.data_loader import SkipBatchSampler
 from accelerate.scheduler import AcceleratedScheduler
 
 from .._errors import ConfigError
 from ..torch import Site
 from ..torch._sites._batches import CommonOrder, Selection
-from ..torch._sites._sampler import find_batch_sampler
+from ..torch._sites._sampler import SiteSampler
 from ._common import Wrapper, shard_or_warn, site_saved_with_optimizer
 
 _STATE_FILE = "tacit.json"
@@ -123,9 +125,16 @@ class _DividedSteps:
 
 
 def _skip_to_job_position(original: Any, dataloader: Any, num_batches: int = 0) -> Any:
-    if isinstance(order := getattr(find_batch_sampler(dataloader)[0], "sampler", None), CommonOrder):
-        order.discarded = num_batches
-    return original(dataloader, num_batches)
+    """A site's sampler already starts at the job's position, so the rest of an epoch consists of its first batches."""
+    rest, outer = original(dataloader, num_batches), getattr(dataloader, "batch_sampler", None)
+    if isinstance(getattr(getattr(outer, "batch_sampler", outer), "sampler", None), (CommonOrder, SiteSampler)):
+        rest.batch_sampler.__class__ = _FirstBatches
+    return rest
+
+
+class _FirstBatches(SkipBatchSampler):
+    def __iter__(self) -> Iterator[list[int]]:
+        return itertools.islice(self.batch_sampler, max(0, self.total_length - self.skip_batches))
 
 
 def _set_class(loader: Any, new: type) -> None:

@@ -81,12 +81,7 @@ class CommonOrder(DistributedSampler[int]):
         loader: The loader that is going to use this sampler.
         selection: This site's samples.
         **options: Those of a DistributedSampler.
-
-    Attributes:
-        discarded: The micro-batches that a resumed script drops from the next pass. They precede the job's position.
     """
-
-    discarded = 0
 
     def __init__(self, loader: Any, selection: Selection, **options: Any) -> None:
         super().__init__(loader.dataset, **options)
@@ -104,10 +99,7 @@ class CommonOrder(DistributedSampler[int]):
 
     def batches(self, of_all_sites: bool) -> Iterator[list[int]]:
         """Yield the micro-batches in a pass of the loader's length, from the job's position."""
-        selection, remaining, self.discarded = self._selection, self._length - self.discarded, 0
-        yield from itertools.repeat([], self._length - remaining)
-        if remaining <= 0:
-            return
+        selection, remaining = self._selection, self._length
         first = self._end if self._end in selection.next_step else selection.next_step.start
         for epoch in itertools.count(first // len(self._batches)):
             self.set_epoch(epoch)

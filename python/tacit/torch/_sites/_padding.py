@@ -15,7 +15,7 @@ _MAX_FRACTION, _MIN_GAPS = 0.01, 8  # of the model that all gaps add, and the pa
 
 
 class Padding:
-    """Gaps of zeros on both sides of each tiny tensor, which give it a block of the codec to itself.
+    """Gaps of zeros on both sides of each tiny tensor, which give it a block of the codec to itself if the model is large.
 
     Learned scalars and gates affect a whole layer, and often have their own learning rates. The elements of a block share one
     scale, so next to a matrix they would move in steps of its size, which may be a hundred times too long or too short.

@@ -300,21 +300,26 @@ class Dialer::Attempt final : public HandshakeSession {
     return is_done_ || client_->version() != 0 || (stream_ && !is_on_callback_);
   }
 
-  // The other routes stay open until the forwarding site confirms that it has reached the server.
+  // Asks one site after another. All routes stay open until one of them has reached the server.
   void request_forwarding() {
-    const std::optional<Target> via = target_.forwarder();
-    if (!via) return;
+    constexpr double interval_s = 1;
+    forward_timer_ = dialer_.loop_.after(interval_s, [this] { request_forwarding(); });
+    const std::optional<Target> via = is_committed() || forwarder_ >= 0 ? std::nullopt : target_.forwarder();
+    if (!via || !requests_->try_emplace(via->rank).second) return;
     Hello request = local_;
     request.purpose = ConnectionKind::forward;
     request.index = static_cast<std::uint16_t>(target_.rank);
-    dialer_.dial(*via, request, [this, pending = std::weak_ptr(forward_timer_)](DialResult result) {
-      if (pending.expired() || !result.stream) return;
-      forwarded_ = {std::move(result.stream), result.hello, target_.address};
-      read_all(*forwarded_.stream, confirmation_, [this](const std::error_code& error) {
-        const auto rank = std::exchange(forwarded_.hello.rank, static_cast<std::uint32_t>(target_.rank));
-        if (!error && offer(forwarded_)) forwarder_ = static_cast<int>(rank);
-      });
-    });
+    dialer_.dial(
+        *via, request, [this, rank = via->rank, alive = std::weak_ptr(requests_)](DialResult result) {
+          if (alive.expired()) return;
+          if (!result.stream) return void(requests_->erase(rank));
+          Stream& stream = *(requests_->at(rank) = std::move(result.stream));
+          read_all(stream, confirmation_, [this, rank](const std::error_code& error) {
+            AuthenticatedPeer peer{std::move(requests_->extract(rank).mapped()), {}, target_.address};
+            peer.hello.rank = static_cast<std::uint32_t>(target_.rank);
+            if (!error && forwarder_ < 0 && offer(peer)) forwarder_ = rank;
+          });
+        });
   }
 
   void set_deadline(double seconds) {
@@ -346,6 +351,7 @@ class Dialer::Attempt final : public HandshakeSession {
       direct_error_ = reason;
     }
     if (!target_.may_use_callback) return abort(reason);
+    forwarder_ = -1;
     client_.emplace(dialer_.secret_, local_);
     retry_timer_ = dialer_.loop_.after(0, [this] {
       stream_ = nullptr;
@@ -388,8 +394,8 @@ class Dialer::Attempt final : public HandshakeSession {
   void on_response() {
     const Rejection reason = client_->on_response(received(response_bytes));
     // Behind a tunnel or NAT, the address from which a site has connected may lead to another one.
-    const auto rank = static_cast<int>(client_->peer().rank);
-    if (reason == Rejection::none && target_.may_use_callback && rank != target_.rank)
+    const bool is_site = target_.may_use_callback || local_.purpose == ConnectionKind::callback;
+    if (reason == Rejection::none && is_site && static_cast<int>(client_->peer().rank) != target_.rank)
       return on_route_failed("another site listens there");
     if (reason == Rejection::none) {
       return write(client_->proof(), [this] { read(0, verdict_bytes, [this] { on_verdict(); }); });
@@ -407,7 +413,7 @@ class Dialer::Attempt final : public HandshakeSession {
     }
     if (!is_on_callback_) dialer_.reachable_.insert(target_.rank);
     if (target_.may_use_callback) dialer_.forwarders_.erase(target_.rank);
-    if (is_on_callback_ && forwarder_ >= 0) dialer_.forwarders_[target_.rank] = forwarder_;
+    if (forwarder_ >= 0) dialer_.forwarders_[target_.rank] = forwarder_;
     end({std::move(stream_), other, address_, "", false});
   }
 
@@ -444,7 +450,8 @@ class Dialer::Attempt final : public HandshakeSession {
   std::shared_ptr<tcp::socket> socket_;
   std::function<void(DialResult)> done_;
   Timer retry_timer_, forward_timer_;
-  AuthenticatedPeer forwarded_;  // until it is confirmed
+  using Requests = std::map<int, std::unique_ptr<Stream>>;  // by the forwarder's rank, until it confirms
+  const std::shared_ptr<Requests> requests_ = std::make_shared<Requests>();
   std::array<std::byte, 1> confirmation_{};
   int forwarder_ = -1;  // the rank through which the current callback leads
   bool has_dialed_ = false, is_on_callback_ = false;

@@ -129,7 +129,8 @@ void Coordinator::accept(AuthenticatedPeer peer) {
     if (!state(rank).evicted) continue_without({rank}, members_.describe_rank(rank) + " was restarted");
     connect(rank, std::move(peer.stream));
     state(rank).evicted = state(rank).joining = true;
-    state(rank).address = peer.address;
+    // A forwarded connection has no address, but its site has been introduced.
+    state(rank).address = peer.address.empty() ? members_.member(rank).address : peer.address;
     return;
   }
   if (!assembled_)
@@ -182,7 +183,8 @@ void Coordinator::await_members() {
   survivors.resize(survivors.size() - next.joined.size());
   const bool has_quorum = is_quorum(next.members), quorum_without_joiners = is_quorum(survivors);
   const double waited_s = loop_.now() - recovery_start_s_;
-  const double required_wait_s = quorum_without_joiners ? std::min(grace_s, policy_.heartbeat_timeout_s)
+  const double reconnect_s = members_.is_open() ? 3 * grace_s : grace_s;  // a site may need a forwarder
+  const double required_wait_s = quorum_without_joiners ? std::min(reconnect_s, policy_.heartbeat_timeout_s)
                                                         : 1.5 * policy_.heartbeat_timeout_s;
   if (has_quorum && (all_reconnected || waited_s >= required_wait_s))
     return continue_without(missed, recovery_reason_);

@@ -157,6 +157,7 @@ bool Membership::is_majority(const std::vector<int>& ranks) const {
 void Membership::record_departure(int rank) {
   const std::lock_guard lock(mutex_);
   entries_[static_cast<std::size_t>(rank)].has_departed = true;
+  for (std::vector<int>& voters : electorates_) std::erase(voters, rank);  // even if it is restarted
 }
 
 void Membership::fail(const std::string& message, ErrorKind kind) {

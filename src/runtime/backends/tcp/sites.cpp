@@ -135,6 +135,7 @@ class SiteRendezvous final : public Rendezvous {
     return loop_.now() <
            callbacks_.at(static_cast<std::size_t>(rank)).contact_s + settled_interval_s + dial_s;
   }
+  [[nodiscard]] bool are_separated(int one, int other) const;
   [[nodiscard]] Target direct_target(int rank, double deadline_s) const;
   [[nodiscard]] std::optional<Target> choose_forwarder(int rank) const;
   void forward(AuthenticatedPeer peer);
@@ -241,22 +242,27 @@ Target SiteRendezvous::target(int rank, double deadline_s) const {
   Target result = direct_target(rank, deadline_s);
   if (is_neighbor(rank)) return result;
   result.forwarder = [this, rank] { return choose_forwarder(rank); };
-  result.forward_delay_s = dialer_.forwarders().contains(rank) ? 0 : 1.5 * unsettled_interval_s;
+  const bool is_known = dialer_.forwarders().contains(rank) || are_separated(identity_.rank, rank);
+  result.forward_delay_s = is_known ? 0 : 1.5 * unsettled_interval_s;
   return result;
 }
 
-// Takes turns among the neighbors, since not all may reach the site. Those that report so are left out.
-std::optional<Target> SiteRendezvous::choose_forwarder(int rank) const {
+// Returns whether both sites report that they cannot dial the other.
+bool SiteRendezvous::are_separated(int one, int other) const {
   const auto cannot_dial = [this](int from, int to) {
     const ordered_json report = ordered_json::parse(members_.site_report(from), nullptr, false);
     return report.contains("cannot_dial") && report["cannot_dial"].contains(members_.member(to).host);
   };
+  return cannot_dial(one, other) && cannot_dial(other, one);
+}
+
+// Takes turns among the neighbors, since not all may reach the site. Those that report so are left out.
+std::optional<Target> SiteRendezvous::choose_forwarder(int rank) const {
   std::vector<int> neighbors, connected;
   for (int other = 0; other < max_sites; ++other) {
     if (other == rank || other == identity_.rank || !is_neighbor(other)) continue;
     neighbors.push_back(other);
-    if (is_member(other) && !(cannot_dial(other, rank) && cannot_dial(rank, other)))
-      connected.push_back(other);
+    if (is_member(other) && !are_separated(other, rank)) connected.push_back(other);
   }
   const std::vector<int>& candidates = connected.empty() ? neighbors : connected;
   if (candidates.empty()) return std::nullopt;
@@ -268,6 +274,7 @@ std::optional<Target> SiteRendezvous::choose_forwarder(int rank) const {
 // Passes a connection on to its destination, which serves it like a callback.
 void SiteRendezvous::forward(AuthenticatedPeer peer) {
   const int rank = peer.hello.index;
+  peer.address.clear();  // it may be that of the forwarding site
   if (rank == identity_.rank) return listener_->serve(std::move(peer), handshake_s(), [] {});
   if (rank >= max_sites) return;
   Hello local = policy_.hello();

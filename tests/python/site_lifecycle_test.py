@@ -267,6 +267,34 @@ def test_the_last_site_continues_after_all_others_have_left(cluster, names):
     cluster.finish(*sites)
 
 
+def count_until_terminated(directory, last_step, **options):
+    """Return this rank's steps, and its exit code if it has received SIGTERM, or else the job's samples."""
+    model, optimizer, step = regression("RANK" in os.environ)
+    site, steps = tacit.torch.Site(model, optimizer, batch_size=1, **options), 0
+    pathlib.Path(directory, "started").touch()
+    wait_until(lambda: len(list(pathlib.Path(directory).parent.glob("*/started"))) == 2, 60)
+    try:
+        while steps < 30 or len(site.sites) > 1:
+            steps += 1
+            if steps == last_step:
+                os.kill(os.getpid(), signal.SIGTERM)
+            step()
+    except SystemExit as error:
+        return steps, error.code
+    site.end()
+    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    return steps, site.samples
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.full)])
+def test_a_terminated_first_site_delivers_its_steps_and_leaves(cluster, ranks):
+    first, second = (cluster.add(name, count, program="site_lifecycle_test.count_until_terminated", last_step=last)
+                     for name, count, last in (("a", ranks, 40), ("b", 1, None)))
+    assert first.result() == ranks * [[40, 143]], cluster.describe()
+    (steps, samples), = second.result()
+    assert samples == steps + 40 * ranks
+
+
 def save_after_error(directory, sharded, **options):
     """Train until an error. Return its type, the shared model after it, and the last one that was saved before it."""
     pathlib.Path(directory, f"{os.environ.get('RANK', 0)}.pid").write_text(str(os.getpid()))

@@ -48,6 +48,7 @@ class Progress(NamedTuple):
     portion: Portion = Portion()
     skipped: Skipped = Skipped()
     ended_by: str = ""  # see Division
+    must_exit: bool = False  # after SIGTERM
 
 
 class Driver(abc.ABC):

@@ -118,7 +118,7 @@ class SiteThread:
         self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
         self._speeds: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)  # in samples per second
-        self._steps = self._own_samples = 0
+        self._steps = self._own_samples = self._empty_rounds = 0
         self._first_step = self._started_s, self.samples  # its start, and the job's samples then
         self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = self._credit_s = 0.0
         self._problem = ""  # why the site is not connected
@@ -192,6 +192,11 @@ class SiteThread:
         lead = self._steps - self.advice.get("slowest_steps", self._steps)
         return bool((lead - _MAX_LEAD) * self._own_step_s() > 3 * POLL_S)  # the age of a report
 
+    def is_delivering(self) -> bool:
+        """Return whether steps are about to reach the other sites. A pipelined round ends two rounds later."""
+        is_pending = self.unsent.count > 0 or self._empty_rounds < 2
+        return is_pending and isinstance(self._state, ShardedState) and self._size > 1 and not self.obstacle()
+
     def claim(self, wait_s: float = 0, is_held: bool = False) -> Offer | None:
         """Return the current offer, if any. The state then belongs to the caller until `release`."""
         with self._changed:
@@ -212,6 +217,8 @@ class SiteThread:
         with self._changed:
             assert self._offer is not None
             self._given = self.unsent if self._offer.gives else Steps()
+            if self._given.count:
+                self._empty_rounds = 0
             if self._offer.gives or self._offer.discards:
                 self.unsent = Steps()
             self._offer, self._is_claimed = None, False
@@ -395,6 +402,8 @@ class SiteThread:
             if source.work.steps:  # otherwise a round would seem to be free
                 self._kernel_s = self._state.kernel_fraction * source.work.overhead_s
                 source.work.overhead_s -= self._kernel_s
+            else:
+                self._empty_rounds += 1
             source.codec_s = self._kernel_s
         if self._state.next_send is not None:
             self._state.run(source)

@@ -22,6 +22,7 @@ from ._division import Batch, Division, Work
 from ._driver import Driver, Progress, Script
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
+from ._preemption import EXIT_CODE, Preemption
 from ._sampler import Share
 from ._sharded import ShardedState
 from ._state import Offer
@@ -56,6 +57,7 @@ class ThreadedDriver(Driver):
         self._step_watch, self._give_watch, self._take_watch = (Stopwatch(self._model.device) for _ in range(3))
         self._has_joined = self._has_stepped = self._is_held = self._is_open = False
         self._thread: SiteThread | None = None
+        self._preemption: Preemption | None = None
 
     def start(self) -> None:
         settings = self._thread_settings()
@@ -65,6 +67,8 @@ class ThreadedDriver(Driver):
         self._serve_offers(until=lambda offer: offer.discards and not self._awaits_later_checkpoint())
         self._world.barrier()  # all sites of the launch have joined
         self._is_open = True
+        if not self._shares_launcher:
+            self._preemption = Preemption(functools.partial(self.close, has_ended=False))
         self._step_watch.start()
 
     def divide(self, batch: Batch) -> None:
@@ -153,6 +157,9 @@ class ThreadedDriver(Driver):
         self._is_open = False
         if self._thread is not None:
             self._thread.close()
+        if preemption := self._preemption:
+            preemption.remove()
+            self._preemption = None
         if has_ended and isinstance(self._model.state, ShardedState):
             self._model.state.followers.stop()
 
@@ -241,6 +248,8 @@ class ThreadedDriver(Driver):
             if offer is not None:
                 self._serve(offer)
                 until = None if until is None or until(offer) else until
+            if progress.must_exit:
+                raise SystemExit(EXIT_CODE)
             if self.is_finished or (until is None and not must_wait):
                 return
             wait_s = _WAIT_S
@@ -270,7 +279,11 @@ class ThreadedDriver(Driver):
             progress = progress._replace(portion=division.portion, skipped=division.skipped, ended_by=division.ended_by)
         elif not self._shares_launcher:
             progress = progress._replace(share=Share(*thread.advice["share"])._replace(start=thread.returned_at))
-        return offer, bool(obstacle) or self._is_held, progress
+        is_preempted = begins_step and self._preemption is not None and self._preemption.is_due
+        if is_preempted and (self.in_lockstep or not thread.is_delivering()):
+            inform("this site has received SIGTERM, and leaves the job")
+            progress = progress._replace(must_exit=True)
+        return offer, bool(obstacle) or self._is_held or is_preempted, progress
 
     def _count_samples(self, thread: SiteThread, offer: Offer | None, begins_step: bool) -> int:
         if thread.division is not None and begins_step:  # the step and the portion must not change within an iteration

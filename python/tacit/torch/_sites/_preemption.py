@@ -1,0 +1,43 @@
+"""Turns SIGTERM into a notice, so that a site can leave its job in good order."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable
+
+EXIT_CODE = 128 + signal.SIGTERM
+_GRACE_S = 20  # torchrun, Slurm and Kubernetes send SIGKILL after 30 s
+
+
+class Preemption:
+    """Records the first SIGTERM in `is_due`, unless the script has a handler of its own.
+
+    Args:
+        leave: Called on another thread if the script has not reacted in time, before the process is terminated.
+    """
+
+    def __init__(self, leave: Callable[[], None]) -> None:
+        self._leave, self._pid, self.is_due = leave, os.getpid(), False
+        self._replace(signal.SIG_DFL, self._on_signal)
+
+    def remove(self) -> None:
+        self._replace(self._on_signal, signal.SIG_DFL)
+
+    @staticmethod
+    def _replace(old: object, new: Callable[..., None] | signal.Handlers) -> None:
+        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == old:
+            signal.signal(signal.SIGTERM, new)
+
+    def _on_signal(self, *_: object) -> None:
+        if self.is_due or os.getpid() != self._pid:  # a forked process inherits the handler
+            os._exit(EXIT_CODE)
+        self.is_due = True
+        timer = threading.Timer(_GRACE_S, self._terminate)
+        timer.daemon = True
+        timer.start()
+
+    def _terminate(self) -> None:
+        self._leave()
+        os._exit(EXIT_CODE)

@@ -475,9 +475,9 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
   adam.observe({1, 1, 0.25}, 4);
   coherent.observe({1, 1, 1}, 4);
   sgd.observe({1, 1, 0.25}, 4);
-  EXPECT_EQ(adam.factor(), 2);
-  EXPECT_EQ(coherent.factor(), 1);
-  EXPECT_EQ(sgd.factor(), 1);
+  EXPECT_EQ(adam.factor(1), 2);
+  EXPECT_EQ(coherent.factor(1), 1);
+  EXPECT_EQ(sgd.factor(1), 1);
 }
 
 TEST(UpdateScale, AllowsForMomentumBetweenTwoNodes) {

@@ -81,17 +81,18 @@ def test_two_sites_take_every_step_and_end_near_the_unmodified_script(cluster):
 
 def move_a_scalar(directory, **options):
     """Move a scalar by 0.01, next to a matrix with much longer steps. Return its final value."""
-    model = torch.nn.ParameterList([torch.zeros(1), torch.zeros(512, 512)])
-    optimizer = torch.optim.SGD(model.parameters(), 1)
+    model = torch.nn.ParameterList([torch.zeros(1), torch.zeros(2560, 2560)])
+    optimizer, model[1].grad = torch.optim.SGD(model.parameters(), 1), torch.randn(2560, 2560)
     with tacit.torch.Site(model, optimizer, batch_size=2, steps=100, min_sites=2, **options) as site:
         get_batch = site.shard(lambda: torch.zeros(2))
         while not site.finished:
-            model[0].grad, model[1].grad = get_batch()[:1] - 1e-4, torch.randn(512, 512)
+            model[0].grad = get_batch()[:1] - 1e-4
             time.sleep(0.03)
             optimizer.step()
     return model[0].item()
 
 
+@pytest.mark.full
 def test_a_scalar_is_not_rounded_to_the_scale_of_its_neighbors(cluster):
     sites = [cluster.add(name, program="site_division_test.move_a_scalar") for name in "ab"]
     assert results_of(cluster, sites) == 2 * [pytest.approx(0.01, rel=0.3)]

@@ -398,8 +398,8 @@ class Cluster:
     async def _forward(self, target, reader, writer):
         ends, writers = {target}, [writer]
         with contextlib.suppress(OSError):
-            ends = {target, self._owner(writer.get_extra_info("peername")[1])} - {None}
             if target.accepts:
+                ends = {target, self._owner(writer.get_extra_info("peername")[1])} - {None}
                 await self._pass_partition(ends)
                 far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target.port)
                 writers.append(far_writer)

@@ -11,7 +11,7 @@ from .._replica import _shards
 from .._replica._replica import Tensors
 
 _MAX_TINY_SIZE = 32
-_MAX_FRACTION, _MIN_GAPS = 0.01, 8  # of the model that all gaps add, and the parts into which that is divided
+_MAX_FRACTION = 0.01  # of the model that all gaps add
 
 
 class Padding:
@@ -24,7 +24,7 @@ class Padding:
     def __init__(self, parameters: Tensors) -> None:
         sizes = {name: parameter.numel() for name, parameter in parameters.items()}
         before_gap = [one for one, other in itertools.pairwise(sizes) if min(sizes[one], sizes[other]) <= _MAX_TINY_SIZE]
-        size = min(MAX_BLOCK_SIZE, int(_MAX_FRACTION * sum(sizes.values()) / max(_MIN_GAPS, len(before_gap))))
+        size = min(MAX_BLOCK_SIZE, int(_MAX_FRACTION * sum(sizes.values()) / max(1, len(before_gap))))
         self._gaps = {name: torch.zeros(size, dtype=torch.float32, device=_shards.local(parameters[name]).device)
                       for name in before_gap if size >= 4 * GROUPS}
 

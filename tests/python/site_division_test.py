@@ -226,6 +226,14 @@ def test_a_script_that_ignores_the_division_fails_at_its_first_step(options, err
         optimizer.step()
 
 
+def test_a_resumed_scheduler_stays_at_the_saved_step_although_the_model_is_ahead():
+    model, optimizer, _ = regression()
+    scheduler, state = torch.optim.lr_scheduler.LinearLR(optimizer), {"samples": 12, "script_samples": 8}
+    with tacit.torch.Site(model, optimizer, batch_size=4, scheduler=scheduler, state=state, port=free_port()) as site:
+        site.shard(lambda: torch.zeros(4))
+        assert scheduler.last_epoch == site.step == 2
+
+
 def test_a_loader_must_be_sharded_before_it_is_iterated():
     model, optimizer, _ = regression()
     batches = iter(loader := torch.utils.data.DataLoader(range(8), 4))

@@ -318,7 +318,9 @@ def resume_accelerate(directory, accumulation, **options):
     for done, count in ((0, 8), (8, None)):
         accelerator, recorder = Accelerator(cpu=True, gradient_accumulation_steps=accumulation), Recorder()
         model, optimizer, loader = accelerator.prepare(recorder, recorder.optimizer, recorder.loader)
-        site = prepare_site(accelerator, model, optimizer, loader, resume_from="saved" if done else None, **options)
+        if done:
+            accelerator.load_state("saved")
+        site = prepare_site(accelerator, model, optimizer, loader, **options)
         for batch in itertools.islice(accelerator.skip_first_batches(loader, done), count):
             with accelerator.accumulate(model):
                 accelerator.backward(model(batch))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import json
@@ -41,7 +42,8 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
         optimizer: The prepared optimizer.
         loader: The prepared training DataLoader.
         scheduler: The prepared scheduler, which then follows the progress of all sites.
-        resume_from: A directory from `accelerator.save_state`, which is loaded first.
+        resume_from: A directory from `accelerator.save_state`, which is loaded first. Without FSDP or DeepSpeed, the script may
+            instead call `accelerator.load_state` before this function.
         **options: Arguments of `tacit.torch.Site`.
 
     Returns:
@@ -73,7 +75,8 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     @functools.wraps(save_state)
     def save_shared_state(*args: Any, **kwargs: Any) -> Any:
         with site.shared_model(only_rank_0=not (site._needs_all_ranks() or accelerator.project_configuration.save_on_each_node)):
-            directory = save_state(*args, **kwargs)
+            with _progress_in_optimizer(site):
+                directory = save_state(*args, **kwargs)
             on_each_node = accelerator.project_configuration.save_on_each_node
             if (accelerator.is_local_main_process if on_each_node else accelerator.is_main_process) and site.holds_shared_model:
                 pathlib.Path(directory, _STATE_FILE).write_text(json.dumps(site._progress_dict()))
@@ -81,6 +84,18 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
 
     accelerator.save_state = save_shared_state
     return site
+
+
+@contextlib.contextmanager
+def _progress_in_optimizer(site: Site) -> Iterator[None]:
+    """Let the optimizer's state carry the job's progress, for a script that calls `load_state` itself."""
+    group = site._replica.optimizers[0].param_groups[0]
+    if site.holds_shared_model and not site._replica.is_sharded:
+        group["tacit"] = site._progress_dict()
+    try:
+        yield
+    finally:
+        group.pop("tacit", None)
 
 
 class _DividedSteps:

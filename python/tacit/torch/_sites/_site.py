@@ -121,8 +121,10 @@ class Site:
             self._driver.start()
             self._install_hooks(model, scaler)
             self._finish_if_due()
-        self._schedulers.check(max(self.step, script.state.get("script_samples", 0) // self._driver.batch_size))
-        self._schedulers.move_to(self.step, self._driver.progress.skipped)
+        saved_step = script.state.get("script_samples", self.samples) // self._driver.batch_size
+        self._schedulers.check(max(self.step, saved_step))
+        # A site that divides the batch returns to its saved step, although the model may include later ones of other sites.
+        self._schedulers.move_to(self.step if self._launch.is_divided else min(self.step, saved_step), self._driver.progress.skipped)
         self._unstepped = self._replica.local_checksums(with_statistics=False)  # empty after the first step
         Site._open.add(self)
 

@@ -107,10 +107,10 @@ class TestExamples:
             (directory := tmp_path / split / str(label)).mkdir(parents=True, exist_ok=True)
             Image.fromarray((torch.randint(128, (40, 48, 3)) + 128 * label).byte().numpy()).save(directory / f"{number}.jpg")
         command = [EXAMPLES / "imagenet.py", ".", "--epochs=2", "--batch-size=4", "--image-size=32", "--loader-workers=0"]
-        first, second = torchrun(*command, cwd=tmp_path, TACIT_BACKEND=backend).splitlines()
+        first, second = torchrun(*command, cwd=tmp_path, TACIT_BACKEND=backend, DS_ACCELERATOR="cpu").splitlines()
         assert first.startswith("epoch 1: loss") and second.startswith("epoch 2: loss")
         (tmp_path / "resnet50/model").rename(tmp_path / "uninterrupted")
-        (repeated,) = torchrun(*command, "--resume=1", cwd=tmp_path, TACIT_BACKEND=backend).splitlines()
+        (repeated,) = torchrun(*command, "--resume=1", cwd=tmp_path, TACIT_BACKEND=backend, DS_ACCELERATOR="cpu").splitlines()
         assert repeated.startswith("epoch 2: loss")
         expected, resumed = (AutoModelForImageClassification.from_pretrained(tmp_path / name)
                              for name in ("uninterrupted", "resnet50/model"))

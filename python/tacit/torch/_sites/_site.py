@@ -124,7 +124,8 @@ class Site:
         saved_step = script.state.get("script_samples", self.samples) // self._driver.batch_size
         self._schedulers.check(max(self.step, saved_step))
         # A site that divides the batch returns to its saved step, although the model may include later ones of other sites.
-        self._schedulers.move_to(self.step if self._launch.is_divided else min(self.step, saved_step), self._driver.progress.skipped)
+        first_step = self.step if self._launch.is_divided else min(self.step, saved_step)
+        self._schedulers.move_to(first_step, self._driver.progress.skipped)
         self._unstepped = self._replica.local_checksums(with_statistics=False)  # empty after the first step
         Site._open.add(self)
 

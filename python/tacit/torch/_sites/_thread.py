@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..._errors import Error, PeerLostError, TimeoutError, warn
+from ..._errors import Error, PeerLostError, TimeoutError, inform, warn
 from ..._ffi import _native
 from ..._ffi._callbacks import Pass, PassKind
 from ..._ffi._native import MethodFlag, StepFlag, check, library
@@ -35,6 +35,7 @@ _TIMED_STEPS = 9
 _MAX_LEAD = 16  # in steps, among the sites of one launch
 _LONE_OVERHEAD = 0.05  # the fraction of its time that a site on its own spends on exchanges
 _ALIGNMENT_OVERHEAD = 0.03  # the fraction of its time that a site may wait to stay in phase with the others
+_QUIET_JOIN_S = 5  # a resumed first site takes three seconds to start its job
 _FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
 _MIN_BYTES_PER_S = 10_000  # a transfer at this rate never times out
 
@@ -308,7 +309,7 @@ class SiteThread:
             arguments.update(rank=self.status["rank"], job_name=self.status["job_name"],
                              join=",".join(filter(None, [arguments["join"], self.advice["join"]])))
         spec = "site(" + ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items()) + ")"
-        begin, quiet_until_s, reported = self.clock.now(), time.monotonic() + 2, set()
+        begin, quiet_until_s, reported = self.clock.now(), time.monotonic() + _QUIET_JOIN_S, set()
         while True:
             try:
                 self._start_session(spec)
@@ -417,7 +418,8 @@ class SiteThread:
         self._size = session.size
         self._observe(force=has_changed)
         if is_replaced:
-            warn(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")
+            tell = warn if self._steps else inform  # before the first step, no work is lost
+            tell(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")
         if has_changed or (has_stepped and StepFlag.NEW_SHARED_MODEL in flags):
             self._state.publish(session, self.samples)
         with self._changed:

@@ -22,7 +22,7 @@ sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
 from key import Key
 
 STEPS, LR, MOMENTUM, START = 48, 0.02, 0.5, 3.0
-SHAPES = [(301, 200), (7,), (50, 9, 200), (1, 333)]  # three chunks of the sparse codec
+SHAPES = [(301, 200), (37,), (50, 9, 200), (1, 333)]  # three chunks of the sparse codec; the simulator has no padding
 SIZE = sum(int(np.prod(shape)) for shape in SHAPES)
 PAPERS = {"gossip-pga": {}, "gossip-aga": {"schedule": "aga(warmup=8)"}, "lupa": {"schedule": "lupa(initial_period=4)"},
           "adpsgd": {"schedule": "variance(initial_period=2, first_epoch=0)"}, "a2sgd": {}}

@@ -83,6 +83,7 @@ def test_one_open_port_connects_four_sites_of_which_any_may_be_killed(cluster):
     cluster.await_training(first.start(), *others)  # the coordinator now refuses connections
     assert last(first) > samples
     cluster.finish(*sites)
+    assert not any("while the job was ending" in site.output for site in sites), cluster.describe()
 
 
 @pytest.mark.full

@@ -322,7 +322,7 @@ class SiteThread:
                 if self._is_closing or waited_s > self._settings.timeout_s:
                     raise TimeoutError(f"could not join the job within {waited_s:.0f} s: {error}. Check that another site is "
                                        "running, and test the connection with `tacit doctor --sites N`") from None
-                if self._problem not in reported and time.monotonic() > quiet_until_s:
+                if self._problem not in reported and (isinstance(error, PeerLostError) or time.monotonic() > quiet_until_s):
                     reported.add(self._problem)
                     warn(f"trying to join the job: {error}")
                 time.sleep(POLL_S)

@@ -411,7 +411,8 @@ void SiteRendezvous::tick() {
 void SiteRendezvous::open_callback(int rank) {
   Callback& callback = callbacks_[static_cast<std::size_t>(rank)];
   Hello local = policy_.hello();
-  if (local.started_ms == 0 || members_.failure() || std::exchange(callback.is_dialing, true)) return;
+  const bool is_needed = local.started_ms > 0 || is_member(rank);  // a job reconnects while it is ending
+  if (!is_needed || members_.failure() || std::exchange(callback.is_dialing, true)) return;
   callback.dialed_s = loop_.now();
   local.purpose = ConnectionKind::callback;
   Target direct = direct_target(rank, dial_s);

@@ -73,6 +73,7 @@ void AverageScalars::share_times(const PeriodStats& stats) {
 }
 
 RoundTimes AverageScalars::shared_times() const {
+  constexpr double time_slice_s = 0.004;  // a background thread may wait this long for a busy CPU
   const double nodes = node_.engine.size();
   return {shared_bytes_,
           minimum_of(sums_[received_term], nodes),
@@ -80,7 +81,8 @@ RoundTimes AverageScalars::shared_times() const {
           maximum_of(sums_[step_term], nodes),
           maximum_of(sums_[codec_term], nodes),
           node_.engine.overlaps_rounds(),
-          maximum_of(sums_[overhead_term], nodes)};
+          maximum_of(sums_[overhead_term], nodes),
+          node_.engine.has_async_progress() ? time_slice_s : 0};
 }
 
 bool AverageScalars::is_idle() const {

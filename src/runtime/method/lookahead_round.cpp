@@ -15,14 +15,14 @@ constexpr float residual_share = 0.15F;
 // The residual becomes stale as the model moves. If updates are shorter than this fraction of the model, as
 // in fine-tuning, it decays proportionally more slowly.
 constexpr double full_decay_update = 1e-3;
-constexpr long rounds_per_measurement = 16;  // the first update, at the start of a warm-up, is not typical
+constexpr long rounds_per_measurement = 16;
 
-// Because of its share in the model, the residual can fade more slowly. Blocking rounds remove the share at
-// once.
-float residual_decay(double error_decay, double decay_speed, const MessagePlan& plan) {
+// Because of its share in the model, the residual can fade more slowly. That matters only if updates are
+// long.
+float residual_decay(double error_decay, double decay_speed, bool has_share) {
   constexpr double slowdown = 5;
-  const bool blocks = plan.bits > 0 && !plan.overlaps;
-  return static_cast<float>(1 - decay_speed * (1 - error_decay) / (blocks ? 1 : slowdown));
+  const double fraction = std::max(1 / slowdown, has_share ? 0 : decay_speed * decay_speed);
+  return static_cast<float>(1 - decay_speed * (1 - error_decay) * fraction);
 }
 
 }  // namespace
@@ -72,8 +72,8 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
 
   begin_message();
   float lookahead = planned_lookahead();
-  const float decay =
-      residual_decay(node_.method.global_codec->error_decay, decay_speed_, node_.rounds.message);
+  const bool blocks = node_.rounds.message.bits > 0 && !node_.rounds.message.overlaps;
+  const float decay = residual_decay(node_.method.global_codec->error_decay, decay_speed_, !blocks);
   const float factor = scalars_.scale().factor(planned_freshness() / speed());
   const float share = residual_share * planned_reliance();
   const UpdateScale::Update update = take_update({factor, decay, share, lookahead, factor * planned_lead()});
@@ -83,8 +83,7 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   has_begun_ = has_mean_ = false;
   if (!accepts(update)) all_reduce_.clear_message();
   if (node_.update_rejected || scalars_.next_weight() == 0) lookahead = 0;
-  if (lookahead > 0 && (node_.average_count + 1) % rounds_per_measurement == 0)
-    measure_decay_speed(update.squared_norm);
+  if (lookahead > 0 && measures_update()) measure_decay_speed(update.squared_norm);
   lookahead_ = lookahead;
   share_ = share;
   scalars_.open(update);
@@ -167,6 +166,12 @@ tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) {
   return pass;
 }
 
+// The first update may be at the start of a warm-up, and would then make the lead too long.
+bool LookaheadRound::measures_update() const {
+  if (peak_speed_ == 0 && !node_.method.inner->normalizes_updates()) return true;
+  return (node_.average_count + 1) % rounds_per_measurement == 0;
+}
+
 void LookaheadRound::measure_decay_speed(double squared_update) {
   const double length = std::sqrt(squared_update),
                full = full_decay_update * std::sqrt(anchor_squared_norm());
@@ -214,7 +219,8 @@ double LookaheadRound::run_on_parameters(const tacit_pass& pass) {
 bool LookaheadRound::receive() {
   if (is_local_) return true;
   const double begin_s = busy_s();
-  const bool is_complete = all_reduce_.receive([this] { return scalars_.mean_factor(); });
+  const float slice_decay = residual_decay(node_.method.global_codec->error_decay, decay_speed_, false);
+  const bool is_complete = all_reduce_.receive([this] { return scalars_.mean_factor(); }, slice_decay);
   scalars_.cost.codec_s += busy_s() - begin_s;
   scalars_.cost.received_s = all_reduce_.received_s();
   scalars_.cost.confirmed_s = all_reduce_.confirmed_s();

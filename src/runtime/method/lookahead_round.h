@@ -62,6 +62,7 @@ class LookaheadRound final : public Average {
   [[nodiscard]] Change change_of(const Parameters::Visit& visit);
   void keep_only_change(const Parameters::Visit& visit);
   [[nodiscard]] double run_on_parameters(const tacit_pass& pass);
+  [[nodiscard]] bool measures_update() const;
   void measure_decay_speed(double squared_update);
   void apply_mean();
   // Returns the time that this node has spent on anything but waiting.

@@ -174,7 +174,7 @@ double SparseAllReduce::confirmed_s() const {
   return is_timed ? request.confirmed_s() - posted_s_ : confirmed_s_;
 }
 
-bool SparseAllReduce::receive(const std::function<double()>& mean_factor) {
+bool SparseAllReduce::receive(const std::function<double()>& mean_factor, float slice_decay) {
   const std::span<const Message> others = request_.wait();
   if (!is_second_pass_) {
     received_s_ = request_.received_s() - posted_s_;
@@ -188,7 +188,7 @@ bool SparseAllReduce::receive(const std::function<double()>& mean_factor) {
                     outbox_.scalars[outbox_.slot]});
   if (!is_second_pass_) read_updates(mean_factor);
   if (sent_.slicing == Slicing::none) return true;
-  if (!is_second_pass_) accumulate_slice();
+  if (!is_second_pass_) accumulate_slice(slice_decay);
   if (is_second_pass_ || sent_.slicing == Slicing::pipelined) {
     read_means();
     return true;
@@ -219,9 +219,9 @@ void SparseAllReduce::read_updates(const std::function<double()>& mean_factor) {
   }
 }
 
-void SparseAllReduce::accumulate_slice() {
+void SparseAllReduce::accumulate_slice(float decay) {
   holds_slice_ = true;
-  ops::combine(slice_residual_, std::array{Term{static_cast<float>(codec_.error_decay), slice_residual_}});
+  ops::combine(slice_residual_, std::array{Term{decay, slice_residual_}});
   add_mean(slices_[rank()], slice_residual_);
 }
 

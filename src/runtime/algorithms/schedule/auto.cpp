@@ -89,7 +89,10 @@ class AutoState final : public ScheduleState {
     // A transfer that is lost in the latency shows only that the link is at least that fast.
     const double bytes = (nodes_ - 1) * (times.bytes + RoundPlanner::scalar_bytes);
     const double resolution = std::min(transfer_s / 20 / bytes, estimate_.s_per_byte());
-    const bool is_faster = estimate_.observe(std::max((transfer_s - link_.latency_s) / bytes, resolution));
+    double s_per_byte = std::max((transfer_s - link_.latency_s) / bytes, resolution);
+    if (transfer_s < link_.latency_s + times.jitter_s)
+      s_per_byte = std::min(s_per_byte, estimate_.s_per_byte());
+    const bool is_faster = estimate_.observe(s_per_byte);
     step_s_.add(times.step_s);
     const double codec_s = times.codec_s / planner().codec_cost(measured_message(times.bytes));
     const bool is_first = codec_s_.min() == 0;
@@ -100,6 +103,7 @@ class AutoState final : public ScheduleState {
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
+    if (!is_time_based_) separate_overhead(times.jitter_s);
     // revise() would ignore a small step of the link's estimate as noise.
     if (const auto plan =
             is_first || (is_faster && plan_.message.overlaps) ? planner().best() : planner().revise(plan_))
@@ -146,6 +150,12 @@ class AutoState final : public ScheduleState {
     message.bits = 8 * bytes / link_.elements;
     if (message.scatters) message.bits *= message.overlaps ? nodes_ / 2.0 : nodes_;
     return message;
+  }
+  // A small model's rounds consist mostly of system calls, which a larger message does not prolong.
+  void separate_overhead(double max_s) {
+    const double cost = planner().codec_cost(plan_.message);
+    link_.overhead_s = std::clamp(cost * (link_.codec_s - typical_codec_s * link_.elements), 0.0, max_s);
+    link_.codec_s -= link_.overhead_s / cost;
   }
   void adopt(const RoundPlan& plan) {
     plan_ = plan;

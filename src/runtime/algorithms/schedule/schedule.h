@@ -52,6 +52,7 @@ struct RoundTimes {
   bool overlaps = false;
   // The longest pause of a site to exchange its model, whatever the message size; 0 if no site has trained.
   double overhead_s = 0;
+  double jitter_s = 0;  // the operating system may add this much to a time
 };
 
 // How compressed messages are averaged. See SparseAllReduce.

@@ -310,7 +310,7 @@ def accumulate_with_accelerate(directory, **options):
 
 def resume_accelerate(directory, accumulation, **options):
     """Interrupt an epoch, and resume it. Return all samples."""
-    from accelerate import Accelerator
+    from accelerate import Accelerator, skip_first_batches
 
     from tacit.integrations.accelerate import prepare_site
 
@@ -321,7 +321,8 @@ def resume_accelerate(directory, accumulation, **options):
         if done:
             accelerator.load_state("saved")
         site = prepare_site(accelerator, model, optimizer, loader, **options)
-        for batch in itertools.islice(accelerator.skip_first_batches(loader, done), count):
+        skip = accelerator.skip_first_batches if accumulation > 1 else skip_first_batches
+        for batch in itertools.islice(skip(loader, done), count):
             with accelerator.accumulate(model):
                 accelerator.backward(model(batch))
                 optimizer.step()

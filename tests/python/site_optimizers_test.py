@@ -137,3 +137,25 @@ def train_with_trainer(directory, **options):
 
 def test_deepspeed_in_a_trainer(cluster):
     train(cluster, "train_with_trainer")
+
+
+def load_state_before_the_site(directory, **options):
+    config, model = deepspeed_config(2), Regression(directory)
+    from accelerate import Accelerator, DeepSpeedPlugin
+
+    from tacit.integrations.accelerate import prepare_site
+    del config["optimizer"], config["scheduler"]
+    accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(config))
+    prepared = accelerator.prepare(model, torch.optim.Adam(model.parameters()), torch.utils.data.DataLoader(torch.randn(32, 8), 8))
+    with prepare_site(accelerator, *prepared, **options):
+        for batch in prepared[2]:
+            accelerator.backward(prepared[0](batch)["loss"])
+        accelerator.save_state("saved")
+    accelerator.load_state("saved")
+    with pytest.raises(tacit.ConfigError, match="resume_from"):
+        prepare_site(accelerator, *prepared, **options)
+
+
+def test_accelerate_refuses_a_deepspeed_checkpoint_without_its_progress(cluster):
+    site = cluster.add("a", program="site_optimizers_test.load_state_before_the_site", ranks=2)
+    results_of(cluster, [site])

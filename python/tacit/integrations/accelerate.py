@@ -54,6 +54,9 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
         accelerator.load_state(os.fspath(resume_from))
         path = pathlib.Path(resume_from, _STATE_FILE)
         state = json.loads(path.read_text()) if path.exists() else None
+    elif accelerator.distributed_type in ("FSDP", "DEEPSPEED") and "state" not in options and _has_stepped(model, optimizer):
+        raise ConfigError("the optimizer has taken steps, but the job's progress is unknown; pass the checkpoint as `resume_from` "
+                          "instead of calling accelerator.load_state, or pass state=None to start a new job")
     if "batch_size" not in options:
         try:
             size = loader.total_batch_size
@@ -66,7 +69,7 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     skips = (accelerator.gradient_accumulation_steps > 1 and accelerator.gradient_state.sync_with_dataloader
              and accelerator.distributed_type != "DEEPSPEED" and hasattr(loader, "end_of_dataloader"))
     shard_or_warn(site, loader, skips=skips)
-    site._hooks.append(Wrapper(accelerator, "skip_first_batches", _skip_to_job_position))
+    SkipBatchSampler.__iter__ = _rest_of_epoch  # the script may have imported `skip_first_batches` by name
     if skips and site._data.selection:
         _DividedSteps(accelerator, site, loader, site._data.selection)
     save_state = accelerator.save_state
@@ -139,17 +142,18 @@ class _DividedSteps:
             step = []
 
 
-def _skip_to_job_position(original: Any, dataloader: Any, num_batches: int = 0) -> Any:
+def _rest_of_epoch(self: SkipBatchSampler) -> Iterator[list[int]]:
     """A site's sampler already starts at the job's position, so the rest of an epoch consists of its first batches."""
-    rest, outer = original(dataloader, num_batches), getattr(dataloader, "batch_sampler", None)
-    if isinstance(getattr(getattr(outer, "batch_sampler", outer), "sampler", None), (CommonOrder, SiteSampler)):
-        rest.batch_sampler.__class__ = _FirstBatches
-    return rest
-
-
-class _FirstBatches(SkipBatchSampler):
-    def __iter__(self) -> Iterator[list[int]]:
+    inner = getattr(self.batch_sampler, "batch_sampler", self.batch_sampler)
+    if isinstance(getattr(inner, "sampler", None), (CommonOrder, SiteSampler)):
         return itertools.islice(self.batch_sampler, max(0, self.total_length - self.skip_batches))
+    return itertools.islice(self.batch_sampler, self.skip_batches, None)
+
+
+def _has_stepped(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> bool:
+    if hasattr(model, "global_steps"):  # DeepSpeed
+        return bool(model.global_steps)
+    return any(state.get("step", 1) > 0 for state in optimizer.state.values() if state)
 
 
 def _set_class(loader: Any, new: type) -> None:

@@ -36,17 +36,20 @@ def run(command):
 
 
 def measure(cache, name, command, steps, seeds, site_counts):
-    def cached(variant, seed, length=steps, launcher=()):
-        if (key := f"{name} {variant} steps={steps} seed={seed}") not in cache.results:
+    """Two sites run directly after the unmodified script, because a computer's speed varies."""
+    def key_of(variant, seed):
+        return f"{name} {variant} steps={steps} seed={seed}"
+
+    def cached(variant, seed, length=steps, launcher=(), is_stale=False):
+        if (key := key_of(variant, seed)) not in cache.results or is_stale:
             print(key, file=sys.stderr)
             cache.add(key, run(["taskset", "-c", ",".join(map(str, CORES)), *launcher, *command, length, seed]))
         return cache.results[key]
 
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda setting: cached(*setting), [(variant, seed, length) for variant, length in
-                                                         (("unmodified", steps), ("half", steps // 2)) for seed in range(seeds)]))
+        list(pool.map(lambda seed: cached("half", seed, steps // 2), range(seeds)))
     for sites, seed in [(sites, seed) for sites in site_counts for seed in range(seeds if sites == 2 else 1)]:
-        alone = cached("unmodified", seed)
+        alone = cached("unmodified", seed, is_stale=sites == 2 and key_of("sites=2", seed) not in cache.results)
         step_s = SLOWDOWN * alone["time_s"] / steps / len(CORES)  # four sites share the cores
         mbit = 1.5 * 32e-6 * alone["parameters"] / (RATIO * step_s)  # R refers to an all-reduce among four workers
         cached(f"sites={sites}", seed, launcher=[os.environ["TACIT_PROGRAM"], "launch", f"--sites={sites}", f"--mbit={mbit:.4f}", "--"])

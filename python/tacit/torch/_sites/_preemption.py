@@ -31,12 +31,14 @@ class Preemption:
             signal.signal(signal.SIGTERM, new)
 
     def _on_signal(self, *_: object) -> None:
-        if self.is_due or os.getpid() != self._pid:  # a forked process inherits the handler
+        if os.getpid() != self._pid:  # a forked process inherits the handler
             os._exit(EXIT_CODE)
+        if self.is_due:  # a scheduler and torchrun may both send the signal
+            return
         self.is_due = True
-        timer = threading.Timer(_GRACE_S, self._terminate)
-        timer.daemon = True
-        timer.start()
+        for timer in (threading.Timer(_GRACE_S, self._terminate), threading.Timer(_GRACE_S + 5, os._exit, [EXIT_CODE])):
+            timer.daemon = True
+            timer.start()
 
     def _terminate(self) -> None:
         self._leave()

@@ -1,6 +1,7 @@
 """Measures jobs of sites on virtual hosts. Results are cached, so an interrupted benchmark resumes.
 
 lora        Trainer with LoRA on four sites behind firewalls, with a failure and a late join, against an undisturbed run
+join        a third site joins at 124M parameters and 100 Mbit/s
 speeds      throughput and time to a loss if a third site has a third of the speed
 traffic     bytes between sites with one and with two ranks each, and a packet capture
 goodput     the work that reaches the model with one failure a minute, against torchft
@@ -52,6 +53,10 @@ def lora(cache):
         run = measure(cache, "lora", 4, slow_link(LORA_BIT_PER_S, RTT_MS), disturbed=disturbed, bit_per_s=LORA_BIT_PER_S)
         print(f"| {name} | {run['sequences']} | {run['loss']:.4f} | {run['distinct_adapters']} distinct of {run['sites']} "
               f"| {run['ratio']:.0f} | {run['goodput']:.2f} | {run['round_trip_ms']:.0f} ms |")
+
+
+def join(cache):
+    print(*(f"{name}: {value}" for name, value in measure(cache, "join", 3, ["--rate=100mbit"], step_s=1).items()), sep="\n")
 
 
 def time_to(curve, loss):
@@ -125,14 +130,14 @@ def faults(cache):
 
 
 def main():
-    parts = {function.__name__: function for function in (lora, speeds, traffic, goodput, throughput, memory, rounds, faults)}
+    parts = {function.__name__: function for function in (lora, join, speeds, traffic, goodput, throughput, memory, rounds, faults)}
     parser = argparse.ArgumentParser("scripts/bench sites", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run (default: all)")
     arguments, cache = parse_with_cache(parser, "sites")
     if unknown := set(arguments.parts) - set(parts):
         parser.error(f"unknown part {unknown.pop()}; choose from {', '.join(parts)}")
-    if "TACIT_DATA" not in os.environ and set(arguments.parts or parts) - {"memory", "rounds", "faults"}:
+    if "TACIT_DATA" not in os.environ and set(arguments.parts or parts) - {"join", "memory", "rounds", "faults"}:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/ and wikitext-2/.")
     if arguments.rerun:
         cache.drop(arguments.rerun)

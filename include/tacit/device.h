@@ -68,8 +68,10 @@ typedef enum tacit_pass_kind {
   TACIT_PASS_APPLY = 1,     /* Only adds `mean`. */
   TACIT_PASS_ROLL_BACK = 2, /* Adds `own` to the residual. */
   TACIT_PASS_COMMIT = 3,    /* Moves the residual to the shared model. */
-  TACIT_PASS_REPLACE = 4,   /* Makes the parameters from `write`, if any, the shared model. */
-  TACIT_PASS_MEASURE = 5    /* Sets `squared_norm` to that of the shared model. */
+  /* Makes the parameters from `write`, if any, the shared model. With those or a `mean`, the site has missed
+   * rounds, and clears its residual. */
+  TACIT_PASS_REPLACE = 4,
+  TACIT_PASS_MEASURE = 5 /* Sets `squared_norm` to that of the shared model. */
 } tacit_pass_kind;
 
 typedef struct tacit_pass {
@@ -102,10 +104,10 @@ typedef struct tacit_storage {
    * Optional. */
   int (*synchronize)(void* user);
   /* Optional, for a site whose method has TACIT_METHOD_LOOKAHEAD. The caller then keeps the shared model and
-   * the residual wherever it likes, and the session holds nothing of the model's size. For the parameters,
-   * `read` returns the shared model, and `write` delivers all of its replacement, in order. After
-   * TACIT_STEP_RESTORED, the caller must clear the residual. It may call tacit_exchange_status and
-   * tacit_total_samples. */
+   * the residual wherever it likes, and the session holds only a log of rounds, and a copy of the model while
+   * it joins. For the parameters, `read` returns the shared model, and `write` delivers all of its
+   * replacement, in order. After TACIT_STEP_RESTORED, the caller must clear the residual. It may call
+   * tacit_exchange_status and tacit_total_samples. */
   int (*run_pass)(void* user, tacit_pass* pass);
 } tacit_storage;
 

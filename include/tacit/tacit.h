@@ -249,8 +249,9 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
  * With TACIT_METHOD_LOCKSTEP, each step of the session is one optimizer step of `batch_size` samples instead,
  * and no work is reported. */
 
-/* Admits and drops sites while the caller is between two steps, which may change the parameters and
- * tacit_step_flags. A site that neither calls this nor takes steps is dropped. Returns a tacit_status. */
+/* Sends more of the shared model to joining sites. Between two steps, it also admits and drops sites, which
+ * may change the parameters and tacit_step_flags. A site that neither calls this nor takes steps is dropped.
+ * Returns a tacit_status. */
 int tacit_poll(tacit_session* session);
 /* Reports work that the caller has added to the parameters. A site without new work has no weight in a round.
  * Call it once before the first step, to set `step_s`. Returns a tacit_status. */

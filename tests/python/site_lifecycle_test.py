@@ -199,8 +199,9 @@ def join_slowly(directory, **options):
     return model.weight.sum().item()
 
 
-def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path):
-    with Cluster(tmp_path, stall_timeout_s=2, timeout_s=3, heartbeat_timeout_s=5) as cluster:
+@pytest.mark.parametrize("method", ["auto", pytest.param("local", marks=pytest.mark.full)])
+def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path, method):
+    with Cluster(tmp_path, method=method, stall_timeout_s=2, timeout_s=3, heartbeat_timeout_s=5) as cluster:
         first = cluster.add("a", program="site_lifecycle_test.join_slowly")
         first.bytes_per_s = 200_000
         wait_until(lambda: "has started" in first.output, 60, cluster.describe)
@@ -208,7 +209,7 @@ def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path):
         wait_until(lambda: "has joined a" in second.output or not first.is_running(), 60, cluster.describe)
         first.bytes_per_s = None
         assert first.result() and first.result() == second.result(), cluster.describe()
-        assert "is taking long" in first.output
+        assert ("is taking long" in first.output) == (method == "local")
 
 
 def join_with_checkpoint(directory, state, **options):
@@ -228,7 +229,7 @@ def test_a_checkpoint_without_a_job_name_does_not_replace_the_model_of_a_job(clu
 
 def interrupt_join(cluster, samples):
     """Return a site from which the job's only other site has departed during the transfer of the model."""
-    cluster.options["job_name"] = "run"
+    cluster.options |= {"job_name": "run", "method": "local"}
     first = cluster.add("a", program="site_lifecycle_test.join_slowly", stall_timeout_s=2, state={"samples": 1000})
     first.bytes_per_s = 100_000
     wait_until(lambda: "has started" in first.output, 60, cluster.describe)
@@ -277,7 +278,8 @@ def count_until_terminated(directory, last_step, **options):
         while steps < 30 or len(site.sites) > 1:
             steps += 1
             if steps == last_step:
-                os.kill(os.getpid(), signal.SIGTERM)
+                for _ in range(2):  # from a scheduler and from torchrun
+                    signal.raise_signal(signal.SIGTERM)
             step()
     except SystemExit as error:
         return steps, error.code

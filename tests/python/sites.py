@@ -306,7 +306,7 @@ class Cluster:
 
     def __init__(self, directory, **options):
         self.directory, self.options = pathlib.Path(directory), {"heartbeat_timeout_s": 2, "timeout_s": 90, **options}
-        self.sites = {}
+        self.sites, self.sent_bytes = {}, collections.Counter()  # by site
         self._connections, self._corrupts, self._servers = {}, set(), []
         self._sent, self._starved = collections.Counter(), set()  # by writer
         self._loop = asyncio.new_event_loop()
@@ -399,12 +399,13 @@ class Cluster:
         ends, writers = {target}, [writer]
         with contextlib.suppress(OSError):
             if target.accepts:
-                ends = {target, self._owner(writer.get_extra_info("peername")[1])} - {None}
+                client = self._owner(writer.get_extra_info("peername")[1])
+                ends = {target, client} - {None}
                 await self._pass_partition(ends)
                 far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target.port)
                 writers.append(far_writer)
                 self._connections |= dict.fromkeys(writers, ends)
-                await asyncio.gather(self._copy(reader, far_writer, ends), self._copy(far_reader, writer, ends))
+                await asyncio.gather(self._copy(reader, far_writer, ends, client), self._copy(far_reader, writer, ends, target))
         for one in writers:
             self._connections.pop(one, None)
             one.close() if len(writers) > 1 else _reset(one)
@@ -413,14 +414,15 @@ class Cluster:
         while writer in self._starved or any(site.is_cut_off for site in ends):
             await asyncio.sleep(0.05)
 
-    async def _copy(self, reader, writer, ends):
+    async def _copy(self, reader, writer, ends, sender):
         with contextlib.suppress(OSError):
-            while data := bytearray(await reader.read(1 << 16)):
+            while data := bytearray(await reader.read(1 << (13 if any(site.bytes_per_s for site in ends) else 16))):
                 await self._pass_partition(ends, writer)
                 if len(data) > 600 and self._corrupts & ends:
                     self._corrupts -= ends
                     data[len(data) // 2] ^= 4
                 self._sent[writer] += len(data)
+                self.sent_bytes[sender] += len(data)
                 writer.write(data)
                 await writer.drain()
                 for site in ends:

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "backends/backend.h"
+#include "backends/peer_connection.h"
 
 namespace tacit {
 
@@ -47,6 +48,11 @@ class ProcessBackend : public Backend {
 
   // Returns what messages call one of members(), such as "rank 3".
   [[nodiscard]] virtual std::string member_name(int member) const { return "rank " + std::to_string(member); }
+
+  // On a joining site, connects to a member of the job. Throws Error of kind `timeout` if it finds none.
+  virtual std::unique_ptr<PeerConnection> connect_to_source() { return nullptr; }
+  // Returns the other ends of such connections that have arrived since the last call.
+  virtual std::vector<std::unique_ptr<PeerConnection>> accept_downloads() { return {}; }
 
   // Sets a function that is called about every 100 ms on a thread that blocks in this backend. It may be
   // empty. Backends that cannot interrupt a wait ignore it.

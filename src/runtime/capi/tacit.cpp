@@ -32,6 +32,7 @@ struct tacit_session {
   bool interrupted = false;  // the interrupt callback has returned nonzero
   bool in_call = false;      // a callback may be running
   std::optional<tacit::ExternalLoop> loop;
+  tacit::ModelDownload::Progress download;
   std::string stats, job_status;
   std::int64_t min_ranks = 0;  // 0: as set by the launcher
   std::optional<double> timeout_s;
@@ -320,7 +321,10 @@ int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void
 }
 
 int tacit_start(tacit_session* session) {
-  return before_start(session, __func__, [&] { start(*session); });
+  return before_start(session, __func__, [&] {
+    session->settings.on_download = [session](const auto& progress) { session->download = progress; };
+    start(*session);
+  });
 }
 
 int tacit_rank(const tacit_session* session) {
@@ -430,8 +434,10 @@ int tacit_copy_shared_model(tacit_session* session, float* to, size_t count) {
 int tacit_exchange_status(tacit_session* session, const char* report, const char** json) {
   *json = nullptr;
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    const bool is_uploading = session->loop && session->loop->is_uploading();
     session->job_status = session->backend && !is_inherited(session)
-                              ? tacit::with_advice(session->backend->exchange_status(report), report)
+                              ? tacit::with_advice(session->backend->exchange_status(report), report,
+                                                   session->download, is_uploading)
                               : "{}";
     *json = session->job_status.c_str();
   });

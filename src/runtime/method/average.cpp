@@ -70,6 +70,8 @@ void AverageScalars::share_times(const PeriodStats& stats) {
   sums_[codec_term] = maximum_term(cost.codec_s);
   sums_[received_term] = minimum_term(cost.received_s);
   sums_[confirmed_term] = minimum_term(cost.confirmed_s);
+  const auto rate = node_.storage != nullptr ? node_.storage->joining_bytes_per_s() : std::nullopt;
+  if (rate && std::isfinite(*rate)) sums_[joining_term] = minimum_term(*rate / 1e3);
 }
 
 RoundTimes AverageScalars::shared_times() const {
@@ -82,7 +84,8 @@ RoundTimes AverageScalars::shared_times() const {
           maximum_of(sums_[codec_term], nodes),
           node_.engine.overlaps_rounds(),
           maximum_of(sums_[overhead_term], nodes),
-          node_.engine.has_async_progress() ? time_slice_s : 0};
+          node_.engine.has_async_progress() ? time_slice_s : 0,
+          1e3 * minimum_of(sums_[joining_term], 1)};
 }
 
 bool AverageScalars::is_idle() const {

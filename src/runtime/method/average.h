@@ -66,6 +66,7 @@ class AverageScalars {
   // Returns the mean learning rate of sites. Their own ones may differ, but their decisions must not.
   [[nodiscard]] std::optional<double> shared_lr() const;
   [[nodiscard]] long long sample_count() const { return std::llround(sums_[samples]); }
+  [[nodiscard]] RoundTimes shared_times() const;
   // Passes the sums to the node and the schedule. `squared_norm` is that of the averaged update.
   void close(double squared_norm);
   // Returns the work in an aborted round to the node, so that the next round counts it.
@@ -89,7 +90,8 @@ class AverageScalars {
     distance,
     compute_s,
     wait_s,
-    // With `adapts_to_link`, terms of extremes.h take the place of the two times.
+    // With `adapts_to_link`, terms of extremes.h take the place of the last three.
+    joining_term = distance,  // in kB/s
     step_term = compute_s,
     codec_term = wait_s,
     received_term,
@@ -112,7 +114,6 @@ class AverageScalars {
   }
   [[nodiscard]] Votes vote_totals() const { return Votes::unpack(sums_[votes_a], sums_[votes_b]); }
   [[nodiscard]] AverageStats statistics(double squared_norm) const;
-  [[nodiscard]] RoundTimes shared_times() const;
   void share_times(const PeriodStats& stats);
   void update_scale();
 

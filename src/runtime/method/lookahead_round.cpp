@@ -69,6 +69,7 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   if (is_local_) return commit_update();
   const double begin_s = busy_s();
   is_delayed_ = node_.rounds.is_delayed;
+  withholds_ = false;
 
   begin_message();
   float lookahead = planned_lookahead();
@@ -93,13 +94,27 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   scalars_.cost = {.bytes = is_planned ? all_reduce_.message_bytes() : 0, .codec_s = busy_s() - begin_s};
 }
 
-// Adds the whole update to the anchor. The residual is dropped, since it would be stale by the next real
-// round.
+// A site whose download was interrupted gets time to resume it, which a dense update would prevent.
+std::optional<double> LookaheadRound::joining_bytes_per_s() {
+  constexpr double grace_s = 20;
+  if (!node_.config.is_external) return std::nullopt;
+  const std::optional<double> rate = node_.storage->joining_bytes_per_s();
+  if (rate && std::isfinite(*rate))
+    std::tie(joining_bytes_per_s_, joining_s_) = std::pair(*rate, node_.engine.now());
+  return joining_bytes_per_s_ > 0 && node_.engine.now() < joining_s_ + grace_s ? joining_bytes_per_s_ : rate;
+}
+
+// Adds the whole update to the anchor. The residual of earlier rounds with other sites is dropped, since it
+// would be stale by the next one.
 void LookaheadRound::commit_update() {
   is_delayed_ = false;
-  const bool is_accepted = accepts(take_update({1, 0, 1, 0}));
+  const auto rate = joining_bytes_per_s();
+  if (rate && !node_.batch.out_of_data) return commit_sparse_update(*rate);
+  const bool withheld = std::exchange(withholds_, false);
+  const bool is_accepted = accepts(take_update({1, withheld ? 1.0F : 0.0F, 1, 0}));
   scalars_.open({});
-  if (!is_accepted || scalars_.weight() == 0) return;
+  committed_s_ = node_.engine.now();
+  if (!is_accepted || (scalars_.weight() == 0 && !withheld)) return;
   if (node_.config.is_external) {
     tacit_pass pass = make_pass(TACIT_PASS_COMMIT);
     pass.total_samples += scalars_.sample_count();
@@ -108,6 +123,25 @@ void LookaheadRound::commit_update() {
   ops::combine(node_.buffers.anchor,
                std::array{Term{1, node_.buffers.anchor}, Term{1, node_.buffers.model_residual}});
   node_.clear_residuals();
+}
+
+// Commits only as much as a joining site can follow. The model keeps the rest, so training is unaffected.
+void LookaheadRound::commit_sparse_update(double bytes_per_s) {
+  constexpr double min_bits = 0.07, guessed_bytes_per_s = 1e6;
+  const auto elements = static_cast<double>(node_.layout.size());
+  if (std::isinf(bytes_per_s)) bytes_per_s = std::min(elements, guessed_bytes_per_s);
+  const double now_s = node_.engine.now(), bits = 8 * bytes_per_s * (now_s - committed_s_) / elements;
+  const bool encodes = bits >= min_bits;
+  if (encodes) all_reduce_.begin(bits, Slicing::none);
+  const bool is_accepted = accepts(take_update({1, withholds_ ? 1.0F : 0.0F, 1, encodes ? 1.0F : 0.0F}));
+  scalars_.open({});
+  withholds_ = is_accepted && (withholds_ || scalars_.weight() > 0);
+  if (!is_accepted || scalars_.weight() == 0) return;
+  tacit_pass pass =
+      make_pass(TACIT_PASS_APPLY, {}, encodes ? all_reduce_.next_terms(1) : SparseAllReduce::Terms());
+  pass.total_samples += scalars_.sample_count();
+  run_in_storage(pass);
+  if (encodes) committed_s_ = now_s;
 }
 
 // A storage knows only in the pass whether its site has work to send.
@@ -244,6 +278,8 @@ void LookaheadRound::apply() {
     drop_lookahead();
     all_reduce_.release();
   }
+  if (!is_local_ && node_.method.schedule->adapts_to_link)
+    joining_bytes_per_s_ = scalars_.shared_times().joining_bytes_per_s;
   ++node_.average_count;
   scalars_.close(0);
 }
@@ -284,6 +320,14 @@ void LookaheadRound::discard() {
   drop_lookahead();
   all_reduce_.release();
   all_reduce_.clear_residual();
+}
+
+void LookaheadRound::serialize_local(Archive& archive) {
+  archive.scalar("decay_speed", decay_speed_);
+  archive.scalar("peak_speed", peak_speed_);
+  if (!node_.config.is_external) return;
+  archive.scalar("withholds", withholds_);
+  archive.scalar("joining_bytes_per_s", joining_bytes_per_s_);
 }
 
 void LookaheadRound::serialize(Archive& archive) {

@@ -28,6 +28,8 @@ class Node {
   [[nodiscard]] bool is_in_storage() const { return context_.config.in_storage; }
   // Returns whether the storage also holds the method's state. chunks() then refers to the shared model.
   [[nodiscard]] bool has_external_state() const { return context_.config.is_external; }
+  [[nodiscard]] ModelStorage* storage() const { return context_.storage; }
+  void set_total_samples(long long samples) { context_.total_samples = samples; }
   [[nodiscard]] Parameters& chunks() { return context_.parameters; }
   [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   // Returns the model to train and evaluate: the parameters, divided by the mass under push-sum.

@@ -11,6 +11,8 @@
 
 namespace tacit {
 
+class RoundLog;
+
 // The result of one local forward and backward pass.
 struct Batch {
   long step = 0;
@@ -70,6 +72,11 @@ class ModelStorage {
   // Returns whether the storage holds the state of lookahead rounds; see tacit_storage.run_pass.
   [[nodiscard]] virtual bool runs_passes() const { return false; }
   virtual void run_pass(tacit_pass& /*pass*/) {}
+  // Returns the log of those passes, if there is one.
+  [[nodiscard]] virtual RoundLog* round_log() { return nullptr; }
+  // While this site sends its model to a joining one, returns the rate at which that can receive rounds. It
+  // is infinite until it has been measured.
+  [[nodiscard]] virtual std::optional<double> joining_bytes_per_s() const { return std::nullopt; }
   // Reports whether the gradients of all nodes were finite, after a gradient all-reduce over all nodes.
   virtual void report_gradients_finite(bool /*finite*/) {}
 

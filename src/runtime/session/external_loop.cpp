@@ -92,8 +92,10 @@ void ExternalLoop::report_work(const Work& work, double step_s) {
 
 void ExternalLoop::poll() {
   if (failure_) std::rethrow_exception(failure_);
-  if (!method_.connects_sites() || stage_ != Stage::between_steps)
-    fail<ErrorKind::call_order>("only a site can poll, between steps");
+  if (!method_.connects_sites() || stage_ > Stage::updating)
+    fail<ErrorKind::call_order>("only a running site can poll, and not during a round");
+  serve_joining_sites();
+  if (stage_ == Stage::updating) return;
   was_restored_ = was_replaced_ = false;
   const auto check_membership = [this] {
     collectives_.keep_alive();
@@ -124,7 +126,10 @@ bool ExternalLoop::request_leave() {
 // false. Any other exception ends the run on all ranks and is rethrown.
 bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
   // The interrupt callback and the collective monitor are active only while the script is blocked here.
-  backend_.set_poll_callback([this] { poll_interrupt(); });
+  backend_.set_poll_callback([this] {
+    poll_interrupt();
+    serve_joining_sites();
+  });
   collectives_.set_blocked(true);
   const ScopeExit unblock([this] {
     collectives_.set_blocked(false);
@@ -161,6 +166,8 @@ void ExternalLoop::run_until_script() {
 void ExternalLoop::run_synchronizer() {
   if (!std::exchange(has_engine_, true)) {
     connect(backend_.open_engine());
+    if (download_) download_->apply_rounds();
+    download_.reset();
     synchronizer_ = run_->make_synchronizer(*engine_, nullptr);
   }
   for (;;) {
@@ -168,6 +175,7 @@ void ExternalLoop::run_synchronizer() {
     switch (synchronizer_->poll()) {
       case Synchronizer::Need::batch:
         prepare_batch();
+        serve_joining_sites();
         stage_ = Stage::between_steps;
         if (!out_of_data_) return;
         poll_interrupt();
@@ -245,6 +253,25 @@ void ExternalLoop::publish_membership() {
 void ExternalLoop::poll_interrupt() {
   if (settings_.interrupted && settings_.interrupted())
     backend_.interrupt("its training script was interrupted");
+}
+
+void ExternalLoop::serve_joining_sites() {
+  for (auto& connection : backend_.accept_downloads())
+    uploads_.emplace_back(transfer_site(), std::move(connection));
+  uploads_.remove_if([](ModelUpload& upload) { return !upload.advance(); });
+}
+
+std::optional<double> ExternalLoop::joining_bytes_per_s() const {
+  std::optional<double> lowest;
+  for (const ModelUpload& upload : uploads_) {
+    if (const auto rate = upload.bytes_per_s()) lowest = std::min(*rate, lowest.value_or(*rate));
+  }
+  return lowest;
+}
+
+void ExternalLoop::run_pass(tacit_pass& pass) {
+  storage_.run_pass(pass);
+  log_.record(pass);
 }
 
 void ExternalLoop::fingerprint_batch(double value) {

@@ -3,10 +3,12 @@
 
 #include <exception>
 #include <functional>
+#include <list>
 #include <optional>
 
 #include "backends/process_backend.h"
 #include "session/collective_monitor.h"
+#include "session/model_transfer.h"
 #include "session/replica.h"
 #include "session/run_directory.h"
 #include "session/run_state.h"
@@ -31,6 +33,7 @@ struct LoopSettings {
   int threads = 1;                               // for passes over the parameters
   long long total_samples = 0;                   // that a site's model has been trained on
   std::optional<long> resumed_step = {};         // up to which the log in `options.output_dir` is kept
+  std::function<void(const ModelDownload::Progress&)> on_download = {};  // called before `interrupted`
 };
 
 struct LoopBatch {
@@ -73,8 +76,9 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // On a site, reports work that has been added to the parameters, and how long the following steps will
   // take.
   void report_work(const Work& work, double step_s);
-  // On a site, between steps: handles any membership change.
+  // On a site, serves joining sites. Between steps, it also handles any membership change.
   void poll();
+  [[nodiscard]] bool is_uploading() const { return joining_bytes_per_s().has_value(); }
   [[nodiscard]] bool has_new_shared_model() const {
     return stage_ == Stage::between_steps && synchronizer_ && synchronizer_->node().has_new_shared_model();
   }
@@ -137,6 +141,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void keep_average();
   void publish_membership();
   void poll_interrupt();
+  void serve_joining_sites();
   void compare_batches();
   void repair(bool suspect);
   void warn(std::string text) { summary_.info.warnings.push_back(std::move(text)); }
@@ -156,7 +161,9 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool runs_passes() const override {
     return method_.is_time_based() && method_.looks_ahead && storage_.runs_passes();
   }
-  void run_pass(tacit_pass& pass) override { storage_.run_pass(pass); }
+  void run_pass(tacit_pass& pass) override;
+  RoundLog* round_log() override { return &log_; }
+  std::optional<double> joining_bytes_per_s() const override;
   void fetch_row_moments(std::size_t tensor, Vec moments) override {
     storage_.fetch_row_moments(tensor, moments);
   }
@@ -171,6 +178,8 @@ class ExternalLoop final : private ModelStorage, private Sink {
 
   // Start and end of the run, and calls between steps (external_loop_calls.cpp).
   void start_run();
+  [[nodiscard]] TransferSite transfer_site();
+  void download_model();
   void finish_run();
   void with_replica(const std::function<void()>& body);
   void call_between_steps(const char* operation, const std::function<void()>& call);
@@ -200,6 +209,10 @@ class ExternalLoop final : private ModelStorage, private Sink {
   std::vector<Sink*> sinks_ = {this};
   std::optional<RunConfig> config_;
   std::optional<RunState> run_;
+
+  RoundLog log_{settings_.layout.size(), settings_.total_samples};
+  std::optional<ModelDownload> download_;  // until this site has joined
+  std::list<ModelUpload> uploads_;
 
   // Rebuilt in each generation.
   bool has_engine_ = false;  // from the attempt to open it until it is closed or abandoned

@@ -6,6 +6,8 @@
 #include "base/error.h"
 #include "base/key.h"
 #include "base/scope_exit.h"
+#include "base/system.h"
+#include "base/text.h"
 #include "method/node_buffers.h"
 #include "session/external_loop.h"
 #include "session/state_file.h"
@@ -115,6 +117,8 @@ void ExternalLoop::start_run() {
   if (!backend_.is_joining()) {
     collectives_.rendezvous(config_entries(settings_));
     with_replica([this] { replica_->broadcast(0); });
+  } else if (runs_passes()) {
+    download_model();
   }
   const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
@@ -143,7 +147,25 @@ void ExternalLoop::start_run() {
   run_.emplace(config, make_sinks, stop_);
 }
 
+TransferSite ExternalLoop::transfer_site() {
+  Recipe recipe = settings_.recipe;
+  recipe.description.clear();
+  Key key = Key(fnv1a(print(recipe))).at(runs_passes() ? 1 : 0);
+  for (const auto& [name, value] : config_entries(settings_)) key = key.at(fnv1a(name)).at(fnv1a(value));
+  return {*this, log_, key.bits(), monotonic_seconds};
+}
+
+void ExternalLoop::download_model() {
+  const auto poll = [this](const ModelDownload::Progress& progress) {
+    if (settings_.on_download) settings_.on_download(progress);
+    if (settings_.interrupted && settings_.interrupted())
+      fail<ErrorKind::interrupted>("the download of the job's model was interrupted");
+  };
+  download_.emplace(transfer_site()).run([this] { return backend_.connect_to_source(); }, poll);
+}
+
 void ExternalLoop::finish_run() {
+  uploads_.clear();
   backend_.close_engine();
   has_engine_ = false;
   total_samples_ = synchronizer_->node().total_samples();

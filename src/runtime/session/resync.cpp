@@ -48,7 +48,8 @@ Resync::Resync(const Method& method, Node& node, Engine& engine, Local local)
       local_(std::move(local)),
       reports_(static_cast<std::size_t>(engine.size())),
       own_(reports_[static_cast<std::size_t>(engine.rank())]),
-      common_scalars_(max_common_scalars) {}
+      common_scalars_(max_common_scalars),
+      log_(node.has_external_state() ? node.storage()->round_log() : nullptr) {}
 
 void Resync::post(Buffer buffer, std::span<double> scalars, double weight) {
   request_ = engine_.all_reduce(
@@ -56,6 +57,10 @@ void Resync::post(Buffer buffer, std::span<double> scalars, double weight) {
 }
 
 bool Resync::next(long step) {
+  if (!senders_.empty()) {
+    const ByteView bytes = request_.wait().front().bytes;
+    missed_rounds_.assign(bytes.begin(), bytes.end());
+  }
   if (round_ > 0) request_.finish();
   if (round_ == 0) {
     const MemberState& state = local_.state;
@@ -72,6 +77,11 @@ bool Resync::next(long step) {
       own_.joined = state.joined ? 1 : 0;
       own_.batch_size = node_.batch_size();
       own_.checksum = node_.shared_checksum();
+    }
+    if (log_ != nullptr) {
+      own_.version_id = static_cast<double>(log_->version().id);
+      // A joining site reports its samples from before the download, which lacks the rest of the job's state.
+      node_.set_total_samples(log_->version().samples);
     }
     report_scalars_.resize(std::span(reports_).size_bytes() / sizeof(double));
     std::ranges::copy(std::as_bytes(std::span(reports_)),
@@ -115,9 +125,9 @@ void Resync::read_reports() {
     ScalarArchive all(common_scalars_, false);
     local_.common(all);
   }
-  if (models_agree) return;
-  if (node_.has_external_state())
-    segment_ = allocate_detached(std::min(max_streamed_size, node_.chunks().all().size));
+  const bool has_joiner = std::ranges::count(reports_, 1, &Report::joined) > 0;
+  if (models_agree && !(log_ != nullptr && has_joiner)) return;  // a download lacks the model's buffers
+  if (log_ != nullptr) collect_missed_rounds();
   for (const Buffer& buffer : node_.resync_buffers()) {
     for (std::size_t first = 0; first < buffer.size; first += max_segment_size)
       to_average_.push_back(buffer.slice(first, std::min(max_segment_size, buffer.size - first)));
@@ -139,18 +149,74 @@ bool Resync::average(std::size_t index) {
     post(to_average_[index], {}, is_up_to_date(own_) ? 1.0 : 0.0);
     return true;
   }
-  if (segment_.memory && stream_model(index - to_average_.size())) return true;
+  if (common_scalars_.size() > max_common_scalars) {
+    index -= to_average_.size();
+    if (log_suffices() && index == 0) return forward_rounds(), true;
+    if (!log_suffices() && stream_model(index)) return true;
+    if (!senders_.empty()) replay_rounds(missed_rounds_);
+  }
   if (model_buffers_.size > 0) ops::copy(model_buffers_, buffer_of(local_.model_buffers));
   if (!to_average_.empty() || method_.connects_sites())
     node_.finish_resync(std::lround(newest_->global_rounds));
+  if (log_ != nullptr) log_->adopt({static_cast<std::uint64_t>(newest_->version_id), node_.total_samples()});
   if (newest_->joined != 0 && newest_->samples > own_.samples) local_.state.is_replaced = true;
   return false;
+}
+
+// Appends the bytes that each rank has missed to the common scalars, or 0 if they are not in the newest log.
+void Resync::collect_missed_rounds() {
+  common_scalars_.resize(max_common_scalars + reports_.size());
+  for (std::size_t rank = 0; &own_ == newest_ && rank < reports_.size(); ++rank) {
+    const auto rounds = log_->since(static_cast<std::uint64_t>(reports_[rank].version_id));
+    if (!rounds || reports_[rank].checksum == own_.checksum) continue;
+    for (const RoundLog::Entry& entry : *rounds) {
+      missed_rounds_.insert(missed_rounds_.end(), entry.bytes->begin(), entry.bytes->end());
+      common_scalars_[max_common_scalars + rank] += static_cast<double>(entry.bytes->size());
+    }
+    recipients_.push_back(static_cast<int>(rank));
+    ends_.push_back(missed_rounds_.size());
+  }
+}
+
+bool Resync::log_suffices() const {
+  for (std::size_t rank = 0; rank < reports_.size(); ++rank) {
+    if (reports_[rank].checksum != newest_->checksum && common_scalars_[max_common_scalars + rank] == 0)
+      return false;
+  }
+  return true;
+}
+
+void Resync::forward_rounds() {
+  if (own_.checksum != newest_->checksum) {
+    senders_ = {static_cast<int>(newest_ - reports_.data())};
+    sizes_ = {static_cast<std::size_t>(
+        common_scalars_[max_common_scalars + static_cast<std::size_t>(engine_.rank())])};
+  }
+  request_ = engine_.exchange({Channel::user,
+                               static_cast<long>(round_),
+                               {{}, missed_rounds_, {}},
+                               recipients_,
+                               senders_,
+                               0,
+                               ends_,
+                               sizes_});
+}
+
+void Resync::replay_rounds(ByteView bytes) {
+  while (!bytes.empty()) {
+    const LoggedRound round = LoggedRound::parse(bytes, log_->elements());
+    tacit_pass pass = round.pass();
+    node_.storage()->run_pass(pass);
+  }
+  if (node_.shared_checksum() != newest_->checksum)
+    fail<ErrorKind::peer_lost>("its shared model differs from the other sites' after the same rounds");
 }
 
 // Stores the previous segment of the newest shared model and starts the next. Returns false once all are
 // done.
 bool Resync::stream_model(std::size_t index) {
   Parameters& parameters = node_.chunks();
+  if (index == 0) segment_ = allocate_detached(std::min(max_streamed_size, parameters.all().size));
   const std::size_t size = parameters.all().size, step = segment_.buffer.size, first = index * step;
   const auto segment_at = [&](std::size_t offset) {
     return segment_.buffer.slice(0, std::min(step, size - offset));

@@ -8,6 +8,7 @@
 
 #include "base/memory_archive.h"
 #include "method/node.h"
+#include "method/round_log.h"
 #include "session/log_record.h"
 #include "session/state_file.h"
 
@@ -42,7 +43,7 @@ struct MemberState {
 // The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the
 // rounds they completed, or may be new. All continue from the furthest step and its schedule state. If their
 // models may differ, they are averaged over the ranks that completed the most global rounds; the other ranks
-// take part with weight zero.
+// take part with weight zero. Sites that keep a RoundLog receive the rounds that they have missed instead.
 class Resync {
  public:
   struct Local {
@@ -64,7 +65,7 @@ class Resync {
   // What each rank sends in the first round.
   struct Report {
     double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
-    double samples = 0, joined = 0, checksum = 0, batch_size = 0;  // of sites
+    double samples = 0, joined = 0, checksum = 0, batch_size = 0, version_id = 0;  // of sites
     MemberState::Interruption last, previous;
   };
 
@@ -79,6 +80,10 @@ class Resync {
   void read_reports();
   [[nodiscard]] MembershipChange make_record(double interrupted_generation, double step) const;
   bool average(std::size_t index);
+  void collect_missed_rounds();
+  [[nodiscard]] bool log_suffices() const;
+  void forward_rounds();
+  void replay_rounds(ByteView bytes);
   bool stream_model(std::size_t index);
 
   const Method& method_;
@@ -91,6 +96,10 @@ class Resync {
   const Report* newest_ = nullptr;                       // of the highest precedence
   std::vector<Buffer> to_average_;                       // averaged one at a time
   DetachedBuffer segment_;                               // of a shared model that is streamed
+  RoundLog* const log_;
+  Bytes missed_rounds_;  // on the newest rank for all others, and then on each of those
+  std::vector<int> recipients_, senders_;
+  std::vector<std::size_t> ends_, sizes_;
   Buffer model_buffers_;
   std::size_t round_ = 0;
   Request request_;

@@ -87,7 +87,8 @@ double typical_step_s(std::vector<double> step_times_s) {
   return step_times_s.empty() ? 0 : step_times_s[(step_times_s.size() - 1) / 2];
 }
 
-std::string with_advice(const std::string& status, const std::string& own_report) {
+std::string with_advice(const std::string& status, const std::string& own_report,
+                        const ModelDownload::Progress& download, bool is_uploading) {
   nlohmann::json job = nlohmann::json::parse(status), warnings = nlohmann::json::object();
   SiteReport own = parse_report(nlohmann::json::parse(own_report));
   own.rank = job.value("rank", 0);
@@ -119,6 +120,9 @@ std::string with_advice(const std::string& status, const std::string& own_report
                    {"is_last", !others.empty() && count("finished") == std::ssize(others)},
                    {"is_awaited", count("finished") + count("waiting") > 0},
                    {"join", fmt::to_string(fmt::join(addresses, ","))},
+                   {"downloaded_bytes", download.received_bytes},
+                   {"missing_bytes", download.missing_bytes},
+                   {"is_uploading", is_uploading},
                    {"warnings", warnings}};
   return job.dump();
 }

@@ -247,6 +247,8 @@ class ShardedState(State):
         elif kind == PassKind.COMMIT and self._has_residual:
             self._shared += self._residual
             self._share, self._has_residual = self._share - 1, False
+        elif kind == PassKind.REPLACE and update.mean:
+            self._has_residual = False
         elif kind == PassKind.REPLACE and self._received == self._bounds[-1]:
             self._shared, self._residual = self._residual, self._shared.sub_(self._residual)
             self._share, self._received = 1, 0

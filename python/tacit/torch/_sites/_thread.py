@@ -30,6 +30,8 @@ from ._stats import job_stats, plan_stats
 
 POLL_S = 0.25
 URGENT_POLL_S = 0.02  # while the script waits for a report
+_SERVE_S = 0.05  # a joining site waits this long for an idle one
+_PROGRESS_S = 10  # between messages about a download
 _GRACE = 2  # a step of the session waits for this many steps of a typical site
 _TIMED_STEPS = 9
 _MAX_LEAD = 16  # in steps, among the sites of one launch
@@ -122,6 +124,7 @@ class SiteThread:
         self._steps = self._own_samples = self._empty_rounds = 0
         self._first_step = self._started_s, self.samples  # its start, and the job's samples then
         self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = self._credit_s = 0.0
+        self._next_progress_s = self._started_s + 1
         self._problem = ""  # why the site is not connected
         self._warned_of: set[str] = set()
         self._thread = threading.Thread(target=self._run, name="tacit site", daemon=True)
@@ -292,6 +295,7 @@ class SiteThread:
             self._make_offer(Offer(takes=True, discards=True), wait_s=0)
             while not (self._is_finishing or self._holds_up_the_end()):
                 self._step()
+            self._finish_uploads()
             self._end()
             return True
         except (PeerLostError, TimeoutError) as error:
@@ -329,8 +333,8 @@ class SiteThread:
 
     def _start_session(self, spec: str) -> None:
         session = self._session = self._settings.make_session(spec)
-        own_samples = self.samples
-        session._set({"total_samples": self.samples})
+        own_samples = self._state.samples if isinstance(self._state, ShardedState) else self.samples
+        session._set({"total_samples": own_samples})
         session._require(self._settings.required)
         if isinstance(self._state, ShardedState):
             self._state.bind(session, self._model.shapes, self._model.statistics, self._run_pass)
@@ -371,7 +375,7 @@ class SiteThread:
             has_round = StepFlag.ROUND in session.step_flags
             self._observe()
             if has_round and session.size == 1 and not self.holds_script():
-                self._sleep(self._exchange_s / _LONE_OVERHEAD, lambda: self._wants_next_step)
+                self._pause_alone()
             if has_round and not isinstance(self._state, ShardedState):
                 self._report_work(self._make_offer(Offer(gives=True), self._patience_s()))
                 self._defer(Offer(takes=True))
@@ -383,11 +387,17 @@ class SiteThread:
         if self._offered_s == offered_s:  # only to keep the pace
             self._make_offer(Offer(), self._patience_s())
 
+    def _pause_alone(self) -> None:
+        """Space out the rounds of a site on its own, while it serves joining sites."""
+        until_s = time.monotonic() + self._exchange_s / _LONE_OVERHEAD
+        while (left_s := until_s - time.monotonic()) > 0 and not self._sleep(min(left_s, _SERVE_S), lambda: self._wants_next_step):
+            self._active_session._call(library.tacit_poll)
+
     def _idle(self, is_over: Callable[[], object]) -> None:
         """Wait briefly between two steps of the session, and admit or drop sites."""
         if self._pending != Offer():
             self._make_offer(Offer(), POLL_S)
-        self._sleep(self._poll_s, lambda: is_over() or self._pending != Offer())
+        self._sleep(min(self._poll_s, _SERVE_S), lambda: is_over() or self._pending != Offer())
         self._check_open()
         generation = self._active_session.generation
         self._active_session._call(library.tacit_poll)
@@ -408,7 +418,7 @@ class SiteThread:
             source.codec_s = self._kernel_s
         if self._state.next_send is not None:
             self._state.run(source)
-            self._defer(Offer(takes=source.mean_count > 0))
+            self._defer(Offer(takes=source.mean_count > 0 and self._size > 1))
 
     def _after_step(self, generation: int, has_stepped: bool = True) -> None:
         session = self._active_session
@@ -431,6 +441,14 @@ class SiteThread:
         if self._is_finishing:
             return None
         return self._typical_step_s() * (_GRACE if self._stepped_s > self._offered_s else 1)
+
+    def _finish_uploads(self) -> None:
+        """Give a site that has almost joined the chance to receive the final model."""
+        until_s = time.monotonic() + min(_FINAL_REJOIN_S, self._stall_timeout_s() / 2)
+        self._observe(force=True)
+        while self.advice.get("is_uploading") and time.monotonic() < until_s:
+            self._step()
+            time.sleep(_SERVE_S)
 
     def _end(self) -> None:
         if not self._is_finishing:
@@ -492,9 +510,9 @@ class SiteThread:
             self._pending = Offer()
             return self._given
 
-    def _sleep(self, seconds: float | None, is_over: Callable[[], object]) -> None:
+    def _sleep(self, seconds: float | None, is_over: Callable[[], object]) -> bool:
         with self._changed:
-            self._changed.wait_for(lambda: is_over() or self._is_finishing or self._is_closing, seconds)
+            return bool(self._changed.wait_for(lambda: is_over() or self._is_finishing or self._is_closing, seconds))
 
     def _work(self, steps: Steps) -> _native.Work:
         overhead_s, self._overhead_s = (self._overhead_s, 0.0) if steps.count else (0.0, self._overhead_s)
@@ -567,3 +585,13 @@ class SiteThread:
                 if topic not in self._warned_of:
                     self._warned_of.add(topic)
                     warn(text)
+        elif status:
+            self._show_download(status["advice"]["downloaded_bytes"], status["advice"]["missing_bytes"])
+
+    def _show_download(self, received: int, missing: int) -> None:
+        self.clock.count(received, is_awaited=True)
+        if not missing:
+            self._next_progress_s = self._polled_s + 1
+        elif self._polled_s > self._next_progress_s:
+            self._next_progress_s = self._polled_s + _PROGRESS_S
+            inform(f"downloading the job's model: {received / 1e6:,.1f} MB received, {missing / 1e6:,.1f} MB left")

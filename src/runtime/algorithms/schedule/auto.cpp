@@ -92,7 +92,8 @@ class AutoState final : public ScheduleState {
     double s_per_byte = std::max((transfer_s - link_.latency_s) / bytes, resolution);
     if (transfer_s < link_.latency_s + times.jitter_s)
       s_per_byte = std::min(s_per_byte, estimate_.s_per_byte());
-    const bool is_faster = estimate_.observe(s_per_byte);
+    const bool shares_link = times.joining_bytes_per_s > 0;
+    const bool is_faster = !shares_link && estimate_.observe(s_per_byte);
     step_s_.add(times.step_s);
     const double codec_s = times.codec_s / planner().codec_cost(measured_message(times.bytes));
     const bool is_first = codec_s_.min() == 0;
@@ -104,6 +105,7 @@ class AutoState final : public ScheduleState {
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
     if (!is_time_based_) separate_overhead(times.jitter_s);
+    if (shares_link) return adopt(plan_during_join(times.joining_bytes_per_s));
     // revise() would ignore a small step of the link's estimate as noise.
     if (const auto plan =
             is_first || (is_faster && plan_.message.overlaps) ? planner().best() : planner().revise(plan_))
@@ -156,6 +158,13 @@ class AutoState final : public ScheduleState {
     const double cost = planner().codec_cost(plan_.message);
     link_.overhead_s = std::clamp(cost * (link_.codec_s - typical_codec_s * link_.elements), 0.0, max_s);
     link_.codec_s -= link_.overhead_s / cost;
+  }
+  // The job gives way to a joining site, but does not let a very slow one stop its rounds.
+  [[nodiscard]] RoundPlan plan_during_join(double bytes_per_s) const {
+    PlanLimits limits = limits_;
+    limits.max_bytes_per_s = std::min(limits.max_bytes_per_s, bytes_per_s * (nodes_ - 1) / nodes_);
+    limits.max_period = std::min(limits.max_period, std::max(32L, 8 * planner().best().period));
+    return RoundPlanner(limits, link_).best();
   }
   void adopt(const RoundPlan& plan) {
     plan_ = plan;

@@ -52,7 +52,8 @@ struct RoundTimes {
   bool overlaps = false;
   // The longest pause of a site to exchange its model, whatever the message size; 0 if no site has trained.
   double overhead_s = 0;
-  double jitter_s = 0;  // the operating system may add this much to a time
+  double jitter_s = 0;             // the operating system may add this much to a time
+  double joining_bytes_per_s = 0;  // at which a joining site can receive all nodes' messages; 0 without one
 };
 
 // How compressed messages are averaged. See SparseAllReduce.

@@ -286,6 +286,7 @@ class Client final : public ControlEndpoint {
         if (in_round_) fail_coordinator_left();
         return finish_if_drained();
       case MessageType::introduction:
+      case MessageType::fragment:
       case MessageType::contribution: break;
     }
     tacit::fail("the coordinator sent a message type reserved for other ranks");

@@ -311,6 +311,7 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
     }
     case MessageType::introduction: return introduce(unpack<RankInfo>(text));
     case MessageType::digest:
+    case MessageType::fragment:
     case MessageType::members:
     case MessageType::result: break;
   }

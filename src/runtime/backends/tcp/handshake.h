@@ -13,7 +13,7 @@
 
 namespace tacit::tcp {
 
-inline constexpr std::uint32_t protocol_version = 16;
+inline constexpr std::uint32_t protocol_version = 17;
 inline constexpr std::size_t preamble_bytes = 16;  // the same in all versions, to detect a mismatch
 inline constexpr std::size_t hello_bytes = 136;
 inline constexpr std::size_t response_bytes = 168;
@@ -33,6 +33,7 @@ enum class ConnectionKind : std::uint16_t {
   status,     // requests the status of a job of sites
   departure,  // announces that the client, a site, has left its job
   forward,    // carries another connection to the site whose rank is `index`; see Forwarder
+  download,   // carries the shared model to the client, which is about to join; see ModelDownload
 };
 
 enum class Rejection : std::uint32_t {

@@ -71,6 +71,7 @@ std::size_t max_message_bytes(MessageType type) {
     case MessageType::introduction:
     case MessageType::failed: return std::size_t{1} << 16;
     case MessageType::members: return std::size_t{1} << 24;
+    case MessageType::fragment: return std::size_t{1} << 13;
     case MessageType::bye: break;
   }
   return sizeof(int);
@@ -83,7 +84,7 @@ std::uint32_t checksum(std::span<const std::byte> header, std::string_view text)
 MessageHeader read_message_header(std::span<const std::byte> from) {
   const auto header = load_value<MessageHeader>(from, 0);
   const auto type = static_cast<std::uint32_t>(header.type);
-  if (header.type < MessageType::heartbeat || header.type > MessageType::introduction)
+  if (header.type < MessageType::heartbeat || header.type > MessageType::fragment)
     fail("unknown control message type {}", type);
   if (header.length > max_message_bytes(header.type)) {
     fail("a control message of type {} is limited to {} bytes, got {}", type, max_message_bytes(header.type),

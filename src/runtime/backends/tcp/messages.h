@@ -28,6 +28,7 @@ enum class MessageType : std::uint32_t {
   members,        // from the coordinator: a new Generation
   site_report,    // a SiteReport, which the coordinator forwards to all other sites
   introduction,   // to the coordinator: the RankInfo of a site that is about to join
+  fragment,       // of a message on a PeerConnection
 };
 
 // Its memory layout is the wire format.

@@ -5,6 +5,7 @@
 #include <memory>
 #include <string>
 
+#include "backends/peer_connection.h"
 #include "backends/tcp/connect.h"
 #include "backends/tcp/membership.h"
 #include "backends/tcp/tcp.h"
@@ -49,6 +50,9 @@ class Rendezvous {
   virtual void check_not_running() {}
   // See Backend::exchange_status.
   [[nodiscard]] virtual std::string exchange_status(const std::string& /*report*/) { return "{}"; }
+  // See ProcessBackend.
+  virtual std::unique_ptr<PeerConnection> connect_to_source() { return nullptr; }
+  virtual std::vector<std::unique_ptr<PeerConnection>> accept_downloads() { return {}; }
   // Tells the other members that they no longer need this process for a quorum. Its Membership must have
   // failed, so that it cannot continue. Waits for a few seconds if a member is unreachable.
   virtual void announce_departure() {}

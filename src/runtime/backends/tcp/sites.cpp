@@ -14,6 +14,7 @@
 #include "backends/tcp/control_plane.h"
 #include "backends/tcp/forwarder.h"
 #include "backends/tcp/job_name.h"
+#include "backends/tcp/site_connection.h"
 #include "base/system.h"
 #include "base/text.h"
 
@@ -90,6 +91,16 @@ int choose_rank(const ordered_json& status, const std::string& name) {
   return static_cast<int>(best);
 }
 
+// Returns the addresses of the members other than the one that has sent the status, each after a comma.
+std::string other_addresses(const ordered_json& status) {
+  std::string list;
+  for (const ordered_json& site : status.at("sites")) {
+    if (site.at("is_member").get<bool>() && site.at("rank") != status.at("rank") && site.at("address") != "")
+      list += "," + site.at("address").get<std::string>();
+  }
+  return list;
+}
+
 // Returns whether one site's part of a job takes precedence over another's, if the job has been started
 // twice.
 bool outranks(const Hello& one, const Hello& other) {
@@ -108,6 +119,8 @@ class SiteRendezvous final : public Rendezvous {
 
   bool find_running_job() override;
   DialResult connect_to_coordinator() override;
+  std::unique_ptr<PeerConnection> connect_to_source() override;
+  std::vector<std::unique_ptr<PeerConnection>> accept_downloads() override;
   void open() override;
   DialResult connect_to_master() override { fail("a site can only start or join a job"); }
   [[nodiscard]] Target target(int rank, double deadline_s) const override;
@@ -128,6 +141,7 @@ class SiteRendezvous final : public Rendezvous {
     double contact_s = -std::numeric_limits<double>::infinity();  // the last one, in either direction
   };
 
+  DialResult connect_to_job(const std::function<DialResult(const Hello& found)>& connect);
   void tick();
   void open_callback(int rank);
   void on_contact(const Hello& other, const Endpoint& dialed);
@@ -151,6 +165,8 @@ class SiteRendezvous final : public Rendezvous {
   [[nodiscard]] std::string job_status() const;
 
   const std::vector<Endpoint> seeds_ = resolve_endpoints(settings_.site->join, "join", default_site_port);
+  std::mutex downloads_mutex_;
+  std::vector<std::unique_ptr<PeerConnection>> downloads_;  // that have not been accepted yet
   // Guarded by the Membership mutex.
   std::optional<Hello> found_;  // from a site of the running job
   // Accessed on the event loop thread.
@@ -204,7 +220,8 @@ void SiteRendezvous::open() {
   });
 }
 
-DialResult SiteRendezvous::connect_to_coordinator() {
+// Passes one site of the running job after another to `connect`, until that succeeds.
+DialResult SiteRendezvous::connect_to_job(const std::function<DialResult(const Hello& found)>& connect) {
   const double until_s = monotonic_seconds() + settings_.start_timeout_s;
   std::string last_error = "no site has answered";
   for (int round = 0; round == 0 || monotonic_seconds() < until_s; ++round) {
@@ -219,8 +236,17 @@ DialResult SiteRendezvous::connect_to_coordinator() {
     if (!members_.wait([this] { return found_.has_value(); }, backoff_s(round, identity_.rank))) continue;
     Hello found;
     members_.update([&] { found = *std::exchange(found_, {}); });
-    last_error = "the job still lists a previous process of this site";
-    if (found.coordinator_rank == identity_.rank) continue;
+    DialResult result = connect(found);
+    if (result.stream) return result;
+    last_error = result.error;
+  }
+  fail<ErrorKind::timeout>("{}", last_error);
+}
+
+DialResult SiteRendezvous::connect_to_coordinator() {
+  return connect_to_job([this](const Hello& found) -> DialResult {
+    if (found.coordinator_rank == identity_.rank)
+      return {nullptr, {}, "", "the job still lists a previous process of this site"};
     Target coordinator;
     loop_.run([&] {
       coordinator = target(found.coordinator_rank, handshake_s());
@@ -229,12 +255,26 @@ DialResult SiteRendezvous::connect_to_coordinator() {
       coordinator.port = found.coordinator.port;
     });
     DialResult result = dial_once(coordinator, ConnectionKind::join);
-    last_error = "cannot connect to the job's coordinator at " + result.error;
-    if (!result.stream) continue;
-    loop_.run([&] { started_ms_ = result.hello.started_ms, tick(); });
+    result.error = "cannot connect to the job's coordinator at " + result.error;
+    if (result.stream) loop_.run([&] { started_ms_ = result.hello.started_ms, tick(); });
     return result;
-  }
-  fail<ErrorKind::timeout>("{}", last_error);
+  });
+}
+
+std::unique_ptr<PeerConnection> SiteRendezvous::connect_to_source() {
+  // The last contact may have been with a source that has failed since.
+  if (!seeds_.empty()) members_.update([this] { found_.reset(); });
+  DialResult result = connect_to_job([this](const Hello& found) {
+    Target source;
+    loop_.run([&] { source = direct_target(static_cast<int>(found.rank), dial_s); });
+    return dial_once(source, ConnectionKind::download);
+  });
+  return make_site_connection(loop_, std::move(result.stream), handshake_s());
+}
+
+std::vector<std::unique_ptr<PeerConnection>> SiteRendezvous::accept_downloads() {
+  const std::lock_guard lock(downloads_mutex_);
+  return std::exchange(downloads_, {});
 }
 
 // A site that has just learned of this one gets time to open a callback.
@@ -353,6 +393,10 @@ void SiteRendezvous::on_client(AuthenticatedPeer& peer) {
   }
   if (rank < 0 || rank >= max_sites) return;
   if (client.purpose == ConnectionKind::forward) return forward(std::move(peer));
+  if (client.purpose == ConnectionKind::download) {
+    const std::lock_guard lock(downloads_mutex_);
+    return downloads_.push_back(make_site_connection(loop_, std::move(peer.stream), handshake_s()));
+  }
   if (client.purpose == ConnectionKind::departure) {
     // The members of a generation that this site has missed could form a second quorum.
     const bool is_current = client.epoch <= members_.generation().number;
@@ -611,6 +655,7 @@ JobSettings parse_site_settings(Args& args) {
     fail<ErrorKind::timeout>("the job's first site is also named {}; give each site its own name", site.name);
   }
   settings.identity.rank = choose_rank(status, site.name);
+  site.join += other_addresses(status);
   return settings;
 }
 

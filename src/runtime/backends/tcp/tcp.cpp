@@ -40,6 +40,10 @@ class TcpBackend final : public ProcessBackend,
   std::string exchange_status(const std::string& report) override {
     return rendezvous_->exchange_status(report);
   }
+  std::unique_ptr<PeerConnection> connect_to_source() override { return rendezvous_->connect_to_source(); }
+  std::vector<std::unique_ptr<PeerConnection>> accept_downloads() override {
+    return rendezvous_->accept_downloads();
+  }
   bool writes_host_files() const override;
   std::vector<Member> processes() const override;
   std::string member_name(int member) const override {

@@ -1,0 +1,355 @@
+#include "session/model_transfer.h"
+
+#include <algorithm>
+#include <numeric>
+
+#include "base/bytes.h"
+#include "kernels/crc32c.h"
+
+namespace tacit {
+namespace {
+
+// A message consists of its kind, a value and a body.
+enum class TransferKind : std::uint64_t {
+  // From the receiver.
+  request,  // a TransferRequest
+  want,     // one byte per chunk, which is 1 if its checksum differs
+  receipt,  // the size of a message that has been handled
+  // From the source.
+  round,      // a LoggedRound
+  chunk,      // its index, and its values
+  checksums,  // the ModelVersion, and the CRC-32C of each chunk
+  refusal,
+  too_slow,   // the bytes per second that the receiver needs
+  caught_up,  // follows the rounds that were logged while the receiver verified the model
+};
+
+struct TransferRequest {
+  std::uint64_t settings_hash;
+  long long own_samples;  // of the receiver's shared model
+  ModelVersion version;   // of its download
+  std::uint64_t end;      // of the elements that the receiver may have
+};
+
+constexpr double round_share = 0.5;  // of a transfer's bandwidth, at most
+constexpr std::size_t max_window_bytes = 256 << 20;
+
+template <class... Values>
+Bytes transfer_message(TransferKind kind, ByteView body, const Values&... values) {
+  Bytes message((sizeof kind + ... + sizeof values) + body.size());
+  std::size_t at = sizeof kind;
+  store_value(kind, message, 0);
+  ((store_value(values, message, at), at += sizeof values), ...);
+  std::ranges::copy(body, message.data() + at);
+  return message;
+}
+
+template <class T>
+T take_value(ByteView& message) {
+  if (message.size() < sizeof(T)) fail("a message of the model's transfer is truncated");
+  return load_value<T>(std::exchange(message, message.subspan(sizeof(T))), 0);
+}
+
+struct TransferChunks {
+  explicit TransferChunks(const RoundLog& log)
+      : elements(log.elements()),
+        size(std::clamp<std::size_t>(elements / 128, 1 << 10, 1 << 18)),
+        count((elements + size - 1) / size) {}
+
+  [[nodiscard]] Chunk at(std::size_t index) const {
+    return {index * size, std::min(size, elements - index * size)};
+  }
+  // Returns the end of the last chunk that is not wanted.
+  [[nodiscard]] std::size_t end_without(const std::deque<std::size_t>& wanted) const {
+    std::size_t end = count;
+    for (auto last = wanted.rbegin(); last != wanted.rend() && *last + 1 == end; ++last) --end;
+    return std::min(elements, end * size);
+  }
+
+  std::size_t elements, size, count;
+};
+
+// Returns the checksum of each chunk of `model`, or of the site's shared model if that is empty.
+std::vector<std::uint32_t> chunk_checksums(const TransferSite& site, Buffer model) {
+  const TransferChunks chunks(site.log);
+  std::vector<float> staging(std::min(chunks.elements, (std::size_t{1} << 20) / chunks.size * chunks.size));
+  std::vector<std::uint32_t> checksums;
+  for (std::size_t first = 0; first < chunks.elements; first += staging.size()) {
+    const std::size_t size = std::min(staging.size(), chunks.elements - first);
+    const Buffer piece = model.size > 0 ? model.slice(first, size) : Buffer{staging.data(), size};
+    if (model.size == 0) site.storage.fetch(Role::parameters, first, piece);
+    for (std::size_t at = 0; at < size; at += chunks.size)
+      checksums.push_back(crc32c(std::as_bytes(piece.slice(at, std::min(chunks.size, size - at)).span())));
+  }
+  return checksums;
+}
+
+}  // namespace
+
+ModelUpload::ModelUpload(TransferSite site, std::unique_ptr<PeerConnection> connection)
+    : site_(std::move(site)),
+      connection_(std::move(connection)),
+      window_bytes_(4 * sizeof(float) * TransferChunks(site_.log).size),
+      busy_{site_.now()} {}
+
+std::optional<double> ModelUpload::bytes_per_s() const {
+  return queued_ ? std::optional(round_share * bytes_per_s_) : std::nullopt;
+}
+
+bool ModelUpload::advance() {
+  try {
+    while (const auto message = connection_->receive(0)) handle(*message);
+  } catch (const Error&) {
+    return false;
+  }
+  if (!queued_) return connection_->is_open();
+  const auto rounds = site_.log.since(*std::exchange(queued_, site_.log.version().id));
+  if (!rounds || !connection_->is_open()) return false;
+  for (const RoundLog::Entry& entry : *rounds) {
+    backlog_.push_back(entry.bytes);
+    interval_.logged_bytes += entry.bytes->size();
+  }
+  measure_rate();
+  skip_long_backlog();
+  // The window must last until the next call.
+  const bool is_draining = unconfirmed_bytes_ < window_bytes_ / 4;
+  if (is_draining && (!wanted_.empty() || backlog_.size() > 1))
+    window_bytes_ = std::min(4 * window_bytes_, max_window_bytes);
+  while (unconfirmed_bytes_ < window_bytes_ && !awaits_reply_ && send_next()) {
+  }
+  check_pace();
+  return true;
+}
+
+void ModelUpload::handle(ByteView message) {
+  const TransferChunks chunks(site_.log);
+  const auto kind = take_value<TransferKind>(message);
+  if (kind == TransferKind::request) {
+    const auto request = take_value<TransferRequest>(message);
+    const bool is_ahead = request.own_samples > site_.log.version().samples;
+    if (request.settings_hash != site_.settings_hash || is_ahead)
+      return send(transfer_message(TransferKind::refusal, {}));
+    queued_ = site_.log.closest_to(request.version).id;
+    end_ = std::min<std::size_t>(request.end, chunks.elements);
+    owes_checksums_ = true;
+  } else if (kind == TransferKind::want && message.size() == chunks.count && awaits_reply_) {
+    for (std::size_t index = 0; index < chunks.count; ++index) {
+      if (message[index] != std::byte{0}) wanted_.push_back(index);
+    }
+    end_ = chunks.end_without(wanted_);
+    owes_checksums_ = !wanted_.empty();
+    owes_caught_up_ = wanted_.empty();
+    awaits_reply_ = false;
+  } else if (kind == TransferKind::receipt) {
+    const auto bytes = take_value<std::uint64_t>(message);
+    unconfirmed_bytes_ -= std::min(bytes, unconfirmed_bytes_);
+    busy_.received_bytes += bytes;
+    interval_.received_bytes += bytes;
+  } else {
+    fail("a joining site has sent an invalid message");
+  }
+}
+
+void ModelUpload::send(Bytes message) {
+  unconfirmed_bytes_ += message.size();
+  connection_->send(std::move(message));
+}
+
+// Chunks and checksums are of the current version, so they follow all rounds.
+bool ModelUpload::send_next() {
+  const TransferChunks chunks(site_.log);
+  if (!backlog_.empty()) {
+    ByteView bytes = *backlog_.front();
+    send(transfer_message(TransferKind::round, LoggedRound::parse(bytes, chunks.elements).serialize(end_)));
+    backlog_.pop_front();
+  } else if (!wanted_.empty()) {
+    const auto [first, size] = chunks.at(wanted_.front());
+    std::vector<float> values(size);
+    site_.storage.fetch(Role::parameters, first, buffer_of(values));
+    send(transfer_message(TransferKind::chunk, std::as_bytes(std::span(values)),
+                          std::uint64_t{wanted_.front()}));
+    wanted_.pop_front();
+    end_ = std::max(end_, first + size);
+  } else if (std::exchange(owes_checksums_, false)) {
+    const std::vector<std::uint32_t> checksums = chunk_checksums(site_, {});
+    send(transfer_message(TransferKind::checksums, std::as_bytes(std::span(checksums)), site_.log.version()));
+    awaits_reply_ = true;
+  } else if (std::exchange(owes_caught_up_, false)) {
+    send(transfer_message(TransferKind::caught_up, {}));
+  } else {
+    return false;
+  }
+  return true;
+}
+
+// The rate shows only while the link is busy. A transfer that is too short for that does not change the
+// rounds.
+void ModelUpload::measure_rate() {
+  constexpr double min_busy_s = 1;
+  if (unconfirmed_bytes_ == 0) busy_ = {site_.now()};
+  const double busy_s = site_.now() - busy_.begin_s;
+  const std::size_t bytes = busy_.received_bytes > 0 ? busy_.received_bytes : unconfirmed_bytes_;
+  if (owes_checksums_ && busy_s > min_busy_s) bytes_per_s_ = static_cast<double>(bytes) / busy_s;
+}
+
+// Sends the chunks again if that takes fewer bytes than the rounds that would update them.
+void ModelUpload::skip_long_backlog() {
+  const TransferChunks chunks(site_.log);
+  std::size_t bytes = 0;
+  for (const auto& round : backlog_) bytes += round->size();
+  if (!owes_checksums_ || bytes <= sizeof(float) * chunks.elements) return;
+  backlog_.clear();
+  wanted_.resize(chunks.count);
+  std::iota(wanted_.begin(), wanted_.end(), 0);
+  end_ = 0;
+}
+
+// Gives up if whole rounds keep outpacing the transfer, although the schedule has had time to slow them down.
+void ModelUpload::check_pace() {
+  constexpr double interval_s = 20;
+  constexpr int patience = 4;  // intervals
+  const double elapsed_s = site_.now() - interval_.begin_s;
+  if (elapsed_s < interval_s || interval_.logged_bytes == 0) return;
+  const Interval last = std::exchange(interval_, {site_.now()});
+  const bool is_behind = !(backlog_.empty() && wanted_.empty()) && last.logged_bytes > last.received_bytes;
+  slow_intervals_ = is_behind ? slow_intervals_ + 1 : 0;
+  if (slow_intervals_ < patience) return;
+  send(transfer_message(TransferKind::too_slow, {},
+                        static_cast<double>(last.logged_bytes) / elapsed_s / round_share));
+  queued_.reset();
+  backlog_.clear();
+}
+
+ModelDownload::ModelDownload(TransferSite site) : site_(std::move(site)), version_(site_.log.version()) {}
+
+void ModelDownload::run(const Connect& connect, const std::function<void(const Progress&)>& poll) {
+  constexpr int max_failures = 6;  // in a row
+  constexpr double poll_s = 0.1;
+  const double begin_s = site_.now();
+  while (state_ == State::downloading || (state_ == State::verified && connection_->is_open())) {
+    poll(progress_);
+    if (connection_ && connection_->is_open()) {
+      receive(poll_s);
+      continue;
+    }
+    if (failures_++ == max_failures) fail<ErrorKind::peer_lost>("no site of the job sends its model");
+    try {
+      connection_ = connect();
+      request();
+    } catch (const Error& error) {
+      if (error.kind() != ErrorKind::timeout || model_.empty()) throw;
+    }
+  }
+  // More rounds have queued up meanwhile. A pause between two of them shows that the queue is empty.
+  const double elapsed_s = site_.now() - begin_s,
+               s_per_byte = elapsed_s / static_cast<double>(progress_.received_bytes);
+  while (site_.now() < begin_s + 2 * elapsed_s &&
+         receive(1.2 * s_per_byte * static_cast<double>(round_bytes_)))
+    poll(progress_);
+}
+
+void ModelDownload::apply_rounds() {
+  while (receive(0)) {
+  }
+}
+
+void ModelDownload::request() {
+  has_compared_ = false;
+  held_.clear();
+  const TransferRequest request{site_.settings_hash, site_.log.version().samples, version_,
+                                TransferChunks(site_.log).end_without(wanted_)};
+  connection_->send(transfer_message(TransferKind::request, {}, request));
+}
+
+// A source's latest round may be lost with it, and no other site could continue from there. That round and
+// the chunks after it are therefore held back until the next one shows that all sites have applied it.
+bool ModelDownload::receive(double timeout_s) {
+  constexpr double max_held_s = 10;
+  std::optional<Bytes> bytes = connection_->receive(timeout_s);
+  if (!bytes) return false;
+  ByteView message = *bytes;
+  const auto kind = take_value<TransferKind>(message);
+  progress_.received_bytes += bytes->size();
+  connection_->send(transfer_message(TransferKind::receipt, {}, std::uint64_t{bytes->size()}));
+  if (kind != TransferKind::chunk || site_.now() > held_s_ + max_held_s) {
+    for (const Bytes& held : std::exchange(held_, {})) handle(held);
+    held_s_ = site_.now();
+  }
+  const bool is_held = !held_.empty() || (kind == TransferKind::round && state_ == State::downloading);
+  is_held ? held_.push_back(std::move(*bytes)) : handle(*bytes);
+  return true;
+}
+
+void ModelDownload::handle(ByteView message) {
+  const TransferChunks chunks(site_.log);
+  const auto kind = take_value<TransferKind>(message);
+  if (kind == TransferKind::round) {
+    round_bytes_ = message.size();
+    apply(LoggedRound::parse(message, chunks.elements));
+  } else if (kind == TransferKind::chunk) {
+    const auto index = take_value<std::uint64_t>(message);
+    if (index >= chunks.count || message.size() != sizeof(float) * chunks.at(index).size)
+      fail<ErrorKind::peer_lost>("the source of the model has sent an invalid chunk");
+    std::memcpy(chunks.at(index).of(model()).data, message.data(), message.size());
+    if (!wanted_.empty() && wanted_.front() == index) wanted_.pop_front();
+    failures_ = 0;
+  } else if (kind == TransferKind::checksums) {
+    compare(message);
+  } else if (kind == TransferKind::too_slow && state_ != State::done) {
+    fail(
+        "this site cannot catch up with the job's rounds; to join, it needs about {:.3g} Mbit/s from the "
+        "other sites",
+        8e-6 * take_value<double>(message));
+  } else if (kind == TransferKind::refusal || kind == TransferKind::caught_up ||
+             kind == TransferKind::too_slow) {
+    state_ = State::done;
+  } else {
+    fail<ErrorKind::peer_lost>("the source of the model has sent an invalid message");
+  }
+  progress_.missing_bytes = sizeof(float) * std::min(chunks.elements, chunks.size * wanted_.size());
+}
+
+void ModelDownload::apply(const LoggedRound& round) {
+  version_ = round.result;
+  if (state_ != State::downloading) {
+    tacit_pass pass = round.pass();
+    return site_.storage.run_pass(pass);
+  }
+  for (const tacit_sparse_term& term : round.terms) kernels::add_blocks(term, 0, model());
+}
+
+// Asks for the chunks that differ, or else installs the model.
+void ModelDownload::compare(ByteView checksums) {
+  constexpr int max_corruptions = 3;
+  version_ = take_value<ModelVersion>(checksums);
+  wanted_.clear();
+  Bytes differs;
+  for (const std::uint32_t own : chunk_checksums(site_, buffer_of(model_))) {
+    differs.push_back(static_cast<std::byte>(own != take_value<std::uint32_t>(checksums)));
+    if (differs.back() != std::byte{0}) wanted_.push_back(differs.size() - 1);
+  }
+  connection_->send(transfer_message(TransferKind::want, differs));
+  if (!wanted_.empty()) {
+    if (std::exchange(has_compared_, true) && ++corruptions_ == max_corruptions)
+      fail("the job's model was corrupt in {} downloads; check the memory of the sites' machines",
+           corruptions_);
+    return;
+  }
+  constexpr std::size_t piece = 1 << 22;
+  for (std::size_t first = 0; first < model_.size(); first += piece)
+    site_.storage.put(Role::parameters, first, model().slice(first, std::min(piece, model_.size() - first)));
+  model_ = std::vector<float>();
+  state_ = State::verified;
+  apply({version_, {}});
+  site_.log.adopt(version_);
+}
+
+Buffer ModelDownload::model() {
+  if (model_.empty()) {
+    model_.resize(site_.log.elements());
+    site_.storage.fetch(Role::parameters, 0, buffer_of(model_));
+  }
+  return buffer_of(model_);
+}
+
+}  // namespace tacit

@@ -1,0 +1,62 @@
+"""Tests sites that download the job's model while its rounds continue."""
+
+import itertools
+import re
+import time
+
+import pytest
+
+from sites import wait_until
+
+WIDTH = 8192
+MODEL_BYTES = 4 * 40 * WIDTH
+
+
+def add_slow_site(cluster, download_s):
+    site = cluster.add("new", start=False)
+    site.bytes_per_s = MODEL_BYTES / download_s
+    site.start()
+    wait_until(lambda: "downloading the job's model" in site.output, 60, cluster.describe)
+    return site
+
+
+def start_job(cluster, names):
+    cluster.options["width"] = WIDTH
+    sites = [cluster.add(name) for name in names]
+    cluster.await_training(*sites)
+    return sites
+
+
+def await_join(cluster, site):
+    wait_until(lambda: site.recent("first_loss") or not site.is_running(), 90, cluster.describe)
+    site.bytes_per_s = None
+
+
+@pytest.mark.parametrize("names", ["a", "ab"], ids=["one site", "two sites"])
+def test_the_shared_model_advances_during_a_download(cluster, names):
+    sites = start_job(cluster, names)
+    new, since = add_slow_site(cluster, download_s=4), time.time()
+    await_join(cluster, new)
+    assert cluster.sent_bytes[new] < 0.25 * MODEL_BYTES
+    cluster.await_training(*sites, new)
+    events = [event for event in sites[0].recent("checksum", since) if len(event["sites"]) == len(names)]
+    assert sum(a["checksum"] != b["checksum"] for a, b in itertools.pairwise(events)) > 5
+    results = cluster.finish(*sites, new)
+    assert results[0]["samples"] >= 0.95 * 16 * sum(result["steps"] for result in results)
+
+
+@pytest.mark.full
+def test_a_download_continues_after_its_source_is_killed(cluster):
+    source, *others = start_job(cluster, "abc")
+    new = add_slow_site(cluster, download_s=30)
+
+    def remaining():
+        return [float(number) for number in re.findall(r"([\d.]+) MB left", new.output)]
+
+    wait_until(lambda: remaining()[-1] < 0.6e-6 * MODEL_BYTES, 90, cluster.describe)
+    source.kill()
+    count = len(remaining())
+    await_join(cluster, new)
+    assert len(remaining()) > count and remaining() == sorted(remaining(), reverse=True), cluster.describe()
+    cluster.await_training(*others, new)
+    cluster.finish(*others, new)

@@ -240,6 +240,19 @@ def test_two_sites_continue_when_one_rank_of_the_third_is_killed(cluster, parall
     cluster.finish(*sites)
 
 
+def test_status_shows_that_rounds_have_stopped(cluster):
+    def table():
+        return subprocess.check_output([job.PROGRAM, "status", f"localhost:{first.port}"], text=True,
+                                       env=os.environ | {"TACIT_SECRET": first.secret})
+
+    first, second = (cluster.add(name, heartbeat_timeout_s=60) for name in "ab")
+    cluster.await_training(first, second)
+    second.is_cut_off = True
+    wait_until(lambda: re.search(r"\na +\S+ +out of sync", table()), 30, table, interval_s=0.5)
+    second.is_cut_off = False
+    wait_until(lambda: table().count("training") == 2, 30, table, interval_s=0.5)
+
+
 def test_status_shows_the_speed_and_traffic_of_each_site(cluster):
     def table():
         output = subprocess.check_output(command, text=True, env=environment)

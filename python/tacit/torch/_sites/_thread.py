@@ -470,6 +470,10 @@ class SiteThread:
     def _is_overdue(self) -> bool:
         return bool(time.monotonic() > self._active_s + self._settings.backend["timeout_s"])
 
+    def _is_out_of_sync(self) -> bool:
+        period_s = self._plan.get("period", 1) * self._typical_step_s()
+        return len(self._members()) > 1 and time.monotonic() > self._active_s + 3 * max(period_s, 1)
+
     def _is_stalled(self) -> bool:
         return time.monotonic() > self._stepped_s + self._stall_timeout_s()
 
@@ -555,7 +559,7 @@ class SiteThread:
 
     def _report(self) -> dict[str, Any]:
         states = {"finished": self._is_finishing or self._has_ended, "waiting": self.obstacle(), "stalled": self._is_stalled(),
-                  "training": True}
+                  "out of sync": self._is_out_of_sync(), "training": True}
         report = {"state": next(name for name, holds in states.items() if holds), "steps": self._steps,
                   "samples": self._own_samples, "step_s": round(self._own_step_s(), 9), "job_samples": self.samples,
                   "samples_per_s": float(f"{self._own_speed():.3g}"), "waited_s": round(self.waited_s, 1),

@@ -235,6 +235,12 @@ TEST_F(ModelTransfer, TellsASlowSiteWhichBandwidthSuffices) {
   expect_caught_up(fresh);
 }
 
+TEST_F(ModelTransfer, GivesUpIfNothingArrives) {
+  bytes_per_s = 0;
+  trains = false;
+  EXPECT_THAT(test::error_of([&] { join(fresh); }), testing::HasSubstr("no site of the job sends its model"));
+}
+
 TEST_F(ModelTransfer, KeepsAMoreAdvancedOrIncompatibleModel) {
   LoggedModel advanced(fresh.values, 1000);
   join(advanced);

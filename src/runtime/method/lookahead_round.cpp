@@ -101,7 +101,8 @@ std::optional<double> LookaheadRound::joining_bytes_per_s() {
   const std::optional<double> rate = node_.storage->joining_bytes_per_s();
   if (rate && std::isfinite(*rate))
     std::tie(joining_bytes_per_s_, joining_s_) = std::pair(*rate, node_.engine.now());
-  return joining_bytes_per_s_ > 0 && node_.engine.now() < joining_s_ + grace_s ? joining_bytes_per_s_ : rate;
+  if (node_.engine.now() > joining_s_ + grace_s) joining_bytes_per_s_ = 0;
+  return joining_bytes_per_s_ > 0 ? joining_bytes_per_s_ : rate;
 }
 
 // Adds the whole update to the anchor. The residual of earlier rounds with other sites is dropped, since it

@@ -32,6 +32,7 @@ struct TransferRequest {
 };
 
 constexpr double round_share = 0.5;  // of a transfer's bandwidth, at most
+constexpr double max_quiet_s = 300;  // after which the other end counts as stuck, although it is connected
 constexpr std::size_t max_window_bytes = 256 << 20;
 
 template <class... Values>
@@ -104,7 +105,7 @@ bool ModelUpload::advance() {
   }
   if (!queued_) return connection_->is_open();
   const auto rounds = site_.log.since(*std::exchange(queued_, site_.log.version().id));
-  if (!rounds || !connection_->is_open()) return false;
+  if (!rounds || !connection_->is_open() || site_.now() > heard_s_ + max_quiet_s) return false;
   for (const RoundLog::Entry& entry : *rounds) {
     backlog_.push_back(entry.bytes);
     interval_.logged_bytes += entry.bytes->size();
@@ -122,6 +123,7 @@ bool ModelUpload::advance() {
 }
 
 void ModelUpload::handle(ByteView message) {
+  heard_s_ = site_.now();
   const TransferChunks chunks(site_.log);
   const auto kind = take_value<TransferKind>(message);
   if (kind == TransferKind::request) {
@@ -188,7 +190,7 @@ void ModelUpload::measure_rate() {
   constexpr double min_busy_s = 1;
   if (unconfirmed_bytes_ == 0) busy_ = {site_.now()};
   const double busy_s = site_.now() - busy_.begin_s;
-  const std::size_t bytes = busy_.received_bytes > 0 ? busy_.received_bytes : unconfirmed_bytes_;
+  const std::size_t bytes = std::max(busy_.received_bytes, sizeof(float) * TransferChunks(site_.log).size);
   if (owes_checksums_ && busy_s > min_busy_s) bytes_per_s_ = static_cast<double>(bytes) / busy_s;
 }
 
@@ -226,16 +228,16 @@ void ModelDownload::run(const Connect& connect, const std::function<void(const P
   constexpr int max_failures = 6;  // in a row
   constexpr double poll_s = 0.1;
   const double begin_s = site_.now();
-  while (state_ == State::downloading || (state_ == State::verified && connection_->is_open())) {
+  for (double heard_s = begin_s; state_ != State::done;) {
     poll(progress_);
-    if (connection_ && connection_->is_open()) {
-      receive(poll_s);
-      continue;
-    }
+    if (connection_ && receive(poll_s)) heard_s = site_.now();
+    if (connection_ && connection_->is_open() && site_.now() < heard_s + max_quiet_s) continue;
+    if (state_ != State::downloading) break;
     if (failures_++ == max_failures) fail<ErrorKind::peer_lost>("no site of the job sends its model");
     try {
       connection_ = connect();
       request();
+      heard_s = site_.now();
     } catch (const Error& error) {
       if (error.kind() != ErrorKind::timeout || model_.empty()) throw;
     }

@@ -57,6 +57,7 @@ class ModelUpload {
   bool owes_checksums_ = false, awaits_reply_ = false, owes_caught_up_ = false;
   std::size_t unconfirmed_bytes_ = 0, window_bytes_;
   double bytes_per_s_ = std::numeric_limits<double>::infinity();
+  double heard_s_ = 0;
   Interval busy_;  // since all messages were last confirmed
   Interval interval_ = busy_;
   int slow_intervals_ = 0;  // in a row

@@ -448,7 +448,7 @@ class SiteThread:
         self._observe(force=True)
         while self.advice.get("is_uploading") and time.monotonic() < until_s:
             self._step()
-            time.sleep(_SERVE_S)
+            time.sleep(_SERVE_S if self._size == 1 or self.advice["is_last"] else 0)
 
     def _end(self) -> None:
         if not self._is_finishing:

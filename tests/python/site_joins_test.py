@@ -58,5 +58,6 @@ def test_a_download_continues_after_its_source_is_killed(cluster):
     count = len(remaining())
     await_join(cluster, new)
     assert len(remaining()) > count and remaining() == sorted(remaining(), reverse=True), cluster.describe()
+    assert "one machine" not in source.output
     cluster.await_training(*others, new)
     cluster.finish(*others, new)

@@ -70,7 +70,7 @@ void AverageScalars::share_times(const PeriodStats& stats) {
   sums_[codec_term] = maximum_term(cost.codec_s);
   sums_[received_term] = minimum_term(cost.received_s);
   sums_[confirmed_term] = minimum_term(cost.confirmed_s);
-  const auto rate = node_.storage != nullptr ? node_.storage->joining_bytes_per_s() : std::nullopt;
+  const auto rate = node_.joining_bytes_per_s();
   if (rate && std::isfinite(*rate)) sums_[joining_term] = minimum_term(*rate / 1e3);
 }
 
@@ -99,6 +99,7 @@ void AverageScalars::close(double squared_norm) {
   node_.total_samples += sample_count();
   node_.vote_totals = vote_totals();
   const AverageStats stats = statistics(squared_norm);
+  node_.download.shared_bytes_per_s = stats.times.joining_bytes_per_s;
   node_.schedule.on_anchor_updated();
   if (node_.method.rescales) update_scale();
   // A training script that is out of data does not know the current learning rate, so the period is frozen.

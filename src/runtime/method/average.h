@@ -66,7 +66,6 @@ class AverageScalars {
   // Returns the mean learning rate of sites. Their own ones may differ, but their decisions must not.
   [[nodiscard]] std::optional<double> shared_lr() const;
   [[nodiscard]] long long sample_count() const { return std::llround(sums_[samples]); }
-  [[nodiscard]] RoundTimes shared_times() const;
   // Passes the sums to the node and the schedule. `squared_norm` is that of the averaged update.
   void close(double squared_norm);
   // Returns the work in an aborted round to the node, so that the next round counts it.
@@ -114,6 +113,7 @@ class AverageScalars {
   }
   [[nodiscard]] Votes vote_totals() const { return Votes::unpack(sums_[votes_a], sums_[votes_b]); }
   [[nodiscard]] AverageStats statistics(double squared_norm) const;
+  [[nodiscard]] RoundTimes shared_times() const;
   void share_times(const PeriodStats& stats);
   void update_scale();
 

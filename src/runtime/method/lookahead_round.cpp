@@ -94,22 +94,11 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   scalars_.cost = {.bytes = is_planned ? all_reduce_.message_bytes() : 0, .codec_s = busy_s() - begin_s};
 }
 
-// A site whose download was interrupted gets time to resume it, which a dense update would prevent.
-std::optional<double> LookaheadRound::joining_bytes_per_s() {
-  constexpr double grace_s = 20;
-  if (!node_.config.is_external) return std::nullopt;
-  const std::optional<double> rate = node_.storage->joining_bytes_per_s();
-  if (rate && std::isfinite(*rate))
-    std::tie(joining_bytes_per_s_, joining_s_) = std::pair(*rate, node_.engine.now());
-  if (node_.engine.now() > joining_s_ + grace_s) joining_bytes_per_s_ = 0;
-  return joining_bytes_per_s_ > 0 ? joining_bytes_per_s_ : rate;
-}
-
 // Adds the whole update to the anchor. The residual of earlier rounds with other sites is dropped, since it
 // would be stale by the next one.
 void LookaheadRound::commit_update() {
   is_delayed_ = false;
-  const auto rate = joining_bytes_per_s();
+  const auto rate = node_.joining_bytes_per_s();
   if (rate && !node_.batch.out_of_data) return commit_sparse_update(*rate);
   const bool withheld = std::exchange(withholds_, false);
   const bool is_accepted = accepts(take_update({1, withheld ? 1.0F : 0.0F, 1, 0}));
@@ -279,8 +268,6 @@ void LookaheadRound::apply() {
     drop_lookahead();
     all_reduce_.release();
   }
-  if (!is_local_ && node_.method.schedule->adapts_to_link)
-    joining_bytes_per_s_ = scalars_.shared_times().joining_bytes_per_s;
   ++node_.average_count;
   scalars_.close(0);
 }
@@ -328,7 +315,9 @@ void LookaheadRound::serialize_local(Archive& archive) {
   archive.scalar("peak_speed", peak_speed_);
   if (!node_.config.is_external) return;
   archive.scalar("withholds", withholds_);
-  archive.scalar("joining_bytes_per_s", joining_bytes_per_s_);
+  // The membership may have changed because the source of a download has failed.
+  if (node_.engine.size() > 1) node_.download.bytes_per_s = node_.download.shared_bytes_per_s;
+  archive.scalar("joining_bytes_per_s", node_.download.bytes_per_s);
 }
 
 void LookaheadRound::serialize(Archive& archive) {

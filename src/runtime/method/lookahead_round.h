@@ -49,7 +49,6 @@ class LookaheadRound final : public Average {
   [[nodiscard]] float planned_reliance() const;
   [[nodiscard]] float planned_lookahead() const;
   [[nodiscard]] float planned_lead() const;
-  [[nodiscard]] std::optional<double> joining_bytes_per_s();
   void commit_update();
   void commit_sparse_update(double bytes_per_s);
   [[nodiscard]] UpdateScale::Update take_update(Weights weights);
@@ -77,7 +76,6 @@ class LookaheadRound final : public Average {
   bool is_local_ = false;   // the open round is that of a site on its own
   bool withholds_ = false;  // such rounds have left some of their updates in the residual
   double committed_s_ = 0;  // when the last of them began
-  double joining_bytes_per_s_ = 0, joining_s_ = 0;  // the last known rate of a joining site, and its time
   bool is_delayed_ = false;
   double lookahead_ = 0;    // the multiple of the sent message that the model contains
   double share_ = 0;        // and that of the residual, unless `lookahead_` is 0

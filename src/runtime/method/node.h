@@ -29,6 +29,7 @@ class Node {
   // Returns whether the storage also holds the method's state. chunks() then refers to the shared model.
   [[nodiscard]] bool has_external_state() const { return context_.config.is_external; }
   [[nodiscard]] ModelStorage* storage() const { return context_.storage; }
+  void end_download() { context_.download = {}; }
   void set_total_samples(long long samples) { context_.total_samples = samples; }
   [[nodiscard]] Parameters& chunks() { return context_.parameters; }
   [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }

@@ -106,4 +106,13 @@ void NodeContext::fail_not_finite(std::string_view subject) const {
        storage != nullptr ? "rank" : "node", engine.rank(), subject, batch.step, lr(), advice);
 }
 
+std::optional<double> NodeContext::joining_bytes_per_s() {
+  constexpr double grace_s = 20;
+  if (!config.is_external) return std::nullopt;
+  const std::optional<double> rate = storage->joining_bytes_per_s();
+  if (rate && std::isfinite(*rate)) download = {*rate, engine.now(), download.shared_bytes_per_s};
+  if (engine.now() > download.measured_s + grace_s) download.bytes_per_s = 0;
+  return download.bytes_per_s > 0 ? download.bytes_per_s : rate;
+}
+
 }  // namespace tacit

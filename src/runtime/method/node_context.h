@@ -39,6 +39,8 @@ struct NodeContext {
   bool accepts_update(const UpdateNorm& norm);
   void reset_inner_state();
   void clear_residuals() const;
+  // Like that of ModelStorage, but an interrupted download gets time to resume.
+  [[nodiscard]] std::optional<double> joining_bytes_per_s();
   // Resets the public copies of CHOCO-SGD to a model that all nodes hold.
   void reset_public_copies(Chunk chunk, Buffer model) const;
   // Reports the all-reduced sum of `wait_term` to the schedule.
@@ -63,6 +65,10 @@ struct NodeContext {
   bool update_rejected = false;  // the storage discarded the current step's update
   PeriodStats stats;
   long phase = 0;
+  // The last rate of a joining site that this node has measured, with its time, and that of the last round.
+  struct {
+    double bytes_per_s = 0, measured_s = 0, shared_bytes_per_s = 0;
+  } download;
   long average_count = 0;     // completed averages of the whole model
   long dropped_steps = 0;     // steps skipped because a gradient was not finite
   long inner_start_step = 0;  // the step at which the inner optimizer's state was last reset

@@ -90,7 +90,7 @@ std::vector<std::uint32_t> chunk_checksums(const TransferSite& site, Buffer mode
 ModelUpload::ModelUpload(TransferSite site, std::unique_ptr<PeerConnection> connection)
     : site_(std::move(site)),
       connection_(std::move(connection)),
-      window_bytes_(4 * sizeof(float) * TransferChunks(site_.log).size),
+      window_bytes_(16 * sizeof(float) * TransferChunks(site_.log).size),
       busy_{site_.now()} {}
 
 std::optional<double> ModelUpload::bytes_per_s() const {
@@ -113,11 +113,11 @@ bool ModelUpload::advance() {
   measure_rate();
   skip_long_backlog();
   // The window must last until the next call.
-  const bool is_draining = unconfirmed_bytes_ < window_bytes_ / 4;
-  if (is_draining && (!wanted_.empty() || backlog_.size() > 1))
+  if (was_full_ && unconfirmed_bytes_ < window_bytes_ / 4)
     window_bytes_ = std::min(4 * window_bytes_, max_window_bytes);
   while (unconfirmed_bytes_ < window_bytes_ && !awaits_reply_ && send_next()) {
   }
+  was_full_ = unconfirmed_bytes_ >= window_bytes_;
   check_pace();
   return true;
 }

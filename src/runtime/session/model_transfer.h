@@ -56,6 +56,7 @@ class ModelUpload {
   std::size_t end_ = 0;                               // of the elements that the receiver may have
   bool owes_checksums_ = false, awaits_reply_ = false, owes_caught_up_ = false;
   std::size_t unconfirmed_bytes_ = 0, window_bytes_;
+  bool was_full_ = false;  // the window, after the last call
   double bytes_per_s_ = std::numeric_limits<double>::infinity();
   double heard_s_ = 0;
   Interval busy_;  // since all messages were last confirmed

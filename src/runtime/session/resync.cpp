@@ -126,6 +126,7 @@ void Resync::read_reports() {
     local_.common(all);
   }
   const bool has_joiner = std::ranges::count(reports_, 1, &Report::joined) > 0;
+  if (has_joiner) node_.end_download();
   if (models_agree && !(log_ != nullptr && has_joiner)) return;  // a download lacks the model's buffers
   if (log_ != nullptr) collect_missed_rounds();
   for (const Buffer& buffer : node_.resync_buffers()) {

@@ -105,7 +105,7 @@ class AutoState final : public ScheduleState {
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
     if (!is_time_based_) separate_overhead(times.jitter_s);
-    if (shares_link) return adopt(plan_during_join(times.joining_bytes_per_s));
+    if (shares_link) return void(plan_ = plan_during_join(times.joining_bytes_per_s));  // keeps the forecast
     // revise() would ignore a small step of the link's estimate as noise.
     if (const auto plan =
             is_first || (is_faster && plan_.message.overlaps) ? planner().best() : planner().revise(plan_))

@@ -95,8 +95,9 @@ int choose_rank(const ordered_json& status, const std::string& name) {
 std::string other_addresses(const ordered_json& status) {
   std::string list;
   for (const ordered_json& site : status.at("sites")) {
-    if (site.at("is_member").get<bool>() && site.at("rank") != status.at("rank") && site.at("address") != "")
-      list += "," + site.at("address").get<std::string>();
+    const auto address = site.at("address").get<std::string>();
+    if (site.at("is_member").get<bool>() && site.at("rank") != status.at("rank") && !address.empty())
+      list += "," + address;
   }
   return list;
 }

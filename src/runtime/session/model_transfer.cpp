@@ -328,7 +328,12 @@ void ModelDownload::compare(ByteView checksums) {
   Bytes differs;
   for (const std::uint32_t own : chunk_checksums(site_, buffer_of(model_))) {
     differs.push_back(static_cast<std::byte>(own != take_value<std::uint32_t>(checksums)));
-    if (differs.back() != std::byte{0}) wanted_.push_back(differs.size() - 1);
+  }
+  // Rounds must cover the model up to its last equal chunk, so keeping only a few of those does not pay.
+  const std::span rest(std::ranges::find(differs, std::byte{1}), differs.end());
+  if (4 * std::ranges::count(rest, std::byte{0}) < std::ssize(rest)) std::ranges::fill(rest, std::byte{1});
+  for (std::size_t index = 0; index < differs.size(); ++index) {
+    if (differs[index] != std::byte{0}) wanted_.push_back(index);
   }
   connection_->send(transfer_message(TransferKind::want, differs));
   if (!wanted_.empty()) {

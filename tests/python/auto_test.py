@@ -172,7 +172,7 @@ def fine_tune_reference(lr):
             e = decay * e + u
             q = compress(e)
             x = x0 = shared + 2 / 3 * q + 0.15 * e
-            if step // 3 % 16 == 15:
+            if step == 0 or step // 3 % 16 == 15:
                 decay = 1 - 0.01 * np.minimum(1, np.linalg.norm(u, axis=1, keepdims=True) / (1e-3 * np.linalg.norm(shared)))
         models.append(x)
     return np.stack(models, axis=1)

@@ -106,6 +106,7 @@ def test_sharded_state_follows_the_update_rule_of_the_simulator(cluster, layout)
 
 @pytest.mark.parametrize("method", [*PAPERS, pytest.param("streaming-diloco", marks=pytest.mark.full)])
 def test_sites_in_lockstep_survive_a_kill_and_a_rejoin(cluster, method):
+    cluster.options["record_every"] = 1  # including the step whose round is aborted
     *others, third = sites = [cluster.add(name, method=method, steps=10**5, step_s=0.003, one_cycle=False) for name in "abc"]
     cluster.await_training(*sites)
     third.kill()

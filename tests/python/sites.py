@@ -22,7 +22,7 @@ _reservations = []  # descriptors
 
 
 def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, dtype="float32", frozen_seed=0, width=64,
-          data_seed=None, random_buffer=False, batch_norm=False, one_cycle=True, **options):
+          data_seed=None, random_buffer=False, batch_norm=False, one_cycle=True, record_every=5, **options):
     """Train as one site until the job is finished or the file `stop` exists. Resume from the site's checkpoint, if any."""
     import torch
     import torch.distributed as dist
@@ -88,7 +88,7 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         if steps == 1 and rank == 0:
             log(first_loss=loss.item())
         assert site.step >= steps or "dropped" in (directory / "output").read_text() or not scheduler
-        if steps % 5:
+        if steps % record_every:
             continue
         with site.shared_model():
             state = whole_state()

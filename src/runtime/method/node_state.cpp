@@ -161,6 +161,10 @@ std::vector<Buffer> Node::resync_buffers() {
 // The residuals and work of a node that missed a round may already have been applied, or refer to an older
 // model.
 void Node::finish_resync(long rounds) {
+  // If only the anchors were compared, the parameters may still contain the update of an aborted round.
+  const bool may_differ =
+      is_in_storage() && context_.buffers.anchor.size > 0 && resync_model_.buffer.size == 0;
+  averages_before_ = may_differ && delayed_model().size == 0 ? context_.average_count : -1;
   if (const DetachedBuffer mean = std::exchange(resync_model_, {}); mean.buffer.size > 0)
     context_.parameters.assign(mean.buffer);
   if (has_external_state()) lookahead_->replace_model();

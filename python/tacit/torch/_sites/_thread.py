@@ -430,7 +430,7 @@ class SiteThread:
         if is_replaced:
             tell = warn if self._steps else inform  # before the first step, no work is lost
             tell(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")
-        if has_changed or (has_stepped and StepFlag.NEW_SHARED_MODEL in flags):
+        if (has_changed or has_stepped) and StepFlag.NEW_SHARED_MODEL in flags:
             self._state.publish(session, self.samples)
         with self._changed:
             self._wants_next_step = False

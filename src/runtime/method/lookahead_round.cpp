@@ -115,13 +115,13 @@ void LookaheadRound::commit_update() {
   node_.clear_residuals();
 }
 
-// Commits only as much as a joining site can follow. The model keeps the rest, so training is unaffected.
+// Commits only as much as a joining site can follow. The residual and the trained model keep the rest.
 void LookaheadRound::commit_sparse_update(double bytes_per_s) {
-  constexpr double min_bits = 0.07, guessed_bytes_per_s = 1e6;
+  constexpr double guessed_bytes_per_s = 1e6;
   const auto elements = static_cast<double>(node_.layout.size());
   if (std::isinf(bytes_per_s)) bytes_per_s = std::min(elements, guessed_bytes_per_s);
   const double now_s = node_.engine.now(), bits = 8 * bytes_per_s * (now_s - committed_s_) / elements;
-  const bool encodes = bits >= min_bits;
+  const bool encodes = bits >= codec::sparse::min_bits;
   if (encodes) all_reduce_.begin(bits, Slicing::none);
   const bool is_accepted = accepts(take_update({1, withholds_ ? 1.0F : 0.0F, 1, encodes ? 1.0F : 0.0F}));
   scalars_.open({});

@@ -29,20 +29,15 @@ std::uint64_t unique_version_id() {
   return version_id(Key(fnv1a(random_hex(sizeof(std::uint64_t)))));
 }
 
-ByteView take_front(ByteView& bytes, std::size_t count) {
-  if (bytes.size() < count) fail("a logged round is truncated");
-  return std::exchange(bytes, bytes.subspan(count)).first(count);
-}
-
 }  // namespace
 
 LoggedRound LoggedRound::parse(ByteView& bytes, std::size_t elements) {
-  const auto header = load_value<RoundHeader>(take_front(bytes, sizeof(RoundHeader)), 0);
+  const auto header = take_value<RoundHeader>(bytes);
   LoggedRound round{header.result, {}};
   while (round.terms.size() < header.terms) {
-    const auto term = load_value<TermHeader>(take_front(bytes, sizeof(TermHeader)), 0);
+    const auto term = take_value<TermHeader>(bytes);
     if (term.first > elements || term.size > elements - term.first) fail("a logged round exceeds the model");
-    const codec::sparse::MessageReader message(take_front(bytes, term.bytes), {term.first, term.size});
+    const codec::sparse::MessageReader message(take_bytes(bytes, term.bytes), {term.first, term.size});
     message.validate();
     round.terms.push_back(message.term(static_cast<float>(term.weight)));
   }

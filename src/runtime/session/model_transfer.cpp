@@ -14,7 +14,7 @@ enum class TransferKind : std::uint64_t {
   // From the receiver.
   request,  // a TransferRequest
   want,     // one byte per chunk, which is 1 if its checksum differs
-  receipt,  // the size of a message that has been handled
+  receipt,  // the size of a message that has arrived
   // From the source.
   round,      // a LoggedRound
   chunk,      // its index, and its values
@@ -43,12 +43,6 @@ Bytes transfer_message(TransferKind kind, ByteView body, const Values&... values
   ((store_value(values, message, at), at += sizeof values), ...);
   std::ranges::copy(body, message.data() + at);
   return message;
-}
-
-template <class T>
-T take_value(ByteView& message) {
-  if (message.size() < sizeof(T)) fail("a message of the model's transfer is truncated");
-  return load_value<T>(std::exchange(message, message.subspan(sizeof(T))), 0);
 }
 
 struct TransferChunks {
@@ -105,7 +99,7 @@ bool ModelUpload::advance() {
   }
   if (!queued_) return connection_->is_open();
   const auto rounds = site_.log.since(*std::exchange(queued_, site_.log.version().id));
-  if (!rounds || !connection_->is_open() || site_.now() > heard_s_ + max_quiet_s) return false;
+  if (!rounds || !connection_->is_open() || site_.now() > last_message_s_ + max_quiet_s) return false;
   for (const RoundLog::Entry& entry : *rounds) {
     backlog_.push_back(entry.bytes);
     interval_.logged_bytes += entry.bytes->size();
@@ -115,7 +109,7 @@ bool ModelUpload::advance() {
   // The window must last until the next call.
   if (was_full_ && unconfirmed_bytes_ < window_bytes_ / 4)
     window_bytes_ = std::min(4 * window_bytes_, max_window_bytes);
-  while (unconfirmed_bytes_ < window_bytes_ && !awaits_reply_ && send_next()) {
+  while (unconfirmed_bytes_ < window_bytes_ && stage_ != Stage::verifying && send_next()) {
   }
   was_full_ = unconfirmed_bytes_ >= window_bytes_;
   check_pace();
@@ -123,7 +117,7 @@ bool ModelUpload::advance() {
 }
 
 void ModelUpload::handle(ByteView message) {
-  heard_s_ = site_.now();
+  last_message_s_ = site_.now();
   const TransferChunks chunks(site_.log);
   const auto kind = take_value<TransferKind>(message);
   if (kind == TransferKind::request) {
@@ -133,15 +127,12 @@ void ModelUpload::handle(ByteView message) {
       return send(transfer_message(TransferKind::refusal, {}));
     queued_ = site_.log.closest_to(request.version).id;
     end_ = std::min<std::size_t>(request.end, chunks.elements);
-    owes_checksums_ = true;
-  } else if (kind == TransferKind::want && message.size() == chunks.count && awaits_reply_) {
+  } else if (kind == TransferKind::want && message.size() == chunks.count && stage_ == Stage::verifying) {
     for (std::size_t index = 0; index < chunks.count; ++index) {
       if (message[index] != std::byte{0}) wanted_.push_back(index);
     }
     end_ = chunks.end_without(wanted_);
-    owes_checksums_ = !wanted_.empty();
-    owes_caught_up_ = wanted_.empty();
-    awaits_reply_ = false;
+    stage_ = wanted_.empty() ? Stage::catching_up : Stage::copying;
   } else if (kind == TransferKind::receipt) {
     const auto bytes = take_value<std::uint64_t>(message);
     unconfirmed_bytes_ -= std::min(bytes, unconfirmed_bytes_);
@@ -172,11 +163,12 @@ bool ModelUpload::send_next() {
                           std::uint64_t{wanted_.front()}));
     wanted_.pop_front();
     end_ = std::max(end_, first + size);
-  } else if (std::exchange(owes_checksums_, false)) {
+  } else if (stage_ == Stage::copying) {
     const std::vector<std::uint32_t> checksums = chunk_checksums(site_, {});
     send(transfer_message(TransferKind::checksums, std::as_bytes(std::span(checksums)), site_.log.version()));
-    awaits_reply_ = true;
-  } else if (std::exchange(owes_caught_up_, false)) {
+    stage_ = Stage::verifying;
+  } else if (stage_ == Stage::catching_up) {
+    stage_ = Stage::following;
     send(transfer_message(TransferKind::caught_up, {}));
   } else {
     return false;
@@ -191,7 +183,7 @@ void ModelUpload::measure_rate() {
   if (unconfirmed_bytes_ == 0) busy_ = {site_.now()};
   const double busy_s = site_.now() - busy_.begin_s;
   const std::size_t bytes = std::max(busy_.received_bytes, sizeof(float) * TransferChunks(site_.log).size);
-  if (owes_checksums_ && busy_s > min_busy_s) bytes_per_s_ = static_cast<double>(bytes) / busy_s;
+  if (stage_ == Stage::copying && busy_s > min_busy_s) bytes_per_s_ = static_cast<double>(bytes) / busy_s;
 }
 
 // Sends the chunks again if that takes fewer bytes than the rounds that would update them.
@@ -199,7 +191,7 @@ void ModelUpload::skip_long_backlog() {
   const TransferChunks chunks(site_.log);
   std::size_t bytes = 0;
   for (const auto& round : backlog_) bytes += round->size();
-  if (!owes_checksums_ || bytes <= sizeof(float) * chunks.elements) return;
+  if (stage_ != Stage::copying || bytes <= sizeof(float) * chunks.elements) return;
   backlog_.clear();
   wanted_.resize(chunks.count);
   std::iota(wanted_.begin(), wanted_.end(), 0);
@@ -228,16 +220,16 @@ void ModelDownload::run(const Connect& connect, const std::function<void(const P
   constexpr int max_failures = 6;  // in a row
   constexpr double poll_s = 0.1;
   const double begin_s = site_.now();
-  for (double heard_s = begin_s; state_ != State::done;) {
+  for (double last_message_s = begin_s; state_ != State::done;) {
     poll(progress_);
-    if (connection_ && receive(poll_s)) heard_s = site_.now();
-    if (connection_ && connection_->is_open() && site_.now() < heard_s + max_quiet_s) continue;
+    if (connection_ && receive(poll_s)) last_message_s = site_.now();
+    if (connection_ && connection_->is_open() && site_.now() < last_message_s + max_quiet_s) continue;
     if (state_ != State::downloading) break;
     if (failures_++ == max_failures) fail<ErrorKind::peer_lost>("no site of the job sends its model");
     try {
       connection_ = connect();
       request();
-      heard_s = site_.now();
+      last_message_s = site_.now();
     } catch (const Error& error) {
       if (error.kind() != ErrorKind::timeout || model_.empty()) throw;
     }
@@ -277,8 +269,11 @@ bool ModelDownload::receive(double timeout_s) {
     for (const Bytes& held : std::exchange(held_, {})) handle(held);
     held_s_ = site_.now();
   }
-  const bool is_held = !held_.empty() || (kind == TransferKind::round && state_ == State::downloading);
-  is_held ? held_.push_back(std::move(*bytes)) : handle(*bytes);
+  if (!held_.empty() || (kind == TransferKind::round && state_ == State::downloading)) {
+    held_.push_back(std::move(*bytes));
+  } else {
+    handle(*bytes);
+  }
   return true;
 }
 

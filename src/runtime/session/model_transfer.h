@@ -36,6 +36,7 @@ class ModelUpload {
   [[nodiscard]] std::optional<double> bytes_per_s() const;
 
  private:
+  enum class Stage : unsigned char { copying, verifying, catching_up, following };
   struct Interval {
     double begin_s;
     std::size_t logged_bytes = 0, received_bytes = 0;
@@ -54,11 +55,11 @@ class ModelUpload {
   std::deque<std::shared_ptr<const Bytes>> backlog_;  // of rounds
   std::deque<std::size_t> wanted_;                    // chunks, in order
   std::size_t end_ = 0;                               // of the elements that the receiver may have
-  bool owes_checksums_ = false, awaits_reply_ = false, owes_caught_up_ = false;
+  Stage stage_ = Stage::copying;
   std::size_t unconfirmed_bytes_ = 0, window_bytes_;
   bool was_full_ = false;  // the window, after the last call
   double bytes_per_s_ = std::numeric_limits<double>::infinity();
-  double heard_s_ = 0;
+  double last_message_s_ = 0;
   Interval busy_;  // since all messages were last confirmed
   Interval interval_ = busy_;
   int slow_intervals_ = 0;  // in a row

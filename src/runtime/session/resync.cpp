@@ -57,10 +57,7 @@ void Resync::post(Buffer buffer, std::span<double> scalars, double weight) {
 }
 
 bool Resync::next(long step) {
-  if (!senders_.empty()) {
-    const ByteView bytes = request_.wait().front().bytes;
-    missed_rounds_.assign(bytes.begin(), bytes.end());
-  }
+  if (!senders_.empty()) replay_rounds(request_.wait().front().bytes);  // of the last round
   if (round_ > 0) request_.finish();
   if (round_ == 0) {
     const MemberState& state = local_.state;
@@ -154,7 +151,6 @@ bool Resync::average(std::size_t index) {
     index -= to_average_.size();
     if (log_suffices() && index == 0) return forward_rounds(), true;
     if (!log_suffices() && stream_model(index)) return true;
-    if (!senders_.empty()) replay_rounds(missed_rounds_);
   }
   if (model_buffers_.size > 0) ops::copy(model_buffers_, buffer_of(local_.model_buffers));
   if (!to_average_.empty() || method_.connects_sites())

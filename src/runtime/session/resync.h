@@ -97,7 +97,7 @@ class Resync {
   std::vector<Buffer> to_average_;                       // averaged one at a time
   DetachedBuffer segment_;                               // of a shared model that is streamed
   RoundLog* const log_;
-  Bytes missed_rounds_;  // on the newest rank for all others, and then on each of those
+  Bytes missed_rounds_;  // on the newest rank, for all others
   std::vector<int> recipients_, senders_;
   std::vector<std::size_t> ends_, sizes_;
   Buffer model_buffers_;

@@ -105,7 +105,7 @@ class AutoState final : public ScheduleState {
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
     if (!is_time_based_) separate_overhead(times.jitter_s);
-    if (shares_link) return void(plan_ = plan_during_join(times.joining_bytes_per_s));  // keeps the forecast
+    if (shares_link) return plan_for_join(times.joining_bytes_per_s);
     // revise() would ignore a small step of the link's estimate as noise.
     if (const auto plan =
             is_first || (is_faster && plan_.message.overlaps) ? planner().best() : planner().revise(plan_))
@@ -159,12 +159,12 @@ class AutoState final : public ScheduleState {
     link_.overhead_s = std::clamp(cost * (link_.codec_s - typical_codec_s * link_.elements), 0.0, max_s);
     link_.codec_s -= link_.overhead_s / cost;
   }
-  // The job gives way to a joining site, but does not let a very slow one stop its rounds.
-  [[nodiscard]] RoundPlan plan_during_join(double bytes_per_s) const {
+  // Limits the traffic for a joining site, up to a maximum period. The forecast ignores this temporary plan.
+  void plan_for_join(double bytes_per_s) {
     PlanLimits limits = limits_;
     limits.max_bytes_per_s = std::min(limits.max_bytes_per_s, bytes_per_s * (nodes_ - 1) / nodes_);
     limits.max_period = std::min(limits.max_period, std::max(32L, 8 * planner().best().period));
-    return RoundPlanner(limits, link_).best();
+    plan_ = RoundPlanner(limits, link_).best();
   }
   void adopt(const RoundPlan& plan) {
     plan_ = plan;

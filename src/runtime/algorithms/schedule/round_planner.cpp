@@ -9,13 +9,12 @@
 namespace tacit::schedule {
 namespace {
 
-using codec::sparse::max_bits;
+using codec::sparse::max_bits, codec::sparse::min_bits;
 
 // Fitted to transformers on 4 and 16 nodes. Both are per other node.
 constexpr double cost_per_stale_step = 1.0 / 30, cost_per_step_and_bit = 1.0 / 200;
 constexpr int max_fitted_nodes = 16;
 
-constexpr double min_bits = 0.07;     // per element; sparser messages are worse than a longer period
 constexpr double min_bytes = 64;      // a smaller message would save little, given its scalars
 constexpr double utilization = 0.85;  // of the link, by overlapped rounds
 // Sites do not wait for a late round, so it must leave room for the offsets between the ends of their steps.

@@ -22,12 +22,14 @@ from harness import parse_with_cache
 RATIO, STEPS = 30, {"sft": 80, "classifier": 780}
 SLOWDOWN = 1.2  # allows for the parts of a step that are not divided, which would otherwise lower R
 CORES = sorted(os.sched_getaffinity(0))[:2]
+# By default, malloc maps large tensors anew in each step. Those page faults would penalize the unmodified script's larger batch.
+VARIABLES = {"OMP_NUM_THREADS": "1", "MALLOC_MMAP_THRESHOLD_": str(2**30), "MALLOC_TRIM_THRESHOLD_": str(2**31)}
 
 
 def run(command):
     with tempfile.TemporaryDirectory() as directory:
         begin_s = time.monotonic()
-        done = subprocess.run(list(map(str, command)), cwd=directory, env=os.environ | {"OMP_NUM_THREADS": "1"}, text=True,
+        done = subprocess.run(list(map(str, command)), cwd=directory, env=os.environ | VARIABLES, text=True,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     if done.returncode != 0:
         sys.exit(f"{done.stdout}\nA run failed. The results of finished runs are saved.")

@@ -48,6 +48,6 @@ lightning.seed_everything(seed)
 model = Classifier()
 trainer = lightning.Trainer(max_steps=steps, accelerator="cpu", logger=False, enable_checkpointing=False, enable_progress_bar=False,
                             callbacks=[SiteCallback()] if "TACIT_SITE" in os.environ else [])
-trainer.fit(model, DataLoader(images("data_batch_1.bin", "data_batch_2.bin"), 128, shuffle=True, drop_last=True))
+trainer.fit(model, DataLoader(images("data_batch_1.bin", "data_batch_2.bin"), 256, shuffle=True, drop_last=True))
 metrics, = trainer.validate(model, DataLoader(images("test_batch.bin"), 128), verbose=False)
 print(f"parameters {sum(p.numel() for p in model.parameters())}, validation loss {metrics['loss']:.4f}")

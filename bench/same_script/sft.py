@@ -19,7 +19,7 @@ def paragraphs(name, stride):
 
 steps, seed = map(int, sys.argv[1:])
 set_seed(seed)
-arguments = SFTConfig(max_steps=steps, seed=seed, learning_rate=2e-4, per_device_train_batch_size=4, gradient_accumulation_steps=2,
+arguments = SFTConfig(max_steps=steps, seed=seed, learning_rate=2e-4, per_device_train_batch_size=8, gradient_accumulation_steps=2,
                       max_length=32, save_strategy="no", use_cpu=True, bf16=False, gradient_checkpointing=False, disable_tqdm=True)
 trainer = SFTTrainer("distilbert/distilgpt2", arguments, train_dataset=paragraphs("train.txt", 8),
                      eval_dataset=paragraphs("valid.txt", 24), callbacks=[SiteCallback()] if "TACIT_SITE" in os.environ else [],

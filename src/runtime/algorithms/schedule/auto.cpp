@@ -2,8 +2,6 @@
 //
 // Local steps make optimizer states differ between ranks, after which equal gradients no longer give equal
 // models. If the link becomes fast again, the schedule therefore averages updates after every step instead.
-#include "algorithms/schedule/auto.h"
-
 #include <algorithm>
 #include <cmath>
 #include <fstream>
@@ -13,6 +11,7 @@
 #include <optional>
 #include <utility>
 
+#include "algorithms/schedule/adaptive.h"
 #include "algorithms/schedule/link_estimate.h"
 #include "algorithms/schedule/round_planner.h"
 #include "base/error.h"

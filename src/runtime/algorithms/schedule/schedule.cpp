@@ -6,7 +6,6 @@
 #include <vector>
 
 #include "algorithms/schedule/adaptive.h"
-#include "algorithms/schedule/auto.h"
 
 namespace tacit {
 namespace schedule {

@@ -3,7 +3,6 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <cmath>
 #include <numeric>
 #include <type_traits>
 #include <utility>
@@ -70,20 +69,6 @@ std::string describe(const MembershipChange& change) {
     return fmt::format("step {}: {}; continuing with {}", change.step, change.reason, change.members.size());
   return fmt::format("step {}: {}{}continuing with {}", change.step, ranks(change.lost, "left"),
                      ranks(change.joined, "joined"), change.members.size());
-}
-
-std::string describe(const PeriodChange& change, long count) {
-  std::string result = fmt::format("step {}: period ", change.step);
-  result += change.from == change.to ? fmt::format("stays {}", change.to)
-                                     : fmt::format("{} -> {}", change.from, change.to);
-  if (change.bits > 0)
-    result += fmt::format(", {:.2g} bits per parameter, {}", change.bits,
-                          change.overlaps ? "overlapped" : "blocking");
-  if (change.scatters) result += ", reduce-scatter";
-  if (count > 1) result += fmt::format(" ({} changes)", count);
-  result += ": " + change.reason;
-  if (std::isfinite(change.value) && change.value != 0) result += fmt::format(" {:.3g}", change.value);
-  return result;
 }
 
 void RankStats::add(const RankStats& next) {

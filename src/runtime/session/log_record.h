@@ -89,10 +89,6 @@ struct PeriodChange {
   bool overlaps = false, scatters = false;
 };
 
-// Returns e.g. "step 20: period 4 -> 5: loss ratio 0.5". `count` is the number of changes merged into
-// `change`.
-std::string describe(const PeriodChange& change, long count = 1);
-
 // A membership change that the job survived. Members are identified by their initial ranks.
 struct MembershipChange {
   long step = 0;                           // at which training continued
@@ -157,17 +153,6 @@ class Sink {
   virtual void on_membership_change(const MembershipChange& /*change*/) {}
   virtual void on_warning(const Warning& /*warning*/) {}
   virtual void on_finish(const Summary& /*summary*/) {}
-};
-
-// A sink that keeps the log records in memory.
-class MemorySink : public Sink {
- public:
-  void on_metrics(const LogRecord& record) override { records_.push_back(record); }
-
-  [[nodiscard]] const std::vector<LogRecord>& records() const { return records_; }
-
- private:
-  std::vector<LogRecord> records_;
 };
 
 }  // namespace tacit

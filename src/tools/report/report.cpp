@@ -15,6 +15,7 @@
 #include "algorithms/topology/fixed.h"
 #include "base/error.h"
 #include "planner/analysis.h"
+#include "runner/progress.h"
 #include "runner/write_file.h"
 
 namespace tacit {

@@ -60,6 +60,20 @@ double seconds_since(double time_s) {
 
 }  // namespace
 
+std::string describe(const PeriodChange& change, long count) {
+  std::string result = fmt::format("step {}: period ", change.step);
+  result += change.from == change.to ? fmt::format("stays {}", change.to)
+                                     : fmt::format("{} -> {}", change.from, change.to);
+  if (change.bits > 0)
+    result += fmt::format(", {:.2g} bits per parameter, {}", change.bits,
+                          change.overlaps ? "overlapped" : "blocking");
+  if (change.scatters) result += ", reduce-scatter";
+  if (count > 1) result += fmt::format(" ({} changes)", count);
+  result += ": " + change.reason;
+  if (std::isfinite(change.value) && change.value != 0) result += fmt::format(" {:.3g}", change.value);
+  return result;
+}
+
 ProgressPrinter::ProgressPrinter(std::FILE* out, bool terminal, double min_interval_s)
     : out_(out), terminal_(terminal), utf8_(locale_is_utf8()), min_interval_s_(min_interval_s) {}
 

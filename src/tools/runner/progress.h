@@ -10,6 +10,10 @@
 
 namespace tacit {
 
+// Returns e.g. "step 20: period 4 -> 5: loss ratio 0.5". `count` is the number of changes merged into
+// `change`.
+std::string describe(const PeriodChange& change, long count = 1);
+
 class ProgressPrinter : public Sink {
  public:
   // If `out` is not a terminal, prints a line per tenth of the run, at most every `min_interval_s`. Period

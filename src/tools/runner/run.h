@@ -5,6 +5,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <vector>
 
 #include "runner/trainer.h"
 
@@ -54,6 +55,17 @@ struct Run : RunConfig {
   Run(const std::shared_ptr<const Method>& owned_method, const Workload& workload);
 
   std::shared_ptr<const Method> owned_method_;
+};
+
+// A sink that keeps the log records in memory.
+class MemorySink : public Sink {
+ public:
+  void on_metrics(const LogRecord& record) override { records_.push_back(record); }
+
+  [[nodiscard]] const std::vector<LogRecord>& records() const { return records_; }
+
+ private:
+  std::vector<LogRecord> records_;
 };
 
 // Creates the trainer of one node, for callers that use `Backend::run` directly. It does not support

@@ -4,7 +4,7 @@
 #include <cstddef>
 #include <span>
 
-#include "base/system.h"
+#include "data/memory.h"
 
 namespace tacit::bench {
 

@@ -46,13 +46,4 @@ void ReceiveBufferPool::release(Block& buffer) {
   free_.insert(larger, std::exchange(buffer, {}));
 }
 
-std::span<std::byte> GrowingBuffer::resize(std::size_t bytes) {
-  if (bytes > capacity_) {
-    capacity_ = bytes + bytes / 4;  // some codecs produce variable-length messages
-    memory_.reset();
-    memory_ = allocate(capacity_);
-  }
-  return {memory_.get(), bytes};
-}
-
 }  // namespace tacit

@@ -7,7 +7,6 @@
 #include <span>
 #include <vector>
 
-#include "base/system.h"
 #include "kernels/ops.h"
 
 namespace tacit {
@@ -48,20 +47,6 @@ class ReceiveBufferPool {
 
  private:
   std::vector<Block> free_;  // sorted by increasing capacity
-};
-
-// A buffer that is reused across rounds and never zeroed.
-class GrowingBuffer {
- public:
-  // Returns `bytes` bytes, aligned for a Buffer. Growing discards the contents.
-  std::span<std::byte> resize(std::size_t bytes);
-  [[nodiscard]] std::span<std::byte> bytes(std::size_t first, std::size_t last) const {
-    return {memory_.get() + first, last - first};
-  }
-
- private:
-  Memory memory_;
-  std::size_t capacity_ = 0;
 };
 
 }  // namespace tacit

@@ -155,8 +155,9 @@ void TransportAllReduce::open(const AllReduceOp& op, int rank, double posted_s) 
   pending_receives_ = 0;
   if (count == 1) return;
   if (op.dtype != DType::float32) {
-    const auto packed = packed_.resize(op.buffer.size * element_size(op.dtype));
-    kernels::pack(op.dtype, op.buffer.data, op.buffer.size, packed.data());
+    const std::size_t bytes = op.buffer.size * element_size(op.dtype);
+    if (packed_.capacity < bytes) packed_ = {ops::allocate(bytes), bytes};
+    kernels::pack(op.dtype, op.buffer.data, op.buffer.size, packed_.memory.get());
   }
   local_slice_ = wire_slice(index_);
   arrived_.assign((local_slice_.size() + transport_.chunk_size() - 1) / transport_.chunk_size(), 0);

@@ -116,7 +116,7 @@ class TransportAllReduce final : public TransportRound {
   std::vector<int> arrived_;  // contributions received per chunk; the group size once averaged
   int scalars_received_ = 0;  // peers whose scalars have arrived
   int sends_started_ = 0;     // sends started: the scatter and then the gather messages, each in ring order
-  GrowingBuffer packed_;      // the buffer in wire format, if that is narrower than float32
+  ReceiveBufferPool::Block packed_;  // the buffer in wire format, if that is narrower than float32
   Averager average_;
 };
 

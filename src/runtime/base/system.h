@@ -1,24 +1,14 @@
-// Operating system services: memory, files, time and entropy.
+// Operating system services: files, time and entropy.
 #pragma once
 
 #include <algorithm>
 #include <chrono>
 #include <cstdint>
-#include <cstdlib>
 #include <filesystem>
-#include <memory>
 #include <optional>
 #include <string>
 
 namespace tacit {
-
-struct FreeMemory {
-  void operator()(std::byte* memory) const { std::free(memory); }  // NOLINT(cppcoreguidelines-no-malloc)
-};
-using Memory = std::unique_ptr<std::byte, FreeMemory>;
-// Allocates uninitialized, cache-line-aligned memory. Blocks of 2 MiB or more use huge pages where available,
-// which reduces TLB misses on random reads.
-Memory allocate(std::size_t bytes);
 
 // Returns the contents of a file, or nullopt with `errno` set if it cannot be read.
 std::optional<std::string> try_read_file(const std::filesystem::path& path);

@@ -3,7 +3,7 @@
 
 #include <string_view>
 
-#include "base/system.h"
+#include "data/memory.h"
 
 namespace tacit::data {
 

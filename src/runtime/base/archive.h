@@ -2,6 +2,7 @@
 #pragma once
 
 #include <algorithm>
+#include <concepts>
 #include <cstdint>
 #include <functional>
 #include <span>
@@ -60,20 +61,12 @@ class Archive {
     buffer(name, padded);
     if (loading()) values.assign(view.begin(), view.begin() + size);
   }
-  void scalar(std::string_view name, long long& value) {
-    std::int64_t converted = value;
-    scalar(name, converted);
-    value = converted;
-  }
-  void scalar(std::string_view name, int& value) {
-    std::int64_t wide = value;
+  // Visits any other integer, or a bool, as 64 bits.
+  template <std::integral Integer>
+  void scalar(std::string_view name, Integer& value) {
+    auto wide = static_cast<std::int64_t>(value);
     scalar(name, wide);
-    value = static_cast<int>(wide);
-  }
-  void scalar(std::string_view name, bool& value) {
-    std::int64_t wide = value ? 1 : 0;
-    scalar(name, wide);
-    value = wide != 0;
+    value = static_cast<Integer>(wide);
   }
 };
 

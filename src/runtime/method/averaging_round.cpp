@@ -172,9 +172,7 @@ void AveragingRound::serialize(Archive& archive) {
 }
 
 void AveragingRound::serialize_round(Archive& archive, const InFlight& round) {
-  auto fragment = static_cast<std::int64_t>(fragment_);
-  archive.scalar("fragment", fragment);
-  fragment_ = static_cast<std::size_t>(fragment);
+  archive.scalar("fragment", fragment_);
   is_exact_ = false;
   snapshot_ = round.snapshot;
   if (round.received) return archive.buffer("result", averaged(range()).span());

@@ -111,11 +111,7 @@ class GrowingState final : public ScheduleState {
     return ends_[round] - (round == 0 ? 0 : ends_[round - 1]);
   }
   Reason reason() const override { return {"round", static_cast<double>(round_)}; }
-  void serialize(Archive& archive) override {
-    auto round = static_cast<std::int64_t>(round_);
-    archive.scalar("round", round);
-    round_ = static_cast<std::size_t>(round);
-  }
+  void serialize(Archive& archive) override { archive.scalar("round", round_); }
 
  private:
   std::vector<long> ends_;  // the step count after which each round ends
@@ -150,9 +146,7 @@ class StagesState final : public ScheduleState {
   long period() const override { return static_cast<long>(periods_[stage_]); }
   void serialize(Archive& archive) override {
     archive.scalar("last_average_step", last_average_step_);
-    auto stage = static_cast<std::int64_t>(stage_);
-    archive.scalar("stage", stage);
-    stage_ = static_cast<std::size_t>(stage);
+    archive.scalar("stage", stage_);
   }
 
  private:

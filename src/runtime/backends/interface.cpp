@@ -52,15 +52,6 @@ AddressInfo look_up(const std::string& host, const std::string& label = "the mas
   return {first, &freeaddrinfo};
 }
 
-// Returns the numeric addresses of `host`.
-std::vector<std::string> resolve(const std::string& host, const std::string& label = "the master") {
-  const AddressInfo all = look_up(host, label);
-  std::vector<std::string> addresses;
-  for (const addrinfo* found = all.get(); found != nullptr; found = found->ai_next)
-    addresses.push_back(format_address(found->ai_addr));
-  return addresses;
-}
-
 // Returns the local address on the route to `address`, or "" if there is no route. Sends no datagram.
 std::string source_address_for(const std::string& address) {
   const AddressInfo target = look_up(address);
@@ -172,7 +163,7 @@ Interface choose_interface(const std::string& filter, const std::string& master,
   const auto loopback = std::ranges::find(all, true, &Interface::loopback);
   if (single_host && loopback != all.end()) return *loopback;
   if (master.empty()) return first_of_family(candidates, /*ipv4=*/true);
-  const std::vector<std::string> addresses = resolve(master);
+  const std::vector<std::string> addresses = resolve_host(master, "the master");
   // Debian maps this machine's own host name to 127.0.1.1.
   if (std::ranges::all_of(addresses, is_loopback)) return external_interface(candidates);
   if (const Interface* found = find_route(candidates, addresses)) return *found;
@@ -185,7 +176,11 @@ Interface choose_external_interface(const std::string& filter, const Environment
 }
 
 std::vector<std::string> resolve_host(const std::string& host, const std::string& label) {
-  return resolve(host, label);
+  const AddressInfo all = look_up(host, label);
+  std::vector<std::string> addresses;
+  for (const addrinfo* found = all.get(); found != nullptr; found = found->ai_next)
+    addresses.push_back(format_address(found->ai_addr));
+  return addresses;
 }
 
 bool is_loopback_host(const std::string& host) {
@@ -195,7 +190,7 @@ bool is_loopback_host(const std::string& host) {
 
 std::vector<std::string> master_addresses(const std::string& master, const Interface& chosen) {
   std::vector<std::string> addresses;
-  for (const std::string& address : resolve(master)) {
+  for (const std::string& address : resolve_host(master, "the master")) {
     const std::string& candidate = is_loopback_host(address) ? chosen.address : address;
     if (std::ranges::find(addresses, candidate) == addresses.end()) addresses.push_back(candidate);
   }

@@ -213,7 +213,8 @@ void create_backend(tacit_session& session) {
     text = "external";
     return;
   }
-  if (text.empty()) text = tacit::default_backend();
+  if (text.empty())
+    text = tacit::default_backend_for(tacit::resolve_identity({}, tacit::process_environment(), false));
   tacit::Spec spec = tacit::parse_spec(text);
   if (spec.name == "site") {
     if (session.min_ranks > 0 || session.timeout_s)

@@ -92,11 +92,7 @@ Buffer Node::spare_buffer() {
 void Node::begin(long step) {
   if (step > 0) context_.schedule.begin(step);
   context_.inner_start_step = step;
-  restart_from_model();
-}
-
-// Makes the current parameters the anchor and the reference.
-void Node::restart_from_model() {
+  // The current parameters become the anchor and the reference.
   const NodeBuffers& buffers = context_.buffers;
   if (is_in_storage()) {
     read_stored_model(buffers.anchor);

@@ -161,7 +161,6 @@ class Node {
   [[nodiscard]] Buffer fetch_buffer() const;
   void adopt_fetched();
   void read_stored_model(Buffer to) const;
-  void restart_from_model();
   [[nodiscard]] double squared_distance(Chunk range, Buffer from);
   void check_stored_update();
   void check_fetched_update();

@@ -97,8 +97,4 @@ std::string default_backend_for(const Identity& identity) {
   return is_mpi && has_mpi() ? "mpi" : "tcp";
 }
 
-std::string default_backend() {
-  return default_backend_for(resolve_identity({}, process_environment(), false));
-}
-
 }  // namespace tacit

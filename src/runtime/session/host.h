@@ -13,7 +13,5 @@ nlohmann::ordered_json query_host_info();
 
 // Returns the default backend for a launcher: "mpi" under mpirun or srun if built with MPI, otherwise "tcp".
 std::string default_backend_for(const Identity& identity);
-// Returns the default backend for this process's environment variables.
-std::string default_backend();
 
 }  // namespace tacit

@@ -10,8 +10,7 @@
 #include "base/error.h"
 #include "base/system.h"
 
-namespace tacit {
-namespace tcp {
+namespace tacit::tcp {
 namespace {
 
 constexpr double report_timeout_s = 2, dial_timeout_s = 10;
@@ -448,13 +447,4 @@ std::unique_ptr<Backend> make_backend(const JobSettings& settings) {
   return std::make_unique<TcpBackend>(settings);
 }
 
-}  // namespace tcp
-
-namespace backend {
-
-std::unique_ptr<Backend> make_tcp(Args& args) {
-  return tcp::make_backend(tcp::parse_job_settings(args));
-}
-
-}  // namespace backend
-}  // namespace tacit
+}  // namespace tacit::tcp

@@ -34,11 +34,8 @@ Buffer Replica::fetch_statistics() {
 }
 
 Replica::Snapshot Replica::snapshot(Buffer spare) {
-  Snapshot result{spare, nullptr, std::vector<float>(statistics_.size)};
-  if (spare.size == 0) {
-    result.memory = ops::allocate(size_ * sizeof(float));
-    result.parameters = {reinterpret_cast<float*>(result.memory.get()), size_};
-  }
+  const DetachedBuffer copy = spare.size > 0 ? DetachedBuffer{spare, nullptr} : allocate_detached(size_);
+  Snapshot result{copy.buffer, copy.memory, std::vector<float>(statistics_.size)};
   storage_.fetch(Role::parameters, 0, result.parameters);
   if (statistics_.size > 0) ops::copy(fetch_statistics(), buffer_of(result.statistics));
   return result;

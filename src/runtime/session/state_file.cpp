@@ -1,12 +1,12 @@
 #include "session/state_file.h"
 
 #include <algorithm>
-#include <cstring>
 #include <fstream>
 #include <map>
 #include <nlohmann/json.hpp>
 #include <string>
 
+#include "base/bytes.h"
 #include "base/error.h"
 #include "kernels/crc32c.h"
 #include "session/atomic_file.h"
@@ -147,9 +147,7 @@ class Reader final : public Archive {
   }
   template <class T>
   T take() {
-    T value{};
-    std::memcpy(&value, take(sizeof(T)).data(), sizeof(T));
-    return value;
+    return load_value<T>(std::as_bytes(std::span(take(sizeof(T)))), 0);
   }
 
   // Returns false after the last entry.

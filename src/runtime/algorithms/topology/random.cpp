@@ -37,9 +37,7 @@ class RandomRegularGraph {
   [[nodiscard]] const std::vector<Edge>& edges() const { return edges_; }
 
  private:
-  [[nodiscard]] bool adjacent(int a, int b) const {
-    return std::find(peers_[a].begin(), peers_[a].end(), b) != peers_[a].end();
-  }
+  [[nodiscard]] bool adjacent(int a, int b) const { return std::ranges::count(peers_[a], b) > 0; }
 
   void add(int a, int b) {
     edges_.push_back({a, b});
@@ -47,9 +45,7 @@ class RandomRegularGraph {
     peers_[b].push_back(a);
   }
 
-  void replace(int node, int before, int after) {
-    std::replace(peers_[node].begin(), peers_[node].end(), before, after);
-  }
+  void replace(int node, int before, int after) { std::ranges::replace(peers_[node], before, after); }
 
   Edge& sample_edge() { return edges_[key_.below(edges_.size(), counter_++)]; }
 

@@ -1,8 +1,8 @@
 #include "backends/mpi/status_table.h"
 
 #include <algorithm>
-#include <cstring>
 
+#include "base/bytes.h"
 #include "base/error.h"
 #include "base/system.h"
 
@@ -103,10 +103,8 @@ void StatusTable::append_heartbeat(double bytes_transferred, std::vector<std::by
 void StatusTable::merge(std::span<const std::byte> message) {
   const std::lock_guard lock(mutex_);
   for (Status& entry : ranks_) {
-    Status received;
-    std::memcpy(&received, message.data(), sizeof received);
+    const auto received = take_value<Status>(message);
     if (received.heartbeat > entry.heartbeat) entry = received;
-    message = message.subspan(sizeof received);
   }
   if (!reason_.empty()) return;
   kind_ = static_cast<ErrorKind>(message.front());

@@ -42,16 +42,10 @@ void EventLoop::post(std::function<void()> task) {
 
 void EventLoop::run(const std::function<void()>& task) {
   if (std::this_thread::get_id() == thread_.get_id() || !thread_.joinable()) return task();
-  std::promise<void> done;
-  post([&] {
-    try {
-      task();
-      done.set_value();
-    } catch (...) {
-      done.set_exception(std::current_exception());
-    }
-  });
-  done.get_future().get();
+  std::packaged_task<void()> packaged(std::cref(task));
+  std::future<void> done = packaged.get_future();
+  post(std::ref(packaged));
+  done.get();
 }
 
 void EventLoop::stop() {

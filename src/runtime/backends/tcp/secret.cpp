@@ -7,9 +7,9 @@
 #include <cerrno>
 #include <charconv>
 #include <cstring>
-#include <memory>
 
 #include "base/error.h"
+#include "base/scope_exit.h"
 #include "base/system.h"
 
 namespace tacit::tcp {
@@ -72,8 +72,7 @@ void create_once(const std::string& path) {
 std::string read_private_file(const std::string& label, const std::string& path) {
   const int descriptor = open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK);
   if (descriptor < 0) fail("{}: cannot open '{}': {}", label, path, std::strerror(errno));
-  const std::unique_ptr<const int, void (*)(const int*)> closing(&descriptor,
-                                                                 [](const int* at) { close(*at); });
+  const ScopeExit closing([descriptor] { close(descriptor); });
   check_private(descriptor, label, path);
   std::string text(max_file_bytes, '\0');
   std::size_t size = 0;

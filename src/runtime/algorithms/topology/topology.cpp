@@ -57,41 +57,24 @@ class Star final : public Undirected {
   }
 };
 
-// Returns a warning if a prime number of nodes reduces a grid to one row.
-std::optional<std::string> warn_if_prime(int nodes, const char* name, const char* line) {
-  if (nodes <= 2 || Rectangle(nodes).rows > 1) return std::nullopt;
-  return fmt::format(
-      "{}: {} is prime, so the {} degenerates to a {}, which mixes slowly; {} nodes would form a rectangle",
-      name, nodes, name, line, nodes + 1);
-}
-
+// A grid that `wraps` is a torus. Along a side of length 2, both directions then lead to the same node.
+template <bool wraps>
 class Grid final : public Undirected {
+  // Returns a warning if a prime number of nodes reduces the grid to one row.
   std::optional<std::string> warning(int nodes) const override {
-    return warn_if_prime(nodes, "grid", "line");
+    if (nodes <= 2 || Rectangle(nodes).rows > 1) return std::nullopt;
+    const char* const name = wraps ? "torus" : "grid";
+    return fmt::format(
+        "{}: {} is prime, so the {} degenerates to a {}, which mixes slowly; {} nodes would form a rectangle",
+        name, nodes, name, wraps ? "ring" : "line", nodes + 1);
   }
   Edges edges(int nodes) const override {
-    const Rectangle sides(nodes);
+    const auto [rows, columns] = Rectangle(nodes);
     Edges edges;
     for (int i = 0; i < nodes; ++i) {
-      if (i % sides.columns + 1 < sides.columns) edges.push_back({i, i + 1});
-      if (i / sides.columns + 1 < sides.rows) edges.push_back({i, i + sides.columns});
-    }
-    return edges;
-  }
-};
-
-// Along a side of length 2, both directions lead to the same node.
-class Torus final : public Undirected {
-  std::optional<std::string> warning(int nodes) const override {
-    return warn_if_prime(nodes, "torus", "ring");
-  }
-  Edges edges(int nodes) const override {
-    const Rectangle sides(nodes);
-    Edges edges;
-    for (int i = 0; i < nodes; ++i) {
-      const int row = i / sides.columns, column = i % sides.columns;
-      edges.push_back({i, row * sides.columns + (column + 1) % sides.columns});
-      edges.push_back({i, (row + 1) % sides.rows * sides.columns + column});
+      const int row = i / columns, column = i % columns;
+      if (wraps || column + 1 < columns) edges.push_back({i, row * columns + (column + 1) % columns});
+      if (wraps || row + 1 < rows) edges.push_back({i, (row + 1) % rows * columns + column});
     }
     return edges;
   }
@@ -240,8 +223,9 @@ const Registry<Topology>& topologies() {
       {"none", "No gossip", make<None>},
       {"complete", "All-to-all; mixes in one round with n - 1 messages per node", make<Complete>},
       {"ring", "The previous and the next node", make<Ring>},
-      {"grid", "Up to four neighbors on a grid that is as square as the number of nodes allows", make<Grid>},
-      {"torus", "A grid that wraps around", make<Torus>},
+      {"grid", "Up to four neighbors on a grid that is as square as the number of nodes allows",
+       make<Grid<false>>},
+      {"torus", "A grid that wraps around", make<Grid<true>>},
       {"exponential", "The nodes at distances 1, 2, 4, ..., all in every round", make<Exponential>},
       {"one_peer",
        "The nodes at distances 1, 2, 4, ..., one per round; averages exactly in k rounds on 2^k nodes",

@@ -19,9 +19,7 @@ class NullTransport final : public Transport {
   void send(const SendOp& /*op*/) override {}
   void receive(const ReceiveOp& /*op*/) override {}
   bool wait(const std::atomic<int>& pending, double /*seconds*/) override { return pending == 0; }
-  void publish(const Status& /*status*/) override {}
   std::string describe_others() const override { return ""; }
-  double peer_bytes_transferred() const override { return 0; }
   const Member& member(int /*rank*/) const override { return member_; }
 
  private:

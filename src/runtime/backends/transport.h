@@ -80,11 +80,11 @@ class Transport {
   [[nodiscard]] virtual bool membership_changed() const { return false; }
 
   // Publishes this process's status to the other ranks.
-  virtual void publish(const Status& status) = 0;
+  virtual void publish(const Status& /*status*/) {}
   // Returns the last known status of the other ranks, one per line, without communicating.
   [[nodiscard]] virtual std::string describe_others() const = 0;
   // Returns the last known byte count of the other ranks. It changes while any of them makes progress.
-  [[nodiscard]] virtual double peer_bytes_transferred() const = 0;
+  [[nodiscard]] virtual double peer_bytes_transferred() const { return 0; }
   [[nodiscard]] virtual const Member& member(int rank) const = 0;
   // Returns the launcher-assigned rank, which differs from `rank` after a membership change.
   [[nodiscard]] virtual int global_rank(int rank) const { return rank; }

@@ -26,9 +26,7 @@ class CallbackTransport final : public Transport {
   void send(const SendOp& op) override;
   void receive(const ReceiveOp& op) override;
   bool wait(const std::atomic<int>& pending, double seconds) override;
-  void publish(const Status& /*status*/) override {}
   std::string describe_others() const override { return "unknown"; }
-  double peer_bytes_transferred() const override { return 0; }
   const Member& member(int rank) const override { return members.at(static_cast<std::size_t>(rank)); }
 
   // Send to all peers, outside of any round. abort() also makes the waits of all ranks throw `reason`.

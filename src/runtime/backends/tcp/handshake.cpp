@@ -119,8 +119,8 @@ bool Handshake::verify(std::string_view role, ByteSpan received) const {
   return CRYPTO_memcmp(received.data(), message.data(), received.size()) == 0;
 }
 
-ClientHandshake::ClientHandshake(const Secret& secret, const Hello& local)
-    : Handshake(secret), local_(local) {
+ClientHandshake::ClientHandshake(const Secret& secret, const Hello& local) : Handshake(secret) {
+  local_ = local;
   store_with_nonce(local, hello_);
 }
 

@@ -101,7 +101,7 @@ class Handshake {
   const Secret& secret_;
   std::array<std::byte, hello_bytes> hello_{};
   std::array<std::byte, response_bytes> response_{};
-  Hello peer_;
+  Hello local_, peer_;
   std::uint32_t version_ = 0;
   bool authenticated_ = false;
 };
@@ -118,7 +118,6 @@ class ClientHandshake : public Handshake {
   [[nodiscard]] Rejection on_verdict(ByteSpan received);
 
  private:
-  const Hello local_;
   std::array<std::byte, proof_bytes> proof_{};
 };
 
@@ -133,9 +132,6 @@ class ServerHandshake : public Handshake {
   [[nodiscard]] ByteSpan rejection(Rejection reason);
   [[nodiscard]] Rejection on_proof(ByteSpan received);
   [[nodiscard]] std::array<std::byte, verdict_bytes> verdict(Rejection result) const;
-
- private:
-  Hello local_;
 };
 
 }  // namespace tacit::tcp

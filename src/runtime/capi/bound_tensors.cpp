@@ -143,25 +143,19 @@ void BoundStorage::for_each_role(TensorList list, std::size_t first, Buffer all,
 
 void BoundStorage::fetch(TensorList tensors, std::size_t first, Buffer to) {
   for_each_role(tensors, first, to, [&](const tacit_range& range, const BoundTensors& bound, Buffer part) {
-    if (callbacks_) {
-      const tacit_buffer buffer{part.data, part.size};
-      if (callbacks_->read(callbacks_->user, &range, &buffer) != 0)
-        fail<ErrorKind::callback>("tacit_storage.read failed for the {}", role_names[range.role]);
-      return;
-    }
-    for_each_tensor(bound, range.first, part.span(), read_elements);
+    if (!callbacks_) return for_each_tensor(bound, range.first, part.span(), read_elements);
+    const tacit_buffer buffer{part.data, part.size};
+    if (callbacks_->read(callbacks_->user, &range, &buffer) != 0)
+      fail<ErrorKind::callback>("tacit_storage.read failed for the {}", role_names[range.role]);
   });
 }
 
 void BoundStorage::put(TensorList tensors, std::size_t first, Buffer from) {
   for_each_role(tensors, first, from, [&](const tacit_range& range, const BoundTensors& bound, Buffer part) {
-    if (callbacks_) {
-      const tacit_buffer buffer{part.data, part.size};
-      if (callbacks_->write(callbacks_->user, &range, &buffer) != 0)
-        fail<ErrorKind::callback>("tacit_storage.write failed for the {}", role_names[range.role]);
-      return;
-    }
-    for_each_tensor(bound, range.first, part.span(), write_elements);
+    if (!callbacks_) return for_each_tensor(bound, range.first, part.span(), write_elements);
+    const tacit_buffer buffer{part.data, part.size};
+    if (callbacks_->write(callbacks_->user, &range, &buffer) != 0)
+      fail<ErrorKind::callback>("tacit_storage.write failed for the {}", role_names[range.role]);
   });
 }
 

@@ -45,7 +45,7 @@ void decode_mean(const TimedCompressor& compressor, const GroupMessages& all, Bu
   for (std::size_t k = 0; k < all.size(); ++k) {
     if (all[k].bytes.empty()) continue;
     const double weight = all[k].scalars.back() / max_weight;
-    compressor.add({all[k].bytes, static_cast<float>(weight)}, mean);
+    compressor.add(all[k].bytes, static_cast<float>(weight), mean);
     total += weight;
   }
   if (total > 1) kernels::divide(mean.data, mean.size, static_cast<float>(total));
@@ -212,7 +212,7 @@ void SlicedAllReduce::roll_back() {
       message = encoded.subspan(begin, ends_[other] - begin);
       begin = ends_[other++];
     }
-    slice.compressor.add({message, 1}, slice.range.of(input_.residual));
+    slice.compressor.add(message, 1, slice.range.of(input_.residual));
   }
 }
 
@@ -317,7 +317,7 @@ bool CompressedAllReduce::next_pass() {
   if (!codec_.decodes_correction) {
     compressor_->assign(mean, input_.buffer);
   } else if (input_.weight > 0) {
-    compressor_->add({mean, 1}, input_.buffer);
+    compressor_->add(mean, 1, input_.buffer);
   }
   return false;
 }
@@ -335,7 +335,7 @@ void CompressedAllReduce::roll_back() {
   if (sliced_) return sliced_->roll_back();
   if (input_.residual.size == 0 || input_.weight == 0) return;
   if (pass_ + 1 < codec_.num_passes) return;  // only the last pass subtracts from the residual
-  compressor_->add({message(), 1}, input_.residual);
+  compressor_->add(message(), 1, input_.residual);
 }
 
 void CompressedAllReduce::serialize(Archive& archive) {

@@ -159,15 +159,15 @@ void GossipRound::mix_d2(Messages messages, Buffer own, Buffer out) {
 void GossipRound::mix_quantized(Messages messages, Buffer own, Buffer out) {
   if (out.data != own.data) ops::copy(own, out);
   in_rank_order([&](int k, float weight) {
-    compressor_->add({payload(messages, k), step_size_ * (k < 0 ? -(1 - weight) : weight)}, out);
+    compressor_->add(payload(messages, k), step_size_ * (k < 0 ? -(1 - weight) : weight), out);
   });
 }
 
 // CHOCO-SGD (Koloskova et al. 2019): public copies track the models through compressed differences.
 void GossipRound::mix_choco(Messages messages, Buffer x) {
-  compressor_->add({messages_[slot_], 1}, buffers_.public_copy);
+  compressor_->add(messages_[slot_], 1, buffers_.public_copy);
   in_rank_order([&](int k, float weight) {
-    compressor_->add({payload(messages, k), weight}, buffers_.neighbor_average);
+    compressor_->add(payload(messages, k), weight, buffers_.neighbor_average);
   });
   ops::combine(x, std::array{Term{1, x}, Term{step_size_, buffers_.neighbor_average},
                              Term{-step_size_, buffers_.public_copy}});

@@ -12,11 +12,6 @@ namespace tacit {
 // A Compressor that charges its work to the engine's clock. The codec and the engine must outlive it.
 class TimedCompressor {
  public:
-  struct Summand {
-    ByteView message;
-    float weight;
-  };
-
   TimedCompressor(const Codec& codec, const Layout& layout, Engine& engine)
       : codec_(codec), engine_(engine), compressor_(codec.make_compressor(layout)) {}
 
@@ -28,13 +23,13 @@ class TimedCompressor {
   void serialize(Archive& archive) { compressor_->serialize(archive); }
 
   // Decode messages in order. If one is malformed, they throw Error and leave the buffer undefined.
-  void add(Summand summand, Buffer sum) const {
-    compressor_->decode(summand.message, summand.weight, sum.span());
-    charge(codec_.decode_cost, sum.size, summand.message.size());
+  void add(ByteView message, float weight, Buffer sum) const {
+    compressor_->decode(message, weight, sum.span());
+    charge(codec_.decode_cost, sum.size, message.size());
   }
   void assign(ByteView message, Buffer out) const {
     ops::fill(out, 0);
-    add({message, 1}, out);
+    add(message, 1, out);
   }
 
  private:

@@ -212,11 +212,8 @@ std::unique_ptr<Stream> make_plain_stream(asio::ip::tcp::socket socket) {
 void read_all(Stream& stream, std::span<std::byte> into, CompletionCallback done) {
   stream.read_some(into,
                    [&stream, into, done = std::move(done)](const std::error_code& error, std::size_t bytes) {
-                     if (error || bytes == into.size()) {
-                       done(error);
-                     } else {
-                       read_all(stream, into.subspan(bytes), done);
-                     }
+                     if (error || bytes == into.size()) return done(error);
+                     read_all(stream, into.subspan(bytes), done);
                    });
 }
 
@@ -224,11 +221,8 @@ void write_all(Stream& stream, std::span<const std::byte> from, CompletionCallba
   const auto buffers = std::make_shared<std::span<const std::byte>>(from);
   stream.write_some({buffers.get(), 1}, [&stream, buffers, done = std::move(done)](
                                             const std::error_code& error, std::size_t bytes) {
-    if (error || bytes == buffers->size()) {
-      done(error);
-    } else {
-      write_all(stream, buffers->subspan(bytes), done);
-    }
+    if (error || bytes == buffers->size()) return done(error);
+    write_all(stream, buffers->subspan(bytes), done);
   });
 }
 

@@ -1,7 +1,6 @@
 // An in-memory Archive for copying state from one object to another.
 #pragma once
 
-#include <algorithm>
 #include <map>
 #include <string>
 #include <utility>

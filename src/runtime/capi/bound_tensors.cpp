@@ -6,7 +6,6 @@
 
 #include "base/error.h"
 #include "kernels/float16.h"
-#include "method/node_buffers.h"
 
 namespace tacit {
 namespace {

@@ -1,7 +1,5 @@
 #include "method/method.h"
 
-#include <fmt/ranges.h>
-
 #include <cmath>
 
 #include "base/error.h"

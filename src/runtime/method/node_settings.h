@@ -3,7 +3,6 @@
 #pragma once
 
 #include <functional>
-#include <span>
 
 #include "backends/engine.h"
 #include "base/archive.h"

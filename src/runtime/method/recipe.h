@@ -2,11 +2,9 @@
 // prints recipes; method.h constructs their policies.
 #pragma once
 
-#include <initializer_list>
 #include <span>
 #include <string>
 #include <string_view>
-#include <utility>
 #include <variant>
 #include <vector>
 

@@ -5,7 +5,6 @@
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
-#include "session/run_config.h"
 
 namespace tacit {
 

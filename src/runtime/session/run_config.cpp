@@ -1,7 +1,5 @@
 #include "session/run_config.h"
 
-#include <fmt/ranges.h>
-
 #include <utility>
 
 #include "base/error.h"

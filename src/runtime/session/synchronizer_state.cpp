@@ -1,5 +1,4 @@
 // The Synchronizer's initialization, checkpoints and membership changes.
-#include <algorithm>
 #include <utility>
 
 #include "base/error.h"

@@ -6,7 +6,6 @@
 #include <functional>
 #include <memory>
 #include <span>
-#include <string>
 #include <system_error>
 
 #include "backends/tcp/secret.h"

@@ -1,23 +1,6 @@
 #include "backends/tcp/forwarder.h"
 
-#include <array>
-
 namespace tacit::tcp {
-
-struct Forwarder::End {
-  std::unique_ptr<Stream> stream;
-  End* other = nullptr;
-  bool is_closed = false;
-  std::array<std::byte, 1 << 14> received{};  // one TLS record
-};
-
-struct Forwarder::Link {
-  End client, server;
-};
-
-Forwarder::Forwarder(Scheduler& loop) : loop_(loop) {}
-
-Forwarder::~Forwarder() = default;
 
 void Forwarder::connect(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server) {
   Link& link = links_.emplace_back();

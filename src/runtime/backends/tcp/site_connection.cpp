@@ -1,10 +1,9 @@
-#include "backends/tcp/site_connection.h"
-
 #include <condition_variable>
 #include <deque>
 #include <mutex>
 
 #include "backends/tcp/control.h"
+#include "backends/tcp/sites.h"
 #include "base/system.h"
 
 namespace tacit::tcp {

@@ -1,7 +1,6 @@
 #include "backends/tcp/sites.h"
 
 #include <fmt/ranges.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <array>
@@ -14,7 +13,6 @@
 #include "backends/tcp/control_plane.h"
 #include "backends/tcp/forwarder.h"
 #include "backends/tcp/job_name.h"
-#include "backends/tcp/site_connection.h"
 #include "base/system.h"
 #include "base/text.h"
 

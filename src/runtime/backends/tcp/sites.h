@@ -20,6 +20,10 @@ JobSettings parse_site_settings(Args& args);
 // Starts listening at once.
 std::unique_ptr<Rendezvous> make_site_rendezvous(const Rendezvous::Context& context);
 
+// Returns a connection that closes if the peer is silent for the timeout. `loop` must outlive it.
+std::unique_ptr<PeerConnection> make_site_connection(EventLoop& loop, std::unique_ptr<Stream> stream,
+                                                     double heartbeat_timeout_s);
+
 // Returns the status of a running job as JSON, from the first of the comma-separated addresses that answers.
 // See docs/reference/file-formats.md. If `client` has a job name, only sites of that job answer. Throws Error
 // of kind `invalid_argument` if all addresses refuse the request, and of kind `timeout` if one may still

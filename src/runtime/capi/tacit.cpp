@@ -385,7 +385,7 @@ int tacit_stats(tacit_session* session, const char** json) {
 }
 
 int tacit_warning_count(const tacit_session* session) {
-  return session->loop ? static_cast<int>(session->loop->num_warnings()) : 0;
+  return session->loop ? static_cast<int>(session->loop->summary().info.warnings.size()) : 0;
 }
 
 int tacit_begin_step(tacit_session* session, double loss, double lr, int valid) {

@@ -21,14 +21,6 @@ struct GroupMessages {
   }
 };
 
-// Returns the scalars to send with a message: those of the input, followed by its weight.
-std::span<const double> with_weight(const AllReduceInput& input, Outbox& outbox) {
-  std::vector<double>& scalars = outbox.scalars[outbox.slot];
-  scalars.assign(input.scalars.begin(), input.scalars.end());
-  scalars.push_back(input.weight);
-  return scalars;
-}
-
 void sum_scalars(const GroupMessages& all, std::span<double> sums) {
   std::ranges::fill(sums, 0.0);
   for (std::size_t k = 0; k < all.size(); ++k) {
@@ -168,7 +160,7 @@ void SlicedAllReduce::open(const AllReduceInput& input) {
       ends_.push_back(encoded.size());
     }
   }
-  post(ends_, with_weight(input, outbox_));
+  post(ends_, outbox_.set_scalars(input.scalars, input.weight));
 }
 
 bool SlicedAllReduce::next_pass() {
@@ -289,7 +281,7 @@ void CompressedAllReduce::post() {
   for (int k = 0; k < input_.group.count; ++k) {
     if (input_.group.member(k) != engine_.rank()) others_.push_back(input_.group.member(k));
   }
-  const auto scalars = with_weight(input_, outbox_);
+  const auto& scalars = outbox_.set_scalars(input_.scalars, input_.weight);
   const std::size_t max_bytes = codec_.has_variable_size ? max_message_bytes(input_.buffer.size) : 0;
   request_ = engine_.exchange(
       {input_.channel, outbox_.tag(round), {{}, encoded, scalars}, others_, others_, max_bytes, {}, sizes_});

@@ -78,6 +78,12 @@ struct Outbox {
     requests[slot].wait_sent();
     return messages[slot];
   }
+  // Sets and returns the scalars to send with the current message: `values`, followed by the weight.
+  std::vector<double>& set_scalars(std::span<const double> values, double weight) {
+    scalars[slot].assign(values.begin(), values.end());
+    scalars[slot].push_back(weight);
+    return scalars[slot];
+  }
   // Releases the received messages. Receivers may still be reading the current slot.
   void release(Request& request) {
     request.release();

@@ -135,9 +135,7 @@ void SparseAllReduce::send(long step, std::span<double> scalars, double weight) 
     for (const int other : others_)
       std::ranges::copy(sent_.means[rank()], sent_.means[static_cast<std::size_t>(other)].begin());
   }
-  std::vector<double>& sent_scalars = outbox_.scalars[outbox_.slot];
-  sent_scalars.assign(scalars.begin(), scalars.end());
-  sent_scalars.push_back(weight);
+  std::vector<double>& sent_scalars = outbox_.set_scalars(scalars, weight);
   std::ranges::copy(rows_.encode(static_cast<double>(sent_.slices.front().bytes().size())),
                     std::back_inserter(sent_scalars));
   const ByteView bytes = outbox_.messages[outbox_.slot];

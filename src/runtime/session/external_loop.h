@@ -124,7 +124,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   [[nodiscard]] const Summary& summary() const { return summary_; }
   // Returns this rank's node, or null while there is none.
   [[nodiscard]] Node* node() { return synchronizer_ ? &synchronizer_->node() : nullptr; }
-  [[nodiscard]] std::size_t num_warnings() const { return summary_.info.warnings.size(); }
 
  private:
   enum class Stage : unsigned char { between_steps, updating, round_started, ended };

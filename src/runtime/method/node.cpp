@@ -164,14 +164,8 @@ bool Node::begin_update() {
 }
 
 void Node::step_optimizer(std::optional<long> earlier_steps) {
-  const InnerOptimizer& inner = *context_.method.inner;
-  if (const double max_norm = inner.max_grad_norm(); max_norm > 0) {
-    const double norm = std::sqrt(ops::dot(gradient(), gradient()));
-    if (!(norm <= max_norm))
-      ops::combine(gradient(), std::array{Term{static_cast<float>(max_norm / norm), gradient()}});
-  }
   const long step = earlier_steps.value_or(context_.batch.step - context_.inner_start_step);
-  inner.step(context_.layout, {parameters(), gradient(), context_.buffers.inner, step, context_.lr()});
+  method().inner->step(context_.layout, {parameters(), gradient(), context_.buffers.inner, step, lr()});
 }
 
 void Node::end_update() {

@@ -70,7 +70,7 @@ class Node {
   bool close_gradients();
   // Prepares gradient() for the optimizer. Returns false if the optimizer must skip this step.
   bool begin_update();
-  // Runs the method's inner optimizer. A training script runs its own optimizer instead.
+  // Runs the method's inner optimizer, without clipping. A training script runs its own optimizer instead.
   // `earlier_steps` is the number of the optimizer's steps so far, if that differs from the node's.
   void step_optimizer(std::optional<long> earlier_steps = {});
   // With time-based steps, adds work that the parameters already contain. The next round sends it.

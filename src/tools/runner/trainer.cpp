@@ -5,6 +5,20 @@
 #include "runner/model_reader.h"
 
 namespace tacit {
+namespace {
+
+// Clips the gradient if the recipe asks for that, and calls Node::step_optimizer().
+void clip_and_step(Node& node, std::optional<long> earlier_steps = {}) {
+  const Buffer gradient = node.gradient();
+  if (const double max_norm = node.method().inner->max_grad_norm(); max_norm > 0) {
+    const double norm = std::sqrt(ops::dot(gradient, gradient));
+    if (!(norm <= max_norm))
+      ops::combine(gradient, std::array{Term{static_cast<float>(max_norm / norm), gradient}});
+  }
+  node.step_optimizer(earlier_steps);
+}
+
+}  // namespace
 
 Trainer::Trainer(const Data& data, Engine& engine, const SynchronizerFactory& make_synchronizer)
     : options_(data.run.options),
@@ -37,7 +51,7 @@ bool Trainer::advance() {
         synchronizer_->submit_batch(site_ ? begin_span() : compute_gradient(synchronizer_->step()));
         break;
       case Synchronizer::Need::update:
-        site_ ? train_until_now() : synchronizer_->node().step_optimizer();
+        site_ ? train_until_now() : clip_and_step(synchronizer_->node());
         synchronizer_->submit_update();
         break;
       case Synchronizer::Need::messages: return true;
@@ -71,7 +85,7 @@ void Trainer::train_until_now() {
       fail("site {}: the loss is not finite; lower the learning rate of `inner`", engine_.rank());
     site_->last = batch;
     if (batch.out_of_data) return;
-    node.step_optimizer(site_->steps);
+    clip_and_step(node, site_->steps);
     node.add_work({1, std::llround(node.batch_size()), node.lr()});
   }
 }

@@ -1,6 +1,5 @@
 #include "capi/bound_tensors.h"
 
-#include <algorithm>
 #include <array>
 #include <cstddef>
 

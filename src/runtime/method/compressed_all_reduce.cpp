@@ -1,7 +1,5 @@
 #include "method/compressed_all_reduce.h"
 
-#include <algorithm>
-
 #include "method/node_buffers.h"
 #include "method/round.h"
 #include "method/round_schedule.h"

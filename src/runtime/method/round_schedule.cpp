@@ -1,6 +1,5 @@
 #include "method/round_schedule.h"
 
-#include <algorithm>
 #include <utility>
 
 namespace tacit {

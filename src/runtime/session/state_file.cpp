@@ -9,7 +9,6 @@
 #include "base/bytes.h"
 #include "base/error.h"
 #include "kernels/crc32c.h"
-#include "session/atomic_file.h"
 
 namespace tacit {
 namespace {

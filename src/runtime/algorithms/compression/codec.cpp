@@ -1,6 +1,5 @@
 #include "algorithms/compression/codec.h"
 
-#include <algorithm>
 #include <array>
 
 #include "algorithms/compression/encoding.h"

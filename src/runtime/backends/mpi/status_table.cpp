@@ -3,7 +3,6 @@
 #include <algorithm>
 
 #include "base/bytes.h"
-#include "base/error.h"
 #include "base/system.h"
 
 namespace tacit::mpi {

@@ -5,7 +5,6 @@
 
 #include "backends/process_backend.h"
 #include "backends/status.h"
-#include "base/error.h"
 #include "base/system.h"
 
 namespace tacit::tcp {

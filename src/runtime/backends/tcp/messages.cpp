@@ -4,7 +4,6 @@
 #include <array>
 
 #include "base/bytes.h"
-#include "base/error.h"
 #include "kernels/crc32c.h"
 
 namespace tacit::tcp {

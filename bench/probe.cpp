@@ -9,6 +9,8 @@
 #include <thread>
 #include <vector>
 
+#include "base/system.h"
+
 namespace tacit::bench {
 namespace {
 

@@ -6,6 +6,7 @@
 #include <cmath>
 
 #include "base/key.h"
+#include "base/system.h"
 #include "bench/benchmark.h"
 #include "bench/net/job.h"
 #include "bench/probe.h"

@@ -7,6 +7,7 @@
 #include <thread>
 #include <vector>
 
+#include "base/system.h"
 #include "bench/benchmark.h"
 #include "bench/net/job.h"
 #include "bench/probe.h"

@@ -1,18 +1,24 @@
 #include "session/json.h"
 
-#include <array>
 #include <cmath>
 #include <nlohmann/json.hpp>
 
 #include "base/error.h"
+#include "session/run_config.h"
 
 namespace tacit {
 
 using nlohmann::ordered_json;
 
 const char* name_of(StopReason reason) {
-  constexpr std::array names = {"finished", "target_reached", "out_of_data", "stopped", "left"};
-  return names.at(static_cast<std::size_t>(reason));
+  switch (reason) {
+    case StopReason::finished: return "finished";
+    case StopReason::target_reached: return "target_reached";
+    case StopReason::out_of_data: return "out_of_data";
+    case StopReason::stopped: return "stopped";
+    case StopReason::left: return "left";
+  }
+  return "unknown";
 }
 
 void check_run_format(const ordered_json& first_record, const std::string& path) {

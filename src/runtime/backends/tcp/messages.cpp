@@ -1,9 +1,9 @@
 #include "backends/tcp/messages.h"
 
 #include <algorithm>
-#include <array>
 
 #include "base/bytes.h"
+#include "base/error.h"
 #include "kernels/crc32c.h"
 
 namespace tacit::tcp {
@@ -103,8 +103,13 @@ std::string encode_message(MessageType type, std::string_view text) {
 }
 
 std::string_view name_of(RoundKind kind) {
-  constexpr std::array names = {"to rendezvous", "to broadcast", "to start", "to finish"};
-  return names.at(static_cast<std::size_t>(kind));
+  switch (kind) {
+    case RoundKind::rendezvous: return "to rendezvous";
+    case RoundKind::broadcast: return "to broadcast";
+    case RoundKind::begin: return "to start";
+    case RoundKind::finish: break;
+  }
+  return "to finish";
 }
 
 std::string_view wire::take(std::string_view& in, std::size_t count) {

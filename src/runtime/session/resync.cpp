@@ -57,8 +57,7 @@ void Resync::post(Buffer buffer, std::span<double> scalars, double weight) {
 }
 
 bool Resync::next(long step) {
-  if (!senders_.empty()) replay_rounds(request_.wait().front().bytes);  // of the last round
-  if (round_ > 0) request_.finish();
+  if (request_.is_open()) request_.finish();
   if (round_ == 0) {
     const MemberState& state = local_.state;
     own_ = {
@@ -149,8 +148,7 @@ bool Resync::average(std::size_t index) {
   }
   if (common_scalars_.size() > max_common_scalars) {
     index -= to_average_.size();
-    if (log_suffices() && index == 0) return forward_rounds(), true;
-    if (!log_suffices() && stream_model(index)) return true;
+    if (log_suffices() ? forward_rounds(index) : stream_model(index)) return true;
   }
   if (model_buffers_.size > 0) ops::copy(model_buffers_, buffer_of(local_.model_buffers));
   if (!to_average_.empty() || method_.connects_sites())
@@ -183,20 +181,33 @@ bool Resync::log_suffices() const {
   return true;
 }
 
-void Resync::forward_rounds() {
+// The sender can finish only in the phase after the others have read its messages. Returns false in that one.
+bool Resync::forward_rounds(std::size_t phase) {
+  if (phase == 0) {
+    send_missed_rounds();
+  } else if (phase == 1) {
+    for (const Message& message : forwarding_.wait()) replay_rounds(message.bytes);
+    forwarding_.release();
+  } else {
+    forwarding_.wait_sent();
+  }
+  return forwarding_.is_open();
+}
+
+void Resync::send_missed_rounds() {
   if (own_.checksum != newest_->checksum) {
     senders_ = {static_cast<int>(newest_ - reports_.data())};
     sizes_ = {static_cast<std::size_t>(
         common_scalars_[max_common_scalars + static_cast<std::size_t>(engine_.rank())])};
   }
-  request_ = engine_.exchange({Channel::user,
-                               static_cast<long>(round_),
-                               {{}, missed_rounds_, {}},
-                               recipients_,
-                               senders_,
-                               0,
-                               ends_,
-                               sizes_});
+  forwarding_ = engine_.exchange({Channel::user,
+                                  static_cast<long>(round_),
+                                  {{}, missed_rounds_, {}},
+                                  recipients_,
+                                  senders_,
+                                  0,
+                                  ends_,
+                                  sizes_});
 }
 
 void Resync::replay_rounds(ByteView bytes) {

@@ -82,7 +82,8 @@ class Resync {
   bool average(std::size_t index);
   void collect_missed_rounds();
   [[nodiscard]] bool log_suffices() const;
-  void forward_rounds();
+  bool forward_rounds(std::size_t phase);
+  void send_missed_rounds();
   void replay_rounds(ByteView bytes);
   bool stream_model(std::size_t index);
 
@@ -102,7 +103,7 @@ class Resync {
   std::vector<std::size_t> ends_, sizes_;
   Buffer model_buffers_;
   std::size_t round_ = 0;
-  Request request_;
+  Request request_, forwarding_;
 };
 
 }  // namespace tacit

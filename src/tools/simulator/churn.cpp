@@ -11,6 +11,8 @@
 namespace tacit {
 namespace {
 
+constexpr int resync_phases = 6;  // at most, for a small model
+
 int random_delay(const Key& key) {
   return static_cast<int>(key.below(4, 1));
 }
@@ -71,6 +73,11 @@ ChurnSimulator::ChurnSimulator(const ChurnConfig& churn, int nodes, const std::v
       members_(members),
       total_nodes_(nodes),
       nodes_(members.size()) {
+  for (std::size_t rank = 0; generation > 1 && rank < nodes_.size(); ++rank) {
+    const Key key = key_.at(rank);
+    if (key.uniform(2) < churn.resync_failure_prob)
+      nodes_[rank].fails_in = 1 + static_cast<int>(key.below(resync_phases, 3));
+  }
   if (generation > std::ssize(churn.replay)) return;
   record_ = &churn.replay[static_cast<std::size_t>(generation) - 1];
   changed_ = true;

@@ -21,7 +21,8 @@ struct GenerationRecord {
 // Per-step failure and rejoin probabilities, or a recorded sequence of generations to replay.
 struct ChurnConfig {
   double failure_prob = 0, rejoin_prob = 0;
-  int min_ranks = 1;  // quorum needed to continue
+  double resync_failure_prob = 0;  // of a node, in the first phases after each membership change
+  int min_ranks = 1;               // quorum needed to continue
   Key key{0};
   std::vector<GenerationRecord> replay;
 };

@@ -1,0 +1,210 @@
+// Runs `auto` on simulated sites that fail and rejoin at random, and recover from their logs of rounds.
+#include <gtest/gtest.h>
+
+#include <map>
+#include <set>
+
+#include "optimizers/optimizers.h"
+#include "seeds.h"
+#include "session/run_state.h"
+#include "simulator/sim.h"
+#include "site_storage.h"
+
+namespace tacit::test::site_faults_test {
+namespace {
+
+constexpr std::size_t elements = 701;
+constexpr long steps = 24;
+
+struct Checkpoint {
+  std::vector<float> model;
+  ModelVersion version;
+};
+
+// Saves a checkpoint after every pass, so a failed site may have a round that no other site has completed.
+struct Site final : SiteStorage {
+  Site(const Checkpoint& start, Key key)
+      : SiteStorage(start.model, key), log(elements, start.version.samples), saved{start} {}
+
+  void run_pass(tacit_pass& pass) override {
+    SiteStorage::run_pass(pass);
+    log.record(pass);
+    if (pass.kind == TACIT_PASS_REPLACE && pass.mean_count > 0) ++replayed_rounds;
+    if (pass.kind != TACIT_PASS_REPLACE) saved.push_back({shared, log.version()});
+  }
+  void put(TensorList tensors, std::size_t first, Buffer from) override {
+    if (!may_need_model) fail("a failure has been repaired with the whole model");
+    SiteStorage::put(tensors, first, from);
+  }
+  RoundLog* round_log() override { return &log; }
+  std::optional<double> joining_bytes_per_s() const override { return upload_rate; }
+
+  RoundLog log;
+  std::vector<Checkpoint> saved;
+  long long start_samples = log.version().samples;  // before any download
+  std::optional<double> upload_rate;
+  bool may_need_model = false;
+  static inline long replayed_rounds = 0;
+};
+
+// Most jobs are small, because those have more special cases, such as a site that is left alone.
+std::unique_ptr<Backend> make_random_backend(Key key) {
+  SimSettings sim;
+  sim.nodes = 2 + static_cast<int>(key.below(key.uniform(1) < 0.1 ? 31 : 5));
+  sim.speeds = {1};
+  sim.compute.step_s = 0.1;
+  sim.network.inter_host.latency_s = 0.02 * key.uniform(2);
+  sim.network.inter_host.s_per_byte = std::array{1e-4, 1e-5, 1e-8}[key.below(3, 3)];
+  sim.churn.failure_prob = (0.05 + 0.25 * key.uniform(4)) / sim.nodes;
+  sim.churn.resync_failure_prob = 0.3 / sim.nodes;
+  sim.churn.rejoin_prob = 0.15;
+  sim.churn.key = key;
+  return make_sim_backend(sim);
+}
+
+class Job {
+ public:
+  explicit Job(Key key) : key_(key), backend_(make_random_backend(key)) {
+    method_.connect_sites();
+    const Checkpoint start{std::vector<float>(elements), {1, 0}};
+    for (const int member : backend_->members())
+      sites_.try_emplace(member, start, next_key()).first->second.log.adopt(start.version);
+  }
+
+  void run() {
+    Layout layout;
+    layout.add("model", 1, elements);
+    RunConfig config(method_, *backend_, {TaskTraits{layout}, {}});
+    config.set_options({.steps = steps, .log_every = RunOptions::never});
+    const StopFlag stop;
+    RunState state(
+        config, [] { return std::span<Sink* const>(); }, stop);
+    for (;;) {
+      try {
+        return backend_->run([&](Engine& engine) { return std::make_unique<Program>(*this, state, engine); });
+      } catch (const MembershipChanged& change) {
+        state.change_membership(change.reason());
+        begin_generation();
+      }
+    }
+  }
+
+ private:
+  class Program final : public NodeProgram {
+   public:
+    Program(Job& job, RunState& state, Engine& engine)
+        : job_(job),
+          site_(job.sites_.at(job.backend_->members()[static_cast<std::size_t>(engine.rank())])),
+          step_s_(dynamic_cast<SiteClock&>(engine).pace_by_time()) {
+      state.config().storage = &site_;
+      state.config().model.total_samples = site_.start_samples;
+      synchronizer_ = state.make_synchronizer(engine, nullptr);
+    }
+
+    bool advance() override {
+      if (++phases_ > 100 * steps || job_.backend_->generation() > 100 * steps) fail("the job hangs");
+      synchronizer_->begin_phase();
+      for (;;) {
+        switch (synchronizer_->poll()) {
+          case Synchronizer::Need::batch:
+            job_.check(site_, synchronizer_->step());
+            synchronizer_->submit_batch({.has_loss = false, .step_s = step_s_});
+            break;
+          case Synchronizer::Need::update: synchronizer_->submit_update(); break;
+          case Synchronizer::Need::messages: return true;
+          case Synchronizer::Need::nothing: job_.check(site_, steps); return false;
+        }
+      }
+    }
+    void save_for_resync() override { synchronizer_->save_for_resync(); }
+
+   private:
+    Job& job_;
+    Site& site_;
+    const double step_s_;
+    std::unique_ptr<Synchronizer> synchronizer_;
+    long phases_ = 0;
+  };
+
+  Key next_key() { return key_ = key_.at(0); }
+
+  const Checkpoint& recent_checkpoint(int member) {
+    const std::vector<Checkpoint>& saved = sites_.at(member).saved;
+    return saved[saved.size() - 1 - next_key().below(std::min<std::size_t>(saved.size(), 3))];
+  }
+
+  // A site restarts from its checkpoint, and downloads a recent model unless its own is more advanced. The
+  // source may have failed since.
+  void restart(int member) {
+    const Checkpoint own = recent_checkpoint(member),
+                     download = recent_checkpoint(members_[next_key().below(members_.size())]);
+    sites_.erase(member);
+    Site& site = sites_.try_emplace(member, own, next_key()).first->second;
+    if (own.version.samples > download.version.samples) return;
+    site.shared = download.model;
+    site.log.adopt(download.version);
+  }
+
+  void begin_generation() {
+    for (const int member : backend_->joined_members()) restart(member);
+    // Sites that were in step differ by at most a round, which is in the log.
+    const bool were_in_step = resynchronized_.size() == members_.size() && backend_->joined_members().empty();
+    members_ = backend_->members();
+    resynchronized_.clear();
+    checksums_.clear();
+    saved_samples_ = 0;
+    for (const int member : members_) {
+      Site& site = sites_.at(member);
+      saved_samples_ = std::max(saved_samples_, site.saved.back().version.samples);
+      site.may_need_model = !were_in_step;
+      site.upload_rate = next_key().uniform() < 0.2 ? std::optional(4000.0) : std::nullopt;
+    }
+  }
+
+  void check(const Site& site, long step) {
+    resynchronized_.insert(&site);
+    if (checksums_.try_emplace(step, site.checksum()).first->second != site.checksum())
+      fail("the shared models differ at step {} of generation {}", step, backend_->generation());
+    if (site.log.version().samples < saved_samples_)
+      fail("generation {} is at sample {}, behind a checkpoint at {}", backend_->generation(),
+           site.log.version().samples, saved_samples_);
+    if (!std::ranges::all_of(site.shared, [](float x) { return std::abs(x) < 10; }))
+      fail("training has diverged");
+    const bool has_learned = std::accumulate(site.shared.begin(), site.shared.end(), 0.0) > 0;
+    if (step == steps && site.log.version().samples > 0 && !has_learned) fail("the model has not learned");
+  }
+
+  Key key_;
+  const std::unique_ptr<Backend> backend_;
+  Method method_ = make_method(load_recipe("auto"));
+  std::map<int, Site> sites_;  // by member, including those that have failed
+  // Of the current generation.
+  std::vector<int> members_ = backend_->members();
+  std::map<long, std::uint32_t> checksums_;  // by step
+  std::set<const Site*> resynchronized_;
+  long long saved_samples_ = 0;
+};
+
+// Returns false if all sites that had the model failed at once, which ends a simulation.
+bool completes(Key key) {
+  try {
+    Job(key).run();
+  } catch (const Error& error) {
+    if (std::string_view(error.what()).starts_with("all ")) return false;
+    ADD_FAILURE() << error.what();
+  }
+  return true;
+}
+
+TEST(SiteFaults, KeepOneSharedModelThatContainsEveryCheckpoint) {
+  const auto [first, last] = seeds(scaled_for_sanitizers(500));
+  for (long seed = first; seed <= last; ++seed) {
+    SCOPED_TRACE(seed);
+    const Key key(static_cast<std::uint64_t>(seed));
+    for (std::uint64_t attempt = 0; !completes(key.at(attempt)); ++attempt) ASSERT_LT(attempt, 20U);
+  }
+  EXPECT_GE(Site::replayed_rounds, (last - first) / 2);
+}
+
+}  // namespace
+}  // namespace tacit::test::site_faults_test

@@ -35,6 +35,20 @@ def begin_fault(cluster, kind, site):
     return lambda: None
 
 
+def begin_slow_join(cluster, site, generator):
+    """Restart a site behind a slow link, and return at a random time after it has contacted the job."""
+    site.kill()
+    time.sleep(generator.uniform(0, 2))
+    site.bytes_per_s, sent = 8000, cluster.sent_bytes[site]
+    site.start()
+    wait_until(lambda: cluster.sent_bytes[site] > sent, 30, cluster.describe)
+    time.sleep(generator.uniform(0.3, 3))
+
+
+def saved_samples(site):
+    return torch.load(site.directory / "checkpoint.pt")["site"]["samples"]
+
+
 def checkpoint_loss(site):
     """Return the loss of the shared model that a site has saved last."""
     model = torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.Linear(64, 7))
@@ -44,14 +58,15 @@ def checkpoint_loss(site):
 
 
 def inject_faults(directory, seed, count):
-    """Run a job of two to four sites with `auto`, of which up to two refuse connections. Return the number of faults by kind.
+    """Run a job of two to four sites with `auto`, of which up to three refuse connections. Return the number of faults by kind.
 
-    A quarter of the faults overlap with one on another site. After each, all sites must train together again, from a model that
-    is at least as advanced as every checkpoint. Sites that have seen the same samples must have identical models throughout.
+    A quarter of the faults overlap with one on another site, and up to a third with a join. After each, all sites must train
+    together again, from a model that is at least as advanced as every checkpoint. Sites that have seen the same samples must have
+    identical models throughout.
     """
     generator, counts = random.Random(seed), collections.Counter()
     with Cluster(directory, heartbeat_timeout_s=1.5, stall_timeout_s=10, save_every=10) as cluster:
-        sites = [cluster.add(name, accepts=name not in "bd") for name in "abcd"[:2 + seed % 3]]
+        sites = [cluster.add(name, accepts=name in ("a" if seed % 2 else "ac")) for name in "abcd"[:2 + seed % 3]]
         cluster.add("stranger", start=False).secret = "77" * 32
         cluster.await_training(*sites)
         wait_until(lambda: sites[0].recent("loss")[-1]["loss"] < 0.2, 60, cluster.describe)
@@ -62,18 +77,29 @@ def inject_faults(directory, seed, count):
             if plan and plan[-1] in KINDS[:4] and generator.random() < 0.25:
                 kinds.append(plan.pop())
             victims, ends = generator.sample(sites, len(kinds)), []
+            before, since = {site: saved_samples(site) for site in sites}, time.time()
+            joiner = generator.choice(sites[1:])
+            if generator.random() < 1 / 3:
+                print(f"{time.time():.1f}: join of {joiner.name}", flush=True)
+                begin_slow_join(cluster, joiner, generator)
+            if kinds[0] != "wrong secret":
+                counts["during joins"] += not joiner.recent("first_loss")
+                counts["in jobs with forwarding"] += len(kinds) * (sum(not site.accepts for site in sites) > 1)
             print(f"{time.time():.1f}:", ", ".join(f"{kind} of {site.name}" for kind, site in zip(kinds, victims)), flush=True)
             for kind, site in zip(kinds, victims):
                 ends.append(begin_fault(cluster, kind, site))
                 time.sleep(generator.uniform(0, 4 if kind in ("kill", "stall", "partition") else 0.2))
             for end in ends:
                 end()
+            joiner.bytes_per_s = None
             counts.update(kinds)
-            saved = max(torch.load(site.directory / "checkpoint.pt")["site"]["samples"] for site in sites)
+            saved = max(map(saved_samples, sites))
             cluster.await_training(*sites)
             wait_until(lambda saved=saved: all(site.recent("samples")[-1]["samples"] > saved for site in sites), 5,
                        cluster.describe)
-            for site in sites:  # its own model includes a lookahead, which can overshoot for one round
+            for site in sites:
+                assert min(event["samples"] for event in site.recent("samples", since)) >= before[site], cluster.describe()
+                # Its own model includes a lookahead, which can overshoot for one round.
                 own_loss = statistics.median(event["loss"] for event in site.recent("loss")[-3:])
                 assert checkpoint_loss(site) < 0.4 and own_loss < 0.4, cluster.describe()
         cluster.finish(*sites)

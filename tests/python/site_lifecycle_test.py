@@ -305,7 +305,7 @@ def save_after_error(directory, sharded, **options):
         with tacit.torch.Site(model, optimizer, batch_size=8, **options) as site:
             while True:
                 step()
-                if error_of(before := save(site, model)) < 0.05 and len(site.sites) == 2:
+                if error_of(before := save(site, model)) < 0.05 and len(site.sites) >= options.get("min_sites", 2):
                     pathlib.Path(directory, "trained").touch()
     except tacit.Error as error:
         torch.nn.init.zeros_(model.weight)
@@ -323,6 +323,17 @@ def test_the_shared_model_can_be_saved_after_an_error(cluster, method, ranks):
     assert second.result(), cluster.describe()
     for error, before, after in second.result():
         assert error == "TimeoutError" and after == before and error_of(after) < 0.1
+
+
+@pytest.mark.full
+def test_sites_can_save_the_model_after_losing_the_only_reachable_one(cluster):
+    cluster.options |= {"method": "auto", "sharded": False, "min_sites": 4, "timeout_s": 15}
+    first, *others = (cluster.add(name, accepts=name == "a", program="site_lifecycle_test.save_after_error") for name in "abcd")
+    wait_until(lambda: all((site.directory / "trained").exists() for site in others), 60, cluster.describe)
+    first.kill()
+    for site in others:
+        (error, _, saved), = site.result()
+        assert error == "TimeoutError" and error_of(saved) < 0.1 and "not a majority" in site.output
 
 
 def close_one_rank(directory, **options):

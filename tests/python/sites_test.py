@@ -382,6 +382,7 @@ def test_warns_of_sites_with_identical_batches_or_different_buffers(cluster):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, 2, 5])
 def test_survives_random_faults(tmp_path, seed):
-    assert inject_faults(tmp_path, seed, 18)["compared models"] > 0
+    counts = inject_faults(tmp_path, seed, 18)
+    assert counts["compared models"] > 0 and counts["during joins"] > 0

@@ -2,6 +2,8 @@
 
 lora        Trainer with LoRA on four sites behind firewalls, with a failure and a late join, against an undisturbed run
 join        a third site joins at 124M parameters and 100 Mbit/s
+late        time to a loss if a site joins during the run
+links       time and loss with one open port, and with one slow uplink
 speeds      throughput and time to a loss if a third site has a third of the speed
 traffic     bytes between sites with one and with two ranks each, and a packet capture
 goodput     the work that reaches the model with one failure a minute, against torchft
@@ -28,8 +30,9 @@ sys.path.append(str(ROOT / "tests/python"))
 RATIO, RTT_MS = 30, 50
 SMALL_PARAMETERS, SMALL_STEP_S = 108_672, 0.1  # of small_model.py
 SMALL_BIT_PER_S = 32 * SMALL_PARAMETERS / (RATIO * SMALL_STEP_S)  # an all-reduce between two sites takes RATIO steps
+LATE_S = 40  # a third of the time that divided.py takes on one site
 LORA_MODEL, LORA_BIT_PER_S = "distilbert/distilgpt2", 300_000
-SEEDS, FAULT_JOBS, FAULTS_PER_JOB = range(3), 10, 54
+SEEDS, FAULT_JOBS, FAULTS_PER_JOB = range(3), 10, 60
 
 
 def measure(cache, script, hosts, link, **config):
@@ -47,12 +50,12 @@ def small_model(cache, **config):
 
 def lora(cache):
     os.environ["PRETRAINED"] = download(LORA_MODEL)
-    print("| Run | Sequences | Validation loss | Adapters | R | Goodput | Round trip under load |")
-    print("| --- | --: | --: | --- | --: | --: | --: |")
+    print("| Run | Sequences | Validation loss | Adapters | R | Goodput | Of the sites that stay | Round trip under load |")
+    print("| --- | --: | --: | --- | --: | --: | --: | --: |")
     for name, disturbed in (("Undisturbed", False), ("Failure and late join", True)):
         run = measure(cache, "lora", 4, slow_link(LORA_BIT_PER_S, RTT_MS), disturbed=disturbed, bit_per_s=LORA_BIT_PER_S)
         print(f"| {name} | {run['sequences']} | {run['loss']:.4f} | {run['distinct_adapters']} distinct of {run['sites']} "
-              f"| {run['ratio']:.0f} | {run['goodput']:.2f} | {run['round_trip_ms']:.0f} ms |")
+              f"| {run['ratio']:.0f} | {run['goodput']:.2f} | {run['staying_goodput']:.2f} | {run['round_trip_ms']:.0f} ms |")
 
 
 def join(cache):
@@ -61,10 +64,35 @@ def join(cache):
 
 def time_to(curve, loss):
     """Returns the time at which a curve of (seconds, loss) first reaches a loss, interpolated."""
+    if curve[0][1] <= loss:
+        return curve[0][0]
     for (before_s, above), (after_s, below) in zip(curve, curve[1:]):
         if below <= loss:
             return before_s + (after_s - before_s) * (above - loss) / (above - below)
     return float("inf")
+
+
+def divided(cache, **config):
+    return measure(cache, "divided", len(config["starts_s"]), slow_link(SMALL_BIT_PER_S, RTT_MS), batch_s=2 * SMALL_STEP_S, **config)
+
+
+def late(cache):
+    print("| Sites | Final loss | Seconds to the target |\n| --- | --: | --: |")
+    for sites in (1, 2):
+        runs = {name: [divided(cache, starts_s=starts_s, seed=seed)["curve"] for seed in SEEDS]
+                for name, starts_s in ((sites, sites * [0]), (f"{sites}, then {sites + 1}", sites * [0] + [LATE_S // sites]))}
+        for name, curves in runs.items():
+            times = [time_to(curve, 1.01 * usual[-1][1]) for curve, usual in zip(curves, runs[sites])]
+            print(f"| {name} | {', '.join(f'{curve[-1][1]:.3f}' for curve in curves)} | {', '.join(f'{t:.0f}' for t in times)} |")
+
+
+def links(cache):
+    print("| Network | kB per step from the first site | Final loss | Seconds |\n| --- | --: | --: | --: |")
+    for name, config in (("All ports open", {}), ("One open port", {"has_one_port": True}),
+                         ("One uplink at a quarter of the rate", {"last_uplink_bit_per_s": round(SMALL_BIT_PER_S / 4)})):
+        run = divided(cache, starts_s=[0, 0, 0], **config)
+        seconds, loss = run["curve"][-1]
+        print(f"| {name} | {run['bytes_per_step'] / 1e3:.1f} | {loss:.3f} | {seconds:.0f} |")
 
 
 def speeds(cache):
@@ -130,7 +158,8 @@ def faults(cache):
 
 
 def main():
-    parts = {function.__name__: function for function in (lora, join, speeds, traffic, goodput, throughput, memory, rounds, faults)}
+    parts = {function.__name__: function
+             for function in (lora, join, late, links, speeds, traffic, goodput, throughput, memory, rounds, faults)}
     parser = argparse.ArgumentParser("scripts/bench sites", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run (default: all)")

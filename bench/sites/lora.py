@@ -4,6 +4,7 @@ Hosts 2 and 3 accept no connections, and reach each other through host 1. In a d
 restarted, and host 4 joins late.
 """
 
+import itertools
 import json
 import os
 import pathlib
@@ -24,6 +25,7 @@ sys.path.append(str(ROOT / "tests/hosts"))
 import firewalls
 
 SEQUENCES, POLL_S = 1600, 5
+STAYING, CHANGING = {"host1", "host2"}, {"host3", "host4"}
 
 
 def start(host, directory):
@@ -46,30 +48,47 @@ def kill(process):
 
 
 def reports():
-    """Returns the reports of the sites that have not finished."""
+    """Returns the reports of the sites that have not finished, by name."""
     done = subprocess.run(["on-host", "1", os.environ["TACIT_PROGRAM"], "status", "--json"], capture_output=True, text=True)
     members = [site for site in json.loads(done.stdout or "{}").get("sites", []) if site["is_member"]]
-    return [site["report"] for site in members if site.get("report", {}).get("step_s") and site["report"]["state"] != "finished"]
+    return {site["name"]: site["report"] for site in members
+            if site.get("report", {}).get("step_s") and site["report"]["state"] != "finished"}
 
 
 def supervise(sites, directory, disturbed):
-    """Waits for the sites. Returns the samples that the members could have processed, and their step times."""
-    capacity, step_times, events, polled_s = 0, [], [0.2, 0.55] if disturbed else [], time.monotonic()
+    """Waits for the sites. Returns each poll's seconds since the previous one, and its reports."""
+    polls, events, polled_s = [], [0.2, 0.55] if disturbed else [], time.monotonic()
     while any(process.poll() is None for process in sites.values()):
         if any(process.poll() for process in sites.values()):
             sys.exit("".join(path.read_text()[-3000:] for path in pathlib.Path(directory).glob("log*")))
         time.sleep(POLL_S)
         current = reports()
-        capacity += (time.monotonic() - polled_s) * sum(report["samples_per_s"] for report in current)
-        step_times += [report["step_s"] for report in current]
+        polls.append((time.monotonic() - polled_s, current))
         polled_s = time.monotonic()
-        if events and any(report["job_samples"] > events[0] * SEQUENCES for report in current):
+        if events and any(report["job_samples"] > events[0] * SEQUENCES for report in current.values()):
             host = 3 if events.pop(0) < 0.5 else 4
             if host in sites:
                 kill(sites[host])
                 time.sleep(15)
             sites[host] = start(host, directory)
-    return capacity, step_times
+    return polls
+
+
+def capacity(polls, names):
+    """Returns the samples that these sites could have processed while they were members."""
+    return sum(seconds * current[name]["samples_per_s"] for seconds, current in polls for name in current.keys() & names)
+
+
+def staying_goodput(polls):
+    """Charges the staying sites with all samples that have not reached the model by the last poll, including the other sites'."""
+    first, *_, last = (k for k, (_, current) in enumerate(polls) if current.keys() >= STAYING)
+    polls = polls[first:last + 1]
+    reached = max(report["job_samples"] for report in polls[-1][1].values())
+    for name in CHANGING:
+        counts = [current[name]["samples"] for _, current in polls if name in current]
+        reached -= sum(count for count, following in itertools.pairwise([*counts, 0]) if following < count)  # each process's last
+    latest = itertools.accumulate(polls, lambda old, new: (new[0], old[1] | new[1]))  # a site that drops out keeps its capacity
+    return reached / capacity(latest, STAYING)
 
 
 def main():
@@ -81,7 +100,8 @@ def main():
             firewalls.refuse_inbound(host)
         ping = subprocess.Popen(["on-host", "2", "ping", "-i", "2", "host1"], stdout=subprocess.PIPE, text=True)
         sites = {host: start(host, directory) for host in (1, 2, 3)}
-        capacity, step_times = supervise(sites, directory, config["disturbed"])
+        polls = supervise(sites, directory, config["disturbed"])
+        step_times = [report["step_s"] for _, current in polls for report in current.values()]
         ping.send_signal(signal.SIGINT)
         round_trips = [float(ms) for ms in re.findall(r"time=([\d.]+)", ping.communicate()[0])]
         logs = [pathlib.Path(directory, f"log{host}").read_text() for host in sites]
@@ -93,7 +113,8 @@ def main():
         print(json.dumps({"sites": len(sites), "distinct_adapters": len({file.read_bytes() for file in files}),
                           "sequences": int(sequences), "loss": float(loss),
                           "ratio": round(all_reduce_s / statistics.median(step_times), 1),
-                          "goodput": round(int(sequences) / capacity, 3), "round_trip_ms": statistics.median(round_trips),
+                          "goodput": round(int(sequences) / capacity(polls, STAYING | CHANGING), 3),
+                          "staying_goodput": round(staying_goodput(polls), 3), "round_trip_ms": statistics.median(round_trips),
                           "joins": logs[0].count("has joined")}))
 
 

@@ -70,6 +70,10 @@ endif()
 set(shadows $<IF:$<BOOL:${TACIT_BATCHES}>,$<$<CXX_COMPILER_ID:GNU>:-Wshadow=local>,-Wshadow>)
 target_compile_options(tacit_flags INTERFACE -Wall -Wextra -Wpedantic ${shadows} -ffp-contract=off
   $<$<BOOL:${TACIT_WERROR}>:-Werror>)
+if(CMAKE_SYSTEM_PROCESSOR STREQUAL "aarch64")
+  # The kernels use NEON only, because they keep vectors in arrays, which SVE does not allow. Highway's includes `crypto`.
+  target_compile_options(tacit_flags INTERFACE -march=armv8-a+crc+crypto -DHWY_COMPILE_ONLY_STATIC -fsigned-char -Wno-psabi)
+endif()
 # Keep the checkout's path out of __FILE__, and therefore out of the objects.
 target_compile_options(tacit_flags INTERFACE -fmacro-prefix-map=${PROJECT_SOURCE_DIR}/=)
 if(TACIT_SANITIZE)

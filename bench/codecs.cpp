@@ -1,6 +1,7 @@
 // The `codecs` benchmark: encoding, error feedback and decoding on one core.
 #include <fmt/format.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <array>
@@ -69,7 +70,7 @@ constexpr float residual_decay = 0.5F;
 
 // Reserves space for a message and requests huge pages before it is first written.
 void reserve_huge_pages(Bytes& message, std::size_t bytes) {
-  constexpr std::uintptr_t page = 4096;
+  const auto page = static_cast<std::uintptr_t>(sysconf(_SC_PAGESIZE));
   message.reserve(bytes);
   const auto begin = reinterpret_cast<std::uintptr_t>(message.data());
   const std::uintptr_t first = (begin + page - 1) / page * page;

@@ -1,9 +1,25 @@
 find_package(GTest REQUIRED)
+include(GoogleTest)
 
-# Tests and their helpers. Executables that the tests start have their own targets.
+# Programs that the tests start.
+add_executable(golden_node golden_node.cpp harness.cpp)
+target_link_libraries(golden_node PRIVATE tacit_tools)
+add_executable(external_loop_node external_loop_node.cpp harness.cpp)
+target_link_libraries(external_loop_node PRIVATE tacit_tools)
+add_executable(site_node site_node.cpp)
+target_link_libraries(site_node PRIVATE tacit_runtime)
+target_compile_definitions(site_node PRIVATE ${ASIO_DEFINITIONS})
+set(paths
+  "TACIT_SOURCE_DIR=\"${PROJECT_SOURCE_DIR}\";TACIT_PROGRAM=\"$<TARGET_FILE:tacit_cli>\";TACIT_GOLDEN_NODE=\"$<TARGET_FILE:golden_node>\";TACIT_EXTERNAL_LOOP_NODE=\"$<TARGET_FILE:external_loop_node>\"")
+
+if(CMAKE_CROSSCOMPILING)
+  add_subdirectory(aarch64)
+  return()
+endif()
+
+# Tests and their helpers.
 file(GLOB test_sources CONFIGURE_DEPENDS *.cpp */*.cpp)
-list(FILTER test_sources EXCLUDE REGEX "/tests/(fuzz|install|mpi|torch)/")
-list(REMOVE_ITEM test_sources ${CMAKE_CURRENT_SOURCE_DIR}/golden_node.cpp ${CMAKE_CURRENT_SOURCE_DIR}/external_loop_node.cpp)
+list(FILTER test_sources EXCLUDE REGEX "/tests/(fuzz|install|mpi|torch)/|_node.cpp$")
 if(TACIT_SANITIZE STREQUAL "thread")  # only the multithreaded tests
   set(shared ${test_sources})
   list(FILTER shared EXCLUDE REGEX "_test.cpp$")
@@ -15,8 +31,7 @@ add_executable(tacit_tests ${test_sources})
 compile_in_batches(tacit_tests "/tests/[^/]*$")
 target_include_directories(tacit_tests PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(tacit_tests PRIVATE tacit_tools tacit_c GTest::gtest_main GTest::gmock Eigen3::Eigen nlohmann_json::nlohmann_json)
-set_source_files_properties(paths.cpp PROPERTIES COMPILE_DEFINITIONS
-  "TACIT_SOURCE_DIR=\"${PROJECT_SOURCE_DIR}\";TACIT_PROGRAM=\"$<TARGET_FILE:tacit_cli>\";TACIT_GOLDEN_NODE=\"$<TARGET_FILE:golden_node>\";TACIT_EXTERNAL_LOOP_NODE=\"$<TARGET_FILE:external_loop_node>\"")
+set_source_files_properties(paths.cpp PROPERTIES COMPILE_DEFINITIONS "${paths}")
 target_precompile_headers(tacit_tests PRIVATE <algorithm> <filesystem> <functional> <map> <memory> <string> <vector>
   <fmt/format.h> <gmock/gmock.h> <gtest/gtest.h>)
 # Optimizing the test code costs more build time than it saves.
@@ -25,10 +40,6 @@ if(TACIT_SANITIZE)
   set(effort -O0)
 endif()
 target_compile_options(tacit_tests PRIVATE ${effort})
-add_executable(golden_node golden_node.cpp harness.cpp)
-target_link_libraries(golden_node PRIVATE tacit_tools)
-add_executable(external_loop_node external_loop_node.cpp harness.cpp)
-target_link_libraries(external_loop_node PRIVATE tacit_tools)
 target_compile_definitions(tacit_tests PRIVATE ${ASIO_DEFINITIONS})
 add_dependencies(tacit_tests tacit_cli golden_node external_loop_node)
 
@@ -40,7 +51,6 @@ set(libtorch_tests Golden/TorchModels.* ModelTasks.* ModelSizes.* StepTimes.* Ne
   Unequal.OverlappedGradients* Unequal.RejectsFractionalBatches*
   Registry/Tasks.*/fnn3 Registry/Tasks.*/cnn Registry/Tasks.*/convnet Registry/Tasks.*/resnet20
   Registry/Tasks.*/vgg16 Registry/Tasks.*/lstm Registry/Tasks.*/transformer Registry/Tasks.*/bert)
-include(GoogleTest)
 if(TACIT_SANITIZE STREQUAL "address,undefined")
   # Skip the slow numerical tests, which the other builds cover.
   set(slow_tests *EveryMethod* Bands* GossipAga.* Adpsgd.* EveryTopology.* Analysis.* ProcessEngine.ConcurrentAllReducesComplete*

@@ -68,8 +68,8 @@ void RoundNearest(ConstVec x, float step, std::int8_t* codes, Vec residual) {
 
 using Words = hn::CappedTag<std::uint64_t, 8>;
 
-// words[k] = key.bits(first + k), a vectorized SplitMix64. Writes up to seven words past `count`.
-HWY_INLINE void random_words(Key key, std::uint64_t first, std::size_t count, std::uint64_t* words) {
+// Stores the words key.bits(first + k), a vectorized SplitMix64. Writes up to seven words past `count`.
+HWY_INLINE void random_words(Key key, std::uint64_t first, std::size_t count, std::uint16_t* out) {
   const Words d;
   const auto gamma = hn::Set(d, Key::gamma);
   const auto stride = hn::Set(d, Key::gamma * hn::Lanes(d));
@@ -77,7 +77,8 @@ HWY_INLINE void random_words(Key key, std::uint64_t first, std::size_t count, st
   for (std::size_t k = 0; k < count; k += hn::Lanes(d)) {
     auto z = hn::Mul(hn::Xor(at, hn::ShiftRight<30>(at)), hn::Set(d, Key::multiplier1));
     z = hn::Mul(hn::Xor(z, hn::ShiftRight<27>(z)), hn::Set(d, Key::multiplier2));
-    hn::StoreU(hn::Xor(z, hn::ShiftRight<31>(z)), d, words + k);
+    z = hn::Xor(z, hn::ShiftRight<31>(z));
+    std::memcpy(out + 4 * k, &z, hn::Lanes(d) * sizeof(std::uint64_t));
     at = hn::Add(at, stride);
   }
 }
@@ -103,12 +104,12 @@ void RoundStochastic(ConstVec x, const StochasticRounding& params, std::int8_t* 
   static_assert(std::endian::native == std::endian::little,
                 "samples are taken from the low bits of a word first");
   constexpr std::size_t block = 512;
-  HWY_ALIGN std::uint64_t words[block / 4 + 1 + hn::MaxLanes(Words())];
+  HWY_ALIGN std::uint16_t samples[block + 4 * (1 + hn::MaxLanes(Words()))];
   for (std::size_t begin = 0; begin < x.size(); begin += block) {
     const std::size_t count = std::min(block, x.size() - begin);
     const std::size_t first = params.first + begin;
-    random_words(params.key, first / 4, (first % 4 + count + 3) / 4, words);
-    const auto* random_bits = reinterpret_cast<const std::uint16_t*>(words) + first % 4;
+    random_words(params.key, first / 4, (first % 4 + count + 3) / 4, samples);
+    const std::uint16_t* random_bits = samples + first % 4;
     const ConstVec piece = x.subspan(begin, count);
     if (residual.empty()) {
       round_block<false>(piece, params, random_bits, codes + begin, nullptr);

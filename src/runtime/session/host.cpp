@@ -18,7 +18,7 @@ namespace tacit {
 namespace {
 
 // Returns the value of `key` in a file of "KEY : VALUE" lines.
-std::string read_proc_value(const char* path, const std::string& key) {
+std::string read_proc_value(const char* path, const std::string& key, const char* fallback) {
   std::ifstream file(path);
   for (std::string line; std::getline(file, line);) {
     const auto colon = line.find(':');
@@ -26,7 +26,7 @@ std::string read_proc_value(const char* path, const std::string& key) {
     const auto first = line.find_first_not_of(" \t", colon + 1);
     if (first != std::string::npos) return line.substr(first);
   }
-  return "unknown";
+  return fallback;
 }
 
 int usable_cores() {
@@ -36,7 +36,7 @@ int usable_cores() {
 }
 
 std::string best_simd_target() {
-  const auto targets = hwy::SupportedTargets();
+  const auto targets = hwy::SupportedTargets() & HWY_TARGETS;
   // In Highway, better targets have lower bits.
   return hwy::TargetName(targets & -targets);
 }
@@ -80,7 +80,7 @@ nlohmann::ordered_json query_host_info() {
   uname(&names);  // fails only for an invalid pointer
   return {{"version", TACIT_VERSION},
           {"compiler", compiler()},
-          {"processor", read_proc_value("/proc/cpuinfo", "model name")},
+          {"processor", read_proc_value("/proc/cpuinfo", "model name", names.machine)},
           {"simd", best_simd_target()},
           {"system", fmt::format("{} {} {}", names.sysname, names.release, names.machine)},
           {"cores", usable_cores()},

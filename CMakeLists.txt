@@ -71,7 +71,7 @@ set(shadows $<IF:$<BOOL:${TACIT_BATCHES}>,$<$<CXX_COMPILER_ID:GNU>:-Wshadow=loca
 target_compile_options(tacit_flags INTERFACE -Wall -Wextra -Wpedantic ${shadows} -ffp-contract=off
   $<$<BOOL:${TACIT_WERROR}>:-Werror>)
 if(CMAKE_SYSTEM_PROCESSOR STREQUAL "aarch64")
-  # The kernels use NEON only, because they keep vectors in arrays, which SVE does not allow. Highway's includes `crypto`.
+  # The kernels use NEON only, because they keep vectors in arrays, which SVE does not allow. Highway's NEON target needs `crypto`.
   target_compile_options(tacit_flags INTERFACE -march=armv8-a+crc+crypto -DHWY_COMPILE_ONLY_STATIC -fsigned-char -Wno-psabi)
 endif()
 # Keep the checkout's path out of __FILE__, and therefore out of the objects.

@@ -27,10 +27,6 @@ std::size_t message_bytes(double density, int bits, std::size_t size) {
   return codecs().make(spec(density, bits))->message_bytes(layout_of(size));
 }
 
-std::size_t bytes_within(std::size_t elements, double budget) {
-  return codec::sparse::message_bytes(codec::sparse::format_within(elements, budget), elements);
-}
-
 double squared_norm(const Floats& v) {
   return std::accumulate(v.begin(), v.end(), 0.0, [](double sum, double x) { return sum + x * x; });
 }
@@ -123,7 +119,7 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
   const auto compressor = codecs().make("sparse")->make_compressor(layout_of(v.size()));
   double previous_error = squared_norm(v);
   for (const double budget : {0.02, 0.07, 0.1, 0.3, 0.5, 1.0, 1.2, 1.7, 2.5, 3.5, 4.4}) {
-    Bytes message(bytes_within(v.size(), budget));
+    Bytes message(codec::sparse::bytes_within(v.size(), budget));
     Floats input = v;
     codec::sparse::MessageWriter(codec::sparse::format_within(v.size(), budget), {0, v.size()}, message)
         .encode(0, buffer_of(input));
@@ -136,6 +132,7 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
 }
 
 TEST(Sparse, OnlyTheLargestAndSmallestFormatsExceedTheBudget) {
+  using codec::sparse::bytes_within;
   for (const std::size_t size : {0, 1, 7, 100, 5000, 1'000'003}) {
     const std::size_t smallest = bytes_within(size, 1e-9);
     EXPECT_LE(smallest, message_bytes(0.001, 2, size));

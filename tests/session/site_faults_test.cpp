@@ -190,8 +190,9 @@ bool completes(Key key) {
   try {
     Job(key).run();
   } catch (const Error& error) {
-    if (std::string_view(error.what()).starts_with("all ")) return false;
-    ADD_FAILURE() << error.what();
+    const std::string_view text = error.what();
+    if (text.starts_with("all nodes failed") || text.starts_with("all sites that held")) return false;
+    ADD_FAILURE() << text;
   }
   return true;
 }

@@ -12,15 +12,10 @@
 namespace tacit {
 namespace {
 
-// Returns the size of a sparse message within a budget of bits per element.
-std::size_t bytes_within(std::size_t elements, double budget) {
-  return codec::sparse::message_bytes(codec::sparse::format_within(elements, budget), elements);
-}
-
 // Returns the mean size of the first message that a round with a MessagePlan sends to each other node.
 std::size_t planned_bytes(std::size_t elements, int nodes, const StepRounds& rounds) {
   if (rounds.slicing() != Slicing::none) elements /= static_cast<std::size_t>(nodes);
-  const std::size_t bytes = bytes_within(elements, rounds.message.bits);
+  const std::size_t bytes = codec::sparse::bytes_within(elements, rounds.message.bits);
   return rounds.slicing() == Slicing::pipelined ? sizeof(std::uint32_t) + 2 * bytes : bytes;
 }
 
@@ -340,7 +335,7 @@ Footprint footprint(const Method& method, const Layout& layout, const Horizon& h
   result.period = plan.schedule().period();
   result.message = plan.schedule().message_plan();
   if (const double bits = result.message->bits; bits > 0)
-    result.message_bytes = static_cast<double>(bytes_within(layout.size(), bits));
+    result.message_bytes = static_cast<double>(codec::sparse::bytes_within(layout.size(), bits));
   return result;
 }
 

@@ -22,6 +22,9 @@ inline std::size_t message_bytes(Format format, std::size_t elements) {
 // Returns the most precise format within a budget of bits per element. The message exceeds the budget only if
 // none is smaller, or by its header and padding if the budget is at least `max_bits`.
 Format format_within(std::size_t elements, double budget);
+inline std::size_t bytes_within(std::size_t elements, double budget) {
+  return message_bytes(format_within(elements, budget), elements);
+}
 
 // A view of a message that holds a range of the model. Buffers start at element `first` of the model, and
 // only their overlap with that range is used.

@@ -1,10 +1,10 @@
+#include "runner/last_status.h"
+
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <array>
 #include <string>
-
-#include "backends/status.h"
 
 namespace tacit::last_words_test {
 namespace {

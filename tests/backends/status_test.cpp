@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include "runner/last_status.h"
 #include "runner/table.h"
 
 namespace tacit::status_test {

@@ -1,11 +1,8 @@
 // The status that each process publishes, so that a timeout can report what the other ranks were doing.
 #pragma once
 
-#include <cstddef>
 #include <cstdint>
-#include <span>
 #include <string>
-#include <string_view>
 
 #include "backends/message.h"
 #include "backends/position.h"
@@ -13,7 +10,6 @@
 namespace tacit {
 
 enum class ProcessActivity : unsigned char { starting, computing, waiting, finishing, ended };
-std::string_view name_of(ProcessActivity activity);
 
 // Trivially copyable, so that it can be placed in shared memory or sent as raw bytes.
 struct Status {
@@ -43,11 +39,9 @@ std::string describe(int rank, const Member& member, const Status& status, doubl
 // Returns, for example, "rank 3 (host b, pid 41)".
 std::string describe(int rank, const Member& member);
 
-// Stores the status that format_last_status() reports when the process is killed by a signal. Thread-safe,
-// lock-free and allocation-free.
-void store_last_status(int rank, const Status& status);
-// Writes, for example, "rank 3 was waiting for 2.1 s for rank 1 at step 17 (gossip, phase 0)" to `out` and
-// returns its length, or 0 if no status was stored. Async-signal-safe.
-std::size_t format_last_status(std::span<char> out);
+// An observer receives every status that this process publishes, on any thread. It must not block.
+using StatusObserver = void (*)(int rank, const Status& status);
+void set_status_observer(StatusObserver observer);
+void notify_status_observer(int rank, const Status& status);
 
 }  // namespace tacit

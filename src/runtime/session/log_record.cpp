@@ -11,12 +11,9 @@ namespace tacit {
 namespace {
 
 template <auto member>
-constexpr MetricField field(std::string_view name, std::string_view unit, std::string_view help) {
+constexpr MetricField field(std::string_view name) {
   using Number = std::remove_reference_t<decltype(std::declval<LogRecord&>().*member)>;
-  return {name,
-          unit,
-          help,
-          [](const LogRecord& record) { return static_cast<double>(record.*member); },
+  return {name, [](const LogRecord& record) { return static_cast<double>(record.*member); },
           [](LogRecord& record, double value) { record.*member = static_cast<Number>(value); },
           std::is_integral_v<Number>};
 }
@@ -25,37 +22,25 @@ constexpr MetricField field(std::string_view name, std::string_view unit, std::s
 
 std::span<const MetricField> metric_fields() {
   static constexpr MetricField table[] = {
-      field<&LogRecord::step>("step", "steps", "Local steps taken so far"),
-      field<&LogRecord::epoch>("epoch", "epochs", "Passes over the data, if the task has epochs"),
-      field<&LogRecord::lr>("lr", "", "Learning rate of the inner optimizer"),
-      field<&LogRecord::time_s>("time_s", "seconds",
-                                "Elapsed time on the slowest node (simulated time with the sim backend)"),
-      field<&LogRecord::train_loss>("train/loss", "",
-                                    "Mean batch loss over all nodes since the previous record"),
-      field<&LogRecord::loss>("val/loss", "", "Loss of the averaged model on the evaluation set"),
-      field<&LogRecord::accuracy>("val/accuracy", "fraction",
-                                  "Accuracy of the averaged model on the evaluation set"),
-      field<&LogRecord::error>("val/mse", "",
-                               "Mean squared distance of the nodes from the exact optimum, if it is known"),
-      field<&LogRecord::error_stddev>("val/mse_sd", "",
-                                      "Standard deviation of val/mse over the task's repetitions"),
-      field<&LogRecord::bytes>("comm/bytes", "bytes", "Bytes sent so far, mean over nodes"),
-      field<&LogRecord::messages>("comm/messages", "messages", "Messages sent so far, mean over nodes"),
-      field<&LogRecord::wait_s>("comm/exposed_seconds", "seconds",
-                                "Time spent waiting for messages so far, mean over nodes"),
-      field<&LogRecord::compute_s>("perf/compute_seconds", "seconds",
-                                   "Time spent computing gradients so far, mean over nodes"),
-      field<&LogRecord::mixing_s>("perf/mixing_seconds", "seconds",
-                                  "Time spent in the optimizer, codecs and mixing so far, mean over nodes"),
-      field<&LogRecord::samples_per_s>("perf/samples_per_sec", "samples/s",
-                                       "Throughput of all nodes since the previous record (tokens for text)"),
-      field<&LogRecord::period>("comm/period", "steps",
-                                "Current interval between global averages; 0 if none is scheduled"),
-      field<&LogRecord::averages>("comm/averages", "averages", "Global averages so far"),
-      field<&LogRecord::consensus>("comm/consensus_distance", "",
-                                   "Mean squared distance of the nodes from the averaged model"),
-      field<&LogRecord::dropped>("train/dropped", "updates",
-                                 "Non-finite updates dropped so far, total over nodes"),
+      field<&LogRecord::step>("step"),
+      field<&LogRecord::epoch>("epoch"),
+      field<&LogRecord::lr>("lr"),
+      field<&LogRecord::time_s>("time_s"),
+      field<&LogRecord::train_loss>("train/loss"),
+      field<&LogRecord::loss>("val/loss"),
+      field<&LogRecord::accuracy>("val/accuracy"),
+      field<&LogRecord::error>("val/mse"),
+      field<&LogRecord::error_stddev>("val/mse_sd"),
+      field<&LogRecord::bytes>("comm/bytes"),
+      field<&LogRecord::messages>("comm/messages"),
+      field<&LogRecord::wait_s>("comm/exposed_seconds"),
+      field<&LogRecord::compute_s>("perf/compute_seconds"),
+      field<&LogRecord::mixing_s>("perf/mixing_seconds"),
+      field<&LogRecord::samples_per_s>("perf/samples_per_sec"),
+      field<&LogRecord::period>("comm/period"),
+      field<&LogRecord::averages>("comm/averages"),
+      field<&LogRecord::consensus>("comm/consensus_distance"),
+      field<&LogRecord::dropped>("train/dropped"),
   };
   return table;
 }

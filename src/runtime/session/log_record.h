@@ -45,11 +45,9 @@ inline double averaged_fraction(const LogRecord& record) {
   return static_cast<double>(record.averages) / static_cast<double>(record.step);
 }
 
-// Describes one LogRecord metric for files, tables and documentation.
+// Describes one LogRecord metric for files and tables.
 struct MetricField {
   std::string_view name;
-  std::string_view unit;
-  std::string_view help;
   double (*get)(const LogRecord&);
   void (*set)(LogRecord&, double);
   bool is_integer;

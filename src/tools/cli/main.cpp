@@ -5,6 +5,7 @@
 #include "base/error.h"
 #include "cli/command.h"
 #include "cli/signals.h"
+#include "runner/last_status.h"
 
 namespace tacit::cli {
 
@@ -98,6 +99,7 @@ int run_program(int argc, char** argv) {
 }  // namespace tacit::cli
 
 int main(int argc, char** argv) {
+  tacit::set_status_observer(tacit::store_last_status);
   try {
     return tacit::cli::run_program(argc, argv);
   } catch (const std::exception& error) {

@@ -9,7 +9,7 @@
 #include <string_view>
 #include <utility>
 
-#include "backends/status.h"
+#include "runner/last_status.h"
 
 namespace tacit::cli {
 namespace {

@@ -26,7 +26,7 @@ StatusTable::StatusTable(const Processes& processes)
 void StatusTable::publish(const Status& status) {
   const std::lock_guard lock(mutex_);
   if (local_.activity == ProcessActivity::ended) return;
-  store_last_status(processes_.rank, status);
+  notify_status_observer(processes_.rank, status);
   const long heartbeat = local_.heartbeat;
   const double bytes_transferred = local_.bytes_transferred;
   local_ = status;

@@ -70,7 +70,7 @@ std::string Membership::describe_rank(int rank) const {
 }
 
 void Membership::publish(const Status& status) {
-  store_last_status(rank_, status);
+  notify_status_observer(rank_, status);
   const std::lock_guard lock(mutex_);
   Entry& own = entries_[static_cast<std::size_t>(rank_)];
   own.status = status;

@@ -67,7 +67,10 @@ Request ProcessEngine::exchange(const Exchange& exchange) {
 Request ProcessEngine::all_reduce(const AllReduceOp& op) {
   traffic_.count(op);
   const int id = ids_.next(op.channel);
-  open(id, tagged(op));
+  Round& current = round(id);
+  current.active = &current.all_reduce;
+  current.step = tagged(op).step;
+  current.all_reduce.open(tagged(op), rank(), now());
   return {this, id};
 }
 
@@ -77,13 +80,6 @@ void ProcessEngine::open(int id, const Exchange& exchange) {
   current.step = exchange.step;
   current.confirmed_s = std::numeric_limits<double>::infinity();
   current.exchange.open(exchange, rank());
-}
-
-void ProcessEngine::open(int id, const AllReduceOp& op) {
-  Round& current = round(id);
-  current.active = &current.all_reduce;
-  current.step = op.step;
-  current.all_reduce.open(op, rank(), now());
 }
 
 std::span<const Message> ProcessEngine::wait(int id) {

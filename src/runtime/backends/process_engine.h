@@ -60,7 +60,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   };
 
   std::span<const Message> wait(int id) override;
-  double last_arrival_s(int id) const override { return round(id).last_arrival_s; }
+  double last_arrival_s(int id) const final { return round(id).last_arrival_s; }
   double received_s(int id) const final { return has_async_progress() ? round(id).received_s.load() : now(); }
   double confirmed_s(int id) const final { return std::min(round(id).confirmed_s.load(), now()); }
   bool is_complete(int id) const override { return round(id).active->pending_receives() == 0; }
@@ -73,9 +73,8 @@ class ProcessEngine : public Engine, private TransportObserver {
     operation.step += rewinds_ << 48;
     return operation;
   }
-  // Open round `id` on the transport.
+  // Opens round `id` on the transport.
   void open(int id, const Exchange& exchange);
-  void open(int id, const AllReduceOp& op);
   [[nodiscard]] Round& round(int id) const { return *rounds_[static_cast<std::size_t>(id)]; }
   // Blocks until `pending`, a counter of round `id`, is zero. Throws Error on timeout.
   void await(int id, const std::atomic<int>& pending);

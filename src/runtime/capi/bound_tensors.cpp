@@ -51,11 +51,12 @@ void write_elements(const BoundTensor& tensor, std::size_t first, ConstVec from)
   }
 }
 
-BoundTensor copy_of(const tacit_tensor& tensor) {
+BoundTensor copy_of(const tacit_tensor& tensor, std::size_t offset) {
   std::string name = tensor.name == nullptr ? "" : tensor.name;
   if (tensor.dtype < TACIT_FLOAT32 || tensor.dtype > TACIT_BFLOAT16)
     fail("bind: tensor '{}' has invalid dtype {}", name, tensor.dtype);
-  return {std::move(name), tensor.data, tensor.rows, tensor.columns, static_cast<tacit_dtype>(tensor.dtype)};
+  const auto dtype = static_cast<tacit_dtype>(tensor.dtype);
+  return {std::move(name), tensor.data, tensor.rows, tensor.columns, dtype, offset};
 }
 
 // Statistics are bound as means and variances. The other roles have the same values in both enums.
@@ -93,10 +94,7 @@ void for_each_tensor(const BoundTensors& tensors, std::size_t first, Vec values,
 void BoundStorage::bind(int role, int index, std::span<const tacit_tensor> tensors) {
   if (role < TACIT_PARAMETERS || role > TACIT_RUNNING_VARIANCES) fail("bind: {} is not a tacit_role", role);
   BoundTensors updated;
-  for (const tacit_tensor& tensor : tensors) {
-    const std::size_t offset = size_of(updated);
-    updated.emplace_back(copy_of(tensor)).offset = offset;
-  }
+  for (const tacit_tensor& tensor : tensors) updated.push_back(copy_of(tensor, size_of(updated)));
   BoundTensors& existing = bound_[{role, index}];
   const auto same_size = [](const BoundTensor& a, const BoundTensor& b) { return a.size() == b.size(); };
   if (!existing.empty() &&

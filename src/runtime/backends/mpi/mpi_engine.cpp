@@ -142,16 +142,14 @@ bool MpiEngine::can_reduce_in_place(const AllReduceOp& op, bool is_shared) const
 Request MpiEngine::all_reduce(const AllReduceOp& untagged) {
   const AllReduceOp op = tagged(untagged);
   const auto buffer = find(op.buffer);
-  const bool in_shared_memory = can_reduce_in_place(op, buffer.has_value());
+  if (!can_reduce_in_place(op, buffer.has_value())) {
+    Request request = ProcessEngine::all_reduce(untagged);
+    begin(ids_.last(op.channel), Kind::all_reduce, op.channel, op.step);
+    return request;
+  }
   traffic_.count(op);
   const int id = ids_.next(op.channel);
-  LocalRound& round =
-      begin(id, in_shared_memory ? Kind::shared_all_reduce : Kind::all_reduce, op.channel, op.step);
-  if (!in_shared_memory) {
-    open(id, op);
-    return {this, id};
-  }
-  round.reduction = op;
+  begin(id, Kind::shared_all_reduce, op.channel, op.step).reduction = op;
   SharedSlot& own_slot = slot(rank(), id);
   own_slot.weight = op.weight;
   own_slot.posted_s = now();
@@ -164,14 +162,15 @@ std::span<const Message> MpiEngine::wait(int id) {
   LocalRound& round = local_rounds_[static_cast<std::size_t>(id)];
   if (round.kind == Kind::exchange) return collect(id);
   if (round.kind == Kind::all_reduce) return ProcessEngine::wait(id);
-  gather_slots(round);
+  ProcessEngine::round(id).last_arrival_s = gather_slots(round);
   average(round, slot(rank(), id));
   return {};
 }
 
-void MpiEngine::gather_slots(LocalRound& round) {
+// Returns the last member's arrival time.
+double MpiEngine::gather_slots(LocalRound& round) {
   const AllReduceOp& op = round.reduction;
-  round.last_arrival_s = 0;
+  double last_s = 0;
   for (int k = 0; k < op.group.count; ++k) {
     SharedSlot& peer_slot = await_posted(round, op.group.member(k));
     if (peer_slot.buffer.size != op.buffer.size || peer_slot.scalar_count != op.scalars.size()) {
@@ -182,12 +181,13 @@ void MpiEngine::gather_slots(LocalRound& round) {
           name_of(op.channel), rank(), op.buffer.size, op.scalars.size());
     }
     round.peer_slots.push_back(&peer_slot);
-    round.last_arrival_s = std::max(round.last_arrival_s, peer_slot.posted_s);
+    last_s = std::max(last_s, peer_slot.posted_s);
   }
   std::ranges::fill(op.scalars, 0.0);
   for (const SharedSlot* peer_slot : round.peer_slots) {
     for (std::size_t r = 0; r < op.scalars.size(); ++r) op.scalars[r] += peer_slot->scalar_values[r];
   }
+  return last_s;
 }
 
 void MpiEngine::average(LocalRound& round, SharedSlot& own_slot) {
@@ -211,11 +211,6 @@ void MpiEngine::average(LocalRound& round, SharedSlot& own_slot) {
     await(round, op.group.member(k), 1,
           [&] { return peer_slot.averaged.load(std::memory_order_acquire) == op.step + 1; });
   }
-}
-
-double MpiEngine::last_arrival_s(int id) const {
-  const LocalRound& round = local_rounds_[static_cast<std::size_t>(id)];
-  return round.kind == Kind::all_reduce ? ProcessEngine::last_arrival_s(id) : round.last_arrival_s;
 }
 
 void MpiEngine::release(int id) {

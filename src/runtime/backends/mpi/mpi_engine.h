@@ -55,11 +55,9 @@ class MpiEngine final : public ProcessEngine {
     std::vector<SharedSlot*> peer_slots;            // slots posted by ranks on this host
     std::vector<Message> messages;
     AllReduceOp reduction{};
-    double last_arrival_s = 0;
   };
 
   std::span<const Message> wait(int id) override;
-  double last_arrival_s(int id) const override;
   void release(int id) override;
   void wait_sent(int id) override;
 
@@ -69,7 +67,7 @@ class MpiEngine final : public ProcessEngine {
   LocalRound& begin(int id, Kind kind, Channel channel, long step);
   std::span<const Message> collect(int id);
   [[nodiscard]] bool can_reduce_in_place(const AllReduceOp& op, bool is_shared) const;
-  void gather_slots(LocalRound& round);
+  double gather_slots(LocalRound& round);
   void average(LocalRound& round, SharedSlot& own_slot);
 
   // Waits until `peer` has completed the phase. A peer of -1 stands for all other ranks.

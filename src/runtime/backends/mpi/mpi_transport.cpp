@@ -39,27 +39,20 @@ MpiTransport::MpiTransport(const Processes& processes, StatusTable& status_table
   sigset_t all, before;
   sigfillset(&all);
   pthread_sigmask(SIG_SETMASK, &all, &before);
-  thread_ = std::thread([this] { run(); });
+  thread_ = std::jthread([this](const std::stop_token& stop) { run(stop); });
   pthread_sigmask(SIG_SETMASK, &before, nullptr);
 }
 
-MpiTransport::~MpiTransport() {
-  stopping_ = true;
-  { const std::lock_guard lock(sleep_mutex_); }
-  wake_.notify_one();
-  thread_.join();
-}
-
-void MpiTransport::run() {
+void MpiTransport::run(const std::stop_token& stop) {
   double awake_until_s = 0;
-  while (!stopping_) {
+  while (!stop.stop_requested()) {
     poll();
     if (busy_) awake_until_s = monotonic_seconds() + linger_s;
     if (monotonic_seconds() < awake_until_s) {
       std::this_thread::sleep_for(poll_interval);
     } else {
       std::unique_lock lock(sleep_mutex_);
-      wake_.wait_for(lock, idle_interval, [this] { return stopping_ || busy_; });
+      wake_.wait_for(lock, stop, idle_interval, [this] { return busy(); });
     }
   }
 }
@@ -112,6 +105,7 @@ void MpiTransport::poll() {
     finish_requests();
     for (std::size_t k = 0; k < unmatched_.size();) {
       if (match(unmatched_[k])) {
+        free_packets_.push_back(std::move(unmatched_[k].packet));
         unmatched_.erase(unmatched_.begin() + static_cast<std::ptrdiff_t>(k));
       } else {
         ++k;
@@ -143,10 +137,8 @@ void MpiTransport::send(const SendOp& op) {
       std::vector<std::byte> packet = make_packet(header);
       if (first == 0) append(packet, std::as_bytes(op.scalars));
       if (!is_long) append(packet, body);
-      post(op.peer, header, std::move(packet));
-      if (is_long) {
-        post({op.peer, false, header, {}}, {const_cast<std::byte*>(body.data()), body.size()}, last_tag_);
-      }
+      post({op.peer, false, header, std::move(packet)});
+      if (is_long) post({op.peer, false, header, {}}, {const_cast<std::byte*>(body.data()), body.size()});
       first = last;
     } while (first < op.last);
   });
@@ -163,12 +155,10 @@ std::vector<std::byte> MpiTransport::make_packet(const Header& header) {
   return packet;
 }
 
-void MpiTransport::post(int peer, const Header& header, std::vector<std::byte> packet) {
-  const std::span<std::byte> memory = packet;  // stays valid when `packet` is moved
-  post({peer, false, header, std::move(packet)}, memory, header_tag);
-}
-
-void MpiTransport::post(Transfer transfer, std::span<std::byte> memory, int mpi_tag) {
+void MpiTransport::post(Transfer transfer, std::span<std::byte> long_chunk) {
+  // The packet's memory stays valid when it is moved.
+  const auto memory = transfer.packet.empty() ? long_chunk : std::span<std::byte>(transfer.packet);
+  const int mpi_tag = transfer.packet.empty() ? transfer.header.mpi_tag : header_tag;
   MPI_Request request = MPI_REQUEST_NULL;
   const int size = static_cast<int>(memory.size()), peer = transfer.peer;
   check(transfer.incoming ? MPI_Irecv(memory.data(), size, MPI_BYTE, peer, mpi_tag, processes_.all, &request)
@@ -224,7 +214,6 @@ bool MpiTransport::match(Transfer& unmatched) {
   const std::span<std::byte> contents = std::span(unmatched.packet).subspan(sizeof header);
   if (header.mpi_tag == heartbeat_tag) {
     status_table_.merge(contents);
-    free_packets_.push_back(std::move(unmatched.packet));
     return true;
   }
   const auto found = std::ranges::find_if(posted_receives_, [&](const PostedReceive& entry) {
@@ -250,9 +239,8 @@ bool MpiTransport::match(Transfer& unmatched) {
     std::ranges::copy(contents.subspan(scalars.size()), chunk.begin());
     notify(peer, true, header);
   } else {
-    post({peer, true, header, {}}, chunk, header.mpi_tag);
+    post({peer, true, header, {}}, chunk);
   }
-  free_packets_.push_back(std::move(unmatched.packet));
   return true;
 }
 
@@ -277,7 +265,7 @@ void MpiTransport::send_heartbeat() {
   const Header header{{}, 0, 0, 0, heartbeat_tag};
   std::vector<std::byte> packet = make_packet(header);
   status_table_.append_heartbeat(bytes_transferred_, packet);
-  post((self + hop_) % size, header, std::move(packet));
+  post({(self + hop_) % size, false, header, std::move(packet)});
 }
 
 }  // namespace tacit::mpi

@@ -25,7 +25,6 @@ inline void cpu_relax() {
 class MpiTransport final : public Transport {
  public:
   MpiTransport(const Processes& processes, StatusTable& status_table);
-  ~MpiTransport() override;
 
   [[nodiscard]] std::size_t chunk_size() const override { return std::size_t{1} << 20; }
   void attach(TransportObserver* observer) override;
@@ -69,13 +68,12 @@ class MpiTransport final : public Transport {
     std::size_t matched_bytes;  // bytes whose headers have arrived
   };
 
-  void run();
+  void run(const std::stop_token& stop);
   void poll();
   template <class Body>
   void run_guarded(const Body& body);
   [[nodiscard]] std::vector<std::byte> make_packet(const Header& header);
-  void post(Transfer transfer, std::span<std::byte> memory, int mpi_tag);
-  void post(int peer, const Header& header, std::vector<std::byte> packet);
+  void post(Transfer transfer, std::span<std::byte> long_chunk = {});
   void receive_headers();
   void finish_requests();
   bool match(Transfer& unmatched);
@@ -94,11 +92,11 @@ class MpiTransport final : public Transport {
   int hop_ = 1;                                       // offset of the last heartbeat's destination
   double next_heartbeat_s_ = 0;
   std::atomic<double> bytes_transferred_{0};
-  std::atomic<bool> busy_{false}, sends_heartbeats_{true}, stopping_{false};
+  std::atomic<bool> busy_{false}, sends_heartbeats_{true};
   std::atomic<double> heartbeat_timeout_s_{10};
   std::mutex sleep_mutex_;
-  std::condition_variable wake_;
-  std::thread thread_;
+  std::condition_variable_any wake_;
+  std::jthread thread_;  // last, so that it is joined first
 };
 
 }  // namespace tacit::mpi

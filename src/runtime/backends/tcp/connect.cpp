@@ -140,10 +140,8 @@ class Listener::Pending final : public HandshakeSession {
 
   // Any further bytes belong to the stream's new owner.
   void hand_off() {
-    AuthenticatedPeer peer{std::move(stream_), server_.peer(), address_};
-    AcceptPolicy& policy = listener_.policy_;
     finish();
-    policy.on_connected(std::move(peer));
+    listener_.policy_.on_connected({std::move(stream_), server_.peer(), address_});
   }
 
   // Sends the reason and waits until the client disconnects or the deadline passes.

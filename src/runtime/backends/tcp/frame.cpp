@@ -130,8 +130,7 @@ void SendQueue::consume(std::size_t bytes) {
 }
 
 ReceiveQueue::Iterator ReceiveQueue::find(const Tag& tag) {
-  return std::find_if(pending_.begin(), pending_.end(),
-                      [&](const Expected& entry) { return entry.op.tag == tag; });
+  return std::ranges::find(pending_, tag, [](const Expected& entry) { return entry.op.tag; });
 }
 
 void ReceiveQueue::expect(const ReceiveOp& op) {

@@ -1,5 +1,7 @@
 #include "backends/tcp/messages.h"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 
 #include "base/bytes.h"
@@ -13,12 +15,8 @@ constexpr std::size_t max_value_chars = 160, max_reported_entries = 4;
 
 // Returns "a, b and c".
 std::string join_list(const std::vector<std::string>& items) {
-  std::string text;
-  for (std::size_t k = 0; k < items.size(); ++k) {
-    if (k > 0) text += k + 1 == items.size() ? " and " : ", ";
-    text += items[k];
-  }
-  return text;
+  if (items.size() < 2) return items.empty() ? "" : items.front();
+  return fmt::format("{} and {}", fmt::join(items.begin(), items.end() - 1, ", "), items.back());
 }
 
 using ConfigValue = std::optional<std::string>;  // nullopt if a rank has no such entry
@@ -114,9 +112,7 @@ std::string_view name_of(RoundKind kind) {
 
 std::string_view wire::take(std::string_view& in, std::size_t count) {
   if (count > in.size()) fail("a control message is {} bytes too short", count - in.size());
-  const std::string_view result = in.substr(0, count);
-  in.remove_prefix(count);
-  return result;
+  return std::exchange(in, in.substr(count)).substr(0, count);
 }
 
 std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks, bool are_sites) {

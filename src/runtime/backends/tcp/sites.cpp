@@ -213,8 +213,7 @@ bool SiteRendezvous::find_running_job() {
 void SiteRendezvous::open() {
   loop_.run([this] {
     const auto now = std::chrono::system_clock::now().time_since_epoch();
-    started_ms_ =
-        static_cast<std::uint64_t>(std::chrono::duration_cast<std::chrono::milliseconds>(now).count());
+    started_ms_ = static_cast<std::uint64_t>(now / std::chrono::milliseconds(1));
     tick();
   });
 }

@@ -24,12 +24,6 @@ using TlsSocket = asio::ssl::stream<asio::ip::tcp::socket>;
 constexpr std::size_t max_buffers = 64;        // Asio's limit per write
 constexpr unsigned char identity[] = "tacit";  // of the pre-shared key
 
-// Prevents Asio from touching the caller's buffers with data that it still has to decrypt or encrypt.
-void quiesce(asio::ip::tcp::socket& /*socket*/) {}
-void quiesce(TlsSocket& stream) {
-  SSL_set_shutdown(stream.native_handle(), SSL_SENT_SHUTDOWN | SSL_RECEIVED_SHUTDOWN);
-}
-
 // A socket and its outstanding operations. Lives until Asio has released both handlers.
 template <class Next>
 struct SocketState {
@@ -62,8 +56,7 @@ class SocketStream : public Stream {
     configure_socket(state_->socket.lowest_layer().native_handle());
   }
   ~SocketStream() override {
-    state_->stopped = true;
-    quiesce(state_->socket);
+    SocketStream::stop();
     std::error_code ignored;
     state_->socket.lowest_layer().close(ignored);
   }
@@ -79,9 +72,7 @@ class SocketStream : public Stream {
     assert(!state_->written && "one write at a time");
     state_->written = std::move(done);
     const std::size_t count = std::min(buffers.size(), max_buffers);
-    std::transform(buffers.begin(), buffers.begin() + static_cast<std::ptrdiff_t>(count),
-                   state_->buffers.begin(),
-                   [](const auto buffer) { return asio::const_buffer(buffer.data(), buffer.size()); });
+    for (std::size_t k = 0; k < count; ++k) state_->buffers[k] = {buffers[k].data(), buffers[k].size()};
     state_->socket.async_write_some(std::span(state_->buffers).first(count),
                                     IoHandler<Next>{state_, &state_->written});
   }
@@ -95,7 +86,9 @@ class SocketStream : public Stream {
 
   void stop() override {
     state_->stopped = true;
-    quiesce(state_->socket);
+    // Prevent Asio from touching the caller's buffers with data that it still has to decrypt or encrypt.
+    if constexpr (std::is_same_v<Next, TlsSocket>)
+      SSL_set_shutdown(state_->socket.native_handle(), SSL_SENT_SHUTDOWN | SSL_RECEIVED_SHUTDOWN);
     std::error_code ignored;
     state_->socket.lowest_layer().cancel(ignored);
   }

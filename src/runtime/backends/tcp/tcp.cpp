@@ -68,14 +68,6 @@ class TcpBackend final : public ProcessBackend,
   Position position_of(int rank) override { return members_.last_report(rank).status.position; }
 
  private:
-  // A data connection that is being established.
-  struct PendingDial {
-    Hello local;
-    int peer;
-    double until_s;
-    int attempts = 0;
-  };
-
   void await_ranks();
   [[noreturn]] void fail_missing_ranks(Coordinator& coordinator);
   void join();
@@ -101,7 +93,7 @@ class TcpBackend final : public ProcessBackend,
 
   // ConnectionProvider and AcceptPolicy. All but fail() run on the event loop thread.
   void dial(int peer, int index) override;
-  void try_dial(const std::shared_ptr<PendingDial>& pending);
+  void try_dial(int peer, const Hello& local, double until_s, int attempt);
   void fail(int failed_rank, const std::string& message) override;
   [[nodiscard]] Hello hello() const override;
   [[nodiscard]] bool accepts(const Hello& client) override;
@@ -136,9 +128,7 @@ TcpBackend::TcpBackend(const JobSettings& settings)
           settings.site.has_value()),
       loop_([this](const std::string& message) { fail(rank_, "I/O thread: " + message); }),
       control_plane_(loop_, members_, {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks},
-                     [this](int global_rank, ConnectionKind purpose, auto done) {
-                       dial_member(global_rank, purpose, std::move(done));
-                     }) {
+                     std::bind_front(&TcpBackend::dial_member, this)) {
   hello_.rank = static_cast<std::uint32_t>(rank_);
   hello_.size = static_cast<std::uint32_t>(size_);
   hello_.job = sha256(settings.identity.job);
@@ -420,23 +410,21 @@ void TcpBackend::dial(int peer, int index) {
   Hello local = hello_;
   local.purpose = ConnectionKind::data;
   local.index = static_cast<std::uint16_t>(index);
-  try_dial(std::make_shared<PendingDial>(PendingDial{local, peer, monotonic_seconds() + dial_timeout_s}));
+  try_dial(peer, local, monotonic_seconds() + dial_timeout_s, 1);
 }
 
 // Retries for a while: heartbeats would reveal a dead peer, so its listener may just be overloaded.
-void TcpBackend::try_dial(const std::shared_ptr<PendingDial>& pending) {
-  const auto is_stale = [this, pending] { return !transport_ || pending->local.epoch != hello_.epoch; };
+void TcpBackend::try_dial(int peer, const Hello& local, double until_s, int attempt) {
+  const auto is_stale = [this, epoch = local.epoch] { return !transport_ || epoch != hello_.epoch; };
   if (is_stale()) return;
-  const Target target =
-      rendezvous_->target(pending->peer, std::max(1.0, pending->until_s - monotonic_seconds()));
-  rendezvous_->dial(target, pending->local, [this, pending, is_stale](DialResult result) {
+  const Target target = rendezvous_->target(peer, std::max(1.0, until_s - monotonic_seconds()));
+  rendezvous_->dial(target, local, [=, this](DialResult result) {
     if (is_stale()) return;
-    if (result.stream)
-      return transport_->adopt(pending->peer, pending->local.index, std::move(result.stream));
-    if (result.permanent || monotonic_seconds() > pending->until_s)
-      return fail(pending->peer, "cannot connect to it: " + result.error);
-    retry_timers_[{pending->peer, pending->local.index}] =
-        loop_.after(backoff_s(++pending->attempts, rank_), [this, pending] { try_dial(pending); });
+    if (result.stream) return transport_->adopt(peer, local.index, std::move(result.stream));
+    if (result.permanent || monotonic_seconds() > until_s)
+      return fail(peer, "cannot connect to it: " + result.error);
+    retry_timers_[{peer, local.index}] =
+        loop_.after(backoff_s(attempt, rank_), [=, this] { try_dial(peer, local, until_s, attempt + 1); });
   });
 }
 

@@ -7,6 +7,7 @@
 
 #include "backends/tcp/frame.h"
 #include "base/error.h"
+#include "base/scope_exit.h"
 #include "base/system.h"
 
 namespace tacit::tcp {
@@ -26,29 +27,22 @@ void CompletionQueue::attach(Lock& lock, TransportObserver* observer) {
 bool CompletionQueue::dispatch(Lock& lock) {
   if (dispatching_ || queued_.empty()) return false;
   dispatching_ = true;
+  const ScopeExit finish([&] { end_dispatch(lock); });
   while (!queued_.empty()) {
+    batch_.clear();
     std::swap(queued_, batch_);
     lock.unlock();
-    try {
-      for (const auto& [is_receive, peer, tag, first, last, total] : batch_) {
-        if (observer_ == nullptr) break;
-        is_receive ? observer_->on_received(peer, tag, {first, last, total})
-                   : observer_->on_sent(peer, tag, first, last);
-      }
-    } catch (...) {
-      lock.lock();
-      end_dispatch(lock);
-      throw;
+    const ScopeExit relock([&] { lock.lock(); });
+    for (const auto& [is_receive, peer, tag, first, last, total] : batch_) {
+      if (observer_ == nullptr) break;
+      is_receive ? observer_->on_received(peer, tag, {first, last, total})
+                 : observer_->on_sent(peer, tag, first, last);
     }
-    lock.lock();
-    batch_.clear();
   }
-  end_dispatch(lock);
   return true;
 }
 
 void CompletionQueue::end_dispatch(Lock& lock) {
-  batch_.clear();
   dispatching_ = false;
   const bool completed = std::ranges::any_of(waiters_, [](const auto* entry) { return *entry == 0; });
   if (!completed && watchers_ == 0) return;
@@ -228,14 +222,12 @@ void TcpTransport::Connection::parse(Lock& lock) {
   reading_ = Reading::parsing;
   do {
     lock.unlock();
-    std::string problem;
     try {
       needs = reader_.advance(*this);
     } catch (const Error& error) {
       needs = ReaderNeeds::nothing;
-      problem = error.what();
+      transport_.report_failure(peer_, fmt::format("it sent {}", error.what()));
     }
-    if (!problem.empty()) transport_.report_failure(peer_, "it sent " + problem);
     lock.lock();
     try {
       transport_.completions_.dispatch(lock);

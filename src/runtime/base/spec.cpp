@@ -2,7 +2,9 @@
 
 #include <algorithm>
 #include <cmath>
+#include <iomanip>
 #include <optional>
+#include <sstream>
 
 #include "base/error.h"
 #include "base/text.h"
@@ -144,15 +146,6 @@ class Parser {
   std::size_t pos_ = 0;
 };
 
-std::string quote(const std::string& text) {
-  std::string result = "\"";
-  for (const char c : text) {
-    if (c == '"' || c == '\\') result += '\\';
-    result += c;
-  }
-  return result + '"';
-}
-
 std::string print_real(double value) {
   std::string text = fmt::format("{}", value);
   if (text.find_first_of(".en") == std::string::npos) text += ".0";
@@ -169,7 +162,8 @@ std::string print(const Value& value) {
   if (const auto* flag = std::get_if<bool>(&value)) return *flag ? "true" : "false";
   if (const auto* integer = std::get_if<std::int64_t>(&value)) return std::to_string(*integer);
   if (const auto* real = std::get_if<double>(&value)) return print_real(*real);
-  if (const auto* text = std::get_if<std::string>(&value)) return quote(*text);
+  if (const auto* text = std::get_if<std::string>(&value))
+    return (std::ostringstream() << std::quoted(*text)).str();
   if (const auto* spec = std::get_if<Spec>(&value)) return print(*spec);
   std::string joined;
   for (const Value& item : std::get<List>(value)) joined += (joined.empty() ? "" : ", ") + print(item);

@@ -28,13 +28,9 @@ constexpr Tables make_tables() {
   Tables tables{};
   for (std::uint32_t b = 0; b < 256; ++b) {
     std::uint32_t v = b;
-    for (int bit = 0; bit < 8; ++bit) v = times_x(v);
-    tables[0][b] = v;
-  }
-  for (std::size_t k = 1; k < 8; ++k) {
-    for (std::size_t b = 0; b < 256; ++b) {
-      const std::uint32_t v = tables[k - 1][b];
-      tables[k][b] = (v >> 8) ^ tables[0][v & 0xFF];
+    for (auto& table : tables) {
+      for (int bit = 0; bit < 8; ++bit) v = times_x(v);
+      table[b] = v;
     }
   }
   return tables;
@@ -109,8 +105,15 @@ std::uint32_t crc_hardware(const std::byte* data, std::size_t size, std::uint32_
 
 // Repeatedly multiplies sixteen 128-bit words by x^2048 and adds the next 256 bytes, which preserves the
 // remainder. The halves of a word are 64 powers apart, and a reflected product is off by one power.
-__attribute__((target("avx512f,vpclmulqdq"))) void fold(const std::byte*& data, std::size_t& size,
-                                                        __m512i (&words)[4]) {
+__attribute__((target("avx512f,vpclmulqdq"))) std::uint32_t crc_folding(const std::byte* data,
+                                                                        std::size_t size,
+                                                                        std::uint32_t initial) {
+  if (size < 1024) return crc_hardware(data, size, initial);
+  __m512i words[4];
+  for (std::size_t k = 0; k < 4; ++k) words[k] = _mm512_loadu_si512(data + 64 * k);
+  const __m128i start = _mm_cvtsi32_si128(static_cast<int>(~initial));
+  words[0] = _mm512_xor_si512(words[0], _mm512_zextsi128_si512(start));
+  data += 256, size -= 256;
   constexpr long long shift = 1LL << 32;
   constexpr long long low = shift * static_cast<std::int32_t>(power_of_x(2048 + 64 - 1));
   constexpr long long high = shift * static_cast<std::int32_t>(power_of_x(2048 - 1));
@@ -122,18 +125,6 @@ __attribute__((target("avx512f,vpclmulqdq"))) void fold(const std::byte*& data, 
       words[k] = _mm512_xor_si512(products, _mm512_loadu_si512(data + 64 * k));
     }
   }
-}
-
-__attribute__((target("avx512f,vpclmulqdq"))) std::uint32_t crc_folding(const std::byte* data,
-                                                                        std::size_t size,
-                                                                        std::uint32_t initial) {
-  if (size < 1024) return crc_hardware(data, size, initial);
-  __m512i words[4];
-  for (std::size_t k = 0; k < 4; ++k) words[k] = _mm512_loadu_si512(data + 64 * k);
-  const __m128i start = _mm_cvtsi32_si128(static_cast<int>(~initial));
-  words[0] = _mm512_xor_si512(words[0], _mm512_zextsi128_si512(start));
-  data += 256, size -= 256;
-  fold(data, size, words);
   std::array<std::byte, 256> rest;
   std::memcpy(rest.data(), words, rest.size());
   return ~static_cast<std::uint32_t>(crc_words(data, size, crc_words(rest.data(), rest.size(), 0)));

@@ -11,6 +11,7 @@
 
 #include "base/error.h"
 #include "kernels/float16.h"
+#include "kernels/quantize.h"
 
 // Two targets besides the baseline are enough for memory-bound loops.
 #define HWY_DISABLED_TARGETS (HWY_SSSE3 | HWY_SSE4 | HWY_AVX3_DL)
@@ -180,27 +181,6 @@ double SquaredDistance(const float* a, const float* b, std::size_t size) {
       });
 }
 
-// x - x is 0 for finite x and NaN otherwise, and NaN propagates through the sum.
-bool AllFinite(const float* a, std::size_t size) {
-  const Wide d;
-  const std::size_t lanes = hn::Lanes(d);
-  auto first = hn::Zero(d);
-  auto second = hn::Zero(d);
-  std::size_t i = 0;
-  for (; i + 2 * lanes <= size; i += 2 * lanes) {
-    prefetch_ahead(a + i);
-    if (2 * lanes > 16) prefetch_ahead(a + i + 16);
-    const auto x = hn::LoadU(d, a + i);
-    const auto y = hn::LoadU(d, a + i + lanes);
-    first = hn::Add(first, hn::Sub(x, x));
-    second = hn::Add(second, hn::Sub(y, y));
-  }
-  const auto both = hn::Add(first, second);
-  bool all_finite = hn::AllTrue(d, hn::Eq(both, both));
-  for (; i < size; ++i) all_finite = all_finite && std::isfinite(a[i]);
-  return all_finite;
-}
-
 }  // namespace tacit::kernels::HWY_NAMESPACE
 HWY_AFTER_NAMESPACE();
 
@@ -214,7 +194,6 @@ HWY_EXPORT(RestartChange);
 HWY_EXPORT(Divide);
 HWY_EXPORT(Dot);
 HWY_EXPORT(SquaredDistance);
-HWY_EXPORT(AllFinite);
 HWY_EXPORT(Mean);
 
 void add_scaled(float* sum, float weight, const float* x, std::size_t size) {
@@ -314,7 +293,7 @@ double squared_distance(Buffer a, Buffer b) {
 }
 
 bool all_finite(Buffer a) {
-  return HWY_DYNAMIC_DISPATCH(AllFinite)(a.data, a.size);
+  return std::isfinite(max_abs(a.span()));
 }
 
 double accumulate_change(const Change& change, Buffer residual, float factor, float decay) {

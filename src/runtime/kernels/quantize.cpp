@@ -270,28 +270,18 @@ void unpack_pairs(const std::byte* packed, Codes codes) {
 
 void pack_codes(ConstCodes codes, int bits, std::byte* out) {
   assert(bits >= 2 && bits <= 8);
-  switch (bits) {
-    case 2: return pack_eights<2>(codes, out);
-    case 3: return pack_eights<3>(codes, out);
-    case 4: return pack_pairs(codes, out);
-    case 5: return pack_eights<5>(codes, out);
-    case 6: return pack_eights<6>(codes, out);
-    case 7: return pack_eights<7>(codes, out);
-    default: std::copy_n(reinterpret_cast<const std::byte*>(codes.data()), codes.size(), out);
-  }
+  static constexpr decltype(&pack_pairs) by_bits[] = {pack_eights<2>, pack_eights<3>, pack_pairs,
+                                                      pack_eights<5>, pack_eights<6>, pack_eights<7>,
+                                                      pack_eights<8>};
+  by_bits[bits - 2](codes, out);
 }
 
 void unpack_codes(const std::byte* packed, int bits, Codes codes) {
   assert(bits >= 2 && bits <= 8);
-  switch (bits) {
-    case 2: return unpack_eights<2>(packed, codes);
-    case 3: return unpack_eights<3>(packed, codes);
-    case 4: return unpack_pairs(packed, codes);
-    case 5: return unpack_eights<5>(packed, codes);
-    case 6: return unpack_eights<6>(packed, codes);
-    case 7: return unpack_eights<7>(packed, codes);
-    default: std::copy_n(packed, codes.size(), reinterpret_cast<std::byte*>(codes.data()));
-  }
+  static constexpr decltype(&unpack_pairs) by_bits[] = {unpack_eights<2>, unpack_eights<3>, unpack_pairs,
+                                                        unpack_eights<5>, unpack_eights<6>, unpack_eights<7>,
+                                                        unpack_eights<8>};
+  by_bits[bits - 2](packed, codes);
 }
 
 }  // namespace tacit::kernels

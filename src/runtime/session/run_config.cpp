@@ -5,22 +5,6 @@
 #include "base/error.h"
 
 namespace tacit {
-namespace {
-
-// Returns a warning if the log interval is a multiple of the averaging period, or else an empty string.
-std::string log_interval_warning(const RunConfig& run) {
-  const Schedule& schedule = *run.method.schedule;
-  const long period = schedule.averages_parameters ? schedule.start({run.options.steps, 0, 1})->period() : 0;
-  const long every = run.options.effective_log_every();
-  if (schedule.is_adaptive || run.method.recipe.delay > 0 || period < 2 || every % period != 0) return "";
-  if (every > run.options.steps) return "";
-  return fmt::format(
-      "every log record directly follows a global average, which hides the consensus distance; log every {} "
-      "steps instead",
-      every - 1);
-}
-
-}  // namespace
 
 RunConfig::RunConfig(const Method& run_method, Backend& run_backend, ModelInfo model_info)
     : method(run_method), backend(run_backend), model(std::move(model_info)) {
@@ -41,7 +25,15 @@ void RunConfig::set_options(const RunOptions& requested) {
   options = requested;
   if (options.steps < 1) fail("steps must be at least 1, got {}", options.steps);
   info.steps = options.steps;
-  if (const std::string text = log_interval_warning(*this); !text.empty()) info.warnings.push_back(text);
+  const Schedule& schedule = *method.schedule;
+  const long period = schedule.averages_parameters ? schedule.start({options.steps, 0, 1})->period() : 0;
+  const long every = options.effective_log_every();
+  if (schedule.is_adaptive || method.recipe.delay > 0 || period < 2 || every % period != 0) return;
+  if (every > options.steps) return;
+  info.warnings.push_back(fmt::format(
+      "every log record directly follows a global average, which hides the consensus distance; log every {} "
+      "steps instead",
+      every - 1));
 }
 
 void RunConfig::rendezvous() const {

@@ -11,14 +11,6 @@ namespace {
 
 using kernels::TreeSum;
 
-// Calls body(first, count) for each block of a tensor. A block fits in the L1 cache.
-template <class Body>
-void for_each_block(const TensorInfo& tensor, Body body) {
-  for (std::size_t done = 0; done < tensor.size(); done += TreeSum::block) {
-    body(tensor.offset + done, std::min(TreeSum::block, tensor.size() - done));
-  }
-}
-
 // A message holds the mean magnitude of each tensor, followed by one bit per element.
 class SignCompressor final : public Compressor {
  public:
@@ -61,13 +53,12 @@ class SignCompressor final : public Compressor {
   // With error feedback, the residual depends on the scale, which takes a second pass.
   static float pack(const CodecInput& v, const TensorInfo& tensor, std::byte* bits) {
     TreeSum sum;
-    for_each_block(tensor, [&](std::size_t first, std::size_t count) {
-      sum.add(kernels::absolute_sum(accumulate_input(v, first, count)));
-    });
+    for (std::size_t done = 0; done < tensor.size(); done += TreeSum::block) {  // fits in the L1 cache
+      const std::size_t count = std::min(TreeSum::block, tensor.size() - done);
+      sum.add(kernels::absolute_sum(accumulate_input(v, tensor.offset + done, count)));
+    }
     const float scale = mean(sum.total(), tensor);
-    for_each_block(tensor, [&](std::size_t first, std::size_t count) {
-      kernels::extract_signs(v.residual.subspan(first, count), scale, bits, first);
-    });
+    kernels::extract_signs(v.residual.subspan(tensor.offset, tensor.size()), scale, bits, tensor.offset);
     return scale;
   }
 

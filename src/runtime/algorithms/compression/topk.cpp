@@ -62,7 +62,7 @@ class TopkCompressor final : public Compressor {
     if (k == 0) return;
     select(v, estimate_threshold(v, k), k);
     if (selection_.count < k) {
-      restore_residual(v.residual);
+      keep_largest(selection_, {std::numeric_limits<Magnitude>::max(), 0}, v.residual);  // restores all
       select({.input = compensated_input(v)}, kernels::no_threshold, k);
       clear_selected(selection_, v.residual);
     }
@@ -125,11 +125,6 @@ class TopkCompressor final : public Compressor {
     const kernels::Cutoff cutoff = kernels::nth_largest({selection_.values.data(), selection_.count}, k);
     keep_largest(selection_, cutoff, residual);
     return cutoff.magnitude;
-  }
-
-  void restore_residual(Vec residual) const {
-    if (residual.empty()) return;
-    for (std::size_t i = 0; i < selection_.count; ++i) residual[selection_.indices[i]] = selection_.values[i];
   }
 
   DensitySchedule density_;

@@ -11,12 +11,6 @@ namespace tacit {
 namespace schedule {
 namespace {
 
-// Returns the horizon of a schedule that starts after `steps` steps.
-Horizon after(Horizon horizon, long steps) {
-  horizon.steps = std::max(0L, horizon.steps - steps);
-  return horizon;
-}
-
 // Averages at a fixed period, or never if it is 0.
 class EveryState final : public ScheduleState {
  public:
@@ -44,8 +38,10 @@ std::unique_ptr<Schedule> every(Args& args) {
 // The next schedule counts its steps from the end of the warmup.
 class WarmupState final : public ScheduleState {
  public:
-  WarmupState(const Horizon& horizon, long steps, const Schedule& then)
-      : steps_(steps), then_(then.start(after(horizon, steps))) {}
+  WarmupState(Horizon horizon, long steps, const Schedule& then) : steps_(steps) {
+    horizon.steps = std::max(0L, horizon.steps - steps);
+    then_ = then.start(horizon);
+  }
 
   SyncAction at(long step) override {
     return step < steps_ ? SyncAction::gradients : then_->at(step - steps_);

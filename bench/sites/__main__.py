@@ -7,6 +7,7 @@ links       time and loss with one open port, and with one slow uplink
 speeds      throughput and time to a loss if a third site has a third of the speed
 traffic     bytes between sites with one and with two ranks each, and a packet capture
 goodput     the work that reaches the model with one failure a minute, against torchft
+preemption  the same at 124M parameters and 100 Mbit/s, with one failure in five minutes
 throughput  the rate of uncompressed rounds on a long link, against iperf3
 memory      the extra memory of a site at 124M parameters, and the bytes that a round moves within it
 rounds      the CPU time of a round at 124M parameters
@@ -123,6 +124,12 @@ def goodput(cache):
         print(f"{library}: {run['goodput']:.2f}")
 
 
+def preemption(cache):
+    for library in ("tacit", "torchft"):
+        run = measure(cache, "goodput", 3, ["--rate=100mbit"], library=library, step_s=1, is_large=True)
+        print(f"{library}: {run['goodput']:.2f}")
+
+
 def throughput(cache):
     for mbit_per_s in (100, 200):
         run = measure(cache, "throughput", 2, [f"--rate={mbit_per_s}mbit", "--rtt-ms=100"], mbit_per_s=mbit_per_s)
@@ -159,14 +166,14 @@ def faults(cache):
 
 def main():
     parts = {function.__name__: function
-             for function in (lora, join, late, links, speeds, traffic, goodput, throughput, memory, rounds, faults)}
+             for function in (lora, join, late, links, speeds, traffic, goodput, preemption, throughput, memory, rounds, faults)}
     parser = argparse.ArgumentParser("scripts/bench sites", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run (default: all)")
     arguments, cache = parse_with_cache(parser, "sites")
     if unknown := set(arguments.parts) - set(parts):
         parser.error(f"unknown part {unknown.pop()}; choose from {', '.join(parts)}")
-    if "TACIT_DATA" not in os.environ and set(arguments.parts or parts) - {"join", "memory", "rounds", "faults"}:
+    if "TACIT_DATA" not in os.environ and set(arguments.parts or parts) - {"join", "preemption", "memory", "rounds", "faults"}:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/ and wikitext-2/.")
     if arguments.rerun:
         cache.drop(arguments.rerun)

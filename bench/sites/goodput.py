@@ -1,4 +1,4 @@
-"""Kills one of three sites every minute, inside scripts/hosts. Prints the share of the live sites' capacity that reached the model.
+"""Kills one of three sites at intervals, inside scripts/hosts. Prints the share of the live sites' capacity that reached the model.
 
 A sleep pads each step, and a site's capacity is the speed of the same loop without either library. torchft runs Streaming DiLoCo,
 with a period that is long enough to hide its communication.
@@ -24,10 +24,14 @@ from torchft.local_sgd import DiLoCo
 
 import tacit.torch
 from harness import enter_host
+from large_model import LargeModel
 from transformer import CONTEXT, Transformer
 
 HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29500
-FAILURES, INTERVAL_S, DOWN_S, WARM_UP_S = 4, 60, 5, 20
+CONFIG = json.loads(sys.argv[1])
+IS_LARGE = CONFIG.get("is_large", False)
+FAILURES, INTERVAL_S, TIMEOUT_S = (1, 300, 240) if IS_LARGE else (4, 60, 20)
+DOWN_S, WARM_UP_S = 5, 20
 PERIOD, FRAGMENTS, DELAY = 128, 4, 31
 
 
@@ -39,11 +43,13 @@ def join_with_tacit(model, optimizer, index):
 
 def join_with_torchft(model, optimizer, index):
     """Waits for all live sites, and like tacit does not transfer AdamW's state. The defaults heal too slowly on this link."""
-    lighthouse = index or LighthouseServer(f"0.0.0.0:{PORT}", min_replicas=2, join_timeout_ms=30_000, heartbeat_timeout_ms=2000)
+    lighthouse = index or LighthouseServer(f"0.0.0.0:{PORT}", min_replicas=2, join_timeout_ms=1500 * TIMEOUT_S,
+                                           heartbeat_timeout_ms=2000)
     store = dist.TCPStore(HOSTS[index], PORT + 1, is_master=True, wait_for_workers=False)
-    manager = Manager(ProcessGroupGloo(datetime.timedelta(seconds=20)), lambda _: None, dict, 2, use_async_quorum=False, rank=0,
+    timeout = datetime.timedelta(seconds=TIMEOUT_S)
+    manager = Manager(ProcessGroupGloo(timeout), lambda _: None, dict, 2, use_async_quorum=False, rank=0,
                       world_size=1, store_addr=HOSTS[index], store_port=PORT + 1, hostname=HOSTS[index], replica_id=str(index),
-                      init_sync=False, lighthouse_addr=f"http://{HOSTS[0]}:{PORT}")
+                      init_sync=False, timeout=3 * timeout, quorum_timeout=3 * timeout, lighthouse_addr=f"http://{HOSTS[0]}:{PORT}")
     fragments = [torch.nn.ParameterList() for _ in range(FRAGMENTS)]
     for parameter in sorted(model.parameters(), key=torch.numel, reverse=True):
         min(fragments, key=lambda part: sum(map(torch.numel, part))).append(parameter)
@@ -54,60 +60,76 @@ def join_with_torchft(model, optimizer, index):
     return lambda: manager.batches_committed() * PERIOD // FRAGMENTS
 
 
-def step(model, optimizer, step_s):
-    deadline = time.monotonic() + step_s
-    sequences = model.tokens.unfold(0, CONTEXT + 1, 1)
-    optimizer.zero_grad()
-    model(sequences[torch.randint(len(sequences), (model.BATCH,))]).backward()
+def make_optimizer(model):
+    return torch.optim.SGD(model.parameters(), 1e-4) if IS_LARGE else torch.optim.AdamW(model.parameters(), 0.002)
+
+
+def step(model, optimizer):
+    deadline = time.monotonic() + CONFIG["step_s"]
+    if IS_LARGE:
+        model.set_gradients()
+    else:
+        sequences = model.tokens.unfold(0, CONTEXT + 1, 1)
+        optimizer.zero_grad()
+        model(sequences[torch.randint(len(sequences), (model.BATCH,))]).backward()
     time.sleep(max(0, deadline - time.monotonic()))
     optimizer.step()
 
 
-def time_plain_step(model, step_s, result):
+def time_plain_step(model, result):
     """Stores the median time of a step, which includes the optimizer's."""
-    optimizer = torch.optim.AdamW(model.parameters(), 0.002)
-    result.value = statistics.median(timeit.repeat(lambda: step(model, optimizer, step_s), number=1, repeat=50))
+    optimizer = make_optimizer(model)
+    result.value = statistics.median(timeit.repeat(lambda: step(model, optimizer), number=1, repeat=32))
 
 
-def train(config, model, index, committed):
+def train(model, index, committed):
     enter_host(index)
     os.dup2(2, 1)
     torch.manual_seed(os.getpid())
-    optimizer = torch.optim.AdamW(model.parameters(), 0.002)
-    count_steps = {"tacit": join_with_tacit, "torchft": join_with_torchft}[config["library"]](model, optimizer, index)
+    optimizer = make_optimizer(model)
+    count_steps = {"tacit": join_with_tacit, "torchft": join_with_torchft}[CONFIG["library"]](model, optimizer, index)
     while True:
-        step(model, optimizer, config["step_s"])
+        step(model, optimizer)
         if index == 0:
             committed.value = count_steps()
 
 
+def await_commit(committed):
+    """Returns the next count of steps, and its time."""
+    previous = committed.value
+    while committed.value == previous:
+        assert len(multiprocessing.active_children()) == len(HOSTS)
+        time.sleep(0.01)
+    return committed.value, time.monotonic()
+
+
 def main():
-    config, context = json.loads(sys.argv[1]), multiprocessing.get_context("fork")
+    context = multiprocessing.get_context("fork")
     torch.set_num_threads(1)
     os.environ.update(TACIT_SECRET=secrets.token_hex(32), GLOO_SOCKET_IFNAME="eth0", RUST_LOG="warn")
-    model = Transformer(pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text())
+    model = LargeModel() if IS_LARGE else Transformer(pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text())
     committed, plain_step_s = context.RawValue("q"), context.RawValue("d")
-    timing = context.Process(target=time_plain_step, args=(model, config["step_s"], plain_step_s))  # autograd forbids later forks
+    timing = context.Process(target=time_plain_step, args=(model, plain_step_s))  # autograd forbids later forks
     timing.start()
     timing.join()
 
     def start(index):
-        process = context.Process(target=train, args=(config, model, index, committed), daemon=True)
+        process = context.Process(target=train, args=(model, index, committed), daemon=True)
         process.start()
         return process
 
     sites = [start(index) for index in range(3)]
     time.sleep(WARM_UP_S)
-    first = committed.value
+    first, begin_s = await_commit(committed)
     for failure in range(FAILURES):
         index = 1 + failure % 2  # torchft would not survive the loss of its lighthouse
         sites[index].kill()
         time.sleep(DOWN_S)
         sites[index] = start(index)
         time.sleep(INTERVAL_S - DOWN_S)
-    capacity = FAILURES * (3 * INTERVAL_S - DOWN_S) / plain_step_s.value
-    assert all(site.is_alive() for site in sites)
-    print(json.dumps({"goodput": round((committed.value - first) / capacity, 3), "plain_step_s": round(plain_step_s.value, 4)}))
+    last, end_s = await_commit(committed)
+    capacity = (3 * (end_s - begin_s) - FAILURES * DOWN_S) / plain_step_s.value
+    print(json.dumps({"goodput": round((last - first) / capacity, 3), "plain_step_s": round(plain_step_s.value, 4)}))
 
 
 main()

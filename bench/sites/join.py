@@ -1,6 +1,6 @@
 """Lets a third site join two that train 124M parameters, inside scripts/hosts. Prints the result as JSON.
 
-A sleep pads each step, and the optimizer changes one sixteenth of the tensors, so that nearly all CPU time is tacit's.
+A sleep pads each step.
 """
 
 import itertools
@@ -19,13 +19,13 @@ import torch._dynamo  # otherwise the joining site would import it
 
 import tacit.torch
 from harness import enter_host
+from large_model import LargeModel
 
 STEP_S, HOSTS = json.loads(sys.argv[1])["step_s"], os.environ["TACIT_HOSTS"].split()
-SHAPES = [(50257, 768)] + 12 * [(768, 2304), (768, 768), (768, 3072), (3072, 768)]
 WARM_UP_S, BEFORE_S, AFTER_S, BYTES_PER_S = 25, 30, 10, 100e6 / 8
 
 
-def train(index, model, noise, stop, results):
+def train(index, model, stop, results):
     enter_host(index)
     optimizer, steps, rounds = torch.optim.SGD(model.parameters(), 1e-4), [], {}
     time.sleep(WARM_UP_S + BEFORE_S if index == 2 else 0)
@@ -34,8 +34,7 @@ def train(index, model, noise, stop, results):
         joined_s = time.monotonic()
         uploaded = int(subprocess.check_output(["link", "bytes", str(index + 1)]).split()[-2])
         while not (stop.is_set() or (index == 2 and time.monotonic() > joined_s + AFTER_S)):
-            for k, p in enumerate(model):
-                p.grad = noise[1000 * index + len(steps):][:p.numel()].view_as(p) if (k + len(steps)) % 16 == 0 else None
+            model.set_gradients()
             time.sleep(STEP_S)
             optimizer.step()
             steps.append(time.monotonic())
@@ -48,8 +47,8 @@ def train(index, model, noise, stop, results):
 def main():
     torch.set_num_threads(1)
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)
-    model = torch.nn.ParameterList(torch.empty(shape).normal_(std=0.02) for shape in SHAPES)
-    arguments = model, torch.randn(model[0].numel() + 4096), multiprocessing.Event(), multiprocessing.Manager().dict()
+    model = LargeModel()
+    arguments = model, multiprocessing.Event(), multiprocessing.Manager().dict()
     torch.multiprocessing.start_processes(train, arguments, len(HOSTS), start_method="fork")
     *others, new = sites = [arguments[-1][index] for index in range(len(HOSTS))]
     (begin_s, joined_s), model_bytes = new["join"], sum(p.nbytes for p in model)

@@ -105,7 +105,7 @@ def main():
         ping.send_signal(signal.SIGINT)
         round_trips = [float(ms) for ms in re.findall(r"time=([\d.]+)", ping.communicate()[0])]
         logs = [pathlib.Path(directory, f"log{host}").read_text() for host in sites]
-        print(*re.findall(r"tacit: .*", logs[0]), sep="\n", file=sys.stderr)
+        print(*re.findall(r"tacit: .*", "".join(logs)), sep="\n", file=sys.stderr)
         files = [pathlib.Path(directory, f"host{host}/out/adapter_model.safetensors") for host in sites]
         sequences, loss = re.search(r"(\d+) sequences, validation loss (\S+)", logs[0]).groups()
         model_bits = 8 * sum(tensor.nbytes for tensor in load_file(files[0]).values())

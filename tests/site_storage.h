@@ -8,7 +8,7 @@
 #include "kernels/crc32c.h"
 #include "kernels/send_pass.h"
 #include "method/node_settings.h"
-#include "method/round_log.h"
+#include "method/shared_state.h"
 
 namespace tacit::test {
 

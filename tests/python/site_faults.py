@@ -57,15 +57,15 @@ def checkpoint_loss(site):
     return (model(inputs) - inputs[:, :7]).square().mean().item()
 
 
-def inject_faults(directory, seed, count):
-    """Run a job of two to four sites with `auto`, of which up to three refuse connections. Return the number of faults by kind.
+def inject_faults(directory, seed, count, method="auto"):
+    """Run a job of two to four sites, of which up to three refuse connections. Return the number of faults by kind.
 
     A quarter of the faults overlap with one on another site, and up to a third with a join. After each, all sites must train
     together again, from a model that is at least as advanced as every checkpoint. Sites that have seen the same samples must have
     identical models throughout.
     """
     generator, counts = random.Random(seed), collections.Counter()
-    with Cluster(directory, heartbeat_timeout_s=1.5, stall_timeout_s=10, save_every=10) as cluster:
+    with Cluster(directory, method=method, heartbeat_timeout_s=1.5, stall_timeout_s=10, save_every=10) as cluster:
         sites = [cluster.add(name, accepts=name in ("a" if seed % 2 else "ac")) for name in "abcd"[:2 + seed % 3]]
         cluster.add("stranger", start=False).secret = "77" * 32
         cluster.await_training(*sites)

@@ -10,6 +10,8 @@ from sites import wait_until
 
 WIDTH = 8192
 MODEL_BYTES = 4 * 40 * WIDTH
+SPARSE = 'schedule = "every(8)"\nglobal_codec = "chunk_topk"'
+DILOCO = 'schedule = "every({})"\nouter = "nesterov(momentum=0.5)"'
 
 
 def add_slow_site(cluster, download_s):
@@ -32,8 +34,9 @@ def await_join(cluster, site):
     site.bytes_per_s = None
 
 
-@pytest.mark.parametrize("names", ["a", "ab"], ids=["one site", "two sites"])
-def test_the_shared_model_advances_during_a_download(cluster, names):
+@pytest.mark.parametrize("names, method", [("a", "auto"), ("ab", "auto"), ("ab", SPARSE)], ids=["one site", "two sites", "SparseLoCo"])
+def test_the_shared_model_advances_during_a_download(cluster, names, method):
+    cluster.options["method"] = method
     sites = start_job(cluster, names)
     new, since = add_slow_site(cluster, download_s=4), time.time()
     await_join(cluster, new)
@@ -43,6 +46,28 @@ def test_the_shared_model_advances_during_a_download(cluster, names):
     assert sum(a["checksum"] != b["checksum"] for a, b in itertools.pairwise(events)) > 5
     results = cluster.finish(*sites, new)
     assert results[0]["samples"] >= 0.95 * 16 * sum(result["steps"] for result in results)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("period, is_background", [(100, True), (4, False)], ids=["rare rounds", "rounds outpace the download"])
+def test_a_site_receives_the_outer_momentum(cluster, period, is_background):
+    cluster.options["method"] = DILOCO.format(period)
+    sites = start_job(cluster, "ab")
+    new = cluster.add("new", start=False)
+    new.bytes_per_s = MODEL_BYTES
+    await_join(cluster, new.start())
+    assert (cluster.sent_bytes[new] < MODEL_BYTES) == is_background
+    cluster.await_training(*sites, new)
+    cluster.finish(*sites, new)
+
+
+@pytest.mark.full
+def test_a_site_learns_that_the_job_has_finished_during_its_download(cluster):
+    cluster.options["stall_timeout_s"] = 4
+    sites = start_job(cluster, "ab")
+    new = add_slow_site(cluster, download_s=40)
+    cluster.finish(*sites)
+    assert new.result(20) is None and "the job has finished" in new.output
 
 
 @pytest.mark.full

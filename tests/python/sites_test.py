@@ -386,3 +386,9 @@ def test_warns_of_sites_with_identical_batches_or_different_buffers(cluster):
 def test_survives_random_faults(tmp_path, seed):
     counts = inject_faults(tmp_path, seed, 18)
     assert counts["compared models"] > 0 and counts["during joins"] > 0
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("codec", ["dense", "topk(density=0.25)"])
+def test_diloco_survives_random_faults(tmp_path, codec):
+    assert inject_faults(tmp_path, 1, 12, f'{DILOCO}\nglobal_codec = "{codec}"')["compared models"] > 0

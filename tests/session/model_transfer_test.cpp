@@ -19,7 +19,7 @@ class LoggedModel final : public ModelStorage {
   }
 
   LoggedModel(std::vector<float> initial, long long samples)
-      : values(std::move(initial)), log(size, samples) {}
+      : values(std::move(initial)), state(*this, size, samples) {}
 
   void fetch(TensorList /*tensors*/, std::size_t first, Buffer to) override {
     std::copy_n(&values[first], to.size, to.data);
@@ -34,7 +34,8 @@ class LoggedModel final : public ModelStorage {
   }
 
   std::vector<float> values;
-  RoundLog log;
+  LookaheadState state;
+  RoundLog& log = state.log;
 };
 
 // Two sites run one round per second, and a third joins over a link that carries the model in 20 s.
@@ -105,10 +106,10 @@ class ModelTransfer : public testing::Test {
   }
 
   void join(LoggedModel& model, std::uint64_t settings_hash = 0) {
-    ModelDownload download({model, model.log, settings_hash, [this] { return now(); }});
+    ModelDownload download({&model.state, settings_hash, [this] { return now(); }});
     const auto connect = [this] {
       link = std::make_shared<Link>();
-      upload.emplace(TransferSite{sites[source], sites[source].log, 0, [this] { return now(); }},
+      upload.emplace(TransferSite{&sites[source].state, 0, [this] { return now(); }},
                      std::make_unique<End>(*this, true));
       return std::make_unique<End>(*this, false);
     };
@@ -121,9 +122,7 @@ class ModelTransfer : public testing::Test {
     EXPECT_LE(missed->size(), 1U);
     for (const RoundLog::Entry& entry : *missed) {
       ByteView bytes = *entry.bytes;
-      const LoggedRound round = LoggedRound::parse(bytes, LoggedModel::size);
-      tacit_pass pass = round.pass();
-      model.run_pass(pass);
+      model.state.replay(bytes, {});
     }
     EXPECT_TRUE(model.values == sites[source].values);
     EXPECT_EQ(model.log.version().id, sites[source].log.version().id);
@@ -150,7 +149,7 @@ TEST_F(ModelTransfer, CatchesUpWhileRoundsContinue) {
   EXPECT_GT(rounds, 20U);
   EXPECT_LT(downloaded, LoggedModel::bytes + 0.75 * static_cast<double>(rounds) * round_bytes);
   EXPECT_LT(uploaded, 0.01 * LoggedModel::bytes);
-  EXPECT_NEAR(upload->bytes_per_s().value(), bytes_per_s / 2, bytes_per_s / 20);
+  EXPECT_NEAR(upload->bytes_per_s().value(), bytes_per_s / 4, bytes_per_s / 40);
 }
 
 TEST_F(ModelTransfer, ARecentCheckpointNeedsOnlyTheMissedRounds) {

@@ -24,7 +24,7 @@ struct Checkpoint {
 // Saves a checkpoint after every pass, so a failed site may have a round that no other site has completed.
 struct Site final : SiteStorage {
   Site(const Checkpoint& start, Key key)
-      : SiteStorage(start.model, key), log(elements, start.version.samples), saved{start} {}
+      : SiteStorage(start.model, key), state(*this, elements, start.version.samples), saved{start} {}
 
   void run_pass(tacit_pass& pass) override {
     SiteStorage::run_pass(pass);
@@ -36,10 +36,11 @@ struct Site final : SiteStorage {
     if (!may_need_model) fail("a failure has been repaired with the whole model");
     SiteStorage::put(tensors, first, from);
   }
-  RoundLog* round_log() override { return &log; }
+  SharedState* shared_state() override { return &state; }
   std::optional<double> joining_bytes_per_s() const override { return upload_rate; }
 
-  RoundLog log;
+  LookaheadState state;
+  RoundLog& log = state.log;
   std::vector<Checkpoint> saved;
   long long start_samples = log.version().samples;  // before any download
   std::optional<double> upload_rate;

@@ -1,12 +1,14 @@
 // Unaligned little-endian loads and stores for messages and files.
 #pragma once
 
+#include <algorithm>
 #include <bit>
 #include <cassert>
 #include <cstddef>
 #include <cstring>
 #include <span>
 #include <utility>
+#include <vector>
 
 #include "base/error.h"
 
@@ -27,6 +29,15 @@ template <class T>
 void store_value(T value, std::span<std::byte> bytes, std::size_t offset) {
   assert(offset + sizeof value <= bytes.size());
   std::memcpy(bytes.data() + offset, &value, sizeof value);
+}
+
+// Appends the values, and then the body.
+template <class... Values>
+void append_message(std::vector<std::byte>& out, std::span<const std::byte> body, const Values&... values) {
+  std::size_t at = out.size();
+  out.resize((at + ... + sizeof values) + body.size());
+  ((store_value(values, out, at), at += sizeof values), ...);
+  std::ranges::copy(body, out.data() + at);
 }
 
 // Remove and return the start of a message. Throw Error if it is too short.

@@ -17,6 +17,7 @@ struct GroupMessages {
   const Message& operator[](std::size_t k) const {
     return k == own_index ? own : others[k < own_index ? k : k - 1];
   }
+  [[nodiscard]] Bytes copy(std::size_t k) const { return {(*this)[k].bytes.begin(), (*this)[k].bytes.end()}; }
 };
 
 void sum_scalars(const GroupMessages& all, std::span<double> sums) {
@@ -28,7 +29,8 @@ void sum_scalars(const GroupMessages& all, std::span<double> sums) {
 
 // Sums in rank order and divides once. Weights are relative to the largest, so equal weights add no rounding
 // error.
-void decode_mean(const TimedCompressor& compressor, const GroupMessages& all, Buffer mean) {
+void decode_mean(const TimedCompressor& compressor, const GroupMessages& all, Buffer mean,
+                 EncodedMean* encoded = nullptr) {
   double max_weight = 0, total = 0;
   for (std::size_t k = 0; k < all.size(); ++k) max_weight = std::max(max_weight, all[k].scalars.back());
   ops::fill(mean, 0);
@@ -36,8 +38,10 @@ void decode_mean(const TimedCompressor& compressor, const GroupMessages& all, Bu
     if (all[k].bytes.empty()) continue;
     const double weight = all[k].scalars.back() / max_weight;
     compressor.add(all[k].bytes, static_cast<float>(weight), mean);
+    if (encoded != nullptr) encoded->messages.emplace_back(static_cast<float>(weight), all.copy(k));
     total += weight;
   }
+  if (encoded != nullptr) encoded->divisor = static_cast<float>(total);
   if (total > 1) kernels::divide(mean.data, mean.size, static_cast<float>(total));
 }
 
@@ -173,8 +177,10 @@ bool SlicedAllReduce::next_pass() {
     send_slice_mean();
     return true;
   }
-  for (std::size_t k = 0; k < all.size(); ++k)
+  for (std::size_t k = 0; k < all.size(); ++k) {
     slices_[k].compressor.assign(all[k].bytes, slices_[k].range.of(input_.buffer));
+    if (input_.encoded != nullptr) input_.encoded->messages.emplace_back(1.0F, all.copy(k));
+  }
   outbox_.release(request_);
   return false;
 }
@@ -317,7 +323,7 @@ void CompressedAllReduce::decode_gathered() {
       static_cast<std::size_t>((engine_.rank() - input_.group.first) / input_.group.stride);
   const GroupMessages all{request_.wait(), {{}, message(), outbox_.scalars[outbox_.slot]}, own_index};
   sum_scalars(all, input_.scalars);
-  decode_mean(*compressor_, all, input_.buffer);
+  decode_mean(*compressor_, all, input_.buffer, input_.encoded);
   outbox_.release(request_);
 }
 

@@ -28,8 +28,6 @@ class LookaheadRound final : public Average {
   void roll_back() override;
   // Reports that the model has been replaced with the anchor, and so no longer contains the sent message.
   void drop_lookahead() { lookahead_ = 0; }
-  // Completes a resynchronization of the state in the storage.
-  void replace_model() { run_in_storage(make_pass(TACIT_PASS_REPLACE)); }
 
   void serialize(Archive& archive) override;
   // Serializes the state that outlasts a membership change.

@@ -25,7 +25,8 @@ Buffer Node::model() {  // NOLINT(readability-make-member-function-const): write
 
 Buffer Node::delayed_model() const {
   const Recipe& recipe = context_.method.recipe;
-  return lookahead_ || recipe.delay > 0 || is_streaming(recipe) ? context_.buffers.anchor : Buffer{};
+  const bool runs_ahead = lookahead_ || shared_state() != nullptr || recipe.delay > 0 || is_streaming(recipe);
+  return runs_ahead ? context_.buffers.anchor : Buffer{};
 }
 
 bool Node::has_new_shared_model() const {
@@ -95,7 +96,7 @@ void Node::begin(long step) {
   // The current parameters become the anchor and the reference.
   const NodeBuffers& buffers = context_.buffers;
   if (is_in_storage()) {
-    read_stored_model(buffers.anchor);
+    if (shared_state() == nullptr) read_stored_model(buffers.anchor);
     read_stored_model(buffers.reference);
     return;
   }

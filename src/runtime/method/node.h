@@ -28,7 +28,7 @@ class Node {
   [[nodiscard]] bool is_in_storage() const { return context_.config.in_storage; }
   // Returns whether the storage also holds the method's state. chunks() then refers to the shared model.
   [[nodiscard]] bool has_external_state() const { return context_.config.is_external; }
-  [[nodiscard]] ModelStorage* storage() const { return context_.storage; }
+  [[nodiscard]] SharedState* shared_state() const { return context_.shared_state; }
   void end_download() { context_.download = {}; }
   void set_total_samples(long long samples) { context_.total_samples = samples; }
   [[nodiscard]] Parameters& chunks() { return context_.parameters; }
@@ -43,7 +43,7 @@ class Node {
                                                                                : Buffer{};
   }
   // Returns the result of the last global average if the node holds it apart from the parameters, which a
-  // delay lets run ahead of it. Otherwise returns an empty buffer.
+  // delay or a site's unsent work lets run ahead of it. Otherwise returns an empty buffer.
   [[nodiscard]] Buffer delayed_model() const;
   // Returns whether the last step has ended with the model that stands for a job of sites: a global average
   // or, for a method that has none, the result of any round.
@@ -151,7 +151,7 @@ class Node {
   // Returns the buffers that the members average to resynchronize.
   [[nodiscard]] std::vector<Buffer> resync_buffers();
   // Stores the averaged buffers. `rounds` is the largest global_rounds() of any member.
-  void finish_resync(long rounds);
+  void finish_resync(long rounds, bool has_missed_samples = false);
   void optimizers_diverged() { context_.schedule.state().optimizers_diverged(); }
 
  private:

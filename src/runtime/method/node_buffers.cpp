@@ -105,14 +105,15 @@ Buffer NodeBuffers::all_inner() const {
 
 BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engine) {
   const Method& method = settings.method;
-  const ModelStorage* const storage = settings.storage;
+  ModelStorage* const storage = settings.storage;
   BufferConfig config{settings.graph.stochasticity() == Stochasticity::columns,
                       storage != nullptr && engine.sends_copies(), engine.is_elastic()};
   if (storage == nullptr) return config;
   config.is_external = storage->runs_passes();
   config.owns_memory = engine.sends_copies();
   config.in_storage = can_work_in_storage(method, config);
-  const bool measures_from_anchor = config.in_storage && has_anchor(method);
+  const bool measures_from_anchor =
+      config.in_storage && (has_anchor(method) || storage->shared_state() != nullptr);
   config.keeps_reference =
       method.exchanges_models() && !method.looks_ahead &&
       (storage->has_16_bit_tensors(settings.layout) || (storage->checks_updates() && !measures_from_anchor));

@@ -52,6 +52,7 @@ struct NodeContext {
   const Horizon horizon;
   Engine& engine;
   ModelStorage* const storage;  // null unless a training script owns the model
+  SharedState* const shared_state = storage != nullptr ? storage->shared_state() : nullptr;
   const double batch_size;
   const BufferConfig config;
   const std::vector<Fragment> fragments;

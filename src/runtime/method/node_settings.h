@@ -10,7 +10,7 @@
 
 namespace tacit {
 
-class RoundLog;
+class SharedState;
 
 // The result of one local forward and backward pass.
 struct Batch {
@@ -71,8 +71,8 @@ class ModelStorage {
   // Returns whether the storage holds the state of lookahead rounds; see tacit_storage.run_pass.
   [[nodiscard]] virtual bool runs_passes() const { return false; }
   virtual void run_pass(tacit_pass& /*pass*/) {}
-  // Returns the log of those passes, if there is one.
-  [[nodiscard]] virtual RoundLog* round_log() { return nullptr; }
+  // Returns the state from which other sites catch up, if this site has one.
+  [[nodiscard]] virtual SharedState* shared_state() { return nullptr; }
   // While this site sends its model to a joining one, returns the rate at which that can receive rounds. It
   // is infinite until it has been measured.
   [[nodiscard]] virtual std::optional<double> joining_bytes_per_s() const { return std::nullopt; }

@@ -60,6 +60,7 @@ void Node::load_reusable_state(Archive& archive, const ReusableState& reusable) 
 
 // A training script owns its optimizer's state.
 bool Node::is_resynchronized(BufferKind kind) const {
+  if (shared_state() != nullptr) return false;
   return kind == BufferKind::model || kind == BufferKind::outer_state ||
          (kind == BufferKind::inner_state && context_.storage == nullptr);
 }
@@ -128,12 +129,13 @@ std::uint32_t Node::shared_checksum() {
     const bool is_own = kind == BufferKind::inner_state || (lookahead_ && &buffer == &context_.buffers.x);
     if (is_resynchronized(kind) && !is_own) add(buffer);
   });
-  if (context_.buffers.anchor.size > 0 || !is_in_storage()) return sum;
-  const std::size_t size = context_.layout.size();
+  SharedState* const shared = shared_state();
+  if (shared == nullptr && (context_.buffers.anchor.size > 0 || !is_in_storage())) return sum;
+  const std::size_t size = shared != nullptr ? shared->log.elements() : context_.layout.size();
   const DetachedBuffer copy = allocate_detached(std::min(size, context_.parameters.max_chunk_size()));
   for (std::size_t first = 0; first < size; first += copy.buffer.size) {
     const Buffer piece = copy.buffer.slice(0, std::min(copy.buffer.size, size - first));
-    context_.storage->fetch(Role::parameters, first, piece);
+    shared != nullptr ? shared->read(first, piece) : context_.storage->fetch(Role::parameters, first, piece);
     add(piece);
   }
   return sum;
@@ -144,7 +146,7 @@ std::uint32_t Node::shared_checksum() {
 std::vector<Buffer> Node::resync_buffers() {
   const NodeBuffers& own = context_.buffers;
   std::vector<Buffer> buffers;
-  if (has_external_state()) return buffers;
+  if (shared_state() != nullptr) return buffers;
   if (lookahead_ || is_in_storage()) {
     const Buffer idle = lookahead_ ? own.anchor : own.received;
     const std::size_t size = context_.layout.size();
@@ -160,15 +162,14 @@ std::vector<Buffer> Node::resync_buffers() {
 
 // The residuals and work of a node that missed a round may already have been applied, or refer to an older
 // model.
-void Node::finish_resync(long rounds) {
+void Node::finish_resync(long rounds, bool has_missed_samples) {
   // If only the anchors were compared, the parameters may still contain the update of an aborted round.
   const bool may_differ =
       is_in_storage() && context_.buffers.anchor.size > 0 && resync_model_.buffer.size == 0;
   averages_before_ = may_differ && delayed_model().size == 0 ? context_.average_count : -1;
   if (const DetachedBuffer mean = std::exchange(resync_model_, {}); mean.buffer.size > 0)
     context_.parameters.assign(mean.buffer);
-  if (has_external_state()) lookahead_->replace_model();
-  if (context_.global_rounds != rounds) {
+  if (context_.global_rounds != rounds || has_missed_samples) {
     context_.clear_residuals();
     context_.pacer->drop_work();
   }

@@ -86,20 +86,23 @@ std::size_t RoundLog::max_bytes() const {
 }
 
 void RoundLog::record(const tacit_pass& pass) {
-  constexpr std::size_t enough_rounds = 32, enough_bytes = 32 << 20;
   if (pass.kind == TACIT_PASS_COMMIT) return adopt({unique_version_id(), pass.total_samples});
-  const ModelVersion before = std::exchange(version_, {version_.id, pass.total_samples});
-  if (pass.mean_count == 0) return;
-  Bytes bytes = LoggedRound{version_, {pass.mean, pass.mean + pass.mean_count}}.serialize(elements_);
-  version_.id = version_id(Key(version_.id).at(crc32c(bytes)));
-  store_value(version_, bytes, offsetof(RoundHeader, result));
-  bytes_ += bytes.size();
+  const LoggedRound round{{version_.id, pass.total_samples}, {pass.mean, pass.mean + pass.mean_count}};
+  round.terms.empty() ? adopt(round.result) : append(round.serialize(elements_));
+}
+
+void RoundLog::append(Bytes round) {
+  constexpr std::size_t enough_rounds = 32, enough_bytes = 32 << 20;
+  const ModelVersion before = std::exchange(version_, load_value<ModelVersion>(round, 0));
+  version_.id = version_id(Key(before.id).at(crc32c(std::span(round).subspan(sizeof version_.id))));
+  store_value(version_, round, 0);
+  bytes_ += round.size();
   while (!entries_.empty() &&
          bytes_ > (entries_.size() < enough_rounds ? max_bytes() : std::min(max_bytes(), enough_bytes))) {
     bytes_ -= entries_.front().bytes->size();
     entries_.pop_front();
   }
-  entries_.push_back({before, version_, std::make_shared<Bytes>(std::move(bytes))});
+  entries_.push_back({before, version_, std::make_shared<Bytes>(std::move(round))});
 }
 
 void RoundLog::adopt(ModelVersion version) {

@@ -14,7 +14,7 @@ struct ModelVersion {
   long long samples = 0;
 };
 
-// The change that one round has made to the shared model. The terms point into the round's bytes.
+// The change that a lookahead round has made to the shared model. The terms point into the round's bytes.
 struct LoggedRound {
   ModelVersion result;
   std::vector<tacit_sparse_term> terms;
@@ -27,18 +27,20 @@ struct LoggedRound {
   [[nodiscard]] tacit_pass pass() const;
 };
 
-// The latest rounds of a site's shared model, from which other sites catch up.
+// The latest rounds of a site's SharedState, from which other sites catch up.
 class RoundLog {
  public:
   struct Entry {
     ModelVersion before, after;
-    std::shared_ptr<const Bytes> bytes;  // of a LoggedRound
+    std::shared_ptr<const Bytes> bytes;
   };
 
   RoundLog(std::size_t elements, long long samples);
 
   [[nodiscard]] std::size_t elements() const { return elements_; }
   [[nodiscard]] ModelVersion version() const { return version_; }
+  // Records a round, which begins with the resulting ModelVersion. Sets its id.
+  void append(Bytes round);
   // Records a pass that has run.
   void record(const tacit_pass& pass);
   // Gives the model another site's version. The rounds are dropped unless they lead to it.

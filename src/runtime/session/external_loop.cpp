@@ -271,7 +271,7 @@ std::optional<double> ExternalLoop::joining_bytes_per_s() const {
 
 void ExternalLoop::run_pass(tacit_pass& pass) {
   storage_.run_pass(pass);
-  log_.record(pass);
+  shared_->log.record(pass);
 }
 
 void ExternalLoop::fingerprint_batch(double value) {

@@ -161,7 +161,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
     return method_.is_time_based() && method_.looks_ahead && storage_.runs_passes();
   }
   void run_pass(tacit_pass& pass) override;
-  RoundLog* round_log() override { return &log_; }
+  SharedState* shared_state() override { return shared_.get(); }
   std::optional<double> joining_bytes_per_s() const override;
   void fetch_row_moments(std::size_t tensor, Vec moments) override {
     storage_.fetch_row_moments(tensor, moments);
@@ -202,6 +202,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   CollectiveMonitor collectives_{backend_};
   Method method_;
 
+  std::unique_ptr<SharedState> shared_;
   StopFlag stop_;
   Summary summary_;
   std::optional<RunDirectory> files_;
@@ -209,7 +210,6 @@ class ExternalLoop final : private ModelStorage, private Sink {
   std::optional<RunConfig> config_;
   std::optional<RunState> run_;
 
-  RoundLog log_{settings_.layout.size(), settings_.total_samples};
   std::optional<ModelDownload> download_;  // until this site has joined
   std::list<ModelUpload> uploads_;
 

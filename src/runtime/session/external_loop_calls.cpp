@@ -117,9 +117,14 @@ void ExternalLoop::start_run() {
   if (!backend_.is_joining()) {
     collectives_.rendezvous(config_entries(settings_));
     with_replica([this] { replica_->broadcast(0); });
-  } else if (runs_passes()) {
-    download_model();
   }
+  ModelStorage& storage = *this;
+  if (runs_passes()) {
+    shared_ = std::make_unique<LookaheadState>(storage, settings_.layout.size(), total_samples_);
+  } else if (method_.is_time_based() && !method_.looks_ahead && method_.recipe.outer_every == 1) {
+    shared_ = std::make_unique<AveragedState>(storage, method_, settings_.layout, total_samples_);
+  }
+  if (backend_.is_joining() && shared_) download_model();
   const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
                         settings_.batch_size,
@@ -152,7 +157,7 @@ TransferSite ExternalLoop::transfer_site() {
   recipe.description.clear();
   Key key = Key(fnv1a(print(recipe))).at(runs_passes() ? 1 : 0);
   for (const auto& [name, value] : config_entries(settings_)) key = key.at(fnv1a(name)).at(fnv1a(value));
-  return {*this, log_, key.bits(), monotonic_seconds};
+  return {shared_.get(), key.bits(), monotonic_seconds};
 }
 
 void ExternalLoop::download_model() {
@@ -165,7 +170,7 @@ void ExternalLoop::download_model() {
 }
 
 void ExternalLoop::finish_run() {
-  uploads_.clear();
+  std::list<ModelUpload> uploads = std::exchange(uploads_, {});
   backend_.close_engine();
   has_engine_ = false;
   total_samples_ = synchronizer_->node().total_samples();
@@ -182,6 +187,7 @@ void ExternalLoop::finish_run() {
     for (const auto& [samples] : replica_->all_gather(std::array{static_cast<double>(total_samples_)}))
       total_samples_ = std::max(total_samples_, std::llround(samples));  // a site stops counting when it ends
   });
+  for (ModelUpload& upload : uploads) upload.report_end_of_job();
 }
 
 // Runs `body` before or after the run, with `replica_` on a separate engine.
@@ -268,6 +274,8 @@ bool ExternalLoop::vote_to_load(const LoadVote& own) {
 // No rank changes its state unless all ranks could read theirs. A later error ends the run.
 bool ExternalLoop::load(const std::filesystem::path& file) {
   expect_no_gradients();
+  if (shared_)
+    fail<ErrorKind::call_order>("a site resumes from its shared model; load that before it starts");
   bool has_voted = false, is_partly_loaded = false, is_foreign = false;
   const StateVisitor load = [&](Archive& archive) {
     int rank = 0, size = 0;

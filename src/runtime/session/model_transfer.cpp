@@ -16,12 +16,14 @@ enum class TransferKind : std::uint64_t {
   want,     // one byte per chunk, which is 1 if its checksum differs
   receipt,  // the size of a message that has arrived
   // From the source.
-  round,      // a LoggedRound
+  round,      // from the log
   chunk,      // its index, and its values
   checksums,  // the ModelVersion, and the CRC-32C of each chunk
   refusal,
   too_slow,   // the bytes per second that the receiver needs
   caught_up,  // follows the rounds that were logged while the receiver verified the model
+  job_ended,
+  part,  // of the next round
 };
 
 struct TransferRequest {
@@ -31,17 +33,14 @@ struct TransferRequest {
   std::uint64_t end;      // of the elements that the receiver may have
 };
 
-constexpr double round_share = 0.5;  // of a transfer's bandwidth, at most
-constexpr double max_quiet_s = 300;  // after which the other end counts as stuck, although it is connected
+constexpr double round_share = 0.25;  // of a transfer's bandwidth, at most
+constexpr double max_quiet_s = 300;   // after which the other end counts as stuck, although it is connected
 constexpr std::size_t max_window_bytes = 256 << 20;
 
 template <class... Values>
 Bytes transfer_message(TransferKind kind, ByteView body, const Values&... values) {
-  Bytes message((sizeof kind + ... + sizeof values) + body.size());
-  std::size_t at = sizeof kind;
-  store_value(kind, message, 0);
-  ((store_value(values, message, at), at += sizeof values), ...);
-  std::ranges::copy(body, message.data() + at);
+  Bytes message;
+  append_message(message, body, kind, values...);
   return message;
 }
 
@@ -66,13 +65,13 @@ struct TransferChunks {
 
 // Returns the checksum of each chunk of `model`, or of the site's shared model if that is empty.
 std::vector<std::uint32_t> chunk_checksums(const TransferSite& site, Buffer model) {
-  const TransferChunks chunks(site.log);
+  const TransferChunks chunks(site.state->log);
   std::vector<float> staging(std::min(chunks.elements, (std::size_t{1} << 20) / chunks.size * chunks.size));
   std::vector<std::uint32_t> checksums;
   for (std::size_t first = 0; first < chunks.elements; first += staging.size()) {
     const std::size_t size = std::min(staging.size(), chunks.elements - first);
     const Buffer piece = model.size > 0 ? model.slice(first, size) : Buffer{staging.data(), size};
-    if (model.size == 0) site.storage.fetch(Role::parameters, first, piece);
+    if (model.size == 0) site.state->read(first, piece);
     for (std::size_t at = 0; at < size; at += chunks.size)
       checksums.push_back(crc32c(std::as_bytes(piece.slice(at, std::min(chunks.size, size - at)).span())));
   }
@@ -82,10 +81,7 @@ std::vector<std::uint32_t> chunk_checksums(const TransferSite& site, Buffer mode
 }  // namespace
 
 ModelUpload::ModelUpload(TransferSite site, std::unique_ptr<PeerConnection> connection)
-    : site_(std::move(site)),
-      connection_(std::move(connection)),
-      window_bytes_(16 * sizeof(float) * TransferChunks(site_.log).size),
-      busy_{site_.now()} {}
+    : site_(std::move(site)), connection_(std::move(connection)), busy_{site_.now()} {}
 
 std::optional<double> ModelUpload::bytes_per_s() const {
   return queued_ ? std::optional(round_share * bytes_per_s_) : std::nullopt;
@@ -98,11 +94,12 @@ bool ModelUpload::advance() {
     return false;
   }
   if (!queued_) return connection_->is_open();
-  const auto rounds = site_.log.since(*std::exchange(queued_, site_.log.version().id));
+  const auto rounds = site_.state->log.since(*std::exchange(queued_, site_.state->log.version().id));
   if (!rounds || !connection_->is_open() || site_.now() > last_message_s_ + max_quiet_s) return false;
   for (const RoundLog::Entry& entry : *rounds) {
     backlog_.push_back(entry.bytes);
     interval_.logged_bytes += entry.bytes->size();
+    logged_bytes_ += entry.bytes->size();
   }
   measure_rate();
   skip_long_backlog();
@@ -118,15 +115,20 @@ bool ModelUpload::advance() {
 
 void ModelUpload::handle(ByteView message) {
   last_message_s_ = site_.now();
-  const TransferChunks chunks(site_.log);
   const auto kind = take_value<TransferKind>(message);
+  if (site_.state == nullptr) {
+    if (kind == TransferKind::request) send(transfer_message(TransferKind::refusal, {}));
+    return;
+  }
+  const TransferChunks chunks(site_.state->log);
   if (kind == TransferKind::request) {
     const auto request = take_value<TransferRequest>(message);
-    const bool is_ahead = request.own_samples > site_.log.version().samples;
+    const bool is_ahead = request.own_samples > site_.state->log.version().samples;
     if (request.settings_hash != site_.settings_hash || is_ahead)
       return send(transfer_message(TransferKind::refusal, {}));
-    queued_ = site_.log.closest_to(request.version).id;
+    queued_ = site_.state->log.closest_to(request.version).id;
     end_ = std::min<std::size_t>(request.end, chunks.elements);
+    window_bytes_ = 16 * sizeof(float) * chunks.size;
   } else if (kind == TransferKind::want && message.size() == chunks.count && stage_ == Stage::verifying) {
     for (std::size_t index = 0; index < chunks.count; ++index) {
       if (message[index] != std::byte{0}) wanted_.push_back(index);
@@ -150,22 +152,25 @@ void ModelUpload::send(Bytes message) {
 
 // Chunks and checksums are of the current version, so they follow all rounds.
 bool ModelUpload::send_next() {
-  const TransferChunks chunks(site_.log);
-  if (!backlog_.empty()) {
-    ByteView bytes = *backlog_.front();
-    send(transfer_message(TransferKind::round, LoggedRound::parse(bytes, chunks.elements).serialize(end_)));
+  const TransferChunks chunks(site_.state->log);
+  if (!parts_.empty()) {
+    send(std::move(parts_.front()));
+    parts_.pop_front();
+  } else if (!backlog_.empty()) {
+    split_round(site_.state->shorten(*backlog_.front(), end_));
     backlog_.pop_front();
   } else if (!wanted_.empty()) {
     const auto [first, size] = chunks.at(wanted_.front());
     std::vector<float> values(size);
-    site_.storage.fetch(Role::parameters, first, buffer_of(values));
+    site_.state->read(first, buffer_of(values));
     send(transfer_message(TransferKind::chunk, std::as_bytes(std::span(values)),
                           std::uint64_t{wanted_.front()}));
     wanted_.pop_front();
     end_ = std::max(end_, first + size);
   } else if (stage_ == Stage::copying) {
     const std::vector<std::uint32_t> checksums = chunk_checksums(site_, {});
-    send(transfer_message(TransferKind::checksums, std::as_bytes(std::span(checksums)), site_.log.version()));
+    send(transfer_message(TransferKind::checksums, std::as_bytes(std::span(checksums)),
+                          site_.state->log.version()));
     stage_ = Stage::verifying;
   } else if (stage_ == Stage::catching_up) {
     stage_ = Stage::following;
@@ -176,19 +181,27 @@ bool ModelUpload::send_next() {
   return true;
 }
 
+// A round can be as large as the model.
+void ModelUpload::split_round(ByteView round) {
+  const std::size_t size = 2 * sizeof(float) * TransferChunks(site_.state->log).size;
+  while (round.size() > size) parts_.push_back(transfer_message(TransferKind::part, take_bytes(round, size)));
+  parts_.push_back(transfer_message(TransferKind::round, round));
+}
+
 // The rate shows only while the link is busy. A transfer that is too short for that does not change the
 // rounds.
 void ModelUpload::measure_rate() {
   constexpr double min_busy_s = 1;
   if (unconfirmed_bytes_ == 0) busy_ = {site_.now()};
   const double busy_s = site_.now() - busy_.begin_s;
-  const std::size_t bytes = std::max(busy_.received_bytes, sizeof(float) * TransferChunks(site_.log).size);
+  const std::size_t bytes =
+      std::max(busy_.received_bytes, sizeof(float) * TransferChunks(site_.state->log).size);
   if (stage_ == Stage::copying && busy_s > min_busy_s) bytes_per_s_ = static_cast<double>(bytes) / busy_s;
 }
 
 // Sends the chunks again if that takes fewer bytes than the rounds that would update them.
 void ModelUpload::skip_long_backlog() {
-  const TransferChunks chunks(site_.log);
+  const TransferChunks chunks(site_.state->log);
   std::size_t bytes = 0;
   for (const auto& round : backlog_) bytes += round->size();
   if (stage_ != Stage::copying || bytes <= sizeof(float) * chunks.elements) return;
@@ -199,22 +212,45 @@ void ModelUpload::skip_long_backlog() {
 }
 
 // Gives up if whole rounds keep outpacing the transfer, although the schedule has had time to slow them down.
+// Large rounds of a fixed size are paused instead, since that costs only as much as a few of them.
 void ModelUpload::check_pace() {
   constexpr double interval_s = 20;
   constexpr int patience = 4;  // intervals
+  constexpr double headroom = 2;
+  const TransferChunks chunks(site_.state->log);
+  const std::size_t logged = logged_bytes_ / sizeof(float),
+                    done = chunks.size * (chunks.count - wanted_.size());
+  const bool may_pause = !site_.state->has_adaptive_rounds() && logged > chunks.elements;
+  if (may_pause && (logged > 2 * chunks.elements + 4 * done || slow_intervals_ > 1))
+    return give_up(transfer_message(TransferKind::refusal, {}));
   const double elapsed_s = site_.now() - interval_.begin_s;
   if (elapsed_s < interval_s || interval_.logged_bytes == 0) return;
   const Interval last = std::exchange(interval_, {site_.now()});
   const bool is_behind = !(backlog_.empty() && wanted_.empty()) && last.logged_bytes > last.received_bytes;
   slow_intervals_ = is_behind ? slow_intervals_ + 1 : 0;
   if (slow_intervals_ < patience) return;
-  send(transfer_message(TransferKind::too_slow, {},
-                        static_cast<double>(last.logged_bytes) / elapsed_s / round_share));
+  give_up(transfer_message(TransferKind::too_slow, {},
+                           headroom * static_cast<double>(last.logged_bytes) / elapsed_s));
+}
+
+// The receiver closes the connection once it has read the message.
+void ModelUpload::report_end_of_job() {
+  constexpr double patience_s = 15;
+  if (!queued_ || stage_ == Stage::following) return;
+  give_up(transfer_message(TransferKind::job_ended, {}));
+  for (const double until_s = site_.now() + patience_s; connection_->is_open() && site_.now() < until_s;)
+    connection_->receive(until_s - site_.now());
+}
+
+void ModelUpload::give_up(Bytes message) {
+  send(std::move(message));
   queued_.reset();
+  parts_.clear();
   backlog_.clear();
 }
 
-ModelDownload::ModelDownload(TransferSite site) : site_(std::move(site)), version_(site_.log.version()) {}
+ModelDownload::ModelDownload(TransferSite site)
+    : site_(std::move(site)), version_(site_.state->log.version()) {}
 
 void ModelDownload::run(const Connect& connect, const std::function<void(const Progress&)>& poll) {
   constexpr int max_failures = 6;  // in a row
@@ -250,8 +286,9 @@ void ModelDownload::apply_rounds() {
 void ModelDownload::request() {
   has_compared_ = false;
   held_.clear();
-  const TransferRequest request{site_.settings_hash, site_.log.version().samples, version_,
-                                TransferChunks(site_.log).end_without(wanted_)};
+  round_.clear();
+  const TransferRequest request{site_.settings_hash, site_.state->log.version().samples, version_,
+                                TransferChunks(site_.state->log).end_without(wanted_)};
   connection_->send(transfer_message(TransferKind::request, {}, request));
 }
 
@@ -265,6 +302,9 @@ bool ModelDownload::receive(double timeout_s) {
   const auto kind = take_value<TransferKind>(message);
   progress_.received_bytes += bytes->size();
   connection_->send(transfer_message(TransferKind::receipt, {}, std::uint64_t{bytes->size()}));
+  if (kind == TransferKind::part || kind == TransferKind::round) append_message(round_, message);
+  if (kind == TransferKind::part) return true;
+  if (kind == TransferKind::round) bytes = transfer_message(kind, std::exchange(round_, {}));
   if (kind != TransferKind::chunk || site_.now() > held_s_ + max_held_s) {
     for (const Bytes& held : std::exchange(held_, {})) handle(held);
     held_s_ = site_.now();
@@ -278,11 +318,11 @@ bool ModelDownload::receive(double timeout_s) {
 }
 
 void ModelDownload::handle(ByteView message) {
-  const TransferChunks chunks(site_.log);
+  const TransferChunks chunks(site_.state->log);
   const auto kind = take_value<TransferKind>(message);
   if (kind == TransferKind::round) {
-    round_bytes_ = message.size();
-    apply(LoggedRound::parse(message, chunks.elements));
+    if (site_.state->has_adaptive_rounds()) round_bytes_ = message.size();
+    version_ = site_.state->replay(message, state_ == State::downloading ? model() : Buffer{});
   } else if (kind == TransferKind::chunk) {
     const auto index = take_value<std::uint64_t>(message);
     if (index >= chunks.count || message.size() != sizeof(float) * chunks.at(index).size)
@@ -292,6 +332,9 @@ void ModelDownload::handle(ByteView message) {
     failures_ = 0;
   } else if (kind == TransferKind::checksums) {
     compare(message);
+  } else if (kind == TransferKind::job_ended) {
+    fail<ErrorKind::other>(
+        "the job has finished before this site could join; its sites have the final model");
   } else if (kind == TransferKind::too_slow && state_ != State::done) {
     fail(
         "this site cannot catch up with the job's rounds; to join, it needs about {:.3g} Mbit/s from the "
@@ -304,15 +347,6 @@ void ModelDownload::handle(ByteView message) {
     fail<ErrorKind::peer_lost>("the source of the model has sent an invalid message");
   }
   progress_.missing_bytes = sizeof(float) * std::min(chunks.elements, chunks.size * wanted_.size());
-}
-
-void ModelDownload::apply(const LoggedRound& round) {
-  version_ = round.result;
-  if (state_ != State::downloading) {
-    tacit_pass pass = round.pass();
-    return site_.storage.run_pass(pass);
-  }
-  for (const tacit_sparse_term& term : round.terms) kernels::add_blocks(term, 0, model());
 }
 
 // Asks for the chunks that differ, or else installs the model.
@@ -337,19 +371,15 @@ void ModelDownload::compare(ByteView checksums) {
            corruptions_);
     return;
   }
-  constexpr std::size_t piece = 1 << 22;
-  for (std::size_t first = 0; first < model_.size(); first += piece)
-    site_.storage.put(Role::parameters, first, model().slice(first, std::min(piece, model_.size() - first)));
+  site_.state->install(buffer_of(model_), version_);
   model_ = std::vector<float>();
   state_ = State::verified;
-  apply({version_, {}});
-  site_.log.adopt(version_);
 }
 
 Buffer ModelDownload::model() {
   if (model_.empty()) {
-    model_.resize(site_.log.elements());
-    site_.storage.fetch(Role::parameters, 0, buffer_of(model_));
+    model_.resize(site_.state->log.elements());
+    site_.state->read(0, buffer_of(model_));
   }
   return buffer_of(model_);
 }

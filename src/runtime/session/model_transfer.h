@@ -11,15 +11,13 @@
 #include <limits>
 
 #include "backends/peer_connection.h"
-#include "method/node_settings.h"
-#include "method/round_log.h"
+#include "method/shared_state.h"
 
 namespace tacit {
 
-// A site's end of a transfer. The storage records its passes in the log.
+// A site's end of a transfer.
 struct TransferSite {
-  ModelStorage& storage;
-  RoundLog& log;
+  SharedState* state;           // a source without one refuses all requests
   std::uint64_t settings_hash;  // must be equal on both ends
   std::function<double()> now;
 };
@@ -34,6 +32,8 @@ class ModelUpload {
   bool advance();
   // See ModelStorage::joining_bytes_per_s.
   [[nodiscard]] std::optional<double> bytes_per_s() const;
+  // Waits briefly until the joining site has learned that it is too late.
+  void report_end_of_job();
 
  private:
   enum class Stage : unsigned char { copying, verifying, catching_up, following };
@@ -45,18 +45,21 @@ class ModelUpload {
   void handle(ByteView message);
   void send(Bytes message);
   [[nodiscard]] bool send_next();
+  void split_round(ByteView round);
   void measure_rate();
   void skip_long_backlog();
   void check_pace();
+  void give_up(Bytes message);
 
   TransferSite site_;
   std::unique_ptr<PeerConnection> connection_;
   std::optional<std::uint64_t> queued_;  // the version after the backlog, while the site is served
   std::deque<std::shared_ptr<const Bytes>> backlog_;  // of rounds
+  std::deque<Bytes> parts_;                           // of the round that is being sent
   std::deque<std::size_t> wanted_;                    // chunks, in order
   std::size_t end_ = 0;                               // of the elements that the receiver may have
   Stage stage_ = Stage::copying;
-  std::size_t unconfirmed_bytes_ = 0, window_bytes_;
+  std::size_t logged_bytes_ = 0, unconfirmed_bytes_ = 0, window_bytes_ = 0;
   bool was_full_ = false;  // the window, after the last call
   double bytes_per_s_ = std::numeric_limits<double>::infinity();
   double last_message_s_ = 0;
@@ -76,8 +79,9 @@ class ModelDownload {
 
   explicit ModelDownload(TransferSite site);
 
-  // Returns once the site has caught up, or if the job has no model for it, because the site's own is more
-  // advanced or incompatible. Calls `poll` regularly. Throws Error if it cannot catch up.
+  // Returns once the site has caught up, or if the source refuses: the site's own model is more advanced
+  // or incompatible, or Resync will send the job's. Calls `poll` regularly. Throws Error if it cannot catch
+  // up.
   void run(const Connect& connect, const std::function<void(const Progress&)>& poll);
   // Applies the rounds that have arrived since.
   void apply_rounds();
@@ -88,7 +92,6 @@ class ModelDownload {
   void request();
   bool receive(double timeout_s);
   void handle(ByteView message);
-  void apply(const LoggedRound& round);
   void compare(ByteView checksums);
   // Returns the new model. It starts as a copy of the site's own.
   Buffer model();
@@ -99,6 +102,7 @@ class ModelDownload {
   std::vector<float> model_;
   ModelVersion version_;
   std::deque<std::size_t> wanted_;
+  Bytes round_;              // its parts so far
   std::vector<Bytes> held_;  // messages
   double held_s_ = 0;
   Progress progress_;

@@ -48,8 +48,7 @@ Resync::Resync(const Method& method, Node& node, Engine& engine, Local local)
       local_(std::move(local)),
       reports_(static_cast<std::size_t>(engine.size())),
       own_(reports_[static_cast<std::size_t>(engine.rank())]),
-      common_scalars_(max_common_scalars),
-      log_(node.has_external_state() ? node.storage()->round_log() : nullptr) {}
+      common_scalars_(max_common_scalars) {}
 
 void Resync::post(Buffer buffer, std::span<double> scalars, double weight) {
   request_ = engine_.all_reduce(
@@ -74,10 +73,11 @@ bool Resync::next(long step) {
       own_.batch_size = node_.batch_size();
       own_.checksum = node_.shared_checksum();
     }
-    if (log_ != nullptr) {
-      own_.version_id = static_cast<double>(log_->version().id);
+    if (shared_ != nullptr) {
+      own_.version_id = static_cast<double>(shared_->log.version().id);
       // A joining site reports its samples from before the download, which lacks the rest of the job's state.
-      node_.set_total_samples(log_->version().samples);
+      node_.set_total_samples(shared_->log.version().samples);
+      if (!state.joined) own_.samples = static_cast<double>(node_.total_samples());
     }
     report_scalars_.resize(std::span(reports_).size_bytes() / sizeof(double));
     std::ranges::copy(std::as_bytes(std::span(reports_)),
@@ -123,8 +123,8 @@ void Resync::read_reports() {
   }
   const bool has_joiner = std::ranges::count(reports_, 1, &Report::joined) > 0;
   if (has_joiner) node_.end_download();
-  if (models_agree && !(log_ != nullptr && has_joiner)) return;  // a download lacks the model's buffers
-  if (log_ != nullptr) collect_missed_rounds();
+  if (models_agree && !(shared_ != nullptr && has_joiner)) return;  // a download lacks the model's buffers
+  if (shared_ != nullptr) collect_missed_rounds();
   for (const Buffer& buffer : node_.resync_buffers()) {
     for (std::size_t first = 0; first < buffer.size; first += max_segment_size)
       to_average_.push_back(buffer.slice(first, std::min(max_segment_size, buffer.size - first)));
@@ -148,12 +148,16 @@ bool Resync::average(std::size_t index) {
   }
   if (common_scalars_.size() > max_common_scalars) {
     index -= to_average_.size();
-    if (log_suffices() ? forward_rounds(index) : stream_model(index)) return true;
+    if (log_suffices() ? forward_rounds(index) : stream_state(index)) return true;
   }
   if (model_buffers_.size > 0) ops::copy(model_buffers_, buffer_of(local_.model_buffers));
   if (!to_average_.empty() || method_.connects_sites())
-    node_.finish_resync(std::lround(newest_->global_rounds));
-  if (log_ != nullptr) log_->adopt({static_cast<std::uint64_t>(newest_->version_id), node_.total_samples()});
+    node_.finish_resync(std::lround(newest_->global_rounds),
+                        shared_ != nullptr && node_.total_samples() > samples_before_);
+  if (shared_ != nullptr) {
+    shared_->install(own_.checksum != newest_->checksum ? streamed_.buffer : Buffer{},
+                     {static_cast<std::uint64_t>(newest_->version_id), node_.total_samples()});
+  }
   if (newest_->joined != 0 && newest_->samples > own_.samples) local_.state.is_replaced = true;
   return false;
 }
@@ -162,8 +166,10 @@ bool Resync::average(std::size_t index) {
 void Resync::collect_missed_rounds() {
   common_scalars_.resize(max_common_scalars + reports_.size());
   for (std::size_t rank = 0; &own_ == newest_ && rank < reports_.size(); ++rank) {
-    const auto rounds = log_->since(static_cast<std::uint64_t>(reports_[rank].version_id));
+    const auto rounds = shared_->log.since(static_cast<std::uint64_t>(reports_[rank].version_id));
     if (!rounds || reports_[rank].checksum == own_.checksum) continue;
+    if (missed_rounds_.size() > std::max(max_streamed_size, sizeof(float) * shared_->log.elements()))
+      return;  // a broadcast is cheaper
     for (const RoundLog::Entry& entry : *rounds) {
       missed_rounds_.insert(missed_rounds_.end(), entry.bytes->begin(), entry.bytes->end());
       common_scalars_[max_common_scalars + rank] += static_cast<double>(entry.bytes->size());
@@ -211,29 +217,21 @@ void Resync::send_missed_rounds() {
 }
 
 void Resync::replay_rounds(ByteView bytes) {
-  while (!bytes.empty()) {
-    const LoggedRound round = LoggedRound::parse(bytes, log_->elements());
-    tacit_pass pass = round.pass();
-    node_.storage()->run_pass(pass);
-  }
+  while (!bytes.empty()) shared_->replay(bytes, {});
   if (node_.shared_checksum() != newest_->checksum)
     fail<ErrorKind::peer_lost>("its shared model differs from the other sites' after the same rounds");
 }
 
-// Stores the previous segment of the newest shared model and starts the next. Returns false once all are
-// done.
-bool Resync::stream_model(std::size_t index) {
-  Parameters& parameters = node_.chunks();
-  if (index == 0) segment_ = allocate_detached(std::min(max_streamed_size, parameters.all().size));
-  const std::size_t size = parameters.all().size, step = segment_.buffer.size, first = index * step;
-  const auto segment_at = [&](std::size_t offset) {
-    return segment_.buffer.slice(0, std::min(step, size - offset));
-  };
-  if (index > 0 && own_.checksum != newest_->checksum)
-    parameters.store(first - step, segment_at(first - step));
+// Starts to broadcast a segment of the newest state. Returns false once all are done. A site that has that
+// state already touches the memory of only one segment.
+bool Resync::stream_state(std::size_t index) {
+  const std::size_t size = shared_->log.elements(), first = index * max_streamed_size;
   if (first >= size) return false;
-  if (&own_ == newest_) parameters.fetch(first, segment_at(first));
-  post(segment_at(first), {}, &own_ == newest_ ? 1 : 0);
+  if (index == 0) streamed_ = allocate_detached(size);
+  const Buffer segment = streamed_.buffer.slice(own_.checksum != newest_->checksum ? first : 0,
+                                                std::min(max_streamed_size, size - first));
+  if (&own_ == newest_) shared_->read(first, segment);
+  post(segment, {}, &own_ == newest_ ? 1 : 0);
   return true;
 }
 

@@ -8,7 +8,6 @@
 
 #include "base/memory_archive.h"
 #include "method/node.h"
-#include "method/round_log.h"
 #include "session/log_record.h"
 #include "session/state_file.h"
 
@@ -43,7 +42,7 @@ struct MemberState {
 // The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the
 // rounds they completed, or may be new. All continue from the furthest step and its schedule state. If their
 // models may differ, they are averaged over the ranks that completed the most global rounds; the other ranks
-// take part with weight zero. Sites that keep a RoundLog receive the rounds that they have missed instead.
+// take part with weight zero. Sites that have a SharedState receive the rounds that they have missed.
 class Resync {
  public:
   struct Local {
@@ -85,7 +84,7 @@ class Resync {
   bool forward_rounds(std::size_t phase);
   void send_missed_rounds();
   void replay_rounds(ByteView bytes);
-  bool stream_model(std::size_t index);
+  bool stream_state(std::size_t index);
 
   const Method& method_;
   Node& node_;
@@ -96,9 +95,11 @@ class Resync {
   std::vector<double> report_scalars_, common_scalars_;  // all-reduce buffers
   const Report* newest_ = nullptr;                       // of the highest precedence
   std::vector<Buffer> to_average_;                       // averaged one at a time
-  DetachedBuffer segment_;                               // of a shared model that is streamed
-  RoundLog* const log_;
-  Bytes missed_rounds_;  // on the newest rank, for all others
+  SharedState* const shared_ = node_.shared_state();
+  const long long samples_before_ =
+      node_.total_samples();  // without rounds that an interrupted Resync replayed
+  DetachedBuffer streamed_;   // a copy of the newest one
+  Bytes missed_rounds_;       // on the newest rank, for all others
   std::vector<int> recipients_, senders_;
   std::vector<std::size_t> ends_, sizes_;
   Buffer model_buffers_;

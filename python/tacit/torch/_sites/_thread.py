@@ -330,10 +330,16 @@ class SiteThread:
                     reported.add(self._problem)
                     warn(f"trying to join the job: {error}")
                 time.sleep(POLL_S)
+            except Error as error:
+                if not self._is_finishing:
+                    raise
+                warn(str(error))
+                return False
 
     def _start_session(self, spec: str) -> None:
         session = self._session = self._settings.make_session(spec)
-        own_samples = self._state.samples if isinstance(self._state, ShardedState) else self.samples
+        self._state.revert()
+        own_samples = self._state.samples
         session._set({"total_samples": own_samples})
         session._require(self._settings.required)
         if isinstance(self._state, ShardedState):

@@ -1,0 +1,70 @@
+#pragma once
+
+#include "method/compressed_all_reduce.h"
+#include "method/node_buffers.h"
+#include "method/round_log.h"
+
+namespace tacit {
+
+// The state that is bitwise identical on all sites of a job, as one vector that begins with the shared model.
+// It outlives membership changes.
+class SharedState {
+ public:
+  SharedState(std::size_t elements, long long samples) : log(elements, samples) {}
+  virtual ~SharedState() = default;
+
+  virtual void read(std::size_t first, Buffer to) = 0;
+  // Replaces the state. If `values` is empty, the state already equals that version.
+  virtual void install(Buffer values, ModelVersion version) = 0;
+  // Removes a logged round from the front of `rounds`, and applies it to a copy of the state, or else to the
+  // state and its log. Throws Error if it is invalid.
+  virtual ModelVersion replay(ByteView& rounds, Buffer copy) = 0;
+  // Returns a round with the same effect on the elements before `end`.
+  [[nodiscard]] virtual Bytes shorten(const Bytes& round, std::size_t /*end*/) const { return round; }
+  // Returns whether rounds can shrink to leave room for a download.
+  [[nodiscard]] virtual bool has_adaptive_rounds() const { return false; }
+
+  RoundLog log;
+};
+
+// The shared model of lookahead rounds. The storage holds it, and must record its passes in the log.
+class LookaheadState final : public SharedState {
+ public:
+  LookaheadState(ModelStorage& storage, std::size_t elements, long long samples)
+      : SharedState(elements, samples), storage_(storage) {}
+
+  void read(std::size_t first, Buffer to) override { storage_.fetch(Role::parameters, first, to); }
+  void install(Buffer values, ModelVersion version) override;
+  ModelVersion replay(ByteView& rounds, Buffer copy) override;
+  Bytes shorten(const Bytes& round, std::size_t end) const override;
+  bool has_adaptive_rounds() const override { return true; }
+
+ private:
+  ModelStorage& storage_;
+};
+
+// The anchor and the outer optimizer's state of periodic averaging. The anchor starts as the storage's
+// parameters, which install() and replay() reset to it. The arguments must outlive this object.
+class AveragedState final : public SharedState {
+ public:
+  AveragedState(ModelStorage& storage, const Method& method, const Layout& layout, long long samples);
+
+  void read(std::size_t first, Buffer to) override { ops::copy(values_.buffer.slice(first, to.size), to); }
+  void install(Buffer values, ModelVersion version) override;
+  ModelVersion replay(ByteView& rounds, Buffer copy) override;
+
+  // Makes a node work on this state.
+  void bind(NodeBuffers& buffers) const { bind(values_.buffer, buffers); }
+  // Logs a round that the node is about to apply: its messages if there are any, and otherwise its mean.
+  void record(const EncodedMean& encoded, Buffer mean, double inner_lr, long long total_samples);
+
+ private:
+  void bind(Buffer values, NodeBuffers& buffers) const;
+
+  ModelStorage& storage_;
+  const Method& method_;
+  const Layout& layout_;
+  const DetachedBuffer values_ = allocate_detached(log.elements());
+};
+
+}  // namespace tacit

@@ -78,13 +78,19 @@ def divided(cache, **config):
 
 
 def late(cache):
-    print("| Sites | Final loss | Seconds to the target |\n| --- | --: | --: |")
+    """The time to the same loss is interpolated between complete runs, of which the second has 20% more steps."""
+    print("| Sites | Final loss | Seconds | To within 1% of the loss | To the same loss |\n| --- | --: | --: | --: | --: |")
     for sites in (1, 2):
-        runs = {name: [divided(cache, starts_s=starts_s, seed=seed)["curve"] for seed in SEEDS]
-                for name, starts_s in ((sites, sites * [0]), (f"{sites}, then {sites + 1}", sites * [0] + [LATE_S // sites]))}
-        for name, curves in runs.items():
-            times = [time_to(curve, 1.01 * usual[-1][1]) for curve, usual in zip(curves, runs[sites])]
-            print(f"| {name} | {', '.join(f'{curve[-1][1]:.3f}' for curve in curves)} | {', '.join(f'{t:.0f}' for t in times)} |")
+        for name, starts_s in ((sites, sites * [0]), (f"{sites}, then {sites + 1}", sites * [0] + [LATE_S // sites])):
+            cells = []
+            for seed in SEEDS:
+                _, target = divided(cache, starts_s=sites * [0], seed=seed)["curve"][-1]
+                curve = divided(cache, starts_s=starts_s, seed=seed)["curve"]
+                seconds, loss = curve[-1]
+                longer = divided(cache, starts_s=starts_s, seed=seed, steps=720)["curve"] if loss > target else curve
+                times = seconds, time_to(curve, 1.01 * target), time_to([curve[-1], longer[-1]], target)
+                cells.append([f"{loss:.3f}", *(f"{t:.0f}" for t in times)])
+            print(f"| {name} | {' | '.join(map(', '.join, zip(*cells)))} |")
 
 
 def links(cache):

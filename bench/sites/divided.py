@@ -23,7 +23,7 @@ sys.path.append(str(ROOT / "tests/hosts"))
 
 import firewalls
 
-BATCH, STEPS = 24, 600
+BATCH, STEPS = 24, json.loads(sys.argv[1]).get("steps", 600)
 EVALUATED_STEPS = range(STEPS, 2 * STEPS // 3, -40)
 
 

@@ -57,7 +57,7 @@ def reports():
 
 def supervise(sites, directory, disturbed):
     """Waits for the sites. Returns each poll's seconds since the previous one, and its reports."""
-    polls, events, polled_s = [], [0.2, 0.55] if disturbed else [], time.monotonic()
+    polls, events, polled_s = [], [(0.2, 3), (0.35, 4)] if disturbed else [], time.monotonic()
     while any(process.poll() is None for process in sites.values()):
         if any(process.poll() for process in sites.values()):
             sys.exit("".join(path.read_text()[-3000:] for path in pathlib.Path(directory).glob("log*")))
@@ -65,8 +65,8 @@ def supervise(sites, directory, disturbed):
         current = reports()
         polls.append((time.monotonic() - polled_s, current))
         polled_s = time.monotonic()
-        if events and any(report["job_samples"] > events[0] * SEQUENCES for report in current.values()):
-            host = 3 if events.pop(0) < 0.5 else 4
+        if events and any(report["job_samples"] > events[0][0] * SEQUENCES for report in current.values()):
+            _, host = events.pop(0)
             if host in sites:
                 kill(sites[host])
                 time.sleep(15)

@@ -280,7 +280,7 @@ int tacit_restore_model(tacit_session* session);
 int tacit_save(tacit_session* session, const char* path);
 /* Loads a file that tacit_save wrote with the same method and tensors. If all ranks load rank 0's file,
  * per-rank state such as error-feedback residuals is reset, and the result is 1. If any rank's file is
- * unusable, all ranks fail with TACIT_ERROR_IO and keep their state. Collective. */
+ * unusable, all ranks fail with TACIT_ERROR_IO and keep their state. Collective; not for time-paced sites. */
 int tacit_load(tacit_session* session, const char* path);
 
 /* ---- Shutdown ---- */

@@ -78,7 +78,9 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void report_work(const Work& work, double step_s);
   // On a site, serves joining sites. Between steps, it also handles any membership change.
   void poll();
-  [[nodiscard]] bool is_uploading() const { return joining_bytes_per_s().has_value(); }
+  [[nodiscard]] bool is_uploading() const {
+    return std::ranges::any_of(uploads_, &ModelUpload::is_almost_done);
+  }
   [[nodiscard]] bool has_new_shared_model() const {
     return stage_ == Stage::between_steps && synchronizer_ && synchronizer_->node().has_new_shared_model();
   }

@@ -87,6 +87,11 @@ std::optional<double> ModelUpload::bytes_per_s() const {
   return queued_ ? std::optional(round_share * bytes_per_s_) : std::nullopt;
 }
 
+bool ModelUpload::is_almost_done() const {
+  constexpr double max_s = 30;
+  return queued_ && static_cast<double>(wanted_.size() * chunk_bytes_) < max_s * bytes_per_s_;
+}
+
 bool ModelUpload::advance() {
   try {
     while (const auto message = connection_->receive(0)) handle(*message);
@@ -128,7 +133,8 @@ void ModelUpload::handle(ByteView message) {
       return send(transfer_message(TransferKind::refusal, {}));
     queued_ = site_.state->log.closest_to(request.version).id;
     end_ = std::min<std::size_t>(request.end, chunks.elements);
-    window_bytes_ = 16 * sizeof(float) * chunks.size;
+    chunk_bytes_ = sizeof(float) * chunks.size;
+    window_bytes_ = 4 * chunk_bytes_;
   } else if (kind == TransferKind::want && message.size() == chunks.count && stage_ == Stage::verifying) {
     for (std::size_t index = 0; index < chunks.count; ++index) {
       if (message[index] != std::byte{0}) wanted_.push_back(index);
@@ -183,7 +189,7 @@ bool ModelUpload::send_next() {
 
 // A round can be as large as the model.
 void ModelUpload::split_round(ByteView round) {
-  const std::size_t size = 2 * sizeof(float) * TransferChunks(site_.state->log).size;
+  const std::size_t size = 2 * chunk_bytes_;
   while (round.size() > size) parts_.push_back(transfer_message(TransferKind::part, take_bytes(round, size)));
   parts_.push_back(transfer_message(TransferKind::round, round));
 }
@@ -194,8 +200,7 @@ void ModelUpload::measure_rate() {
   constexpr double min_busy_s = 1;
   if (unconfirmed_bytes_ == 0) busy_ = {site_.now()};
   const double busy_s = site_.now() - busy_.begin_s;
-  const std::size_t bytes =
-      std::max(busy_.received_bytes, sizeof(float) * TransferChunks(site_.state->log).size);
+  const std::size_t bytes = std::max(busy_.received_bytes, chunk_bytes_);
   if (stage_ == Stage::copying && busy_s > min_busy_s) bytes_per_s_ = static_cast<double>(bytes) / busy_s;
 }
 

@@ -32,6 +32,8 @@ class ModelUpload {
   bool advance();
   // See ModelStorage::joining_bytes_per_s.
   [[nodiscard]] std::optional<double> bytes_per_s() const;
+  // Returns whether the transfer is about to complete, so that a finished job should wait for it.
+  [[nodiscard]] bool is_almost_done() const;
   // Waits briefly until the joining site has learned that it is too late.
   void report_end_of_job();
 
@@ -59,7 +61,7 @@ class ModelUpload {
   std::deque<std::size_t> wanted_;                    // chunks, in order
   std::size_t end_ = 0;                               // of the elements that the receiver may have
   Stage stage_ = Stage::copying;
-  std::size_t logged_bytes_ = 0, unconfirmed_bytes_ = 0, window_bytes_ = 0;
+  std::size_t chunk_bytes_ = 0, logged_bytes_ = 0, unconfirmed_bytes_ = 0, window_bytes_ = 0;
   bool was_full_ = false;  // the window, after the last call
   double bytes_per_s_ = std::numeric_limits<double>::infinity();
   double last_message_s_ = 0;

@@ -162,14 +162,14 @@ bool Resync::average(std::size_t index) {
   return false;
 }
 
-// Appends the bytes that each rank has missed to the common scalars, or 0 if they are not in the newest log.
+// Appends the bytes that each rank has missed to the common scalars, or 0 if the newest state must be sent.
 void Resync::collect_missed_rounds() {
+  const std::size_t broadcast_bytes = sizeof(float) * std::max(max_streamed_size, shared_->log.elements());
   common_scalars_.resize(max_common_scalars + reports_.size());
   for (std::size_t rank = 0; &own_ == newest_ && rank < reports_.size(); ++rank) {
     const auto rounds = shared_->log.since(static_cast<std::uint64_t>(reports_[rank].version_id));
     if (!rounds || reports_[rank].checksum == own_.checksum) continue;
-    if (missed_rounds_.size() > std::max(max_streamed_size, sizeof(float) * shared_->log.elements()))
-      return;  // a broadcast is cheaper
+    if (missed_rounds_.size() > broadcast_bytes) return;
     for (const RoundLog::Entry& entry : *rounds) {
       missed_rounds_.insert(missed_rounds_.end(), entry.bytes->begin(), entry.bytes->end());
       common_scalars_[max_common_scalars + rank] += static_cast<double>(entry.bytes->size());
@@ -206,14 +206,9 @@ void Resync::send_missed_rounds() {
     sizes_ = {static_cast<std::size_t>(
         common_scalars_[max_common_scalars + static_cast<std::size_t>(engine_.rank())])};
   }
-  forwarding_ = engine_.exchange({Channel::user,
-                                  static_cast<long>(round_),
-                                  {{}, missed_rounds_, {}},
-                                  recipients_,
-                                  senders_,
-                                  0,
-                                  ends_,
-                                  sizes_});
+  const auto tag = static_cast<long>(round_);
+  forwarding_ = engine_.exchange(
+      {Channel::user, tag, {{}, missed_rounds_, {}}, recipients_, senders_, 0, ends_, sizes_});
 }
 
 void Resync::replay_rounds(ByteView bytes) {

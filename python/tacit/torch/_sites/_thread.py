@@ -600,8 +600,9 @@ class SiteThread:
 
     def _show_download(self, received: int, missing: int) -> None:
         self.clock.count(received, is_awaited=True)
-        if not missing:
+        if not missing and received < 1e5:
             self._next_progress_s = self._polled_s + 1
         elif self._polled_s > self._next_progress_s:
             self._next_progress_s = self._polled_s + _PROGRESS_S
-            inform(f"downloading the job's model: {received / 1e6:,.1f} MB received, {missing / 1e6:,.1f} MB left")
+            rest = f"{missing / 1e6:,.1f} MB left" if missing else "catching up with its rounds"
+            inform(f"downloading the job's model: {received / 1e6:,.1f} MB received, {rest}")

@@ -87,18 +87,14 @@ def test_one_open_port_connects_four_sites_of_which_any_may_be_killed(cluster):
 
 
 @pytest.mark.full
-def test_a_forwarding_site_that_returns_gives_no_second_part_a_majority(cluster):
+def test_sites_wait_for_a_forwarding_site_that_has_left(cluster):
     first, *others = sites = [cluster.add(name, accepts=name == "a", save_every=5) for name in "abc"]
     cluster.await_training(*sites)
     (first.directory / "leave").touch()
     first.result()
-    alone = wait_until(lambda: next((one for one in others if last(one, "sites") == [one.name]), None), 60, cluster.describe)
-    alone.is_cut_off, since = True, time.time()
+    wait_until(lambda: all("not a majority" in site.output for site in others), 60, cluster.describe)
     (first.directory / "leave").unlink()
     first.start()
-    time.sleep(15)
-    assert not first.recent("samples", since), cluster.describe()
-    alone.is_cut_off = False
     cluster.await_training(*sites)
     cluster.finish(*sites)
 

@@ -37,8 +37,10 @@ std::string amount(double value) {
   return value >= 100 ? whole_number(value) : format_cell(value, 3);
 }
 
-std::string diagnose_failed_dial(const ordered_json& to) {
+std::string diagnose_failed_dial(const ordered_json& to, const std::string& via) {
   const auto target = to.at("name").get<std::string>();
+  if (!via.empty())
+    return fmt::format("They communicate through {}; restart it or {}, whichever has failed.", via, target);
   if (number(to, "/silent_s") > max_silence_s)
     return fmt::format("If {} has failed, restart it; otherwise check the network.", target);
   return fmt::format(
@@ -93,6 +95,7 @@ std::string forwarder_between(const ordered_json& one, const ordered_json& other
 std::vector<std::string> connection_problems(const ordered_json& status) {
   std::vector<std::string> problems;
   for (const ordered_json& from : status.at("sites")) {
+    if (number(from, "/silent_s") > max_silence_s) continue;  // its report is outdated
     for (const ordered_json& to : status.at("sites")) {
       if (!from.at("is_member").get<bool>() || !to.at("is_member").get<bool>() || !cannot_dial(from, to))
         continue;
@@ -107,7 +110,7 @@ std::vector<std::string> connection_problems(const ordered_json& status) {
       }
       problems.push_back(fmt::format("{} cannot reach {} at {}. {}", source, target,
                                      from["cannot_dial"][target].get<std::string>(),
-                                     diagnose_failed_dial(to)));
+                                     diagnose_failed_dial(to, via)));
     }
   }
   for (const ordered_json& mismatch : status.at("other_jobs"))

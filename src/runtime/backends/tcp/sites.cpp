@@ -361,11 +361,16 @@ void SiteRendezvous::record_job_of(const Hello& other) {
   if (other.job_name == job_name_) mismatches_.erase(other.host);
 }
 
-// Each member is dialed directly, because the coordinator may be leaving at the same time.
+// Each member is dialed directly, because the coordinator may be leaving at the same time. A site that
+// forwards keeps its vote, so that the others wait for its return instead of leaving some of them behind.
 void SiteRendezvous::announce_departure() {
   std::vector<std::future<void>> deliveries;
   loop_.run([&] {
     const Generation generation = members_.generation();
+    for (const int one : generation.members) {
+      const auto is_cut_off = [&](int other) { return are_separated(one, other); };
+      if (forwarder_.forwarded_bytes() > 0 && std::ranges::any_of(generation.members, is_cut_off)) return;
+    }
     Hello local = policy_.hello();
     local.purpose = ConnectionKind::departure;
     local.epoch = generation.number;

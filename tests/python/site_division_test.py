@@ -253,3 +253,33 @@ def test_local_sites_share_a_model_over_a_limited_link(tmp_path):
     first, second = (torch.load(tmp_path / f"run-{site}/checkpoint.pt")["model"] for site in (0, 1))
     assert all(torch.equal(first[name], second[name]) for name in first)
     assert 0 < 8 * float(re.search(r"sent ([\d.]+) MB", done.stderr)[1]) < 0.1 * (time.monotonic() - begin)
+
+
+def step_from(directory, first_step, **options):
+    """Return the final weight, which only step 0 changes. That step waits until the other site is training."""
+    weight, trains = torch.nn.Parameter(torch.zeros(64)), pathlib.Path(directory).parent / "trains"
+    optimizer = torch.optim.SGD([weight], 0.1)
+    site = tacit.torch.Site(torch.nn.ParameterList([weight]), optimizer, batch_size=8, steps=200,
+                            state={"samples": 8 * first_step, "job_name": "job"}, **options)
+    next_batch = site.shard(lambda: torch.ones(8))
+    pathlib.Path(directory, "ready").touch()
+    while not site.finished:
+        next_batch()
+        weight.grad = torch.full_like(weight, site.step == 0)
+        if site.step == 0:
+            wait_until(trains.exists, 60)
+            with site.shared_model():  # receives the other site's model
+                pass
+        elif site.step > 150:
+            trains.touch()
+        time.sleep(0.05)
+        optimizer.step()
+    site.end()
+    return weight.abs().max().item()
+
+
+@pytest.mark.full
+def test_an_early_step_does_not_change_a_more_advanced_model(cluster):
+    first = cluster.add("a", program="site_division_test.step_from", first_step=0)
+    wait_until((first.directory / "ready").exists, 60, cluster.describe)
+    assert results_of(cluster, [first, cluster.add("b", program="site_division_test.step_from", first_step=100)]) == [0, 0]

@@ -34,7 +34,8 @@ def await_join(cluster, site):
     site.bytes_per_s = None
 
 
-@pytest.mark.parametrize("names, method", [("a", "auto"), ("ab", "auto"), ("ab", SPARSE)], ids=["one site", "two sites", "SparseLoCo"])
+@pytest.mark.parametrize("names, method", [("a", "auto"), ("ab", "auto"), ("ab", SPARSE)],
+                         ids=["one site", "two sites", "SparseLoCo"])
 def test_the_shared_model_advances_during_a_download(cluster, names, method):
     cluster.options["method"] = method
     sites = start_job(cluster, names)

@@ -31,8 +31,8 @@ def plan_stats(stats: Mapping[str, float], plan: Mapping[str, float], divides_ba
 def summarize(stats: Mapping[str, float]) -> list[str]:
     """Return the lines with which a run ends."""
     shares = ", ".join(f"{key.removeprefix('share/')}: {value:.0%}" for key, value in stats.items() if "/" in key)
-    lines = [f"measured: the job trained on {_rounded(stats['samples_per_s'])} samples/s ({shares}). This site waited "
-             f"{stats['waiting']:.0%} of the time and sent {_rounded(stats['sent_mb'])} MB"]
+    lines = [f"measured: the job trained on {_rounded(stats['samples_per_s'])} samples/s ({shares}, since each site "
+             f"started). This site waited {stats['waiting']:.0%} of the time and sent {_rounded(stats['sent_mb'])} MB"]
     if "estimated_speedup" in stats:
         lines.append(f"estimated: the job reached its loss {stats['estimated_speedup']:.1f} times as fast as its fastest site "
                      f"would alone, at {_rounded(stats['site_samples_per_s'])} samples/s")

@@ -114,6 +114,7 @@ class SiteThread:
         self._offer: Offer | None = None
         self._is_claimed = self._is_waiting = False  # by the training thread
         self._needs_steps = False  # the offer has no `gives` without them
+        self._is_outdated = False  # unsent steps had the learning rate of a much earlier step
         self._size = self._served_size = settings.min_sites  # of the session, and as of the last offer that was served
         self._pending = Offer()  # becomes part of the next offer
         self._wants_next_step = self._is_finishing = self._has_ended = self._is_closing = False
@@ -149,7 +150,9 @@ class SiteThread:
     def follow_team(self, step: int, lrs: list[float]) -> int:
         """Update the division of the batch, and return the step at which the script continues."""
         assert self.division is not None
-        return self.division.update(self.status, step, self._own_step_s(), self._own_speed(), lrs)
+        next_step = self.division.update(self.status, step, self._own_step_s(), self._own_speed(), lrs)
+        self._is_outdated |= next_step - step > self.unsent.count > 0
+        return next_step
 
     def poll_often(self) -> None:
         """Exchange reports without delay for a moment."""
@@ -215,6 +218,8 @@ class SiteThread:
                 self._served_size = self._size
             if self._offer is not None and self._needs_steps and not self.unsent.count:
                 self._offer = dataclasses.replace(self._offer, gives=False)
+            if self._offer is not None and self._is_outdated:
+                self._offer, self._is_outdated = dataclasses.replace(self._offer, gives=False, discards=True), False
             return self._offer
 
     def release(self, overhead_s: float) -> None:
@@ -434,6 +439,7 @@ class SiteThread:
         self._size = session.size
         self._observe(force=has_changed)
         if is_replaced:
+            self._first_step = time.monotonic(), self.samples
             tell = warn if self._steps else inform  # before the first step, no work is lost
             tell(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")
         if (has_changed or has_stepped) and StepFlag.NEW_SHARED_MODEL in flags:
@@ -477,7 +483,7 @@ class SiteThread:
         return bool(time.monotonic() > self._active_s + self._settings.backend["timeout_s"])
 
     def _is_out_of_sync(self) -> bool:
-        period_s = self._plan.get("period", 1) * self._typical_step_s()
+        period_s = self._plan.get("period", 1) * self._typical_step_s() if isinstance(self._state, ShardedState) else math.inf
         return len(self._members()) > 1 and time.monotonic() > self._active_s + 3 * max(period_s, 1)
 
     def _is_stalled(self) -> bool:
@@ -595,7 +601,7 @@ class SiteThread:
                 if topic not in self._warned_of:
                     self._warned_of.add(topic)
                     warn(text)
-        elif status:
+        elif status and self._problem:
             self._show_download(status["advice"]["downloaded_bytes"], status["advice"]["missing_bytes"])
 
     def _show_download(self, received: int, missing: int) -> None:

@@ -261,6 +261,7 @@ class ThreadedDriver(Driver):
         before = time.monotonic()
         offer = thread.claim(wait_s, self._is_held)
         samples = self._count_samples(thread, offer, begins_step)
+        offer = offer and thread.claim()  # skipping steps may have changed it
         self._is_held = thread.holds_script()
         thread.waited_s += time.monotonic() - before if self._is_open else 0
         obstacle = thread.obstacle()

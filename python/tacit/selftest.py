@@ -142,12 +142,6 @@ def predict(arguments: argparse.Namespace, round_s: float) -> str:
             f"{efficiency * arguments.sites:.1f} times. For details: tacit plan {flags}")
 
 
-def on_all_ranks(is_true: bool, device: torch.device) -> bool:
-    """Return whether a condition holds on every rank."""
-    dist.all_reduce(vote := torch.tensor(int(is_true), device=device), dist.ReduceOp.MIN)
-    return bool(vote)
-
-
 def seconds(function: Callable[[], object], device: torch.device) -> float:
     """Return the median time of a call, including the work that it queues on the device."""
     times = []
@@ -172,7 +166,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if not (arguments.parameters >= 1 and arguments.sites >= 2 and min(arguments.step_ms, arguments.gbit) > 0):
         parser.error("--parameters, --step-ms and --gbit must be positive, and --sites at least 2")
-    device, size, failures = torch.device(arguments.device), int(arguments.parameters), 0
+    device, size, passed = torch.device(arguments.device), int(arguments.parameters), list[bool]()
     if device.type == "cuda":
         if device.index is None:
             device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
@@ -181,29 +175,28 @@ def main() -> int:
         kernels_for(device)  # warns with the reason for a fallback
         logging.getLogger("tacit").setLevel(logging.ERROR)  # each check starts a job
         report = print if dist.get_rank() == 0 else lambda *_: None
+
+        def check(name: str, is_ok: bool, problem: str) -> None:
+            """Report whether a condition holds on every rank."""
+            dist.all_reduce(vote := torch.tensor(int(is_ok), device=device), dist.ReduceOp.MIN)
+            passed.append(bool(vote))
+            report(f"{name:<20}{'ok' if vote else 'FAILED: ' + problem}")
+
         report(f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch {torch.__version__}, "
                f"kernels: {kernels_for(device).name}")
         if device.type == "cuda":
-            uses_triton = on_all_ranks(kernels_for(device).name == "Triton", device)
-            failures += not uses_triton
-            report(f"{'Triton kernels':<20}{'ok' if uses_triton else 'FAILED: training falls back to slower tensor operations'}")
+            check("Triton kernels", kernels_for(device).name == "Triton", "training falls back to slower tensor operations")
         for name, codec in CODECS.items():
             is_large = name == "sparse, 1% density"  # to cover more than one of the device's pieces
             elements = min(size, kernels_for(device).piece + 200_003) if is_large else 200_003
-            matches = on_all_ranks(matches_host(codec, elements, device), device)
-            failures += not matches
-            report(f"{name:<20}{'ok' if matches else 'FAILED: the results differ from those on the host'}")
+            check(name, matches_host(codec, elements, device), "the results differ from those on the host")
         for name, average in AVERAGES.items():
             if dist.get_world_size() == 1:
                 report(f"{name:<20}skipped: needs two ranks; run torchrun --nproc_per_node 2 -m tacit.selftest")
                 continue
-            is_correct = on_all_ranks(averages_correctly(average, device), device)
-            failures += not is_correct
-            report(f"{name:<20}{'ok' if is_correct else 'FAILED: the result is not the mean over the ranks'}")
+            check(name, averages_correctly(average, device), "the result is not the mean over the ranks")
         for name, is_sharded in TRAININGS.items():
-            learns = on_all_ranks(auto_learns(is_sharded, device), device)
-            failures += not learns
-            report(f"{name:<20}{'ok' if learns else 'FAILED: the loss stays high, or differs between the sites'}")
+            check(name, auto_learns(is_sharded, device), "the loss stays high, or differs between the sites")
         source = torch.ones(size, device=device)
         target = source.clone()
         copy_s = seconds(lambda: target.copy_(source), device)
@@ -215,7 +208,7 @@ def main() -> int:
                    f"or {round_s / copy_s:.1f} model copies")
         if dist.get_rank() == 0:
             print(predict(arguments, max(round_s, copy_s)))
-    return 1 if failures else 0
+    return 0 if all(passed) else 1
 
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import json
@@ -78,8 +77,14 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     @functools.wraps(save_state)
     def save_shared_state(*args: Any, **kwargs: Any) -> Any:
         with site.shared_model(only_rank_0=not (site._needs_all_ranks() or accelerator.project_configuration.save_on_each_node)):
-            with _progress_in_optimizer(site):
+            # The optimizer's state carries the job's progress, for a script that calls `load_state` itself.
+            group = site._replica.optimizers[0].param_groups[0]
+            if site.holds_shared_model and not site._replica.is_sharded:
+                group["tacit"] = site._progress_dict()
+            try:
                 directory = save_state(*args, **kwargs)
+            finally:
+                group.pop("tacit", None)
             on_each_node = accelerator.project_configuration.save_on_each_node
             if (accelerator.is_local_main_process if on_each_node else accelerator.is_main_process) and site.holds_shared_model:
                 pathlib.Path(directory, _STATE_FILE).write_text(json.dumps(site._progress_dict()))
@@ -87,18 +92,6 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
 
     accelerator.save_state = save_shared_state
     return site
-
-
-@contextlib.contextmanager
-def _progress_in_optimizer(site: Site) -> Iterator[None]:
-    """Let the optimizer's state carry the job's progress, for a script that calls `load_state` itself."""
-    group = site._replica.optimizers[0].param_groups[0]
-    if site.holds_shared_model and not site._replica.is_sharded:
-        group["tacit"] = site._progress_dict()
-    try:
-        yield
-    finally:
-        group.pop("tacit", None)
 
 
 class _DividedSteps:

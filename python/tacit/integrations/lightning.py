@@ -85,7 +85,8 @@ class SiteCallback(Callback):
         """Divide the dataset among the sites, whenever the Trainer has a new loader."""
         assert self.site is not None
         previous, self._loader = self._loader, trainer.train_dataloader
-        skips = self._steps is not None or _DividedSteps.supports(trainer)
+        takes_iterator = "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters
+        skips = self._steps is not None or (trainer.accumulate_grad_batches > 1 and not takes_iterator)
         if self._loader is not previous and shard_or_warn(self.site, self._loader, skips=skips):
             iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched with the old sampler
             if skips and self.site._data.selection and not self._steps:
@@ -178,11 +179,6 @@ class _DividedSteps:
         self.loss_scale, self.done = 1.0, False
         site._hooks += [Wrapper(self._loop, "advance", self._advance), Wrapper(self._loop, "reset", self._reset),
                         Wrapper(self._loop.automatic_optimization, "_training_step", self._training_step)]
-
-    @staticmethod
-    def supports(trainer: Any) -> bool:
-        arguments = inspect.signature(trainer.lightning_module.training_step).parameters
-        return trainer.accumulate_grad_batches > 1 and "dataloader_iter" not in arguments
 
     def __next__(self) -> Any:
         self.done = self._trainer.fit_loop._data_fetcher.done and len(self._pending) == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pathlib
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING
+from ctypes import _Pointer as Pointer
 
 import torch
 
@@ -15,9 +15,6 @@ from ..._ffi._native import Role
 from ..._session import Session
 from .._replica._flat import FlatView, part, pieces
 from . import _staging
-
-if TYPE_CHECKING:
-    from ctypes import _Pointer as Pointer
 
 
 class Storage:

@@ -7,7 +7,6 @@ import copy
 import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
 
 import torch
 
@@ -71,10 +70,7 @@ class Replica:
 
     def weights(self) -> Tensors:
         """Return each parameter's master weight, or else the parameter. Call `update_parameters` after changing them."""
-        weights = dict(self.parameters)
-        for masters in self.masters:
-            weights.update(masters.tensors)
-        return weights
+        return self.parameters | {name: weight for masters in self.masters for name, weight in masters.tensors.items()}
 
     def update_parameters(self) -> None:
         for masters in self.masters:
@@ -98,7 +94,8 @@ class Replica:
 
     def frozen_checksum(self) -> str:
         """Return a hash of the frozen parameters that does not depend on how they are sharded."""
-        sums = [(plain_name(name), checksum(_gather(p))) for name, p in self.module.named_parameters() if not p.requires_grad]
+        frozen = ((plain_name(name), p.detach()) for name, p in self.module.named_parameters() if not p.requires_grad)
+        sums = [(name, checksum(p.full_tensor() if hasattr(p, "full_tensor") else p)) for name, p in frozen]
         return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
 
     def buffer_checksum(self) -> str:
@@ -231,11 +228,6 @@ def find_unused(means: Sequence[torch.Tensor]) -> list[bool]:
     """Return which averaged gradients are -0 throughout. The first elements rule out most, in one transfer from the device."""
     firsts = torch.stack([mean[(slice(1),) * mean.dim()].any().to(means[0].device) for mean in means]).tolist()
     return [not (first or mean.any()) and bool(mean.signbit().all()) for first, mean in zip(firsts, means)]
-
-
-def _gather(tensor: torch.Tensor) -> torch.Tensor:
-    detached: Any = tensor.detach()
-    return detached.full_tensor() if hasattr(detached, "full_tensor") else detached  # type: ignore[no-any-return]
 
 
 def _check_sharding(model: torch.nn.Module) -> None:

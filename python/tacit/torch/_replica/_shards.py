@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
-
-if TYPE_CHECKING:
-    from torch.distributed.tensor import DTensor
 
 
 def uncopied(handle: Any) -> Any:
@@ -25,7 +22,7 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
     if not hasattr(tensor, "to_local"):
         return tensor
     with torch.no_grad():  # with autograd, the result would be a new tensor
-        return cast("DTensor", tensor).to_local()
+        return cast(torch.Tensor, tensor.to_local())
 
 
 def unwrap(model: torch.nn.Module) -> torch.nn.Module:

@@ -403,6 +403,7 @@ class SiteThread:
         until_s = time.monotonic() + self._exchange_s / _LONE_OVERHEAD
         while (left_s := until_s - time.monotonic()) > 0 and not self._sleep(min(left_s, _SERVE_S), lambda: self._wants_next_step):
             self._active_session._call(library.tacit_poll)
+            self._observe()
 
     def _idle(self, is_over: Callable[[], object]) -> None:
         """Wait briefly between two steps of the session, and admit or drop sites."""

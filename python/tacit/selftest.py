@@ -22,8 +22,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from ._ffi._native import PROGRAM
@@ -116,7 +116,8 @@ def auto_learns(is_sharded: bool, device: torch.device) -> bool:
     model = torch.nn.Sequential(torch.nn.Embedding(len(tokens), 64), torch.nn.Linear(64, len(tokens))).to(device)
     if is_sharded:
         sites = 2 - size % 2
-        fully_shard(model, mesh=init_device_mesh(device.type, (sites, size // sites), mesh_dim_names=("site", "shard"))["shard"])
+        mesh = init_device_mesh(device.type, (sites, size // sites), mesh_dim_names=("site", "shard"))
+        fsdp.fully_shard(model, mesh=mesh["shard"])
     optimizer, own = torch.optim.AdamW(model.parameters(), 0.01), tokens[dist.get_rank()::size]
     with Site(model, optimizer, batch_size=1, per="host" if is_sharded else "process", state_location="device"):
         for _ in range(100):
@@ -195,7 +196,11 @@ def main() -> int:
                 report(f"{name:<20}skipped: needs two ranks; run torchrun --nproc_per_node 2 -m tacit.selftest")
                 continue
             check(name, averages_correctly(average, device), "the result is not the mean over the ranks")
+        can_shard = hasattr(fsdp, "fully_shard") and hasattr(torch.get_device_module(device).Stream, "record_event")
         for name, is_sharded in TRAININGS.items():
+            if is_sharded and not can_shard:
+                report(f"{name:<20}skipped: needs a newer PyTorch")
+                continue
             check(name, auto_learns(is_sharded, device), "the loss stays high, or differs between the sites")
         source = torch.ones(size, device=device)
         target = source.clone()

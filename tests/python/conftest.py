@@ -24,6 +24,11 @@ if (torch := importlib.util.find_spec("torch")) and torch.origin.startswith("/us
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("fsdp") and not hasattr(importlib.import_module("torch").cpu.Stream, "record_event"):
+        pytest.skip("this PyTorch cannot run fully_shard on the CPU")
+
+
 @pytest.fixture
 def cluster(tmp_path):
     from sites import Cluster  # it reads the variables above

@@ -43,7 +43,8 @@ def train_on_two_hosts(method, parallel):
         return gradients[0], steps, values_of(model), float(loss_of(module, 0, size=256))
 
 
-@pytest.mark.parametrize(("method", "parallel"), [("auto", "ddp"), ("auto", "fsdp"), ("auto", None), ("gossip-pga", "ddp")])
+@pytest.mark.parametrize(("method", "parallel"), [("auto", "ddp"), pytest.param("auto", "fsdp", marks=pytest.mark.fsdp),
+                                                  ("auto", None), ("gossip-pga", "ddp")])
 def test_pytorch_communicates_within_a_host_and_tacit_between_hosts(method, parallel):
     gradients, steps, models, losses = zip(*job.run("site_launch_test.train_on_two_hosts", method=method, parallel=parallel))
     assert gradients[0] != gradients[2] and (gradients[0] == gradients[1] and gradients[2] == gradients[3]) == bool(parallel)

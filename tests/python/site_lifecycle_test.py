@@ -312,7 +312,7 @@ def save_after_error(directory, sharded, **options):
         return type(error).__name__, before, save(site, model)
 
 
-@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("local", 1), ("auto", 2)])
+@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("local", 1), pytest.param("auto", 2, marks=pytest.mark.fsdp)])
 def test_the_shared_model_can_be_saved_after_an_error(cluster, method, ranks):
     options = {"program": "site_lifecycle_test.save_after_error", "method": method}
     first = cluster.add("a", sharded=False, **options)
@@ -346,6 +346,7 @@ def close_one_rank(directory, **options):
     return save(site, model)
 
 
+@pytest.mark.fsdp
 def test_the_shared_model_can_be_saved_after_one_rank_has_closed(cluster):
     one, other = cluster.add("a", 2, program="site_lifecycle_test.close_one_rank").result()
     assert one == other and error_of(one) < 0.2

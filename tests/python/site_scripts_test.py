@@ -84,6 +84,7 @@ def evaluate_shards_first(directory, **options):
     return before, model(inputs).square().mean().item()
 
 
+@pytest.mark.fsdp
 def test_a_sharded_model_may_be_evaluated_before_the_site_is_created(cluster):
     results = cluster.add("a", ranks=2, program="site_scripts_test.evaluate_shards_first").result()
     assert results and all(after < before / 2 for before, after in results), cluster.describe()
@@ -104,6 +105,8 @@ LOSSES = {
 
 @pytest.mark.parametrize("kind", LOSSES)
 def test_a_site_does_not_restrict_the_forward_pass(kind):
+    if kind == "jagged" and torch.__version__ < "2.7":
+        pytest.skip("this PyTorch cannot differentiate a product with a jagged tensor")
     model = Projection(4, 4, bias=False)
     optimizer, expected = torch.optim.SGD(model.parameters(), 0.01), model.weight.detach() - 10 * 0.02
     with lone_site(model, optimizer):

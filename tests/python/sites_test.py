@@ -225,7 +225,7 @@ def test_a_stalled_script_holds_up_neither_the_rounds_nor_the_end(tmp_path):
         assert "has stalled and all others have finished" in first.output
 
 
-@pytest.mark.parametrize("parallel", ["fsdp", pytest.param("ddp", marks=pytest.mark.full)])
+@pytest.mark.parametrize("parallel", [pytest.param("fsdp", marks=pytest.mark.fsdp), pytest.param("ddp", marks=pytest.mark.full)])
 def test_two_sites_continue_when_one_rank_of_the_third_is_killed(cluster, parallel):
     *others, third = sites = [cluster.add(name, ranks=2, parallel=parallel) for name in "abc"]
     cluster.await_training(*sites)
@@ -274,6 +274,7 @@ def test_status_shows_the_speed_and_traffic_of_each_site(cluster):
             server.terminate()
 
 
+@pytest.mark.fsdp
 def test_sites_may_differ_in_ranks_and_sharding(cluster):
     sites = [cluster.add("a", ranks=3, parallel="fsdp"), cluster.add("b"), cluster.add("c", ranks=2, parallel="ddp")]
     cluster.await_training(*sites)

@@ -26,6 +26,7 @@ def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
         assert not selftest.matches_host("sparse", 1000, CPU)
 
 
+@pytest.mark.fsdp
 def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsys, caplog):
     caplog.set_level("ERROR", "tacit")  # as main() does, but only for this test
     monkeypatch.setattr(sys, "argv", ["selftest", "--device", "cpu", "--parameters", "1000"])
@@ -45,6 +46,7 @@ def test_the_self_test_selects_the_gpu_of_its_local_rank(monkeypatch):
 
 
 @pytest.mark.full
+@pytest.mark.fsdp
 def test_the_self_test_passes_on_two_ranks():
     done = subprocess.run([os.environ["TACIT_PROGRAM"], "launch", "-n", "2", "--", sys.executable, "-m", "tacit.selftest",
                            "--parameters", "1e6"], capture_output=True, text=True, timeout=300)

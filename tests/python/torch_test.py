@@ -133,7 +133,7 @@ class TestCheckpoints:
         assert [record["step"] for record in records if record["type"] == "metrics"][:7] == [*range(0, 35, 5)]
 
 
-@pytest.mark.skipif(not hasattr(torch.cpu.Stream, "record_event"), reason="this PyTorch cannot run fully_shard on the CPU")
+@pytest.mark.fsdp
 class TestShardedModels:
     @pytest.mark.full
     def test_match_unsharded_models(self):

@@ -82,12 +82,13 @@ def time_plain_step(model, result):
     result.value = statistics.median(timeit.repeat(lambda: step(model, optimizer), number=1, repeat=32))
 
 
-def train(model, index, committed):
+def train(model, index, committed, joined):
     enter_host(index)
     os.dup2(2, 1)
     torch.manual_seed(os.getpid())
     optimizer = make_optimizer(model)
     count_steps = {"tacit": join_with_tacit, "torchft": join_with_torchft}[CONFIG["library"]](model, optimizer, index)
+    joined.release()
     while True:
         step(model, optimizer)
         if index == 0:
@@ -108,17 +109,19 @@ def main():
     torch.set_num_threads(1)
     os.environ.update(TACIT_SECRET=secrets.token_hex(32), GLOO_SOCKET_IFNAME="eth0", RUST_LOG="warn")
     model = LargeModel() if IS_LARGE else Transformer(pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text())
-    committed, plain_step_s = context.RawValue("q"), context.RawValue("d")
+    committed, plain_step_s, joined = context.RawValue("q"), context.RawValue("d"), context.Semaphore(0)
     timing = context.Process(target=time_plain_step, args=(model, plain_step_s))  # autograd forbids later forks
     timing.start()
     timing.join()
 
     def start(index):
-        process = context.Process(target=train, args=(model, index, committed), daemon=True)
+        process = context.Process(target=train, args=(model, index, committed, joined), daemon=True)
         process.start()
         return process
 
     sites = [start(index) for index in range(3)]
+    for _ in sites:
+        assert joined.acquire(timeout=300)
     time.sleep(WARM_UP_S)
     first, begin_s = await_commit(committed)
     for failure in range(FAILURES):

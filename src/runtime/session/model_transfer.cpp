@@ -89,7 +89,8 @@ std::optional<double> ModelUpload::bytes_per_s() const {
 
 bool ModelUpload::is_almost_done() const {
   constexpr double max_s = 30;
-  return queued_ && static_cast<double>(wanted_.size() * chunk_bytes_) < max_s * bytes_per_s_;
+  const std::size_t bytes = unconfirmed_bytes_ + (wanted_.size() + 2 * parts_.size()) * chunk_bytes_;
+  return queued_ && static_cast<double>(bytes) < max_s * bytes_per_s_;
 }
 
 bool ModelUpload::advance() {
@@ -104,7 +105,7 @@ bool ModelUpload::advance() {
   for (const RoundLog::Entry& entry : *rounds) {
     backlog_.push_back(entry.bytes);
     interval_.logged_bytes += entry.bytes->size();
-    logged_bytes_ += entry.bytes->size();
+    if (unconfirmed_bytes_ > 0) logged_bytes_ += entry.bytes->size();  // it competes with the transfer
   }
   measure_rate();
   skip_long_backlog();
@@ -243,8 +244,8 @@ void ModelUpload::report_end_of_job() {
   constexpr double patience_s = 15;
   if (!queued_ || stage_ == Stage::following) return;
   give_up(transfer_message(TransferKind::job_ended, {}));
-  for (const double until_s = site_.now() + patience_s; connection_->is_open() && site_.now() < until_s;)
-    connection_->receive(until_s - site_.now());
+  while (connection_->receive(patience_s)) {
+  }
 }
 
 void ModelUpload::give_up(Bytes message) {

@@ -151,7 +151,7 @@ class SiteThread:
         """Update the division of the batch, and return the step at which the script continues."""
         assert self.division is not None
         next_step = self.division.update(self.status, step, self._own_step_s(), self._own_speed(), lrs)
-        self._is_outdated |= next_step - step > self.unsent.count > 0
+        self._is_outdated |= self.unsent.count > 0 and step < 0.9 * next_step
         return next_step
 
     def poll_often(self) -> None:
@@ -336,8 +336,9 @@ class SiteThread:
                     warn(f"trying to join the job: {error}")
                 time.sleep(POLL_S)
             except Error as error:
-                if not self._is_finishing:
+                if not (self._is_finishing or self._has_ended):
                     raise
+                self._close_session()
                 warn(str(error))
                 return False
 

@@ -4,6 +4,7 @@ The sites fit different targets, 1 and 3. An optimizer that overwrote the other 
 """
 
 import os
+import sys
 import time
 
 import pytest
@@ -81,8 +82,8 @@ def test_a_sharded_muon_needs_no_ddp(cluster):
 
 def deepspeed_config(stage):
     os.environ["DS_ACCELERATOR"] = "cpu"
-    import deepspeed
-    deepspeed.comm.torch.build_shm_op = lambda: None  # an optional extension, which takes long to compile
+    import deepspeed.comm.torch
+    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # an optional extension, which takes long to compile
     deepspeed.init_distributed("gloo")
     return {"train_micro_batch_size_per_gpu": 8, "gradient_accumulation_steps": 2, "zero_optimization": {"stage": stage},
             "optimizer": {"type": "Adam", "params": {"lr": 0.3, "eps": 1, "betas": [0.5, 0.9], "torch_adam": True}},

@@ -101,7 +101,7 @@ def resume_trainer(directory, **options):
     return result
 
 
-def train_with_lightning(directory, **options):
+def train_with_lightning(directory, terminated_at=None, **options):
     """Train on a stream that is the same on all sites, with a minimum number of steps. Return the final weights."""
     import lightning
 
@@ -114,6 +114,8 @@ def train_with_lightning(directory, **options):
 
         def training_step(self, batch):
             time.sleep(0.03)
+            if self.global_step == terminated_at:
+                signal.raise_signal(signal.SIGTERM)
             return (self.layer(batch) - torch.randn(1)).square().mean()
 
         def configure_optimizers(self):
@@ -124,6 +126,14 @@ def train_with_lightning(directory, **options):
     lightning.Trainer(min_steps=300, max_steps=300, logger=False, enable_checkpointing=False, enable_progress_bar=False,
                       callbacks=[SiteCallback(batch_size=2, **options)]).fit(model, batches)
     return model.layer.weight.tolist()
+
+
+def terminate_lightning(directory, **options):
+    """Return the exit code after SIGTERM."""
+    try:
+        return train_with_lightning(directory, terminated_at=5, **options)
+    except SystemExit as error:
+        return error.code
 
 
 def save_with_accelerate(directory, **options):

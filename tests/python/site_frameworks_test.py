@@ -112,6 +112,13 @@ def test_lightning_stops_before_min_steps_and_detects_identical_batches(cluster)
     assert first == second and "train on the same batches" in sites[0].output
 
 
+@pytest.mark.full
+def test_a_lightning_site_handles_sigterm_like_any_other(cluster):
+    site = cluster.add("a", program="site_frameworks.terminate_lightning")
+    assert results_of(cluster, [site]) == [143]
+    assert "has received SIGTERM, and leaves the job" in site.output
+
+
 def test_accelerate_saves_the_shared_model_from_the_main_process_alone(cluster):
     sites = [cluster.add(name, ranks=2, program="site_frameworks.save_with_accelerate", min_sites=2) for name in "ab"]
     assert results_of(cluster, sites) == [True, True]

@@ -7,6 +7,7 @@ import importlib.util
 import inspect
 import itertools
 import math
+import signal
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -71,6 +72,8 @@ class SiteCallback(Callback):
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
         }
         self.site = Site(pl_module, trainer.optimizers, **options | self._options)
+        if self.site._driver.preemption and trainer._signal_connector._original_handlers.get(signal.SIGTERM) == signal.SIG_DFL:
+            self.site._driver.preemption.install(instead_of=signal.getsignal(signal.SIGTERM))  # Lightning's loses the last update
         self._loader, self._steps, self._skipped = None, None, 0
         # Callbacks that act on a metric must see the agreed value.
         vars(trainer)["callbacks"] = sorted(vars(trainer)["callbacks"], key=lambda callback: hasattr(callback, "monitor"))

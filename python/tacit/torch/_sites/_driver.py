@@ -15,6 +15,7 @@ from .._replica._replica import Replica
 from ._division import Batch, Portion, Skipped
 from ._launch import Launch
 from ._options import Options
+from ._preemption import Preemption
 from ._sampler import Share
 
 _MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
@@ -60,6 +61,7 @@ class Driver(abc.ABC):
     reads_gradients: bool
     is_finished = False
     fingerprints: list[int] | None = None  # collects the checksums of the first batches
+    preemption: Preemption | None = None
 
     @abc.abstractmethod
     def start(self) -> None:

@@ -20,7 +20,10 @@ class Preemption:
 
     def __init__(self, leave: Callable[[], None]) -> None:
         self._leave, self._pid, self.is_due = leave, os.getpid(), False
-        self._replace(signal.SIG_DFL, self._on_signal)
+        self.install(instead_of=signal.SIG_DFL)
+
+    def install(self, instead_of: object) -> None:
+        self._replace(instead_of, self._on_signal)
 
     def remove(self) -> None:
         self._replace(self._on_signal, signal.SIG_DFL)

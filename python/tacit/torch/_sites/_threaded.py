@@ -57,7 +57,6 @@ class ThreadedDriver(Driver):
         self._step_watch, self._give_watch, self._take_watch = (Stopwatch(self._model.device) for _ in range(3))
         self._has_joined = self._has_stepped = self._is_held = self._is_open = False
         self._thread: SiteThread | None = None
-        self._preemption: Preemption | None = None
 
     def start(self) -> None:
         settings = self._thread_settings()
@@ -68,7 +67,7 @@ class ThreadedDriver(Driver):
         self._world.barrier()  # all sites of the launch have joined
         self._is_open = True
         if not self._shares_launcher:
-            self._preemption = Preemption(functools.partial(self.close, has_ended=False))
+            self.preemption = Preemption(functools.partial(self.close, has_ended=False))
         self._step_watch.start()
 
     def divide(self, batch: Batch) -> None:
@@ -157,9 +156,9 @@ class ThreadedDriver(Driver):
         self._is_open = False
         if self._thread is not None:
             self._thread.close()
-        if preemption := self._preemption:
+        if preemption := self.preemption:
             preemption.remove()
-            self._preemption = None
+            self.preemption = None
         if has_ended and isinstance(self._model.state, ShardedState):
             self._model.state.followers.stop()
 
@@ -280,7 +279,7 @@ class ThreadedDriver(Driver):
             progress = progress._replace(portion=division.portion, skipped=division.skipped, ended_by=division.ended_by)
         elif not self._shares_launcher:
             progress = progress._replace(share=Share(*thread.advice["share"])._replace(start=thread.returned_at))
-        is_preempted = begins_step and self._preemption is not None and self._preemption.is_due
+        is_preempted = begins_step and self.preemption is not None and self.preemption.is_due
         if is_preempted and (self.in_lockstep or not thread.is_delivering()):
             inform("this site has received SIGTERM, and leaves the job")
             progress = progress._replace(must_exit=True)

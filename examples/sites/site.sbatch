@@ -10,7 +10,7 @@ export TACIT_SITE=${TACIT_SITE:-$SLURM_CLUSTER_NAME-$SLURM_JOB_ID}  # the host n
 
 srun --ntasks=1 torchrun --standalone --nproc_per_node="${SLURM_GPUS_ON_NODE:-1}" "$@" &
 
-# A requeue sends SIGTERM, so the site delivers its last update and leaves.
+# A requeue sends SIGTERM, so the site leaves cleanly.
 trap 'scontrol requeue "$SLURM_JOB_ID"; wait' USR1
 trap wait TERM
 wait $!

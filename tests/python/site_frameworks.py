@@ -37,7 +37,7 @@ def train_with_trainer(directory, trl=False, dies_at=None, **options):
         def on_step_end(self, args, state, control, optimizer, **_):
             lrs.append(optimizer.param_groups[0]["lr"])
             time.sleep(0.02)
-            if state.global_step == dies_at:
+            if len(lrs) == dies_at:  # a late site skips values of global_step
                 os.kill(os.getpid(), signal.SIGKILL)
 
         def on_evaluate(self, args, state, control, metrics, **_):

@@ -74,7 +74,7 @@ def test_two_sites_take_every_step_and_end_near_the_unmodified_script(cluster):
     assert first["loss"] == second["loss"] < (full + half) / 2
     assert first["steps"] == second["steps"] == list(range(1, 401))
     assert len(first["seen"] + second["seen"]) < 1.02 * 3200 and len({*first["seen"], *second["seen"]}) > 0.98 * 3200
-    assert first["stats"]["share/b"] == pytest.approx(0.5, abs=0.1) and first["stats"]["sent_mb"] > 0
+    assert first["stats"]["share/b"] == pytest.approx(len(second["seen"]) / 3200, abs=0.05) and first["stats"]["sent_mb"] > 0
     for text in ("400 steps of 8 samples, 3,200 in total", "4 of each step's 8 samples", "measured: ", "estimated: "):
         assert text in sites[0].output
 

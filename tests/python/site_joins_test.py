@@ -39,7 +39,9 @@ def await_join(cluster, site):
 def test_the_shared_model_advances_during_a_download(cluster, names, method):
     cluster.options["method"] = method
     sites = start_job(cluster, names)
-    new, since = add_slow_site(cluster, download_s=4), time.time()
+    first, _, third = sites[0].recent("checksum")[-3:]
+    step_s = (third["time"] - first["time"]) / (third["steps"] - first["steps"])
+    new, since = add_slow_site(cluster, download_s=max(4, 120 * step_s)), time.time()
     await_join(cluster, new)
     assert cluster.sent_bytes[new] < 0.25 * MODEL_BYTES
     cluster.await_training(*sites, new)

@@ -297,6 +297,59 @@ def test_a_terminated_first_site_delivers_its_steps_and_leaves(cluster, ranks):
     assert samples == steps + 40 * ranks
 
 
+def push_until_terminated(directory, index, preset, keys, save_s=0, **options):
+    """Increase one row of the weights by 1 in each step. The first site receives SIGTERM in step 40."""
+    model = torch.nn.ParameterList([torch.ones(2, 1 << 16)])
+    optimizer, steps = torch.optim.SGD(model.parameters(), 1), 0
+    options["method"] = tacit.Recipe(preset, **keys)
+    with contextlib.suppress(SystemExit), tacit.torch.Site(model, optimizer, batch_size=1, **options) as site:
+        pathlib.Path(directory, "started").touch()
+        wait_until(pathlib.Path(directory).with_name("go").exists, 60)
+        while steps < 30 or len(site.sites) > 1:
+            steps += 1
+            if (index, steps) == (0, 40):
+                signal.raise_signal(signal.SIGTERM)
+            time.sleep(0.02)
+            model[0].grad = torch.zeros_like(model[0]).index_fill(0, torch.tensor(index), -1)
+            optimizer.step()
+    time.sleep(save_s)
+    return {"steps": steps, "samples": site.samples, "changes": (model[0].mean(1) - 1).tolist()}
+
+
+def terminate_first_site(cluster, preset, bytes_per_s=500_000, **keys):
+    cluster.options |= {"preset": preset, "keys": keys}
+    sites = [cluster.add(name, program="site_lifecycle_test.push_until_terminated", index=index) for index, name in enumerate("ab")]
+    wait_until(lambda: all((site.directory / "started").exists() for site in sites), 60, cluster.describe)
+    sites[0].bytes_per_s = bytes_per_s
+    cluster.sent_bytes.clear()
+    (cluster.directory / "go").touch()
+    assert all(site.result() for site in sites), cluster.describe()
+    return [site.result()[0] for site in sites]
+
+
+@pytest.mark.parametrize("preset", ["diloco", *(pytest.param(name, marks=pytest.mark.full) for name in ("local", "sparseloco"))])
+def test_a_terminated_site_ends_a_long_period_early(cluster, preset):
+    first, second = terminate_first_site(cluster, preset, schedule="every(5000)")
+    assert first["steps"] == 40 and second["samples"] == second["steps"] + 40
+    assert min(second["changes"]) > 0
+    assert cluster.sent_bytes[cluster.sites["b"]] < 1.2 * 4 * 2**17  # only one round
+
+
+@pytest.mark.full
+def test_a_last_round_that_takes_too_long_costs_the_other_site_no_steps(cluster):
+    cluster.options |= {"streams": 1, "heartbeat_timeout_s": 30, "save_s": 4}  # until after the grace period
+    _, second = terminate_first_site(cluster, "local", 15_000, schedule="every(5000)")
+    assert second["changes"] == [0, second["steps"]]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("keys", [{}, {"delay": 60}, {"topology": "ring"}], ids=str)
+def test_a_terminated_site_in_lockstep_trains_until_the_next_round(cluster, keys):
+    cluster.options["lockstep"] = True
+    _, second = terminate_first_site(cluster, "local", 0, schedule="every(70)", **keys)
+    assert second["changes"][0] >= 40 / 2
+
+
 def save_after_error(directory, sharded, **options):
     """Train until an error. Return its type, the shared model after it, and the last one that was saved before it."""
     pathlib.Path(directory, f"{os.environ.get('RANK', 0)}.pid").write_text(str(os.getpid()))

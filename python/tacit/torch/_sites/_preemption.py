@@ -5,21 +5,23 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable
 
-EXIT_CODE = 128 + signal.SIGTERM
-_GRACE_S = 20  # torchrun, Slurm and Kubernetes send SIGKILL after 30 s
+_EXIT_CODE = 128 + signal.SIGTERM
+_DELIVERY_S, _GRACE_S = 18, 20  # torchrun, Slurm and Kubernetes send SIGKILL after 30 s
 
 
 class Preemption:
-    """Records the first SIGTERM in `is_due`, unless the script has a handler of its own.
+    """Sets `deadline_s` for the last round at the first SIGTERM, unless the script has a handler of its own.
 
     Args:
         leave: Called on another thread if the script has not reacted in time, before the process is terminated.
     """
 
     def __init__(self, leave: Callable[[], None]) -> None:
-        self._leave, self._pid, self.is_due = leave, os.getpid(), False
+        self._leave, self._pid, self.deadline_s = leave, os.getpid(), 0.0
+        self._timers = threading.Timer(_GRACE_S, self._terminate), threading.Timer(_GRACE_S + 5, os._exit, [_EXIT_CODE])
         self.install(instead_of=signal.SIG_DFL)
 
     def install(self, instead_of: object) -> None:
@@ -28,6 +30,11 @@ class Preemption:
     def remove(self) -> None:
         self._replace(self._on_signal, signal.SIG_DFL)
 
+    def exit(self) -> None:
+        for timer in self._timers:  # they would interrupt a script that saves a checkpoint as it exits
+            timer.cancel()
+        raise SystemExit(_EXIT_CODE)
+
     @staticmethod
     def _replace(old: object, new: Callable[..., None] | signal.Handlers) -> None:
         if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == old:
@@ -35,14 +42,14 @@ class Preemption:
 
     def _on_signal(self, *_: object) -> None:
         if os.getpid() != self._pid:  # a forked process inherits the handler
-            os._exit(EXIT_CODE)
-        if self.is_due:  # a scheduler and torchrun may both send the signal
+            os._exit(_EXIT_CODE)
+        if self.deadline_s:  # a scheduler and torchrun may both send the signal
             return
-        self.is_due = True
-        for timer in (threading.Timer(_GRACE_S, self._terminate), threading.Timer(_GRACE_S + 5, os._exit, [EXIT_CODE])):
+        self.deadline_s = time.monotonic() + _DELIVERY_S
+        for timer in self._timers:
             timer.daemon = True
             timer.start()
 
     def _terminate(self) -> None:
         self._leave()
-        os._exit(EXIT_CODE)
+        os._exit(_EXIT_CODE)

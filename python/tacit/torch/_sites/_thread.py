@@ -117,12 +117,13 @@ class SiteThread:
         self._is_outdated = False  # unsent steps had the learning rate of a much earlier step
         self._size = self._served_size = settings.min_sites  # of the session, and as of the last offer that was served
         self._pending = Offer()  # becomes part of the next offer
-        self._wants_next_step = self._is_finishing = self._has_ended = self._is_closing = False
+        self._wants_next_step = self._awaits_last_round = self._is_finishing = self._has_ended = self._is_closing = False
         self._error: BaseException | None = None
         self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
         self._speeds: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)  # in samples per second
         self._steps = self._own_samples = self._empty_rounds = 0
+        self._last_round_at = math.inf  # `samples` before the round that has delivered a leaving site's steps
         self._first_step = self._started_s, self.samples  # its start, and the job's samples then
         self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = self._credit_s = 0.0
         self._next_progress_s = self._started_s + 1
@@ -199,10 +200,13 @@ class SiteThread:
         lead = self._steps - self.advice.get("slowest_steps", self._steps)
         return bool((lead - _MAX_LEAD) * self._own_step_s() > 3 * POLL_S)  # the age of a report
 
-    def is_delivering(self) -> bool:
-        """Return whether steps are about to reach the other sites. A pipelined round ends two rounds later."""
-        is_pending = self.unsent.count > 0 or self._empty_rounds < 2
-        return is_pending and isinstance(self._state, ShardedState) and self._size > 1 and not self.obstacle()
+    def request_leave(self, in_lockstep: bool, deadline_s: float) -> bool:
+        """Ask for a last round. Return whether the other sites have this site's steps, or cannot receive them in time."""
+        self._awaits_last_round = in_lockstep or not isinstance(self._state, ShardedState)  # otherwise rounds are continuous
+        if self._size == 1 or self.obstacle() or time.monotonic() + (self._own_step_s() if in_lockstep else 0) > deadline_s:
+            return True
+        is_flushed = not self.unsent.count and self._empty_rounds >= 2  # a pipelined round ends two rounds later
+        return is_flushed or min(self._reported("job_samples")) > self._last_round_at
 
     def claim(self, wait_s: float = 0, is_held: bool = False) -> Offer | None:
         """Return the current offer, if any. The state then belongs to the caller until `release`."""
@@ -276,6 +280,9 @@ class SiteThread:
 
     def _members(self) -> list[dict[str, Any]]:
         return [site for site in self.status.get("sites", ()) if site["is_member"]]
+
+    def _reported(self, key: str) -> list[int]:
+        return [site.get("report", {}).get(key, -1) for site in self._members()] or [-1]
 
     def _run(self) -> None:
         try:
@@ -389,15 +396,16 @@ class SiteThread:
             if has_round and session.size == 1 and not self.holds_script():
                 self._pause_alone()
             if has_round and not isinstance(self._state, ShardedState):
-                self._report_work(self._make_offer(Offer(gives=True), self._patience_s()))
+                self._report_work(steps := self._make_offer(Offer(gives=True), self._patience_s()))
+                self._empty_rounds += not steps.count
                 self._defer(Offer(takes=True))
             session.end_step()
         self._after_step(generation)
         if self._active_s > self._plan_read_s + POLL_S:
             self._plan, self._plan_read_s = session.stats().get("plan", {}), self._active_s
         self._check_open()
-        if self._offered_s == offered_s:  # only to keep the pace
-            self._make_offer(Offer(), self._patience_s())
+        if self._offered_s == offered_s and self.samples > max(self._reported("awaits_round_at")):
+            self._make_offer(Offer(), self._patience_s())  # only to keep the pace
 
     def _pause_alone(self) -> None:
         """Space out the rounds of a site on its own, while it serves joining sites."""
@@ -439,6 +447,8 @@ class SiteThread:
         is_rejected, is_replaced = StepFlag.RESTORED in flags, StepFlag.MODEL_REPLACED in flags
         self._defer(Offer(takes=has_changed, discards=is_rejected or is_replaced, resets=is_rejected))
         self._size = session.size
+        if self._awaits_last_round and has_stepped and StepFlag.NEW_SHARED_MODEL in flags and not self.unsent.count:
+            self._last_round_at = min(self._last_round_at, self.samples)
         self._observe(force=has_changed)
         if is_replaced:
             self._first_step = time.monotonic(), self.samples
@@ -583,6 +593,8 @@ class SiteThread:
                   "revision": int(self._is_finishing)}
         if self.division is not None:
             report |= {"revision": self.division.revision + self._is_finishing, "division": self.division.report}
+        if self._awaits_last_round:  # the other sites end their period early
+            report["awaits_round_at"] = min(self._last_round_at, self.samples)
         return report
 
     def _exchange_status(self, force: bool = False) -> None:

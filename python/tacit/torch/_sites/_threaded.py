@@ -22,7 +22,7 @@ from ._division import Batch, Division, Work
 from ._driver import Driver, Progress, Script
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
-from ._preemption import EXIT_CODE, Preemption
+from ._preemption import Preemption
 from ._sampler import Share
 from ._sharded import ShardedState
 from ._state import Offer
@@ -248,7 +248,7 @@ class ThreadedDriver(Driver):
                 self._serve(offer)
                 until = None if until is None or until(offer) else until
             if progress.must_exit:
-                raise SystemExit(EXIT_CODE)
+                cast(Preemption, self.preemption).exit()
             if self.is_finished or (until is None and not must_wait):
                 return
             wait_s = _WAIT_S
@@ -279,11 +279,11 @@ class ThreadedDriver(Driver):
             progress = progress._replace(portion=division.portion, skipped=division.skipped, ended_by=division.ended_by)
         elif not self._shares_launcher:
             progress = progress._replace(share=Share(*thread.advice["share"])._replace(start=thread.returned_at))
-        is_preempted = begins_step and self.preemption is not None and self.preemption.is_due
-        if is_preempted and (self.in_lockstep or not thread.is_delivering()):
+        leaves_s = self.preemption.deadline_s if begins_step and self.preemption else 0
+        if leaves_s and thread.request_leave(self.in_lockstep, leaves_s):
             inform("this site has received SIGTERM, and leaves the job")
             progress = progress._replace(must_exit=True)
-        return offer, bool(obstacle) or self._is_held or is_preempted, progress
+        return offer, bool(obstacle) or self._is_held or (leaves_s > 0 and not self.in_lockstep), progress
 
     def _count_samples(self, thread: SiteThread, offer: Offer | None, begins_step: bool) -> int:
         if thread.division is not None and begins_step:  # the step and the portion must not change within an iteration

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import abc
-import dataclasses
 import json
 import os
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Literal, TypeAlias
 
 
@@ -60,7 +59,7 @@ class Recipe(Method):
     """
 
     base: MethodLike | None = None
-    _: dataclasses.KW_ONLY
+    _: KW_ONLY
     description: str | None = None
     gradients: str | None = None
     topology: str | None = None
@@ -206,8 +205,7 @@ class StreamingDiLoCo(DiLoCo):
     merge: float = 0.5
 
     def _recipe(self) -> Recipe:
-        return dataclasses.replace(super()._recipe(), base="streaming-diloco", fragments=self.fragments, delay=self.delay,
-                                   merge=self.merge)
+        return replace(super()._recipe(), base="streaming-diloco", fragments=self.fragments, delay=self.delay, merge=self.merge)
 
 
 @dataclass(frozen=True, kw_only=True)

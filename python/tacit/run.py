@@ -1,7 +1,5 @@
 """Runs an unmodified script, and makes its Hugging Face Trainer a site. Environment variables configure that."""
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Describes the memory of an array from any library, without copying it."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 from collections.abc import Sequence

@@ -86,7 +86,6 @@ class Tensor(ctypes.Structure):
 
 InterruptCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
 
-
 _PACKAGE = pathlib.Path(__file__).parents[1]
 PROGRAM = _PACKAGE / "bin" / "tacit"
 

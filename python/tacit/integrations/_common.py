@@ -1,7 +1,5 @@
 """What the integrations of the frameworks have in common."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

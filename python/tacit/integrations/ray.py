@@ -1,7 +1,5 @@
 """Sites for Ray Train. Call these functions on all workers of a TorchTrainer."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import pathlib

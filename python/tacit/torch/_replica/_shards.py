@@ -1,7 +1,5 @@
 """Helpers for modules that are wrapped or sharded."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Keeps tiny tensors apart in the vector that `auto` compresses."""
 
-from __future__ import annotations
-
 import itertools
 
 import torch

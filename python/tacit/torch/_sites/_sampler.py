@@ -1,7 +1,5 @@
 """Divides a dataset among sites that take whole batches, in proportion to their speeds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Keeps the learning rates of all sites equal."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The figures that show a user whether the sites help."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

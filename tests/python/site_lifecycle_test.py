@@ -297,28 +297,33 @@ def test_a_terminated_first_site_delivers_its_steps_and_leaves(cluster, ranks):
     assert samples == steps + 40 * ranks
 
 
-def push_until_terminated(directory, index, preset, keys, save_s=0, **options):
-    """Increase one row of the weights by 1 in each step. The first site receives SIGTERM in step 40."""
-    model = torch.nn.ParameterList([torch.ones(2, 1 << 16)])
+def push_until_terminated(directory, index, terminated, count, preset, keys, save_s=0, **options):
+    """Increase one row of the weights by 1 in each step. The first sites receive SIGTERM in step 40, and have no later gradient."""
+    model = torch.nn.ParameterList([torch.ones(count, 1 << 16)])
     optimizer, steps = torch.optim.SGD(model.parameters(), 1), 0
-    options["method"] = tacit.Recipe(preset, **keys)
-    with contextlib.suppress(SystemExit), tacit.torch.Site(model, optimizer, batch_size=1, **options) as site:
-        pathlib.Path(directory, "started").touch()
-        wait_until(pathlib.Path(directory).with_name("go").exists, 60)
-        while steps < 30 or len(site.sites) > 1:
+    site = tacit.torch.Site(model, optimizer, tacit.Recipe(preset, **keys), batch_size=1, **options)
+    pathlib.Path(directory, "started").touch()
+    wait_until(pathlib.Path(directory).with_name("go").exists, 60)
+    try:
+        while steps < 30 or len(site.sites) > count - terminated:
             steps += 1
-            if (index, steps) == (0, 40):
+            if index < terminated and steps == 40:
                 signal.raise_signal(signal.SIGTERM)
             time.sleep(0.02)
-            model[0].grad = torch.zeros_like(model[0]).index_fill(0, torch.tensor(index), -1)
+            model[0].grad = torch.zeros_like(model[0])
+            model[0].grad[index] = 0 if index < terminated and steps > 40 else -1
             optimizer.step()
-    time.sleep(save_s)
-    return {"steps": steps, "samples": site.samples, "changes": (model[0].mean(1) - 1).tolist()}
+        site.end()
+    except SystemExit:
+        signal.raise_signal(signal.SIGTERM)
+        time.sleep(save_s)
+    with site.shared_model():
+        return {"steps": steps, "samples": site.samples, "changes": (model[0].mean(1) - 1).tolist()}
 
 
-def terminate_first_site(cluster, preset, bytes_per_s=500_000, **keys):
-    cluster.options |= {"preset": preset, "keys": keys}
-    sites = [cluster.add(name, program="site_lifecycle_test.push_until_terminated", index=index) for index, name in enumerate("ab")]
+def terminate(cluster, preset, terminated=1, count=2, bytes_per_s=0, **keys):
+    cluster.options |= {"preset": preset, "keys": keys, "terminated": terminated, "count": count}
+    sites = [cluster.add("abc"[index], program="site_lifecycle_test.push_until_terminated", index=index) for index in range(count)]
     wait_until(lambda: all((site.directory / "started").exists() for site in sites), 60, cluster.describe)
     sites[0].bytes_per_s = bytes_per_s
     cluster.sent_bytes.clear()
@@ -327,27 +332,39 @@ def terminate_first_site(cluster, preset, bytes_per_s=500_000, **keys):
     return [site.result()[0] for site in sites]
 
 
-@pytest.mark.parametrize("preset", ["diloco", *(pytest.param(name, marks=pytest.mark.full) for name in ("local", "sparseloco"))])
-def test_a_terminated_site_ends_a_long_period_early(cluster, preset):
-    first, second = terminate_first_site(cluster, preset, schedule="every(5000)")
-    assert first["steps"] == 40 and second["samples"] == second["steps"] + 40
-    assert min(second["changes"]) > 0
-    assert cluster.sent_bytes[cluster.sites["b"]] < 1.2 * 4 * 2**17  # only one round
+def test_a_terminated_site_ends_a_long_period_with_one_round(cluster):
+    first, second = terminate(cluster, "diloco", bytes_per_s=500_000, schedule="every(5000)")
+    assert first["steps"] == 40 and second["samples"] == second["steps"] + 40 and min(second["changes"]) > 0
+    assert cluster.sent_bytes[cluster.sites["b"]] < 1.2 * 4 * 2**17
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("preset", "terminated", "count"), [("sparseloco", 1, 3), ("local", 2, 3), ("auto", 1, 2)])
+def test_the_steps_of_terminated_sites_reach_the_others(cluster, preset, terminated, count):
+    results = terminate(cluster, preset, terminated, count, schedule="every(5000)")
+    assert results[-1]["samples"] == sum(result["steps"] for result in results) and min(results[-1]["changes"]) > 0
+    assert "may be lost" not in cluster.describe()
+
+
+@pytest.mark.full
+def test_a_terminated_site_on_its_own_can_save_all_its_steps(cluster):
+    assert terminate(cluster, "local", count=1, schedule="every(5000)")[0]["changes"] == [40]
 
 
 @pytest.mark.full
 def test_a_last_round_that_takes_too_long_costs_the_other_site_no_steps(cluster):
     cluster.options |= {"streams": 1, "heartbeat_timeout_s": 30, "save_s": 4}  # until after the grace period
-    _, second = terminate_first_site(cluster, "local", 15_000, schedule="every(5000)")
-    assert second["changes"] == [0, second["steps"]]
+    _, second = terminate(cluster, "local", bytes_per_s=10_000, schedule="every(5000)")
+    assert second["changes"] == [0, second["steps"]] and "may be lost" in cluster.sites["a"].output
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("keys", [{}, {"delay": 60}, {"topology": "ring"}], ids=str)
-def test_a_terminated_site_in_lockstep_trains_until_the_next_round(cluster, keys):
+@pytest.mark.parametrize(("preset", "keys"), [("local", {"schedule": "every(70)"}), ("local", {"topology": "ring"}),
+                                              ("local", {"schedule": "every(35)", "delay": 34}), ("parallel", {})], ids=str)
+def test_a_terminated_site_in_lockstep_trains_until_its_steps_are_averaged(cluster, preset, keys):
     cluster.options["lockstep"] = True
-    _, second = terminate_first_site(cluster, "local", 0, schedule="every(70)", **keys)
-    assert second["changes"][0] >= 40 / 2
+    _, second = terminate(cluster, preset, **keys)
+    assert second["changes"][0] == pytest.approx(40 / 2) and "may be lost" not in cluster.describe()
 
 
 def save_after_error(directory, sharded, **options):

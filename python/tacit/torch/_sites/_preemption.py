@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 
-_EXIT_CODE = 128 + signal.SIGTERM
+EXIT_CODE = 128 + signal.SIGTERM
 _DELIVERY_S, _GRACE_S = 18, 20  # torchrun, Slurm and Kubernetes send SIGKILL after 30 s
 
 
@@ -21,7 +21,7 @@ class Preemption:
 
     def __init__(self, leave: Callable[[], None]) -> None:
         self._leave, self._pid, self.deadline_s = leave, os.getpid(), 0.0
-        self._timers = threading.Timer(_GRACE_S, self._terminate), threading.Timer(_GRACE_S + 5, os._exit, [_EXIT_CODE])
+        self._timers = threading.Timer(_GRACE_S, self._terminate), threading.Timer(_GRACE_S + 5, os._exit, [EXIT_CODE])
         self.install(instead_of=signal.SIG_DFL)
 
     def install(self, instead_of: object) -> None:
@@ -30,10 +30,10 @@ class Preemption:
     def remove(self) -> None:
         self._replace(self._on_signal, signal.SIG_DFL)
 
-    def exit(self) -> None:
-        for timer in self._timers:  # they would interrupt a script that saves a checkpoint as it exits
+    def disarm(self) -> None:
+        """Let a script that is exiting save a checkpoint, even if the signal is repeated."""
+        for timer in self._timers:
             timer.cancel()
-        raise SystemExit(_EXIT_CODE)
 
     @staticmethod
     def _replace(old: object, new: Callable[..., None] | signal.Handlers) -> None:
@@ -42,7 +42,7 @@ class Preemption:
 
     def _on_signal(self, *_: object) -> None:
         if os.getpid() != self._pid:  # a forked process inherits the handler
-            os._exit(_EXIT_CODE)
+            os._exit(EXIT_CODE)
         if self.deadline_s:  # a scheduler and torchrun may both send the signal
             return
         self.deadline_s = time.monotonic() + _DELIVERY_S
@@ -52,4 +52,4 @@ class Preemption:
 
     def _terminate(self) -> None:
         self._leave()
-        os._exit(_EXIT_CODE)
+        os._exit(EXIT_CODE)

@@ -117,13 +117,13 @@ class SiteThread:
         self._is_outdated = False  # unsent steps had the learning rate of a much earlier step
         self._size = self._served_size = settings.min_sites  # of the session, and as of the last offer that was served
         self._pending = Offer()  # becomes part of the next offer
-        self._wants_next_step = self._awaits_last_round = self._is_finishing = self._has_ended = self._is_closing = False
+        self._wants_next_step = self._is_finishing = self._has_ended = self._is_closing = False
         self._error: BaseException | None = None
         self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
         self._speeds: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)  # in samples per second
         self._steps = self._own_samples = self._empty_rounds = 0
-        self._last_round_at = math.inf  # `samples` before the round that has delivered a leaving site's steps
+        self._last_rounds: list[int] | None = None  # of a leaving site: `samples` before each round that left no unsent steps
         self._first_step = self._started_s, self.samples  # its start, and the job's samples then
         self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = self._credit_s = 0.0
         self._next_progress_s = self._started_s + 1
@@ -200,13 +200,17 @@ class SiteThread:
         lead = self._steps - self.advice.get("slowest_steps", self._steps)
         return bool((lead - _MAX_LEAD) * self._own_step_s() > 3 * POLL_S)  # the age of a report
 
-    def request_leave(self, in_lockstep: bool, deadline_s: float) -> bool:
-        """Ask for a last round. Return whether the other sites have this site's steps, or cannot receive them in time."""
-        self._awaits_last_round = in_lockstep or not isinstance(self._state, ShardedState)  # otherwise rounds are continuous
-        if self._size == 1 or self.obstacle() or time.monotonic() + (self._own_step_s() if in_lockstep else 0) > deadline_s:
+    def deliver(self, in_lockstep: bool) -> bool:
+        """Ask for the last rounds of a site that is leaving. Return whether the job's model has its steps."""
+        if self._last_rounds is None:
+            self._last_rounds = []
+        self.hurry()
+        if not in_lockstep and not self.unsent.count and self._empty_rounds >= 2:  # a pipelined round ends two rounds later
             return True
-        is_flushed = not self.unsent.count and self._empty_rounds >= 2  # a pipelined round ends two rounds later
-        return is_flushed or min(self._reported("job_samples")) > self._last_round_at
+        confirmed = sum(min(self._reported("job_samples")) > samples for samples in self._last_rounds)
+        if in_lockstep:  # the first round may have begun before the request
+            return confirmed >= 2
+        return confirmed >= 1 and not isinstance(self._state, ShardedState)
 
     def claim(self, wait_s: float = 0, is_held: bool = False) -> Offer | None:
         """Return the current offer, if any. The state then belongs to the caller until `release`."""
@@ -447,8 +451,8 @@ class SiteThread:
         is_rejected, is_replaced = StepFlag.RESTORED in flags, StepFlag.MODEL_REPLACED in flags
         self._defer(Offer(takes=has_changed, discards=is_rejected or is_replaced, resets=is_rejected))
         self._size = session.size
-        if self._awaits_last_round and has_stepped and StepFlag.NEW_SHARED_MODEL in flags and not self.unsent.count:
-            self._last_round_at = min(self._last_round_at, self.samples)
+        if self._last_rounds is not None and has_stepped and StepFlag.NEW_SHARED_MODEL in flags and not self.unsent.count:
+            self._last_rounds.append(self.samples)
         self._observe(force=has_changed)
         if is_replaced:
             self._first_step = time.monotonic(), self.samples
@@ -593,8 +597,9 @@ class SiteThread:
                   "revision": int(self._is_finishing)}
         if self.division is not None:
             report |= {"revision": self.division.revision + self._is_finishing, "division": self.division.report}
-        if self._awaits_last_round:  # the other sites end their period early
-            report["awaits_round_at"] = min(self._last_round_at, self.samples)
+        if self._last_rounds is not None:  # the other sites end their period early
+            is_sent = self._last_rounds and not isinstance(self._state, ShardedState)
+            report |= {"awaits_round_at": -1 if is_sent else self.samples, "revision": -1 - self.samples}
         return report
 
     def _exchange_status(self, force: bool = False) -> None:

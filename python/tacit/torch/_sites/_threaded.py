@@ -22,7 +22,7 @@ from ._division import Batch, Division, Work
 from ._driver import Driver, Progress, Script
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
-from ._preemption import Preemption
+from ._preemption import EXIT_CODE, Preemption
 from ._sampler import Share
 from ._sharded import ShardedState
 from ._state import Offer
@@ -157,7 +157,7 @@ class ThreadedDriver(Driver):
         if self._thread is not None:
             self._thread.close()
         if preemption := self.preemption:
-            preemption.remove()
+            preemption.disarm() if self.progress.must_exit else preemption.remove()
             self.preemption = None
         if has_ended and isinstance(self._model.state, ShardedState):
             self._model.state.followers.stop()
@@ -248,7 +248,7 @@ class ThreadedDriver(Driver):
                 self._serve(offer)
                 until = None if until is None or until(offer) else until
             if progress.must_exit:
-                cast(Preemption, self.preemption).exit()
+                raise SystemExit(EXIT_CODE)
             if self.is_finished or (until is None and not must_wait):
                 return
             wait_s = _WAIT_S
@@ -279,11 +279,14 @@ class ThreadedDriver(Driver):
             progress = progress._replace(portion=division.portion, skipped=division.skipped, ended_by=division.ended_by)
         elif not self._shares_launcher:
             progress = progress._replace(share=Share(*thread.advice["share"])._replace(start=thread.returned_at))
-        leaves_s = self.preemption.deadline_s if begins_step and self.preemption else 0
-        if leaves_s and thread.request_leave(self.in_lockstep, leaves_s):
-            inform("this site has received SIGTERM, and leaves the job")
+        leaves_s = self.preemption.deadline_s if self.preemption else 0
+        is_leaving = begins_step and leaves_s > 0
+        has_delivered = is_leaving and thread.deliver(self.in_lockstep)
+        is_late = 0 < leaves_s < time.monotonic() + (thread.advice["step_s"] if self.in_lockstep else 0)
+        if has_delivered or is_late or (is_leaving and obstacle):
+            inform("this site has received SIGTERM, and leaves the job" + ("" if has_delivered else "; its last steps may be lost"))
             progress = progress._replace(must_exit=True)
-        return offer, bool(obstacle) or self._is_held or (leaves_s > 0 and not self.in_lockstep), progress
+        return offer, bool(obstacle) or self._is_held or (is_leaving and not self.in_lockstep), progress
 
     def _count_samples(self, thread: SiteThread, offer: Offer | None, begins_step: bool) -> int:
         if thread.division is not None and begins_step:  # the step and the portion must not change within an iteration

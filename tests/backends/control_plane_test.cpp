@@ -570,5 +570,32 @@ TEST(Membership, DoesNotMistakeARestartedRankForTheOldCoordinator) {
   EXPECT_EQ(Job(157473).run(), "");
 }
 
+TEST(Membership, ALeavingSiteThatBecomesTheCoordinatorDoesNotFailTheOthers) {
+  VirtualClock clock;
+  FakeNetwork network{clock, Key(0)};
+  VirtualLoop loop(clock, [] {});
+  Membership members(1, 3, {}, true);
+  members.set_generation({2, {0, 1, 2}, ""});
+  members.mark_started(round_base(2) + 1);
+  members.fail("it has left the job");
+  ControlPlane control_plane(loop, members, {heartbeat_timeout_s, 300, 1}, {});
+  control_plane.lead("site 0 has left");
+  control_plane.set_elastic(true);
+
+  auto client = std::make_unique<FakeStream>(network, loop, 2);
+  auto server = std::make_unique<FakeStream>(network, loop, 1);
+  FakeStream::connect(*client, *server);
+  std::vector<MessageType> received;
+  const auto record = [&](MessageType type, std::string_view) { received.push_back(type); };
+  ControlChannel channel(std::move(client), {record, [](const std::string&) {}});
+  Hello hello;
+  hello.rank = 2;
+  hello.size = 3;
+  hello.purpose = ConnectionKind::control;
+  control_plane.accept({std::move(server), hello, ""});
+  clock.run_until(1);
+  EXPECT_EQ(received, std::vector{MessageType::bye});
+}
+
 }  // namespace
 }  // namespace tacit::tcp::test::star_test

@@ -113,7 +113,8 @@ std::string Coordinator::rejection_reason(const AuthenticatedPeer& peer) const {
 void Coordinator::accept(AuthenticatedPeer peer) {
   const Hello& hello = peer.hello;
   const bool is_join = hello.purpose == ConnectionKind::join;
-  if (goodbye_sent_ && is_elastic()) return reject(std::move(peer), "");  // it will find the next coordinator
+  const bool is_leaving = goodbye_sent_ || (members_.is_open() && members_.failure());
+  if (is_leaving && is_elastic()) return reject(std::move(peer), "");  // it will find the next coordinator
   // A site that has chosen the rank of another one tries again.
   const bool is_taken =
       members_.is_open() && hello.rank < ranks_.size() && !state(static_cast<int>(hello.rank)).evicted;

@@ -368,8 +368,12 @@ void SiteRendezvous::announce_departure() {
   loop_.run([&] {
     const Generation generation = members_.generation();
     for (const int one : generation.members) {
-      const auto is_cut_off = [&](int other) { return are_separated(one, other); };
-      if (forwarder_.forwarded_bytes() > 0 && std::ranges::any_of(generation.members, is_cut_off)) return;
+      ordered_json report = ordered_json::parse(members_.site_report(one), nullptr, false);
+      const auto is_cut_off = [&](int other) {
+        return are_separated(one, other) &&
+               (!forwarder_.is_idle() || report["forwarders"][members_.member(other).host] == self_.host);
+      };
+      if (std::ranges::any_of(generation.members, is_cut_off)) return;
     }
     Hello local = policy_.hello();
     local.purpose = ConnectionKind::departure;

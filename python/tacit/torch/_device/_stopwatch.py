@@ -1,7 +1,5 @@
 """Times work on a device without waiting for it."""
 
-from __future__ import annotations
-
 import collections
 import time
 

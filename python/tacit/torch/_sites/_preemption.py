@@ -1,7 +1,5 @@
 """Turns SIGTERM into a notice, so that a site can leave its job in good order."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading
@@ -41,7 +39,7 @@ class Preemption:
             signal.signal(signal.SIGTERM, new)
 
     def _on_signal(self, *_: object) -> None:
-        if os.getpid() != self._pid:  # a forked process inherits the handler
+        if os.getpid() != self._pid or 0 < self.deadline_s < time.monotonic() - _GRACE_S:  # a forked process inherits the handler
             os._exit(EXIT_CODE)
         if self.deadline_s:  # a scheduler and torchrun may both send the signal
             return

@@ -7,7 +7,7 @@ import ctypes
 import dataclasses
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from ctypes import _Pointer as Pointer
 
 import torch
 
@@ -24,9 +24,6 @@ from .._replica._flat import PIECE, FlatView, overlap, part, pieces
 from .._replica._ranks import Followers, Ranks
 from .._replica._replica import Tensors
 from ._state import Offer, State
-
-if TYPE_CHECKING:
-    from ctypes import _Pointer as Pointer
 
 # The offsets are folded into the residual beyond either limit. The second applies from the third round on.
 _MAX_MISSED_ROUNDS, _MAX_MISSED_BYTES = 200, 1 << 25

@@ -202,8 +202,7 @@ class SiteThread:
 
     def deliver(self, in_lockstep: bool) -> bool:
         """Ask for the last rounds of a site that is leaving. Return whether the job's model has its steps."""
-        if self._last_rounds is None:
-            self._last_rounds = []
+        self._last_rounds = [] if self._last_rounds is None else self._last_rounds
         self.hurry()
         if not in_lockstep and not self.unsent.count and self._empty_rounds >= 2:  # a pipelined round ends two rounds later
             return True

@@ -157,7 +157,7 @@ class ThreadedDriver(Driver):
         if self._thread is not None:
             self._thread.close()
         if preemption := self.preemption:
-            preemption.disarm() if self.progress.must_exit else preemption.remove()
+            preemption.remove()
             self.preemption = None
         if has_ended and isinstance(self._model.state, ShardedState):
             self._model.state.followers.stop()
@@ -248,6 +248,9 @@ class ThreadedDriver(Driver):
                 self._serve(offer)
                 until = None if until is None or until(offer) else until
             if progress.must_exit:
+                preemption, self.preemption = self.preemption, None
+                if preemption:
+                    preemption.disarm()
                 raise SystemExit(EXIT_CODE)
             if self.is_finished or (until is None and not must_wait):
                 return

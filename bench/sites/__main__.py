@@ -33,7 +33,7 @@ SMALL_PARAMETERS, SMALL_STEP_S = 108_672, 0.1  # of small_model.py
 SMALL_BIT_PER_S = 32 * SMALL_PARAMETERS / (RATIO * SMALL_STEP_S)  # an all-reduce between two sites takes RATIO steps
 LATE_S = 40  # a third of the time that divided.py takes on one site
 LORA_MODEL, LORA_BIT_PER_S = "distilbert/distilgpt2", 300_000
-SEEDS, FAULT_JOBS, FAULTS_PER_JOB = range(3), 10, 60
+SEEDS, FAULT_JOBS, FAULTS_PER_JOB = range(3), 10, 63
 
 
 def measure(cache, script, hosts, link, **config):

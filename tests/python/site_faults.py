@@ -10,7 +10,7 @@ import torch
 
 from sites import Cluster, wait_until
 
-KINDS = ["kill", "stall", "reset", "partition", "corruption", "wrong secret"]
+KINDS = ["kill", "preemption", "stall", "reset", "partition", "corruption", "wrong secret"]
 
 
 def begin_fault(cluster, kind, site):
@@ -18,6 +18,9 @@ def begin_fault(cluster, kind, site):
     if kind == "kill":
         site.kill()
         return site.start
+    if kind == "preemption":
+        site.send_signal(signal.SIGTERM)
+        return lambda: (site.result(), site.start())
     if kind == "stall":
         site.send_signal(signal.SIGSTOP)
         return lambda: site.send_signal(signal.SIGCONT)
@@ -74,7 +77,7 @@ def inject_faults(directory, seed, count, method="auto"):
         generator.shuffle(plan)
         while plan:
             kinds = [plan.pop()]
-            if plan and plan[-1] in KINDS[:4] and generator.random() < 0.25:
+            if plan and plan[-1] in KINDS[:5] and generator.random() < 0.25:
                 kinds.append(plan.pop())
             victims, ends = generator.sample(sites, len(kinds)), []
             before, since = {site: saved_samples(site) for site in sites}, time.time()

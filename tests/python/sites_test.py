@@ -87,6 +87,17 @@ def test_one_open_port_connects_four_sites_of_which_any_may_be_killed(cluster):
 
 
 @pytest.mark.full
+def test_a_majority_returns_through_a_reachable_site_that_is_not_a_member_yet(cluster):
+    *killed, survivor = sites = [cluster.add(name, accepts=name == "a", save_every=5) for name in "abcde"]
+    cluster.await_training(*sites)
+    for site in killed:
+        site.kill()
+    wait_until(lambda: "not a majority" in survivor.output, 60, cluster.describe)
+    cluster.await_training(*(site.start() for site in killed), survivor)
+    cluster.finish(*sites)
+
+
+@pytest.mark.full
 def test_sites_wait_for_a_forwarding_site_that_has_left(cluster):
     first, *others = sites = [cluster.add(name, accepts=name == "a", save_every=5) for name in "abc"]
     cluster.await_training(*sites)

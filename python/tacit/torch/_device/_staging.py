@@ -1,7 +1,5 @@
 """Copies between a GPU and the library's host memory, which is pageable, through pinned buffers."""
 
-from __future__ import annotations
-
 import collections
 import ctypes
 

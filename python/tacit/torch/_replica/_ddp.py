@@ -1,7 +1,5 @@
 """Limits the communication of DistributedDataParallel (DDP) wrappers to one replica."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The settings of a site that most scripts do not need."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from collections.abc import Mapping

@@ -175,6 +175,7 @@ class SiteRendezvous final : public Rendezvous {
   mutable std::array<std::size_t, max_sites> forwarding_requests_{};  // by the rank of their destination
   std::list<ControlChannel> status_clients_;
   std::map<std::string, std::string> mismatches_;  // by the name of the other job's site
+  Hello joined_;  // of the coordinator that this site has asked for admission
   std::uint64_t started_ms_ = 0;
   std::string script_report_ = "{}", report_revision_;
   double reported_s_ = 0;
@@ -254,7 +255,7 @@ DialResult SiteRendezvous::connect_to_coordinator() {
     });
     DialResult result = dial_once(coordinator, ConnectionKind::join);
     result.error = "cannot connect to the job's coordinator at " + result.error;
-    if (result.stream) loop_.run([&] { started_ms_ = result.hello.started_ms, tick(); });
+    if (result.stream) loop_.run([&] { joined_ = result.hello, started_ms_ = joined_.started_ms, tick(); });
     return result;
   });
 }
@@ -341,6 +342,11 @@ Target SiteRendezvous::direct_target(int rank, double deadline_s) const {
 void SiteRendezvous::complete(Hello& local) const {
   local.job_name = job_name_;
   local.listener = endpoint_;
+  // A site that awaits admission lets others join through it, since the job may need them for a majority.
+  if (local.coordinator.port == 0 && !members_.has_quorum()) {
+    local.coordinator = joined_.coordinator;
+    local.coordinator_rank = joined_.coordinator_rank;
+  }
   // A site that is leaving must not make the remaining ones give up their part of the job.
   local.started_ms = local.coordinator.port > 0 && !members_.failure() ? started_ms_ : 0;
   local.has_quorum = members_.has_quorum();
@@ -524,7 +530,7 @@ std::string SiteRendezvous::job_status() const {
       {"rank", identity_.rank},
       {"listener", fmt::format("port {}{}", listener_->port(),
                                secret_.provided ? "" : " of this host only, because no secret is set")},
-      {"is_running", own.started_ms > 0},
+      {"is_running", own.started_ms > 0 && own.purpose == ConnectionKind::join},
       {"generation", members_.generation().number},
       {"coordinator", own.coordinator_rank},
       {"has_quorum", own.has_quorum},
@@ -646,7 +652,7 @@ JobSettings parse_site_settings(Args& args) {
   settings.identity.rank = std::max(rank, 0);
   if (rank >= 0 || site.join.empty()) return settings;
   const auto status = ordered_json::parse(request_job_status(site.join, settings.environment, site));
-  if (!status.at("is_running").get<bool>())
+  if (!status.at("is_running").get<bool>() && status.at("has_quorum").get<bool>())
     fail<ErrorKind::timeout>("the site at {} is not part of a job yet", site.join);
   site.job_name = status.at("job_name").get<std::string>();
   for (const ordered_json& other : status.at("sites")) {

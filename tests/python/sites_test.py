@@ -88,13 +88,16 @@ def test_one_open_port_connects_four_sites_of_which_any_may_be_killed(cluster):
 
 @pytest.mark.full
 def test_a_majority_returns_through_a_reachable_site_that_is_not_a_member_yet(cluster):
-    *killed, survivor = sites = [cluster.add(name, accepts=name == "a", save_every=5) for name in "abcde"]
-    cluster.await_training(*sites)
-    for site in killed:
+    sites = []
+    for name in ("a", "b", "c", "d", "c65"):  # the last name hashes to the rank of c, so that site has another one
+        sites.append(cluster.add(name, accepts=name == "a", save_every=5))
+        cluster.await_training(*sites)
+    survivor = sites.pop(1)
+    for site in sites:
         site.kill()
     wait_until(lambda: "not a majority" in survivor.output, 60, cluster.describe)
-    cluster.await_training(*(site.start() for site in killed), survivor)
-    cluster.finish(*sites)
+    cluster.await_training(survivor, sites[0].start(), sites[-1].start())
+    cluster.finish(survivor, sites[0], sites[-1])
 
 
 @pytest.mark.full

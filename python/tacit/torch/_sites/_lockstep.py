@@ -1,7 +1,5 @@
 """The pacing of sites that take their steps together, as gossip, gradient averaging and adaptive periods require."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import time

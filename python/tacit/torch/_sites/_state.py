@@ -1,7 +1,5 @@
 """What a site keeps of the job's model, and the form of that state for methods that send dense vectors."""
 
-from __future__ import annotations
-
 import abc
 import dataclasses
 import threading

@@ -4,8 +4,6 @@ In each step of its session, the thread *offers* the site's state to the trainin
 the other sites'. If the training thread does not arrive in time, the site sits out the round.
 """
 
-from __future__ import annotations
-
 import collections
 import ctypes
 import dataclasses

@@ -1,7 +1,5 @@
 """The training threads' side of a site whose session runs on a thread of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

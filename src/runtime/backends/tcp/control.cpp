@@ -285,7 +285,7 @@ class Client final : public ControlEndpoint {
         queue_goodbye();
         if (in_round_) fail_coordinator_left();
         return finish_if_drained();
-      case MessageType::introduction:
+      case MessageType::introduction: return record_members(unpack<std::vector<RankInfo>>(text));
       case MessageType::fragment:
       case MessageType::contribution: break;
     }
@@ -297,14 +297,17 @@ class Client final : public ControlEndpoint {
     for (const int rank : next.members) check_rank(rank);
     if (members_.is_open() && !members_.is_majority(next.members))
       return members_.fail(evicted_prefix + ": the remaining sites are not a majority");
-    for (const auto* list : {&next.all, &next.joined}) {
-      for (const RankInfo& entry : *list) {
-        check_rank(entry.rank);
-        if (entry.rank != members_.rank()) members_.set_member(entry);
-      }
-    }
+    record_members(next.all);
+    record_members(next.joined);
     in_round_ = false;
     members_.set_generation(next);
+  }
+
+  void record_members(const std::vector<RankInfo>& entries) {
+    for (const RankInfo& entry : entries) {
+      check_rank(entry.rank);
+      if (entry.rank != members_.rank()) members_.set_member(entry);
+    }
   }
 
   // Record the members' addresses immediately, since the coordinator may fail before the node's thread wakes.

@@ -277,6 +277,9 @@ void Coordinator::admit(int rank, const RoundMessage& part) {
   if (!rejection) rejection = config_mismatch(all, members_.is_open());
   if (rejection) return send_failure(rank, *rejection, kind);
   members_.set_member(joining_rank);
+  // While a site waits for a majority, others may ask it for their former ranks.
+  if (members_.is_open() && is_recovering())
+    state(rank).channel->send(MessageType::introduction, pack(response.all));
   state(rank).join_request = {part.round, part.kind, pack(joining_rank)};
   continue_without({}, "");
 }
@@ -285,7 +288,7 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
   if (retired_) return;
   RankState& from = state(rank);
   if (from.joining && type == MessageType::contribution) return admit(rank, unpack<RoundMessage>(text));
-  if (from.evicted) return;
+  if (from.evicted && !(from.joining && type == MessageType::introduction)) return;
   from.silent_ticks = 0;
   switch (type) {
     case MessageType::heartbeat: {

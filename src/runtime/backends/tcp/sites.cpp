@@ -445,7 +445,9 @@ void SiteRendezvous::on_contact(const Hello& other, const Endpoint& dialed) {
   if (started_ms_ == 0) return members_.update([&] { found_ = other; });
   const Hello own = policy_.hello();
   if (is_member(rank) && members_.member(rank).incarnation == other.incarnation) return;
-  if (own.started_ms > 0 && own.epoch > 0 && outranks(other, own))
+  const bool waits_in_vain =
+      !own.has_quorum && other.has_quorum && other.coordinator_rank != own.coordinator_rank;
+  if (own.started_ms > 0 && (own.epoch > 0 || waits_in_vain) && outranks(other, own))
     control_plane_.dissolve(
         fmt::format("{}: site {} belongs to a job that takes precedence", evicted_prefix, other.host));
 }
@@ -661,9 +663,9 @@ JobSettings parse_site_settings(Args& args) {
           "the site at {} is also named {}; give each site its own name, and the first site no address to "
           "join",
           site.join, site.name);
-    if (other.at("name") != site.name || other.at("rank") != 0 || !other.at("is_member").get<bool>())
-      continue;
+    if (other.at("name") != site.name || other.at("rank") != 0) continue;
     if (!status.at("has_quorum").get<bool>()) return settings;  // the job is waiting for its first site
+    if (!other.at("is_member").get<bool>()) continue;
     // Not fatal, because the member may be this site's previous process, which will soon be dropped.
     fail<ErrorKind::timeout>("the job's first site is also named {}; give each site its own name", site.name);
   }

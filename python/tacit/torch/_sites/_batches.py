@@ -1,7 +1,5 @@
 """Reduces a script's batches to this site's portion."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 from collections.abc import Callable, Iterator

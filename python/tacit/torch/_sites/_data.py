@@ -1,7 +1,5 @@
 """Decides how a site's data is divided, and applies that to the script's loader, iterator or batch function."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Iterator

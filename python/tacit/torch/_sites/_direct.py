@@ -1,7 +1,5 @@
 """Runs a session on the training thread, in lockstep with the other processes of a launch."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import math

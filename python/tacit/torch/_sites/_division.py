@@ -5,8 +5,6 @@ which are up to `_REPORT_AGE_S` old. New portions are therefore announced some s
 they change at once, so that a few samples may be repeated or left out.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -1,7 +1,5 @@
 """The interface between a site's hooks and the policy that paces its session."""
 
-from __future__ import annotations
-
 import abc
 import dataclasses
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Divides the processes of one launcher into sites."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

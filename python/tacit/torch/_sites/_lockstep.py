@@ -41,6 +41,9 @@ class LockstepThread(SiteThread):
     def hurry(self) -> None:
         """Do nothing, because the shared model changes only in the script's steps."""
 
+    def _has_delivered(self, confirmed_rounds: int) -> bool:
+        return confirmed_rounds >= 2  # the first round may have begun before the request
+
     def _patience_s(self) -> None:
         return None
 

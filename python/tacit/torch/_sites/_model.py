@@ -1,7 +1,5 @@
 """A model as the ranks of one site hold it together, replicated or sharded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -39,7 +39,8 @@ class Preemption:
             signal.signal(signal.SIGTERM, new)
 
     def _on_signal(self, *_: object) -> None:
-        if os.getpid() != self._pid or 0 < self.deadline_s < time.monotonic() - _GRACE_S:  # a forked process inherits the handler
+        is_overdue = 0 < self.deadline_s < time.monotonic() - _GRACE_S  # the process has survived an earlier signal
+        if is_overdue or os.getpid() != self._pid:  # a forked process inherits the handler
             os._exit(EXIT_CODE)
         if self.deadline_s:  # a scheduler and torchrun may both send the signal
             return

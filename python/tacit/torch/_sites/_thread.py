@@ -198,16 +198,15 @@ class SiteThread:
         lead = self._steps - self.advice.get("slowest_steps", self._steps)
         return bool((lead - _MAX_LEAD) * self._own_step_s() > 3 * POLL_S)  # the age of a report
 
-    def deliver(self, in_lockstep: bool) -> bool:
+    def deliver(self) -> bool:
         """Ask for the last rounds of a site that is leaving. Return whether the job's model has its steps."""
         self._last_rounds = [] if self._last_rounds is None else self._last_rounds
         self.hurry()
-        if not in_lockstep and not self.unsent.count and self._empty_rounds >= 2:  # a pipelined round ends two rounds later
-            return True
-        confirmed = sum(min(self._reported("job_samples")) > samples for samples in self._last_rounds)
-        if in_lockstep:  # the first round may have begun before the request
-            return confirmed >= 2
-        return confirmed >= 1 and not isinstance(self._state, ShardedState)
+        return self._has_delivered(sum(min(self._reported("job_samples")) > samples for samples in self._last_rounds))
+
+    def _has_delivered(self, confirmed_rounds: int) -> bool:
+        is_drained = not self.unsent.count and self._empty_rounds >= 2  # a pipelined round ends two rounds later
+        return is_drained or (confirmed_rounds >= 1 and not isinstance(self._state, ShardedState))
 
     def claim(self, wait_s: float = 0, is_held: bool = False) -> Offer | None:
         """Return the current offer, if any. The state then belongs to the caller until `release`."""

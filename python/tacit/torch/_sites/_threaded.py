@@ -282,7 +282,7 @@ class ThreadedDriver(Driver):
             progress = progress._replace(share=Share(*thread.advice["share"])._replace(start=thread.returned_at))
         leaves_s = self.preemption.deadline_s if self.preemption else 0
         is_leaving = begins_step and leaves_s > 0
-        has_delivered = is_leaving and thread.deliver(self.in_lockstep)
+        has_delivered = is_leaving and thread.deliver()
         is_late = 0 < leaves_s < time.monotonic() + (thread.advice["step_s"] if self.in_lockstep else 0)
         if has_delivered or is_late or (is_leaving and obstacle):
             inform("this site has received SIGTERM, and leaves the job" + ("" if has_delivered else "; its last steps may be lost"))

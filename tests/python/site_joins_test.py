@@ -74,6 +74,21 @@ def test_a_site_learns_that_the_job_has_finished_during_its_download(cluster):
 
 
 @pytest.mark.full
+def test_sites_that_await_the_model_do_not_evict_the_only_site_that_has_it(cluster):
+    cluster.options |= {"method": "local", "lockstep": True}  # such sites are admitted before they have the model
+    (first,) = start_job(cluster, "a")
+    first.bytes_per_s = MODEL_BYTES / 60
+    new = [cluster.add(name) for name in "bc"]
+    wait_until(lambda: all(cluster.sent_bytes[site] > 0.1 * MODEL_BYTES for site in new), 60, cluster.describe)
+    first.is_cut_off = True
+    wait_until(lambda: any("before this site had received it" in site.output for site in new), 60, cluster.describe)
+    first.is_cut_off, first.bytes_per_s = False, None
+    cluster.await_training(first, *new)
+    assert "dropped" not in first.output
+    cluster.finish(first, *new)
+
+
+@pytest.mark.full
 def test_a_download_continues_after_its_source_is_killed(cluster):
     source, *others = start_job(cluster, "abc")
     new = add_slow_site(cluster, download_s=30)

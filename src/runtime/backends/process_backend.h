@@ -53,6 +53,8 @@ class ProcessBackend : public Backend {
   virtual std::unique_ptr<PeerConnection> connect_to_source() { return nullptr; }
   // Returns the other ends of such connections that have arrived since the last call.
   virtual std::vector<std::unique_ptr<PeerConnection>> accept_downloads() { return {}; }
+  // A site without a model never becomes the coordinator, because it could evict all sites that have one.
+  virtual void set_has_model(bool /*has_model*/) {}
 
   // Sets a function that is called about every 100 ms on a thread that blocks in this backend. It may be
   // empty. Backends that cannot interrupt a wait ignore it.

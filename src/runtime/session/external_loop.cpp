@@ -197,6 +197,7 @@ void ExternalLoop::run_synchronizer() {
 // A joining rank starts one step behind the others, so that its script's calls between steps line up with
 // theirs.
 void ExternalLoop::prepare_batch() {
+  backend_.set_has_model(true);
   if (step_ != synchronizer_->step() && !state_loaded_) averages_ = 0;
   step_ = synchronizer_->step();
   if (!agrees_on_averages_) agree_on_averages();

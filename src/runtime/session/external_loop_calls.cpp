@@ -124,6 +124,7 @@ void ExternalLoop::start_run() {
   } else if (method_.is_time_based() && !method_.looks_ahead && method_.recipe.outer_every == 1) {
     shared_ = std::make_unique<AveragedState>(storage, method_, settings_.layout, total_samples_);
   }
+  if (backend_.is_joining() && method_.connects_sites()) backend_.set_has_model(total_samples_ > 0);
   if (backend_.is_joining() && shared_) download_model();
   const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},

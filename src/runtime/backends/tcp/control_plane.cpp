@@ -94,6 +94,8 @@ void ControlPlane::find_coordinator(std::vector<int> succession, const std::stri
   if (succession.empty()) return members_.fail(evicted_prefix + ": " + reason);
   const int next = succession.front();
   if (next == members_.rank()) {
+    if (!has_model_)
+      return members_.fail("the job's model became unreachable before this site had received it: " + reason);
     const Generation last = members_.started_generation();
     if (std::exchange(failover_generation_, last.number) != last.number) failover_start_s_ = loop_.now();
     return void(lead(reason));

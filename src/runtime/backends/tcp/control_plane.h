@@ -34,6 +34,7 @@ class ControlPlane {
   // Accepts a peer that considers this process the coordinator, which it may be about to become.
   void accept(AuthenticatedPeer peer);
   void set_elastic(bool enabled);
+  void set_has_model(bool has_model) { has_model_ = has_model; }  // thread-safe
   // Makes this process leave the job. If it is the coordinator, all members leave.
   void dissolve(const std::string& reason);
 
@@ -48,6 +49,7 @@ class ControlPlane {
   const FailurePolicy policy_;
   const DialFunction dial_;
   bool elastic_ = false, probing_ = false;
+  std::atomic<bool> has_model_ = true;
   // The generation in which the current failover began, and its start time.
   std::optional<std::uint32_t> failover_generation_;
   double failover_start_s_ = 0;

@@ -43,6 +43,7 @@ class TcpBackend final : public ProcessBackend,
   std::vector<std::unique_ptr<PeerConnection>> accept_downloads() override {
     return rendezvous_->accept_downloads();
   }
+  void set_has_model(bool has_model) override { control_plane_.set_has_model(has_model); }
   bool writes_host_files() const override;
   std::vector<Member> processes() const override;
   std::string member_name(int member) const override {

@@ -5,8 +5,6 @@
 With two or more ranks, as under torchrun, it also checks their averages.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -101,6 +101,21 @@ def test_a_majority_returns_through_a_reachable_site_that_is_not_a_member_yet(cl
 
 
 @pytest.mark.full
+def test_a_first_site_that_has_rejoined_through_another_site_keeps_its_vote(cluster):
+    a, b, c = (cluster.add(name) for name in "abc")
+    cluster.await_training(a, b, c)
+    a.kill()
+    cluster.await_training(b, c)
+    a.variables["TACIT_JOIN"] = f"127.0.0.1:{b.proxy_port}"
+    cluster.await_training(a.start(), b, c)
+    a.kill()
+    c.kill()
+    wait_until(lambda: "not a majority" in b.output, 60, cluster.describe)
+    cluster.await_training(a.start(), b)
+    cluster.finish(a, b)
+
+
+@pytest.mark.full
 def test_sites_wait_for_a_forwarding_site_that_has_left(cluster):
     first, *others = sites = [cluster.add(name, accepts=name == "a", save_every=5) for name in "abc"]
     cluster.await_training(*sites)

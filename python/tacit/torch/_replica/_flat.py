@@ -1,7 +1,5 @@
 """Presents the tensors of a replica as one float32 vector, however they are sharded among its ranks."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Iterable, Iterator

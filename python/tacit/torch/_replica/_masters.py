@@ -3,8 +3,6 @@
 The master weights must be synchronized in place of the parameters, which the optimizer overwrites in its next step.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, TypeAlias

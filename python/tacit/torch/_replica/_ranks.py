@@ -1,7 +1,5 @@
 """Coordinates the ranks of one replica."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import threading

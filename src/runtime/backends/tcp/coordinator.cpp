@@ -211,7 +211,7 @@ void Coordinator::publish(const SiteReport& report) {
   const std::string text = pack(report);
   for (int rank = 0; rank < members_.size(); ++rank) {
     const RankState& peer = state(rank);
-    if (rank != report.rank && (peer.is_active() || peer.joining))
+    if (rank != report.rank && (peer.is_active() || peer.join_request))
       peer.channel->send(MessageType::site_report, text);
   }
 }

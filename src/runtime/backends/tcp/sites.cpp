@@ -71,21 +71,28 @@ void check_name(const char* label, const std::string& name) {
          max_name_size, name);
 }
 
+std::optional<int> former_rank(const ordered_json& status, const std::string& name) {
+  for (const ordered_json& site : status.at("sites")) {
+    if (site.at("name") == name && site.at("rank") != 0) return site.at("rank").get<int>();
+  }
+  return std::nullopt;
+}
+
 // Returns the rank that a site of this name has had, or else an unused one, or else that of a former site.
 // The search starts at a hash of the name, so that sites that join at the same time rarely choose the same.
 int choose_rank(const ordered_json& status, const std::string& name) {
+  if (const std::optional<int> rank = former_rank(status, name)) return *rank;
   std::array<int, max_sites> use{};  // 1: a former site, 2: a member
-  for (const ordered_json& site : status.at("sites")) {
-    const int rank = site.at("rank").get<int>();
-    if (site.at("name") == name && rank > 0) return rank;
-    use.at(static_cast<std::size_t>(rank)) = site.at("is_member").get<bool>() ? 2 : 1;
-  }
+  for (const ordered_json& site : status.at("sites"))
+    use.at(site.at("rank").get<std::size_t>()) = site.at("is_member").get<bool>() ? 2 : 1;
   std::size_t best = 0;
   for (std::size_t k = 0; k + 1 < use.size(); ++k) {
     const std::size_t rank = 1 + (fnv1a(name) / 2 + k) % (use.size() - 1);
     if (best == 0 || use[rank] < use[best]) best = rank;
   }
   if (use[best] == 2) fail("the job already has {} sites, which is the maximum", max_sites);
+  if (use[best] == 1 && !status.at("has_quorum").get<bool>())  // that site may still have a vote
+    fail<ErrorKind::timeout>("the job is waiting for a majority of its sites");
   return static_cast<int>(best);
 }
 
@@ -664,8 +671,10 @@ JobSettings parse_site_settings(Args& args) {
           "join",
           site.join, site.name);
     if (other.at("name") != site.name || other.at("rank") != 0) continue;
-    if (!status.at("has_quorum").get<bool>()) return settings;  // the job is waiting for its first site
-    if (!other.at("is_member").get<bool>()) continue;
+    const bool is_member = other.at("is_member").get<bool>();
+    const bool has_first_rank = is_member || !former_rank(status, site.name);
+    if (has_first_rank && !status.at("has_quorum").get<bool>()) return settings;  // the job needs its vote
+    if (!is_member) continue;
     // Not fatal, because the member may be this site's previous process, which will soon be dropped.
     fail<ErrorKind::timeout>("the job's first site is also named {}; give each site its own name", site.name);
   }

@@ -320,15 +320,15 @@ class SiteThread:
 
     def _connect(self) -> bool:
         """Start a session. Return False if the site is finishing and its job cannot be found."""
-        arguments = dict(self._settings.backend)
-        if self.status.get("is_running"):  # it must not start a second job
-            arguments.update(rank=self.status["rank"], job_name=self.status["job_name"],
-                             join=",".join(filter(None, [arguments["join"], self.advice["join"]])))
-        spec = "site(" + ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items()) + ")"
+        arguments, address = dict(self._settings.backend), self._settings.backend["join"]
+        if is_rejoining := self.status.get("is_running"):  # it must not start a second job
+            arguments.update(rank=self.status["rank"], job_name=self.status["job_name"])
         begin, quiet_until_s, reported = self.clock.now(), time.monotonic() + _QUIET_JOIN_S, set()
         while True:
+            if address or is_rejoining:  # a failed attempt may have learned the addresses of further sites
+                arguments["join"] = ",".join(filter(None, [address, self.advice.get("join")]))
             try:
-                self._start_session(spec)
+                self._start_session("site(" + ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items()) + ")")
                 return True
             except (PeerLostError, TimeoutError) as error:
                 self._close_session()

@@ -2,6 +2,7 @@
 
 import itertools
 import re
+import shutil
 import time
 
 import pytest
@@ -73,13 +74,44 @@ def test_a_site_learns_that_the_job_has_finished_during_its_download(cluster):
     assert new.result(20) is None and "the job has finished" in new.output
 
 
+def admit_without_transfer(cluster, first, site):
+    """Start a site in lockstep, which is admitted before it has the job's model, and hold up the transfer."""
+    first.bytes_per_s = MODEL_BYTES / 30
+    site.start()
+    wait_until(lambda: cluster.sent_bytes[site] > 0.1 * MODEL_BYTES, 60, cluster.describe)
+    return site
+
+
+@pytest.mark.full
+def test_a_slow_transfer_does_not_count_as_a_stall_of_the_script(cluster):
+    cluster.options |= {"method": "gossip-pga", "stall_timeout_s": 2}
+    (first,) = start_job(cluster, "a")
+    first.bytes_per_s = MODEL_BYTES / 6
+    await_join(cluster, new := cluster.add("b"))
+    first.bytes_per_s = None
+    cluster.await_training(first, new)
+    assert "dropped" not in first.output
+    cluster.finish(first, new)
+
+
+@pytest.mark.full
+def test_a_site_that_awaits_the_model_rejoins_through_a_site_that_has_a_checkpoint(cluster):
+    cluster.options |= {"method": "gossip-pga", "save_every": 5}
+    (first,) = start_job(cluster, "a")
+    new = [cluster.add(name, start=False) for name in "bc"]
+    shutil.copy(first.directory / "checkpoint.pt", new[1].directory)
+    for site in new:
+        admit_without_transfer(cluster, first, site)
+    first.kill()
+    cluster.await_training(*new)
+    cluster.finish(*new)
+
+
 @pytest.mark.full
 def test_sites_that_await_the_model_do_not_evict_the_only_site_that_has_it(cluster):
-    cluster.options |= {"method": "local", "lockstep": True}  # such sites are admitted before they have the model
+    cluster.options["method"] = "gossip-pga"
     (first,) = start_job(cluster, "a")
-    first.bytes_per_s = MODEL_BYTES / 60
-    new = [cluster.add(name) for name in "bc"]
-    wait_until(lambda: all(cluster.sent_bytes[site] > 0.1 * MODEL_BYTES for site in new), 60, cluster.describe)
+    new = [admit_without_transfer(cluster, first, cluster.add(name, start=False)) for name in "bc"]
     first.is_cut_off = True
     wait_until(lambda: any("before this site had received it" in site.output for site in new), 60, cluster.describe)
     first.is_cut_off, first.bytes_per_s = False, None

@@ -86,6 +86,7 @@ class LockstepThread(SiteThread):
         """Return the script's next arrival, or None if it has finished. Leave the job if other sites have waited too long."""
         since_s = time.monotonic()
         while True:
+            generation = self._active_session.generation  # admitting a site can take longer than the timeout
             if is_between_steps:
                 self._idle(self.holds_script)
             else:
@@ -94,7 +95,7 @@ class LockstepThread(SiteThread):
                 self._observe()
             if (self._arrival or self._is_finishing) and not (is_between_steps and self._pending != Offer()):
                 return self._arrival
-            if self.obstacle() or self._settings.shares_launcher:
+            if self.obstacle() or self._settings.shares_launcher or self._active_session.generation != generation:
                 since_s = time.monotonic()
             elif time.monotonic() > since_s + self._stall_timeout_s() and self.advice.get("is_awaited"):
                 raise PeerLostError("its script has stalled, and the other sites were waiting for it")
